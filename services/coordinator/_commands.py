@@ -230,7 +230,7 @@ async def break_lease(sessions: SessionRegistry, _port: Address, asked: Break, a
 
 async def find_lease(sessions: SessionRegistry, lease_id: str) -> Lease | Refused:
     """Return an open lease that can be broken, or say why there is none."""
-    lease = next((one for one in (await sessions.fabric.leases()).leases if one.id == lease_id), None)
+    lease = next((listed for listed in (await sessions.fabric.leases()).leases if listed.id == lease_id), None)
     if lease is None:
         return refuse(Reason.UNKNOWN_LEASE, f"{lease_id} is not an open lease of this host")
     if lease.role is Role.COORDINATOR:

@@ -241,7 +241,7 @@ class HostCoordinator(Actor[Request]):
             self._left(record, listed)
         going_on = {record.port for record in left if record.state is RecoveryState.OPEN}  # these pay as they end
         topology = self._sessions.topology
-        for port in {topology.lease_address(one) for one in listed.unpaid.functions}:
+        for port in {topology.lease_address(function) for function in listed.unpaid.functions}:
             if going_on.isdisjoint(topology.path(port)):
                 self._actor(port).tell(Work(partial(pay, self._sessions, port)))
         self._first = False
@@ -253,5 +253,5 @@ class HostCoordinator(Actor[Request]):
             if self._first and record.lease in listed.ended_s:
                 count_on(self._sessions, record, record.details.took_s + listed.ended_s[record.lease])
         elif self._sessions.find(record.lease) is None:
-            retired = next((one for one in listed.retired if one.lease.id == record.lease), None)
+            retired = next((ended for ended in listed.retired if ended.lease.id == record.lease), None)
             self._actor(record.port).tell(Work(partial(reopen, self._sessions, record, retired)))

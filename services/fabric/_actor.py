@@ -306,7 +306,7 @@ class Fabric(Actor[Mail]):
         """Enumerate, renew what no lease covers, then finish closes and masks that were left half done."""
         await self._performer.see_host()
         if await self._performer.run(look_around(self._performer.book)) is not None:
-            for slot in (one for one in self._performer.book.topology if one.slot is not None):
+            for slot in (port for port in self._performer.book.topology if port.slot is not None):
                 await self._performer.complete(slot)
             await self._go_on()
             self.lost.clear()
@@ -319,9 +319,9 @@ class Fabric(Actor[Mail]):
     async def _changed(self, functions: frozenset[Address]) -> None:
         """Renew what is behind the same root ports, and go on with what may have waited for it."""
         await self._performer.see_host()
-        roots = {self._performer.book.topology.root_port(one): one for one in functions}
-        for one in roots.values():
-            await self._performer.run(look_around(self._performer.book, one))
+        roots = {self._performer.book.topology.root_port(function): function for function in functions}
+        for function in roots.values():
+            await self._performer.run(look_around(self._performer.book, function))
         await self._go_on()
         self._performer.flush()
 
@@ -385,7 +385,7 @@ def _heard_of(book: Book) -> frozenset[str]:
     return frozenset(
         (
             *(holding.lease.id for holding in book.leases),
-            *(client_key(one.lease.id) for one in book.leases if one.lease.rank is Rank.HOLD),
+            *(client_key(holding.lease.id) for holding in book.leases if holding.lease.rank is Rank.HOLD),
             *(quarantine_key(record.port) for record in book.quarantines),
         )
     )

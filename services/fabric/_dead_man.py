@@ -65,7 +65,7 @@ class DeadMansSwitch:
     def _overdue(self) -> tuple[Lease, ...]:
         now = asyncio.get_running_loop().time()
         leases = (holding.lease for holding in self._performer.book.leases)
-        return tuple(one for one in leases if self._is_overdue(one, now))
+        return tuple(lease for lease in leases if self._is_overdue(lease, now))
 
     def _is_overdue(self, lease: Lease, now: float) -> bool:
         return self._activity.silent(lease, now) > lease.allowed_s + self._grace_s

@@ -30,8 +30,10 @@ class OrphanWatch:
 async def _masked_without_lease(book: Book) -> frozenset[Address]:
     """Return the slots that are masked although no lease and no quarantine covers them (`is_orphan_mask`)."""
     slots = (function for function in book.topology if function.hotplug_capable)
-    uncovered = [one for one in slots if not book.covering(one.address) and book.quarantine_over(one.address) is None]
-    return frozenset([one.address for one in uncovered if await _is_orphan(book, one)])
+    uncovered = [
+        slot for slot in slots if not book.covering(slot.address) and book.quarantine_over(slot.address) is None
+    ]
+    return frozenset([slot.address for slot in uncovered if await _is_orphan(book, slot)])
 
 
 async def _is_orphan(book: Book, slot: Function) -> bool:

@@ -75,9 +75,9 @@ class Performer:
         """Add what the kernel has been at for longer than it was waited for."""
         if self._hardware.kernel is None:
             return listed
-        begun = {one.port: one.age_s for one in listed.leases if one.role is Role.KERNEL}
+        begun = {lease.port: lease.age_s for lease in listed.leases if lease.role is Role.KERNEL}
         delays = await self._hardware.kernel.delays(begun)
-        late = tuple(one for one in delays if one.seconds > timeouts.HARDWARE_ANSWER_S)
+        late = tuple(delay for delay in delays if delay.seconds > timeouts.HARDWARE_ANSWER_S)
         return msgspec.structs.replace(listed, delays=late) if late else listed
 
     async def with_names(self, told: Enumerated) -> Enumerated:
@@ -124,7 +124,7 @@ class Performer:
         addresses = await self._hardware.enumerate()
         if behind is not None:
             port = self.book.topology.find(behind)  # None: it is gone, and so is what was behind it
-            addresses = tuple(one for one in addresses if one == behind or (port and port.leads_to(one)))
+            addresses = tuple(found for found in addresses if found == behind or (port and port.leads_to(found)))
         return enumeration_of(await self.registers.with_vectors(await self.registers.images(addresses)))
 
     def append(self, *entries: Entry, sync: bool = True) -> None:

@@ -48,14 +48,14 @@ class InterruptPolling:
             self._told, self._forget_at = {}, now + _IDLE_S
         fresh = [which for which, status in latched.items() if status & ~self._told.get(which, 0)]
         for function in dict.fromkeys(function for function, _ in fresh):
-            await self._hint(function, tuple(service for one, service in fresh if one is function))
+            await self._hint(function, tuple(service for port, service in fresh if port is function))
         self._told = latched
         return bool(latched or self._performer.book.leases)
 
     async def _latched(self) -> dict[tuple[Function, str], int]:
         """Return what has latched for each service of a port. One that does not answer has latched nothing (P9)."""
         book = self._performer.book
-        ports = [one for one in book.topology if one.is_port and book.topology.is_ours(one.address)]
+        ports = [function for function in book.topology if function.is_port and book.topology.is_ours(function.address)]
         asked = [(port, service) for port in ports for service in sharing(port)]
         held = await self._performer.registers.read_all(
             Span(port.address, port.offset(_STATUS[service]), _STATUS[service].width) for port, service in asked

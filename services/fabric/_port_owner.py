@@ -47,7 +47,7 @@ class OwedResets(MutableMapping[Address, tuple[ResetWays, ...]]):
         self._ledger = ledger
 
     def _by_port(self) -> dict[Address, tuple[ResetWays, ...]]:
-        return {one.port: one.ways for one in self._ledger.book.resets}
+        return {taken.port: taken.ways for taken in self._ledger.book.resets}
 
     def __getitem__(self, port: Address) -> tuple[ResetWays, ...]:
         return self._by_port()[port]
@@ -116,10 +116,10 @@ class PortOwner:
 
 async def _take(book: Book) -> None:
     """Take the kernel's services off every port that is ours and that it drives."""
-    ours, busy = (one for one in book.topology if one.is_port and book.topology.is_ours(one.address)), await AskBusy()
-    ports = [one.address for one in ours if one.address not in busy]
+    ours, busy = (own for own in book.topology if own.is_port and book.topology.is_ours(own.address)), await AskBusy()
+    ports = [function.address for function in ours if function.address not in busy]
     driven = await ask(Operation(verb=Verb.DRIVEN, function=port) for port in ports)
-    before = {one.port: one.services for one in book.taken}
+    before = {record.port: record.services for record in book.taken}
     for port, services in zip(ports, driven, strict=True):
         taken = PortService(services if answered(services) else 0) & _OURS
         if taken and not await is_switching(book.topology.get(port)):
@@ -135,8 +135,8 @@ async def _report_errors(book: Book) -> None:
     """
     if book.firmware_first:
         return
-    functions = [one for one in book.topology if book.topology.is_ours(one.address) and not book.covering(one.address)]
-    wanted = [(one, *row) for one in functions for row in _REPORTING if one.has(row[0])]
+    functions = [own for own in book.topology if book.topology.is_ours(own.address) and not book.covering(own.address)]
+    wanted = [(function, *row) for function in functions for row in _REPORTING if function.has(row[0])]
     held = await ask(read(function, register) for function, register, _, _ in wanted)
     missing = tuple(
         modify(function, register, mask=field, value=bits)
@@ -149,7 +149,7 @@ async def _report_errors(book: Book) -> None:
 
 async def _bind_rest(book: Book, ports: tuple[Address, ...]) -> None:
     """Have the kernel drive again what it drove beside the slots, which the lease has given back."""
-    taken = {one.port: PortService(one.services) for one in book.taken}
+    taken = {record.port: PortService(record.services) for record in book.taken}
     for port in ports:
         await Do((Operation(verb=Verb.BIND, function=port, value=taken[port] & ~PortService.HOTPLUG),))
     for port, left in (await _note_returned(book)).items():
@@ -160,15 +160,15 @@ async def _bind_rest(book: Book, ports: tuple[Address, ...]) -> None:
 async def _note_returned(book: Book) -> dict[Address, PortService]:
     """Write down which ports the kernel drives again as it did; return what the others lack."""
     busy = await AskBusy()
-    given = [one for one in book.taken if not book.topology.is_ours(one.port) and one.port not in busy]
-    undriven = await ask(Operation(verb=Verb.UNDRIVEN, function=one.port) for one in given)
+    given = [taken for taken in book.taken if not book.topology.is_ours(taken.port) and taken.port not in busy]
+    undriven = await ask(Operation(verb=Verb.UNDRIVEN, function=taken.port) for taken in given)
     lacking = {}
-    for one, services in zip(given, undriven, strict=True):
-        if left := PortService(services if answered(services) else 0) & one.services:
-            lacking[one.port] = left
+    for taken, services in zip(given, undriven, strict=True):
+        if left := PortService(services if answered(services) else 0) & taken.services:
+            lacking[taken.port] = left
         else:
-            await Persist(PortTaken(port=one.port))
-            _log.info("port given back to the kernel", port=str(one.port), services=PortService(one.services).name)
+            await Persist(PortTaken(port=taken.port))
+            _log.info("port given back to the kernel", port=str(taken.port), services=PortService(taken.services).name)
     return lacking
 
 
@@ -178,9 +178,9 @@ async def _to_give_back(book: Book) -> dict[Address, tuple[Address, ...]]:
     Not where the kernel is at a change of all of them: it may be this one.
     """
     busy = await AskBusy()
-    ports = [one.port for one in book.taken if not book.topology.is_ours(one.port) and not book.covering(one.port)]
+    ports = [held.port for held in book.taken if not book.topology.is_ours(held.port) and not book.covering(held.port)]
     found: dict[Address, tuple[Address, ...]] = {}
     for port in ports:
-        top = next(one for one in reversed(book.topology.path(port)) if one in ports)
+        top = next(above for above in reversed(book.topology.path(port)) if above in ports)
         found[top] = (*found.get(top, ()), port)
     return {top: ports for top, ports in found.items() if not set(ports) <= busy.keys()}

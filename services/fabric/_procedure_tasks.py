@@ -58,7 +58,7 @@ class Procedures:
 
     async def stop(self) -> None:
         """Stop all in their tracks, and tell those who wait. What was begun is begun again by whoever asks next."""
-        await cancel_and_wait(*(one.task for one in self._running.values()))
+        await cancel_and_wait(*(running.task for running in self._running.values()))
 
     async def _begun(self, lease: Lease, asked: Procedure) -> _Running:
         running = self._running.get((asked.token, asked.n))

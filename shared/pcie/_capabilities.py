@@ -61,13 +61,13 @@ def describe_all(images: Mapping[Address, bytes]) -> Topology:
     Virtual functions say nothing of themselves: they are found where their physical function says that they are.
     """
     plain = {address: function for address, image in images.items() if (function := describe(address, image, None))}
-    bridges = {(one.address.domain, one.secondary): one.address for one in plain.values() if one.secondary}
-    integrated = tuple(one.address for one in plain.values() if one.kind is r.DeviceType.ROOT_COMPLEX_ENDPOINT)
+    bridges = {(port.address.domain, port.secondary): port.address for port in plain.values() if port.secondary}
+    integrated = tuple(device.address for device in plain.values() if device.kind is r.DeviceType.ROOT_COMPLEX_ENDPOINT)
     found = {
         address: msgspec.structs.replace(
             function,
             parent=bridges.get((address.domain, address.bus)),
-            associated=tuple(one for one in integrated if any(map(one.shares_device, function.associated))),
+            associated=tuple(device for device in integrated if any(map(device.shares_device, function.associated))),
         )
         for address, function in plain.items()
     }
@@ -154,7 +154,7 @@ def capabilities_of(image: bytes) -> Capabilities:
     """Walk both chains; the first capability of each id counts. Its field is called as its id is."""
     found: dict[str, int] = {}
     for ids, there in ((r.CapabilityId, plain_chain(image)), (r.ExtendedId, extended_chain(image))):
-        names = {int(one): one.name.lower() for one in ids}
+        names = {int(capability): capability.name.lower() for capability in ids}
         for identifier, offset in there:
             if identifier in names:
                 found.setdefault(names[identifier], offset)
@@ -182,9 +182,9 @@ def restorable(function: Function, image: bytes) -> tuple[tuple[int, int, int], 
     table comes last, where the image has it: the memory that it lies in must answer.
     """
     held = _Held(image, function.capabilities)
-    found = [one for one in registers_of(function, image) if one.restored]
-    found.sort(key=lambda one: (one.restored, function.offset(one)))
-    return (*((function.offset(one), one.width, _harmless(one, held[one])) for one in found), *_vectors(image))
+    found = [register for register in registers_of(function, image) if register.restored]
+    found.sort(key=lambda register: (register.restored, function.offset(register)))
+    return (*((function.offset(row), row.width, _harmless(row, held[row])) for row in found), *_vectors(image))
 
 
 def _vectors(image: bytes) -> Iterator[tuple[int, int, int]]:

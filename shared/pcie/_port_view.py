@@ -38,7 +38,7 @@ class Presence(StrEnum):
 
 def port_registers(bridge: Function, *, errors: bool = False) -> tuple[r.Register, ...]:
     """Return what a PortView of `bridge` is made of; with `errors` also what says that a fatal error is pending."""
-    registers = [one for one in _LINK if bridge.has(one)]
+    registers = [register for register in _LINK if bridge.has(register)]
     registers += _SLOT if bridge.slot is not None else ()
     registers += _DPC if bridge.capabilities.dpc else ()
     if errors and bridge.capabilities.aer:
@@ -81,8 +81,8 @@ class PortView(msgspec.Struct, frozen=True):
     @classmethod
     def of(cls, port: Function, registers: Iterable[r.Register], values: Iterable[Value]) -> PortView | None:
         """Return the view, or None if the port did not answer (P9: all ones is no evidence)."""
-        held = {one: value for one, value in zip(registers, values, strict=True) if answered(value)}
-        return cls(port, held) if all(one in held for one in port_registers(port)) else None
+        held = {register: value for register, value in zip(registers, values, strict=True) if answered(value)}
+        return cls(port, held) if all(register in held for register in port_registers(port)) else None
 
     def at(self, register: r.Register) -> int:
         """Return what the register held."""

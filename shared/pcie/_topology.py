@@ -267,15 +267,15 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
         function = self.find(address)
         if function is None or function.kind.receives_errors:
             return function
-        collectors = (one for one in self.functions if any(address.shares_device(each) for each in one.associated))
+        collectors = (rcec for rcec in self.functions if any(address.shares_device(each) for each in rcec.associated))
         return self.root_port(address) or next(collectors, None)
 
     def root_port(self, address: Address) -> Function | None:
         """Return the root port above `address`, or the function itself if it is one. What is not known is found by its bus."""
         function = self.find(address)
         if function is None:
-            ports = (one for one in self.functions if one.kind is DeviceType.ROOT_PORT)
-            return next((one for one in ports if one.leads_to(address)), None)
+            ports = (port for port in self.functions if port.kind is DeviceType.ROOT_PORT)
+            return next((port for port in ports if port.leads_to(address)), None)
         if function.kind is DeviceType.ROOT_PORT:
             return function
         return next((bridge for bridge in self.ancestors(address) if bridge.kind is DeviceType.ROOT_PORT), None)

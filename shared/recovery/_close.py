@@ -97,7 +97,7 @@ async def close_lease(lease: Lease, topology: Topology, quarantine: tuple[Addres
     """
     down = frozenset({*quarantine, *lease.quarantined})
     behind_down = {function.address for port in down for function in topology.below(port)}
-    functions = tuple(one for one in lease.functions if one.address not in behind_down)
+    functions = tuple(saved for saved in lease.functions if saved.address not in behind_down)
     # A kernel acts on what it finds as soon as it drives a slot again: what it makes of a card then is not our outcome.
     is_shared = any(slot.services for slot in lease.slots)
     before = await verify(functions, topology, accept=lease.accept) if is_shared else None
@@ -106,16 +106,16 @@ async def close_lease(lease: Lease, topology: Topology, quarantine: tuple[Addres
     visited = (port for port, closed in slots.items() if closed.because == _RESEATED)
     reseated = {function.address for port in visited for function in topology.below(port)}
     findings = before or await verify(functions, topology, accept=lease.accept)
-    outcomes = [await _outcome(one, topology, reseated=one.function in reseated) for one in findings]
-    judged = {one.function: one for one in await mark_degraded(outcomes, lease.links, topology)}
+    outcomes = [await _outcome(finding, topology, reseated=finding.function in reseated) for finding in findings]
+    judged = {outcome.function: outcome for outcome in await mark_degraded(outcomes, lease.links, topology)}
     for muted in lease.quiet:
         if (function := topology.find(muted.function)) is not None:
             await Do(unmute(function, muted))
     return LeaseOutcome(
         slots=slots,
         outcomes=tuple(
-            judged.get(one.address) or FunctionOutcome(function=one.address, result=Result.QUARANTINED)
-            for one in lease.functions
+            judged.get(saved.address) or FunctionOutcome(function=saved.address, result=Result.QUARANTINED)
+            for saved in lease.functions
         ),
     )
 
@@ -139,7 +139,7 @@ async def _close_slots(
         if slot.port in down:
             return _keep_down(slot, topology)
         behind = {function.address for function in topology.below(slot.port)} - answered_for
-        saved = tuple(one for one in functions if one.address in behind)
+        saved = tuple(function for function in functions if function.address in behind)
         return close_slot(slot, saved, topology, accept=lease.accept, firmware_owned=lease.firmware_owned)
 
     def depth(slot: SavedSlot) -> int:
@@ -148,7 +148,7 @@ async def _close_slots(
     for _, alike in groupby(sorted(slots, key=depth, reverse=True), depth):
         level = tuple(alike)
         unmasked = await in_step(*map(closing, level))
-        closed |= {slot.port: one for slot, one in zip(level, unmasked, strict=True)}
+        closed |= {slot.port: result for slot, result in zip(level, unmasked, strict=True)}
         shared = (slot for slot in level if slot.services and slot.port not in down)
         answered_for |= {function.address for slot in shared for function in topology.below(slot.port)}
     return closed
@@ -209,7 +209,7 @@ async def close_slot(
             return _closed(row, rounds, cleared)
         if row.verdict is not Closing.CLEAR:
             break
-        provoked = () if firmware_owned else (port.address, *(one.address for one in saved))
+        provoked = () if firmware_owned else (port.address, *(function.address for function in saved))
         await _clear(port, latched, provoked, topology)
         rounds, cleared = rounds + 1, cleared | latched
     changed = findings if row.verdict is Closing.LEAVE else ()
@@ -268,7 +268,7 @@ def _forget(slot: SavedSlot, findings: tuple[Finding, ...]) -> tuple[Operation, 
 
     It takes a card that it knows for the one that is there, and over one that has gone it does not find the next.
     """
-    gone = (one.function for one in findings if not one.same) if slot.services else ()
+    gone = (finding.function for finding in findings if not finding.same) if slot.services else ()
     return tuple(Operation(verb=Verb.FORGET, function=function) for function in gone)
 
 

@@ -62,7 +62,7 @@ async def mark_degraded(
         port = topology.port_above(outcome.function)
         return outcome.result is Result.RECOVERED and port is not None and port.address in lesser
 
-    return tuple(msgspec.structs.replace(one, degraded=True) if is_degraded(one) else one for one in outcomes)
+    return tuple(msgspec.structs.replace(found, degraded=True) if is_degraded(found) else found for found in outcomes)
 
 
 async def regain(port: Function, before: SavedLink, bounds: Bounds) -> PortState:

@@ -24,7 +24,7 @@ async def settle_errors(targets: tuple[Target, ...], *, rp_pio: tuple[Function, 
 
     `rp_pio` are those root ports among them that log RP PIO errors.
     """
-    groups = [[read(one.function, register) for register in aer_registers(one.function)] for one in targets]
+    groups = [[read(device.function, register) for register in aer_registers(device.function)] for device in targets]
     *held, latched = await ask_each((*groups, [read(port, reg.RP_PIO_STATUS) for port in rp_pio]))
     clears: list[Operation] = []
     for target, values in zip(targets, held, strict=True):

@@ -96,7 +96,7 @@ def _without(lease: Lease, ports: tuple[Address, ...], topology: Topology) -> Le
 def _targets(lease: Lease, topology: Topology) -> dict[Address, Target]:
     """Return what the lease has saved, of all functions that the topology still has."""
     slots = {slot.port: slot for slot in lease.slots}
-    muted = {one.function: one for one in lease.quiet}
+    muted = {saved.function: saved for saved in lease.quiet}
     return {
         saved.address: Target(
             function,
@@ -194,7 +194,7 @@ class _Walk:
         targets = tuple(self._targets[child.address] for child in children if child.address in self._targets)
         state, same = await self._in_turn(bridge.address, port, targets)
         if state is PortState.UP:
-            below = (self._below(one.function, port) for one in same if one.function.kind.is_bridge)
+            below = (self._below(target.function, port) for target in same if target.function.kind.is_bridge)
             await in_step(*below)
         return state
 
@@ -205,15 +205,17 @@ class _Walk:
 
         Returns the port's state and those that are the same device. `bus` is the bridge to the bus that they are on.
         """
-        virtual = tuple(one for one in targets if one.function.physical is not None)
-        state, same = await self._await_and_restore(bus, port, tuple(one for one in targets if one not in virtual))
+        virtual = tuple(target for target in targets if target.function.physical is not None)
+        state, same = await self._await_and_restore(
+            bus, port, tuple(target for target in targets if target not in virtual)
+        )
         if state is PortState.UP and virtual:
-            back = {one.saved.address for one in same}
-            for one in virtual:
-                if one.function.physical not in back:
-                    self._lose(one.function, Result.FAILED)
+            back = {target.saved.address for target in same}
+            for target in virtual:
+                if target.function.physical not in back:
+                    self._lose(target.function, Result.FAILED)
             await Pause(timing.RESET_TO_FIRST_CONFIG_S)
-            enabled = tuple(one for one in virtual if one.function.physical in back)
+            enabled = tuple(target for target in virtual if target.function.physical in back)
             state, found = await self._await_and_restore(bus, port, enabled)
             same += found
         return state, same
@@ -227,14 +229,14 @@ class _Walk:
         awaited = await await_ready(bus, port, targets, self._bounds)
         if awaited.state is not PortState.UP:
             return awaited.state, ()
-        for one in awaited.missing:
-            self._lose(one.function, Result.FAILED)
+        for target in awaited.missing:
+            self._lose(target.function, Result.FAILED)
         await self._enter(Step.RESTORE, bus)
-        return PortState.UP, await self._restore(tuple(one for one in targets if one not in awaited.missing))
+        return PortState.UP, await self._restore(tuple(target for target in targets if target not in awaited.missing))
 
     async def _restore(self, targets: tuple[Target, ...]) -> tuple[Target, ...]:
         """Identify all, write to those that are the same device; return these."""
-        findings = await verify((one.saved for one in targets), self._topology, accept=self._lease.accept)
+        findings = await verify((device.saved for device in targets), self._topology, accept=self._lease.accept)
         same = []
         for target, finding in zip(targets, findings, strict=True):
             if finding.same:
@@ -242,7 +244,7 @@ class _Walk:
             else:
                 self._lose(target.function, Result.REPLACED if finding.answers else Result.FAILED)
         await leave_d3(tuple(target for target, _ in same))
-        await restore(tuple([await drop_relocated(one) if finding.accepted else one for one, finding in same]))
+        await restore(tuple([await drop_relocated(device) if finding.accepted else device for device, finding in same]))
         return tuple(target for target, _ in same)
 
     async def _below(self, bridge: Function, port: Function | None) -> None:
@@ -258,12 +260,12 @@ class _Walk:
         A bridge among them leads to the others: it comes first, if it was reset as well. All were reset at once, so the time
         in which they must be ready is one.
         """
-        touched = [one for one in self._targets.values() if not one.function.is_port]
+        touched = [target for target in self._targets.values() if not target.function.is_port]
         began, ready_s = await Pause(0.0), self._bounds.ready_s
         for leads in (True, False):
             left = max(ready_s - (await Pause(0.0) - began), min(ready_s, timing.VENDOR_ID_MAX_S))
             self._bounds = msgspec.structs.replace(self._bounds, ready_s=left)
-            group = tuple(one for one in touched if one.function.kind.is_bridge is leads)
+            group = tuple(target for target in touched if target.function.kind.is_bridge is leads)
             await self._in_turn(self._lease.port, None, group)
 
     def _forget(self, port: Function) -> None:
@@ -293,7 +295,7 @@ class _Walk:
             # While a port is contained its RP PIO log is evidence that has not been read.
             logs = tuple(port for port, view in await self._views() if view.rp_pio and not view.contained)
             await settle_errors(
-                tuple(one for address, one in self._targets.items() if address not in self._lost),
+                tuple(target for address, target in self._targets.items() if address not in self._lost),
                 rp_pio=tuple(port for port in logs if port.address not in self._lost),
             )
         await self._enter(Step.VERIFY, lease.port)
@@ -302,14 +304,15 @@ class _Walk:
         removed = {behind.address for port in empty for behind in self._topology.below(port)}
         removed.update(address for address, result in self._lost.items() if result is Result.REMOVED)
         outcomes = tuple(
-            one.outcome(removed=one.function in removed, given_up=one.function in self._lost) for one in findings
+            finding.outcome(removed=finding.function in removed, given_up=finding.function in self._lost)
+            for finding in findings
         )
         ports = tuple(PortOutcome(port=port, state=state) for port, state in self._ports.items())
         return Verified(outcomes=await mark_degraded(outcomes, lease.links, self._topology), ports=ports)
 
     async def _views(self) -> tuple[tuple[Function, PortView], ...]:
         """Look at all ports of the domain in one step; those that do not answer are left out."""
-        ports = tuple(one.function for one in self._targets.values() if one.function.is_port)
+        ports = tuple(target.function for target in self._targets.values() if target.function.is_port)
         held = await ask_each(port_reads(port) for port in ports)
         views = ((port, port_view(port, values)) for port, values in zip(ports, held, strict=True))
         return tuple((port, view) for port, view in views if view is not None)

@@ -148,25 +148,25 @@ async def verify(
 
     A function that the topology has lost does not answer.
     """
-    asked = [(one, topology.find(one.address)) for one in saved]
-    held = await ask_each(() if function is None else _verify_reads(function, one) for one, function in asked)
+    asked = [(expected, topology.find(expected.address)) for expected in saved]
+    held = await ask_each(() if function is None else _verify_reads(function, expected) for expected, function in asked)
     found = []
-    for (one, function), sent in zip(asked, held, strict=True):
+    for (expected, function), sent in zip(asked, held, strict=True):
         if function is None:
-            found.append(Finding(function=one.address, answers=False))
+            found.append(Finding(function=expected.address, answers=False))
             continue
         count = len(identity_reads(function))
         command = _command_after_reset(*sent[count:])
-        found.append(find(function, one.identity, sent[:count], command, accept=(*accept, *one.accept)))
+        found.append(find(function, expected.identity, sent[:count], command, accept=(*accept, *expected.accept)))
     return tuple(_by_card(found, topology))
 
 
 def _by_card(found: Sequence[Finding], topology: Topology) -> Iterator[Finding]:
     """Yield the findings; where one function of a card shows another serial number, that of all has changed."""
-    others = [topology.get(one.function) for one in found if IdentityField.SERIAL in one.differs]
+    others = [topology.get(sibling.function) for sibling in found if IdentityField.SERIAL in sibling.differs]
     for finding in found:
         may_tell = finding.same and not finding.accepted
-        swapped = may_tell and any(same_device(topology.get(finding.function), one) for one in others)
+        swapped = may_tell and any(same_device(topology.get(finding.function), other) for other in others)
         yield msgspec.structs.replace(finding, differs=_SERIAL) if swapped else finding
 
 

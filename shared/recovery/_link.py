@@ -206,22 +206,22 @@ async def await_ready(bus: Address, port: Function | None, targets: tuple[Target
     waiting, replaced, noted = targets, frozenset[Target](), 0.0
     while True:
         reads = () if port is None else port_reads(port)
-        link, held = await ask_each((reads, [presence_read(one.function) for one in waiting]))
+        link, held = await ask_each((reads, [presence_read(target.function) for target in waiting]))
         state = PortState.UP if port is None else link_state(port, port_view(port, link))
         if state is not PortState.UP:
             return Awaited(state)
         answers = dict(zip(waiting, held, strict=True))
-        waiting = tuple(one for one, value in answers.items() if not is_ready(value))
-        replaced |= {one for one, value in answers.items() if is_ready(value) and _is_another(one, value)}
+        waiting = tuple(target for target, value in answers.items() if not is_ready(value))
+        replaced |= {target for target, value in answers.items() if is_ready(value) and _is_another(target, value)}
         expected = tuple(
-            one for one in waiting if not any(same_device(one.function, other.function) for other in replaced)
+            target for target in waiting if not any(same_device(target.function, other.function) for other in replaced)
         )
         if not expected or wait.over:
             return Awaited(PortState.UP, waiting)
         waiting = expected
         if wait.lasted - noted >= PROGRESS_EVERY:
             noted = wait.lasted
-            names = tuple(one.saved.address for one in waiting)
+            names = tuple(target.saved.address for target in waiting)
             await Note(bus, RecoveryProgress(step=Step.READY, waiting=names, waited_s=round(noted, 3)))
         await wait.go_on()
 

@@ -25,7 +25,7 @@ from ._effects import Do, Pause, ask, modify, read, read_at, write_at
 # (pci_restore_config_dword), and gives up as silently: VERIFY and the driver have the last word.
 RESTORE_TRIES: Final = 3
 _PLAIN_ID, _EXTENDED_ID = 1, 2  # bytes of a capability's id, which comes first
-_IDS: Final = {one.name.lower(): int(one) for one in (*reg.CapabilityId, *reg.ExtendedId)}
+_IDS: Final = {capability.name.lower(): int(capability) for capability in (*reg.CapabilityId, *reg.ExtendedId)}
 # What may be saved of a capability.
 _IN_CAPABILITIES: Final = (
     *reg.RESIZABLE_BAR_CONTROL, *reg.VF_RESIZABLE_BAR_CONTROL, *reg.VC_RESOURCE_CONTROL, *reg.TPH_TAGS_TABLE,
@@ -77,7 +77,7 @@ def _was_in_d0(target: Target) -> bool:
     if not target.function.has(reg.PM_CONTROL):
         return False
     at = target.function.offset(reg.PM_CONTROL)
-    return any(one.offset == at and not one.value & reg.PM_POWER_STATE for one in target.saved.registers)
+    return any(saved.offset == at and not saved.value & reg.PM_POWER_STATE for saved in target.saved.registers)
 
 
 async def drop_relocated(target: Target) -> Target:
@@ -93,7 +93,7 @@ async def drop_relocated(target: Target) -> Target:
         behind = (base for base in ids if base <= register.offset)
         return register.offset < reg.HEADER_SIZE or max(behind, default=0) not in gone
 
-    kept = tuple(one for one in target.saved.registers if stays(one))
+    kept = tuple(saved for saved in target.saved.registers if stays(saved))
     return msgspec.structs.replace(target, saved=msgspec.structs.replace(target.saved, registers=kept))
 
 
@@ -104,7 +104,7 @@ async def restore(targets: tuple[Target, ...]) -> None:
     """
     wanted = tuple((target, register) for target in targets for register in _restorable(target))
     for _ in range(RESTORE_TRIES):
-        held = await ask(read_at(one.saved.address, register.offset, register.width) for one, register in wanted)
+        held = await ask(read_at(target.saved.address, register.offset, register.width) for target, register in wanted)
         found = (_correction(target, register, now) for (target, register), now in zip(wanted, held, strict=True))
         writes = tuple(write for write in found if write is not None)
         if not writes:
@@ -115,9 +115,9 @@ async def restore(targets: tuple[Target, ...]) -> None:
 def _restorable(target: Target) -> tuple[SavedRegister, ...]:
     """Return the saved registers that this lease may write."""
     return tuple(
-        one
-        for one in target.saved.registers
-        if not (target.firmware_owned and is_error_register(target.function, one.offset, one.width))
+        saved
+        for saved in target.saved.registers
+        if not (target.firmware_owned and is_error_register(target.function, saved.offset, saved.width))
     )
 
 

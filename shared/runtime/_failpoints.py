@@ -67,7 +67,7 @@ def declare(names: Iterable[str]) -> None:
 def failpoints(service: str) -> frozenset[str]:
     """Return every failpoint of a service: its facts by name, those with a step or state also with that, and more."""
     facts = {str(what) for what in What if service in recorders(what)}
-    detailed = {f"{what}.{one}" for what, (_, values) in _DETAILS.items() if what in facts for one in values}
+    detailed = {f"{what}.{value}" for what, (_, values) in _DETAILS.items() if what in facts for value in values}
     return frozenset(facts | detailed | _declared)
 
 
@@ -81,7 +81,7 @@ def fact_recorded(what: What, data: Mapping[str, Any]) -> None:
 
 def arm(text: str, known: Collection[str]) -> None:
     """Arm what the setting names. Raises FailpointError, and has armed nothing, where it is wrong."""
-    found = dict(_parsed(one.strip()) for one in text.split(",") if one.strip())
+    found = dict(_parsed(part.strip()) for part in text.split(",") if part.strip())
     for name in found:
         if name not in known:
             raise FailpointError(f"there is no failpoint {name!r}; this process has: {', '.join(sorted(known))}")

@@ -13,8 +13,8 @@ async def first_of(*awaited: Coroutine[Any, Any, Any] | asyncio.Future[Any], tim
     What is given as a coroutine (`event.wait()`) is ended then. A task or future is the caller's: it goes on, and is
     asked by `done()` whether it was the first.
     """
-    own = [asyncio.create_task(one) for one in awaited if not isinstance(one, asyncio.Future)]
-    given = [one for one in awaited if isinstance(one, asyncio.Future)]
+    own = [asyncio.create_task(work) for work in awaited if not isinstance(work, asyncio.Future)]
+    given = [work for work in awaited if isinstance(work, asyncio.Future)]
     try:
         await asyncio.wait([*own, *given], timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
     finally:

@@ -41,7 +41,7 @@ PLANS: Final[dict[Cause, RecoveryPlan]] = {
 ERRORS: Final = tuple(cause for cause in PLANS if cause is not Cause.LIFT)  # what finders may ask to recover
 
 # How a function is reset where no method is named: by whether the host has a kernel of its own.
-_ORDER: Final = {True: tuple(ResetMethod), False: tuple(one for one in ResetMethod if one is not ResetMethod.KERNEL)}
+_ORDER: Final = {True: tuple(ResetMethod), False: tuple(way for way in ResetMethod if way is not ResetMethod.KERNEL)}
 _CLASS_SHIFT: Final = 8
 _HOST_BRIDGE: Final = 0x0600  # base class and sub-class (PCI Code and ID Assignment 1.7)
 
@@ -60,7 +60,7 @@ class ChosenReset(msgspec.Struct, frozen=True):
     @property
     def reach(self) -> Reach:
         """What is reset in the function itself leaves the link up and masks nothing (P1)."""
-        return Reach.NOTHING if any(one.address == self.at for one in self.hits) else Reach.RESET
+        return Reach.NOTHING if any(function.address == self.at for function in self.hits) else Reach.RESET
 
     def planned(self, function: Address, port: Address, topology: Topology) -> Planned:
         """Say what would happen under a lease on `port`."""
@@ -69,8 +69,8 @@ class ChosenReset(msgspec.Struct, frozen=True):
             function=function,
             method=self.method,
             port=self.at,
-            hits=tuple(one.address for one in self.hits),
-            beyond=tuple(one.address for one in self.beyond),
+            hits=tuple(hit.address for hit in self.hits),
+            beyond=tuple(other.address for other in self.beyond),
             masked=tuple(slot.address for slot in masked),
         )
 

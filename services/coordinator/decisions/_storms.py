@@ -53,10 +53,10 @@ def ports_to_retry(verified: Verified, lease: Lease, topology: Topology) -> tupl
     if lease.reach is not Reach.RESET:
         return ()
     found = {
-        one.port
-        for one in verified.ports
-        if one.port not in lease.quarantined
-        and TABLE.judge(PortResult(one.state, _behind(one.port, verified, lease, topology))).verdict
+        checked.port
+        for checked in verified.ports
+        if checked.port not in lease.quarantined
+        and TABLE.judge(PortResult(checked.state, _behind(checked.port, verified, lease, topology))).verdict
     }
     return tuple(
         sorted(port for port in found if not any(bridge.address in found for bridge in topology.ancestors(port)))
@@ -65,7 +65,7 @@ def ports_to_retry(verified: Verified, lease: Lease, topology: Topology) -> tupl
 
 def _behind(port: Address, verified: Verified, lease: Lease, topology: Topology) -> Behind:
     covered = {saved.address for saved in lease.functions}
-    results = {verified.result(one.address) for one in topology.children(port) if one.address in covered}
+    results = {verified.result(child.address) for child in topology.children(port) if child.address in covered}
     if not results:
         return Behind.UNKNOWN
     if Result.RECOVERED in results:

@@ -79,13 +79,13 @@ VERDICTS: Final = Table(
 
 def verdicts(outcomes: Iterable[FunctionOutcome], record: RecoveryRecord) -> dict[str, Verdict]:
     """Return what became of every function: the hardware's outcome first, then what its driver says."""
-    return {str(one.function): VERDICTS.judge(_story(one, record)).verdict for one in outcomes}
+    return {str(outcome.function): VERDICTS.judge(_story(outcome, record)).verdict for outcome in outcomes}
 
 
 def rebound(record: RecoveryRecord) -> tuple[Address, ...]:
     """Return the functions whose drivers were taken off, and are bound again."""
     bound = {*record.votes(DriverStep.BIND), *record.votes(DriverStep.RESET_DONE)}
-    return tuple(sorted(one for one in bound if _binding(one, record) is Binding.AGAIN))
+    return tuple(sorted(function for function in bound if _binding(function, record) is Binding.AGAIN))
 
 
 def _story(outcome: FunctionOutcome, record: RecoveryRecord) -> FunctionStory:

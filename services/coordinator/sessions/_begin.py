@@ -83,8 +83,8 @@ async def adopt(sessions: SessionRegistry, lease: Lease) -> None:
     left = (record,) if inside is None else (msgspec.structs.replace(record, step=HELD), inside)
     await sessions.refresh_topology()  # of the lease's functions, some may have gone since it was opened
     handle = await sessions.fabric.adopt(lease.id)
-    for one in left:
-        go_on(sessions, handle, one, RecoveryProgress(taken_over=True, step=one.step))
+    for unfinished in left:
+        go_on(sessions, handle, unfinished, RecoveryProgress(taken_over=True, step=unfinished.step))
 
 
 async def _reset_inside(sessions: SessionRegistry, lease: Lease) -> RecoveryRecord | None:
@@ -166,9 +166,9 @@ class ForcedClose(LeaseSession):
         left = {function for begun, ended in _PAIRS for function in self.have_heard(begun) - self.votes(ended).keys()}
         await super().conclude(
             [
-                FunctionOutcome(function=one.function, result=Result.FAILED)
-                if one.result is Result.RECOVERED and one.function in left
-                else one
-                for one in outcomes
+                FunctionOutcome(function=outcome.function, result=Result.FAILED)
+                if outcome.result is Result.RECOVERED and outcome.function in left
+                else outcome
+                for outcome in outcomes
             ]
         )

@@ -67,7 +67,7 @@ class HoldSession(LeaseSession):
             self.waiting = False
         async with self.inside:  # a reset inside the hold ends first: it owes the hardware its own roll forward
             verified = await self.roll_forward(link_s=timing.HELD_LINK_MAX_S)
-        await self.end_callbacks([one for one in self.functions if verified.result(one) is Result.RECOVERED])
+        await self.end_callbacks([back for back in self.functions if verified.result(back) is Result.RECOVERED])
 
     async def _await_end(self) -> None:
         """Return when the client has released the hold; or is refused, and has been silent for so long that it must be dead."""
@@ -87,7 +87,7 @@ class HoldSession(LeaseSession):
     async def _client_silent_s(self) -> float:
         """Ask the fabric, which hears the client."""
         listed = await self.fabric.leases(self.port)
-        found = next((one.client_silent_s for one in listed.leases if one.id == self.handle.id), None)
+        found = next((lease.client_silent_s for lease in listed.leases if lease.id == self.handle.id), None)
         if found is None:  # the lease has ended: the next beat will tell
             self.handle.doubted.set()
             await self.handle.lost.wait()
@@ -124,7 +124,7 @@ class ResetSession(LeaseSession):
                 except RefusedError as refused:
                     self.record(RecoveryProgress(step=self.journal.record.step, why=str(refused)))
                     failed = self._hits(self._chosen())
-                    self._outcomes = tuple(FunctionOutcome(function=one, result=Result.FAILED) for one in failed)
+                    self._outcomes = tuple(FunctionOutcome(function=lost, result=Result.FAILED) for lost in failed)
                 else:
                     await self.owe(reset_prepare=())  # the lease goes on, and would end it once more
             await self.conclude(self._outcomes)
@@ -152,14 +152,14 @@ class ResetSession(LeaseSession):
                 await self.reset((chosen.at,), chosen.method)
         verified = await self.roll_forward()
         self._outcomes = verified.outcomes
-        here = [one for one in self.functions if verified.result(one) is Result.RECOVERED]
+        here = [function for function in self.functions if verified.result(function) is Result.RECOVERED]
         await self.enter(DriverStep.RESET_DONE)
         if self.inside is None:
             await self.end_callbacks(here)
         else:
             await self.end(DriverStep.RESET_PREPARE, DriverStep.RESET_DONE, here)
         told = {*hits, *self.have_heard(DriverStep.RESET_PREPARE, DriverStep.ERROR_DETECTED)}
-        await self.give_up(one for one in self.functions if one in told and one not in here)
+        await self.give_up(function for function in self.functions if function in told and function not in here)
 
     def _chosen(self) -> ChosenReset | None:
         """Return what the record names; None where it cannot be chosen any more. It was possible, and allowed."""
@@ -173,4 +173,4 @@ class ResetSession(LeaseSession):
     def _hits(self, chosen: ChosenReset | None) -> tuple[Address, ...]:
         """Return the functions that the method hits: their drivers prepare for it."""
         hit = () if chosen is None else tuple(function.address for function in chosen.hits)
-        return tuple(one for one in self.functions if one in hit)
+        return tuple(function for function in self.functions if function in hit)

@@ -222,7 +222,7 @@ class RecoverySession(LeaseSession):
         await self._widen()
         wanted = self.journal.record.quarantine
         self._verified = await self.roll_forward()
-        held = tuple(one.port for one in self._verified.ports if one.state is PortState.HELD_DOWN)
+        held = tuple(checked.port for checked in self._verified.ports if checked.state is PortState.HELD_DOWN)
         for address in wanted:
             if address not in held:
                 self.record(RecoveryProgress(step=Step.QUARANTINE, skipped="nothing holds it down"), address)
@@ -248,10 +248,10 @@ class RecoverySession(LeaseSession):
         await self.end(DriverStep.RESET_PREPARE, DriverStep.RESET_DONE, here)
         record = self.journal.record
         bound_again = record.votes(DriverStep.BIND).keys() - set(record.details.unanswered)
-        given_up = {one for one in here if gave_up(one, record)} - bound_again
-        await self.give_up((*self._lost(), *(one for one in here if one in given_up)))
+        given_up = {function for function in here if gave_up(function, record)} - bound_again
+        await self.give_up((*self._lost(), *(function for function in here if function in given_up)))
         without = {*given_up, *bound_again, *self._that_voted(Vote.NO_HANDLER)}
-        await self.call_drivers(DriverStep.RESUME, (one for one in here if one not in without))
+        await self.call_drivers(DriverStep.RESUME, (function for function in here if function not in without))
 
     # --- Which functions are meant ---
 
@@ -269,7 +269,7 @@ class RecoverySession(LeaseSession):
     def _that_voted(self, vote: Vote) -> tuple[Address, ...]:
         """Return the functions whose drivers have answered error_detected so."""
         votes = self.votes(DriverStep.ERROR_DETECTED)
-        return tuple(one for one in self.functions if votes.get(one) is vote)
+        return tuple(function for function in self.functions if votes.get(function) is vote)
 
     def _here(self) -> tuple[Address, ...]:
         """Return the functions that answer as the devices that they were.
@@ -281,12 +281,12 @@ class RecoverySession(LeaseSession):
         if self._reset and not self._resettable:
             return ()
         told_lost = self.votes(Channel.PERM_FAILURE)
-        back = (one for one in self.functions if self._verified.result(one) is Result.RECOVERED)
-        return tuple(one for one in back if one not in told_lost)
+        back = (function for function in self.functions if self._verified.result(function) is Result.RECOVERED)
+        return tuple(function for function in back if function not in told_lost)
 
     def _lost(self) -> tuple[Address, ...]:
         here = frozenset(self._here())
-        return tuple(one for one in self.functions if one not in here)
+        return tuple(function for function in self.functions if function not in here)
 
 
 def _blocker(refused: Refused) -> str | None:

@@ -105,7 +105,7 @@ class SessionRegistry(HostState):
     async def stop_absorbed(self, absorbed: Collection[str], heir: LeaseHandle) -> None:
         """Stop all sessions under absorbed leases, and close their journals: what they owed is the heir's."""
         # All of them now: one whose next beat is refused ends by itself while we wait for something else.
-        for session in [one for one, _ in self._running.values() if one.handle.id in absorbed]:
+        for session in [running for running, _ in self._running.values() if running.handle.id in absorbed]:
             await self.stop(session)
             session.record(RecoveryClosed(absorbed_by=heir.id, verdicts={}))
             if heir.lease.drivers is None:  # the fabric is of an earlier release: it keeps no debts to drivers

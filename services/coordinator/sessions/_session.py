@@ -199,8 +199,8 @@ class LeaseSession(ABC):
         """Journal and record what became of every function."""
         self.finished = True
         found = verdicts(outcomes, self.journal.record)
-        slower = (str(one.function) for one in outcomes if one.degraded)
-        degraded = tuple(one for one in slower if found[one] in {Verdict.KEPT, Verdict.REBOUND})
+        slower = (str(outcome.function) for outcome in outcomes if outcome.degraded)
+        degraded = tuple(function for function in slower if found[function] in {Verdict.KEPT, Verdict.REBOUND})
         took = round(asyncio.get_running_loop().time() - self._began, 3)
         self.journal.detail(took_s=took)
         await self.journal.close(RecoveryClosed(verdicts=found, degraded=degraded, took_s=took))
@@ -227,7 +227,7 @@ class LeaseSession(ABC):
         `link_s`: where a link may take longer than usual.
         """
         verified = await self._roll(errors_only=errors_only, link_s=link_s)
-        is_away = any(one.port == self.port and one.state is PortState.NO_ANSWER for one in verified.ports)
+        is_away = any(checked.port == self.port and checked.state is PortState.NO_ANSWER for checked in verified.ports)
         if not is_away or self.journal.record.broken is not None:
             return verified
         self.record(RecoveryProgress(step=Step.RELEASE, waiting=(self.port,), why=_NO_ANSWER))
@@ -272,10 +272,10 @@ class LeaseSession(ABC):
         ]
 
         async def hear(votes: Sequence[RecoveryVote]) -> None:
-            for one in votes:
-                self.journal.vote(key, one.function, one.vote, answered=one.answered)
-                self.record(msgspec.structs.replace(one, step=key), one.function)
-            if any(not one.answered or one.took_s > SLOW_DRIVER_S for one in votes):
+            for vote in votes:
+                self.journal.vote(key, vote.function, vote.vote, answered=vote.answered)
+                self.record(msgspec.structs.replace(vote, step=key), vote.function)
+            if any(not vote.answered or vote.took_s > SLOW_DRIVER_S for vote in votes):
                 await self.journal.save()  # others are asked again by a successor, and answer at once
 
         def waiting(awaited: tuple[Address, ...], waited_s: float) -> None:
@@ -311,11 +311,11 @@ class LeaseSession(ABC):
 
     def have_heard(self, *steps: str) -> frozenset[Address]:
         """Return the functions whose drivers may have heard one of these callbacks, under this lease or one before it."""
-        return frozenset(one for step in steps for one in (*self.votes(step), *getattr(self.handle.drivers, step)))
+        return frozenset(told for step in steps for told in (*self.votes(step), *getattr(self.handle.drivers, step)))
 
     async def end(self, begun: DriverStep, ended: DriverStep, functions: Iterable[Address]) -> None:
         """End a callback for the drivers that have heard it."""
-        await self.call_drivers(ended, [one for one in functions if one in self.have_heard(begun)])
+        await self.call_drivers(ended, [function for function in functions if function in self.have_heard(begun)])
 
     async def tell_of_reset(self, functions: Collection[Address]) -> None:
         """Call slot_reset. Drivers that cannot hear it are bound again, and so are those that were taken off before.
@@ -323,19 +323,19 @@ class LeaseSession(ABC):
         These are taken off once more: whoever was about to do it may have died before.
         """
         off = self.have_heard(DriverStep.UNBIND)
-        await self.call_drivers(DriverStep.SLOT_RESET, [one for one in functions if one not in off])
+        await self.call_drivers(DriverStep.SLOT_RESET, [function for function in functions if function not in off])
         heard = self.votes(DriverStep.SLOT_RESET)
-        off |= {one for one in functions if heard.get(one) is Vote.NO_HANDLER}
-        await self.call_drivers(DriverStep.UNBIND, [one for one in functions if one in off])
+        off |= {function for function in functions if heard.get(function) is Vote.NO_HANDLER}
+        await self.call_drivers(DriverStep.UNBIND, [function for function in functions if function in off])
         await self.end(DriverStep.UNBIND, DriverStep.BIND, functions)
 
     async def end_callbacks(self, functions: Collection[Address]) -> None:
         """End what drivers await, whoever began it, in a session that is no recovery itself."""
-        frozen = [one for one in functions if one in self.have_heard(DriverStep.ERROR_DETECTED)]
+        frozen = [function for function in functions if function in self.have_heard(DriverStep.ERROR_DETECTED)]
         await self.tell_of_reset(frozen)
         await self.end(DriverStep.UNBIND, DriverStep.BIND, functions)
         await self.end(DriverStep.RESET_PREPARE, DriverStep.RESET_DONE, functions)
-        await self.call_drivers(DriverStep.RESUME, [one for one in frozen if one not in self.votes(DriverStep.BIND)])
+        await self.call_drivers(DriverStep.RESUME, [back for back in frozen if back not in self.votes(DriverStep.BIND)])
 
     async def give_up(self, functions: Iterable[Address]) -> None:
         """Tell drivers that their device is lost."""

@@ -89,6 +89,6 @@ def only_reports(function: Function, operation: Operation) -> bool:
     if touched.mask:
         return not touched.mask & ~int(reg.SLOT_MASKED)
     return any(
-        function.has(one) and operation.offset == function.offset(one) and operation.width == one.width
-        for one in _REPORTING
+        function.has(register) and operation.offset == function.offset(register) and operation.width == register.width
+        for register in _REPORTING
     )

@@ -45,42 +45,44 @@ class Registers:
         for together in _steps(operations, topology):
             first = together[0]
             if first.verb is Verb.READ:
-                values += await self.read_all(Span(one.function, one.offset, one.width) for one in together)
+                values += await self.read_all(Span(access.function, access.offset, access.width) for access in together)
             elif first.verb in OF_THE_KERNEL:
                 values += await asyncio.gather(*map(self._ask_kernel, together))
             else:
-                values += await self._write([(topology.get(one.function), one) for one in together])
+                values += await self._write([(topology.get(access.function), access) for access in together])
         return values_of(values)
 
     async def _write(self, writes: Sequence[tuple[Function, Operation]]) -> list[int | None]:
         """Write to different registers. Return what was handed to the hardware, which may drop it; None where nothing answers."""
         functions = tuple({function.address: function for function, _ in writes}.values())
-        for slot in {one.address: one for one, write in writes if writes_slot_control(one, write)}.values():
+        for slot in {port.address: port for port, write in writes if writes_slot_control(port, write)}.values():
             await self._await_completion(slot)
-        presence = (Span(one.address, one.presence.offset, one.presence.width) for one in functions)
-        held = await self.read_all((*presence, *(Span(one.function, one.offset, one.width) for _, one in writes)))
-        there = {one.address for one, answer in zip(functions, held, strict=False) if answer is not None}
+        presence = (Span(function.address, function.presence.offset, function.presence.width) for function in functions)
+        held = await self.read_all(
+            (*presence, *(Span(write.function, write.offset, write.width) for _, write in writes))
+        )
+        there = {function.address for function, answer in zip(functions, held, strict=False) if answer is not None}
         values = [
-            _value_to_write(function, one, before) if function.address in there else None
-            for (function, one), before in zip(writes, held[len(functions) :], strict=True)
+            _value_to_write(function, write, before) if function.address in there else None
+            for (function, write), before in zip(writes, held[len(functions) :], strict=True)
         ]
         done = [
-            Write(one.function, one.offset, value.to_bytes(one.width, "little"))
-            for (_, one), value in zip(writes, values, strict=True)
+            Write(write.function, write.offset, value.to_bytes(write.width, "little"))
+            for (_, write), value in zip(writes, values, strict=True)
             if value is not None
         ]
         if done:
             await self._hardware.write(*done)
-        await self._note_commands([(function, one) for function, one in writes if function.address in there])
+        await self._note_commands([(function, write) for function, write in writes if function.address in there])
         return values
 
     async def _note_commands(self, writes: Sequence[tuple[Function, Operation]]) -> None:
         """Note the commands that ports have been given, and clear the completions that a cleared event may have hidden."""
-        for slot in {one.address: one for one, write in writes if writes_slot_control(one, write)}.values():
+        for slot in {port.address: port for port, write in writes if writes_slot_control(port, write)}.values():
             if _reports_completion(slot):
                 self._met.add(slot.address)
                 self._commanded[slot.address] = asyncio.get_running_loop().time()
-        for slot in {one.address: one for one, write in writes if clears_slot_events(one, write)}.values():
+        for slot in {port.address: port for port, write in writes if clears_slot_events(port, write)}.values():
             await self.complete(slot)
 
     async def _ask_kernel(self, operation: Operation) -> int | None:
@@ -133,11 +135,11 @@ class Registers:
 
         Any other driver is taken off its function before, or told. The bench has no such memory.
         """
-        bridges = () if self._hardware.kernel is None else (one for one in images if _is_bridge(images[one]))
-        tables = {one: table for one in bridges if (table := msi_x_table(images[one])) is not None}
-        spans = (Span(one, registers.CONFIG_SPACE_SIZE, table.size) for one, table in tables.items())
+        bridges = () if self._hardware.kernel is None else (at for at in images if _is_bridge(images[at]))
+        tables = {bridge: table for bridge in bridges if (table := msi_x_table(images[bridge])) is not None}
+        spans = (Span(bridge, registers.CONFIG_SPACE_SIZE, table.size) for bridge, table in tables.items())
         found = await self._hardware.read(*spans) if tables else ()
-        return {**images, **{one: images[one] + table for one, table in zip(tables, found, strict=True)}}
+        return {**images, **{bridge: images[bridge] + table for bridge, table in zip(tables, found, strict=True)}}
 
     async def latching(self, port: Function, services: Sequence[str]) -> tuple[str, ...]:
         """Leave out the services whose own status is clear, as the handlers that share a vector do.
@@ -145,7 +147,7 @@ class Registers:
         No answer does not say that it is (P9).
         """
         asked = {service: STATUS[service] for service in services if service in STATUS}
-        held = await self.read_all(Span(port.address, port.offset(one), one.width) for one in asked.values())
+        held = await self.read_all(Span(port.address, port.offset(status), status.width) for status in asked.values())
         clear = {
             service
             for (service, register), status in zip(asked.items(), held, strict=True)
@@ -197,11 +199,11 @@ def _steps(operations: Iterable[Operation], topology: Topology) -> Iterator[list
     Writes to several functions go together only where none of them can reach another function.
     """
     step: list[Operation] = []
-    for one in operations:
-        if step and not _joins(one, step, topology):
+    for operation in operations:
+        if step and not _joins(operation, step, topology):
             yield step
             step = []
-        step.append(one)
+        step.append(operation)
     if step:
         yield step
 
@@ -211,16 +213,16 @@ def _joins(operation: Operation, step: Sequence[Operation], topology: Topology) 
         return step[0].verb is Verb.READ
     if operation.verb in _OF_DRIVERS:
         return operation.verb is step[0].verb and not any(
-            operation.function in topology.path(one.function) or one.function in topology.path(operation.function)
-            for one in step
+            operation.function in topology.path(other.function) or other.function in topology.path(operation.function)
+            for other in step
         )
     if not {operation.verb, step[0].verb} <= WRITES:
         return False
     place = operation.function, operation.offset // _DOUBLEWORD
-    if place in ((one.function, one.offset // _DOUBLEWORD) for one in step):
+    if place in ((other.function, other.offset // _DOUBLEWORD) for other in step):
         return False
-    return all(one.function == operation.function for one in step) or all(
-        only_reports(topology.get(one.function), one) for one in (*step, operation)
+    return all(other.function == operation.function for other in step) or all(
+        only_reports(topology.get(access.function), access) for access in (*step, operation)
     )
 
 

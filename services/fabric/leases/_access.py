@@ -47,7 +47,7 @@ async def access(
     """Do the operations in their order. Return a value for each, and the snapshots that they renewed."""
     renewed: dict[Address, Snapshot] = {}
     got: list[int | None] = []
-    for enumerates, several in groupby(operations, lambda one: one.verb is Verb.ENUMERATE):
+    for enumerates, several in groupby(operations, lambda asked: asked.verb is Verb.ENUMERATE):
         together = tuple(several)
         if enumerates:
             for operation in together:
@@ -60,7 +60,7 @@ async def access(
             known = renewed.get(operation.function) or book.snapshot(operation.function)
             if operation.verb in WRITES and value is not None and known is not None:
                 renewed[operation.function] = _renewed(known, operation, value, lease)
-    return tuple(got), tuple(one for one in renewed.values() if one != book.snapshot(one.function.address))
+    return tuple(got), tuple(newer for newer in renewed.values() if newer != book.snapshot(newer.function.address))
 
 
 async def record_writes(
@@ -71,7 +71,7 @@ async def record_writes(
     masked: tuple[Address, ...] | None,
 ) -> None:
     """Establish the fact of command `n`; `masked` are the slots of a reset, for P1's proof."""
-    done = tuple(Written(**access_fields(one, value)) for one, value in zip(operations, values, strict=True))
+    done = tuple(Written(**access_fields(write, value)) for write, value in zip(operations, values, strict=True))
     await record(LeaseExecuted(n=n, operations=done, masked=masked), lease.port, lease.id, lease.cause)
 
 
@@ -122,7 +122,7 @@ async def _mask_before_reset(book: Book, lease: Lease) -> Refused | tuple[Addres
 def _renewed(known: Snapshot, operation: Operation, value: int, lease: Lease) -> Snapshot:
     address = known.function.address
     keeps = masks(lease, known.function) or address in lease.quarantined
-    quiet = next((one for one in lease.quiet if one.function == address), None)
+    quiet = next((muted for muted in lease.quiet if muted.function == address), None)
     return renew(known, operation, value, keep_enables=keeps, quiet=quiet)
 
 
@@ -146,7 +146,7 @@ async def _enumerate(book: Book, lease: Lease, asked: Operation) -> tuple[int | 
         await _forget_silent(seen, above)
     known = merge(
         _relinked(book.known, bridge, found),
-        tuple(one for one in found if one.function.address in behind),
+        tuple(snapshot for snapshot in found if snapshot.function.address in behind),
         keep=frozenset(),
         forget=before if forgets else frozenset(),
     )
@@ -161,16 +161,16 @@ async def _enumerate(book: Book, lease: Lease, asked: Operation) -> tuple[int | 
 
 async def _forget_silent(seen: Enumeration, above: Function | None) -> None:
     """Have the kernel forget a card that is gone: whoever had it look before the slot was off has found that again."""
-    gone = sorted(one for one in seen.silent if above is not None and above.leads_to(one))
-    await ask(Operation(verb=Verb.FORGET, function=one) for one in gone)
+    gone = sorted(address for address in seen.silent if above is not None and above.leads_to(address))
+    await ask(Operation(verb=Verb.FORGET, function=address) for address in gone)
 
 
 def _relinked(known: tuple[Snapshot, ...], bridge: Address, found: tuple[Snapshot, ...]) -> tuple[Snapshot, ...]:
     """Take the bridge's link as it is now: what another card has negotiated is no loss."""
-    link = next((one.link for one in found if one.function.address == bridge), None)
+    link = next((snapshot.link for snapshot in found if snapshot.function.address == bridge), None)
     if link is None:
         return known
-    return tuple(msgspec.structs.replace(one, link=link) if one.function.address == bridge else one for one in known)
+    return tuple(msgspec.structs.replace(old, link=link) if old.function.address == bridge else old for old in known)
 
 
 async def _believable(book: Book, bridge: Address) -> bool:
@@ -179,7 +179,7 @@ async def _believable(book: Book, bridge: Address) -> bool:
     if book.quarantine_over(bridge) is not None:
         return False
     way = [topology.get(bridge), *topology.ancestors(bridge)]
-    for port in (one for one in way if one.is_port):
+    for port in (above for above in way if above.is_port):
         view = await look_at(port)
         if view is None or view.contained or view.in_reset:
             return False

@@ -52,7 +52,7 @@ def _acknowledgeable(function: Function, *, uncorrectable: bool) -> tuple[reg.Re
     found: tuple[reg.Register, ...] = (reg.DEVICE_STATUS, reg.CORRECTABLE_STATUS)
     found += (reg.UNCORRECTABLE_STATUS,) if uncorrectable else ()
     found += (reg.ROOT_ERROR_STATUS,) if function.kind.receives_errors else ()
-    return tuple(one for one in found if function.has(one))
+    return tuple(register for register in found if function.has(register))
 
 
 def _is_within(operation: Operation, function: Function, register: reg.Register) -> bool:

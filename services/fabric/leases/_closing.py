@@ -92,7 +92,7 @@ async def _hardware_answers(lease: Lease, topology: Topology) -> bool:
     The card that the port was on may be gone: then nothing leads from it to its root port, and any of them tells.
     """
     root = topology.root_port(lease.port)
-    held = await ask(read(one, reg.VENDOR_ID) for one in ((root,) if root else topology) if one.parent is None)
+    held = await ask(read(top, reg.VENDOR_ID) for top in ((root,) if root else topology) if top.parent is None)
     return any(map(answered, held))
 
 
@@ -123,21 +123,21 @@ async def finish_close(book: Book, lease_id: str) -> tuple[CloseReply, Book]:
     for port in holding.quarantine:
         by = held_by(await look_at(topology.get(port))) or "nothing"
         await record(QuarantineEntered(why=holding.why, held_by=by), port, lease.id, lease.cause)
-    down = {one.function for one in closed.outcomes if one.result is Result.QUARANTINED}
+    down = {outcome.function for outcome in closed.outcomes if outcome.result is Result.QUARANTINED}
     retired = LeaseRetired(
         id=lease.id,
         outcomes=closed.outcomes,
         quarantines=tuple(quarantine_of(lease, port, holding.why, topology) for port in holding.quarantine),
         renewed=await _renewed(book, lease, closed),
         answers=await answers(book, lease, closed.outcomes),
-        unpaid=book.owed.only(lambda one: lease.knows(one) and (one in down or lease.holder == FABRIC)),
+        unpaid=book.owed.only(lambda function: lease.knows(function) and (function in down or lease.holder == FABRIC)),
         at=await Now(),
     )
     book = await _owe_slots(book, lease, holding.quarantine)
-    outcomes = {str(one.function): (str(one.result), *one.differs) for one in closed.outcomes}
+    outcomes = {str(outcome.function): (str(outcome.result), *outcome.differs) for outcome in closed.outcomes}
     ended = fact_of(LeaseClosed(outcomes=outcomes), lease.port, lease.id, lease.cause)
     book = await Persist(retired, facts=(ended,))
-    if topology.is_shared and any(one.result is Result.REMOVED for one in closed.outcomes):
+    if topology.is_shared and any(outcome.result is Result.REMOVED for outcome in closed.outcomes):
         # What the kernel has let go of meanwhile was known for the lease alone.
         book = await look_around(book, lease.port) or book
     return Closed(lease=lease.ref, outcomes=closed.outcomes), await answer_firmware(book)
@@ -145,9 +145,9 @@ async def finish_close(book: Book, lease_id: str) -> tuple[CloseReply, Book]:
 
 async def _owe_slots(book: Book, lease: Lease, down: tuple[Address, ...]) -> Book:
     """Write down which slots the kernel does not drive again yet: that may take it long, and outlasts the lease (P2)."""
-    taken = {one.port for one in book.taken}
-    given = [one for one in lease.slots if one.services and one.port not in {*taken, *down, *lease.quarantined}]
-    undriven, busy = await ask(Operation(verb=Verb.UNDRIVEN, function=one.port) for one in given), await AskBusy()
+    taken = {held.port for held in book.taken}
+    given = [saved for saved in lease.slots if saved.services and saved.port not in {*taken, *down, *lease.quarantined}]
+    undriven, busy = await ask(Operation(verb=Verb.UNDRIVEN, function=saved.port) for saved in given), await AskBusy()
     for slot, services in zip(given, undriven, strict=True):
         if slot.port in busy or (answered(services) and services & slot.services):
             book = await Persist(PortTaken(port=slot.port, services=slot.services))
@@ -161,10 +161,10 @@ async def _renewed(book: Book, lease: Lease, closed: LeaseOutcome) -> tuple[Snap
         known = book.snapshot(port)
         if known is not None and known.link != link:
             renewed[port] = msgspec.structs.replace(known, link=link)
-    accepted = {one.function for one in closed.outcomes if _is_accepted(one)}
+    accepted = {outcome.function for outcome in closed.outcomes if _is_accepted(outcome)}
     if accepted:
         seen: Enumeration = await Enumerate(lease.port)
-        for new in (one for one in seen.found if one.function.address in accepted):
+        for new in (snapshot for snapshot in seen.found if snapshot.function.address in accepted):
             known = renewed.get(new.function.address) or book.snapshot(new.function.address)
             renewed[new.function.address] = new if known is None else _accepted(known, new)
     return tuple(renewed.values())
@@ -192,7 +192,7 @@ async def answer_firmware(book: Book) -> Book:
 
 async def notified(book: Book, port: Address) -> None:
     """Answer at once what no lease will answer: a port without an owner, and an answer that did not arrive."""
-    if is_unclaimed(book, port) and all(one.port != port for one in book.answers):
+    if is_unclaimed(book, port) and all(answer.port != port for answer in book.answers):
         await release_disabled(book, port)
         book = await Persist(EdrDecided(answer=unrecovered(port)))
     await answer_firmware(book)

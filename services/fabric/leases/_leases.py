@@ -54,7 +54,7 @@ def holding_of(book: Book, token: int, role: Role) -> Holding | Refused:
         if holding.lease.role is role:
             return holding
         return refuse(Reason.ROLE, f"the token is good only from role {holding.lease.role}", holding.lease.ref)
-    ended = next((one for one in book.ended if one.token == token), None)
+    ended = next((past for past in book.ended if past.token == token), None)
     if ended is None:
         taken = book.taken_from(token)
         how = "the token is not that of an open lease" if taken is None else "the lease was adopted by another holder"
@@ -64,7 +64,7 @@ def holding_of(book: Book, token: int, role: Role) -> Holding | Refused:
 
 def closed_by_holder(book: Book, token: int, role: Role) -> EndedLease | None:
     """Return the lease that the holder of this token has closed itself; None: it is open, or was taken from it."""
-    ended = next((one for one in book.ended if one.token == token), None)
+    ended = next((past for past in book.ended if past.token == token), None)
     return ended if ended is not None and ended.role is role and ended.retired.absorbed_by is None else None
 
 
@@ -79,7 +79,7 @@ def open_by_id(book: Book, lease: str) -> Holding | Refused:
     holding = book.by_id(lease)
     if holding is not None:
         return holding
-    ended = next((one for one in book.ended if one.retired.lease.id == lease), None)
+    ended = next((past for past in book.ended if past.retired.lease.id == lease), None)
     return refuse(Reason.UNKNOWN_LEASE, f"no lease {lease}") if ended is None else _over(ended)
 
 
@@ -146,5 +146,5 @@ async def adopt(book: Book, asked: Adopt, role: Role, *, silent_s: float) -> Ado
 
 def with_debts(book: Book, lease: Lease) -> Lease:
     """Return a lease as it is told: with what is owed to the drivers below it."""
-    below = {one.address for one in lease.functions}
+    below = {saved.address for saved in lease.functions}
     return msgspec.structs.replace(lease, drivers=book.owed.only(below.__contains__))

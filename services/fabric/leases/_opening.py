@@ -66,7 +66,7 @@ async def open_lease(book: Book, asked: Open, role: Role) -> OpenReply:
     if isinstance(reply, Refused):
         return reply
     if reply.lease.rank is Rank.HOLD:
-        for slot in (book.topology.find(one.port) for one in reply.lease.slots if one.services):
+        for slot in (book.topology.find(saved.port) for saved in reply.lease.slots if saved.services):
             if slot is not None and await is_speaking(book, slot):
                 busy = "it is busy with the slot, or a program has a card in it open through VFIO"
                 why = f"the kernel has not let go of {slot.address} yet: {busy}"
@@ -81,9 +81,9 @@ async def _open(book: Book, asked: Open, role: Role) -> OpenReply:
         return refusal
     own = book.by_id(asked.id)
     if own is not None and _WIDTH_OF_REACH[asked.reach] <= _WIDTH_OF_REACH[own.lease.reach]:
-        ended = (one.retired for one in book.ended)
+        ended = (past.retired for past in book.ended)
         lease = await as_drivers_left_it(book, own.lease)
-        return Opened(lease=lease, absorbed=tuple(one.lease.id for one in ended if one.absorbed_by == asked.id))
+        return Opened(lease=lease, absorbed=tuple(past.lease.id for past in ended if past.absorbed_by == asked.id))
     port = own.lease.port if own is not None else topology.lease_address(asked.port)
     rank = own.lease.rank if own is not None else asked.rank
     refusal = await _may_cover(book, asked, role, port, widens=own is not None)
@@ -91,7 +91,7 @@ async def _open(book: Book, asked: Open, role: Role) -> OpenReply:
         return refusal
     if own is None:
         book = await as_set_up_now(book, asked, port)
-    others = tuple(one.lease for one in book.leases if one.lease.id != asked.id)
+    others = tuple(holding.lease for holding in book.leases if holding.lease.id != asked.id)
     admission = admit(port, rank, asked.reach, others, topology, role)
     if admission.waits_for is not None:
         other = admission.waits_for
@@ -100,7 +100,7 @@ async def _open(book: Book, asked: Open, role: Role) -> OpenReply:
     if (refusal := await may_not_interrupt(book, asked, port)) is not None:
         return refusal
     lease = await _lease(book, asked, role, own, admission, port)
-    absorbed = tuple(one.id for one in admission.absorbed)
+    absorbed = tuple(below.id for below in admission.absorbed)
     granted = LeaseGranted(lease=lease, absorbed=absorbed, lifts=port if asked.lifts else None, at=await Now())
     await Persist(granted, facts=_facts_of(granted))
     await mask_all(lease, topology)
@@ -115,7 +115,7 @@ async def mask_all(lease: Lease, topology: Topology) -> None:
             await Do(operations)
     reached = await mask(lease.slots, topology)
     if lease.slots or lease.quiet:
-        quiet = tuple(one.function for one in lease.quiet)
+        quiet = tuple(muted.function for muted in lease.quiet)
         await record(LeaseMasked(slots=as_fact(lease.slots, reached), quiet=quiet), lease.port, lease.id, lease.cause)
 
 
@@ -130,7 +130,7 @@ def _may_open(book: Book, asked: Open, role: Role) -> Refused | None:
     function = book.topology.find(asked.port)
     if function is None:
         return refuse(Reason.UNKNOWN_PORT, f"no function at {asked.port}")
-    ended = next((one for one in book.ended if one.retired.lease.id == asked.id), None)
+    ended = next((past for past in book.ended if past.retired.lease.id == asked.id), None)
     if ended is not None:
         return refuse(Reason.FENCED, f"lease {asked.id} has ended; open another", ended.retired.lease)
     own = book.by_id(asked.id)
@@ -171,11 +171,11 @@ def _legacy(port: Address, leases: Iterable[Lease], lifted: Quarantine | None) -
         slots |= {slot.port: slot for slot in lifted.slots}
         links |= {link.port: link for link in lifted.links}
         owed.append(Debts(link_disabled=(lifted.port,)))  # if that is what held it down: registers say
-    quiet = {one.function: one for lease in before for one in lease.quiet}
+    quiet = {muted.function: muted for lease in before for muted in lease.quiet}
     accept = {
-        one.address: tuple(sorted({*one.accept, *(() if lease.port == port else lease.accept)}))
+        saved.address: tuple(sorted({*saved.accept, *(() if lease.port == port else lease.accept)}))
         for lease in before
-        for one in lease.functions
+        for saved in lease.functions
     }
     return _Legacy(slots=slots, links=links, quiet=quiet, debts=debts.merge(owed), accept=accept)
 
@@ -186,15 +186,15 @@ async def _lease(
     """Return the lease as it will be: what it saves, and what it inherits."""
     topology = book.topology
     lifted = book.quarantine_over(port) if asked.lifts else None
-    quarantines = tuple(one for one in book.quarantines if one != lifted)
+    quarantines = tuple(held for held in book.quarantines if held != lifted)
     quarantined = inside(topology, quarantines, port)
     before = [*admission.absorbed, *([own.lease] if own is not None else [])]
     legacy = _legacy(port, before, lifted)
     domain = reachable(topology, port, quarantined)
     firmware_owned = not handed_over(topology, book.edr, port)
-    slots = tuple(one for one in domain if one.address in legacy.slots)
+    slots = tuple(function for function in domain if function.address in legacy.slots)
     if asked.reach is not Reach.NOTHING:
-        slots = tuple(one for one in domain if one.hotplug_capable)
+        slots = tuple(function for function in domain if function.hotplug_capable)
     inherited = {**legacy.slots, **_speaking(quarantines, quarantined)}
     saved = await save(book, slots, inherited, firmware_owned=firmware_owned, unexplained=asked.unexplained)
     functions = await _functions(book, domain, legacy, masked=frozenset(slot.port for slot in saved))
@@ -211,7 +211,9 @@ async def _lease(
         slots=saved,
         functions=functions,
         links=await _links(book, domain, legacy.links),
-        accept=tuple(sorted({*asked.accept, *(one for lease in before if lease.port == port for one in lease.accept)})),
+        accept=tuple(
+            sorted({*asked.accept, *(field for lease in before if lease.port == port for field in lease.accept)})
+        ),
         quiet=await _quiet(book, asked, port, legacy.quiet),
         quarantined=quarantined,
         firmware_owned=firmware_owned,
@@ -232,7 +234,7 @@ _KEPT_WHEN_WIDENED: Final = ("token", "rank", "role", "cause", "holder", "allowe
 
 def _speaking(quarantines: tuple[Quarantine, ...], quarantined: tuple[Address, ...]) -> dict[Address, SavedSlot]:
     """Return what is saved of the slots of ports that stay in quarantine."""
-    slots = (own_slot(one) for one in quarantines if one.port in quarantined)
+    slots = (own_slot(kept) for kept in quarantines if kept.port in quarantined)
     return {slot.port: slot for slot in slots if slot is not None}
 
 
@@ -241,11 +243,11 @@ async def _functions(
 ) -> tuple[SavedFunction, ...]:
     """Return who is in the domain, what may be restored under the lease, and which errors are logged now."""
     found, shared = [], book.topology.is_shared
-    held = await ask_each([read(one, row) for row in _ERROR_STATUS if one.capabilities.aer] for one in domain)
+    held = await ask_each([read(member, row) for row in _ERROR_STATUS if member.capabilities.aer] for member in domain)
     for function, errors in zip(domain, held, strict=True):
         known = book.snapshot(function.address)
         assert known is not None, "the topology is made of snapshots"
-        uncorrectable, correctable = (one if answered(one) else None for one in errors or (NO_ANSWER, NO_ANSWER))
+        uncorrectable, correctable = (value if answered(value) else None for value in errors or (NO_ANSWER, NO_ANSWER))
         found.append(
             SavedFunction(
                 address=function.address,
@@ -299,5 +301,5 @@ def _facts_of(granted: LeaseGranted) -> tuple[FactRecorded, ...]:
         rank=lease.rank.name.lower(), reach=lease.reach, holder=lease.holder, allowed_s=lease.allowed_s
     )
     lifted = (fact_of(QuarantineLifted(by=lease.holder), lease.port, lease.id, lease.cause),) if granted.lifts else ()
-    absorbed = (fact_of(LeaseAbsorbed(heir=lease.id), lease.port, one, lease.cause) for one in granted.absorbed)
+    absorbed = (fact_of(LeaseAbsorbed(heir=lease.id), lease.port, below, lease.cause) for below in granted.absorbed)
     return (*lifted, fact_of(opened, lease.port, lease.id, lease.cause), *absorbed)

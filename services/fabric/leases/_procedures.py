@@ -103,7 +103,7 @@ def logic_of(lease: Lease, topology: Topology, asked: Procedure) -> Logic[Result
 async def _reset(topology: Topology, asked: ApplyReset) -> ResetApplied:
     targets = {address: topology.find(address) for address in asked.targets}
     if asked.after_s:
-        await wait_for_cards(tuple(one for one in targets.values() if one is not None), asked.after_s)
+        await wait_for_cards(tuple(target for target in targets.values() if target is not None), asked.after_s)
     spared = {}
     for address, function in targets.items():
         why = "it is not there" if function is None else await reset(function, asked.method)

@@ -58,8 +58,8 @@ async def look(book: Book, asked: Look, activity: HolderActivity, now: float) ->
     delays = tuple(Delay(port=port, seconds=seconds) for port, seconds in (await AskBusy()).items() if about(port))
     seen = msgspec.structs.replace(
         known,
-        leases=tuple(msgspec.structs.replace(one, **_NOTHING_SAVED, quiet=()) for one in known.leases),
-        quarantines=tuple(msgspec.structs.replace(one, **_NOTHING_SAVED) for one in known.quarantines),
+        leases=tuple(msgspec.structs.replace(lease, **_NOTHING_SAVED, quiet=()) for lease in known.leases),
+        quarantines=tuple(msgspec.structs.replace(record, **_NOTHING_SAVED) for record in known.quarantines),
         delays=delays or msgspec.UNSET,
     )
     return Observed(values=found.values, concerning=seen)
@@ -70,23 +70,23 @@ def list_leases(book: Book, activity: HolderActivity, now: float, about: Callabl
     unpaid = book.unpaid.only(about)
     return LeaseList(
         leases=tuple(
-            _timed(with_debts(book, one.lease), activity, now) for one in book.leases if about(one.lease.port)
+            _timed(with_debts(book, held.lease), activity, now) for held in book.leases if about(held.lease.port)
         ),
-        retired=tuple(one.retired for one in book.ended if about(one.port)),
-        quarantines=tuple(_aged(one, activity, now) for one in book.quarantines if about(one.port)),
+        retired=tuple(ended.retired for ended in book.ended if about(ended.port)),
+        quarantines=tuple(_aged(record, activity, now) for record in book.quarantines if about(record.port)),
         switched_off=tuple(port for port in book.switched_off if about(port)),
         edr=tuple(port for port in book.edr if about(port)),
         owed=unpaid if unpaid.functions else msgspec.UNSET,
-        ended_s={one.retired.lease.id: now - one.at for one in book.ended if one.at is not None},
+        ended_s={ended.retired.lease.id: now - ended.at for ended in book.ended if ended.at is not None},
     )
 
 
 def concerning(topology: Topology, port: Address) -> Callable[[Address], bool]:
     """Return what picks the ports on the way to `port`, those below it, and those whose error messages it receives."""
     asked = topology.get(port)
-    near = frozenset((*topology.path(port), *(one.address for one in topology.below(port))))
+    near = frozenset((*topology.path(port), *(below.address for below in topology.below(port))))
     if asked.associated:  # an event collector: what reports to it stands beside it
-        return lambda one: one in near or topology.receiver(one) is asked
+        return lambda address: address in near or topology.receiver(address) is asked
     return near.__contains__
 
 
@@ -95,7 +95,7 @@ def covering(book: Book, port: Address | None) -> Callable[[Address], bool]:
     if port is None:
         return lambda _: True
     path = book.topology.path(port)
-    return lambda one: one in path
+    return lambda address: address in path
 
 
 def _timed(lease: Lease, activity: HolderActivity, now: float) -> Lease:

@@ -32,7 +32,7 @@ async def held_back(book: Book, looked_at: Sequence[Function]) -> frozenset[Addr
         if view is None or view.contained or view.disabled or view.in_reset:
             found |= {function.address for function in topology.below(port.address)}
     bridges = tuple(function for function in looked_at if function.secondary)
-    for bridge, bus in zip(bridges, await ask(read(one, SECONDARY_BUS) for one in bridges), strict=True):
+    for bridge, bus in zip(bridges, await ask(read(above, SECONDARY_BUS) for above in bridges), strict=True):
         found |= {function.address for function in topology.below(bridge.address)} if bus == 0 else set()
     return frozenset(found)
 
@@ -45,10 +45,10 @@ def after_enumeration(
     Under a lease that masks or resets, registers hold what the lease has made of them, so the snapshot stands; and so in
     quarantine. Other functions are taken as they are now.
     """
-    missing = {function.address for function in looked_at} - {one.function.address for one in found}
+    missing = {function.address for function in looked_at} - {snapshot.function.address for snapshot in found}
     forgotten = missing - back
     # A port that is gone holds nothing back: what is behind it is gone with it.
-    forgotten |= missing & {below.address for one in forgotten for below in book.topology.below(one)}
+    forgotten |= missing & {below.address for gone in forgotten for below in book.topology.below(gone)}
     covered = frozenset(address for address in back if book.covering(address) or book.quarantine_over(address))
     return merge(book.known, found, keep=covered, forget=frozenset(forgotten))
 
@@ -74,9 +74,9 @@ async def as_set_up_now(book: Book, asked: Open, port: Address) -> Book:
         return book
     domain = {function.address: function for function in book.topology.domain(port)}
     seen = await Enumerate(port)
-    known_here = (one for one in seen.found if one.function.address in domain)
-    same = (one for one in known_here if one.function.identity == domain[one.function.address].identity)
-    found = tuple(msgspec.structs.replace(one, function=domain[one.function.address]) for one in same)
+    known_here = (snapshot for snapshot in seen.found if snapshot.function.address in domain)
+    same = (newer for newer in known_here if newer.function.identity == domain[newer.function.address].identity)
+    found = tuple(msgspec.structs.replace(snapshot, function=domain[snapshot.function.address]) for snapshot in same)
     known = after_enumeration(book, found, frozenset(domain), ())
     return book if known == book.known else await Persist(FunctionsSeen(known=known))
 
@@ -90,9 +90,9 @@ async def as_drivers_left_it(book: Book, lease: Lease) -> Lease:
     if not book.topology.is_shared:
         return lease
     seen: Enumeration = await Enumerate(lease.port)
-    now = {one.function.address: one for one in seen.found}
-    left = (_left(book, one, now) for one in lease.functions)
-    renewed = msgspec.structs.replace(lease, functions=tuple(one for one in left if one is not None))
+    now = {snapshot.function.address: snapshot for snapshot in seen.found}
+    left = (_left(book, saved, now) for saved in lease.functions)
+    renewed = msgspec.structs.replace(lease, functions=tuple(saved for saved in left if saved is not None))
     if renewed != lease:
         await Persist(LeaseGranted(lease=renewed))
     return renewed
@@ -121,8 +121,8 @@ def _without_virtual(function: Function, saved: SavedFunction) -> SavedFunction:
         return saved
     at, enable = function.offset(SRIOV_CONTROL), int(SriovControl.VF_ENABLE)
     registers = (
-        SavedRegister(one.offset, one.width, one.value & ~enable) if one.offset == at else one
-        for one in saved.registers
+        SavedRegister(register.offset, register.width, register.value & ~enable) if register.offset == at else register
+        for register in saved.registers
     )
     return msgspec.structs.replace(saved, registers=tuple(registers))
 
@@ -130,4 +130,4 @@ def _without_virtual(function: Function, saved: SavedFunction) -> SavedFunction:
 def _memory(registers: tuple[SavedRegister, ...]) -> tuple[int, ...]:
     """Return where a function's memory is, and whether it answers there."""
     bits = {COMMAND.offset: int(Command.MEMORY_SPACE)} | {bar.offset: all_ones(bar.width) for bar in BAR}
-    return tuple(one.value & bits[one.offset] for one in registers if one.offset in bits)
+    return tuple(register.value & bits[register.offset] for register in registers if register.offset in bits)

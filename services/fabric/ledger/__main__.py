@@ -84,11 +84,11 @@ def _problems(found: LedgerContents) -> list[str]:
 
 
 def _summary(book: Book) -> dict[str, Any]:
-    leases = [{**to_builtins(one.lease), "token": 0, "closing": one.closing} for one in book.leases]
+    leases = [{**to_builtins(holding.lease), "token": 0, "closing": holding.closing} for holding in book.leases]
     return {
         "leases": leases,
         "quarantines": to_builtins(book.quarantines),
-        "ended": [to_builtins(one.retired) for one in book.ended],
+        "ended": [to_builtins(ended.retired) for ended in book.ended],
         "functions": len(book.known),
         "edr": to_builtins(book.edr),
         "facts_unpublished": len(book.said),
@@ -104,7 +104,7 @@ def _lines(book: Book) -> list[str]:
         lines += [f"  masked {slot.port}: Slot Control enables {slot.enables:#06x} were set" for slot in lease.slots]
         owed = {name: ports for name, ports in to_builtins(lease.debts).items() if ports}
         lines += [f"  owes {name.replace('_', ' ')}: {', '.join(ports)}" for name, ports in owed.items()]
-    lines += [f"quarantine of {one.port} since {one.lease}: {one.why}" for one in book.quarantines]
+    lines += [f"quarantine of {record.port} since {record.lease}: {record.why}" for record in book.quarantines]
     return lines
 
 

@@ -126,7 +126,7 @@ class Book(msgspec.Struct, frozen=True, dict=True):
     @cached_property
     def _places(self) -> dict[Address, int]:
         """Where each function stands in `known`."""
-        return {one.function.address: place for place, one in enumerate(self.known)}
+        return {snapshot.function.address: place for place, snapshot in enumerate(self.known)}
 
     def with_changes(self, **changes: Any) -> Book:
         """Return the book with these fields changed. What is derived goes along while the functions in it are the same."""
@@ -143,11 +143,11 @@ class Book(msgspec.Struct, frozen=True, dict=True):
             return self
         known = list(self.known)
         same = True
-        for one in snapshots:
-            place = self._places.get(one.function.address)
+        for snapshot in snapshots:
+            place = self._places.get(snapshot.function.address)
             if place is not None:
-                same = same and known[place].function is one.function
-                known[place] = one
+                same = same and known[place].function is snapshot.function
+                known[place] = snapshot
         book = self.with_changes(known=tuple(known))
         book.__dict__["_places"] = self._places
         if same:
@@ -156,13 +156,15 @@ class Book(msgspec.Struct, frozen=True, dict=True):
 
     def with_owed(self, lease: Lease, drivers: DriverDebts) -> Book:
         """Return the book in which `drivers` is all that is owed below a lease."""
-        return self.with_changes(owed=self.owed.only(lambda one: not lease.knows(one)) | drivers)
+        return self.with_changes(owed=self.owed.only(lambda function: not lease.knows(function)) | drivers)
 
     @property
     def unpaid(self) -> DriverDebts:
         """What is owed to drivers where no lease has a holder who pays it, nor a quarantine must end before."""
-        paying = [one.lease for one in self.leases if not one.lease.touches_nothing]
-        return self.owed.only(lambda one: not (self.quarantine_over(one) or any(it.knows(one) for it in paying)))
+        paying = [holding.lease for holding in self.leases if not holding.lease.touches_nothing]
+        return self.owed.only(
+            lambda function: not (self.quarantine_over(function) or any(lease.knows(function) for lease in paying))
+        )
 
     def by_id(self, lease: str) -> Holding | None:
         """Return the open lease of this id."""
@@ -174,8 +176,8 @@ class Book(msgspec.Struct, frozen=True, dict=True):
 
     def taken_from(self, token: int) -> LeaseRef | None:
         """Return the lease that was adopted from the holder of this token, as long as it is remembered."""
-        open_now = (one.lease.ref for one in self.leases if token in one.deposed)
-        ended = (one.retired.lease for one in self.ended if token in one.deposed)
+        open_now = (holding.lease.ref for holding in self.leases if token in holding.deposed)
+        ended = (past.retired.lease for past in self.ended if token in past.deposed)
         return next(chain(open_now, ended), None)
 
     def covering(self, function: Address) -> tuple[Lease, ...]:
@@ -188,7 +190,7 @@ class Book(msgspec.Struct, frozen=True, dict=True):
     @property
     def down(self) -> frozenset[Address]:
         """The ports in quarantine."""
-        return frozenset(one.port for one in self.quarantines)
+        return frozenset(record.port for record in self.quarantines)
 
     def quarantine_over(self, function: Address) -> Quarantine | None:
         """Return the highest quarantine that covers `function`: of the port itself, or of one above it."""

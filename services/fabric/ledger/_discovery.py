@@ -28,7 +28,7 @@ def enumeration_of(images: Mapping[Address, bytes]) -> Enumeration:
     vendors = {address: register_in(image, Capabilities(), VENDOR_ID) for address, image in images.items()}
     not_ready = frozenset(address for address, vendor in vendors.items() if vendor == RRS_VENDOR_ID)
     found = discover(images)
-    answering = not_ready | {one.function.address for one in found}
+    answering = not_ready | {snapshot.function.address for snapshot in found}
     return Enumeration(found, not_ready, frozenset(images.keys() - answering))
 
 
@@ -39,7 +39,7 @@ def discover(images: Mapping[Address, bytes]) -> tuple[Snapshot, ...]:
 
 def topology_of(known: Iterable[Snapshot]) -> Topology:
     """Return the tree of the functions known, in address order."""
-    return Topology(tuple(sorted((one.function for one in known), key=lambda function: function.address)))
+    return Topology(tuple(sorted((snapshot.function for snapshot in known), key=lambda function: function.address)))
 
 
 def merge(
@@ -50,15 +50,15 @@ def merge(
     `keep`: functions whose registers are not to be believed now (a lease covers them); what was known of them stays.
     `forget`: functions that are known no longer unless they were found.
     """
-    old = {one.function.address: one for one in before}
-    new = {one.function.address: one for one in found}
-    merged = {address: one for address, one in old.items() if address not in forget}
+    old = {snapshot.function.address: snapshot for snapshot in before}
+    new = {snapshot.function.address: snapshot for snapshot in found}
+    merged = {address: snapshot for address, snapshot in old.items() if address not in forget}
     merged |= {
-        address: _as_set_up(merged.get(address), one)
-        for address, one in new.items()
+        address: _as_set_up(merged.get(address), snapshot)
+        for address, snapshot in new.items()
         if address not in keep or address not in old
     }
-    merged |= {address: one for address, one in old.items() if address in keep}
+    merged |= {address: snapshot for address, snapshot in old.items() if address in keep}
     return tuple(merged[address] for address in sorted(merged))
 
 

@@ -51,13 +51,13 @@ class FunctionsSeen(Message, frozen=True, tag="functions_seen"):
 
     def applied_to(self, book: Book) -> Book:
         """Return the book after this entry."""
-        here = {one.function.address for one in self.known}
-        quarantines = tuple(one for one in book.quarantines if one.port in here)
+        here = {snapshot.function.address for snapshot in self.known}
+        quarantines = tuple(record for record in book.quarantines if record.port in here)
         off = tuple(port for port in book.switched_off if port in here)
-        taken = tuple(one for one in book.taken if one.port in here)
+        taken = tuple(record for record in book.taken if record.port in here)
         new = book.with_changes(known=self.known, quarantines=quarantines, switched_off=off, taken=taken)
         # Another card has another driver, which awaits nothing.
-        return new.with_changes(owed=book.owed.only(lambda one: new.identity(one) == book.identity(one)))
+        return new.with_changes(owed=book.owed.only(lambda function: new.identity(function) == book.identity(function)))
 
 
 class HostSeen(Message, frozen=True, tag="host_seen"):
@@ -77,7 +77,7 @@ class HostSeen(Message, frozen=True, tag="host_seen"):
         leases = book.leases
         if self.boot != book.boot:
             leases = tuple(_lease(it, debts=msgspec.structs.replace(it.lease.debts, link_disabled=())) for it in leases)
-            ended = tuple(msgspec.structs.replace(one, at=None) for one in book.ended)
+            ended = tuple(msgspec.structs.replace(past, at=None) for past in book.ended)
             # A kernel that boots has it all, and so do its drivers.
             book = book.with_changes(ended=ended, taken=(), resets=(), owed=DriverDebts())
         return book.with_changes(leases=leases, **{name: getattr(self, name) for name in HostInfo.__struct_fields__})
@@ -91,7 +91,7 @@ class PortTaken(Message, frozen=True, tag="port_taken"):
 
     def applied_to(self, book: Book) -> Book:
         """Return the book after this entry."""
-        others = tuple(one for one in book.taken if one.port != self.port)
+        others = tuple(taken for taken in book.taken if taken.port != self.port)
         mine = (TakenPort(self.port, self.services),) if self.services else ()
         return book.with_changes(taken=(*others, *mine))
 
@@ -104,7 +104,7 @@ class ResetsTaken(Message, frozen=True, tag="resets_taken"):
 
     def applied_to(self, book: Book) -> Book:
         """Return the book after this entry."""
-        others = tuple(one for one in book.resets if one.port != self.port)
+        others = tuple(taken for taken in book.resets if taken.port != self.port)
         mine = (TakenResets(self.port, self.ways),) if self.ways else ()
         return book.with_changes(resets=(*others, *mine))
 
@@ -123,11 +123,11 @@ class LeaseGranted(Message, frozen=True, tag="lease_granted"):
             book = _retire(book, absorbed, (), self.at, heir=self.lease.id)
         own = book.by_id(self.lease.id)
         taken = Holding(self.lease) if own is None else msgspec.structs.replace(own, lease=self.lease)
-        others = tuple(one for one in book.leases if one.lease.id != self.lease.id)
+        others = tuple(holding for holding in book.leases if holding.lease.id != self.lease.id)
         return book.with_changes(
             minted=max(book.minted, self.lease.token),
             leases=(*others, taken),
-            quarantines=tuple(one for one in book.quarantines if one.port != self.lifts),
+            quarantines=tuple(record for record in book.quarantines if record.port != self.lifts),
         )
 
 
@@ -138,7 +138,7 @@ class LeaseEntry(Message, frozen=True):
 
     def applied_to(self, book: Book) -> Book:
         """Return the book after this entry."""
-        leases = tuple(self._changed(one) if one.lease.id == self.id else one for one in book.leases)
+        leases = tuple(self._changed(holding) if holding.lease.id == self.id else holding for holding in book.leases)
         return book.with_changes(leases=leases)
 
     def _changed(self, holding: Holding) -> Holding:
@@ -326,7 +326,7 @@ class EdrAnswered(Message, frozen=True, tag="edr_answered"):
         """Return the book after this entry."""
         return book.with_changes(
             edr=tuple(port for port in book.edr if port != self.port),
-            answers=tuple(one for one in book.answers if one.port != self.port),
+            answers=tuple(answer for answer in book.answers if answer.port != self.port),
         )
 
 
@@ -356,7 +356,7 @@ def _retire(
     holding = book.by_id(lease)
     if holding is None:
         return book
-    recovered = {one.function for one in outcomes if one.result is Result.RECOVERED}
+    recovered = {outcome.function for outcome in outcomes if outcome.result is Result.RECOVERED}
     ended = EndedLease(
         token=holding.lease.token,
         role=holding.lease.role,
@@ -366,12 +366,12 @@ def _retire(
             outcomes=outcomes,
             absorbed_by=heir,
             accepted=holding.lease.accepts,
-            rebound=tuple(one for one in holding.rebound if one in recovered),
+            rebound=tuple(function for function in holding.rebound if function in recovered),
         ),
         at=at,
         deposed=holding.deposed,
     )
     return book.with_changes(
-        leases=tuple(one for one in book.leases if one.lease.id != lease),
+        leases=tuple(other for other in book.leases if other.lease.id != lease),
         ended=(ended, *book.ended)[:_ENDED_MAX],
     )

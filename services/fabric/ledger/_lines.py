@@ -63,7 +63,7 @@ def entries_of(path: Path, offset: int, line: bytes, version: int) -> tuple[Entr
     body = _body(path, offset, line)
     try:
         several = msgspec.json.decode(body, type=list[msgspec.Raw]) if body.startswith(b"[") else [body]
-        return tuple(decode(migrated(bytes(one), version), Entry) for one in several)
+        return tuple(decode(migrated(bytes(raw), version), Entry) for raw in several)
     except (ProtocolError, msgspec.MsgspecError) as error:
         raise _damage(path, offset, str(error)) from error
 

@@ -72,7 +72,7 @@ STEPS: Final[Mapping[int, Callable[[Plain], Plain]]] = {
 
 def migrated(entry: bytes, version: int) -> bytes:
     """Return an entry that `version` wrote as today's version would write it."""
-    steps = [STEPS[one] for one in sorted(STEPS) if one >= version]
+    steps = [STEPS[since] for since in sorted(STEPS) if since >= version]
     if not steps:
         return entry
     plain = msgspec.json.decode(entry, type=Plain)

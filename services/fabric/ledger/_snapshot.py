@@ -38,7 +38,7 @@ class Snapshot(msgspec.Struct, frozen=True):
     def value_of(self, register: reg.Register, base: int = 0) -> int | None:
         """Return the snapshot's value of a register; None if it is not restorable."""
         at = base + register.offset
-        return next((one.value for one in self.registers if one.offset == at and one.width == register.width), None)
+        return next((kept.value for kept in self.registers if kept.offset == at and kept.width == register.width), None)
 
 
 @lru_cache(maxsize=1024)  # most functions are as they were at the last look
@@ -114,8 +114,8 @@ def as_masked(known: Snapshot, *, shared: bool = False) -> tuple[SavedRegister, 
     if not function.hotplug_capable:
         return known.registers
     found = []
-    for one in known.registers:
-        bits = _bits_at(one.offset, function, _ENABLES)
-        value = one.value & ~(bits | silent) if one.offset == function.offset(reg.SLOT_CONTROL) else one.value | bits
-        found.append(SavedRegister(one.offset, one.width, value))
+    for kept in known.registers:
+        bits = _bits_at(kept.offset, function, _ENABLES)
+        value = kept.value & ~(bits | silent) if kept.offset == function.offset(reg.SLOT_CONTROL) else kept.value | bits
+        found.append(SavedRegister(kept.offset, kept.width, value))
     return tuple(found)

@@ -219,7 +219,7 @@ class NatsBus:
             queue_group=_NOT_A_NAME.sub("-", name),
             metadata={"instance": self._settings.instance, "hosts": ",".join(self._settings.hosts)},
         )
-        urgent = {place: endpoint for one, endpoint in endpoints.items() if (place := twin(one)) is not None}
+        urgent = {place: endpoint for usual, endpoint in endpoints.items() if (place := twin(usual)) is not None}
         with translated(self._client, name):
             service = Service(self._visitors, config)
             try:
@@ -271,7 +271,7 @@ class NatsBus:
             _log.warning("facts not stored at the end", pending=self._outbox.pending)
         await cancel_and_wait(self._storing)
         await self._streams.close()
-        await asyncio.gather(*(one.shut(timeouts.CONNECTION_CLOSED_S) for one in (self._client, self._visitors)))
+        await asyncio.gather(*(client.shut(timeouts.CONNECTION_CLOSED_S) for client in (self._client, self._visitors)))
 
     def _decoded(self, answers: list[Msg], reply: Any) -> Iterator[Any]:
         for answer in answers:

@@ -245,8 +245,8 @@ def _sequence(message: Msg) -> int:
 def _few(filters: tuple[str, ...]) -> tuple[str, ...]:
     """Return a few patterns that take in all that is filtered for: the stream looks for one at a time."""
     for tokens in (_SUBJECT_TOKENS, 3, 2):
-        cut = [one.split(".") for one in filters or (">",)]
-        patterns = dict.fromkeys(".".join(one if len(one) <= tokens else [*one[:tokens], ">"]) for one in cut)
+        cut = [pattern.split(".") for pattern in filters or (">",)]
+        patterns = dict.fromkeys(".".join(words if len(words) <= tokens else [*words[:tokens], ">"]) for words in cut)
         if len(patterns) <= _PATTERNS_MAX:
             return tuple(patterns)
     return (">",)
@@ -256,5 +256,5 @@ def _at_any_port(filters: tuple[str, ...]) -> tuple[str, ...]:
     """Return what is heard of the facts that are filtered for: a few more, for the stream decides."""
     if not filters:
         return subjects.FACT_SUBJECTS
-    anywhere = (subjects.at_any_port(name) for one in filters for name in subjects.by_name(one))
+    anywhere = (subjects.at_any_port(name) for pattern in filters for name in subjects.by_name(pattern))
     return tuple(dict.fromkeys(anywhere))

@@ -153,7 +153,9 @@ class Streams:
         Where the bus has users, no service may change a stream.
         """
         kept = tuple(found.subjects or ())
-        missing = tuple(one for one in subjects.FACT_SUBJECTS if not any(matches(known, one) for known in kept))
+        missing = tuple(
+            subject for subject in subjects.FACT_SUBJECTS if not any(matches(known, subject) for known in kept)
+        )
         if not missing or not self._creates:
             return kept
         if set(kept) < set(subjects.FACT_SUBJECTS):

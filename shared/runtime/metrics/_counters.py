@@ -101,7 +101,7 @@ def _in(kind: type[D], say: Callable[[D], R]) -> Callable[[Fact], R | None]:
 def worst(ranking: Iterable[str], found: Iterable[str]) -> str:
     """Return the first of the ranking that is among those found; `none` if nothing was."""
     seen = frozenset(found)
-    return next((one for one in ranking if one in seen), OTHER if seen else NONE)
+    return next((label for label in ranking if label in seen), OTHER if seen else NONE)
 
 
 _RESULTS: Final = tuple(reversed(Result))  # the worst first

@@ -35,7 +35,7 @@ class Metrics:
         prometheus.ProcessCollector(registry=self._registry)
         self._registry.register(_Gauges(service, self._read))
         self._facts = self._counter(FACTS.name, FACTS.about, *FACTS.label_names)
-        self._counters = {one: self._counter(one.name, one.about, *one.label_names) for one in COUNTERS}
+        self._counters = {spec: self._counter(spec.name, spec.about, *spec.label_names) for spec in COUNTERS}
         self._errors = self._counter(ERRORS.name, ERRORS.about, *ERRORS.label_names)
         self._durations = prometheus.Histogram(
             RECOVERY_DURATION.name,

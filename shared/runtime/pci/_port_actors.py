@@ -331,7 +331,7 @@ class PortActors:
         """Wake the actors below the same root port as the fact's."""
         root = self.topology.root_port(fact.port)
         below = () if root is None else (root, *self.topology.below(root.address))
-        near = self._running if root is None else [one.address for one in below if one.address in self._running]
+        near = self._running if root is None else [lower.address for lower in below if lower.address in self._running]
         for port in near:
             self._running[port][0].hear(fact, why)
 

@@ -30,6 +30,6 @@ def process_gauges(health: Health) -> Iterator[Reading]:
 
 def actor_gauges(host: str, actor: str, actors: Iterable[ActorStatistics]) -> Iterator[Reading]:
     """Yield the figures of all actors of one kind."""
-    depths = [one.depth for one in actors]
+    depths = [mailbox.depth for mailbox in actors]
     yield gauges.ACTORS.reads(len(depths), host, actor)
     yield gauges.MAILBOX_DEPTH.reads(max(depths, default=0), host, actor)

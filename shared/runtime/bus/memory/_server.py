@@ -96,7 +96,7 @@ class MemoryServer:
         """Forget a client whose connection is closed, or whose process has died."""
         if client in self._clients:
             self._clients.remove(client)
-        for listener in [one for one in self._listeners if one.client is client]:
+        for listener in [candidate for candidate in self._listeners if candidate.client is client]:
             self._forget(listener)
 
     def listen(self, listener: Listener) -> Callable[[], None]:
@@ -200,11 +200,11 @@ class MemoryServer:
         """Yield all that subscribed for themselves, and one of each group."""
         if (found := self._heard_by.get(subject)) is None:
             near = (*self._by_host.get(_host_of(subject), ()), *self._by_host.get(_ANY_HOST, ()))
-            heard = (one for one in near if matches(one.pattern, subject))
+            heard = (listener for listener in near if matches(listener.pattern, subject))
             found = self._heard_by[subject] = sorted(heard, key=self._listeners.__getitem__)
-        yield from (one for one in found if one.group is None)
-        for group in dict.fromkeys(one.group for one in found if one.group is not None):
-            members = [one for one in found if one.group == group]
+        yield from (listener for listener in found if listener.group is None)
+        for group in dict.fromkeys(listener.group for listener in found if listener.group is not None):
+            members = [listener for listener in found if listener.group == group]
             self._turn += 1
             yield members[self._turn % len(members)]
 

@@ -14,8 +14,8 @@ from ._actor import RootPortActor
 
 def wanted(topology: Topology) -> Iterable[Address]:
     """Return the root ports and event collectors: those that error messages arrive at."""
-    found = (one for one in topology if one.kind.receives_errors and one.capabilities.aer)
-    return (one.address for one in found if topology.is_ours(one.address))
+    found = (function for function in topology if function.kind.receives_errors and function.capabilities.aer)
+    return (function.address for function in found if topology.is_ours(function.address))
 
 
 async def host(context: Context) -> None:

@@ -178,7 +178,7 @@ def _watch(known: Known, survey: ErrorSurvey, case: ErrorCase, now: float) -> Kn
     """Note whether the port of a case is contained, and since when it has looked empty."""
     port, latch = case.port, known.latch
     surprise = all(each.function == port and each.bits == r.Uncorrectable.SURPRISE_DOWN for each in case.sources)
-    gone_since = {one: since for one, since in latch.gone_since.items() if one != port}
+    gone_since = {address: since for address, since in latch.gone_since.items() if address != port}
     if surprise and survey.looks_gone(port):
         gone_since[port] = latch.gone_since.get(port, now)
     contained = {port} if survey.contained(port) else set()

@@ -134,7 +134,7 @@ def reporters(topology: Topology, root: Function) -> tuple[Function, ...]:
 
 def survey_reads(topology: Topology, root: Function) -> tuple[Operation, ...]:
     """Return every read of a survey: the latch, then function by function, parents before children."""
-    each = (read(one, register) for one in reporters(topology, root) for register in _registers(one))
+    each = (read(reporter, register) for reporter in reporters(topology, root) for register in _registers(reporter))
     return (*latch_reads(root), *each)
 
 

@@ -11,8 +11,8 @@ from ._actor import ContainmentActor
 
 def wanted(topology: Topology) -> Iterable[Address]:
     """Return the ports that can contain."""
-    found = (one for one in topology if one.is_port and one.capabilities.dpc)
-    return (one.address for one in found if topology.is_ours(one.address))
+    found = (function for function in topology if function.is_port and function.capabilities.dpc)
+    return (port.address for port in found if topology.is_ours(port.address))
 
 
 async def host(context: Context) -> None:

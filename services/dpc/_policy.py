@@ -176,7 +176,7 @@ def _facts(containment: ContainmentView) -> Iterator[FactData]:
         status=containment.status,
         reason=_reason_name(containment),
         source=containment.source,
-        errors=tuple(OwnError(severity=one.severity, status=one.status, names=one.names) for one in own),
+        errors=tuple(OwnError(severity=error.severity, status=error.status, names=error.names) for error in own),
         rp_pio_status=containment.logged(r.RP_PIO_STATUS) if pio else None,
         rp_pio_mask=containment.logged(r.RP_PIO_MASK) if pio else None,
         text=(

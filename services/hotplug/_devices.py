@@ -72,7 +72,7 @@ class TrackingActor(PortActor):
                 return seen
 
     async def _look_at(self, look: LookAt) -> tuple[tuple[tuple[Value, ...], ...], LeaseList]:
-        values, listed = await self.host.fabric.look(look.port, [one for group in look.reads for one in group])
+        values, listed = await self.host.fabric.look(look.port, [access for group in look.reads for access in group])
         held = iter(values)
         return tuple(tuple(islice(held, len(group))) for group in look.reads), listed
 
@@ -124,7 +124,7 @@ class TrackingActor(PortActor):
             if finding is None or not finding.answers:
                 continue
             ended = [retired.lease for retired in seen.ended(device.function)]
-            fresh = [one for one in ended if one.id not in self.host.compared.get(device.function, ())]
+            fresh = [past for past in ended if past.id not in self.host.compared.get(device.function, ())]
             if finding.same and fresh:
                 after = f"the same device answers after {fresh[0].cause}"
                 if finding.accepted:
@@ -134,7 +134,7 @@ class TrackingActor(PortActor):
                 self.host.registry.report_kept(device, lease=fresh[0].id, why=after)
             elif finding.same and why:
                 self.host.registry.report_kept(device, lease=lease, why=why)
-            self.host.compared[device.function] = frozenset(one.id for one in ended)
+            self.host.compared[device.function] = frozenset(past.id for past in ended)
 
     # --- Channels ---
 
@@ -158,7 +158,7 @@ class TrackingActor(PortActor):
                 holder, why = lease.id, "a lease covers it"
             else:
                 rebound = rebound_under(device.function, seen.listed)
-                if fresh := [one for one in rebound if one not in device.rebound]:
+                if fresh := [lease_id for lease_id in rebound if lease_id not in device.rebound]:
                     await self.host.registry.count_rebound(device.function, rebound, lease=fresh[0])
                 finding = seen.findings.get(device.function)
                 if device.function in awaiting:

@@ -23,7 +23,7 @@ class HostDevices:
         await self._registry.load()
 
     def behind(self, port: Function) -> tuple[Address, ...]:
-        return tuple(one.function for one in self._registry.behind(port))
+        return tuple(device.function for device in self._registry.behind(port))
 
     async def compare(self, topology: Topology, why: str) -> bool:
         """Register what is new, and note what is gone, but for the ports that are ours.
@@ -34,7 +34,7 @@ class HostDevices:
         for device in self._registry.present():
             if device.function not in there and not topology.is_taken(device.port):
                 await self.removed(device.function)
-        known = {one.function: one for one in self._registry.present()}
+        known = {present.function: present for present in self._registry.present()}
         for function in topology:
             known_here = function.address in there and function.kind is not DeviceType.ROOT_PORT
             if known_here and not topology.is_taken(function.address):

@@ -102,8 +102,8 @@ class HostDrivers:
         if virtual:
             write_text(self._files.directory(function) / _VIRTUAL, "0")
         write_text(self._files.root / _DRIVERS / driver / "unbind", str(function))
-        for one in virtual:  # its own driver may have been taken off just before
-            self._remember(one, None)
+        for address in virtual:  # its own driver may have been taken off just before
+            self._remember(address, None)
 
     def _virtual(self, function: Address) -> tuple[Address, ...]:
         """Return the virtual functions that are on, in the order of their numbers."""
@@ -135,13 +135,13 @@ class HostDrivers:
     def _switch_on(self, function: Address, drivers: tuple[str, ...]) -> None:
         """Switch virtual functions on. The kernel binds the driver that fits; where there was another, that is put in its place."""
         write_text(self._files.directory(function) / _VIRTUAL, str(len(drivers)))
-        for one, driver in zip(self._virtual(function), drivers, strict=False):
-            bound = self._files.driver(one) or ""
+        for address, driver in zip(self._virtual(function), drivers, strict=False):
+            bound = self._files.driver(address) or ""
             if bound and bound != driver:
-                write_text(self._files.root / _DRIVERS / bound / "unbind", str(one))
+                write_text(self._files.root / _DRIVERS / bound / "unbind", str(address))
             if driver and bound != driver:
-                write_text(self._files.directory(one) / "driver_override", driver)
-                write_text(self._files.root / _DRIVERS / driver / "bind", str(one))
+                write_text(self._files.directory(address) / "driver_override", driver)
+                write_text(self._files.root / _DRIVERS / driver / "bind", str(address))
 
     def _is_for_another(self, function: Address, driver: str) -> bool:
         """Tell whether an operator has reserved the function for another driver meanwhile."""
@@ -150,14 +150,14 @@ class HostDrivers:
     def _remember(self, function: Address, found: Taken | None) -> None:
         """Write down what the function is to get back. The file is replaced as a whole."""
         with self._writing:
-            taken = {one: held for one, held in self._taken.items() if one != function}
+            taken = {address: held for address, held in self._taken.items() if address != function}
             if found is not None:
                 taken[function] = found
             if taken == self._taken:
                 return
             self._file.parent.mkdir(parents=True, exist_ok=True)
             new = self._file.with_suffix(".new")
-            new.write_bytes(msgspec.json.encode({str(one): held for one, held in taken.items()}))
+            new.write_bytes(msgspec.json.encode({str(address): held for address, held in taken.items()}))
             new.replace(self._file)
             self._taken = taken
 
@@ -166,7 +166,7 @@ def _read(file: Path) -> dict[Address, Taken]:
     """Return what an earlier process took off; nothing where the file is not there, or is not ours."""
     try:
         held = msgspec.json.decode(file.read_bytes(), type=dict[str, str | Taken])  # once the driver stood there alone
-        return {Address.parse(one): Taken(it) if isinstance(it, str) else it for one, it in held.items()}
+        return {Address.parse(address): Taken(it) if isinstance(it, str) else it for address, it in held.items()}
     except FileNotFoundError:
         return {}
     except (OSError, ValueError) as trouble:

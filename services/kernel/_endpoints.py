@@ -27,7 +27,7 @@ class KernelEndpoints:
 
     async def serve(self) -> Subscription:
         """Answer on the bus until the subscription returned is closed."""
-        slots = {subjects.slot(self._context.host, "*", one): (SlotRequest, self._take) for one in _REQUESTS}
+        slots = {subjects.slot(self._context.host, "*", verb): (SlotRequest, self._take) for verb in _REQUESTS}
         return await self._context.bus.serve(SERVICE, {**slots, **self._calls.endpoints})
 
     async def close(self) -> None:

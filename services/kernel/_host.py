@@ -85,8 +85,8 @@ class KernelHost(Actor[KernelEvent]):
 
     async def reports(self) -> tuple[SlotReport, ...]:
         """Look at every slot that the kernel drives. Raises BusError, RefusedError."""
-        found = [await self.report(one.address) for one in self._topology if not self.is_taken(one.address)]
-        return tuple(one for one in found if one is not None)
+        found = [await self.report(known.address) for known in self._topology if not self.is_taken(known.address)]
+        return tuple(report for report in found if report is not None)
 
     async def _guarded(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Do it. What the bus or the fabric does not answer is looked at again: registers and sysfs say it then, too."""
@@ -133,7 +133,7 @@ class KernelHost(Actor[KernelEvent]):
         """Tell of a reset that somebody had the kernel do. It needs no lease: ours wait for its end when they begin and end."""
         port = self._topology.lease_address(function)
         if event.seen is Seen.RESETTING:
-            inside = next((one.id for one in (await self._fabric.leases(port)).leases), None)
+            inside = next((lease.id for lease in (await self._fabric.leases(port)).leases), None)
             fact: FactData = RecoveryStarted(functions=(function,), holder=HOLDER, inside=inside)
         else:
             fact = RecoveryClosed(verdicts={str(function): Verdict.KEPT})
@@ -179,8 +179,8 @@ class KernelHost(Actor[KernelEvent]):
 
     def _slot_of(self, address: Address) -> Function | None:
         """Return the nearest slot above, or the port itself: by its bus numbers, as the function may be gone."""
-        slots = (one for one in self._topology if one.hotplug_capable)
-        above = (one for one in slots if one.address == address or one.leads_to(address))
+        slots = (function for function in self._topology if function.hotplug_capable)
+        above = (slot for slot in slots if slot.address == address or slot.leads_to(address))
         return max(above, key=lambda port: port.secondary, default=None)
 
     async def _look_at_slot(self, port: Function, why: str) -> None:
@@ -202,9 +202,9 @@ class KernelHost(Actor[KernelEvent]):
     async def _read(self, port: Function) -> tuple[PortView | None, str | None]:
         """Return the port's registers, None where it does not answer; and the lease that covers it."""
         registers = port_registers(port)
-        values, concerning = await self._fabric.look(port.address, [read(port, one) for one in registers])
+        values, concerning = await self._fabric.look(port.address, [read(port, register) for register in registers])
         path = self._topology.path(port.address)
-        lease = next((one.id for one in concerning.leases if one.port in path), None)
+        lease = next((over.id for over in concerning.leases if over.port in path), None)
         return PortView.of(port, registers, values), lease
 
     def _later(self, about: Address | None, event: KernelEvent, after_s: float) -> None:

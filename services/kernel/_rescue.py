@@ -65,8 +65,8 @@ class Rescue:
         return True
 
     def _begin(self, what: Remedy, port: Address, now: float) -> Waiting:
-        drivers = {one: self._files.driver(one) or "" for one in self._files.behind(port)}
-        cards = {one: driver for one, driver in drivers.items() if _VFIO in driver}
+        drivers = {address: self._files.driver(address) or "" for address in self._files.behind(port)}
+        cards = {address: driver for address, driver in drivers.items() if _VFIO in driver}
         if what is Remedy.UNBIND:  # at once: the program may end at any moment
             for function, driver in cards.items():
                 start_among(self._unbinding, self._unbind(function, driver))

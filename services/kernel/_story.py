@@ -149,8 +149,10 @@ def error_of(event: KernelEvent) -> ErrorData:
 def _recovery(story: KernelStory, event: KernelEvent, at: Address, topology: Topology) -> Told:
     if event.seen in _ENDS:
         story = msgspec.structs.replace(story, reported=story.reported - {topology.lease_address(at)})
-    known = next((one for one in story.recoveries.values() if at in one.waits or one.port in topology.path(at)), None)
-    left = () if known is None else tuple(one for one in known.waits if one != at)
+    known = next(
+        (begun for begun in story.recoveries.values() if at in begun.waits or begun.port in topology.path(at)), None
+    )
+    left = () if known is None else tuple(function for function in known.waits if function != at)
     bearing = Bearing(
         ends=event.seen in _ENDS,
         known=known is not None,
@@ -187,10 +189,10 @@ def _end(story: KernelStory, event: KernelEvent, at: Address, known: KernelRecov
     ended = known.waits if at == known.port else (at,)
     recovery = msgspec.structs.replace(
         known,
-        waits=tuple(one for one in known.waits if one not in ended),
+        waits=tuple(function for function in known.waits if function not in ended),
         verdicts={**known.verdicts, **dict.fromkeys(ended, _ENDS[event.seen])},
     )
-    others = {port: one for port, one in story.recoveries.items() if port != known.port}
+    others = {port: other for port, other in story.recoveries.items() if port != known.port}
     released = over and known.cause is Cause.DPC and event.seen is Seen.RECOVERED
     return Told(
         msgspec.structs.replace(story, recoveries=others if over else {**others, known.port: recovery}),

@@ -67,9 +67,9 @@ class Accesses:
         """Do these in their order. Return what each returns, None of a function that is stuck. Raises what one raises."""
         done: dict[int, R | None] = {}
         while len(done) < len(asked):
-            left = {n: one for n, one in enumerate(asked) if n not in done}
+            left = {n: access for n, access in enumerate(asked) if n not in done}
             done |= {n: None for n, (function, _) in left.items() if function in self._stuck}
-            if going := {n: one for n, one in left.items() if n not in done}:
+            if going := {n: access for n, access in left.items() if n not in done}:
                 done |= await self._run(going)
         return tuple(done[n] for n in range(len(asked)))
 

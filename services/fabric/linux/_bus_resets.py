@@ -28,9 +28,9 @@ class BusResets:
 
     def look_again(self, changed: Collection[Address] | None = None) -> None:
         """Note that functions have come or gone; None: that anything may have changed."""
-        buses = {(one.domain, one.bus) for one in changed or ()}
+        buses = {(address.domain, address.bus) for address in changed or ()}
         kept = () if changed is None else self._known
-        self._known = frozenset(one for one in kept if (one.domain, one.bus) not in buses)
+        self._known = frozenset(address for address in kept if (address.domain, address.bus) not in buses)
 
     def spared(self, taken: Collection[Address]) -> tuple[Address, ...]:
         """Return the functions that the kernel would reset by their bus if they survived it.
@@ -39,16 +39,16 @@ class BusResets:
         long as no hotplug driver, which resets what is in a slot, is on the port above.
         """
         functions = self._files.functions()
-        on_bus = Counter((one.domain, one.bus) for one in functions)
+        on_bus = Counter((function.domain, function.bus) for function in functions)
         spared, known = self._spared & self._known, set(self._known)
-        for one in (one for one in functions if one not in self._known):
-            was_so = one in self._spared
-            is_so = on_bus[one.domain, one.bus] == 1 and _is_spared(self._files.directory(one))
-            if is_so is not was_so and (one in taken or self._slot_is_undriven(one)):
+        for function in (address for address in functions if address not in self._known):
+            was_so = function in self._spared
+            is_so = on_bus[function.domain, function.bus] == 1 and _is_spared(self._files.directory(function))
+            if is_so is not was_so and (function in taken or self._slot_is_undriven(function)):
                 is_so = was_so
             else:
-                known.add(one)
-            spared |= {one} if is_so else frozenset()
+                known.add(function)
+            spared |= {function} if is_so else frozenset()
         self._spared, self._known = spared, frozenset(known)
         return tuple(sorted(spared))
 

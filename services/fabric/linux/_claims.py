@@ -55,7 +55,7 @@ def _claimed(asked: Mapping[str, tuple[Path, str]]) -> frozenset[str]:
     disk, *partitions = asked
     if not is_claimed(*asked[disk]):
         return frozenset()
-    return frozenset(one for one in partitions if is_claimed(*asked[one])) or frozenset({disk})
+    return frozenset(partition for partition in partitions if is_claimed(*asked[partition])) or frozenset({disk})
 
 
 def is_claimed(node: Path, number: str) -> bool:

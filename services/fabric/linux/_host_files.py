@@ -21,16 +21,16 @@ def errors_kept(files: PciFiles) -> tuple[bool, str] | None:
 
     None: no port here reports errors.
     """
-    reporting = [one for one in files.functions() if (files.directory(one) / "aer_rootport_total_err_fatal").exists()]
+    reporting = [at for at in files.functions() if (files.directory(at) / "aer_rootport_total_err_fatal").exists()]
     if not reporting:
         return None
-    if any(PortService.AER in services(files, one, driven=driven) for one in reporting for driven in (True, False)):
+    if any(PortService.AER in services(files, port, driven=driven) for port in reporting for driven in (True, False)):
         return False, ""
     parameter = _kept_from_asking(read_text(files.root / "proc/cmdline") or "")
     return not parameter or (files.root / "sys/firmware/acpi/tables/HEST").exists(), parameter
 
 
 def _kept_from_asking(command_line: str) -> str:
-    given = [one.partition("=") for one in command_line.split()]
+    given = [word.partition("=") for word in command_line.split()]
     told = {(name, value) for name, _, values in given for value in values.split(",")}
-    return next(("=".join(one) for one in _NOT_ASKED if one in told), "")
+    return next(("=".join(option) for option in _NOT_ASKED if option in told), "")

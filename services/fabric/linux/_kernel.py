@@ -139,9 +139,7 @@ class LinuxKernel:
             found = await asyncio.to_thread(read_uses, self._files, wanted)
         except UnseenError as unseen:
             detail = f"whether it is in use is not known ({unseen})"
-            return tuple(
-                Use(function=one, kind=UseKind.CLAIMED, name=str(one), detail=detail) for one in sorted(wanted)
-            )
+            return tuple(Use(function=at, kind=UseKind.CLAIMED, name=str(at), detail=detail) for at in sorted(wanted))
         return uses(found, await self._claims.ask(found.disks, wanted), wanted)
 
     async def names(self) -> dict[str, tuple[Address, ...]]:

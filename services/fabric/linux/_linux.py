@@ -134,8 +134,8 @@ class LinuxHardware:
 
     async def write(self, *writes: Write) -> None:
         """Write; dropped where nothing is there, and where the mode or the kernel allows none."""
-        for one in writes:
-            await self._write(*one)
+        for write in writes:
+            await self._write(*write)
 
     @until_seen
     async def _write(self, address: Address, offset: int, data: bytes) -> None:
@@ -162,7 +162,7 @@ class LinuxHardware:
         boot = read_text(self._files.root / "proc/sys/kernel/random/boot_id") or ""
         self._errors_kept = self._errors_kept or errors_kept(self._files)
         kept, not_asked = self._errors_kept or (False, "")
-        taken = {one.function for ways in self._owed.values() for one in ways}
+        taken = {way.function for ways in self._owed.values() for way in ways}
         return HostInfo(
             firmware_first=kept,
             firmware_not_asked=not_asked,

@@ -46,7 +46,7 @@ class ServiceDevice(msgspec.Struct, frozen=True):
 
 def services(files: PciFiles, port: Address, *, driven: bool) -> PortService:
     """Return the services of a port that have a driver, or those that have none though the kernel has one for them."""
-    return reduce(or_, (one.service for one in _devices(files, port) if one.driven is driven), PortService(0))
+    return reduce(or_, (device.service for device in _devices(files, port) if device.driven is driven), PortService(0))
 
 
 def slot_changed(files: PciFiles, device: str) -> Address:
@@ -61,7 +61,7 @@ def slot_of(files: PciFiles, function: Address) -> Address:
         port = address_in(above.name)
         if port is None:
             break
-        if any(one.service is PortService.HOTPLUG for one in _devices(files, port)):
+        if any(device.service is PortService.HOTPLUG for device in _devices(files, port)):
             return port
     return function
 
@@ -93,11 +93,11 @@ def is_pressed(files: PciFiles, port: Address) -> bool:
 
 async def press(files: PciFiles, port: Address) -> None:
     """Put pciehp on a slot, and have it do what a press of the button asks for. Raises SysfsError."""
-    for one in tuple(_devices(files, port)):
-        if one.service is PortService.HOTPLUG and not one.driven:
+    for device in tuple(_devices(files, port)):
+        if device.service is PortService.HOTPLUG and not device.driven:
             for bus in names_in(files.directory(port) / "pci_bus"):
-                driver = _driver(files, one.service) / "bind"
-                await bind_and_switch_off(driver, one.name, files.root / _SLOTS, f"{bus}:00")
+                driver = _driver(files, device.service) / "bind"
+                await bind_and_switch_off(driver, device.name, files.root / _SLOTS, f"{bus}:00")
 
 
 async def find_new(files: PciFiles, port: Address, forgotten: Collection[Address]) -> None:
@@ -111,7 +111,7 @@ async def find_new(files: PciFiles, port: Address, forgotten: Collection[Address
     }
     known = any(address_in(name) is not None for name in names_in(home))
     for bus in names_in(home / "pci_bus"):
-        if f"{bus}:00" in cards and (not known or any(str(one).startswith(f"{bus}:") for one in forgotten)):
+        if f"{bus}:00" in cards and (not known or any(str(address).startswith(f"{bus}:") for address in forgotten)):
             await rescan(files, port)
 
 
@@ -150,7 +150,7 @@ def _driver(files: PciFiles, service: PortService) -> Path:
 
 
 async def _change_services(files: PciFiles, port: Address, wanted: PortService, *, driven: bool) -> None:
-    for one in tuple(_devices(files, port)):
-        if one.service in wanted and one.driven is driven:
+    for device in tuple(_devices(files, port)):
+        if device.service in wanted and device.driven is driven:
             # pciehp leaves when it has done with the slot: a fabric that is started meanwhile has to find out.
-            await write_in_order((_driver(files, one.service) / ("unbind" if driven else "bind"), one.name))
+            await write_in_order((_driver(files, device.service) / ("unbind" if driven else "bind"), device.name))

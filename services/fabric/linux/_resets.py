@@ -46,14 +46,14 @@ async def no_resets(files: PciFiles, port: Address, owed: OwedResets, *, may_be_
     """
     ways = await _ways(files, port, owed.get(port, ()), may_be_open=may_be_open)
     owed[port] = ways
-    for one in ways:
-        if one.driver and files.driver(one.function) == one.driver:
-            await change_driver(files, one.driver, "unbind", one.function)
-    for one in ways:
-        if one.methods:
-            write_text(files.directory(one.function) / "reset_method", _NONE)
-    for one in ways:
-        await await_resets(files.directory(one.function))
+    for way in ways:
+        if way.driver and files.driver(way.function) == way.driver:
+            await change_driver(files, way.driver, "unbind", way.function)
+    for way in ways:
+        if way.methods:
+            write_text(files.directory(way.function) / "reset_method", _NONE)
+    for way in ways:
+        await await_resets(files.directory(way.function))
     try:
         yield
     except SysfsError:
@@ -64,13 +64,13 @@ async def no_resets(files: PciFiles, port: Address, owed: OwedResets, *, may_be_
 
 async def allow_resets(files: PciFiles, port: Address, owed: OwedResets) -> None:
     """Give back what is owed in a slot. Some methods need pciehp: they are owed until it drives the slot again."""
-    left = [one for one in owed.get(port, ()) if not await _is_given_back(files, one)]
+    left = [way for way in owed.get(port, ()) if not await _is_given_back(files, way)]
     if left and PortService.HOTPLUG not in services(files, port, driven=True):
         owed[port] = tuple(left)
         return
     del owed[port]
-    for one in left:
-        _log.warning("the kernel does not reset a function as it did", function=str(one.function), before=one.methods)
+    for way in left:
+        _log.warning("the kernel does not reset a function as it did", function=str(way.function), before=way.methods)
 
 
 async def _ways(
@@ -80,19 +80,19 @@ async def _ways(
 
     A VFIO driver whose card a program has open is left alone: its unbinding would take the card from that program.
     """
-    before = {one.function: one for one in owed}
-    functions = tuple(one for name in names_in(files.directory(port)) if (one := address_in(name)) is not None)
+    before = {way.function: way for way in owed}
+    functions = tuple(below for name in names_in(files.directory(port)) if (below := address_in(name)) is not None)
     found = await asyncio.to_thread(read_uses, files, functions)
-    users = [one for one in found.devices if one.kind is UseKind.VFIO]
+    users = [device for device in found.devices if device.kind is UseKind.VFIO]
     if users and not may_be_open:
         raise SysfsError(f"pciehp stays on the slot until a program ends: {users[0].detail}")
-    opened = frozenset().union(*(one.functions for one in users))
+    opened = frozenset().union(*(user.functions for user in users))
     ways = []
-    for one in functions:
-        lost, driver = before.get(one, ResetWays(one)), found.drivers.get(one, "")
-        methods = _methods(files.directory(one))
-        own = driver if "vfio" in driver and one not in opened else ""
-        ways.append(ResetWays(one, lost.methods or methods, lost.driver or own))
+    for below in functions:
+        lost, driver = before.get(below, ResetWays(below)), found.drivers.get(below, "")
+        methods = _methods(files.directory(below))
+        own = driver if "vfio" in driver and below not in opened else ""
+        ways.append(ResetWays(below, lost.methods or methods, lost.driver or own))
     return tuple(ways)
 
 
@@ -104,7 +104,7 @@ def _methods(function: Path) -> str:
     methods = read_text(function / "reset_method") or ""
     if not (function / "pci_bus").is_dir():
         return methods
-    return " ".join(one for one in methods.split() if one != "bus")
+    return " ".join(method for method in methods.split() if method != "bus")
 
 
 async def _is_given_back(files: PciFiles, one: ResetWays) -> bool:

@@ -23,7 +23,7 @@ _NVME_CONTROLLER: Final = re.compile(r"nvme\d+")
 def read_uses(files: PciFiles, functions: Iterable[Address]) -> HostUses:
     """Read everything about disks, and about these functions what else they are used for."""
     wanted = tuple(sorted(functions))
-    drivers = {one: driver for one in wanted if (driver := files.driver(one)) is not None}
+    drivers = {function: driver for function in wanted if (driver := files.driver(function)) is not None}
     disks = dict(_disks(files.root))
     return HostUses(
         drivers=drivers,
@@ -91,14 +91,14 @@ def _mounts(root: Path, disks: Mapping[str, Disk]) -> Iterator[Mount]:
     """Yield the mounts of the host that are on its block devices, whatever namespace this process is in."""
     numbers = {disk.number: name for name, disk in disks.items()}
     names = {disk.name: name for name, disk in disks.items()}
-    together = [frozenset(names_in(one / "devices")) for one in (root / "sys/fs/btrfs").glob("*-*")]
+    together = [frozenset(names_in(volume / "devices")) for volume in (root / "sys/fs/btrfs").glob("*-*")]
     for line in (read_text(root / "proc/1/mountinfo") or "").splitlines():
         before, _, after = line.partition(" - ")
         _, _, number, _, at, *_ = before.split(" ")
         kind, source, *_ = after.split(" ")
         name = numbers.get(number) or names.get(Path(_plain(source)).name)  # btrfs has no number of a disk
         if name is not None:
-            several = (one for one in together if name in one)
+            several = (members for members in together if name in members)
             yield Mount(_plain(at), kind, frozenset({name}).union(*several) & disks.keys())
 
 
@@ -119,9 +119,9 @@ def _interfaces(root: Path) -> Iterator[UsedDevice]:
 
 
 def _consoles(files: PciFiles, functions: Iterable[Address]) -> Iterator[UsedDevice]:
-    for one in functions:
-        if read_text(files.directory(one) / "boot_vga") == "1":
-            yield UsedDevice(UseKind.CONSOLE, "console", frozenset({one}), "the console")
+    for function in functions:
+        if read_text(files.directory(function) / "boot_vga") == "1":
+            yield UsedDevice(UseKind.CONSOLE, "console", frozenset({function}), "the console")
 
 
 def _opened(files: PciFiles, drivers: Mapping[Address, str], disks: Mapping[str, Disk]) -> Iterator[UsedDevice]:

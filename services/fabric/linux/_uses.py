@@ -82,7 +82,7 @@ def _used_disks(found: HostUses) -> Iterator[UsedDevice]:
         fresh = sorted(mount.disks - taken)
         taken |= mount.disks
         if fresh:
-            what = f"{mount.at} ({mount.kind} on {', '.join(disks[one].name for one in fresh)})"
+            what = f"{mount.at} ({mount.kind} on {', '.join(disks[disk].name for disk in fresh)})"
             yield UsedDevice(UseKind.MOUNTED, mount.at, _reached_through(disks, fresh), what)
     for swap in found.swaps:
         name = disks[swap].name
@@ -97,7 +97,7 @@ def _used_disks(found: HostUses) -> Iterator[UsedDevice]:
 def _claimed_disks(found: HostUses, claims: Claims) -> Iterator[UsedDevice]:
     """Yield what is claimed by something that no file names, and what may be."""
     volumes = (disk for disk in found.disks.values() if disk.is_volume)
-    named = frozenset(found.swaps).union(*(one.disks for one in found.mounts), *(one.parts for one in volumes))
+    named = frozenset(found.swaps).union(*(mount.disks for mount in found.mounts), *(disk.parts for disk in volumes))
     for key in sorted(claims.taken):
         if not named & {key, *found.disks[key].parts}:
             what = f"{key} is claimed, as by a pool (ZFS, bcachefs) or for the log of a filesystem"

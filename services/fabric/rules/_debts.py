@@ -27,7 +27,7 @@ def merge(several: Iterable[Debts]) -> Debts:
     owed = tuple(several)
     return Debts(
         **{
-            name: tuple(sorted({address for one in owed for address in getattr(one, name)}))
+            name: tuple(sorted({address for debts in owed for address in getattr(debts, name)}))
             for name in Debts.__struct_fields__
         }
     )
@@ -51,18 +51,18 @@ async def settle(lease: Lease, owed: Debts, topology: Topology) -> Debts:
     down is not owed: it is there to stay.
     """
     domain = reachable(topology, lease.port, lease.quarantined)
-    up = tuple(one for one in domain if one.address not in lease.quarantined)
+    up = tuple(function for function in domain if function.address not in lease.quarantined)
     # By the name of the debt: the functions that may have it, and the bit that says whether they do.
     asked = {
-        "in_reset": (tuple(one for one in domain if one.kind.is_bridge), reg.BRIDGE_CONTROL, _SBR),
-        "link_disabled": (tuple(one for one in up if one.address in owed.link_disabled), reg.LINK_CONTROL, _DISABLE),
-        "contained": (tuple(one for one in up if one.capabilities.dpc), reg.DPC_STATUS, _TRIGGER),
+        "in_reset": (tuple(function for function in domain if function.kind.is_bridge), reg.BRIDGE_CONTROL, _SBR),
+        "link_disabled": (tuple(port for port in up if port.address in owed.link_disabled), reg.LINK_CONTROL, _DISABLE),
+        "contained": (tuple(port for port in up if port.capabilities.dpc), reg.DPC_STATUS, _TRIGGER),
     }
-    held = await ask_each([read(one, register) for one in functions] for functions, register, _ in asked.values())
+    held = await ask_each([read(port, register) for port in functions] for functions, register, _ in asked.values())
     return Debts(
         **{
             name: tuple(
-                one.address for one, value in zip(functions, values, strict=True) if answered(value) and value & bit
+                port.address for port, value in zip(functions, values, strict=True) if answered(value) and value & bit
             )
             for (name, (functions, _, bit)), values in zip(asked.items(), held, strict=True)
         }

@@ -33,7 +33,7 @@ def handed_over(topology: Topology, edr: tuple[Address, ...], function: Address)
     """Tell whether AER and DPC registers of `function` are ours: no firmware keeps them, or an open event covers it."""
     if not topology.firmware_first:
         return True
-    return any(one in edr for one in topology.path(function))
+    return any(above in edr for above in topology.path(function))
 
 
 def is_theirs(operation: Operation, topology: Topology, edr: tuple[Address, ...]) -> bool:
@@ -91,7 +91,7 @@ async def answers(book: Book, lease: Lease, outcomes: tuple[FunctionOutcome, ...
         view = await look_at(port)
         here = {function.address for function in topology.domain(address)}
         recovered = view is not None and not view.contained
-        recovered = recovered and all(one.result is Result.RECOVERED for one in outcomes if one.function in here)
+        recovered = recovered and all(fate.result is Result.RECOVERED for fate in outcomes if fate.function in here)
         status = SUCCESS if recovered else FAILURE
         found[address] = EdrAnswer(port=address, status=status, lease=lease.id, cause=lease.cause)
     return tuple(found.values())
@@ -102,7 +102,7 @@ def is_unclaimed(book: Book, port: Address, left_down: tuple[Address, ...] = ())
     if book.topology.find(port) is None:
         return True
     above = set(book.topology.path(port))
-    return not above.isdisjoint((*left_down, *(one.port for one in book.quarantines)))
+    return not above.isdisjoint((*left_down, *(held.port for held in book.quarantines)))
 
 
 def unrecovered(port: Address) -> EdrAnswer:

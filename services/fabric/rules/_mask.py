@@ -26,7 +26,7 @@ async def save(
 
     `unexplained`: a mask that is found is no lease's, so all enables are what is restored in its place.
     """
-    taken = {one.port: one.services for one in book.taken}
+    taken = {held.port: held.services for held in book.taken}
 
     async def found(slot: Function, known: Snapshot) -> SavedSlot:
         control, mask = await enables(slot)
@@ -41,9 +41,11 @@ async def save(
         return saved_slot(known, control, mask, firmware_owned=firmware_owned, services=services)
 
     fresh = ((slot, book.snapshot(slot.address)) for slot in slots if slot.address not in inherited)
-    new = {one.port: one for one in await in_step(*(found(slot, known) for slot, known in fresh if known is not None))}
+    new = {
+        slot.port: slot for slot in await in_step(*(found(slot, known) for slot, known in fresh if known is not None))
+    }
     saved = (inherited.get(slot.address) or new.get(slot.address) for slot in slots)
-    return tuple(one for one in saved if one is not None)
+    return tuple(slot for slot in saved if slot is not None)
 
 
 async def _driven(slot: Function, *, unexplained: bool) -> int:
@@ -86,7 +88,7 @@ async def may_not_interrupt(book: Book, asked: Open, port: Address) -> Refused |
     """Refuse while the kernel switches a slot that the lease would mask: that is done first, and not forgotten (P4)."""
     if asked.reach is Reach.NOTHING or not book.topology.is_shared:
         return None
-    for slot in (one for one in book.topology.domain(port) if one.hotplug_capable):
+    for slot in (below for below in book.topology.domain(port) if below.hotplug_capable):
         if not book.topology.is_ours(slot.address) and await is_switching(slot):
             why = f"the kernel is switching the slot of {slot.address}, or its button was pressed: its indicator blinks"
             return refuse(Reason.HELD, why)
@@ -95,8 +97,8 @@ async def may_not_interrupt(book: Book, asked: Open, port: Address) -> Refused |
 
 async def mask(saved: tuple[SavedSlot, ...], topology: Topology) -> tuple[Address, ...]:
     """Mask every slot that answers, and return these. May run twice."""
-    here = [(one, slot) for one in saved if (slot := topology.find(one.port)) is not None]
-    answering = await in_step(*(mask_slot(slot, one) for one, slot in here))
+    here = [(kept, slot) for kept in saved if (slot := topology.find(kept.port)) is not None]
+    answering = await in_step(*(mask_slot(slot, kept) for kept, slot in here))
     return tuple(slot.address for (_, slot), answers in zip(here, answering, strict=True) if answers)
 
 

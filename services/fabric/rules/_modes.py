@@ -45,14 +45,16 @@ async def is_in_use(book: Book, asked: Open, port: Address) -> Refused | None:
     if asked.rank not in {Rank.USER, Rank.HOLD}:
         return None
     topology = book.topology
-    hit = {one.address for one in topology.domain(port)} if asked.reach is Reach.RESET else {asked.port}
-    uses = await AskUses(tuple(one.address for one in topology if one.address in hit or one.physical in hit))
-    left = [one for one in uses if not {one.name, one.kind} & {*asked.despite} and not _is_told(one, asked.rank)]
+    hit = {function.address for function in topology.domain(port)} if asked.reach is Reach.RESET else {asked.port}
+    uses = await AskUses(
+        tuple(function.address for function in topology if function.address in hit or function.physical in hit)
+    )
+    left = [use for use in uses if not {use.name, use.kind} & {*asked.despite} and not _is_told(use, asked.rank)]
     if not left:
         return None
-    named = "; ".join(f"{one.function}: {one.detail or one.name}" for one in left)
-    how = " ".join(f"--despite {quote(one.name)}" for one in left if one.kind is not UseKind.DRIVER)
-    drivers = "--drivers unbind|keep" if any(one.kind is UseKind.DRIVER for one in left) else ""
+    named = "; ".join(f"{use.function}: {use.detail or use.name}" for use in left)
+    how = " ".join(f"--despite {quote(use.name)}" for use in left if use.kind is not UseKind.DRIVER)
+    drivers = "--drivers unbind|keep" if any(use.kind is UseKind.DRIVER for use in left) else ""
     message = f"in use below {port}: {named}. Stop that first, or say {' '.join(filter(None, (drivers, how)))}"
     return Refused(reason=Reason.IN_USE, message=message)
 

@@ -51,7 +51,7 @@ def behind(topology: Topology, ports: Collection[Address]) -> frozenset[Address]
 def inside(topology: Topology, quarantines: Iterable[Quarantine], port: Address) -> tuple[Address, ...]:
     """Return the quarantined ports of a domain, those behind another left out."""
     domain = {function.address for function in topology.domain(port)}
-    down = {one.port for one in quarantines if one.port in domain}
+    down = {held.port for held in quarantines if held.port in domain}
     return tuple(sorted(down - behind(topology, down)))
 
 
@@ -77,7 +77,7 @@ def may_not_open(book: Book, asked: Open, role: Role, port: Address) -> Refused 
 
 def own_slot(record: Quarantine) -> SavedSlot | None:
     """Return what a lease above saves of the port's own slot: Presence Detect Changed alone speaks."""
-    slot = next((one for one in record.slots if one.port == record.port), None)
+    slot = next((saved for saved in record.slots if saved.port == record.port), None)
     if slot is None:
         return None
     return SavedSlot(port=slot.port, enables=slot.enables & _PDCE, surprise_down_masked=None)
@@ -119,9 +119,9 @@ def quarantine_of(lease: Lease, port: Address, why: str, topology: Topology) -> 
         port=port,
         lease=lease.id,
         why=why,
-        slots=tuple(_kept(one, topology) for one in lease.slots if one.port in here),
-        functions=tuple(one for one in lease.functions if one.address in here),
-        links=tuple(one for one in lease.links if one.port in here),
+        slots=tuple(_kept(slot, topology) for slot in lease.slots if slot.port in here),
+        functions=tuple(saved for saved in lease.functions if saved.address in here),
+        links=tuple(link for link in lease.links if link.port in here),
     )
 
 
@@ -140,8 +140,8 @@ async def hold_again(book: Book) -> None:
         port = book.topology.find(kept.port)
         if port is None or port.address in hidden:
             continue
-        slot = next((one for one in kept.slots if one.port == kept.port), None)
-        masked = {one.port for holding in book.leases for one in holding.lease.slots}
+        slot = next((saved for saved in kept.slots if saved.port == kept.port), None)
+        masked = {saved.port for holding in book.leases for saved in holding.lease.slots}
         if slot is not None and slot.port not in masked:  # else a lease above masks it, and will restore it
             await mask_slot(port, slot, speaks=slot.enables & _PDCE)
         if held_by(await look_at(port)) is None:

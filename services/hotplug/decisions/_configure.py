@@ -134,7 +134,7 @@ def _place(
     children = topology.children(bridge)
     bars = [(size, child.address, bar) for child in children for bar, size in sizes.get(child.address, {}).items()]
     at = start
-    for size, address, bar in sorted(bars, key=lambda one: (-one[0], one[1], one[2].offset)):
+    for size, address, bar in sorted(bars, key=lambda need: (-need[0], need[1], need[2].offset)):
         at = _aligned(at, size)  # a BAR's size is its alignment
         made.setdefault(address, {})[bar] = at
         at += size
@@ -285,7 +285,7 @@ async def bring_up(
     # slots. What latches from now on is: a driver may take long to bind, and the card be changed meanwhile.
     for slot in (port, *(below for below in functions if below.hotplug_capable)):
         await clear_latched(slot, int(SLOT_CHANGES))
-    commands = await ask(command_read(one.address) for one in _physical(functions))
+    commands = await ask(command_read(function.address) for function in _physical(functions))
     # A kernel leaves a function off that has no driver.
     if not all(answered(command) and (topology.is_shared or command & r.Command.MEMORY_SPACE) for command in commands):
         raise NotReady("the card was out, or reset, while it was set up", Retry.SOON)
@@ -309,7 +309,7 @@ async def configure(port: Function, topology: Topology, before: Topology) -> tup
         topology = await enumerate_ready(port)
     functions = topology.below(port.address)
     bars = await size_bars(functions)
-    base, limit, line = await ask(read(port, one) for one in (r.MEMORY_BASE, r.MEMORY_LIMIT, r.INTERRUPT_LINE))
+    base, limit, line = await ask(read(port, row) for row in (r.MEMORY_BASE, r.MEMORY_LIMIT, r.INTERRUPT_LINE))
     window = window_of(base if answered(base) else 0, limit if answered(limit) else 0)
     made = plan(port.address, window, topology, bars)
     messages = await messages_of(port)
@@ -329,5 +329,5 @@ async def messages_of(port: Function) -> dict[r.Register, int]:
 
 def first_request_s(fresh: Iterable[Function]) -> float:
     """Return the wait between giving bridges their buses and the first request to what is behind them."""
-    conventional = any(one.is_conventional_bridge and not one.secondary for one in fresh)
+    conventional = any(function.is_conventional_bridge and not function.secondary for function in fresh)
     return timing.PCI_RESET_TO_FIRST_CONFIG_S if conventional else timing.LINK_TO_FIRST_CONFIG_S

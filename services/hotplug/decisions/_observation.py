@@ -187,8 +187,10 @@ class Observation(msgspec.Struct, frozen=True):
     def given_back(self) -> tuple[Device, ...]:
         """The virtual functions that software has disabled: their physical one is set up, so no reset did it."""
         set_up = {address for address, finding in self.findings.items() if finding.holds}
-        here = (one for one in self.devices if one.function in self.disabled and one.function in self.findings)
-        return tuple(one for one in here if self.topology.get(one.function).physical in set_up)
+        here = (
+            device for device in self.devices if device.function in self.disabled and device.function in self.findings
+        )
+        return tuple(device for device in here if self.topology.get(device.function).physical in set_up)
 
     def why_gone(self, device: Device) -> str | None:
         """Return why a device behind a port without a slot is gone; None: it is not, or that cannot be said."""
@@ -197,7 +199,7 @@ class Observation(msgspec.Struct, frozen=True):
             return None
         if finding.answers:
             return f"another device answers: {', '.join(sorted(finding.differs))}"
-        outcomes = (one for retired in self.ended(device.function) for one in retired.outcomes)
+        outcomes = (outcome for retired in self.ended(device.function) for outcome in retired.outcomes)
         newest = next((outcome for outcome in outcomes if outcome.function == device.function), None)
         return "gone after its lease" if newest is not None and newest.result is Result.REMOVED else None
 
@@ -272,14 +274,16 @@ async def observe(
     devices = devices_of(port, topology, known)
     bridges = (port, *topology.ancestors(port.address)) if port.hotplug_capable else ()
     registers = [port_registers(bridge, errors=True) for bridge in bridges]
-    evidence = [tuple(read(one, register) for register in each) for one, each in zip(bridges, registers, strict=True)]
+    evidence = [
+        tuple(read(bridge, register) for register in each) for bridge, each in zip(bridges, registers, strict=True)
+    ]
     kept = kept_by(port, topology)
-    identities = [(*identity_reads(one), _setup_read(one, topology)) for one in kept]
+    identities = [(*identity_reads(function), _setup_read(function, topology)) for function in kept]
     held, listed = await LookAt(port.address, (*evidence, *identities))
     views = tuple(map(PortView.of, bridges, registers, held))
     seen = Observation(port, topology, views, listed, devices, {}, (), own_lease)
-    answers = dict(zip((one.address for one in kept), held[len(bridges) :], strict=True))
-    absent = tuple(one for one in kept if not known.is_present(one.address))
+    answers = dict(zip((function.address for function in kept), held[len(bridges) :], strict=True))
+    absent = tuple(function for function in kept if not known.is_present(function.address))
     return msgspec.structs.replace(
         seen,
         findings={
@@ -287,10 +291,13 @@ async def observe(
             for device in devices
             if not (seen.covering(device.function) or seen.quarantine(device.function))
         },
-        running=tuple(one for one in absent if _runs(one, seen, answers[one.address])),
+        running=tuple(function for function in absent if _runs(function, seen, answers[function.address])),
         unregistered=port.parent is not None and not known.is_present(port.address),
-        half_done=any(one.address in known.devices and _is_unset(one, seen, answers[one.address]) for one in absent),
-        disabled=frozenset(one.address for one in kept if _is_disabled(one, answers[one.address])),
+        half_done=any(
+            function.address in known.devices and _is_unset(function, seen, answers[function.address])
+            for function in absent
+        ),
+        disabled=frozenset(function.address for function in kept if _is_disabled(function, answers[function.address])),
         recorded_off=port.address in known.left_off,
     )
 
@@ -352,6 +359,6 @@ def _accepted(
         field
         for retired in seen.ended(device.function)
         if retired.lease.id not in compared.get(device.function, ())
-        and any(one.function == device.function and one.result is Result.RECOVERED for one in retired.outcomes)
+        and any(fate.function == device.function and fate.result is Result.RECOVERED for fate in retired.outcomes)
         for field in retired.accepted
     )

@@ -46,13 +46,13 @@ class LinkWatch:
             with contextlib.suppress(BusError, RefusedError, UnseenError):  # the next look will tell
                 await self._look()
             await asyncio.sleep(_APART_S)
-            if not any(0 < one.lost < LOOKS for one in self._seen.values()):  # else another look has to tell
+            if not any(0 < link.lost < LOOKS for link in self._seen.values()):  # else another look has to tell
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self._changed.wait(), self._every_s)
 
     async def _look(self) -> None:
         topology, listed = await self._fabric.topology(), await self._fabric.leases()
-        covered = {*(lease.port for lease in listed.leases), *(one.port for one in listed.quarantines)}
+        covered = {*(lease.port for lease in listed.leases), *(held.port for held in listed.quarantines)}
         links = [
             (port, partner)
             for port in topology
@@ -97,6 +97,6 @@ class LinkWatch:
                 Rate(*map(min, Rate.of(own), Rate.of(its))),
                 port.address,
                 control & LINK_SPEED,
-                any(one.identity.is_display for one in topology.below(port.address)),
+                any(function.identity.is_display for function in topology.below(port.address)),
             )
         return found

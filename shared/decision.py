@@ -85,4 +85,4 @@ def _cell(row: Row[Any], cell: str, values: tuple[Any, ...]) -> frozenset[Any]:
     unknown = set(cell.split("|")) - known.keys()
     if unknown:
         raise ValueError(f"row {row.name} names {sorted(unknown)}, which is none of {sorted(known)}")
-    return frozenset(known[one] for one in cell.split("|"))
+    return frozenset(known[name] for name in cell.split("|"))

@@ -18,8 +18,8 @@ def unmet_requirements() -> str | None:
     except metadata.PackageNotFoundError:  # run from its sources
         return None
     # An extra's libraries are wanted where its name is given, which nobody has noted.
-    here = (one for one in wanted if one.marker is None or one.marker.evaluate({"extra": ""}))
-    unmet = {f"{one.name}{one.specifier}": found for one in here if (found := _found(one)) is not None}
+    here = (wish for wish in wanted if wish.marker is None or wish.marker.evaluate({"extra": ""}))
+    unmet = {f"{wish.name}{wish.specifier}": found for wish in here if (found := _found(wish)) is not None}
     if not unmet:
         return None
     told = ", ".join(f"{name} ({found})" for name, found in unmet.items())

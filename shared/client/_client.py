@@ -39,11 +39,11 @@ class HostClient(Session):
         """Reset a function under a lease, and return what became of it. The options are those of `holdfast reset`."""
         until = asyncio.get_running_loop().time() + wait_s
         named, topology = await self.resolve(device, wait_s=wait_s)
-        one = device_of(named, topology) if literal(device) is None else named  # a slot stands for its device
-        port, outer = topology.lease_address(one), outer_leases()
+        address = device_of(named, topology) if literal(device) is None else named  # a slot stands for its device
+        port, outer = topology.lease_address(address), outer_leases()
         covering = {each.id for each in (await self.leases(port)).leases} if len(outer) > 1 else set()
         request = Reset(
-            function=one,
+            function=address,
             method=method,
             lease=next((each for each in outer if each in covering), outer[0] if outer else None),
             key=os.environ.get(KEY_VARIABLE, "") if outer else msgspec.UNSET,
@@ -52,13 +52,13 @@ class HostClient(Session):
         )
         steps = steps or Steps(self)
         try:
-            return await recovered(self, "reset", request, port, steps, what=f"reset {one}", wait_s=left_s(until))
+            return await recovered(self, "reset", request, port, steps, what=f"reset {address}", wait_s=left_s(until))
         except Failure as failure:
             if failure.code is not ExitCode.USAGE or request.key is msgspec.UNSET:
                 raise
         # A coordinator of an early release refuses the field, and asks for no proof.
         request = msgspec.structs.replace(request, key=msgspec.UNSET)
-        return await recovered(self, "reset", request, port, steps, what=f"reset {one}", wait_s=left_s(until))
+        return await recovered(self, "reset", request, port, steps, what=f"reset {address}", wait_s=left_s(until))
 
     async def inject(self, what: str, where: str, **fields: Any) -> Injected:
         """Do to the simulated machine what a lab does to real hardware. `fields`: further ones of `Inject`, such as `for_s`."""

@@ -61,7 +61,7 @@ def ports_to_hold(named: Sequence[str], found: Sequence[Address], topology: Topo
         raise UsageError("name a device to hold")
     ports = {name: port_of(address, topology).address for name, address in zip(named, found, strict=True)}
     if len(ports) < len(named):
-        raise UsageError(f"{next(one for one in named if named.count(one) > 1)} is named twice")
+        raise UsageError(f"{next(name for name in named if named.count(name) > 1)} is named twice")
     for one, other in combinations(ports, 2):
         if ports[one] == ports[other]:
             raise UsageError(f"{one} and {other} are both held at port {ports[one]}: name one of them")
@@ -150,7 +150,7 @@ class HoldClient:
     async def join(self, port: Address, *leases: str, wait_s: float = 0.0) -> None:
         """Act under the one of these leases that covers `port`. Raises Failure if none does."""
         opened = next(
-            (one for one in (await self._session.leases(port, wait_s=wait_s)).leases if one.id in leases), None
+            (lease for lease in (await self._session.leases(port, wait_s=wait_s)).leases if lease.id in leases), None
         )
         if opened is None:
             told = (

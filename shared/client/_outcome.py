@@ -146,7 +146,7 @@ def ending(
     that of a hold, the fabric's list. A fact may be forged: `told` counts only where nothing else speaks of the lease,
     as of a reset inside a hold.
     """
-    retired = next((one for one in listed.retired if one.lease.id == lease), None)
+    retired = next((ended for ended in listed.retired if ended.lease.id == lease), None)
     if retired is not None and retired.absorbed_by is not None:
         return retired.absorbed_by
     if record is not None and record.lease == lease:
@@ -155,8 +155,8 @@ def ending(
         if record.rank is not Rank.HOLD or listed.ended_s.get(lease, 0.0) < _JOURNAL_S:
             return None
     if retired is not None:
-        return _outcome(lease, port, {str(one.function): _verdict(one.result) for one in retired.outcomes}, retired)
-    if told is None or any(one.id == lease for one in listed.leases):
+        return _outcome(lease, port, {str(fate.function): _verdict(fate.result) for fate in retired.outcomes}, retired)
+    if told is None or any(other.id == lease for other in listed.leases):
         return None
     return told.absorbed_by or Outcome(lease, str(port), told.verdicts)
 
@@ -164,9 +164,9 @@ def ending(
 def _outcome(lease: str, port: Address, verdicts: dict[str, Verdict], retired: RetiredLease | None) -> Outcome:
     """Put the verdicts, and what the fabric has found of each function, together."""
     found = () if retired is None else retired.outcomes
-    degraded = tuple(str(one.function) for one in found if one.degraded)
+    degraded = tuple(str(outcome.function) for outcome in found if outcome.degraded)
     return Outcome(
-        lease, str(port), verdicts, degraded, {str(one.function): one.differs for one in found if one.differs}
+        lease, str(port), verdicts, degraded, {str(fate.function): fate.differs for fate in found if fate.differs}
     )
 
 
@@ -176,5 +176,5 @@ def _verdict(result: Result) -> Verdict:
 
 
 def _port_of(lease: str, listed: LeaseList, default: Address) -> Address:
-    refs = (*(one.ref for one in listed.leases), *(one.lease for one in listed.retired))
+    refs = (*(other.ref for other in listed.leases), *(retired.lease for retired in listed.retired))
     return next((Address.parse(ref.port) for ref in refs if ref.id == lease), default)

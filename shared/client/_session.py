@@ -171,7 +171,7 @@ class Session:
 
     async def undriven_slots(self, topology: Topology) -> frozenset[Address]:
         """Return the slots that the host's kernel could drive, and has no driver on. Those that Holdfast drives do not count."""
-        slots = [one.address for one in topology if one.hotplug_capable and not topology.is_ours(one.address)]
+        slots = [port.address for port in topology if port.hotplug_capable and not topology.is_ours(port.address)]
         held = await self.read(Operation(verb=Verb.UNDRIVEN, function=slot) for slot in slots)
         found = zip(slots, held, strict=True)
         return frozenset(slot for slot, value in found if answered(value) and value & PortService.HOTPLUG)
@@ -190,7 +190,7 @@ class Session:
 
     async def ports(self, ports: Iterable[Function]) -> dict[Address, PortView | None]:
         """Look at ports, at each in one step, with all that says how its link runs; None for one that does not answer."""
-        rows = [(port, (*port_registers(port), *(one for one in _LINK if port.has(one)))) for port in ports]
+        rows = [(port, (*port_registers(port), *(row for row in _LINK if port.has(row)))) for port in ports]
         held = [
             await self.read(read(port, register) for port, registers in some for register in registers)
             for some in (rows[first : first + _PORTS_AT_ONCE] for first in range(0, len(rows), _PORTS_AT_ONCE))
@@ -266,7 +266,7 @@ class Session:
             address, topology = address_only, Topology()
         function = topology.find(address)
         above = None if function is None or function.is_port else topology.port_above(address)
-        below = (one.address for one in topology.below(address))
+        below = (lower.address for lower in topology.below(address))
         return (*(() if above is None else (above.address,)), address, *below)
 
     def _readable(self, entries: Iterable[Entry], kind: type[M]) -> Iterator[M]:

@@ -82,9 +82,9 @@ async def _slots(session: Session, ports: Iterable[Function]) -> dict[Address, S
     except Failure as failure:
         if failure.code is ExitCode.UNREACHABLE:
             return {}  # nor would it answer for each
-    found = {one.port: one for one in every}
+    found = {slot.port: slot for slot in every}
     left = await asyncio.gather(*(_slot(session, port.address) for port in ports if port.address not in found))
-    return found | {one.port: one for one in left if one is not None}
+    return found | {slot.port: slot for slot in left if slot is not None}
 
 
 async def _slot(session: Session, port: Address) -> SlotReport | None:
@@ -158,7 +158,7 @@ async def look_at_ports(session: Session, topology: Topology, listed: LeaseList)
     found = []
     for port in ports:
         view, path = views[port.address], topology.path(port.address)
-        display = any(one.identity.is_display for one in topology.below(port.address))
+        display = any(function.identity.is_display for function in topology.below(port.address))
         link = None if view is None else link_of(view, capabilities.get(port.address), display=display)
         lease = next((leases[above] for above in path if above in leases), None)
         quarantine = quarantine_over(path, listed.quarantines)
@@ -205,9 +205,9 @@ class ServiceState(msgspec.Struct, frozen=True):
 async def ask_services(session: Session) -> tuple[ServiceState, ...]:
     """Ask all services at once. Those that the host has not are left out: its kernel does their work, or there is none."""
     found = await asyncio.gather(*(_ask(session, service) for service in sorted(SERVICES)))
-    here = {one.service for one in found if one.alive or one.owner is not None}
+    here = {state.service for state in found if state.alive or state.owner is not None}
     wanted = BESIDE_A_KERNEL if User.KERNEL in here else ON_A_BENCH
-    return tuple(one for one in found if one.service in here | wanted)
+    return tuple(state for state in found if state.service in here | wanted)
 
 
 async def instances(session: Session, service: str) -> dict[str, str]:

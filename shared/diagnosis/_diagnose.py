@@ -29,8 +29,10 @@ def diagnose(log: KernelLog) -> Diagnosis:
     """Judge a log that was read with `vocabulary`."""
     tree, known = LoggedTree(log), tuple(releases(log))
     views = (LogView(part, tree, _release_at(part.events[0], known)) for part in episodes(log, tree))
-    incidents = sorted(_folded(filter(None, map(_incident, views))), key=lambda one: _OUTCOMES.index(one.outcome))
-    findings = tuple(finding for one in incidents for finding in one.findings)
+    incidents = sorted(
+        _folded(filter(None, map(_incident, views))), key=lambda incident: _OUTCOMES.index(incident.outcome)
+    )
+    findings = tuple(finding for incident in incidents for finding in incident.findings)
     told = devices(LogView(log, tree))
     return Diagnosis(
         log=log.name,
@@ -68,14 +70,14 @@ def _incident(view: LogView) -> Incident | None:
     ]
     if not findings:
         return None
-    findings.sort(key=lambda one: (_OUTCOMES.index(KINDS[one.kind].outcome), _FITS.index(one.certainty)))
+    findings.sort(key=lambda finding: (_OUTCOMES.index(KINDS[finding.kind].outcome), _FITS.index(finding.certainty)))
     began = _clock(view, view.events[0])
-    commands = (_Texts(view, (found[one.kind],)).possible(KINDS[one.kind].settle) for one in findings)
+    commands = (_Texts(view, (found[finding.kind],)).possible(KINDS[finding.kind].settle) for finding in findings)
     return Incident(
         says=_sentence(findings, began, view),
         outcome=KINDS[findings[0].kind].outcome,
         began=began,
-        devices=tuple(dict.fromkeys(device for one in findings for device in one.devices)),
+        devices=tuple(dict.fromkeys(device for finding in findings for device in finding.devices)),
         findings=tuple(findings),
         missing=tuple(dict.fromkeys(chain.from_iterable(commands))),
     )
@@ -86,12 +88,12 @@ def _sentence(findings: list[LogFinding], began: str | None, view: LogView) -> s
     worst = findings[0]
     places = dict.fromkeys(place for event in view.events if str(place := view.tree.place_of(event)) in worst.devices)
     named = next((place for place in places if place not in view.tree.ports), next(iter(places), None))
-    slots = {one.function: one.slot for one in select(view.events, Decision, slot=bool)}
+    slots = {decision.function: decision.slot for decision in select(view.events, Decision, slot=bool)}
     above = view.tree.line_up(named) if isinstance(named, Address) else ()
     slot = next((slots[at] for at in above if at in slots), None)
     where = "" if named is None else f"{named} (slot {slot})" if slot else str(named)
-    errors = (one for one in findings if KINDS[one.kind].outcome is Damage.FAILED)
-    before = next((one.title for one in errors if one.evidence[0].line < worst.evidence[0].line), None)
+    errors = (finding for finding in findings if KINDS[finding.kind].outcome is Damage.FAILED)
+    before = next((error.title for error in errors if error.evidence[0].line < worst.evidence[0].line), None)
     what = f"{worst.title}, after: {before}" if before else worst.title
     return ": ".join(filter(None, (", ".join(filter(None, (began, where))), what)))
 
@@ -181,15 +183,15 @@ def _solved(kind: Kind, view: LogView) -> str | None:
 def _folded(incidents: Iterable[Incident]) -> Iterator[Incident]:
     """Tell what happened to the same devices again and again once, with all its lines."""
     alike: dict[tuple[object, ...], list[Incident]] = {}
-    for one in incidents:
-        alike.setdefault((one.devices, *(finding.kind for finding in one.findings)), []).append(one)
+    for incident in incidents:
+        alike.setdefault((incident.devices, *(finding.kind for finding in incident.findings)), []).append(incident)
     for first, *others in alike.values():
         if not others:
             yield first
             continue
         findings = tuple(
             msgspec.structs.replace(told[0], evidence=tuple(quote for each in told for quote in each.evidence))
-            for told in zip(*(one.findings for one in (first, *others)), strict=True)
+            for told in zip(*(same.findings for same in (first, *others)), strict=True)
         )
         says = f"{first.says} ({len(others) + 1} times, the last one {others[-1].began or 'later'})"
         yield msgspec.structs.replace(first, says=says, findings=findings)
@@ -197,7 +199,7 @@ def _folded(incidents: Iterable[Incident]) -> Iterator[Incident]:
 
 def _missing(log: KernelLog, incidents: list[Incident], told: tuple[LogDevice, ...]) -> Iterator[str]:
     """Yield the commands that would tell more, each once."""
-    yield from dict.fromkeys(command for one in incidents for command in one.missing)
+    yield from dict.fromkeys(command for incident in incidents for command in incident.missing)
     if not incidents:
         functions = {str(function) for function, _ in log.mentions}
         yield from (f"lspci -vvv -s {device.name}" for device in told if device.name in functions)

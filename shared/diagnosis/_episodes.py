@@ -48,8 +48,8 @@ def episodes(log: KernelLog, tree: LoggedTree) -> Iterator[KernelLog]:
     for event in log.events:
         if not isinstance(event, logged.Remark) or event.of_pcie:
             branches.take(event)
-    for one in branches.told:
-        yield msgspec.structs.replace(log, events=tuple(sorted(one.events, key=lambda event: event.line)))
+    for episode in branches.told:
+        yield msgspec.structs.replace(log, events=tuple(sorted(episode.events, key=lambda event: event.line)))
 
 
 class _Branches:
@@ -66,7 +66,7 @@ class _Branches:
         mild, line_up = getattr(event, "severity", None) in _MILD, _line_up(self._tree.place_of(event), self._tree)
         new = _Episode(mild, event.at, [event], {line_up[0]}, {_root(line_up[-1], self._tree)})
         joined = dict.fromkeys(
-            one for one in self._related(line_up) if one.mild or mild or one.is_near(event, _PAUSE_S)
+            episode for episode in self._related(line_up) if episode.mild or mild or episode.is_near(event, _PAUSE_S)
         )
         if (last := self._last) is not None and last.mild is mild and last.may_share_a_root(new):
             joined |= {last: None} if last.is_near(event, _PAUSE_S if line_up[0] is None else _MOMENT_S) else {}
@@ -89,14 +89,14 @@ class _Branches:
         place, *above = line_up
         if place is not None:
             yield from self._concerned.get(place, ())
-            yield from (one for at in above for one in self._concerned.get(at, ()) if at in one.places)
+            yield from (episode for at in above for episode in self._concerned.get(at, ()) if at in episode.places)
 
 
 def _line_up(place: Place, tree: LoggedTree) -> tuple[Place, ...]:
     """Return a card, and what it hangs below. The functions of a card share its fate."""
     if not isinstance(place, Address):
         return (place,)
-    return tuple(Address(one.domain, one.bus, one.device, 0) for one in tree.line_up(place))
+    return tuple(Address(above.domain, above.bus, above.device, 0) for above in tree.line_up(place))
 
 
 def _root(top: Place, tree: LoggedTree) -> Address | None:

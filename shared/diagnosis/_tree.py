@@ -26,9 +26,9 @@ class LoggedTree:
                 self.drivers[function] = driver
         self.ports = {function for function, driver in log.mentions if driver in _PORT_DRIVERS}
         found = reversed(tuple(select(log.events, logged.FunctionFound)))
-        self.found = {one.function: one.line for one in found}  # first by the kernel
+        self.found = {event.function: event.line for event in found}  # first by the kernel
         self._above: dict[Address, Address] = {}
-        self._instances = {one.instance: one.function for one in select(log.events, logged.DriverInstance)}
+        self._instances = {event.instance: event.function for event in select(log.events, logged.DriverInstance)}
         self._named_by_driver(log.events)
         self._only_ones(log.events)
         self._by_buses(tuple(select(log.events, logged.BusRange)))
@@ -111,9 +111,9 @@ class LoggedTree:
                 case logged.NoCallback() | logged.Unreachable() | logged.Remark():
                     named.append(event)
             if isinstance(event, Decision) and event.what in logged.ENDS:
-                for one in named if trouble is None else ():  # the log begins in the middle of it
-                    if _soon(one, event):
-                        self._hang(one.function, event.function)
+                for earlier in named if trouble is None else ():  # the log begins in the middle of it
+                    if _soon(earlier, event):
+                        self._hang(earlier.function, event.function)
                 trouble = None
                 named.clear()
             elif function in self.ports and isinstance(event, logged.OfFunction) and _is_trouble(event):

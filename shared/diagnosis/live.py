@@ -37,12 +37,12 @@ class LiveDiagnosis:
     def findings(self) -> tuple[tuple[Address, facts.FindingMade], ...]:
         """Return what the episode shows by now and did not show before, each with the first function that it concerns."""
         found = [
-            one
-            for one in diagnose(parse("\n".join(self._lines), "", vocabulary)).findings
-            if (one.kind, one.devices) not in self._told and (self._of_linux or one.solved is None)
+            finding
+            for finding in diagnose(parse("\n".join(self._lines), "", vocabulary)).findings
+            if (finding.kind, finding.devices) not in self._told and (self._of_linux or finding.solved is None)
         ]
-        self._told.update((one.kind, one.devices) for one in found)
-        return tuple((_place(one), _fact(one)) for one in found)
+        self._told.update((finding.kind, finding.devices) for finding in found)
+        return tuple((_place(finding), _fact(finding)) for finding in found)
 
 
 def _place(finding: LogFinding) -> Address:

@@ -36,9 +36,9 @@ class ReportPart(NamedTuple):
 def put_together(lines: list[LogEvent]) -> logged.LoggedReport | logged.PartialReport | None:
     """Return the report, None where the function did not answer; the registers decide what the error was, not the text."""
     heading = lines[0] if isinstance(lines[0], logged.ErrorHeading) else None
-    status = next((one for one in reversed(lines) if isinstance(one, logged.ErrorStatus)), None)
-    names = [one for one in lines if isinstance(one, logged.ErrorName)]
-    header = next((one.header for one in reversed(lines) if isinstance(one, logged.ErrorHeader)), ())[:4]
+    status = next((event for event in reversed(lines) if isinstance(event, logged.ErrorStatus)), None)
+    names = [event for event in lines if isinstance(event, logged.ErrorName)]
+    header = next((event.header for event in reversed(lines) if isinstance(event, logged.ErrorHeader)), ())[:4]
     bits = sum({1 << name.bit for name in names})
     if heading is None or (status is None and not bits):
         return _partial(lines, heading, names, header)
@@ -56,7 +56,7 @@ def put_together(lines: list[LogEvent]) -> logged.LoggedReport | logged.PartialR
         mask=mask,
         names=names_of_bits,
         header=header,
-        lines=tuple(one.line for one in lines),
+        lines=tuple(event.line for event in lines),
     )
 
 
@@ -81,7 +81,7 @@ def _partial(
         layer="" if heading is None else heading.layer,
         names=tuple(dict.fromkeys(bit for name in names for bit in decode(1 << name.bit))),
         header=header,
-        lines=tuple(one.line for one in lines),
+        lines=tuple(event.line for event in lines),
     )
 
 

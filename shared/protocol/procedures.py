@@ -80,7 +80,7 @@ class Verified(Message, frozen=True, tag="verified"):
 
     def result(self, function: Address) -> Result:
         """Return the result of one function; FAILED for one that the lease does not know."""
-        return next((one.result for one in self.outcomes if one.function == function), Result.FAILED)
+        return next((outcome.result for outcome in self.outcomes if outcome.function == function), Result.FAILED)
 
 
 ResetReply = ResetApplied | Refused

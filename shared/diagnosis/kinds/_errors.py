@@ -184,5 +184,5 @@ def firmware_reported_corrected(view: LogView) -> Iterator[Evidence]:
 
 def error_of_other_hardware(view: LogView) -> Iterator[Evidence]:
     """Find errors of memory or processors, which are no matter of PCIe."""
-    reports = [one for one in select(view.events, logged.FirmwareReport) if one.section != _PCIE]
-    yield evidence(Fit.CERTAIN, *reports, details=tuple(dict.fromkeys(one.section for one in reports)))
+    reports = [report for report in select(view.events, logged.FirmwareReport) if report.section != _PCIE]
+    yield evidence(Fit.CERTAIN, *reports, details=tuple(dict.fromkeys(report.section for report in reports)))

@@ -81,7 +81,7 @@ PREDICATES: Final[Mapping[str, Predicate]] = {
 def shown(name: str, view: LogView) -> Evidence | None:
     """Return what shows this kind in the log; of a known failure, where it struck first. None where nothing does."""
     if name in PREDICATES:
-        found = (one for one in PREDICATES[name](view) if one.events)
+        found = (sign for sign in PREDICATES[name](view) if sign.events)
         return next(found, None) if name in vars(_known_failures) else _together(tuple(found))
     kind = KINDS[name]
     events: list[LogEvent] = [*view.remarks(name)]
@@ -95,9 +95,9 @@ def _together(found: tuple[Evidence, ...]) -> Evidence | None:
     """Return what was found at several devices as one."""
     if not found:
         return None
-    surest = min((one.fit for one in found), key=tuple(Fit).index)
-    events = dict.fromkeys(event for one in found for event in one.events)
-    return Evidence(surest, tuple(events), tuple(dict.fromkeys(detail for one in found for detail in one.details)))
+    surest = min((sign.fit for sign in found), key=tuple(Fit).index)
+    events = dict.fromkeys(event for sign in found for event in sign.events)
+    return Evidence(surest, tuple(events), tuple(dict.fromkeys(detail for sign in found for detail in sign.details)))
 
 
 # --- Words ---

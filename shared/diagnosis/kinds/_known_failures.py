@@ -110,7 +110,7 @@ def nested_slots(view: LogView) -> Iterator[Evidence]:
             *failure.all(Decision, what=Decided.SLOT_RESET),
         ]
         if below and told:
-            yield evidence(Fit.LIKELY, failure.struck, min(told, key=lambda one: one.line), *below, failure.end)
+            yield evidence(Fit.LIKELY, failure.struck, min(told, key=lambda event: event.line), *below, failure.end)
 
 
 def removed_by_a_reset(view: LogView) -> Iterator[Evidence]:
@@ -127,7 +127,7 @@ def lost_in_a_reset(view: LogView) -> Iterator[Evidence]:
     """Find where the link did not come up again after a reset on request."""
     for reset in select(view.events, logged.Resetting, done=False):
         ends = (event for event in view.events if event.line > reset.line)
-        end = next((one for one in ends if isinstance(one, logged.Resetting) or _has_no_link(one)), None)
+        end = next((later for later in ends if isinstance(later, logged.Resetting) or _has_no_link(later)), None)
         if end is not None and _has_no_link(end):
             yield evidence(Fit.LIKELY, reset, end, *select(view.events, Decision, after=end.line, what=logged.GIVES_UP))
 

@@ -33,7 +33,9 @@ def not_taken_back(view: LogView) -> Iterator[Evidence]:
     """Find where a driver complained of its device after the kernel had reset that."""
     reset = next(select(view.events, Decision, what=Decided.SLOT_RESET), None)
     later = [] if reset is None else select(view.events, logged.Remark, after=reset.line, function=bool)
-    said = [one for one in later if one.function not in view.tree.ports and _REFUSES.search(view.log.quote(one.line))]
+    said = [
+        told for told in later if told.function not in view.tree.ports and _REFUSES.search(view.log.quote(told.line))
+    ]
     yield evidence(Fit.CERTAIN, *said)
 
 
@@ -70,7 +72,7 @@ def root_port_request_failed(view: LogView) -> Iterator[Evidence]:
     """Find where the processor asked a device for something, and the port took the link down for the answer."""
     contained = list(select(view.events, logged.ContainmentEvent, reason=DpcReason.RP_PIO))
     status = list(select(view.events, logged.RootPortError))
-    named = {bit.kernel_name: None for one in status for bit in RpPio if bit & one.status & ~one.mask}
+    named = {bit.kernel_name: None for event in status for bit in RpPio if bit & event.status & ~event.mask}
     yield evidence(Fit.CERTAIN, *contained, *status, details=tuple(named))
 
 

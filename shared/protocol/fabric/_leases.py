@@ -157,11 +157,11 @@ class Lease(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def accepts(self) -> tuple[IdentityField, ...]:
         """What may differ somewhere in the domain."""
-        return tuple(sorted({*self.accept, *(field for one in self.functions for field in one.accept)}))
+        return tuple(sorted({*self.accept, *(field for saved in self.functions for field in saved.accept)}))
 
     def knows(self, function: Address) -> bool:
         """Tell whether the function was in the domain when the lease was opened."""
-        return any(one.address == function for one in self.functions)
+        return any(saved.address == function for saved in self.functions)
 
     def is_client(self, key: str) -> bool:
         """Tell whether `key` is that of the hold's client."""
@@ -239,5 +239,5 @@ class Quarantine(msgspec.Struct, frozen=True, kw_only=True):
 
 def quarantine_over(path: Sequence[Address], quarantines: Iterable[Quarantine]) -> Quarantine | None:
     """Return the highest quarantine on a path (nearest first): those below it can end only after it."""
-    by_port = {one.port: one for one in quarantines}
+    by_port = {quarantine.port: quarantine for quarantine in quarantines}
     return next((by_port[address] for address in reversed(path) if address in by_port), None)

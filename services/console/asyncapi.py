@@ -197,7 +197,7 @@ def _foreign(kind: type) -> dict[str, Any]:
 def _draft_7(schema: Any) -> Any:
     """Return the schema with what draft 7 spells in another way, all the way down."""
     if isinstance(schema, list):
-        return [_draft_7(one) for one in schema]
+        return [_draft_7(part) for part in schema]
     if not isinstance(schema, dict):
         return schema
     schema = {key: value if key == "default" else _draft_7(value) for key, value in schema.items()}

@@ -91,7 +91,7 @@ def rows(
     def row(port: HostPort) -> PortPiece:
         function, lease = port.function, port.lease
         above = host.topology.port_above(function.address)
-        cards = [one for one in below.get(function.address, ()) if not _is_port(one, host.topology)]
+        cards = [card for card in below.get(function.address, ()) if not _is_port(card, host.topology)]
         mood, says = _state(port, cards, orphaned=port.orphaned and function.address in before)
         return PortPiece(
             port=function.address,
@@ -104,9 +104,13 @@ def rows(
             says=says,
             cards=tuple(
                 CardPiece(
-                    one.function, kind_of(one.identity), one.driver, not one.present, tuple(names.get(one.function, ()))
+                    card.function,
+                    kind_of(card.identity),
+                    card.driver,
+                    not card.present,
+                    tuple(names.get(card.function, ())),
                 )
-                for one in sorted(cards, key=lambda one: one.function)
+                for card in sorted(cards, key=lambda card: card.function)
             ),
             held=None if lease is None else _holder(lease, since.get(lease.id, 0.0)),
             quarantined=port.quarantine is not None,

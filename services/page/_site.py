@@ -100,8 +100,8 @@ class Site:
         async def told() -> AsyncGenerator[bytes]:
             yield b"retry: %d\nevent: hello\ndata: %s\n\n" % (_AGAIN_MS, msgspec.json.encode(hello))
             async with contextlib.aclosing(self._picture.changes()) as changes:
-                async for one in changes:
-                    yield b"event: beat\ndata: \n\n" if one is None else b"data: %s\n\n" % msgspec.json.encode(one)
+                async for news in changes:
+                    yield b"event: beat\ndata: \n\n" if news is None else b"data: %s\n\n" % msgspec.json.encode(news)
 
         return Page(200, "text/event-stream", told())
 

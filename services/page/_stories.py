@@ -127,7 +127,9 @@ class Memory:
         self._touched.clear()
         # A slot that is looked at has a lease for a moment, and nothing happens.
         stories = {lease: self.stories[lease] for lease in self._own}
-        return {lease: one for lease, one in stories.items() if one.marks or one.fate or one.cause != Cause.SLOT}
+        return {
+            lease: story for lease, story in stories.items() if story.marks or story.fate or story.cause != Cause.SLOT
+        }
 
 
 def told(lease: str, own: list[Fact], around: list[Fact]) -> StoryPiece:
@@ -147,7 +149,7 @@ def told(lease: str, own: list[Fact], around: list[Fact]) -> StoryPiece:
         lease=lease,
         port=own[0].port,
         cause=next((fact.cause for fact in own if fact.cause), ""),
-        by=next((one.holder for fact in own if (one := fact.read(facts.RecoveryStarted)) and one.holder), None),
+        by=next((start.holder for fact in own if (start := fact.read(facts.RecoveryStarted)) and start.holder), None),
         at=first,
         took_s=round((last - first).total_seconds(), 3),
         over=is_over(own, lease),

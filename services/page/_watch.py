@@ -93,7 +93,7 @@ class HostWatch:
             await asyncio.sleep(_GATHER_S)
             self._news.clear()
             self._picture.put(f"story/{self.session.host}", self._memory.tell())
-            found = {f"{one['at'].timestamp()}-{one['port']}": one for one in self._memory.findings}
+            found = {f"{finding['at'].timestamp()}-{finding['port']}": finding for finding in self._memory.findings}
             self._picture.put(f"finding/{self.session.host}", found)
 
     async def _look(self) -> None:
@@ -123,7 +123,7 @@ class HostWatch:
         host, listed = await self.session.enumerated(), await self.session.leases()
         ports, devices = await look_at_ports(self.session, host.topology, listed), await self.session.devices()
         now = wall_clock().timestamp()
-        self._since = {one.id: self._since.get(one.id, now - one.age_s) for one in listed.leases}
+        self._since = {lease.id: self._since.get(lease.id, now - lease.age_s) for lease in listed.leases}
         self._piece = msgspec.structs.replace(self._piece, about=_ABOUT[host.mode] if host.kernel else _BENCH)
         before, self._orphans = self._orphans, orphan_masks(ports)
         return rows(host, ports, devices, self._since, before)

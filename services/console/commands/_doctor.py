@@ -119,7 +119,7 @@ def _host(host: Enumerated, ports: Sequence[HostPort]) -> Iterator[CheckUp]:
     driven = [
         f"{(service.name or '').lower()} of {', '.join(at)}"
         for service in PortService
-        if (at := [str(one.function.address) for one in ports if one.driven and service in one.driven])
+        if (at := [str(port.function.address) for port in ports if port.driven and service in port.driven])
     ]
     yield CheckUp("port services", Grade.OK, f"the kernel drives {'; '.join(driven) or 'none'}")
 
@@ -143,7 +143,7 @@ def _masks(ports: Sequence[HostPort], orphans: Collection[Address]) -> Iterator[
     slots = [port.function for port in ports if port.function.hotplug_capable]
     if not orphans:
         yield CheckUp("masks", Grade.OK, f"no orphan among {len(slots)} slots")
-    for slot in (one for one in slots if one.address in orphans):
+    for slot in (port for port in slots if port.address in orphans):
         says = "is masked and no lease covers it: a removal would go unnoticed; `holdfast audit --fix` ends that"
         yield CheckUp(f"mask of {slot.address}", Grade.BAD, f"slot {slot.slot_number} {says}", ExitCode.FAILED)
 
@@ -160,17 +160,17 @@ def _leases(listed: LeaseList) -> Iterator[CheckUp]:
 
 def _delays(listed: LeaseList) -> Iterator[CheckUp]:
     """Tell of slots in which the kernel waits for a driver or a program."""
-    for one in listed.delays or ():
-        yield CheckUp(f"change of {one.port}", Grade.WARNING, one.says)
+    for delay in listed.delays or ():
+        yield CheckUp(f"change of {delay.port}", Grade.WARNING, delay.says)
 
 
 def _quarantines(listed: LeaseList) -> Iterator[CheckUp]:
     """Tell of ports whose devices are out of service until an operator releases them."""
     if not listed.quarantines:
         yield CheckUp("quarantines", Grade.OK, "no port is in quarantine")
-    for one in listed.quarantines:
-        says = f"held down for {one.age_s:.0f} s: {one.why}; `{one.release}` brings it back"
-        yield CheckUp(f"quarantine of {one.port}", Grade.BAD, says, ExitCode.FAILED)
+    for quarantine in listed.quarantines:
+        says = f"held down for {quarantine.age_s:.0f} s: {quarantine.why}; `{quarantine.release}` brings it back"
+        yield CheckUp(f"quarantine of {quarantine.port}", Grade.BAD, says, ExitCode.FAILED)
 
 
 def _links(ports: Sequence[HostPort]) -> Iterator[CheckUp]:

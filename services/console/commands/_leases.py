@@ -62,7 +62,7 @@ async def show(
     else:
         heir = f", absorbed by {found.absorbed_by}" if found.absorbed_by is not None else ""
         tell(f"{describe_lease(found.lease)} has ended{heir}")
-        rows = [(one.function, one.result + ", degraded" * one.degraded, one.differs) for one in found.outcomes]
+        rows = [(fate.function, fate.result + ", degraded" * fate.degraded, fate.differs) for fate in found.outcomes]
         print_table(("FUNCTION", "OUTCOME", "DIFFERS"), rows, empty="no function was in its domain")
 
 
@@ -70,7 +70,7 @@ def last(listed: LeaseList, host: str) -> Lease | RetiredLease:
     """Return the lease that was opened last, or else the last one that has an outcome. Raises Failure where none has."""
     if listed.leases:
         return min(listed.leases, key=lambda lease: lease.age_s)
-    ended = next((one for one in listed.retired if one.outcomes), None)
+    ended = next((retired for retired in listed.retired if retired.outcomes), None)
     if ended is None:
         raise Failure(ExitCode.ABSENT, f"host {host!r} had no recovery, reset or hold lately; see `holdfast history`")
     return ended
@@ -80,7 +80,7 @@ def named(listed: LeaseList, text: str, host: str) -> Lease | RetiredLease:
     """Return the lease that `text` names, open or ended. Raises Failure where none is, or more than one."""
     if not text.strip():
         raise UsageError("name the lease, or a part of its id; `holdfast leases` shows those that are open")
-    ended = {one.lease.id: one for one in reversed(listed.retired)}  # the oldest first
+    ended = {retired.lease.id: retired for retired in reversed(listed.retired)}  # the oldest first
     known: dict[str, Lease | RetiredLease] = {**ended, **{lease.id: lease for lease in listed.leases}}
     unknown = f"host {host!r} has no lease {text!r}, and none that ended lately; see `holdfast leases`, `holdfast logs`"
     return known[lease_named(text, known, unknown=unknown)]
@@ -97,8 +97,8 @@ def described(lease: Lease) -> Iterator[tuple[str, str]]:
     yield "age", f"{lease.age_s:.1f} s, {lease.last_n} commands under this token"
     yield "silent", f"{lease.silent_s:.1f} s of {lease.allowed_s:g} s allowed"
     yield from _lines("saved slot", (f"{slot.port}  {enables(slot)}" for slot in lease.slots))
-    yield from _lines("function", (f"{one.address}  {one.identity}" for one in lease.functions))
-    yield from _lines("link", (f"{one.port}  {Rate(one.speed, one.width)}" for one in lease.links))
+    yield from _lines("function", (f"{saved.address}  {saved.identity}" for saved in lease.functions))
+    yield from _lines("link", (f"{link.port}  {Rate(link.speed, link.width)}" for link in lease.links))
     yield from _lines("in reset", map(str, lease.debts.in_reset))
     yield from _lines("link disabled", map(str, lease.debts.link_disabled))
     yield from _lines("contained", map(str, lease.debts.contained))

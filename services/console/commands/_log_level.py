@@ -48,7 +48,7 @@ async def _log_level(session: Session, service: str, level: Level, *, instance: 
     if as_json:
         print_json(*changed)
     else:
-        rows = [tuple(one.values()) for one in changed]
+        rows = [tuple(change.values()) for change in changed]
         print_table(("SERVICE", "INSTANCE", "LEVEL", "WAS"), rows, empty="nothing was changed")
     failures = [answer for answer in answers if isinstance(answer, BaseException)]
     if failures:

@@ -76,7 +76,7 @@ async def settled(session: Session, port: Address) -> SlotReport:
                     return report
                 await asyncio.sleep(_POLL_S)
     except TimeoutError as error:
-        waits = (one.says for one in (await session.leases()).delays or () if one.port == port)
+        waits = (delay.says for delay in (await session.leases()).delays or () if delay.port == port)
         raise Failure(
             ExitCode.UNREACHABLE,
             f"the slot of {port} has not settled within {session.timeout_s:g} s, and nothing has failed: "

@@ -27,8 +27,8 @@ class QuarantinedPort(msgspec.Struct, frozen=True):
 async def list_quarantines(session: Session, *, as_json: Json = False) -> None:
     """Show the ports in quarantine, and what keeps them there. Also since when, why, and what is behind them."""
     listed, topology = (await session.leases()).quarantines, await session.topology()
-    views = await session.ports(port for one in listed if (port := topology.find(one.port)) is not None)
-    found = [_described(one, views.get(one.port)) for one in listed]
+    views = await session.ports(port for quarantine in listed if (port := topology.find(quarantine.port)) is not None)
+    found = [_described(quarantine, views.get(quarantine.port)) for quarantine in listed]
     if as_json:
         print_json(*found)
         return
@@ -76,6 +76,6 @@ def release(target: BusTarget, port: Port, yes: Yes = False, as_json: Json = Fal
 
 def quarantined(listed: tuple[Quarantine, ...], address: Address, topology: Topology) -> Address | None:
     """Return the port in quarantine that `address` is, or is behind of; None where it is in none."""
-    ports = {one.port for one in listed}
-    recorded = {saved.address: one.port for one in listed for saved in one.functions}
+    ports = {quarantine.port for quarantine in listed}
+    recorded = {saved.address: quarantine.port for quarantine in listed for saved in quarantine.functions}
     return next((port for port in topology.path(address) if port in ports), recorded.get(address))

@@ -67,8 +67,8 @@ def reset(
     async def run(session: HostClient) -> ExitCode:
         if dry_run:
             named, topology = await session.resolve(function)
-            one = device_of(named, topology) if literal(function) is None else named  # a slot stands for its device
-            question = Plan(function=one, method=method, domain=domain)
+            address = device_of(named, topology) if literal(function) is None else named  # a slot stands for its device
+            question = Plan(function=address, method=method, domain=domain)
             return await _plan(session, question, topology, as_json=as_json)
         steps = shown_steps(session, quiet=as_json)
         outcome = await session.reset(

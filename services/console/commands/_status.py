@@ -30,7 +30,7 @@ async def status(session: HostClient, *, as_json: Json = False) -> None:
         tell(delay.says)
     console().print()
     alive = {True: Text("answers", style="green"), False: Text("silent", style="red")}
-    cells = [(one.service, alive[one.alive], one.owner, one.standby) for one in host.services]
+    cells = [(asked.service, alive[asked.alive], asked.owner, asked.standby) for asked in host.services]
     print_table(("SERVICE", "STATE", "OWNER", "STANDBY"), cells)
 
 
@@ -43,7 +43,7 @@ def _cells(row: PortRow) -> Iterator[tuple[object, ...]]:
     own: tuple[object, ...] = (row.port, row.slot, row.state, link, mask, row.lease)
     if not row.devices:
         yield (*own, *(None,) * 5)
-    for one in row.devices:
-        device = one.function if one.present else Text(f"{one.function} (gone)", style="red")
-        yield (*own, device, dashed(one.identity.serial), one.driver, one.generation, one.channel)
+    for card in row.devices:
+        device = card.function if card.present else Text(f"{card.function} (gone)", style="red")
+        yield (*own, device, dashed(card.identity.serial), card.driver, card.generation, card.channel)
         own = ("",) * len(own)

@@ -55,7 +55,7 @@ def topology(
         if as_toml:
             _write(session.host, found, await _images(session, found))
         else:
-            quarantined = frozenset(one.port for one in (await session.leases()).quarantines)
+            quarantined = frozenset(quarantine.port for quarantine in (await session.leases()).quarantines)
             _show(session.host, found, quarantined, {}, as_json=as_json)
 
     ask(target, live)
@@ -84,7 +84,10 @@ def _show(
     if as_json:
         rows = zip(found, to_builtins(found.functions), strict=True)
         print_json(
-            [row | ({"ids": told[one.address], "identity": None} if one.address in told else {}) for one, row in rows]
+            [
+                row | ({"ids": told[listed.address], "identity": None} if listed.address in told else {})
+                for listed, row in rows
+            ]
         )
         return
     tree = Tree(source + (" (firmware first)" if found.firmware_first else ""))

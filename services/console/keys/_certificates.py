@@ -103,7 +103,7 @@ def new_server(authority: Pair, names: Iterable[str], now: dt.datetime, days: in
     built = (
         _builder(name, authority.certificate.subject, key, now, days)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(x509.SubjectAlternativeName([_general(one) for one in all_names]), critical=False)
+        .add_extension(x509.SubjectAlternativeName([_general(alias) for alias in all_names]), critical=False)
         .add_extension(uses, critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer), critical=False)
         .sign(authority.key, hashes.SHA256())

@@ -102,7 +102,7 @@ def revoke(directory: Directory, name: Person) -> None:
         )
     store.write(
         directory,
-        msgspec.structs.replace(keys, seeds={one: seed for one, seed in keys.seeds.items() if one not in gone}),
+        msgspec.structs.replace(keys, seeds={user: seed for user, seed in keys.seeds.items() if user not in gone}),
     )
     tell(f"{gone[0]}.nk is revoked, but works until the server knows, also where it is connected: now {_RESTART}")
 

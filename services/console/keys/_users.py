@@ -71,12 +71,12 @@ def user_names(hosts: Iterable[str], known: Iterable[str] = ()) -> dict[str, tup
 def allowed(name: str, hosts: Iterable[str], public_keys: Mapping[str, str]) -> Permissions:
     """Return what the user of this name may do. `public_keys` by the names of `user_names`."""
     user, served = user_names(hosts, public_keys)[name]
-    inboxes = [(one, permissions.inbox(public_keys[other])) for other, (one, _) in user_names(served).items()]
+    inboxes = [(role, permissions.inbox(public_keys[other])) for other, (role, _) in user_names(served).items()]
     may = permissions.permissions(user, served, own_inbox=permissions.inbox(public_keys[name]), inboxes=inboxes)
     if _HOSTS not in name:
         return may
     of_any_host = subjects.log_level("*", "*")
-    return msgspec.structs.replace(may, publish=tuple(one for one in may.publish if one != of_any_host))
+    return msgspec.structs.replace(may, publish=tuple(subject for subject in may.publish if subject != of_any_host))
 
 
 def config(hosts: Iterable[str], public_keys: Mapping[str, str]) -> str:
@@ -90,18 +90,23 @@ def config(hosts: Iterable[str], public_keys: Mapping[str, str]) -> str:
         account = person_of(name) or (shared if user in PEOPLE else there)
         users.setdefault(account, []).append({"nkey": public_keys[name], "permissions": permitted})
     crossing = permissions.crossing()
-    asked = {one: permissions.among_people(one) for one in (*crossing.acting, *crossing.looking, *crossing.streamed)}
-    exports: list[Any] = [{"service": one} for one in crossing.acting]
-    exports += [{"service": one, "response_threshold": _LOOK} for one in crossing.looking]
-    exports += [{"service": one, "response_threshold": _LOOK, "response_type": "stream"} for one in crossing.streamed]
-    exports += [{"stream": one} for one in crossing.heard]
+    asked = {
+        subject: permissions.among_people(subject)
+        for subject in (*crossing.acting, *crossing.looking, *crossing.streamed)
+    }
+    exports: list[Any] = [{"service": subject} for subject in crossing.acting]
+    exports += [{"service": subject, "response_threshold": _LOOK} for subject in crossing.looking]
+    exports += [
+        {"service": subject, "response_threshold": _LOOK, "response_type": "stream"} for subject in crossing.streamed
+    ]
+    exports += [{"stream": subject} for subject in crossing.heard]
     # With `share` the server tells the services who asks. That costs as much as a question, so it is left out for those.
     imports: list[Any] = [
-        {"service": {"account": there, "subject": one}, "to": local, "share": one in crossing.acting}
-        for one, local in asked.items()
+        {"service": {"account": there, "subject": subject}, "to": local, "share": subject in crossing.acting}
+        for subject, local in asked.items()
     ]
-    imports += [{"stream": {"account": there, "subject": one}} for one in crossing.heard]
-    mappings = {one: local for one, local in asked.items() if local != one}
+    imports += [{"stream": {"account": there, "subject": subject}} for subject in crossing.heard]
+    mappings = {subject: local for subject, local in asked.items() if local != subject}
     accounts: dict[str, Any] = {there: {"jetstream": "enabled", "users": users.pop(there), "exports": exports}}
     accounts |= {name: {"users": own, "imports": imports, "mappings": mappings} for name, own in users.items()}
     return f"{_HEAD}accounts: {msgspec.json.format(msgspec.json.encode(accounts), indent=2).decode()}\n"

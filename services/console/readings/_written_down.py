@@ -122,7 +122,7 @@ class _Found:
         if function.kind.is_bridge:
             table["bus"] = [function.secondary, function.subordinate]
         if function.associated:
-            table["collects"] = [str(one) for one in function.associated if one in held]
+            table["collects"] = [str(address) for address in function.associated if address in held]
         table |= {name: True for name, given in self._abilities() if given}
         if stale := self._stale():
             table["stale"] = stale
@@ -178,7 +178,7 @@ class _Found:
 
     def _sriov(self) -> dict[str, Any]:
         """Return how the virtual functions are numbered; nothing where they do not fit on their device's own bus."""
-        total, offset, stride = (self._holds(one) for one in (r.TOTAL_VFS, r.FIRST_VF_OFFSET, r.VF_STRIDE))
+        total, offset, stride = (self._holds(register) for register in (r.TOTAL_VFS, r.FIRST_VF_OFFSET, r.VF_STRIDE))
         first = (self._function.address.requester_id & 0xFF) + offset
         if not total or not offset or first + stride * (total - 1) >= _NUMBERS[bool(self._function.capabilities.ari)]:
             return {}

@@ -93,7 +93,7 @@ def with_target(command: Callable[..., None], *, timeout: bool = True) -> Callab
         target = _target(**{option.name: given.pop(option.name) for option in added if option.name in given})
         command(target, **given)
 
-    parameters = [one.replace(kind=inspect.Parameter.KEYWORD_ONLY) for one in (*own, *added)]
+    parameters = [option.replace(kind=inspect.Parameter.KEYWORD_ONLY) for option in (*own, *added)]
     with_options.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
     return with_options
 

@@ -108,8 +108,8 @@ def answer(caller: Caller | None, grade: HostGrade, says: str, more: str = "") -
 
 def report(caller: Caller | None, seen: Glance) -> tuple[str, int]:
     """Say the worst thing of a host, and of how many other functions there is something to say."""
-    errors = {one.function for one in seen.troubles if one.severity is Gravity.ERROR}
-    troubled = {one.function for one in seen.troubles}
+    errors = {finding.function for finding in seen.troubles if finding.severity is Gravity.ERROR}
+    troubled = {finding.function for finding in seen.troubles}
     figures = f" | functions={len(seen.functions)} errors={len(errors)} warnings={len(troubled - errors)}"
     figures = figures if caller is Caller.NAGIOS else ""
     if not troubled:

@@ -77,7 +77,7 @@ def views_of(images: Iterable[Image], *, live: bool = False) -> Views:
     def placed(view: ImageView) -> ImageView:
         address = view.function.address
         port = ports.get((address.domain, address.bus))
-        display = any(one.shares_device(address) or view.function.leads_to(one) for one in shown)
+        display = any(card.shares_device(address) or view.function.leads_to(card) for card in shown)
         return msgspec.structs.replace(view, link=_link_above(view, port, display=display), port=port)
 
     return {address: placed(view) for address, view in views.items()}

@@ -61,8 +61,10 @@ def _show(report: AuditReport, *, as_json: bool) -> ExitCode:
     columns = ("FUNCTION", "SEVERITY", "REGISTER", "FINDING", "WHAT TO DO")
     clean = f"{report.source}: {report.functions} functions, no findings"
     print_table(columns, [_row(alike) for alike in _grouped(report.findings)], empty=clean, spare=("REGISTER",))
-    for one in report.explained:
-        tell(f"{one.finding.function} {one.finding.check.replace('_', ' ')}: no finding, it is explained by {one.by}")
+    for case in report.explained:
+        tell(
+            f"{case.finding.function} {case.finding.check.replace('_', ' ')}: no finding, it is explained by {case.by}"
+        )
     return code
 
 

@@ -74,8 +74,10 @@ class Glance(msgspec.Struct, frozen=True):
     @property
     def troubles(self) -> tuple[AuditFinding, ...]:
         """The findings that are more than notes, the worst first: errors, and of these what is lost."""
-        found = (one for one in self.findings if one.severity is not Gravity.NOTE)
-        return tuple(sorted(found, key=lambda one: (one.severity is not Gravity.ERROR, one.check not in _LOST)))
+        found = (finding for finding in self.findings if finding.severity is not Gravity.NOTE)
+        return tuple(
+            sorted(found, key=lambda finding: (finding.severity is not Gravity.ERROR, finding.check not in _LOST))
+        )
 
 
 def glance(sources: Sources, *, with_leases: bool = False) -> Glance:
@@ -87,8 +89,8 @@ def glance(sources: Sources, *, with_leases: bool = False) -> Glance:
     leases = _leases(sources.ledger)
     time.sleep(_AGAIN_S)
     second = _look(sources, log, first)
-    known = {(one.function, one.check) for one in first.findings}
-    lasting = (one for one in second.findings if (one.function, one.check) in known)
+    known = {(finding.function, finding.check) for finding in first.findings}
+    lasting = (finding for finding in second.findings if (finding.function, finding.check) in known)
     return msgspec.structs.replace(second, findings=tuple(_with_leases(lasting, leases, second.views)), leases=leases)
 
 
@@ -185,9 +187,9 @@ def _with_leases(found: Iterable[AuditFinding], listed: LeaseList | None, views:
     if listed is None:
         yield from found
         return
-    for one in listed.quarantines:
-        yield AuditFinding(str(one.port), "quarantine", Gravity.ERROR, f"in quarantine ({one.why})", one.release)
-    covered = (*(lease.port for lease in listed.leases), *(one.port for one in listed.quarantines), *listed.edr)
+    for held in listed.quarantines:
+        yield AuditFinding(str(held.port), "quarantine", Gravity.ERROR, f"in quarantine ({held.why})", held.release)
+    covered = (*(lease.port for lease in listed.leases), *(held.port for held in listed.quarantines), *listed.edr)
     ports = [views[port].function for port in covered if port in views]
     for finding in found:
         address = Address.parse(finding.function)

@@ -53,8 +53,8 @@ async def audit_host(session: Session) -> AuditReport:
     if first.is_clean:
         return first
     await asyncio.sleep(_AGAIN_S)
-    second, known = await _look(session), {(one.function, one.check) for one in first.findings}
-    lasting = tuple(one for one in second.findings if (one.function, one.check) in known)
+    second, known = await _look(session), {(finding.function, finding.check) for finding in first.findings}
+    lasting = tuple(finding for finding in second.findings if (finding.function, finding.check) in known)
     return msgspec.structs.replace(second, findings=lasting)
 
 
@@ -65,10 +65,8 @@ async def _look(session: Session) -> AuditReport:
     driven = await session.driven(topology.functions) if topology.is_shared else {}
     undriven = await session.undriven_slots(topology)
     images = [
-        Image(
-            one, config, None if topology.is_ours(one) else PortService.HOTPLUG in driven[one], undriven=one in undriven
-        )
-        for one, config in zip(addresses, await session.dump(addresses), strict=True)
+        Image(at, config, None if topology.is_ours(at) else PortService.HOTPLUG in driven[at], undriven=at in undriven)
+        for at, config in zip(addresses, await session.dump(addresses), strict=True)
     ]
     after = await session.leases()
     found = judge_all(images, live=not topology.is_shared)
@@ -101,7 +99,7 @@ def _covers(before: LeaseList, after: LeaseList) -> Iterator[tuple[Address, str]
     known = {lease.id for lease in before.leases} | {retired.lease.id for retired in before.retired}
     for listed in (before, after):
         yield from ((lease.port, f"lease {describe_lease(lease.ref)}") for lease in listed.leases)
-        yield from ((one.port, f"quarantine of {one.port}: {one.why}") for one in listed.quarantines)
+        yield from ((held.port, f"quarantine of {held.port}: {held.why}") for held in listed.quarantines)
         yield from ((port, f"EDR event of {port}: the firmware awaits its answer") for port in listed.edr)
     for retired in after.retired:
         if retired.lease.id not in known:
@@ -132,9 +130,12 @@ def to_repair(findings: Iterable[AuditFinding], topology: Topology) -> dict[Addr
     A lease covers all that is behind its port, so the highest port is enough.
     """
     wrong = {
-        (topology.lease_address(Address.parse(one.function)), f"{one.check.replace('_', ' ')} at {one.function}"): None
-        for one in findings
-        if one.check in FIXABLE
+        (
+            topology.lease_address(Address.parse(finding.function)),
+            f"{finding.check.replace('_', ' ')} at {finding.function}",
+        ): None
+        for finding in findings
+        if finding.check in FIXABLE
     }
     ports = {port for port, _ in wrong}
     found: dict[Address, list[str]] = {}

@@ -76,7 +76,7 @@ def judge_all(images: Iterable[Image], *, live: bool = False) -> tuple[AuditFind
 def judge_readings(source: str, read: Readings, views: Views) -> tuple[AuditFinding, ...]:
     """Judge what was read without a bus. Raises Failure where that would find nothing whatever there is."""
     found = _judge(read.images, views, live=False)
-    if read.is_headers and all(one.severity is Gravity.NOTE for one in found):
+    if read.is_headers and all(finding.severity is Gravity.NOTE for finding in found):
         told = "only headers of 64 bytes are there, from which slots, links and errors cannot be judged"
         raise UsageError(f"{source}: {told}; run it as root: lspci -vvv, or lspci -xxxx")
     return (*found, *(_note(function, "unread", why) for function, why in read.unread.items()))

@@ -54,8 +54,8 @@ def _gauge(
 
 def _of_host(seen: Glance) -> Iterator[GaugeMetricFamily]:
     labels = ("function", "check", "severity")
-    troubles = {(one.function, one.check, one.severity): 1 for one in seen.troubles}
-    leases = [((one.port, one.holder), 1) for one in (seen.leases.leases if seen.leases else ())]
+    troubles = {(finding.function, finding.check, finding.severity): 1 for finding in seen.troubles}
+    leases = [((lease.port, lease.holder), 1) for lease in (seen.leases.leases if seen.leases else ())]
     yield _gauge("holdfast_pcie_functions", "Functions of this host.", (), [((), len(seen.functions))])
     yield _gauge("holdfast_pcie_trouble", "1 for what `check` finds.", labels, troubles.items())
     yield _gauge("holdfast_pcie_lease", "1 for an open lease.", ("port", "holder"), leases)

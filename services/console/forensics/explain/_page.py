@@ -17,7 +17,7 @@ def page(diagnoses: Iterable[Diagnosis]) -> str:
     """Return the page."""
     found = tuple(diagnoses)
     body = "\n".join(part for diagnosis in found for part in _parts(diagnosis))
-    return _TEMPLATE.substitute(title=escape(", ".join(one.log for one in found)), body=body)
+    return _TEMPLATE.substitute(title=escape(", ".join(diagnosis.log for diagnosis in found)), body=body)
 
 
 def _parts(found: Diagnosis) -> Iterator[str]:

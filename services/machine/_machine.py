@@ -73,7 +73,7 @@ class Machine:
         if function is None or now < function.ready_at:
             return
         before = store(function, offset, data)
-        if function.parent is None and any(function.written(one, offset, data) is not None for one in _BUSES):
+        if function.parent is None and any(function.written(register, offset, data) is not None for register in _BUSES):
             self._routes.renumbered()
         self.board.interrupts.look(function)
         react(function, before, offset, data, now)

@@ -117,10 +117,10 @@ def _do(machine: Machine, request: Any) -> Any:
         case [int(), "host"]:
             return {"firmware_first": machine.firmware is not None, "boot": machine.boot}
         case [int(), "read", *spans]:
-            return machine.read_all([_span(one) for one in spans])
+            return machine.read_all([_span(span) for span in spans])
         case [int(), "write", *writes]:
-            for one in writes:
-                _write(machine, one)
+            for write in writes:
+                _write(machine, write)
             return True
         case [int(), "ost", str(address), int(status)]:
             if machine.firmware is None:

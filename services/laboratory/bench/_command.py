@@ -58,7 +58,9 @@ def run_benchmarks(
         run_to_the_end(_measure(chosen, runs, trials))
     finally:  # interrupted, or failed, it shows what there is
         way.reset(usual)
-        results = tuple(summarise(one, trials[one.name]) for one in chosen if one.name in trials)
+        results = tuple(
+            summarise(benchmark, trials[benchmark.name]) for benchmark in chosen if benchmark.name in trials
+        )
         if results and as_json:
             print_json(BenchmarkResults(system=system, scenarios=results))
         elif results:

@@ -83,11 +83,11 @@ def _alone(hosts: int) -> dict[str, float]:
 async def fleet() -> Trial:
     """Measure fleets of every size, one after the other, each in a new process."""
     found = {size: await asyncio.to_thread(_alone, size) for size in SIZES}
-    one, largest = found[1], found[max(SIZES)]
+    smallest, largest = found[1], found[max(SIZES)]
     return Trial(
-        comparisons=tuple(Comparison((largest[curve],), (one[curve],)) for curve in one),
+        comparisons=tuple(Comparison((largest[curve],), (smallest[curve],)) for curve in smallest),
         growth=tuple(
-            GrowthPoint(curve, size, value / one[curve])
+            GrowthPoint(curve, size, value / smallest[curve])
             for size, cost in found.items()
             for curve, value in cost.items()
         ),

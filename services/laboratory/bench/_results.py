@@ -84,8 +84,10 @@ def summarise(benchmark: Benchmark, trials: Sequence[Trial]) -> BenchmarkResult:
 
 
 def _figure(goal: Goal, comparisons: Sequence[Comparison]) -> Figure:
-    ratios = [percentile(one.measured, goal.percentile) / percentile(one.floor, goal.percentile) for one in comparisons]
-    samples = [value for one in comparisons for value in one.measured]
+    ratios = [
+        percentile(pair.measured, goal.percentile) / percentile(pair.floor, goal.percentile) for pair in comparisons
+    ]
+    samples = [value for pair in comparisons for value in pair.measured]
     ratio = round(median(ratios), 3)
     return Figure(
         figure=goal.figure,
@@ -98,7 +100,7 @@ def _figure(goal: Goal, comparisons: Sequence[Comparison]) -> Figure:
         unit=goal.unit,
         median=median(samples),
         p99=percentile(samples, 99),
-        floor_median=median(value for one in comparisons for value in one.floor),
+        floor_median=median(value for pair in comparisons for value in pair.floor),
     )
 
 

@@ -105,7 +105,7 @@ class Rig:
         hearing = await self.session.bus.watch_facts(subjects.fact(host, "*", What.RECOVERY_CLOSED), closed)
         try:
             async with asyncio.timeout(_ANSWER_S):
-                await asyncio.gather(*(self.inject(Injection.DPC, one, reason="uncorrectable") for one in ports))
+                await asyncio.gather(*(self.inject(Injection.DPC, target, reason="uncorrectable") for target in ports))
                 await over.wait()
         except TimeoutError as late:
             left = f"{len(waiting)} of {len(ports)} ports, {min(waiting, default='none')} the first"
@@ -120,7 +120,7 @@ class Rig:
     def processor_s(self) -> float:
         """Return the processor time that all processes have had, by Linux' scheduler; 0 where there is none."""
         threads = (Path(f"/proc/{process.pid}/task").glob("*/schedstat") for process in self.fleet.processes.values())
-        return sum(int(one.read_text().split()[0]) for of_one in threads for one in of_one) / _NANOSECONDS
+        return sum(int(thread.read_text().split()[0]) for of_one in threads for thread in of_one) / _NANOSECONDS
 
 
 @asynccontextmanager

@@ -122,7 +122,7 @@ def _show(outcome: WorldOutcome) -> None:
         print_line(f"  {broken}")
     for happening in outcome.plan.happenings:
         print_line((f"  {happening.at:8.3f} s  {happening}", "yellow"))
-    for fact in sorted(outcome.facts, key=lambda one: one.at)[-_FACTS_SHOWN:]:
+    for fact in sorted(outcome.facts, key=lambda told: told.at)[-_FACTS_SHOWN:]:
         print_line((f"  {in_full(fact)}", "dim"))
 
 

@@ -47,7 +47,7 @@ def compare_policies(seeds: range, *, jobs: int, plot: Path | None, as_json: boo
     if as_json:
         print_json(*rows)
         return
-    cells = ([getattr(one, field) for field in _COLUMNS] for one in rows)
+    cells = ([getattr(row, field) for field in _COLUMNS] for row in rows)
     table = [[f"{cell:.2f}" if isinstance(cell, float) else cell for cell in row] for row in cells]
     print_table(tuple(_COLUMNS.values()), table, title=f"{len(seeds)} worlds; devices, resets, seconds")
 
@@ -79,8 +79,8 @@ def _draw(rows: list[ComparedPolicy], path: Path) -> None:
         ("masks_left", "masks left behind"),
         ("overlapping_resets", "overlapping resets"),
     ):
-        values = [getattr(one, field) for one in rows]
-        axes.barh([one.policy for one in rows], values, left=begin, label=label)
+        values = [getattr(row, field) for row in rows]
+        axes.barh([row.policy for row in rows], values, left=begin, label=label)
         begin = [left + value for left, value in zip(begin, values, strict=True)]
     axes.invert_yaxis()
     axes.set_xlabel(f"in the same {rows[0].worlds} worlds")

@@ -90,7 +90,7 @@ class Experiment:
     async def verdicts(self) -> frozenset[Verdict] | None:
         """Return all verdicts on record; None while a lease or a recovery is open."""
         records = await self.session.recoveries()
-        if any(one.state is RecoveryState.OPEN for one in records) or (await self.session.leases()).leases:
+        if any(record.state is RecoveryState.OPEN for record in records) or (await self.session.leases()).leases:
             return None
         return frozenset(verdict for record in records for verdict in record.verdicts.values())
 

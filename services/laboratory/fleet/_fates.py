@@ -71,8 +71,10 @@ def holdfast_fate(
     function: Address, before: Device | None, after: Device | None, story: Sequence[Fact]
 ) -> tuple[Fate, str]:
     """Judge a function by the registry before and after, and by what the recoveries said. Return why, too."""
-    removed = any((gone := one.read(facts.DeviceRemoved)) is not None and gone.function == function for one in story)
-    rebinds = sum((again := one.read(facts.DeviceRebound)) is not None and again.function == function for one in story)
+    removed = any((gone := fact.read(facts.DeviceRemoved)) is not None and gone.function == function for fact in story)
+    rebinds = sum(
+        (again := fact.read(facts.DeviceRebound)) is not None and again.function == function for fact in story
+    )
     was, now = before is not None and before.present, after is not None and after.present
     verdict = _last_verdict(function, story)
     row = FATES.judge(DeviceCase(was, now, _registration(before, after, rebinds, removed=removed), verdict))
@@ -94,7 +96,7 @@ def _registration(before: Device | None, after: Device | None, rebinds: int, *, 
 
 def _last_verdict(function: Address, story: Sequence[Fact]) -> Fate:
     endings = (ending for fact in reversed(story) if (ending := fact.read(facts.RecoveryClosed)) is not None)
-    return next((Fate(one.verdicts[str(function)]) for one in endings if str(function) in one.verdicts), Fate.UNKNOWN)
+    return next((Fate(end.verdicts[str(function)]) for end in endings if str(function) in end.verdicts), Fate.UNKNOWN)
 
 
 def _told(function: Address, story: Sequence[Fact], verdict: Fate) -> Iterator[str]:

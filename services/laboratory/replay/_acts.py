@@ -65,7 +65,7 @@ def _errors(view: LogView, witnesses: Iterable[LogEvent]) -> list[HardwareError]
         error = event if isinstance(event, logged.Strike) else _unnamed(event, view)
         if error is None or getattr(event, "severity", None) is Severity.CORRECTABLE:
             continue
-        earlier = next((number for number, one in enumerate(found) if _follows(error, one, view)), None)
+        earlier = next((number for number, before in enumerate(found) if _follows(error, before, view)), None)
         if earlier is None:
             found.append(error)
         elif isinstance(found[earlier], UnnamedError) and isinstance(error, logged.Strike):

@@ -163,8 +163,8 @@ def _at_most(seconds: float) -> Iterator[None]:
 def _show_devices(result: Replayed) -> None:
     condition = "" if result.variant is None else f", if the link {_VARIANTS[result.variant]}"
     rows = [
-        (one.function, _fate(one.kernel), _fate(one.holdfast), f"{one.why}\nthat kernel: {one.kernel_why}")
-        for one in result.devices
+        (fate.function, _fate(fate.kernel), _fate(fate.holdfast), f"{fate.why}\nthat kernel: {fate.kernel_why}")
+        for fate in result.devices
     ]
     print_line()
     print_table(("DEVICE", "THAT KERNEL", "HOLDFAST", "WHY"), rows, title=f"What became of the devices{condition}")
@@ -176,9 +176,9 @@ def _fate(fate: Fate) -> Text:
 
 def _show_premises(result: Replayed) -> None:
     rows, last = [], None
-    for one in result.premises:
-        title = _BASIS_TITLES[one.basis] if one.basis is not last else ""
-        rows.append((title, one.line or "", one.what))
-        last = one.basis
+    for premise in result.premises:
+        title = _BASIS_TITLES[premise.basis] if premise.basis is not last else ""
+        rows.append((title, premise.line or "", premise.what))
+        last = premise.basis
     print_line()
     print_table(("KNOWN", "LINE", "WHAT"), rows, title="What was injected, and how it is known", numbers="LINE")

@@ -23,7 +23,7 @@ def drivers_of(view: LogView, cards: Collection[Address], premises: list[Premise
         instance = event.instance or ""
         card = event.function or view.tree.function_of(instance) or places.get(instance)
         if card is None:  # drivers number their devices in order
-            free = (one for one in cards if one not in places.values() and names.get(one, event.driver) == event.driver)
+            free = (at for at in cards if at not in places.values() and names.get(at, event.driver) == event.driver)
             if (card := next(free, None)) is None:
                 continue
             premises.append(Premise(f"{instance} is {card}", Basis.INFERRED, event.line))

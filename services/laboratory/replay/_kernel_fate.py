@@ -63,7 +63,7 @@ def kernel_fate(plan: ReplayPlan, function: Address) -> tuple[Fate, str]:
     gave_up, no_link = first(logged.GIVES_UP), first(Decided.NO_LINK)
     recovered, failed = first(Decided.RECOVERED), first(Decided.FAILED)
     removals = select(log.events, Decision, after=struck.line, what=Decided.REMOVED)
-    removed = next((one for one in removals if _means(one, function)), None)
+    removed = next((removal for removal in removals if _means(removal, function)), None)
     gone = removed or gave_up
     # A device that recovered, and yet does not work, is one of those that `explain` calls lost.
     dead = None if gone or recovered is None else _lost(log, function)
@@ -76,13 +76,17 @@ def kernel_fate(plan: ReplayPlan, function: Address) -> tuple[Fate, str]:
         (recovered, "device recovery successful"),
         (failed, "device recovery failed"),
     )
-    quotes = (f"{what} (line {one.line})" for one, what in said if one is not None)
+    quotes = (f"{what} (line {event.line})" for event, what in said if event is not None)
     return row.verdict, "; ".join(filter(None, (*quotes, dead, _back_again(log, function, gone), row.because)))
 
 
 def _lost(log: KernelLog, function: Address) -> str | None:
-    lost = (one for one in diagnose(log).incidents if one.outcome is Damage.LOST and str(function) in one.devices)
-    return next((one.findings[0].title for one in lost), None)
+    lost = (
+        incident
+        for incident in diagnose(log).incidents
+        if incident.outcome is Damage.LOST and str(function) in incident.devices
+    )
+    return next((incident.findings[0].title for incident in lost), None)
 
 
 def kernel_marks(plan: ReplayPlan) -> Iterator[tuple[float, str]]:

@@ -43,14 +43,14 @@ class ReplayMachine:
             if (port := event.function) is not None and port in self._kinds
         }
         self._kinds |= dict.fromkeys(concerned - self._kinds.keys(), _ENDPOINT)
-        for domain, bus in sorted({(one.domain, one.bus) for one in self._loose()}):
+        for domain, bus in sorted({(address.domain, address.bus) for address in self._loose()}):
             self._hang(domain, bus)
         for port in (*targets, *self.dead):
             self._seat(port, at_stake=port in targets)
         # The rest of the machine has no part in it.
         roots = {self._root(target) for target in targets}
-        kept = {one for card in self.cards if self._root(card) in roots for one in self.line_up(card)}
-        self._kinds = {one: self._kinds[one] for one in sorted(kept)}
+        kept = {address for card in self.cards if self._root(card) in roots for address in self.line_up(card)}
+        self._kinds = {address: self._kinds[address] for address in sorted(kept)}
         self.dead = {port: line for port, line in self.dead.items() if port in self._kinds}
         self._drivers = drivers_of(view, self.cards, self.premises)
 
@@ -59,7 +59,7 @@ class ReplayMachine:
     @property
     def cards(self) -> list[Address]:
         """All endpoints, in the order of their addresses."""
-        return sorted(one for one, kind in self._kinds.items() if kind == _ENDPOINT)
+        return sorted(address for address, kind in self._kinds.items() if kind == _ENDPOINT)
 
     def line_up(self, function: Address) -> Iterator[Address]:
         """Yield a function, and all that it hangs below."""
@@ -73,10 +73,10 @@ class ReplayMachine:
 
     def ports_above(self, function: Address) -> tuple[Address, ...]:
         """Return the ports with a link at or above a function, nearest first."""
-        return tuple(one for one in self.line_up(function) if self._kinds[one] in _WITH_LINK)
+        return tuple(above for above in self.line_up(function) if self._kinds[above] in _WITH_LINK)
 
     def below(self, port: Address) -> list[Address]:
-        return sorted(one for one in self._kinds if one != port and port in self.line_up(one))
+        return sorted(address for address in self._kinds if address != port and port in self.line_up(address))
 
     def has_slot(self, port: Address) -> bool:
         """Tell whether hotplug has spoken of a slot there."""
@@ -105,21 +105,21 @@ class ReplayMachine:
 
     def _loose(self) -> list[Address]:
         """Return what stands at the lower end of a link that is not known yet."""
-        return [one for one, kind in self._kinds.items() if kind not in _WITH_LINK and one not in self._under]
+        return [at for at, kind in self._kinds.items() if kind not in _WITH_LINK and at not in self._under]
 
     def _hang(self, domain: int, bus: int) -> None:
         """Hang what is on a bus below its port."""
-        here = [one for one in self._loose() if (one.domain, one.bus) == (domain, bus)]
+        here = [address for address in self._loose() if (address.domain, address.bus) == (domain, bus)]
         ranges = select(self._view.events, logged.BusRange, first=bus)
-        named = next((one for one in ranges if one.function.domain == domain and one.function in self._kinds), None)
+        named = next((span for span in ranges if span.function.domain == domain and span.function in self._kinds), None)
         port = self._nearest(here) or self._unnamed(domain, bus) if named is None else named.function
         self._under |= dict.fromkeys(here, port)
         known = (Basis.INFERRED, None) if named is None else (Basis.LOG, named.line)
-        self.premises += [Premise(f"{one} is below {port}", *known) for one in here if self._kinds[one] == _ENDPOINT]
+        self.premises += [Premise(f"{card} is below {port}", *known) for card in here if self._kinds[card] == _ENDPOINT]
 
     def _nearest(self, here: list[Address]) -> Address | None:
         """Return the port on the highest bus before this one that has nothing below it; of several, the first."""
-        family = {one for one in self._kinds if one in here or self._under.get(one) in here}
+        family = {address for address in self._kinds if address in here or self._under.get(address) in here}
         free = (
             port
             for port, kind in self._kinds.items()
@@ -135,10 +135,10 @@ class ReplayMachine:
 
     def _unnamed(self, domain: int, bus: int) -> Address:
         """Add a port that no line names, beside the last one before this bus, or on the root bus."""
-        ports = [one for one, kind in self._kinds.items() if kind in _WITH_LINK and one.domain == domain]
-        beside = max((one for one in ports if one.bus < bus), key=lambda port: port.bus, default=None)
+        ports = [address for address, kind in self._kinds.items() if kind in _WITH_LINK and address.domain == domain]
+        beside = max((other for other in ports if other.bus < bus), key=lambda port: port.bus, default=None)
         on = 0 if beside is None else beside.bus
-        port = next(one for number in range(1, 32) if (one := Address(domain, on, number, 0)) not in self._kinds)
+        port = next(free for number in range(1, 32) if (free := Address(domain, on, number, 0)) not in self._kinds)
         self._kinds[port] = _ROOT if beside is None else self._kinds[beside]
         if beside in self._under:
             self._under[port] = self._under[beside]
@@ -148,7 +148,7 @@ class ReplayMachine:
     def _seat(self, port: Address, *, at_stake: bool) -> None:
         """Put a card below a bridge of which the log names none: without one, nothing is at stake."""
         below = self.below(port)
-        if self._kinds[port] == _ENDPOINT or any(self._kinds[one] == _ENDPOINT for one in below):
+        if self._kinds[port] == _ENDPOINT or any(self._kinds[address] == _ENDPOINT for address in below):
             return
         if below or at_stake:
             last = max((port, *below), key=lambda bridge: bridge.bus)
@@ -158,7 +158,7 @@ class ReplayMachine:
             self.premises.append(Premise(f"a card at {card} below {port}: the log names none", Basis.ASSUMED))
 
     def _added(self, kind: str, under: Address) -> Address:
-        taken = {one.bus for one in self._kinds if one.domain == under.domain}
+        taken = {address.bus for address in self._kinds if address.domain == under.domain}
         made = Address(under.domain, next(bus for bus in range(under.bus + 1, 256) if bus not in taken), 0, 0)
         self._kinds[made], self._under[made] = kind, under
         return made
@@ -171,7 +171,7 @@ class ReplayMachine:
         if firmware is not None:
             said = "the host is firmware first: containment is reported by EDR"
             self.premises.append(Premise(said, Basis.LOG, firmware.line))
-        return topology_text([self._table(one, empty) for one in self._kinds], firmware_first=firmware is not None)
+        return topology_text([self._table(at, empty) for at in self._kinds], firmware_first=firmware is not None)
 
     def _table(self, function: Address, empty: Collection[Address]) -> dict[str, Any]:
         kind = self._kinds[function]
@@ -184,7 +184,7 @@ class ReplayMachine:
             table["bars"], table["ari"] = [0x4000], function.device > 0
             table["present"] = self._under[function] not in empty
             return table | ({"driver": self._drivers[function]} if function in self._drivers else {})
-        buses = [one.bus for one in self.below(function)]
+        buses = [address.bus for address in self.below(function)]
         table["bus"] = [min(buses), max(buses)]
         if kind in _WITH_LINK:
             table["link"] = {"training_s": TRAINING_S}

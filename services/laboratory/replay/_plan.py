@@ -59,7 +59,7 @@ def _plan(view: LogView, acts: tuple[Act, ...], ending: Ending | None) -> Replay
         acts=acts,
         topology=topology,
         steps=timed,
-        premises=tuple(sorted(premises, key=lambda one: (_BASES.index(one.basis), one.line or 0))),
+        premises=tuple(sorted(premises, key=lambda premise: (_BASES.index(premise.basis), premise.line or 0))),
         above={card: machine.ports_above(card) for card in machine.cards},
         variant=ending,
     )

@@ -51,8 +51,8 @@ class Replayed(msgspec.Struct, frozen=True):
         return {
             "log": self.log,
             "devices": [
-                {"function": str(one.function), "kernel": one.kernel, "holdfast": one.holdfast, "why": one.why}
-                for one in self.devices
+                {"function": str(fate.function), "kernel": fate.kernel, "holdfast": fate.holdfast, "why": fate.why}
+                for fate in self.devices
             ],
             "facts": to_builtins(self.premises),
             "leases": [
@@ -68,16 +68,16 @@ class Replayed(msgspec.Struct, frozen=True):
 
 def as_document(replays: tuple[Replayed, ...]) -> dict[str, Any]:
     """Return one document for all that a log leaves open: what holds in one variant only names it in `variant`."""
-    documents = [one.as_json() for one in replays]
+    documents = [replay.as_json() for replay in replays]
     if len(documents) == 1:
         return documents[0]
-    merged: dict[str, Any] = {"log": replays[0].log, "variants": [one.variant for one in replays]}
+    merged: dict[str, Any] = {"log": replays[0].log, "variants": [replay.variant for replay in replays]}
     for part in ("devices", "facts", "leases"):
         merged[part] = []
-        for one, document in zip(replays, documents, strict=True):
+        for replay, document in zip(replays, documents, strict=True):
             for row in document[part]:
                 in_all = part != "devices" and all(row in other[part] for other in documents)
-                told = row if in_all else {**row, "variant": one.variant}
+                told = row if in_all else {**row, "variant": replay.variant}
                 if told not in merged[part]:
                     merged[part].append(told)
     return merged

@@ -36,12 +36,12 @@ def scenario(
     # What happens inside is shown where one runs alone.
     run = partial(_run, timeout_s=timeout, as_json=as_json, quiet=as_json or (jobs > 1 and not simulate))
     if simulate:
-        results = tuple(_simulated(one, run) for one in scenarios)
+        results = tuple(_simulated(wanted, run) for wanted in scenarios)
     else:
         results = run_to_the_end(_run_all(scenarios, run, jobs))
     if not as_json:
         outcome = {True: Text("passed", style="green"), False: Text("failed", style="bold red")}
-        rows = [(Path(one.file).name, outcome[one.passed], f"{one.seconds:.1f}", one.title) for one in results]
+        rows = [(Path(ran.file).name, outcome[ran.passed], f"{ran.seconds:.1f}", ran.title) for ran in results]
         print_line()
         print_table(("SCENARIO", "RESULT", "SECONDS", "TITLE"), rows, numbers="SECONDS")
     if not all(result.passed for result in results):

@@ -58,13 +58,13 @@ def parse(text: str, path: Path) -> Scenario:
 
 def _read(document: dict[str, Any], path: Path) -> tuple[Scenario, frozenset[Address]]:
     """Return a scenario, and the functions that stand on its machine."""
-    timed = tuple(one for name, kind in _ACTIONS.items() for one in _timed(name, document.pop(name, []), kind))
+    timed = tuple(action for name, kind in _ACTIONS.items() for action in _timed(name, document.pop(name, []), kind))
     file = from_builtins(document, ScenarioFile)
     machine = _machine(file, path)
     outcome = {Address.parse(function): fate for function, fate in file.outcome.items()}
     scenario = Scenario(path, file, machine, _settings(file), timed, outcome)
     functions = parse_machine(machine).function
-    virtual = (one for spec in functions if spec.sriov for one in spec.sriov.addresses(spec.address))
+    virtual = (address for spec in functions if spec.sriov for address in spec.sriov.addresses(spec.address))
     return scenario, frozenset((*(spec.address for spec in functions), *virtual))
 
 
@@ -122,7 +122,7 @@ def _mistakes(scenario: Scenario, functions: frozenset[Address]) -> Iterator[str
 
 
 def _unknown_names(scenario: Scenario, runs: list[RunCommand]) -> Iterator[str]:
-    bounds = {one for never in scenario.file.never for one in (never.before, never.after)}
+    bounds = {bound for never in scenario.file.never for bound in (never.before, never.after)}
     bounds |= {*(expect.after for expect in scenario.file.expect), *(run.ends_after for run in runs)}
     yield from _unnamed("[[expect]]", bounds, {expect.name for expect in scenario.file.expect})
     things = [timed.when for timed in scenario.timed]
@@ -148,7 +148,7 @@ def _impossible(pattern: Pattern) -> Iterator[str]:
 
 def _nested(wanted: Any) -> bool:
     """Tell whether only a part of the value is named, which has no type of its own."""
-    return isinstance(wanted, dict) or (isinstance(wanted, list) and any(isinstance(one, dict) for one in wanted))
+    return isinstance(wanted, dict) or (isinstance(wanted, list) and any(isinstance(part, dict) for part in wanted))
 
 
 def _unreadable(held: ExpectedRegister) -> Iterator[str]:

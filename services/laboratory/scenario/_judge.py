@@ -77,7 +77,7 @@ def expectations(scenario: Scenario, facts: Sequence[Fact]) -> list[str]:
 
 def pending(scenario: Scenario, facts: Sequence[Fact]) -> bool:
     """Tell whether an expected fact may still come, which has not been told as often as it must be."""
-    return any(sum(map(one.fits, facts)) < (one.exactly or one.at_least) for one in scenario.file.expect)
+    return any(sum(map(wanted.fits, facts)) < (wanted.exactly or wanted.at_least) for wanted in scenario.file.expect)
 
 
 def _expected(expect: Expect, told: Sequence[Fact], first: Mapping[str, Fact | None]) -> Iterator[str]:

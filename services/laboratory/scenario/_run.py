@@ -222,7 +222,7 @@ class _Director:
 
     async def _registers(self, topology: Topology) -> tuple[Value | None, ...]:
         """Read the registers that the scenario asks for; None where the function has none."""
-        asked = [(topology.find(one.function), REGISTERS[one.register]) for one in self._scenario.file.register]
+        asked = [(topology.find(check.function), REGISTERS[check.register]) for check in self._scenario.file.register]
         known = [read(function, register) for function, register in asked if function and function.has(register)]
         values = iter(await self._session.read(known))
         return tuple(next(values) if function and function.has(register) else None for function, register in asked)

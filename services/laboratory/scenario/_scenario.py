@@ -184,5 +184,5 @@ def is_part(wanted: Any, told: Any) -> bool:
     if isinstance(wanted, list):
         if not isinstance(told, list | tuple):
             return False
-        return all(any(is_part(one, other) for other in told) for one in wanted)
+        return all(any(is_part(part, other) for other in told) for part in wanted)
     return bool(wanted == told) and isinstance(wanted, bool) is isinstance(told, bool)

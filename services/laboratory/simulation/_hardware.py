@@ -65,11 +65,11 @@ class SimulatedHardware:
     async def write(self, *writes: Write) -> None:
         """Write one after the other. Whoever writes may be killed before each."""
         self._count()
-        for one in writes:
+        for write in writes:
             await asyncio.sleep(0)
             if not self._user.killed:
-                self._watch(*one)
-                self._context.run(self._machine.write, *one)
+                self._watch(*write)
+                self._context.run(self._machine.write, *write)
 
     async def host(self) -> HostInfo:
         return HostInfo(firmware_first=self._machine.firmware is not None, boot=self._machine.boot)

@@ -54,7 +54,7 @@ def _found(spec: FunctionSpec, made: bytes, made_caps: Capabilities) -> tuple[Co
         space.give(offset, _DOUBLEWORD, bits)
     _found_bars(space, image, r.BAR[:_BRIDGE_BARS] if spec.is_bridge else r.BAR)
     if caps.sriov:
-        _found_bars(space, image, tuple(replace(one, offset=caps.sriov + one.offset) for one in r.VF_BAR))
+        _found_bars(space, image, tuple(replace(bar, offset=caps.sriov + bar.offset) for bar in r.VF_BAR))
     return space, caps
 
 

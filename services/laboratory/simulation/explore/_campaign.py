@@ -49,7 +49,7 @@ def shrink(outcome: WorldOutcome, *, tell: Callable[[str], None] = lambda _: Non
     while smaller:
         smaller = False
         for left_out in outcome.plan.happenings:
-            rest = tuple(one for one in outcome.plan.happenings if one is not left_out)
+            rest = tuple(happening for happening in outcome.plan.happenings if happening is not left_out)
             tried = explore(msgspec.structs.replace(outcome.plan, happenings=rest))
             if tried.broken:
                 tell(f"{len(rest)} things are enough")

@@ -33,7 +33,7 @@ def draw_machine(dice: random.Random) -> tuple[Table, ...]:
 
 def buses_below(port: Address, machine: Iterable[Table]) -> tuple[int, int]:
     """Return the first and the last bus below a port."""
-    first, last = next(one["bus"] for one in machine if one["address"] == str(port))
+    first, last = next(table["bus"] for table in machine if table["address"] == str(port))
     return first, last
 
 

@@ -105,8 +105,8 @@ def draw_plan(seed: int, *, faults: bool = True) -> WorldPlan:
     machine = draw_machine(_stream(seed, "machine"))
     work = _Workload(_stream(seed, "work"), machine).draw()
     struck = tuple(_faults(_stream(seed, "faults"))) if faults else ()
-    slow = any(one.get("ready_s") == SLOW_S for one in machine)
-    happenings = sorted((*work, *struck), key=lambda one: one.at)
+    slow = any(table.get("ready_s") == SLOW_S for table in machine)
+    happenings = sorted((*work, *struck), key=lambda happening: happening.at)
     return WorldPlan(seed=seed, machine=machine, happenings=tuple(happenings), polls=bool(struck) or slow)
 
 
@@ -145,9 +145,9 @@ class _Workload:
     def __init__(self, dice: random.Random, machine: tuple[Table, ...]) -> None:
         self._dice = dice
         self._machine = machine
-        first, last = dice.choice([one["bus"] for one in machine if one["kind"] == "root_port"])
+        first, last = dice.choice([table["bus"] for table in machine if table["kind"] == "root_port"])
         self._near = [
-            one for one in machine if first <= one.get("bus", (Address.parse(one["address"]).bus,))[0] <= last
+            table for table in machine if first <= table.get("bus", (Address.parse(table["address"]).bus,))[0] <= last
         ]
 
     def draw(self) -> Iterator[Happening]:
@@ -157,7 +157,7 @@ class _Workload:
             at = min(at + dice.choice((0.0, 0.01, 0.1, 0.3, 1.0, 3.0)) * dice.random(), BUSY_S)
             work, fits = dice.choice(_KINDS)
             among = self._near if chance(dice, _NEAR) else self._machine
-            if targets := [Address.parse(one["address"]) for one in among if fits(one)]:
+            if targets := [Address.parse(table["address"]) for table in among if fits(table)]:
                 yield from work(self, dice.choice(targets), at)
 
     def contain(self, port: Address, at: float) -> Iterator[Happening]:
@@ -184,7 +184,11 @@ class _Workload:
     def swap(self, slot: Address, at: float) -> Iterator[Happening]:
         """Seat another card. It may look the same but for its last function."""
         bus, _ = buses_below(slot, self._machine)
-        card = [one["address"] for one in self._machine if "serial" in one and Address.parse(one["address"]).bus == bus]
+        card = [
+            table["address"]
+            for table in self._machine
+            if "serial" in table and Address.parse(table["address"]).bus == bus
+        ]
         changed = str(Address.parse(self._dice.choice(card)).function)
         inject = Inject(what=Injection.SWAP, target=slot, card={changed: {"serial": self._dice.getrandbits(48)}})
         yield MachineChange(at=at, inject=inject)
@@ -233,16 +237,16 @@ _Work: TypeAlias = Callable[[_Workload, Address, float], Iterator[Happening]]
 _KINDS: Final[tuple[tuple[_Work, Callable[[Table], bool]], ...]] = (
     (_Workload.contain, _contains),
     (_Workload.contain, _contains),
-    (_Workload.err, lambda one: one["kind"] == "endpoint"),
+    (_Workload.err, lambda table: table["kind"] == "endpoint"),
     (_Workload.reset, _is_card),
     (_Workload.reset, _is_card),
-    (_Workload.hold, lambda one: one["kind"] in {"root_port", "downstream_port"}),
+    (_Workload.hold, lambda table: table["kind"] in {"root_port", "downstream_port"}),
     (_Workload.flap, _has_slot),
     (_Workload.pull, _has_slot),
     (_Workload.swap, _has_slot),
-    (_Workload.change_in_reset, lambda one: _has_slot(one) and _contains(one)),
-    (_Workload.switch, lambda one: bool(one.get("slot", {}).get("power_controller"))),
-    (_Workload.press, lambda one: bool(one.get("slot", {}).get("button"))),
+    (_Workload.change_in_reset, lambda table: _has_slot(table) and _contains(table)),
+    (_Workload.switch, lambda table: bool(table.get("slot", {}).get("power_controller"))),
+    (_Workload.press, lambda table: bool(table.get("slot", {}).get("button"))),
 )
 
 # Between what is written down and the act that follows, or the act and what is written down next.
@@ -263,7 +267,7 @@ _HOT: Final[dict[str, tuple[str, ...]]] = {
 
 def _aims(service: str) -> list[str]:
     """Return the failpoints of a service. In one process all know those of the fabric's ledger."""
-    return sorted(one for one in failpoints(service) if service == "fabric" or not one.startswith("ledger."))
+    return sorted(point for point in failpoints(service) if service == "fabric" or not point.startswith("ledger."))
 
 
 def _faults(dice: random.Random) -> Iterator[Happening]:

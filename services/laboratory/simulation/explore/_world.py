@@ -144,7 +144,7 @@ class World:
         return (decode(data, Fact) for data in (self._forgotten | self._stored()).values())
 
     def _stored(self) -> dict[str, bytes]:
-        return {one.identity: one.data for one in self._server.facts}
+        return {fact.identity: fact.data for fact in self._server.facts}
 
     # --- What happens ---
 
@@ -155,7 +155,7 @@ class World:
                 at = self.loop.now
                 if await self._inject(happening.inject):
                     self.injected.append((at, happening.inject))
-                    self._swapped = [one for one in self._swapped if not self._is_inside(happening.inject, one[1])]
+                    self._swapped = [swap for swap in self._swapped if not self._is_inside(happening.inject, swap[1])]
                     if happening.inject.what is Injection.SWAP:
                         self._swapped += self._changed_by(happening.inject)
             case happens.OperatorRequest():
@@ -193,11 +193,11 @@ class World:
         return done
 
     def _has_struck(self, service: str) -> bool:
-        return any(isinstance(one, ServiceFault) and one.service == service for one in self._plan.happenings)
+        return any(isinstance(fault, ServiceFault) and fault.service == service for fault in self._plan.happenings)
 
     def _bus_fails(self) -> bool:
         """Tell whether answers are lost: to that of a removal that was stored, and so is not told."""
-        return any(isinstance(one, happens.BusFault | happens.MessageFaults) for one in self._plan.happenings)
+        return any(isinstance(fault, happens.BusFault | happens.MessageFaults) for fault in self._plan.happenings)
 
     def _is_inside(self, seated: Inject, function: Address) -> bool:
         """Tell whether a function is on a card in another one that is seated: that brings those that it had at first."""
@@ -257,7 +257,7 @@ class World:
         until = self.loop.now + _WITHOUT_HOLDER_MAX_S
         while (found := await self._leases()) is None or found.leases:
             if self.loop.now > until:
-                self._lasting += [f"P2: {one.id} outlives its holder" for one in found.leases] if found else []
+                self._lasting += [f"P2: {lease.id} outlives its holder" for lease in found.leases] if found else []
                 return
             await asyncio.sleep(_LOOK_S)
 
@@ -279,14 +279,16 @@ class World:
     async def _look(self) -> WorldState:
         machine = self._host.machine
         there = frozenset(machine.enumerate())
-        devices: list[Device] = [decode(one.value, Device) for one in self._server.keys(f"device.{_HOST}.")]
+        devices: list[Device] = [decode(stored.value, Device) for stored in self._server.keys(f"device.{_HOST}.")]
         return WorldState(
             enables=promises.slot_enables(machine),
             answering={
-                one.address: promises.function_state(one) for one in machine.board.functions() if one.address in there
+                function.address: promises.function_state(function)
+                for function in machine.board.functions()
+                if function.address in there
             },
             registry={device.function: device for device in devices},
-            journals=tuple(decode(one.value, RecoveryRecord) for one in self._server.keys(f"recovery.{_HOST}.")),
+            journals=tuple(decode(stored.value, RecoveryRecord) for stored in self._server.keys(f"recovery.{_HOST}.")),
             leases=await self._leases(),
         )
 
@@ -300,7 +302,7 @@ class World:
                 case happens.OperatorRequest(what="power_on" | "power_off", target=slot):
                     touched.add(slot)
         for function in topology:
-            if not touched & {one.address for one in topology.ancestors(function.address)}:
+            if not touched & {above.address for above in topology.ancestors(function.address)}:
                 yield function.address
 
     async def _leases(self) -> fabric.LeaseList | None:

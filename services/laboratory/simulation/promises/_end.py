@@ -42,7 +42,7 @@ class FunctionState(msgspec.Struct, frozen=True):
 def slot_enables(machine: Machine) -> dict[Address, int]:
     """Return which of the bits that a lease masks are set, for each hotplug slot that answers."""
     there = frozenset(machine.enumerate())
-    slots = (one for one in machine.board.functions() if one.spec.slot is not None and one.spec.slot.hotplug)
+    slots = (port for port in machine.board.functions() if port.spec.slot is not None and port.spec.slot.hotplug)
     return {slot.address: slot.get(reg.SLOT_CONTROL) & int(reg.SLOT_MASKED) for slot in slots if slot.address in there}
 
 
@@ -92,11 +92,11 @@ def pending(before: WorldState, now: WorldState) -> Iterator[str]:
     if now.leases is None:
         yield "the fabric does not answer"
         return
-    held_down = {one.port for one in now.leases.quarantines}
-    yield from (f"lease {one.id} of {one.holder} on {one.port}" for one in now.leases.leases)
-    open_journals = (one for one in now.journals if one.state is RecoveryState.OPEN)
-    yield from (f"P3: what {one.lease} began with drivers on {one.port} has not ended" for one in open_journals)
-    yield from (f"P3: nobody has paid what the driver of {one} awaits" for one in sorted(now.leases.unpaid.functions))
+    held_down = {quarantine.port for quarantine in now.leases.quarantines}
+    yield from (f"lease {lease.id} of {lease.holder} on {lease.port}" for lease in now.leases.leases)
+    open_journals = (journal for journal in now.journals if journal.state is RecoveryState.OPEN)
+    yield from (f"P3: what {left.lease} began with drivers on {left.port} has not ended" for left in open_journals)
+    yield from (f"P3: nobody has paid what the driver of {owed} awaits" for owed in sorted(now.leases.unpaid.functions))
     for slot, enables in now.enables.items():
         if slot in before.enables and enables != before.enables[slot] and slot not in held_down:
             yield f"P2: slot {slot} has enables {enables:#06x}, not {before.enables[slot]:#06x}"
@@ -107,10 +107,10 @@ def _registry_pending(now: WorldState, *, held_down: bool) -> Iterator[str]:
     """Name functions that are not registered as they are."""
     there = {address for address, device in now.registry.items() if device.present}
     answering = {address for address in now.answering if address.bus}  # root ports are no devices
-    yield from (f"P4: {one} answers and is not registered" for one in sorted(answering - there))
+    yield from (f"P4: {function} answers and is not registered" for function in sorted(answering - there))
     if not held_down:
-        yield from (f"P4: {one} is registered and does not answer" for one in sorted(there - answering))
-        yield from (f"{one} {what}" for one, state in now.answering.items() for what in state.under_way)
+        yield from (f"P4: {function} is registered and does not answer" for function in sorted(there - answering))
+        yield from (f"{function} {what}" for function, state in now.answering.items() for what in state.under_way)
     for address in sorted(there & answering):
         if now.registry[address].identity.serial != now.answering[address].serial:
             yield f"P4: {address} is another card than the one that is registered"
@@ -128,7 +128,7 @@ def broken_at_the_end(
     recovery has said so. `lost`: the registry was, and has begun anew.
     """
     story = tuple(story)
-    held_down = frozenset() if now.leases is None else {one.port for one in now.leases.quarantines}
+    held_down = frozenset() if now.leases is None else {quarantine.port for quarantine in now.leases.quarantines}
     for function in sorted((untouched & before.answering.keys() & now.answering.keys()) - held_down):
         as_found, as_left = before.answering[function].setup, now.answering[function].setup
         for (register, found), (_, left) in zip(as_found, as_left, strict=True):
@@ -136,7 +136,7 @@ def broken_at_the_end(
                 yield f"P3: {register} of {function} is {left:#x}, and was {found:#x}"
     told = Counter(again.function for fact in story if (again := fact.read(DeviceRebound)) is not None)
     closed = (ended.verdicts.items() for fact in story if (ended := fact.read(RecoveryClosed)) is not None)
-    most = told | Counter(Address.parse(one) for ends in closed for one, end in ends if end is Verdict.REBOUND)
+    most = told | Counter(Address.parse(address) for ends in closed for address, end in ends if end is Verdict.REBOUND)
     for function in sorted(untouched & before.registry.keys()):
         was, device = before.registry[function], now.registry.get(function)
         if device is None or not device.present:

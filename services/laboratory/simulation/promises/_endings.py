@@ -93,9 +93,9 @@ def _drivers(
                 _hear(awaits[function], step, fact.lease)
         match data:
             case facts.RecoveryClosed(verdicts=verdicts):
-                for one, verdict in verdicts.items():
+                for address, verdict in verdicts.items():
                     if verdict not in _LIVES:
-                        awaits.pop(Address.parse(one), None)
+                        awaits.pop(Address.parse(address), None)
             case facts.DeviceRebound(function=function):
                 # Also if a coordinator has died that had not told of it yet.
                 awaits[function].pop(DriverStep.UNBIND, None)
@@ -103,10 +103,10 @@ def _drivers(
                 awaits.pop(function, None)
                 let_go[function] = fact.at
     yield from (
-        f"P3: the driver of {one} heard {step}, and no end"
-        for one, heard in awaits.items()
+        f"P3: the driver of {waiting} heard {step}, and no end"
+        for waiting, heard in awaits.items()
         for step, lease in heard.items()
-        if one not in forgotten and (lease, one, step) not in ended
+        if waiting not in forgotten and (lease, waiting, step) not in ended
     )
 
 
@@ -154,16 +154,16 @@ def _errors(story: Iterable[Fact], topology: Topology) -> Iterator[str]:
             case facts.ErrorFatal(function=function) | facts.ErrorNonfatal(function=function):
                 pending[function] = fact.what
             case facts.LeaseOpened(rank=rank) if rank != "slot_operation" and topology.find(fact.port):
-                covered[fact.lease] = frozenset(one.address for one in topology.domain(fact.port))
+                covered[fact.lease] = frozenset(below.address for below in topology.domain(fact.port))
             case facts.LeaseClosed() | facts.LeaseAbsorbed():
                 over = covered.pop(fact.lease, frozenset())
-                pending = {one: what for one, what in pending.items() if one not in over}
+                pending = {address: what for address, what in pending.items() if address not in over}
             case facts.DeviceRemoved(function=function) | facts.DeviceAdded(function=function):
                 pending.pop(function, None)
             case facts.ErrorIgnored(functions=gone, reason=facts.Ignored.GONE):
                 # It was the loss of a card that has left since.
-                pending = {one: what for one, what in pending.items() if one not in gone}
-    yield from (f"P3: {one} reported {what}, and was not recovered" for one, what in pending.items())
+                pending = {address: what for address, what in pending.items() if address not in gone}
+    yield from (f"P3: {address} reported {what}, and was not recovered" for address, what in pending.items())
 
 
 def repeated_registrations(story: Iterable[Fact]) -> Iterator[str]:

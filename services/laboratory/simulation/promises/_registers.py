@@ -60,7 +60,7 @@ class RegisterWatch:
 
     def _listening(self, port: Function) -> Iterator[Address]:
         """Yield the slots at the port and below that can be reached, and would take the reset for a removal."""
-        for slot in (one for one in self._topology.domain(port.address) if one.hotplug_capable):
+        for slot in (below for below in self._topology.domain(port.address) if below.hotplug_capable):
             control = self._value(slot, reg.SLOT_CONTROL)
             if control is not None and control & _ENABLES:
                 yield slot.address

@@ -101,7 +101,7 @@ def p2_closed_in_order(story: Iterable[Fact], topology: Topology) -> list[str]:
             case facts.LeaseMasked(slots=slots):
                 saved[lease] = {slot.port: slot.saved_enables for slot in slots} | saved.get(lease, {})
             case facts.QuarantineEntered():
-                held = {one.address for one in topology.domain(fact.port)} if topology.find(fact.port) else set()
+                held = {below.address for below in topology.domain(fact.port)} if topology.find(fact.port) else set()
                 handed_over.setdefault(lease, set()).update({fact.port, *held})
             case facts.LeaseUnmasked(verdict=verdict, latched=latched, enables=enables):
                 unmasked.setdefault(lease, {})[fact.port] = enables

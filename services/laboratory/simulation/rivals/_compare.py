@@ -38,25 +38,29 @@ def comparable(seed: int) -> WorldPlan:
     answer within the second that the specification gives them: Linux takes no other in.
     """
     plan = draw_plan(seed, faults=False)
-    slow = {Address.parse(one["address"]) for one in plan.machine if one.get("ready_s", 0) > timing.VENDOR_ID_MAX_S}
+    slow = {
+        Address.parse(table["address"]) for table in plan.machine if table.get("ready_s", 0) > timing.VENDOR_ID_MAX_S
+    }
     above = _above(plan)
-    slots = {Address.parse(one["address"]) for one in plan.machine if one["kind"] == "root_port" and "slot" in one}
+    slots = {
+        Address.parse(table["address"]) for table in plan.machine if table["kind"] == "root_port" and "slot" in table
+    }
     slots -= {bridge for function in slow for bridge in above[function]}
     return msgspec.structs.replace(plan, happenings=tuple(_comparable(plan, slots)))
 
 
 def _comparable(plan: WorldPlan, slots: set[Address]) -> Iterator[happens.Happening]:
-    for number, one in enumerate(plan.happenings):
-        match one:
+    for number, happening in enumerate(plan.happenings):
+        match happening:
             case happens.MachineChange(inject=Inject(what=Injection.DPC)):
-                yield one
+                yield happening
             case happens.MachineChange(inject=Inject(what=Injection.ERROR) as inject):
-                yield msgspec.structs.replace(one, inject=msgspec.structs.replace(inject, names=(_FATAL,)))
+                yield msgspec.structs.replace(happening, inject=msgspec.structs.replace(inject, names=(_FATAL,)))
             case happens.MachineChange(inject=inject) if inject.what in _SEATS and inject.target in slots:
                 card = {"0": {"device": _OTHER_CARD + number}} if inject.what is not Injection.REMOVE else {}
-                yield msgspec.structs.replace(one, inject=msgspec.structs.replace(inject, card=card))
+                yield msgspec.structs.replace(happening, inject=msgspec.structs.replace(inject, card=card))
             case happens.OperatorRequest(what="reset"):
-                yield one
+                yield happening
 
 
 def under_holdfast(plan: WorldPlan) -> Score:
@@ -148,7 +152,7 @@ def _changes(injected: Injected, plan: WorldPlan) -> dict[Address, int]:
     changes: Counter[Address] = Counter()
     empty: set[Address] = set()
     above = _above(plan)
-    for _, inject in sorted(injected, key=lambda one: one[0]):
+    for _, inject in sorted(injected, key=lambda timed: timed[0]):
         if inject.what in _CHANGES and inject.target not in empty:
             changes.update(function for function, bridges in above.items() if inject.target in bridges)
         if inject.what is Injection.REMOVE:
@@ -161,10 +165,12 @@ def _changes(injected: Injected, plan: WorldPlan) -> dict[Address, int]:
 def _above(plan: WorldPlan) -> dict[Address, frozenset[Address]]:
     """Return the bridges above each function, by their bus numbers."""
     bridges = [
-        (Address.parse(one["address"]), range(one["bus"][0], one["bus"][1] + 1)) for one in plan.machine if "bus" in one
+        (Address.parse(table["address"]), range(table["bus"][0], table["bus"][1] + 1))
+        for table in plan.machine
+        if "bus" in table
     ]
-    addresses = [Address.parse(one["address"]) for one in plan.machine]
-    return {one: frozenset(bridge for bridge, buses in bridges if one.bus in buses) for one in addresses}
+    addresses = [Address.parse(table["address"]) for table in plan.machine]
+    return {address: frozenset(bridge for bridge, buses in bridges if address.bus in buses) for address in addresses}
 
 
 def compare(seed: int) -> dict[str, Score]:

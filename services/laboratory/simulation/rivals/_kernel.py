@@ -85,7 +85,7 @@ class RivalKernel:
         self._write(function, register, function.get(register) & ~mask | value)
 
     def _below(self, port: SimulatedFunction) -> list[SimulatedFunction]:
-        return [one for one in port.subtree() if one is not port]
+        return [function for function in port.subtree() if function is not port]
 
     def _active(self, port: SimulatedFunction) -> bool:
         return bool(port.get(r.LINK_STATUS) & r.LinkStatus.LINK_ACTIVE)
@@ -120,7 +120,7 @@ class RivalKernel:
 
     def _above(self, root: SimulatedFunction, requester: int) -> SimulatedFunction:
         """Return the port above the function that has sent an error message."""
-        source = next((one for one in root.subtree() if one.address.requester_id == requester), root)
+        source = next((function for function in root.subtree() if function.address.requester_id == requester), root)
         while source.port is None and source.parent is not None:
             source = source.parent
         return source
@@ -268,7 +268,7 @@ class RivalKernel:
                 await asyncio.sleep(driver.delay_s if isinstance(driver.delay_s, float) else 0.0)
 
     def _save(self, port: SimulatedFunction) -> Saved:
-        return {one.address: {register: one.get(register) for register in _RESTORED} for one in self._below(port)}
+        return {below.address: {register: below.get(register) for register in _RESTORED} for below in self._below(port)}
 
     def _mask(self, port: SimulatedFunction) -> dict[Address, int]:
         """Mask the port's own slot: those below it were never thought of."""

@@ -70,7 +70,7 @@ def score(story: Iterable[StoryEvent], truth: Truth) -> Score:
     story = sorted(story, key=lambda event: event.at)
     removed = Counter(event.where for event in story if event.kind is Happened.REMOVED)
     lost = sum(not truth.changes.get(function) for function in removed)
-    missed = sum(not 1 <= removed[one] <= times or one in truth.wrong for one, times in truth.changes.items())
+    missed = sum(not 1 <= removed[slot] <= times or slot in truth.wrong for slot, times in truth.changes.items())
     waits = [_until(story, event, truth) for event in story if event.kind is Happened.TRIGGERED]
     return Score(
         lost=lost,
@@ -92,9 +92,9 @@ def _until(story: list[StoryEvent], error: StoryEvent, truth: Truth) -> tuple[fl
     times = {
         kind: next(
             (
-                one.at - error.at
-                for one in story
-                if one.kind is kind and one.at >= error.at and _covers(one.where, error.where, truth)
+                event.at - error.at
+                for event in story
+                if event.kind is kind and event.at >= error.at and _covers(event.where, error.where, truth)
             ),
             None,
         )
@@ -127,7 +127,7 @@ def _overlapping(story: list[StoryEvent], truth: Truth) -> int:
     for event in story:
         if event.kind is Happened.RESETTING and event.owner not in under_way:
             ports = under_way.values()
-            found += any(_covers(one, event.where, truth) or _covers(event.where, one, truth) for one in ports)
+            found += any(_covers(port, event.where, truth) or _covers(event.where, port, truth) for port in ports)
             under_way[event.owner] = event.where
         elif event.kind is Happened.RESET:
             under_way.pop(event.owner, None)

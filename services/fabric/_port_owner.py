@@ -178,7 +178,9 @@ async def _to_give_back(book: Book) -> dict[Address, tuple[Address, ...]]:
     Not where the kernel is at a change of all of them: it may be this one.
     """
     busy = await AskBusy()
-    ports = [held.port for held in book.taken if not book.topology.is_ours(held.port) and not book.covering(held.port)]
+    ports = [
+        taken.port for taken in book.taken if not book.topology.is_ours(taken.port) and not book.covering(taken.port)
+    ]
     found: dict[Address, tuple[Address, ...]] = {}
     for port in ports:
         top = next(above for above in reversed(book.topology.path(port)) if above in ports)

@@ -47,8 +47,8 @@ async def connected(
         yield client
 
 
-def _changed(one: Any, fields: dict[str, Any]) -> Any:
-    return msgspec.structs.replace(one, **{name: value for name, value in fields.items() if value is not None})
+def _changed(struct: Any, fields: dict[str, Any]) -> Any:
+    return msgspec.structs.replace(struct, **{name: value for name, value in fields.items() if value is not None})
 
 
 def silence_logs() -> None:

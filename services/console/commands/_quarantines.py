@@ -44,16 +44,20 @@ async def list_quarantines(session: Session, *, as_json: Json = False) -> None:
     print_table(columns, rows, empty="no port is in quarantine", spare=("LEASE", "HELD DOWN BY", "BEHIND IT"))
 
 
-def _described(one: Quarantine, port: PortView | None) -> QuarantinedPort:
+def _described(quarantine: Quarantine, port: PortView | None) -> QuarantinedPort:
     """Put record and registers together: the registers say what keeps the link down, not the record (P9)."""
     holds = () if port is None else ((port.contained, "DPC"), (port.disabled, "Link Disable"))
     return QuarantinedPort(
-        port=str(one.port),
+        port=str(quarantine.port),
         slot=None if port is None or port.port.slot is None else port.port.slot_number,
-        age_s=one.age_s,
-        why=one.why,
-        lease=one.lease,
-        behind={str(saved.address): str(saved.identity) for saved in one.functions if saved.address != one.port},
+        age_s=quarantine.age_s,
+        why=quarantine.why,
+        lease=quarantine.lease,
+        behind={
+            str(saved.address): str(saved.identity)
+            for saved in quarantine.functions
+            if saved.address != quarantine.port
+        },
         held_down_by=tuple(name for is_set, name in holds if is_set),
     )
 

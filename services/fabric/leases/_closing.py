@@ -145,7 +145,7 @@ async def finish_close(book: Book, lease_id: str) -> tuple[CloseReply, Book]:
 
 async def _owe_slots(book: Book, lease: Lease, down: tuple[Address, ...]) -> Book:
     """Write down which slots the kernel does not drive again yet: that may take it long, and outlasts the lease (P2)."""
-    taken = {held.port for held in book.taken}
+    taken = {owed.port for owed in book.taken}
     given = [saved for saved in lease.slots if saved.services and saved.port not in {*taken, *down, *lease.quarantined}]
     undriven, busy = await ask(Operation(verb=Verb.UNDRIVEN, function=saved.port) for saved in given), await AskBusy()
     for slot, services in zip(given, undriven, strict=True):

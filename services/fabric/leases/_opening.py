@@ -186,7 +186,7 @@ async def _lease(
     """Return the lease as it will be: what it saves, and what it inherits."""
     topology = book.topology
     lifted = book.quarantine_over(port) if asked.lifts else None
-    quarantines = tuple(held for held in book.quarantines if held != lifted)
+    quarantines = tuple(down for down in book.quarantines if down != lifted)
     quarantined = inside(topology, quarantines, port)
     before = [*admission.absorbed, *([own.lease] if own is not None else [])]
     legacy = _legacy(port, before, lifted)

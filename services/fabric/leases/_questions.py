@@ -70,7 +70,9 @@ def list_leases(book: Book, activity: HolderActivity, now: float, about: Callabl
     unpaid = book.unpaid.only(about)
     return LeaseList(
         leases=tuple(
-            _timed(with_debts(book, held.lease), activity, now) for held in book.leases if about(held.lease.port)
+            _timed(with_debts(book, holding.lease), activity, now)
+            for holding in book.leases
+            if about(holding.lease.port)
         ),
         retired=tuple(ended.retired for ended in book.ended if about(ended.port)),
         quarantines=tuple(_aged(record, activity, now) for record in book.quarantines if about(record.port)),

@@ -63,15 +63,15 @@ def renew(
     """
     function, actual = known.function, msgspec.structs.replace(operation, verb=Verb.WRITE, value=value)
 
-    def renewed(one: SavedRegister) -> SavedRegister:
-        touched = written_at(actual, one.offset, one.width)
+    def renewed(saved: SavedRegister) -> SavedRegister:
+        touched = written_at(actual, saved.offset, saved.width)
         if not touched.mask:
-            return one
-        kept = _bits_at(one.offset, function, _TRANSIENT)
-        kept |= _bits_at(one.offset, function, _ENABLES) if keep_enables else 0
-        kept |= muted_bits(function, quiet, one) if quiet is not None else 0
+            return saved
+        kept = _bits_at(saved.offset, function, _TRANSIENT)
+        kept |= _bits_at(saved.offset, function, _ENABLES) if keep_enables else 0
+        kept |= muted_bits(function, quiet, saved) if quiet is not None else 0
         mask = touched.mask & ~kept
-        return SavedRegister(one.offset, one.width, (one.value & ~mask) | (touched.value & mask))
+        return SavedRegister(saved.offset, saved.width, (saved.value & ~mask) | (touched.value & mask))
 
     fresh = tuple(map(renewed, known.registers))
     return known if fresh == known.registers else msgspec.structs.replace(known, registers=fresh)

@@ -107,15 +107,15 @@ def _methods(function: Path) -> str:
     return " ".join(method for method in methods.split() if method != "bus")
 
 
-async def _is_given_back(files: PciFiles, one: ResetWays) -> bool:
+async def _is_given_back(files: PciFiles, ways: ResetWays) -> bool:
     """Bind the VFIO driver, and write the methods back, all that the kernel takes now. False: it does not take all."""
-    file, possible = files.directory(one.function) / "reset_method", []
-    for method in one.methods.split():
+    file, possible = files.directory(ways.function) / "reset_method", []
+    for method in ways.methods.split():
         with contextlib.suppress(SysfsError):
             write_text(file, method)
             possible.append(method)
     if possible:
         write_text(file, " ".join(possible))
-    if one.driver and files.driver(one.function) is None:
-        await change_driver(files, one.driver, "bind", one.function)
-    return possible == one.methods.split()
+    if ways.driver and files.driver(ways.function) is None:
+        await change_driver(files, ways.driver, "bind", ways.function)
+    return possible == ways.methods.split()

@@ -102,7 +102,7 @@ def is_unclaimed(book: Book, port: Address, left_down: tuple[Address, ...] = ())
     if book.topology.find(port) is None:
         return True
     above = set(book.topology.path(port))
-    return not above.isdisjoint((*left_down, *(held.port for held in book.quarantines)))
+    return not above.isdisjoint((*left_down, *(down.port for down in book.quarantines)))
 
 
 def unrecovered(port: Address) -> EdrAnswer:

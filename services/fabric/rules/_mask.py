@@ -26,7 +26,7 @@ async def save(
 
     `unexplained`: a mask that is found is no lease's, so all enables are what is restored in its place.
     """
-    taken = {held.port: held.services for held in book.taken}
+    taken = {owed.port: owed.services for owed in book.taken}
 
     async def found(slot: Function, known: Snapshot) -> SavedSlot:
         control, mask = await enables(slot)

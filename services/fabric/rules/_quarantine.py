@@ -51,7 +51,7 @@ def behind(topology: Topology, ports: Collection[Address]) -> frozenset[Address]
 def inside(topology: Topology, quarantines: Iterable[Quarantine], port: Address) -> tuple[Address, ...]:
     """Return the quarantined ports of a domain, those behind another left out."""
     domain = {function.address for function in topology.domain(port)}
-    down = {held.port for held in quarantines if held.port in domain}
+    down = {quarantine.port for quarantine in quarantines if quarantine.port in domain}
     return tuple(sorted(down - behind(topology, down)))
 
 

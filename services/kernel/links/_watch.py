@@ -52,7 +52,7 @@ class LinkWatch:
 
     async def _look(self) -> None:
         topology, listed = await self._fabric.topology(), await self._fabric.leases()
-        covered = {*(lease.port for lease in listed.leases), *(held.port for held in listed.quarantines)}
+        covered = {*(lease.port for lease in listed.leases), *(down.port for down in listed.quarantines)}
         links = [
             (port, partner)
             for port in topology

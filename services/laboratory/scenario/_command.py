@@ -86,14 +86,14 @@ async def _run_all(
     """Run scenarios, at most `jobs` at once, each on a fleet of its own."""
     turns = asyncio.Semaphore(jobs)
 
-    async def one(wanted: Scenario) -> ScenarioResult:
+    async def in_turn(wanted: Scenario) -> ScenarioResult:
         async with turns:
             return await run(wanted)
 
     failures: list[Exception] = []
     try:
         async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(one(wanted)) for wanted in scenarios]
+            tasks = [group.create_task(in_turn(wanted)) for wanted in scenarios]
     except* Failure as failed:
         failures += failed.exceptions
     if failures:

@@ -187,9 +187,9 @@ def _with_leases(found: Iterable[AuditFinding], listed: LeaseList | None, views:
     if listed is None:
         yield from found
         return
-    for held in listed.quarantines:
-        yield AuditFinding(str(held.port), "quarantine", Gravity.ERROR, f"in quarantine ({held.why})", held.release)
-    covered = (*(lease.port for lease in listed.leases), *(held.port for held in listed.quarantines), *listed.edr)
+    for down in listed.quarantines:
+        yield AuditFinding(str(down.port), "quarantine", Gravity.ERROR, f"in quarantine ({down.why})", down.release)
+    covered = (*(lease.port for lease in listed.leases), *(down.port for down in listed.quarantines), *listed.edr)
     ports = [views[port].function for port in covered if port in views]
     for finding in found:
         address = Address.parse(finding.function)

@@ -99,7 +99,7 @@ def _covers(before: LeaseList, after: LeaseList) -> Iterator[tuple[Address, str]
     known = {lease.id for lease in before.leases} | {retired.lease.id for retired in before.retired}
     for listed in (before, after):
         yield from ((lease.port, f"lease {describe_lease(lease.ref)}") for lease in listed.leases)
-        yield from ((held.port, f"quarantine of {held.port}: {held.why}") for held in listed.quarantines)
+        yield from ((down.port, f"quarantine of {down.port}: {down.why}") for down in listed.quarantines)
         yield from ((port, f"EDR event of {port}: the firmware awaits its answer") for port in listed.edr)
     for retired in after.retired:
         if retired.lease.id not in known:

@@ -220,16 +220,16 @@ class _Workload:
         yield MachineChange(at=at, inject=Inject(what=Injection.BUTTON, target=slot))
 
 
-def _is_card(one: Table) -> bool:
-    return one["kind"] in {"endpoint", "upstream_port"}
+def _is_card(table: Table) -> bool:
+    return table["kind"] in {"endpoint", "upstream_port"}
 
 
-def _has_slot(one: Table) -> bool:
-    return "slot" in one
+def _has_slot(table: Table) -> bool:
+    return "slot" in table
 
 
-def _contains(one: Table) -> bool:
-    return bool(one.get("dpc"))
+def _contains(table: Table) -> bool:
+    return bool(table.get("dpc"))
 
 
 _Work: TypeAlias = Callable[[_Workload, Address, float], Iterator[Happening]]

@@ -121,16 +121,16 @@ def under_kernel(plan: WorldPlan, policy: KernelPolicy) -> Score:
         before = slot_enables(machine)
         injected: list[tuple[float, Inject]] = []
 
-        async def happen(one: happens.Happening) -> None:
-            await asyncio.sleep(one.at)
-            if isinstance(one, happens.MachineChange):
+        async def happen(happening: happens.Happening) -> None:
+            await asyncio.sleep(happening.at)
+            if isinstance(happening, happens.MachineChange):
                 try:
-                    board.copy().run(machine.inject, one.inject)
+                    board.copy().run(machine.inject, happening.inject)
                 except MachineError:
                     return
-                injected.append((loop.now, one.inject))
-            elif isinstance(one, happens.OperatorRequest):
-                await kernel.reset(one.target)
+                injected.append((loop.now, happening.inject))
+            elif isinstance(happening, happens.OperatorRequest):
+                await kernel.reset(happening.target)
 
         await asyncio.gather(*map(happen, plan.happenings), asyncio.sleep(happens.BUSY_S + _REST_S))
         await kernel.stop()

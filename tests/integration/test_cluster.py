@@ -12,9 +12,15 @@ from services.fabric.ledger import HolderChanged, LeaseGranted
 from services.fabric.ledger._entries import LEDGER_VERSION
 from services.fabric.ledger._lines import entries_of
 from shared.pcie import Address
-from shared.protocol import subjects
+from shared.protocol import encode, subjects
 from shared.protocol.fabric import Lease, Rank
-from shared.protocol.facts import What
+from shared.protocol.facts import LinkUp, What
+from shared.runtime import Settings
+from shared.runtime.bus import connect
+from shared.runtime.bus._nats_facts import FactStore
+from shared.runtime.bus._outbox import StoredFact
+from shared.runtime.service import Facts
+from tests.conftest import NatsServer
 from tests.integration.campaign import some_of
 from tests.integration.cluster import BUCKET, COORDINATORS, HOSTS, Cluster, contained, kept, other
 from tests.integration.promises import enables, keeps, quiet
@@ -34,6 +40,19 @@ async def test_services_that_came_before_the_cluster_was_whole_made_its_streams_
     for name in (BUCKET, subjects.FACT_STREAM):
         assert (await cluster.bus.stream(name)).config.num_replicas == REPLICAS
     assert all(process.exit_code is None for process in cluster.shared.processes.values())
+
+
+async def test_p10_facts_leave_together_only_where_no_change_of_leader_can_lose_one_of_them(
+    cluster: Cluster, nats_server: NatsServer
+) -> None:
+    for url, at_once in ((cluster.bus.url, 1), (nats_server.url, 2)):
+        bus = await connect(Settings(nats_url=url), "test")
+        subject = subjects.fact("elsewhere", "0000-00-01-0", What.LINK_UP)
+        fact = Facts(bus, "hotplug", "elsewhere").establish(LinkUp(why=""), Address.parse("00:01.0"))
+        assert (
+            await FactStore(bus._streams).store([StoredFact(subject, name, encode(fact)) for name in "ab"]) == at_once
+        )
+        await bus.close()
 
 
 async def test_p6_two_hosts_are_shared_by_two_coordinators_and_recover_at_the_same_time(cluster: Cluster) -> None:

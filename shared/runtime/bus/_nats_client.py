@@ -1,6 +1,6 @@
 """The NATS connection, tuned for a control system: it fails at once, keeps nothing for later, and comes back for ever.
 
-Eight changes to nats-py, 2.16 and 2.17 alike, each in the one place where it can be made:
+Nine changes to nats-py, 2.16 and 2.17 alike, each in the one place where it can be made:
 
 - what had not left when the connection broke never leaves (C2), rather than being executed seconds later;
 - reconnecting does not wait until a frozen peer has taken the bytes still in the socket (C4);
@@ -11,6 +11,7 @@ Eight changes to nats-py, 2.16 and 2.17 alike, each in the one place where it ca
 - a server that wants TLS is met with our context also where we do not demand TLS ourselves: one that is handed over to
   `connect` counts as such a demand from 2.17 on;
 - what the server does not permit fails at once, instead of after its timeout;
+- several requests can leave in one write, without a task for each;
 - the address where an answer is awaited cannot be guessed: any asker could name it, and have a service answer there.
 """
 
@@ -19,7 +20,6 @@ import contextlib
 import re
 import secrets
 import ssl
-import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any, Final
 
@@ -87,7 +87,7 @@ class HoldfastClient(Client):
         self._opening = False  # while the first connection is sought
         self._refused = 0  # attempts that met a server which would not have us, or we not it
         self._secured: security.Security | None = None  # from `open` on
-        self._asked: weakref.WeakKeyDictionary[asyncio.Future[Msg], str] = weakref.WeakKeyDictionary()
+        self._asked: dict[asyncio.Future[Msg], str] = {}  # answers that are awaited, and where from
         self._violations: set[tuple[str, str]] = set()
 
     async def open(self, settings: Settings, name: str) -> None:
@@ -139,14 +139,39 @@ class HoldfastClient(Client):
             if (_SUBSCRIPTION, subject.lower()) in self._violations:
                 raise NotPermittedError(_not_permitted(_SUBSCRIPTION, subject))
 
-    async def publish(
-        self, subject: str, payload: bytes = b"", reply: str = "", headers: dict[str, str] | None = None
-    ) -> None:
-        """Publish, and remember the request that waits for an answer, in case it is not permitted."""
-        asking = self._resp_map.get(reply[len(self._resp_sub_prefix or b"") :]) if reply else None
-        if asking is not None:
-            self._asked[asking] = subject.lower()
-        await super().publish(subject, payload, reply, headers)
+    async def ask(self, subject: str, payload: bytes, headers: dict[str, Any] | None) -> asyncio.Future[Msg]:
+        """Send a request, and do not wait: return what will have its answer. Who gives up on it cancels that."""
+        if not self._resp_sub_prefix:
+            await self._init_request_sub()
+        assert self._resp_sub_prefix
+        token, answer = self._nuid.next().decode(), asyncio.get_running_loop().create_future()
+
+        def forget(_: object) -> None:
+            self._resp_map.pop(token, None)
+            del self._asked[answer]
+
+        self._resp_map[token], self._asked[answer] = answer, subject
+        answer.add_done_callback(forget)
+        try:
+            await self.publish(subject, payload, self._resp_sub_prefix.decode() + token, headers)
+        except BaseException:
+            answer.cancel()
+            raise
+        return answer
+
+    async def _request_new_style(
+        self,
+        subject: str,
+        payload: bytes,
+        timeout: float = 1,  # noqa: ASYNC109 - nats-py's name
+        headers: dict[str, Any] | None = None,
+    ) -> Msg:
+        answer = await self.ask(subject, payload, headers)
+        late = asyncio.get_running_loop().call_later(timeout, _give_up, answer)
+        try:
+            return await answer
+        finally:
+            late.cancel()
 
     @property
     def ready(self) -> bool:
@@ -250,8 +275,8 @@ class HoldfastClient(Client):
 
     def _violated(self, verb: str, subject: str) -> None:
         """Fail what waits for an answer from there, and say once what is missing. The server told us in lower case."""
-        for asking, asked in list(self._asked.items()):
-            if verb != _SUBSCRIPTION and asked == subject and not asking.done():
+        for asking, asked in self._asked.items():
+            if verb != _SUBSCRIPTION and asked.lower() == subject and not asking.done():
                 asking.set_exception(NotPermittedError(_not_permitted(verb, subject)))
         if (verb, subject) in self._violations:
             return
@@ -281,6 +306,11 @@ class HoldfastClient(Client):
 
     async def _on_closed(self) -> None:
         self.closed.set()
+
+
+def _give_up(answer: asyncio.Future[Msg]) -> None:
+    if not answer.done():
+        answer.set_exception(nats.errors.TimeoutError())
 
 
 def _not_permitted(verb: str, subject: str) -> str:

@@ -1,4 +1,4 @@
-"""Facts on NATS: how one is stored, and a reader without a consumer.
+"""Facts on NATS: how they are stored, and a reader without a consumer.
 
 The reader asks for batches by sequence number. It keeps no state in the server, so a restart of the server cannot
 leave it deaf, as a consumer's would for 18 s (C5): messages wake it, the stream decides.
@@ -6,7 +6,7 @@ leave it deaf, as a consumer's would for 18 s (C5): messages wake it, the stream
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from math import inf
 from typing import Final
@@ -15,6 +15,7 @@ import structlog
 from nats.aio.msg import Msg
 from nats.aio.subscription import Subscription
 from nats.js.api import StreamInfo
+from nats.js.errors import APIError, NoStreamResponseError
 
 from shared.backoff import Backoff
 from shared.protocol import ProtocolError, decode, subjects
@@ -52,25 +53,43 @@ class FactStore:
     def __init__(self, streams: Streams) -> None:
         self._streams = streams
 
-    async def store(self, fact: StoredFact) -> None:
-        """Return when the fact is stored. Raises BusError."""
+    async def store(self, facts: Sequence[StoredFact]) -> int:
+        """Store the first of these facts, or more; return how many. Raises BusError.
+
+        A server that stands alone stores what a connection sends in that order, so all leave at once. A cluster may lose one
+        while it changes its leader, and store the next: there each waits for the one before.
+        """
         await self._streams.ensure()
-        if not self._streams.keeps(fact.subject):  # it can be heard; to try on would hold up all facts after it
-            with translated(self._streams.client, fact.subject):
-                await self._streams.client.publish(fact.subject, fact.data)
-            return
+        client, answers = self._streams.client, list[asyncio.Future[Msg]]()
+        sent = facts[:1] if self._streams.clustered else facts
         try:
-            with translated(self._streams.client, fact.subject):
-                await self._streams.jetstream.publish(
-                    fact.subject,
-                    fact.data,
-                    timeout=_STORE_TIMEOUT_S,
-                    stream=subjects.FACT_STREAM,
-                    headers={"Nats-Msg-Id": fact.identity},
-                )
+            with translated(client, facts[0].subject):
+                for fact in sent:
+                    if self._streams.keeps(fact.subject):
+                        headers = {"Nats-Msg-Id": fact.identity, "Nats-Expected-Stream": subjects.FACT_STREAM}
+                        answers.append(await client.ask(fact.subject, fact.data, headers))
+                    else:  # it can be heard; to try on would hold up all facts after it
+                        await client.publish(fact.subject, fact.data)
+                async with asyncio.timeout(_STORE_TIMEOUT_S):
+                    for answer in answers:
+                        _check_stored(await answer)
+        except TimeoutError as late:
+            raise Unanswered(f"{facts[0].subject}: no answer in time; it may have been stored") from late
         except NoResponders:
             self._streams.recheck()
             raise
+        finally:
+            for answer in answers:
+                answer.cancel()
+        return len(sent)
+
+
+def _check_stored(answer: Msg) -> None:
+    """Raise what nats-py would, unless the stream says that it has the fact."""
+    if not answer.data:  # the server's own answer where nothing listens
+        raise NoStreamResponseError
+    if error := json.loads(answer.data).get("error"):
+        APIError.from_error(error)
 
 
 class FactReader:

@@ -82,7 +82,8 @@ class Streams:
         self._looking: asyncio.Task[None] | None = None
         self._seen_at: int | None = None  # the count of reconnects when both were last seen
         self._told: set[tuple[str, str]] = set()  # streams, and settings of theirs that were complained about
-        self._kept: tuple[str, ...] = subjects.FACT_SUBJECTS  # what the stream of facts takes
+        self._missing: tuple[str, ...] = ()  # the kinds of facts that their stream does not take
+        self.clustered = True  # as long as it is not known
 
     async def ensure(self) -> None:
         """Create what is missing. Several services may do so at the same time. Raises BusError: try again.
@@ -103,7 +104,7 @@ class Streams:
 
     def keeps(self, subject: str) -> bool:
         """Tell whether the stream of facts takes what is sent there."""
-        return any(matches(kept, subject) for kept in self._kept)
+        return not any(matches(kind, subject) for kind in self._missing)
 
     async def close(self) -> None:
         """End a look that is under way."""
@@ -143,12 +144,13 @@ class Streams:
                     raise
                 found = await self._create(stream)
         if stream == subjects.FACT_STREAM:
-            self._kept = await self._widen(found.config)
+            self._missing = await self._widen(found.config)
+            self.clustered = bool(found.cluster and found.cluster.name)
         if self._creates:
             self._complain(stream, found.config)
 
     async def _widen(self, found: api.StreamConfig) -> tuple[str, ...]:
-        """Have the stream take every kind of fact, if an earlier release made it; return what it takes.
+        """Have the stream take every kind of fact, if an earlier release made it; return what it does not take.
 
         Where the bus has users, no service may change a stream.
         """
@@ -157,15 +159,15 @@ class Streams:
             subject for subject in subjects.FACT_SUBJECTS if not any(matches(known, subject) for known in kept)
         )
         if not missing or not self._creates:
-            return kept
+            return missing
         if set(kept) < set(subjects.FACT_SUBJECTS):
             with suppress(NotPermitted), translated(self.client, f"stream {subjects.FACT_STREAM}"):
                 await self.jetstream.update_stream(found.evolve(subjects=[*kept, *missing]))
-                return (*kept, *missing)
+                return ()
         if self._is_news(subjects.FACT_STREAM, "subjects"):
             fix = f"nats stream edit {subjects.FACT_STREAM} --subjects '{','.join((*kept, *missing))}'"
             _log.warning("stream does not keep all facts", stream=subjects.FACT_STREAM, missing=missing, fix=fix)
-        return kept
+        return missing
 
     async def _create(self, stream: str) -> api.StreamInfo:
         if not self._creates:

@@ -1,12 +1,13 @@
-"""The outbox of facts: one is stored at a time, and the next when it is acknowledged.
+"""The outbox of facts: those that wait leave together, and the next ones when these are acknowledged.
 
-So the stream has them in the order in which they were stated, whatever is lost or repeated. Each carries an id, so a fact
+So the busier a service is, the less a fact costs it, and the stream has them in the order in which they were stated. Each carries an id, so a fact
 that is sent again after a lost acknowledgement is stored once.
 """
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from itertools import islice
 from typing import Final
 
 import msgspec
@@ -21,6 +22,7 @@ from ._bus import BusError, BusUnreachable
 
 FACT_BYTES_MAX: Final = 1 << 18  # the server's own limit for a message is 1 MiB unless configured
 _ID_BYTES: Final = 12
+_AT_ONCE: Final = 32  # a stream queues 10,000 messages, of all services of all hosts, and refuses more
 
 _log = structlog.get_logger()
 
@@ -36,8 +38,8 @@ class StoredFact(msgspec.Struct, frozen=True):
 class Outbox:
     """Keeps facts until they are stored, and in order."""
 
-    def __init__(self, store: Callable[[StoredFact], Awaitable[None]]) -> None:
-        """`store` returns when the fact is stored. Raises BusError: it is tried again."""
+    def __init__(self, store: Callable[[Sequence[StoredFact]], Awaitable[int]]) -> None:
+        """`store` returns how many of the facts it has stored, from the first on. Raises BusError: it is tried again."""
         self._store = store
         self._waiting: deque[StoredFact] = deque()
         self._more = asyncio.Event()
@@ -68,17 +70,20 @@ class Outbox:
 
     async def run(self) -> None:
         """Store facts until cancelled."""
-        pauses = Backoff()
+        pauses, at_once = Backoff(), _AT_ONCE
         while True:
             await self._more.wait()
             try:
-                await self._store(self._waiting[0])
+                stored = await self._store(tuple(islice(self._waiting, at_once)))
             except BusError as error:
                 if not isinstance(error, BusUnreachable):
                     _log.warning("fact not stored, retrying", pending=self.pending, error=str(error))
+                at_once = 1  # none is to overtake one that is refused again
                 await asyncio.sleep(pauses.next())
                 continue
-            self._waiting.popleft()
+            for _ in range(stored):
+                self._waiting.popleft()
+            at_once = _AT_ONCE
             pauses.reset()
             if not self._waiting:
                 self._more.clear()

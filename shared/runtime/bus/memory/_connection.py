@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -268,8 +268,13 @@ class MemoryBus:
 
     # --- What is stored ---
 
-    async def _store(self, fact: StoredFact) -> None:
-        await self._call(fact.subject, lambda: self._server.store(fact))
+    async def _store(self, facts: Sequence[StoredFact]) -> int:
+        def store() -> int:
+            for fact in facts:
+                self._server.store(fact)
+            return len(facts)
+
+        return await self._call(facts[0].subject, store)
 
     async def _write(self, key: str, value: bytes, condition: str, revision: int, *, above: int, note: str) -> int:
         def put() -> int:

@@ -1,0 +1,44 @@
+import asyncio
+from collections.abc import Sequence
+from typing import cast
+
+import pytest
+
+from shared.pcie import Address
+from shared.protocol.facts import LinkUp
+from shared.runtime import Bus, Unanswered, cancel_and_wait
+from shared.runtime.bus._outbox import Outbox, StoredFact
+from shared.runtime.service import Facts
+
+pytestmark = pytest.mark.virtual_time
+
+
+async def sent(count: int, *answers: int | None) -> list[str]:
+    """Return what leaves at a time, of facts that are called by digits. `answers`: how many are stored; None: no answer."""
+    left, found = list(answers), list[str]()
+
+    async def store(facts: Sequence[StoredFact]) -> int:
+        found.append("".join(fact.identity for fact in facts))
+        if (stored := left.pop(0) if left else len(facts)) is None:
+            raise Unanswered
+        return stored
+
+    outbox, facts = Outbox(store), Facts(cast("Bus", None), "hotplug", "lab")
+    for number in range(count):
+        outbox.put(facts.establish(LinkUp(why=""), Address.parse("00:01.0")), str(number))
+    running = asyncio.create_task(outbox.run())
+    await outbox.flushed()
+    await cancel_and_wait(running)
+    return found
+
+
+async def test_facts_that_wait_leave_together() -> None:
+    assert await sent(5) == ["01234"]
+
+
+async def test_p10_what_was_not_stored_is_sent_again() -> None:
+    assert await sent(3, 1, 1) == ["012", "12", "2"]
+
+
+async def test_p10_after_a_failure_the_oldest_is_tried_alone_until_it_is_stored() -> None:
+    assert await sent(3, None, None) == ["012", "0", "0", "12"]

@@ -36,6 +36,7 @@ class Table(Generic[S, V]):
     def __init__(self, view: type[S], *rows: Row[V]) -> None:
         self.rows = rows
         self._view = view
+        self._judged: dict[S, Row[V]] = {}  # of all inputs, few are ever met
         hints = get_type_hints(view)
         self._columns = {field: _values(hints[field]) for field in view.__struct_fields__}
         self._allowed = {row.name: self._parsed(row) for row in rows}
@@ -44,9 +45,11 @@ class Table(Generic[S, V]):
 
     def judge(self, view: S) -> Row[V]:
         """Return the one row that fits."""
-        found = self.fitting(view)
-        assert len(found) == 1, f"{view} is judged by {[row.name for row in found]}"
-        return found[0]
+        if view not in self._judged:
+            found = self.fitting(view)
+            assert len(found) == 1, f"{view} is judged by {[row.name for row in found]}"
+            self._judged[view] = found[0]
+        return self._judged[view]
 
     def fitting(self, view: S) -> tuple[Row[V], ...]:
         """Return every row that fits: exactly one, unless the table is wrong."""

@@ -1,9 +1,11 @@
 """One host's simulated hardware as its processor sees it: config access and interrupts. No bus and no socket in here."""
 
 from collections.abc import Callable, Iterable
+from itertools import groupby
+from operator import itemgetter
 from typing import Final
 
-from shared.pcie import Address, all_ones
+from shared.pcie import Address
 from shared.pcie import registers as r
 from shared.protocol.requests import DriverAnswer, DriverCall, Inject
 
@@ -13,6 +15,7 @@ from .functions import Routes, SimulatedFunction, reachable
 from .topology import MachineError, TopologyFile
 
 OnInterrupt = Callable[[Address, int], None]
+_ONES: Final = b"\xff"
 _BUSES: Final = (r.SECONDARY_BUS, r.SUBORDINATE_BUS)
 
 
@@ -41,29 +44,13 @@ class Machine:
         return self.read_all(((address, offset, length),))[0]
 
     def read_all(self, spans: Iterable[tuple[Address, int, int]]) -> list[bytes]:
-        """Read config space, all in the same instant: so the way to each function is looked for once."""
-        ways: dict[Address, SimulatedFunction | None] = {}
-        found = []
-        for address, offset, length in spans:
-            if address not in ways:
-                ways[address] = self._routes.find(address)
-            found.append(self._read(ways[address], offset, length))
+        """Read config space, all in the same instant: so the way to a function is looked for once for each run of reads."""
+        found: list[bytes] = []
+        for address, together in groupby(spans, itemgetter(0)):
+            function = self._routes.find(address)
+            is_ready = function is not None and self.board.clock.now() >= function.ready_at
+            found += [_read(function, offset, length, is_ready=is_ready) for _, offset, length in together]
         return found
-
-    def _read(self, function: SimulatedFunction | None, offset: int, length: int) -> bytes:
-        _check_range(offset, length)
-        nothing = all_ones(length).to_bytes(length, "little")
-        if function is None:
-            return nothing
-        if self.board.clock.now() < function.ready_at:
-            visible = offset == r.VENDOR_ID.offset and length >= r.VENDOR_ID.width and _shows_rrs(function)
-            rrs = r.RRS_VENDOR_ID.to_bytes(r.VENDOR_ID.width, "little")
-            return rrs + nothing[r.VENDOR_ID.width :] if visible else nothing
-        data = function.space.read(offset, length).to_bytes(length, "little")
-        if function.spec.is_express:
-            return data
-        here = max(r.EXTENDED_START - offset, 0)  # a conventional bus carries no requests beyond the first 256 bytes
-        return data[:here] + nothing[here:]
 
     def write(self, address: Address, offset: int, data: bytes) -> None:
         """Write config space. Dropped where nothing completes."""
@@ -99,6 +86,20 @@ class Machine:
     def _interrupted(self, port: Address, vector: int) -> None:
         for listener in tuple(self._listeners):
             listener(port, vector)
+
+
+def _read(function: SimulatedFunction | None, offset: int, length: int, *, is_ready: bool) -> bytes:
+    _check_range(offset, length)
+    if function is None:
+        return _ONES * length
+    if not is_ready:
+        visible = offset == r.VENDOR_ID.offset and length >= r.VENDOR_ID.width and _shows_rrs(function)
+        return (r.RRS_VENDOR_ID.to_bytes(r.VENDOR_ID.width, "little") if visible else b"").ljust(length, _ONES)
+    data = function.space.image(offset, length)
+    if function.spec.is_express:
+        return data
+    here = max(r.EXTENDED_START - offset, 0)  # a conventional bus carries no requests beyond the first 256 bytes
+    return data[:here].ljust(length, _ONES)
 
 
 def _shows_rrs(function: SimulatedFunction) -> bool:

@@ -132,7 +132,8 @@ def _do(machine: Machine, request: Any) -> Any:
 
 def _span(span: Any) -> tuple[Address, int, int]:
     match span:
-        case [str(address), int(offset), int(length)]:
+        # A recovery reads hundreds, and patterns of classes take ten times as long.
+        case [address, offset, length] if (type(address), type(offset), type(length)) == (str, int, int):
             return Address.parse(address), offset, length
     raise MachineError(f"not a part of config space: {span!r:.200}")
 

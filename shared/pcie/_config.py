@@ -63,9 +63,9 @@ class ConfigSpace:
         value = (_all(self._value) & ~fall_back) | (_all(self._power_on) & fall_back)
         self._value[:] = value.to_bytes(CONFIG_SPACE_SIZE, "little")
 
-    def image(self) -> bytes:
-        """Return all 4096 bytes."""
-        return bytes(self._value)
+    def image(self, offset: int = 0, length: int = CONFIG_SPACE_SIZE) -> bytes:
+        """Return these bytes, or all 4096."""
+        return bytes(self._value[offset : offset + length])
 
 
 def _get(store: bytearray, offset: int, width: int) -> int:

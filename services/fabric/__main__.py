@@ -125,7 +125,7 @@ async def serve(context: Context, hardware: Hardware, ledger: Ledger) -> None:
     answering: set[asyncio.Task[None]] = set()
 
     def receive(asked: RoleRequest) -> None:
-        if not fabric.tell(asked):
+        if not fabric.ask(asked):
             start_among(answering, asked.request.answer(refuse(Reason.STOPPING, "too many requests; ask again")))
 
     running = {

@@ -2,23 +2,26 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Any, Final, TypeVar
+from functools import partial
+from typing import Any, Final, cast
 
 import structlog
 
-from shared.pcie import Address, Function
-from shared.protocol import Message, Reason, Refused, fabric, refuse, subjects
+from shared.pcie import Address
+from shared.protocol import Message, Reason, Refused, fabric, refuse
 from shared.protocol.fabric import Rank, Role
-from shared.protocol.facts import Interrupt, LeaseRefused
+from shared.protocol.facts import LeaseRefused
 from shared.protocol.procedures import ApplyReset, RollForward
-from shared.runtime import Actor, BusUnreachable, cancel_and_wait, first_of
+from shared.recovery import in_step
+from shared.runtime import MAILBOX_LIMIT, Actor, Request, cancel_and_wait, first_of
 from shared.runtime.metrics import Reading
 from shared.runtime.metrics import _gauges as gauges
 from shared.runtime.service import Context, actor_gauges
 
 from ._dead_man import DeadMansSwitch
 from ._gauges import lease_gauges
-from ._mail import Mail, RoleRequest
+from ._hints import Hints
+from ._mail import Looks, Mail, RoleRequest
 from ._orphan_watch import OrphanWatch
 from ._performer import Performer
 from ._polling import InterruptPolling
@@ -59,9 +62,7 @@ from .ledger import Book, EdrOpened, Ledger, LedgerError, fact_of
 from .rules import HolderActivity, client_key, quarantine_key, silent
 
 _LEASES_LEFT_S: Final = 0.1  # between two looks whether leases are left
-_MODERATION_S: Final = 0.001  # of interrupts: those of one vector within this time are one
-_STOPPING: Final = "the fabric is stopping; ask again"
-R = TypeVar("R")
+_STOPPING: Final = refuse(Reason.STOPPING, "the fabric is stopping; ask again")
 _log = structlog.get_logger()
 
 
@@ -82,8 +83,19 @@ class Fabric(Actor[Mail]):
         self._dead_man = DeadMansSwitch(self._performer, self._procedures, self._activity, grace_s)
         self._orphans = OrphanWatch(self._performer)
         self.owner = PortOwner(self._performer)
-        self._polling = InterruptPolling(self._performer, self._hint)
-        self._raised: set[InterruptRaised] = set()  # whose hints are still to be published
+        self._hints = Hints(context, self._performer, partial(self.tell, urgent=True))
+        self._polling = InterruptPolling(self._performer, self._hints.publish)
+        self._looks = Looks([])  # those that wait in the mailbox
+
+    def ask(self, asked: RoleRequest) -> bool:
+        """Take a request. False: too many wait."""
+        if not isinstance(asked.request.message, fabric.Look):
+            return self.tell(asked, urgent=asked.urgent)
+        waiting = self._looks.requests
+        taken = len(waiting) < MAILBOX_LIMIT if waiting else self.tell(self._looks, urgent=True)
+        if taken:
+            waiting.append(asked.request)
+        return taken
 
     async def started(self) -> None:
         """Enumerate, and finish what was left half done."""
@@ -97,12 +109,14 @@ class Fabric(Actor[Mail]):
     async def receive(self, message: Mail) -> None:
         """Handle one request, interrupt or notification, or the return or loss of the hardware."""
         match message:
-            case RoleRequest() if self.broken.done():
+            case RoleRequest() | Looks() if self.broken.done():
                 await self.refused(message)
             case RoleRequest():
                 await self._guarded(self._answer(message))
+            case Looks():
+                await self._guarded(self._look(message))
             case InterruptRaised():
-                await self._guarded(self._interrupt(message))
+                await self._guarded(self._hints.interrupt(message))
             case FirmwareNotified():
                 await self._guarded(self._notified(message.port))
             case HardwareReturned():
@@ -116,7 +130,10 @@ class Fabric(Actor[Mail]):
     async def refused(self, message: Mail) -> None:
         """Answer what is left in the mailbox at the end."""
         if isinstance(message, RoleRequest):
-            await message.request.answer(refuse(Reason.STOPPING, _STOPPING))
+            await message.request.answer(_STOPPING)
+        elif isinstance(message, Looks):
+            for request in self._take(message):
+                await request.answer(_STOPPING)
 
     async def run(self) -> None:
         """Run until cancelled, the dead-man's switch beside the mailbox. Without either, there is no fabric."""
@@ -193,6 +210,22 @@ class Fabric(Actor[Mail]):
         self._performer.flush()
         await asked.request.answer(reply)
 
+    def _take(self, looks: Looks) -> list[Request]:
+        """Return the looks that are still awaited, see `_answer`. The next one begins another group."""
+        self._looks = Looks([])
+        return [request for request in looks.requests if not request.abandoned]
+
+    async def _look(self, waiting: Looks) -> None:
+        """Answer all looks that wait, by one trip to the hardware."""
+        requests, book, now = self._take(waiting), self._performer.book, asyncio.get_running_loop().time()
+        looks = (look(book, cast("fabric.Look", request.message), self._activity, now) for request in requests)
+        replies = await self._performer.run(in_step(*looks))
+        self._performer.flush()
+        for request, reply in zip(requests, replies, strict=True):
+            if isinstance(reply, Refused):
+                self._note_refusal(RoleRequest(request, None), reply)
+            await request.answer(reply)
+
     async def _reply(self, asked: RoleRequest) -> Message | None:
         """Run the command that was asked, on the book as it is."""
         message, role, book = asked.request.message, asked.role, self._performer.book
@@ -208,8 +241,6 @@ class Fabric(Actor[Mail]):
             return await self._performer.with_names(told) if message.names is True else told
         if isinstance(message, fabric.Read):
             return await self._performer.run(read_registers(book, message))
-        if isinstance(message, fabric.Look):
-            return await self._performer.run(look(book, message, self._activity, asyncio.get_running_loop().time()))
         if isinstance(message, fabric.Acknowledge):
             return await self._performer.run(acknowledge(book, message))
         assert role is not None, "commands are served by role"
@@ -314,7 +345,7 @@ class Fabric(Actor[Mail]):
         self._performer.flush()
         for function in self._performer.book.topology:
             if services := sharing(function):  # an interrupt is not raised again after a restart
-                await self._hint(function, services)
+                await self._hints.publish(function, services)
 
     async def _changed(self, functions: frozenset[Address]) -> None:
         """Renew what is behind the same root ports, and go on with what may have waited for it."""
@@ -330,34 +361,11 @@ class Fabric(Actor[Mail]):
         await self.owner.look()
 
     def hear(self, event: HardwareEvent) -> bool:
-        """Take what the hardware tells; an interrupt a moment later.
-
-        A port that contains itself raises another as its link goes down. Both are one hint: who hears it reads what is
-        latched by then.
-        """
+        """Take what the hardware tells. False: the mailbox is full."""
         if not isinstance(event, InterruptRaised):
             return self.tell(event)
-        if event not in self._raised:
-            self._raised.add(event)
-            asyncio.get_running_loop().call_later(_MODERATION_S, self._deliver, event)
+        self._hints.hear(event)
         return True
-
-    def _deliver(self, raised: InterruptRaised) -> None:
-        if not self.tell(raised):  # it was a hint, and the mailbox has said that it is full
-            self._raised.discard(raised)
-
-    async def _interrupt(self, message: InterruptRaised) -> None:
-        """Publish the hint to every service that shares the vector. A lost hint costs latency only."""
-        self._raised.discard(message)
-        function = self._performer.book.topology.find(message.function)
-        services = () if function is None else sharing(function, message.vector)
-        if function is None or not services:
-            _log.info("spurious interrupt", port=str(message.function), vector=message.vector)
-            return
-        if not self._performer.book.firmware_first:  # else these registers are the firmware's
-            services = await self._performer.registers.latching(function, services)
-        if services:
-            await self._hint(function, services)
 
     async def _notified(self, port: Address) -> None:
         """Write down that the firmware hands a containment over, then tell dpc. What is not known cannot be recovered."""
@@ -370,15 +378,7 @@ class Fabric(Actor[Mail]):
         if function is None:
             _log.warning("the firmware notifies of a port that is not known", port=str(port))
             return
-        await self._hint(function, (DPC,))
-
-    async def _hint(self, function: Function, services: tuple[str, ...]) -> None:
-        await self._performer.complete(function)
-        hint = Interrupt(port=function.address, services=services)
-        try:
-            await self._context.bus.publish(subjects.irq(self._context.host, function.address), hint)
-        except BusUnreachable:
-            _log.info("interrupt not published", port=str(function.address), to=services)
+        await self._hints.publish(function, (DPC,))
 
 
 def _heard_of(book: Book) -> frozenset[str]:

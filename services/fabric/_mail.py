@@ -27,8 +27,21 @@ class RoleRequest(msgspec.Struct, frozen=True):
         """Whether it is a command about a lease, which id or token keep from doing harm when it is done late."""
         return self.role is not None and not isinstance(self.request.message, fabric.Acknowledge)
 
+    @property
+    def urgent(self) -> bool:
+        """Whether it comes before what is done for ports that have their mask: the mask of one that has failed, or a beat."""
+        if isinstance(self.request.message, fabric.Open):
+            return self.request.message.rank is fabric.Rank.RECOVERY
+        return isinstance(self.request.message, fabric.Beat | fabric.ClientBeat)
 
-Mail: TypeAlias = RoleRequest | HardwareEvent
+
+class Looks(msgspec.Struct, frozen=True):
+    """Looks that wait, as one message: each interrupt has several services look, and a storm hundreds of their actors."""
+
+    requests: list[Request]
+
+
+Mail: TypeAlias = RoleRequest | Looks | HardwareEvent
 
 
 def endpoints(host: str, receive: Callable[[RoleRequest], None]) -> Endpoints:

@@ -6,21 +6,29 @@ A procedure is recovery logic: it awaits register accesses, pauses and notes. An
 nothing is concurrent at the hardware; a pause is slept outside of it, so that other leases go on. A lease has one
 procedure at a time. A holder who asks for the one under way waits for its end; one who asks after its end is answered
 from the ledger.
+
+In a storm dozens of procedures want the turn, and a port that has just failed wants it for its mask. So they do not all
+stand in line: those that only read take one turn and one trip to the hardware together, and of those that write one waits
+at a time.
 """
 
 import asyncio
-from typing import Any
+from itertools import starmap
+from typing import Any, TypeAlias
 
 from shared.effects import drive
+from shared.pcie import Value
 from shared.protocol import Reason, Refused, refuse
 from shared.protocol.fabric import Lease, Role
-from shared.recovery import Do, Note, Pause
-from shared.runtime import Request, cancel_and_wait
+from shared.recovery import Do, Note, Pause, in_step
+from shared.runtime import Request, cancel_and_wait, start_among
 
 from ._performer import Performer
 from .leases import Procedure, Result, Stopped, begin_procedure, end_procedure, logic_of, procedure_lease, step
 from .ledger import FABRIC, LedgerError, fact_of
 from .rules import HolderActivity
+
+_Read: TypeAlias = tuple[Value, ...] | Stopped
 
 
 class _Running:
@@ -38,6 +46,10 @@ class Procedures:
         self._performer = performer
         self._activity = activity
         self._running: dict[tuple[int, int], _Running] = {}
+        self._writing = asyncio.Lock()
+        self._reads: list[tuple[Procedure, Do]] = []  # steps that wait for their turn ...
+        self._reading: asyncio.Task[tuple[_Read, ...]]  # ... and what does them
+        self._readers: set[asyncio.Task[Any]] = set()
 
     async def ask(self, request: Request, asked: Procedure, role: Role) -> Result | Refused | None:
         """Return the answer; or None, and the request is answered at the procedure's end. To be called in turn."""
@@ -58,7 +70,8 @@ class Procedures:
 
     async def stop(self) -> None:
         """Stop all in their tracks, and tell those who wait. What was begun is begun again by whoever asks next."""
-        await cancel_and_wait(*(running.task for running in self._running.values()))
+        await cancel_and_wait(*(running.task for running in self._running.values()), *self._readers)
+        self._reads.clear()
 
     async def _begun(self, lease: Lease, asked: Procedure) -> _Running:
         running = self._running.get((asked.token, asked.n))
@@ -88,10 +101,10 @@ class Procedures:
         async def perform(effect: Do | Pause | Note) -> Any:
             match effect:
                 case Do():
-                    async with self._performer.turn:
-                        if lease.holder == FABRIC:  # another holder beats for itself, or is dead
-                            self._activity.note(lease.id, asyncio.get_running_loop().time())
-                        return await self._performer.run(step(self._performer.book, asked, effect))
+                    values = await (self._read if effect.only_reads else self._write)(asked, effect)
+                    if lease.holder == FABRIC:  # another holder beats for itself, or is dead
+                        self._activity.note(lease.id, asyncio.get_running_loop().time())
+                    return values
                 case Pause():
                     await asyncio.sleep(effect.seconds)
                     return asyncio.get_running_loop().time()
@@ -106,3 +119,30 @@ class Procedures:
             await self._performer.run(end_procedure(self._performer.book, asked, result))
             self._performer.flush()
         return result
+
+    async def _write(self, asked: Procedure, effect: Do) -> tuple[Value, ...]:
+        async with self._writing, self._performer.turn:
+            return await self._performer.run(step(self._performer.book, asked, effect))
+
+    async def _read(self, asked: Procedure, effect: Do) -> tuple[Value, ...]:
+        place = len(self._reads)
+        self._reads.append((asked, effect))
+        if not place:
+            self._reading = start_among(self._readers, self._read_all())
+        found = (await asyncio.shield(self._reading))[place]
+        if isinstance(found, Stopped):
+            raise found
+        return found
+
+    async def _read_all(self) -> tuple[_Read, ...]:
+        """Do the reads that wait when the turn has come. A lease that is lost stops its own procedure, and no other."""
+
+        async def one_step(asked: Procedure, effect: Do) -> _Read:
+            try:
+                return await step(self._performer.book, asked, effect)
+            except Stopped as stopped:
+                return stopped
+
+        async with self._performer.turn:
+            reads, self._reads = self._reads, []
+            return await self._performer.run(in_step(*starmap(one_step, reads)))

@@ -13,7 +13,7 @@ PM_D3HOT_TO_D0_S: Final = 0.01  # PCI PM r1.2 §5.4: 10 ms
 LINK_ACTIVE_MAX_S: Final = 1.0  # Linux pcie_wait_for_link: link active within 1000 ms
 HELD_LINK_MAX_S: Final = 10.0  # ours: a tool that loads a device may end before that has started again
 LINK_INACTIVE_MAX_S: Final = 1.0  # Linux dpc_reset_link: link inactive within 1000 ms after containment
-LINK_SETTLE_S: Final = 0.02  # Linux pciehp_check_link_status: 20 ms before the first look
+LINK_SETTLE_S: Final = 0.02  # §6.6.1: a card has 20 ms to begin to train; Linux pcie_wait_for_link waits for them
 LINK_TO_FIRST_CONFIG_S: Final = 0.1  # §6.6.1: 100 ms after the link is active
 
 # --- Readiness ---

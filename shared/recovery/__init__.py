@@ -15,6 +15,7 @@ from ._effects import (
     Pause,
     ask,
     ask_each,
+    both,
     in_step,
     look_at,
     modify,

@@ -29,7 +29,7 @@ from shared.protocol.fabric import FunctionOutcome, Lease, Operation, Result, Sa
 from shared.protocol.facts import LeaseUnmasked
 
 from ._degraded import mark_degraded
-from ._effects import Do, in_step, look_at, modify, write
+from ._effects import Do, both, in_step, look_at, modify, write
 from ._identity import Finding, verify
 from ._restore import unmute
 
@@ -191,8 +191,8 @@ async def close_slot(
     errors = (reg.UNCORRECTABLE_STATUS,) if port.capabilities.aer and not firmware_owned else ()
     rounds, cleared = 0, 0
     while True:
-        findings = await verify(saved, topology, accept=accept)  # first, so what latches in between is seen
-        view = await look_at(port, *errors)
+        # In this order, so that what latches in between is seen.
+        findings, view = await both(verify(saved, topology, accept=accept), look_at(port, *errors))
         latched = 0 if view is None else view.latched
         surprise_down = view is not None and bool(view.at(reg.UNCORRECTABLE_STATUS) & _SURPRISE_DOWN)
         row = TABLE.judge(

@@ -17,6 +17,7 @@ from shared.protocol.fabric import Condition, Operation, Verb
 from shared.protocol.facts import FactData
 
 R = TypeVar("R")
+S = TypeVar("S")
 
 
 class Do(msgspec.Struct, Effect[tuple[Value, ...]], frozen=True):
@@ -27,6 +28,11 @@ class Do(msgspec.Struct, Effect[tuple[Value, ...]], frozen=True):
 
     operations: tuple[Operation, ...]
     provided: tuple[Condition, ...] = ()
+
+    @property
+    def only_reads(self) -> bool:
+        """Whether it changes nothing, and asks no kernel."""
+        return {operation.verb for operation in self.operations} <= {Verb.READ}
 
 
 class Pause(msgspec.Struct, Effect[float], frozen=True):
@@ -131,19 +137,17 @@ class _Strand(Generic[R]):
         self.until = 0.0  # seconds, on the clock that Pause returns
 
     async def go_on(self, sent: Any) -> None:
-        """Send an answer and run to the next Do or Pause; notes are passed through."""
+        """Send an answer and run to the next Do or Pause; all other effects are passed through."""
         self.asks = self.sleeps = None
         try:
-            while isinstance(effect := advance(self._logic, sent), Note):
-                await effect
-                sent = None
+            while not isinstance(effect := advance(self._logic, sent), (Do, Pause)):
+                sent = await effect
         except Ended as ended:
             self.result = ended.result
             return
         if isinstance(effect, Do):
             self.asks = effect
         else:
-            assert isinstance(effect, Pause), f"{effect} is no effect of the recovery logic"
             self.sleeps = effect
 
 
@@ -153,6 +157,8 @@ async def in_step(*logics: Logic[R]) -> tuple[R, ...]:
     So three nested ports that each may need 60 s cost 60 s, not 180, and one poll of all of them is one command. The clock
     is read only where one of them sleeps: logic that does nothing but `Do` is driven by who has none.
     """
+    if len(logics) == 1:
+        return (await logics[0],)
     strands = tuple(_Strand(logic) for logic in logics)
     sent: dict[_Strand[R], Any] = dict.fromkeys(strands)
     now, is_known = 0.0, False  # the clock, and whether nothing has been done since it was read
@@ -177,6 +183,12 @@ async def in_step(*logics: Logic[R]) -> tuple[R, ...]:
     finally:
         for logic in logics:
             logic.close()
+
+
+async def both(first: Logic[R], second: Logic[S]) -> tuple[R, S]:
+    """Run two pieces of logic in step that come to different things. The first one's reads are done first."""
+    found: tuple[Any, ...] = await in_step(first, second)
+    return found[0], found[1]
 
 
 async def _do_all(asked: Sequence[Do]) -> tuple[tuple[Value, ...], ...]:

@@ -46,7 +46,7 @@ from shared.protocol.procedures import PortOutcome, PortState, Verified
 from shared.protocol.records import Step
 
 from ._degraded import mark_degraded, regain
-from ._effects import Note, Pause, ask_each, in_step, look_at, port_reads, port_view
+from ._effects import Note, Pause, ask_each, both, in_step, look_at, port_reads, port_view
 from ._error_status import settle_errors
 from ._identity import verify
 from ._link import Bounds, await_link, await_ready, hold_down_again, link_state, release, release_bus
@@ -299,8 +299,8 @@ class _Walk:
                 rp_pio=tuple(port for port in logs if port.address not in self._lost),
             )
         await self._enter(Step.VERIFY, lease.port)
-        findings = await verify(lease.functions, self._topology, accept=lease.accept)
-        empty = [port.address for port, view in await self._views() if view.looks_gone]
+        findings, views = await both(verify(lease.functions, self._topology, accept=lease.accept), self._views())
+        empty = [port.address for port, view in views if view.looks_gone]
         removed = {behind.address for port in empty for behind in self._topology.below(port)}
         removed.update(address for address, result in self._lost.items() if result is Result.REMOVED)
         outcomes = tuple(

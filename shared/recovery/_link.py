@@ -71,9 +71,9 @@ class Wait:
         """Seconds since the beginning."""
         return self._now - self._started
 
-    async def go_on(self) -> None:
-        """Let time pass until the next look."""
-        self._now = await Pause(min(self._pauses.next(), self._until - self._now))
+    async def go_on(self, *, not_before_s: float = 0.0) -> None:
+        """Let time pass until the next look, which comes no sooner than `not_before_s` after the beginning."""
+        self._now = await Pause(min(max(self._pauses.next(), not_before_s - self.lasted), self._until - self._now))
 
 
 # --- Letting go ---
@@ -175,7 +175,7 @@ async def _await_active(port: Function, bounds: Bounds) -> PortState:
             return PortState.LOST
         if wait.over:
             return PortState.GONE if view.looks_gone else PortState.NO_LINK
-        await wait.go_on()
+        await wait.go_on(not_before_s=timing.LINK_SETTLE_S)
 
 
 async def await_trained(port: Function, bounds: Bounds) -> PortState:

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 from abc import ABC, abstractmethod
+from itertools import count
 from typing import Final, Generic, TypeVar
 
 import msgspec
@@ -13,6 +14,7 @@ from shared.backoff import Backoff
 from . import timeouts
 
 MAILBOX_LIMIT: Final = 1024
+HEAD_START: Final = 256  # messages that an urgent one may overtake
 
 M = TypeVar("M")
 _log = structlog.get_logger()
@@ -37,15 +39,20 @@ class Actor(ABC, Generic[M]):
 
     def __init__(self, name: str, *, limit: int = MAILBOX_LIMIT) -> None:
         self.name = name
-        self._mailbox: asyncio.Queue[M] = asyncio.Queue(limit)
+        self._mailbox: asyncio.PriorityQueue[tuple[int, int, M]] = asyncio.PriorityQueue(limit)
+        self._numbers = count()
         self._handled = 0
         self._dropped = 0
         self._crashes = 0
 
-    def tell(self, message: M) -> bool:
-        """Put a message into the mailbox; False if it is full, and the message is dropped and counted."""
+    def tell(self, message: M, *, urgent: bool = False) -> bool:
+        """Put a message into the mailbox; False if it is full, and the message is dropped and counted.
+
+        An urgent one overtakes others, but only the latest: a flood of urgent ones must not keep anything waiting for ever.
+        """
+        number = next(self._numbers)
         try:
-            self._mailbox.put_nowait(message)
+            self._mailbox.put_nowait((number - HEAD_START if urgent else number, number, message))
         except asyncio.QueueFull:
             self._dropped += 1
             _log.warning("mailbox full", actor=self.name, dropped=self._dropped)
@@ -90,11 +97,11 @@ class Actor(ABC, Generic[M]):
     async def _live(self) -> None:
         await self.started()
         while True:
-            message = await self._mailbox.get()
+            _, _, message = await self._mailbox.get()
             await self.receive(message)
             self._handled += 1
 
     async def _answer_rest(self) -> None:
         with contextlib.suppress(asyncio.QueueEmpty):
             while True:
-                await self.refused(self._mailbox.get_nowait())
+                await self.refused(self._mailbox.get_nowait()[-1])

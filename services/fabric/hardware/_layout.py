@@ -63,9 +63,10 @@ def write_clear_bits(function: Function, offset: int, width: int) -> int:
     """Return the RW1C bits among `width` bytes at `offset`: a read-modify-write must write those as zero."""
     header = reg.TYPE1 if function.kind.is_bridge else reg.TYPE0
     bits = 0
-    for register in filter(function.has, (*header, *reg.EXPRESS, *reg.AER_ROOT, *reg.DPC_ROOT)):
+    cleared = (register for register in (*header, *reg.EXPRESS, *reg.AER_ROOT, *reg.DPC_ROOT) if register.rw1c)
+    for register in filter(function.has, cleared):
         shift = (function.offset(register) - offset) * _BITS
-        if register.rw1c and -register.width * _BITS < shift < width * _BITS:
+        if -register.width * _BITS < shift < width * _BITS:
             bits |= _shifted(register.rw1c, shift)
     return bits & all_ones(width)
 

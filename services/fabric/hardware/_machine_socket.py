@@ -131,18 +131,14 @@ class MachineClient:
         if writer is None or writer.is_closing():
             return None
         self._last_id += 1
-        number = self._last_id
-        waiting = self._waiting[number] = asyncio.get_running_loop().create_future()
+        number, loop = self._last_id, asyncio.get_running_loop()
+        waiting = self._waiting[number] = loop.create_future()
+        late = loop.call_later(timeouts.HARDWARE_ANSWER_S, _give_up, writer, request[0])
         try:
-            async with asyncio.timeout(timeouts.HARDWARE_ANSWER_S):
-                writer.write(msgpack.packb([number, *request]))
-                await writer.drain()
-                return await waiting
-        except (ConnectionError, TimeoutError) as error:
-            _log.warning("machine does not answer", request=request[0], error=repr(error))
-            writer.close()
-            return None
+            writer.write(msgpack.packb([number, *request]))
+            return await waiting
         finally:
+            late.cancel()
             self._waiting.pop(number, None)
 
     async def _disconnect(self) -> None:
@@ -155,3 +151,9 @@ class MachineClient:
             writer.close()
             with contextlib.suppress(ConnectionError):
                 await writer.wait_closed()
+
+
+def _give_up(writer: asyncio.StreamWriter, request: str) -> None:
+    """Drop the connection: that ends every wait for an answer."""
+    _log.warning("machine does not answer", request=request)
+    writer.transport.abort()

@@ -12,6 +12,7 @@ from typing import Final
 
 import structlog
 
+from shared.backoff import Backoff
 from shared.pcie import Address, Function, Topology, Value, all_ones, msi_x_table, registers, timing, values_of
 from shared.pcie.registers import HEADER_TYPE, SLOT_STATUS, VENDOR_ID, HeaderType, SlotCapabilities, SlotStatus
 from shared.protocol.fabric import OF_THE_KERNEL, WRITES, Operation, PortService, Verb
@@ -20,8 +21,9 @@ from ._hardware import Hardware, Span, Write
 from ._interrupts import STATUS
 from ._layout import clears_slot_events, only_reports, write_clear_bits, writes_slot_control
 
-_POLL_S: Final = 0.01  # Linux pcie_poll_cmd
+_POLL_MAX_S: Final = 0.01  # Linux pcie_poll_cmd; most commands are done much sooner, and the whole fabric waits
 _BYTE: Final = 1
+_ONES: Final = b"\xff"
 _DOUBLEWORD: Final = 4  # no access reaches beyond one (§2.2.7)
 _OF_DRIVERS: Final = frozenset({Verb.DRIVEN, Verb.UNDRIVEN, Verb.BIND, Verb.UNBIND})
 
@@ -113,17 +115,14 @@ class Registers:
     async def read_all(self, spans: Iterable[Span]) -> tuple[int | None, ...]:
         """Read registers as one step. A single byte of all ones is believed only if the function has a vendor ID."""
         asked = tuple(spans)
-        found = await self._hardware.read(*asked)
-        return tuple([await self._value(span, data) for span, data in zip(asked, found, strict=True)])
+        values: list[int | None] = []
+        for span, data in zip(asked, await self._hardware.read(*asked), strict=True):
+            is_value = data.strip(_ONES) or (span.length == _BYTE and await self._has_vendor(span.address))
+            values.append(int.from_bytes(data, "little") if is_value else None)
+        return tuple(values)
 
-    async def _value(self, span: Span, data: bytes) -> int | None:
-        value = int.from_bytes(data, "little")
-        if value != all_ones(span.length):
-            return value
-        if span.length > _BYTE:
-            return None
-        (vendor,) = await self._hardware.read(Span(span.address, VENDOR_ID.offset, VENDOR_ID.width))
-        return None if int.from_bytes(vendor, "little") == all_ones(VENDOR_ID.width) else value
+    async def _has_vendor(self, address: Address) -> bool:
+        return await self.read(address, VENDOR_ID.offset, VENDOR_ID.width) is not None
 
     async def images(self, addresses: Sequence[Address]) -> dict[Address, bytes]:
         """Return whole config spaces, all ones where nothing answers."""
@@ -181,14 +180,14 @@ class Registers:
         issued = self._commanded.get(port.address) if is_ours else self._started
         if issued is None:
             return
-        loop = asyncio.get_running_loop()
+        loop, pauses = asyncio.get_running_loop(), Backoff(timing.READY_POLL_FIRST_S, _POLL_MAX_S)
         while not await self.complete(port):
             waited = loop.time() - issued
             if waited >= timing.COMMAND_COMPLETED_MAX_S:
                 if is_ours:
                     _log.warning("timeout on hotplug command", port=str(port.address), issued_s_ago=round(waited, 3))
                 return
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(pauses.next())
 
 
 def _steps(operations: Iterable[Operation], topology: Topology) -> Iterator[list[Operation]]:

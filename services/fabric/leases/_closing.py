@@ -41,7 +41,7 @@ from shared.pcie import registers as reg
 from shared.protocol import Reason, Refused, refuse
 from shared.protocol.fabric import Close, Closed, CloseReply, FunctionOutcome, Lease, Operation, Result, Role, Verb
 from shared.protocol.facts import LeaseClosed, LeaseFirmwareAnswered, QuarantineEntered
-from shared.recovery import LeaseOutcome, ask, close_lease, links_now, look_at, read
+from shared.recovery import LeaseOutcome, ask, both, close_lease, links_now, look_at, read
 
 from ._leases import closed_by_holder, holding_of
 from ._opening import mask_all
@@ -72,12 +72,12 @@ async def close(book: Book, asked: Close, role: Role) -> CloseReply:
 
 async def _may_close(holding: Holding, asked: Close, topology: Topology) -> Refused | None:
     lease = holding.lease
-    if not await _hardware_answers(lease, topology):
+    is_there, owed = await both(_hardware_answers(lease, topology), debts.settle(lease, lease.debts, topology))
+    if not is_there:
         return _away(lease)
     refusal = await may_not_close(holding, asked.quarantine, topology)
     if refusal is not None:
         return refusal
-    owed = await debts.settle(lease, lease.debts, topology)
     disabled = (port for port in owed.link_disabled if port not in asked.quarantine)
     in_reset = (*owed.in_reset, *disabled)
     if in_reset:

@@ -48,7 +48,18 @@ from shared.protocol.fabric import (
     SavedSlot,
 )
 from shared.protocol.facts import LeaseAbsorbed, LeaseMasked, LeaseOpened, QuarantineLifted
-from shared.recovery import Do, ask, ask_each, found_reporting, link_read, mute, read, reporting_registers, saved_link
+from shared.recovery import (
+    Do,
+    ask,
+    ask_each,
+    both,
+    found_reporting,
+    link_read,
+    mute,
+    read,
+    reporting_registers,
+    saved_link,
+)
 
 from ._leases import with_debts
 from ._start import as_drivers_left_it, as_set_up_now
@@ -197,7 +208,8 @@ async def _lease(
         slots = tuple(function for function in domain if function.hotplug_capable)
     inherited = {**legacy.slots, **_speaking(quarantines, quarantined)}
     saved = await save(book, slots, inherited, firmware_owned=firmware_owned, unexplained=asked.unexplained)
-    functions = await _functions(book, domain, legacy, masked=frozenset(slot.port for slot in saved))
+    masked = frozenset(slot.port for slot in saved)
+    functions, links = await both(_functions(book, domain, legacy, masked=masked), _links(book, domain, legacy.links))
     lease = Lease(
         id=asked.id,
         token=book.minted + 1,
@@ -210,7 +222,7 @@ async def _lease(
         allowed_s=asked.allowed_s,
         slots=saved,
         functions=functions,
-        links=await _links(book, domain, legacy.links),
+        links=links,
         accept=tuple(
             sorted({*asked.accept, *(field for lease in before if lease.port == port for field in lease.accept)})
         ),

@@ -12,7 +12,7 @@ from services.fabric.rules import _debts as debts
 from shared.effects import Logic
 from shared.pcie import NO_ANSWER, Topology, Value, values_of
 from shared.protocol import Reason, Refused, refuse
-from shared.protocol.fabric import Lease, Rank, Role, Verb
+from shared.protocol.fabric import Lease, Rank, Role
 from shared.protocol.procedures import ApplyReset, PortOutcome, PortState, ResetApplied, RollForward, Verified
 from shared.recovery import Bounds, Do, ask, hold_down, reset, roll_forward, settle, wait_for_cards
 
@@ -63,7 +63,7 @@ async def step(book: Book, asked: Procedure, effect: Do) -> tuple[Value, ...]:
     if holding is None or holding.closing:
         raise Stopped(refuse(Reason.FENCED, "the lease was adopted, absorbed or closed meanwhile"))
     lease, operations = holding.lease, effect.operations
-    if all(operation.verb is Verb.READ for operation in operations):
+    if effect.only_reads:
         return await ask(operations)
     masked = await refuse_or_mask(book, lease, operations)
     if isinstance(masked, Refused):

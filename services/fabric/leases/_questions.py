@@ -67,19 +67,19 @@ async def look(book: Book, asked: Look, activity: HolderActivity, now: float) ->
 
 def list_leases(book: Book, activity: HolderActivity, now: float, about: Callable[[Address], bool]) -> LeaseList:
     """Return the leases, quarantines and EDR events on the ports that `about` picks."""
-    unpaid = book.unpaid.only(about)
+    unpaid, over = book.unpaid(about), [ended for ended in book.ended if about(ended.port)]
     return LeaseList(
         leases=tuple(
             _timed(with_debts(book, holding.lease), activity, now)
             for holding in book.leases
             if about(holding.lease.port)
         ),
-        retired=tuple(ended.retired for ended in book.ended if about(ended.port)),
+        retired=tuple(ended.retired for ended in over),
         quarantines=tuple(_aged(record, activity, now) for record in book.quarantines if about(record.port)),
         switched_off=tuple(port for port in book.switched_off if about(port)),
         edr=tuple(port for port in book.edr if about(port)),
         owed=unpaid if unpaid.functions else msgspec.UNSET,
-        ended_s={ended.retired.lease.id: now - ended.at for ended in book.ended if ended.at is not None},
+        ended_s={ended.retired.lease.id: now - ended.at for ended in over if ended.at is not None},
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import datetime
 from functools import cached_property
 from itertools import chain
@@ -158,13 +159,14 @@ class Book(msgspec.Struct, frozen=True, dict=True):
         """Return the book in which `drivers` is all that is owed below a lease."""
         return self.with_changes(owed=self.owed.only(lambda function: not lease.knows(function)) | drivers)
 
-    @property
-    def unpaid(self) -> DriverDebts:
-        """What is owed to drivers where no lease has a holder who pays it, nor a quarantine must end before."""
-        paying = [holding.lease for holding in self.leases if not holding.lease.touches_nothing]
-        return self.owed.only(
-            lambda function: not (self.quarantine_over(function) or any(lease.knows(function) for lease in paying))
-        )
+    def unpaid(self, about: Callable[[Address], bool]) -> DriverDebts:
+        """Return what is owed to these drivers where no lease has a holder who pays it, nor a quarantine must end before."""
+        owed = self.owed.only(about)
+        if not owed.functions:
+            return owed
+        paying = (holding.lease for holding in self.leases if not holding.lease.touches_nothing)
+        paid = {saved.address for lease in paying for saved in lease.functions}
+        return owed.only(lambda function: function not in paid and not self.quarantine_over(function))
 
     def by_id(self, lease: str) -> Holding | None:
         """Return the open lease of this id."""

@@ -10,7 +10,7 @@ from typing import Any
 import structlog
 
 from services.fabric._actor import Fabric
-from services.fabric._mail import RoleRequest
+from services.fabric._mail import Looks, RoleRequest
 from services.fabric.hardware import HostInfo, Span, Write
 from services.fabric.leases import Stopped, step
 from services.fabric.ledger._ledger import Ledger
@@ -18,7 +18,7 @@ from services.fabric.ledger._medium import LedgerFile
 from shared.pcie import Address, ConfigSpace, answered
 from shared.pcie import registers as reg
 from shared.protocol import Message, Refused
-from shared.protocol.fabric import Delay, Execute, Executed, Mode, PortService, Role, Use
+from shared.protocol.fabric import Delay, Execute, Executed, Look, Mode, PortService, Role, Use
 from shared.protocol.facts import Fact
 from shared.protocol.procedures import RollForward
 from shared.recovery import Do
@@ -315,7 +315,7 @@ class Rig:
         if isinstance(message, Execute) and role is Role.COORDINATOR:
             return await self._step(message)
         request = FakeRequest(message)
-        await self.fabric.receive(RoleRequest(request, role))
+        await self.fabric.receive(Looks([request]) if isinstance(message, Look) else RoleRequest(request, role))
         assert request.answered is not None or self.fabric.broken.done(), "every request is answered"
         return request.answered
 

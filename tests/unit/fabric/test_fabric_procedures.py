@@ -11,9 +11,24 @@ from services.fabric.ledger._medium import LedgerFile
 from shared.pcie import Address
 from shared.pcie import registers as reg
 from shared.protocol import Message, Reason
-from shared.protocol.fabric import Adopt, Beat, Close, Closed, Lease, Open, Rank, Reach, Read, Result, Role
+from shared.protocol.fabric import (
+    Adopt,
+    Beat,
+    Close,
+    Closed,
+    Lease,
+    Look,
+    Observed,
+    Open,
+    Rank,
+    Reach,
+    Read,
+    Result,
+    Role,
+)
 from shared.protocol.procedures import ApplyReset, PortState, ResetApplied, RollForward, Verified
 from shared.recovery import read_at
+from shared.runtime import MAILBOX_LIMIT, cancel_and_wait
 
 from .fabric_asking import BRIDGE_CONTROL, SBR, opened, reason
 from .fabric_bench import CARD, DOWN, DPC_STATUS, ENABLES, LINK_STATUS, NESTED, OTHER, ROOT, UP, FakeRequest, Rig
@@ -261,3 +276,35 @@ async def test_p2_a_fabric_that_starts_on_a_full_disk_ends_the_leases_it_finds_a
     assert not rig.facts("lease.closed"), "the ledger still has the lease: it ends on the bus after the repair"
     with pytest.raises(LedgerError, match="No space left"):
         Ledger(LedgerFile(rig.path.with_name("another")))  # no lease, nothing to end
+
+
+async def test_p7_of_procedures_that_read_together_the_one_is_stopped_whose_lease_is_lost(rig: Rig) -> None:
+    lost, kept = await opened(rig, DOWN), await opened(rig, OTHER)
+    asked = [await begun(rig, RollForward(token=lease.token, n=1)) for lease in (lost, kept)]
+    await rig.ask(Adopt(id=lost.id, holder="heir"))
+    assert reason(await ended(asked[0])) is Reason.FENCED
+    assert isinstance(await ended(asked[1]), Verified)
+
+
+async def test_looks_that_wait_are_answered_together_and_each_by_itself(rig: Rig) -> None:
+    nowhere = Address.parse("77:00.0")
+    looks = [FakeRequest(Look(port=port, operations=(read_at(port, 2, 2),))) for port in (ROOT, nowhere, CARD, UP)]
+    looks[-1].abandoned = True
+    for request in looks:
+        assert rig.fabric.ask(RoleRequest(request, None))
+    assert rig.fabric.statistics().depth == 1
+    running = asyncio.create_task(rig.fabric.run())
+    root, refused, card = [await ended(request) for request in looks[:-1]]
+    await cancel_and_wait(running)
+    assert isinstance(root, Observed)
+    assert isinstance(card, Observed)
+    assert (root.values, card.values) == ((rig.bench.get(ROOT, 2),), (rig.bench.get(CARD, 2),))
+    assert reason(refused) is Reason.UNKNOWN_PORT
+    assert looks[-1].answered is None
+
+
+async def test_no_more_looks_wait_than_a_mailbox_holds_and_at_the_end_all_are_refused(rig: Rig) -> None:
+    looks = [FakeRequest(Look(port=ROOT, operations=())) for _ in range(MAILBOX_LIMIT + 1)]
+    assert [rig.fabric.ask(RoleRequest(request, None)) for request in looks] == [True] * MAILBOX_LIMIT + [False]
+    await rig.fabric._answer_rest()
+    assert {reason(await ended(request)) for request in looks[:-1]} == {Reason.STOPPING}

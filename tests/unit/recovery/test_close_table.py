@@ -1,5 +1,6 @@
 """Closing a slot: the decision table on all its inputs, and the loop around it on a scripted slot."""
 
+from itertools import count
 from typing import Any
 
 import pytest
@@ -169,10 +170,29 @@ def test_p4_a_swap_between_two_looks_is_left_to_hotplug() -> None:
         slot.card = Identity(0x8086, 1, 0x010802, 1, 0, 8)
         slot.latch()
 
-    slot.events[4] = swap  # after the first clear, before the second look
+    slot.events[3] = swap  # after the first clear, before the second look
     closed = slot.run(SAVED)
     assert (closed.verdict, closed.rounds) == (Closing.LEAVE, 1)
     assert slot.status & CHANGED == CHANGED
+
+
+@pytest.mark.parametrize("before", range(1, 30))
+def test_p4_a_swap_between_any_two_accesses_is_seen_or_stays_latched(before: int) -> None:
+    """On a real host the accesses of one step come one after the other."""
+    slot, accesses = Slot(), count(1)
+    slot.latch()
+    perform = slot._perform
+
+    def swapping(operation: Operation) -> Any:
+        if next(accesses) == before:
+            slot.card = Identity(0x8086, 1, 0x010802, 1, 0, 8)
+            slot.latch()
+        return perform(operation)
+
+    slot._perform = swapping  # type: ignore[method-assign]
+    closed = slot.run(SAVED)
+    assert next(accesses) > before
+    assert closed.verdict is Closing.LEAVE or slot.status & CHANGED == CHANGED
 
 
 def test_p4_a_link_that_went_down_behind_the_last_answer_is_left_to_hotplug() -> None:

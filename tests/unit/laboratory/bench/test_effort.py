@@ -1,5 +1,6 @@
 """What recoveries and leases ask of bus, disk and hardware. Counted, so it is the same on every machine."""
 
+import asyncio
 from typing import Final
 
 import pytest
@@ -19,7 +20,9 @@ from .effort import effort_of
 
 MESSAGES: Final = 27  # requests, hints, and accesses to records; one or two beats of owners may fall into the time
 SYNCS: Final = 4
-TRIPS: Final = 60  # to the hardware, each with the registers of one step
+STORM_TRIPS: Final = 32  # for each of 64 ports at once: looks and reads go together
+FACTS: Final = 29
+TRIPS: Final = 47  # to the hardware, each with the registers of one step
 
 
 async def recovered(running: Experiment) -> None:
@@ -36,6 +39,28 @@ def test_a_recovery_costs_the_same_however_many_ports_the_host_has(ports: int) -
     assert effort.requests + effort.hints + effort.written + effort.read <= MESSAGES
     assert len(effort.synced) <= SYNCS
     assert effort.trips <= TRIPS
+
+
+def test_a_recovery_makes_few_facts() -> None:
+    async def counted(running: Experiment) -> None:
+        await recovered(running)
+        assert len(running.facts) <= FACTS
+
+    effort_of(host_of(1), counted)
+
+
+def test_in_a_storm_ports_share_their_trips_and_all_are_masked_before_the_first_is_released() -> None:
+    ports = 64
+
+    async def storm(running: Experiment) -> None:
+        errors = (Inject(what=Injection.DPC, target=port(number), reason="uncorrectable") for number in range(ports))
+        await asyncio.gather(*map(running.inject, errors))
+        async with running.told:
+            await running.told.wait_for(lambda: sum(fact.what is What.DEVICE_KEPT for fact in running.facts) == ports)
+        told = [fact.what for fact in running.facts]
+        assert told[: told.index(What.CONTAINMENT_RELEASED)].count(What.LEASE_MASKED) == ports
+
+    assert effort_of(host_of(ports), storm).trips <= STORM_TRIPS * ports
 
 
 def switch_with(slots: int) -> str:

@@ -1,0 +1,66 @@
+"""Interrupts become hints on the bus, for the services that share the vector. A lost hint costs latency only (P9)."""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+import structlog
+
+from shared.pcie import Function
+from shared.protocol import subjects
+from shared.protocol.facts import Interrupt
+from shared.runtime import BusUnreachable
+from shared.runtime.service import Context
+
+from ._performer import Performer
+from .hardware import InterruptRaised, sharing
+
+_MODERATION_S: Final = 0.001  # of interrupts: those of one vector within this time are one
+
+_log = structlog.get_logger()
+
+
+class Hints:
+    """The interrupts of one host. `tell` hands one to the fabric's mailbox; False: that is full."""
+
+    def __init__(self, context: Context, performer: Performer, tell: Callable[[InterruptRaised], bool]) -> None:
+        self._context = context
+        self._performer = performer
+        self._tell = tell
+        self._raised: set[InterruptRaised] = set()  # whose hints are still to be published
+
+    def hear(self, raised: InterruptRaised) -> None:
+        """Have an interrupt handled a moment later.
+
+        A port that contains itself raises another as its link goes down. Both are one hint: who hears it reads what is
+        latched by then.
+        """
+        if raised not in self._raised:
+            self._raised.add(raised)
+            asyncio.get_running_loop().call_later(_MODERATION_S, self._deliver, raised)
+
+    def _deliver(self, raised: InterruptRaised) -> None:
+        if not self._tell(raised):
+            self._raised.discard(raised)
+
+    async def interrupt(self, raised: InterruptRaised) -> None:
+        """Publish the hint to those services of the vector for which something has latched. To be called in turn."""
+        self._raised.discard(raised)
+        function = self._performer.book.topology.find(raised.function)
+        services = () if function is None else sharing(function, raised.vector)
+        if function is None or not services:
+            _log.info("spurious interrupt", port=str(raised.function), vector=raised.vector)
+            return
+        if not self._performer.book.firmware_first:  # else these registers are the firmware's
+            services = await self._performer.registers.latching(function, services)
+        if services:
+            await self.publish(function, services)
+
+    async def publish(self, function: Function, services: tuple[str, ...]) -> None:
+        """Have these services look at a port. To be called in turn."""
+        await self._performer.complete(function)
+        hint = Interrupt(port=function.address, services=services)
+        try:
+            await self._context.bus.publish(subjects.irq(self._context.host, function.address), hint)
+        except BusUnreachable:
+            _log.info("interrupt not published", port=str(function.address), to=services)

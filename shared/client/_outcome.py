@@ -14,7 +14,7 @@ from shared.protocol.fabric import LeaseList, Rank, Result, RetiredLease
 from shared.protocol.facts import Fact, RecoveryClosed, What
 from shared.protocol.records import RecoveryRecord, RecoveryState, Verdict
 from shared.protocol.requests import Accepted
-from shared.runtime import BusError, Subscription
+from shared.runtime import BusError, Subscription, first_of
 
 from ._refusals import of_verdicts
 from ._session import Session
@@ -23,7 +23,7 @@ from ._session import Session
 # there are several leases, with commas between them.
 LEASE_VARIABLE: Final = "HOLDFAST_LEASE"
 KEY_VARIABLE: Final = "HOLDFAST_LEASE_KEY"
-_POLL_S: Final = 0.05
+_POLL_S: Final = 0.5  # a fact may be lost, and none tells of all ends. Each look takes time from the fabric at work
 _SILENCE_MAX_S: Final = 20.0  # without any answer: longer than a successor needs to take over
 _JOURNAL_S: Final = 3.0  # after a hold has ended, for a coordinator to journal it
 
@@ -58,6 +58,7 @@ class Steps:
         self._leases: tuple[str, ...] = ()
         self._subscriptions: list[Subscription] = []
         self.ended: dict[str, RecoveryClosed] = {}  # by lease, the recoveries that closed meanwhile
+        self._ending = asyncio.Event()
 
     async def __aenter__(self) -> Self:
         for what in ("recovery.>", What.LEASE_UNMASKED):
@@ -76,10 +77,16 @@ class Steps:
         for fact in early:
             self._hand_on(fact)
 
+    async def until_an_end(self) -> None:
+        """Return when a recovery has told its end since the last call, or after a while."""
+        await first_of(self._ending.wait(), timeout_s=_POLL_S)
+        self._ending.clear()
+
     def _hear(self, fact: Fact) -> None:
         ending = fact.read(RecoveryClosed)
         if ending is not None and fact.lease is not None:
             self.ended[fact.lease] = ending
+            self._ending.set()
         if not self._leases:
             self._early.append(fact)
         else:
@@ -125,7 +132,7 @@ async def closed(session: Session, port: Address, lease: str, steps: Steps) -> O
                 except (Failure, BusError):
                     if loop.time() - answered > _SILENCE_MAX_S:
                         raise
-                await asyncio.sleep(_POLL_S)
+                await steps.until_an_end()
     except asyncio.CancelledError:
         session.tell(f"lease {lease} on {port} goes on: `holdfast logs -f {lease}` follows it, `lease break` ends it")
         raise

@@ -24,12 +24,12 @@ import structlog
 
 from services.fabric.hardware import ResetWays
 from shared.pcie import Address
-from shared.protocol.fabric import PortService, UseKind
+from shared.protocol.fabric import PortService
 from shared.runtime.linux import PciFiles, SysfsError, address_in, names_in, read_text, write_text
 
 from ._changes import await_resets, change_driver
 from ._port_services import services
-from ._use_files import read_uses
+from ._use_files import read_vfio_users
 
 _NONE: Final = "\n"  # nothing at all would not reach the kernel
 
@@ -82,8 +82,8 @@ async def _ways(
     """
     before = {way.function: way for way in owed}
     functions = tuple(below for name in names_in(files.directory(port)) if (below := address_in(name)) is not None)
-    found = await asyncio.to_thread(read_uses, files, functions)
-    users = [device for device in found.devices if device.kind is UseKind.VFIO]
+    found = await asyncio.to_thread(read_vfio_users, files, functions)
+    users = found.devices
     if users and not may_be_open:
         raise SysfsError(f"pciehp stays on the slot until a program ends: {users[0].detail}")
     opened = frozenset().union(*(user.functions for user in users))

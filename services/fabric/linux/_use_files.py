@@ -23,7 +23,7 @@ _NVME_CONTROLLER: Final = re.compile(r"nvme\d+")
 def read_uses(files: PciFiles, functions: Iterable[Address]) -> HostUses:
     """Read everything about disks, and about these functions what else they are used for."""
     wanted = tuple(sorted(functions))
-    drivers = {function: driver for function in wanted if (driver := files.driver(function)) is not None}
+    drivers = _drivers(files, wanted)
     disks = dict(_disks(files.root))
     return HostUses(
         drivers=drivers,
@@ -32,6 +32,16 @@ def read_uses(files: PciFiles, functions: Iterable[Address]) -> HostUses:
         swaps=tuple(_swaps(files.root, disks)),
         devices=(*_interfaces(files.root), *_consoles(files, wanted), *_opened(files, drivers, disks)),
     )
+
+
+def read_vfio_users(files: PciFiles, functions: Iterable[Address]) -> HostUses:
+    """Read no more than the drivers of these functions, and which programs have them open through VFIO."""
+    drivers = _drivers(files, functions)
+    return HostUses(drivers=drivers, devices=tuple(_opened(files, drivers, {})))
+
+
+def _drivers(files: PciFiles, functions: Iterable[Address]) -> dict[Address, str]:
+    return {function: driver for function in functions if (driver := files.driver(function)) is not None}
 
 
 def read_names(files: PciFiles) -> dict[str, tuple[Address, ...]]:

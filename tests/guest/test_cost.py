@@ -6,7 +6,6 @@ coordinator and the bus run outside.
 
 import asyncio
 import time
-from collections.abc import Callable
 from typing import Final
 
 import pytest
@@ -20,12 +19,13 @@ from .test_bed import CARD_1, SLOT_1
 
 pytestmark = pytest.mark.timeout(900)  # the first to run fetches the kernel
 MODE: Final = Mode.GUARD
-RUNS: Final = 3
+RUNS: Final = 5
 # §6.6.1.1: Secondary Bus Reset for a millisecond, and a card may take 100 ms after it.
 RESET_S, READY_S = 0.001, 0.1
 RESET: Final = (
     f"setpci -s {SLOT_1} BRIDGE_CONTROL=40:40; sleep {RESET_S}; setpci -s {SLOT_1} BRIDGE_CONTROL=0:40; sleep {READY_S}"
 )
+_NOW: Final = "read -r now _ < /proc/uptime; echo $now"
 _DEVICES: Final = "/sys/bus/pci/devices"
 _HOTPLUG: Final = "/sys/bus/pci_express/drivers/pciehp"
 # Nothing ends the mask if this dies, nobody is asked whether the card is in use, and no one looks which card came back.
@@ -45,20 +45,24 @@ echo {CARD_1} > $driver/bind
 def test_a_hold_around_a_reset_is_measured_beside_a_script(guest: Guest, holdfast: Holdfast) -> None:
     device = guest.inode(CARD_1)
 
-    def seconds(work: Callable[[], object]) -> float:
-        began = time.perf_counter()
-        work()
-        return time.perf_counter() - began - RESET_S - READY_S
+    def in_the_guest(script: str) -> float:
+        """Return how many seconds a script takes by the guest's clock: from outside, its end is seen only now and then."""
+        began, *_, ended = guest.run(f"{_NOW}\n{script}\n{_NOW}").split()
+        return float(ended) - float(began)
 
-    def held() -> None:
+    def held() -> float:
+        began = time.perf_counter()
         with holdfast.hold(SLOT_1, "--drivers", "unbind") as hold:
-            guest.run(RESET)
+            before = time.perf_counter()
+            reset_s = in_the_guest(RESET)
+            after = time.perf_counter()
         assert hold.code == 0, hold.said
+        return before - began + reset_s + time.perf_counter() - after
 
     async def measure() -> Trial:
-        taken = await asyncio.to_thread(seconds, held)
-        by_hand = await asyncio.to_thread(seconds, lambda: guest.run(BY_HAND))
-        return Trial((Comparison((taken,), (by_hand,)),))
+        taken = await asyncio.to_thread(held)
+        by_hand = await asyncio.to_thread(in_the_guest, BY_HAND)
+        return Trial((Comparison((taken - RESET_S - READY_S,), (by_hand - RESET_S - READY_S,)),))
 
     goal = Goal("a hold around a reset, less the waits", "a script that unbinds, saves, resets and restores", 1.5)
     run_benchmarks((Benchmark("real", (goal,), measure),), RUNS)

@@ -63,6 +63,7 @@ async def recovery(host: Rig) -> Trial:
         (
             Comparison(tuple(each - DEMANDED_S for each in whole), tuple(floor)),
             Comparison(whole, (DEMANDED_S,)),
+            Comparison(tuple(each.processor_s for each in found), (await host.at_rest_s(whole),)),
         ),
         steps=found[-1].timeline(),
     )

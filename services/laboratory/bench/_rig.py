@@ -117,6 +117,12 @@ class Rig:
         await registered(self.session)
         return Recovered(tuple(self._running.everything[first:]), began, spent_s)
 
+    async def at_rest_s(self, recoveries_s: Sequence[float]) -> float:
+        """Return the processor time that `recover` would count for each of these if nothing happened: beats and pings."""
+        before = self.processor_s()
+        await asyncio.sleep(sum(recoveries_s) + len(recoveries_s) * _AFTERWARDS_S)
+        return (self.processor_s() - before) / len(recoveries_s)
+
     def processor_s(self) -> float:
         """Return the processor time that all processes have had, by Linux' scheduler; 0 where there is none."""
         threads = (Path(f"/proc/{process.pid}/task").glob("*/schedstat") for process in self.fleet.processes.values())

@@ -23,6 +23,7 @@ _ROWS: Final = (
         (
             Goal("less the demanded waits", "its messages, records and synced writes, bare", 2.0),
             Goal("the whole", "the demanded waits", 1.1),
+            Goal("processor time, of all processes", "the same while nothing happens", 5.0),
         ),
         recovery,
         host_of(PORTS),

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from shared.pcie import Function
+from shared.pcie import Function, answered
 from shared.pcie.registers import SLOT_STATUS, SlotStatus
 
 from ._performer import Performer
@@ -62,6 +62,7 @@ class InterruptPolling:
         )
         latched = {}
         for (port, service), value in zip(asked, held, strict=True):
-            if event := (value or 0) & _STATUS[service].rw1c & ~(_AWAITED if service == HOTPLUG else 0):
-                latched[port, service] = event
+            events = _STATUS[service].rw1c & ~(_AWAITED if service == HOTPLUG else 0)
+            if answered(value) and value & events:
+                latched[port, service] = value & events
         return latched

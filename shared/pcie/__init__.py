@@ -7,7 +7,7 @@ anybody.
 
 from . import error_wording, errors, registers, timing
 from ._address import Address, AddressError
-from ._answer import NO_ANSWER, Value, all_ones, answered, values_of
+from ._answer import NO_ANSWER, Value, all_ones, answered, as_sent, values_of
 from ._capabilities import (
     NEVER_RESTORED,
     capabilities_of,

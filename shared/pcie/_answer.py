@@ -39,3 +39,8 @@ def all_ones(width: int) -> int:
 def values_of(sent: Iterable[int | None]) -> tuple[Value, ...]:
     """Return register values as they were read, from how they travel: None where nothing answered."""
     return tuple(NO_ANSWER if value is None else value for value in sent)
+
+
+def as_sent(values: Iterable[Value]) -> tuple[int | None, ...]:
+    """Return register values as they travel and are stored: the inverse of `values_of`."""
+    return tuple(value if answered(value) else None for value in values)

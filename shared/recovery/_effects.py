@@ -1,7 +1,7 @@
 """The effects of the recovery logic (see `shared.effects`), and the operations that they are made of.
 
-The logic itself neither waits nor touches a register, so that the coordinator (over the bus, under a token), the
-fabric (at the hardware, when it closes) and a test (over a bare config space) all run the very same lines.
+The logic itself neither waits nor touches a register. So the fabric (at the hardware), hotplug (over the bus, under a token),
+the coordinator (which only reads) and a test (over a bare config space) all run the very same lines.
 """
 
 from collections.abc import Iterable, Sequence

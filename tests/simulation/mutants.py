@@ -65,8 +65,7 @@ def roll_not_fenced() -> None:
         except stopped:
             values = await ask(effect.operations)
             if any(one.verb is not Verb.READ for one in effect.operations):
-                plain = access.plain(values)
-                await access.record_writes(known[asked.token], asked.n, effect.operations, plain, None)
+                await access.record_writes(known[asked.token], asked.n, effect.operations, values, None)
             return values
 
     tasks.step = unfenced

@@ -126,7 +126,10 @@ async def reopen(sessions: SessionRegistry, record: RecoveryRecord, retired: Ret
 
 
 async def pay(sessions: SessionRegistry, port: Address) -> None:
-    """End what drivers below a port await, where no lease and no journal tells of it any more."""
+    """End what drivers below a port await, where no lease and no journal tells of it any more.
+
+    It runs as a `ResetSession` without a method: that resets nothing, rolls forward, and calls `end_callbacks`.
+    """
     function = sessions.topology.find(port)
     reach = Reach.RESET if function is not None and function.kind.is_bridge else Reach.NOTHING
     command = sessions.command(sessions.new_id("u", port), port, Rank.USER, Cause.REPAIR, reach)

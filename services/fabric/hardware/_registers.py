@@ -13,7 +13,18 @@ from typing import Final
 import structlog
 
 from shared.backoff import Backoff
-from shared.pcie import Address, Function, Topology, Value, all_ones, msi_x_table, registers, timing, values_of
+from shared.pcie import (
+    NO_ANSWER,
+    Address,
+    Function,
+    Topology,
+    Value,
+    all_ones,
+    answered,
+    msi_x_table,
+    registers,
+    timing,
+)
 from shared.pcie.registers import HEADER_TYPE, SLOT_STATUS, VENDOR_ID, HeaderType, SlotCapabilities, SlotStatus
 from shared.protocol.fabric import OF_THE_KERNEL, WRITES, Operation, PortService, Verb
 
@@ -31,7 +42,7 @@ _log = structlog.get_logger()
 
 
 class Registers:
-    """Typed access over Hardware. None stands for "no answer"."""
+    """Typed access over Hardware: here its bytes become values, or NO_ANSWER."""
 
     def __init__(self, hardware: Hardware) -> None:
         self._hardware = hardware
@@ -43,7 +54,7 @@ class Registers:
 
     async def do(self, operations: Iterable[Operation], topology: Topology) -> tuple[Value, ...]:
         """Do all operations but ENUMERATE in their order; return what each has read or written, or no answer."""
-        values: list[int | None] = []
+        values: list[Value] = []
         for together in _steps(operations, topology):
             first = together[0]
             if first.verb is Verb.READ:
@@ -52,10 +63,10 @@ class Registers:
                 values += await asyncio.gather(*map(self._ask_kernel, together))
             else:
                 values += await self._write([(topology.get(access.function), access) for access in together])
-        return values_of(values)
+        return tuple(values)
 
-    async def _write(self, writes: Sequence[tuple[Function, Operation]]) -> list[int | None]:
-        """Write to different registers. Return what was handed to the hardware, which may drop it; None where nothing answers."""
+    async def _write(self, writes: Sequence[tuple[Function, Operation]]) -> list[Value]:
+        """Write to different registers. Return what was handed to the hardware, which may drop it, or no answer."""
         functions = tuple({function.address: function for function, _ in writes}.values())
         for slot in {port.address: port for port, write in writes if writes_slot_control(port, write)}.values():
             await self._await_completion(slot)
@@ -63,15 +74,15 @@ class Registers:
         held = await self.read_all(
             (*presence, *(Span(write.function, write.offset, write.width) for _, write in writes))
         )
-        there = {function.address for function, answer in zip(functions, held, strict=False) if answer is not None}
+        there = {function.address for function, answer in zip(functions, held, strict=False) if answered(answer)}
         values = [
-            _value_to_write(function, write, before) if function.address in there else None
+            _value_to_write(function, write, before) if function.address in there else NO_ANSWER
             for (function, write), before in zip(writes, held[len(functions) :], strict=True)
         ]
         done = [
             Write(write.function, write.offset, value.to_bytes(write.width, "little"))
             for (_, write), value in zip(writes, values, strict=True)
-            if value is not None
+            if answered(value)
         ]
         if done:
             await self._hardware.write(*done)
@@ -87,7 +98,7 @@ class Registers:
         for slot in {port.address: port for port, write in writes if clears_slot_events(port, write)}.values():
             await self.complete(slot)
 
-    async def _ask_kernel(self, operation: Operation) -> int | None:
+    async def _ask_kernel(self, operation: Operation) -> Value:
         kernel, port, services = self._hardware.kernel, operation.function, PortService(operation.value)
         if kernel is None:
             return int(operation.verb is Verb.RESCAN)  # nobody else has to look
@@ -102,27 +113,27 @@ class Registers:
             case Verb.BIND:
                 await kernel.bind(port, services)
             case Verb.FORGET:
-                return 0 if await kernel.forget(port) else None
+                return 0 if await kernel.forget(port) else NO_ANSWER
             case Verb.RESCAN:
                 return int(await kernel.rescan(port))
         return services
 
-    async def read(self, address: Address, offset: int, width: int) -> int | None:
+    async def read(self, address: Address, offset: int, width: int) -> Value:
         """Read one register."""
         (value,) = await self.read_all((Span(address, offset, width),))
         return value
 
-    async def read_all(self, spans: Iterable[Span]) -> tuple[int | None, ...]:
+    async def read_all(self, spans: Iterable[Span]) -> tuple[Value, ...]:
         """Read registers as one step. A single byte of all ones is believed only if the function has a vendor ID."""
         asked = tuple(spans)
-        values: list[int | None] = []
+        values: list[Value] = []
         for span, data in zip(asked, await self._hardware.read(*asked), strict=True):
             is_value = data.strip(_ONES) or (span.length == _BYTE and await self._has_vendor(span.address))
-            values.append(int.from_bytes(data, "little") if is_value else None)
+            values.append(int.from_bytes(data, "little") if is_value else NO_ANSWER)
         return tuple(values)
 
     async def _has_vendor(self, address: Address) -> bool:
-        return await self.read(address, VENDOR_ID.offset, VENDOR_ID.width) is not None
+        return answered(await self.read(address, VENDOR_ID.offset, VENDOR_ID.width))
 
     async def images(self, addresses: Sequence[Address]) -> dict[Address, bytes]:
         """Return whole config spaces, all ones where nothing answers."""
@@ -150,7 +161,7 @@ class Registers:
         clear = {
             service
             for (service, register), status in zip(asked.items(), held, strict=True)
-            if status is not None and not status & register.rw1c
+            if answered(status) and not status & register.rw1c
         }
         return tuple(service for service in services if service not in clear)
 
@@ -165,9 +176,9 @@ class Registers:
             return True
         at = port.capabilities.express + SLOT_STATUS.offset
         status = await self.read(port.address, at, SLOT_STATUS.width)
-        if status is not None and not status & SlotStatus.COMMAND_COMPLETED:
+        if answered(status) and not status & SlotStatus.COMMAND_COMPLETED:
             return False
-        if status is not None:
+        if answered(status):
             bit = SlotStatus.COMMAND_COMPLETED.to_bytes(SLOT_STATUS.width, "little")
             await self._hardware.write(Write(port.address, at, bit))
         self._met.add(port.address)
@@ -225,12 +236,12 @@ def _joins(operation: Operation, step: Sequence[Operation], topology: Topology) 
     )
 
 
-def _value_to_write(function: Function, operation: Operation, before: int | None) -> int | None:
+def _value_to_write(function: Function, operation: Operation, before: Value) -> Value:
     value = operation.value & all_ones(operation.width)
     if operation.verb is not Verb.MODIFY:
         return value
-    if before is None:
-        return None
+    if not answered(before):
+        return NO_ANSWER
     kept = before & ~write_clear_bits(function, operation.offset, operation.width)
     return (kept & ~operation.mask) | (value & operation.mask)
 

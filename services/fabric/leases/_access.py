@@ -1,6 +1,7 @@
 """Register access under a lease: is it allowed, is everything masked that must be, and what follows from each write.
 
-Both ways lead through here: `execute`, one numbered command of a holder, and the steps of a procedure.
+Both ways under a lease lead through here: `execute`, one numbered command of a holder, and the steps of a procedure. The
+one way without a lease is `_acknowledge`.
 """
 
 from itertools import groupby
@@ -22,7 +23,7 @@ from services.fabric.ledger import (
     topology_of,
 )
 from services.fabric.rules import as_fact, find_violation, is_speaking, mask, masks, reachable, resets, save, unsaved
-from shared.pcie import Address, Function, Topology, Value, answered
+from shared.pcie import NO_ANSWER, Address, Function, Topology, Value, answered, as_sent
 from shared.protocol import Reason, Refused, refuse
 from shared.protocol.fabric import WRITES, Condition, Lease, Operation, SavedSlot, Verb
 from shared.protocol.facts import LeaseExecuted, LeaseMasked, QuarantineLifted, Written
@@ -43,10 +44,10 @@ async def refuse_or_mask(
 
 async def access(
     book: Book, lease: Lease, operations: tuple[Operation, ...]
-) -> tuple[tuple[int | None, ...], tuple[Snapshot, ...]]:
+) -> tuple[tuple[Value, ...], tuple[Snapshot, ...]]:
     """Do the operations in their order. Return a value for each, and the snapshots that they renewed."""
     renewed: dict[Address, Snapshot] = {}
-    got: list[int | None] = []
+    got: list[Value] = []
     for enumerates, several in groupby(operations, lambda asked: asked.verb is Verb.ENUMERATE):
         together = tuple(several)
         if enumerates:
@@ -54,11 +55,11 @@ async def access(
                 count, book = await _enumerate(book, lease, operation)  # of a slot operation: nobody else asks for it
                 got.append(count)
             continue
-        values = plain(await ask(together))
+        values = await ask(together)
         got += values
         for operation, value in zip(together, values, strict=True):
             known = renewed.get(operation.function) or book.snapshot(operation.function)
-            if operation.verb in WRITES and value is not None and known is not None:
+            if operation.verb in WRITES and answered(value) and known is not None:
                 renewed[operation.function] = _renewed(known, operation, value, lease)
     return tuple(got), tuple(newer for newer in renewed.values() if newer != book.snapshot(newer.function.address))
 
@@ -67,11 +68,13 @@ async def record_writes(
     lease: Lease,
     n: int,
     operations: tuple[Operation, ...],
-    values: tuple[int | None, ...],
+    values: tuple[Value, ...],
     masked: tuple[Address, ...] | None,
 ) -> None:
     """Establish the fact of command `n`; `masked` are the slots of a reset, for P1's proof."""
-    done = tuple(Written(**access_fields(write, value)) for write, value in zip(operations, values, strict=True))
+    done = tuple(
+        Written(**access_fields(write, value)) for write, value in zip(operations, as_sent(values), strict=True)
+    )
     await record(LeaseExecuted(n=n, operations=done, masked=masked), lease.port, lease.id, lease.cause)
 
 
@@ -126,14 +129,14 @@ def _renewed(known: Snapshot, operation: Operation, value: int, lease: Lease) ->
     return renew(known, operation, value, keep_enables=keeps, quiet=quiet)
 
 
-async def _enumerate(book: Book, lease: Lease, asked: Operation) -> tuple[int | None, Book]:
-    """Find what is behind a bridge now; return the number of functions, or None while one of them is not ready yet.
+async def _enumerate(book: Book, lease: Lease, asked: Operation) -> tuple[Value, Book]:
+    """Find what is behind a bridge now; return the number of functions, or no answer while one of them is not ready yet.
 
     What is gone is forgotten, unless a port on the way holds it back.
     """
     bridge = asked.function
-    if asked.value and not plain(await ask((Operation(verb=Verb.RESCAN, function=bridge),)))[0]:
-        return None, book  # the kernel is still looking, or binding drivers
+    if asked.value and not as_sent(await ask((Operation(verb=Verb.RESCAN, function=bridge),)))[0]:
+        return NO_ANSWER, book  # the kernel is still looking, or binding drivers
     root = book.topology.root_port(bridge)
     seen: Enumeration = await Enumerate(None if root is None else root.address)
     found, topology = seen.found, topology_of(seen.found)
@@ -156,7 +159,7 @@ async def _enumerate(book: Book, lease: Lease, asked: Operation) -> tuple[int | 
         for port in sorted(down - book.down):
             lifted = QuarantineLifted(by=f"{lease.holder}: the port is gone")
             await record(lifted, port, lease.id, lease.cause)
-    return None if waits else len(behind), book
+    return NO_ANSWER if waits else len(behind), book
 
 
 async def _forget_silent(seen: Enumeration, above: Function | None) -> None:
@@ -184,11 +187,6 @@ async def _believable(book: Book, bridge: Address) -> bool:
         if view is None or view.contained or view.in_reset:
             return False
     return True
-
-
-def plain(sent: tuple[Value, ...]) -> tuple[int | None, ...]:
-    """Return values as they travel: None where a function did not answer."""
-    return tuple(value if answered(value) else None for value in sent)
 
 
 def access_fields(operation: Operation, value: int | None) -> dict[str, Any]:

@@ -5,14 +5,14 @@ from collections.abc import Iterable
 from services.fabric.hardware import written
 from services.fabric.ledger import Book, record
 from services.fabric.rules import is_theirs, malformed
-from shared.pcie import Address, Function, Topology, answered
+from shared.pcie import Address, Function, Topology, answered, as_sent
 from shared.pcie import registers as reg
 from shared.protocol import Reason, refuse
 from shared.protocol.fabric import Acknowledge, AcknowledgeReply, Executed, Operation
 from shared.protocol.facts import LeaseAcknowledged
 from shared.recovery import ask, read
 
-from ._access import access_fields, plain
+from ._access import access_fields
 
 
 async def acknowledge(book: Book, asked: Acknowledge) -> AcknowledgeReply:
@@ -38,7 +38,7 @@ async def acknowledge(book: Book, asked: Acknowledge) -> AcknowledgeReply:
         may = _acknowledgeable(function, uncorrectable=stale or bool(book.covering(operation.function)))
         if not any(_is_within(operation, function, register) for register in may):
             return refuse(Reason.POLICY, f"{operation.function} at {operation.offset:#x} is not for aer to clear (now)")
-    got = plain(await ask(asked.operations))
+    got = as_sent(await ask(asked.operations))
     for operation, value in zip(asked.operations, got, strict=True):
         covering = next(iter(book.covering(operation.function)), None)
         cleared = LeaseAcknowledged(**access_fields(operation, value))

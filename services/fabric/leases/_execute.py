@@ -8,11 +8,12 @@ executing, could leave a link in reset that the holder believes released.
 
 from services.fabric.ledger import Book, CommandDone, CommandStarted, Holding, Persist, Snapshot
 from services.fabric.rules import find_violation
+from shared.pcie import as_sent
 from shared.protocol import Reason, Refused, refuse
 from shared.protocol.fabric import Execute, Executed, ExecuteReply, Lease, Rank, Role, Verb
 from shared.recovery import ask
 
-from ._access import access, plain, record_writes, unmet
+from ._access import access, record_writes, unmet
 from ._leases import holding_of
 
 
@@ -34,15 +35,15 @@ async def execute(book: Book, asked: Execute, role: Role) -> ExecuteReply:
     if violation is not None:
         return violation
     if all(operation.verb is Verb.READ for operation in asked.operations):
-        values = plain(await ask(asked.operations))
+        values = as_sent(await ask(asked.operations))
         await Persist(_done(lease, asked, values), sync=asked.switched_off is not None)
         return Executed(values=values)
     # It may write no reset bit, so what it owes stays as it is, and no slot is masked.
     book = await Persist(CommandStarted(id=lease.id, n=asked.n, operations=asked.operations, debts=lease.debts))
-    values, renewed = await access(book, lease, asked.operations)
-    await Persist(_done(lease, asked, values, renewed))
-    await record_writes(lease, asked.n, asked.operations, values, masked=None)
-    return Executed(values=values)
+    got, renewed = await access(book, lease, asked.operations)
+    await Persist(_done(lease, asked, as_sent(got), renewed))
+    await record_writes(lease, asked.n, asked.operations, got, masked=None)
+    return Executed(values=as_sent(got))
 
 
 def _numbered(holding: Holding, asked: Execute) -> ExecuteReply | None:

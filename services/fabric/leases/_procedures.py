@@ -10,7 +10,7 @@ from typing import TypeAlias
 from services.fabric.ledger import Book, Persist, ProcedureEnded, ProcedureStarted, StepDone
 from services.fabric.rules import _debts as debts
 from shared.effects import Logic
-from shared.pcie import NO_ANSWER, Topology, Value, values_of
+from shared.pcie import NO_ANSWER, Topology, Value
 from shared.protocol import Reason, Refused, refuse
 from shared.protocol.fabric import Lease, Rank, Role
 from shared.protocol.procedures import ApplyReset, PortOutcome, PortState, ResetApplied, RollForward, Verified
@@ -81,7 +81,7 @@ async def step(book: Book, asked: Procedure, effect: Do) -> tuple[Value, ...]:
     if renewed or owed != most:
         await Persist(StepDone(id=lease.id, debts=owed, renewed=renewed), sync=False)
     await record_writes(lease, asked.n, operations, values, masked)
-    return values_of(values)
+    return values
 
 
 async def end_procedure(book: Book, asked: Procedure, result: Result) -> None:

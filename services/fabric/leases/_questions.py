@@ -7,7 +7,7 @@ import msgspec
 
 from services.fabric.ledger import AskBusy, Book
 from services.fabric.rules import HolderActivity, malformed, quarantine_key, silent
-from shared.pcie import Address, Topology
+from shared.pcie import Address, Topology, as_sent
 from shared.protocol import Reason, Refused, refuse
 from shared.protocol.fabric import (
     QUESTIONS,
@@ -27,7 +27,6 @@ from shared.protocol.fabric import (
 )
 from shared.recovery import ask
 
-from ._access import plain
 from ._leases import with_debts
 
 _NOTHING_SAVED: Final[dict[str, Any]] = {"slots": (), "functions": (), "links": ()}
@@ -43,7 +42,7 @@ async def read_registers(book: Book, asked: Read) -> ReadReply:
         wrong = malformed(operation) if operation.verb is Verb.READ else ""
         if wrong:
             return refuse(Reason.MALFORMED, wrong)
-    return Values(values=plain(await ask(asked.operations)))
+    return Values(values=as_sent(await ask(asked.operations)))
 
 
 async def look(book: Book, asked: Look, activity: HolderActivity, now: float) -> LookReply:

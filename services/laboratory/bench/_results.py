@@ -85,7 +85,8 @@ def summarise(benchmark: Benchmark, trials: Sequence[Trial]) -> BenchmarkResult:
 
 def _figure(goal: Goal, comparisons: Sequence[Comparison]) -> Figure:
     ratios = [
-        percentile(pair.measured, goal.percentile) / percentile(pair.floor, goal.percentile) for pair in comparisons
+        percentile(pair.measured, goal.percentile) / (percentile(pair.floor, goal.percentile) or math.inf)
+        for pair in comparisons  # a kernel may tell no processor time
     ]
     samples = [value for pair in comparisons for value in pair.measured]
     ratio = round(median(ratios), 3)

@@ -69,7 +69,7 @@ async def test_p9_all_ones_are_no_answer_but_a_byte_of_them_may_be_a_value() -> 
     bench.set(CARD, 0x0C, 0xFF, 1)
     assert await registers.read(CARD, 0x0C, 1) == 0xFF
     bench.away.add(CARD)
-    assert [await registers.read(CARD, 0x0C, width) for width in (1, 2, 4)] == [None, None, None]
+    assert [await registers.read(CARD, 0x0C, width) for width in (1, 2, 4)] == [NO_ANSWER] * 3
     assert await registers.do((write_at(CARD, 0x0C, 1, 0),), topology(bench)) == (NO_ANSWER,)
 
 

@@ -30,7 +30,6 @@ from shared.runtime.bus import Bus, BusError, BusUnreachable, Entry, NotPermitte
 
 _BEATS_PER_SILENCE: Final = 3
 _TENURE_BYTES: Final = 4
-_AT_ONCE: Final = 16  # records under way: a beat waits for them
 _RETRIES_PER_SILENCE: Final = 20
 _DRIFT: Final = 0.05  # the difference in rate between two monotonic clocks that is allowed for
 
@@ -66,8 +65,7 @@ class Ownership:
         self.published: int | None = 0  # as the record says it: a predecessor's, until `looked_through`
         self._stored: int | None = None  # the last record of ours whose facts the bus was given
         self._unsure: set[str] = set()  # records that may have been stored, and their facts not published
-        self._under_way: dict[str, asyncio.Event] = {}  # records that are being written; each is set at its end
-        self._writing = asyncio.Lock()  # who has it may begin a write
+        self._writing = asyncio.Lock()
         self._queue = asyncio.Lock()  # of records: a beat stands before all but one, however many a full server has
 
     @property
@@ -136,37 +134,31 @@ class Ownership:
     async def put_owned(
         self, key: str, message: Message, stored: Callable[[], object] = lambda: None, note: str = ""
     ) -> int:
-        """Write a record that only the owner may write; `stored` publishes its facts, before the next beat is written.
+        """Write a record that only the owner may write; `stored` publishes its facts, before anything else is written.
 
         Raises WrongRevision where this instance is not the owner.
 
-        Records of different keys are written side by side, those of one key in their order.
-
         A write without an answer may still be on its way, and would overwrite what is written after it. So our own
-        revision is moved on before another write begins: it is conditional on the one before, and dies.
+        revision is moved on before anything else is written: it is conditional on the one before, and dies.
         """
-        async with self._queue:
-            while key in self._under_way or len(self._under_way) >= _AT_ONCE:
-                await (self._under_way.get(key) or next(iter(self._under_way.values()))).wait()
-            async with self._writing:
-                if self.held and self._unanswered:
-                    await self._write_alone(self._write_beat)
-                if not self.held:
-                    raise WrongRevision(f"{self.key}: not held by this instance")
-                self._under_way[key] = asyncio.Event()
-        self._unsure.add(key)
-        try:
-            revision = await self._write_caught_up(partial(self._put_owned, key, message, note))
-        except BaseException as error:  # also if we are cancelled meanwhile
-            self._unanswered |= not isinstance(error, BusUnreachable | WrongRevision)
-            raise
-        finally:
-            self._under_way.pop(key).set()
-        self._unsure.discard(key)
-        if self._stored is not None:
-            self._stored = max(self._stored, revision)
-        stored()
-        return revision
+        async with self._queue, self._writing:
+            if not self.held:
+                raise WrongRevision(f"{self.key}: not held by this instance")
+            if self._unanswered:
+                await self._write_caught_up(self._write_beat)
+            self._unanswered = True  # also if we are cancelled meanwhile
+            self._unsure.add(key)
+            try:
+                revision = await self._write_caught_up(partial(self._put_owned, key, message, note))
+            except (BusUnreachable, WrongRevision):
+                self._unanswered = False
+                raise
+            self._unanswered = False
+            self._unsure.discard(key)
+            if self._stored is not None:
+                self._stored = revision
+            stored()
+            return revision
 
     async def release(self) -> None:
         """Give the host away, so that a standby need not wait out the silence. Never raises."""
@@ -175,7 +167,7 @@ class Ownership:
         self.lost.set()
         try:
             async with asyncio.timeout_at(self._deadline), self._writing:
-                await self._write_alone(self._write_release)
+                await self._write_caught_up(self._write_release)
         except (BusError, TimeoutError) as error:
             _log.info("ownership not released, it will lapse", key=self.key, error=str(error))
 
@@ -195,7 +187,7 @@ class Ownership:
         """Beat once; False if it is not known whether that succeeded. Raises WrongRevision when deposed."""
         async with self._writing:
             try:
-                await self._write_alone(self._write_beat)
+                await self._write_caught_up(self._write_beat)
             except WrongRevision:
                 raise
             except BusError as error:
@@ -217,19 +209,12 @@ class Ownership:
     async def _put_owned(self, key: str, message: Message, note: str) -> int:
         return await self._bus.put_owned(key, message, owner_key=self.key, owner_revision=self._revision, note=note)
 
-    async def _write_alone(self, write: Callable[[], Awaitable[int]]) -> None:
-        """Write our own record when no other is under way: each is conditional on its revision. To be called in `_writing`."""
-        for ended in tuple(self._under_way.values()):
-            await ended.wait()
-        await self._write_caught_up(write)
-
     async def _write_caught_up(self, write: Callable[[], Awaitable[int]]) -> int:
         """Write; and if the revision was wrong only because the answer to a beat was lost, write again.
 
         A cluster without its majority refuses all writes after one that it cannot finish, though the record is as it was:
         then we are not deposed, and it is not known what becomes of that one.
         """
-        believed = self._revision
         try:
             return await write()
         except WrongRevision as refused:
@@ -238,7 +223,7 @@ class Ownership:
             if entry is None or record is None or record.owner != self.owner:
                 self.lost.set()
                 raise
-            if entry.revision == believed:
+            if entry.revision == self._revision:
                 raise Unanswered(f"{self.key}: an earlier write is not finished") from refused
             self._revision = entry.revision
             return await write()

@@ -357,35 +357,3 @@ async def test_beats_do_not_wait_for_what_a_full_server_has_to_write() -> None:
     assert ours.held
     assert not keeping.done()
     assert set(records) <= bucket.entries.keys()
-
-
-async def test_records_of_different_keys_do_not_wait_for_one_another() -> None:
-    bucket, loop = Bucket(), asyncio.get_running_loop()
-    ours, keeping = await holding(bucket, "a")
-    bucket.takes_s, began = 0.1, loop.time()
-    await asyncio.gather(*(ours.put_owned(f"recovery.lab.{number}", record("opened")) for number in range(10)))
-    assert loop.time() - began == pytest.approx(bucket.takes_s)
-    keeping.cancel()
-
-
-async def test_p9_a_slow_write_is_not_overtaken_by_the_next_of_its_key() -> None:
-    bucket = Bucket()
-    ours, keeping = await holding(bucket, "a")
-    bucket.takes_s = 0.5
-    slow = asyncio.create_task(ours.put_owned("recovery.lab.x", record("opened")))
-    await asyncio.sleep(0.1)
-    bucket.takes_s = 0.0
-    await asyncio.gather(slow, ours.put_owned("recovery.lab.x", record("reset")))
-    assert decode(bucket.entries["recovery.lab.x"].value, Owner) == record("reset")
-    keeping.cancel()
-
-
-async def test_p10_no_beat_speaks_of_what_is_published_while_a_record_is_under_way() -> None:
-    """It would also move the revision on which that record is conditional."""
-    bucket = Bucket()
-    ours, keeping = await holding(bucket, "a")
-    bucket.takes_s, before = SILENCE_S / 2, bucket.owner().beat
-    beats: list[int] = []
-    await ours.put_owned("recovery.lab.x", record("opened"), lambda: beats.append(bucket.owner().beat))
-    assert beats == [before]
-    keeping.cancel()

@@ -15,11 +15,12 @@ from shared.pcie import Address
 from shared.protocol import encode, subjects
 from shared.protocol.fabric import Lease, Rank
 from shared.protocol.facts import LinkUp, What
+from shared.protocol.records import Owner
 from shared.runtime import Settings
 from shared.runtime.bus import connect
 from shared.runtime.bus._nats_facts import FactStore
 from shared.runtime.bus._outbox import StoredFact
-from shared.runtime.service import Facts
+from shared.runtime.service import Facts, Ownership
 from tests.conftest import NatsServer
 from tests.integration.campaign import some_of
 from tests.integration.cluster import BUCKET, COORDINATORS, HOSTS, Cluster, contained, kept, other
@@ -49,10 +50,21 @@ async def test_p10_facts_leave_together_only_where_no_change_of_leader_can_lose_
         bus = await connect(Settings(nats_url=url), "test")
         subject = subjects.fact("elsewhere", "0000-00-01-0", What.LINK_UP)
         fact = Facts(bus, "hotplug", "elsewhere").establish(LinkUp(why=""), Address.parse("00:01.0"))
-        assert (
-            await FactStore(bus._streams).store([StoredFact(subject, name, encode(fact)) for name in "ab"]) == at_once
-        )
+        stored = list[StoredFact]()
+        await FactStore(bus._streams).store([StoredFact(subject, name, encode(fact)) for name in "ab"], stored.append)
+        assert len(stored) == at_once
         await bus.close()
+
+
+async def test_records_that_an_owner_writes_at_the_same_time_are_all_stored(cluster: Cluster) -> None:
+    """Each is conditional on the owner's record, and a cluster refuses such a write while another is under way."""
+    bus = await connect(Settings(nats_url=cluster.bus.url), "test")
+    owner = Ownership(bus, subjects.owner_key("elsewhere", "test"), "test", silence_s=600.0)
+    await owner.acquire()
+    keys = [f"device.elsewhere.{number}" for number in range(16)]
+    await asyncio.gather(*(owner.put_owned(key, Owner(owner=key, beat=0)) for key in keys))
+    assert {entry.key for entry in await bus.keys("device.elsewhere.")} == set(keys)
+    await bus.close()
 
 
 async def test_p6_two_hosts_are_shared_by_two_coordinators_and_recover_at_the_same_time(cluster: Cluster) -> None:

@@ -197,7 +197,7 @@ class Bus(Protocol):
         """
 
     def record(self, fact: Fact, identity: str = "") -> None:
-        """Put a fact into the outbox: kept in order, stored in PCIE_FACTS once there is a bus, never lost in between.
+        """Put a fact into the outbox: kept in order (see `_outbox`), stored in PCIE_FACTS once there is a bus, never lost in between.
 
         Of two with one `identity` the first is stored; without, it is random. Never blocks and never raises.
         """

@@ -6,11 +6,12 @@ leave it deaf, as a consumer's would for 18 s (C5): messages wake it, the stream
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from math import inf
 from typing import Final
 
+import nats.errors
 import structlog
 from nats.aio.msg import Msg
 from nats.aio.subscription import Subscription
@@ -53,43 +54,50 @@ class FactStore:
     def __init__(self, streams: Streams) -> None:
         self._streams = streams
 
-    async def store(self, facts: Sequence[StoredFact]) -> int:
-        """Store the first of these facts, or more; return how many. Raises BusError.
+    async def store(self, facts: Sequence[StoredFact], stored: Callable[[StoredFact], None]) -> None:
+        """Send the first of these facts, or all, and tell which are `stored`. Raises BusError if one that was sent is not.
 
-        A server that stands alone stores what a connection sends in that order, so all leave at once. A cluster may lose one
+        A server that stands alone takes what a connection sends in that order, so all leave at once. A cluster may lose one
         while it changes its leader, and store the next: there each waits for the one before.
         """
         await self._streams.ensure()
-        client, answers = self._streams.client, list[asyncio.Future[Msg]]()
-        sent = facts[:1] if self._streams.clustered else facts
+        client, asked = self._streams.client, dict[asyncio.Future[Msg], StoredFact]()
         try:
             with translated(client, facts[0].subject):
-                for fact in sent:
+                for fact in facts[:1] if self._streams.clustered else facts:
                     if self._streams.keeps(fact.subject):
                         headers = {"Nats-Msg-Id": fact.identity, "Nats-Expected-Stream": subjects.FACT_STREAM}
-                        answers.append(await client.ask(fact.subject, fact.data, headers))
+                        asked[await client.ask(fact.subject, fact.data, headers)] = fact
                     else:  # it can be heard; to try on would hold up all facts after it
                         await client.publish(fact.subject, fact.data)
-                async with asyncio.timeout(_STORE_TIMEOUT_S):
-                    for answer in answers:
-                        _check_stored(await answer)
-        except TimeoutError as late:
-            raise Unanswered(f"{facts[0].subject}: no answer in time; it may have been stored") from late
+                        stored(fact)
+                if asked:
+                    await asyncio.wait(asked, timeout=_STORE_TIMEOUT_S)
+                troubles = {fact: _trouble(answer) for answer, fact in asked.items()}
+                for fact in (fact for fact in asked.values() if troubles[fact] is None):
+                    stored(fact)
+                for trouble in filter(None, troubles.values()):
+                    raise trouble
         except NoResponders:
             self._streams.recheck()
             raise
         finally:
-            for answer in answers:
+            for answer in asked:
                 answer.cancel()
-        return len(sent)
 
 
-def _check_stored(answer: Msg) -> None:
-    """Raise what nats-py would, unless the stream says that it has the fact."""
-    if not answer.data:  # the server's own answer where nothing listens
-        raise NoStreamResponseError
-    if error := json.loads(answer.data).get("error"):
-        APIError.from_error(error)
+def _trouble(answer: asyncio.Future[Msg]) -> nats.errors.Error | None:
+    """Return what nats-py would raise; None if the stream says that it has the fact."""
+    if not answer.done():
+        return nats.errors.TimeoutError()
+    try:
+        if not (data := answer.result().data):  # the server's own answer where nothing listens
+            return NoStreamResponseError()
+        if error := json.loads(data).get("error"):
+            APIError.from_error(error)
+    except nats.errors.Error as trouble:
+        return trouble
+    return None
 
 
 class FactReader:

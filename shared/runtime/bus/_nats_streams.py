@@ -25,6 +25,7 @@ from ._nats_client import HoldfastClient
 from ._nats_errors import NOT_CLUSTERED, STREAM_NAME_IN_USE, STREAM_NOT_FOUND, translated
 
 DUPLICATE_WINDOW_S: Final = 600.0  # a fact that is sent again within this time after a lost ack is not stored twice
+_ALL: Final = (">",)  # one pattern is tried for each fact, and not one for each kind
 _DAY_S: Final = 86_400.0
 BUCKET_STREAM: Final = f"KV_{subjects.BUCKET}"
 _SERVER_MIN: Final = (2, 11)  # the first that knows Nats-Expected-Last-Subject-Sequence-Subject
@@ -82,7 +83,7 @@ class Streams:
         self._looking: asyncio.Task[None] | None = None
         self._seen_at: int | None = None  # the count of reconnects when both were last seen
         self._told: set[tuple[str, str]] = set()  # streams, and settings of theirs that were complained about
-        self._missing: tuple[str, ...] = ()  # the kinds of facts that their stream does not take
+        self._kept: tuple[str, ...] = _ALL  # what the stream of facts takes
         self.clustered = True  # as long as it is not known
 
     async def ensure(self) -> None:
@@ -104,7 +105,7 @@ class Streams:
 
     def keeps(self, subject: str) -> bool:
         """Tell whether the stream of facts takes what is sent there."""
-        return not any(matches(kind, subject) for kind in self._missing)
+        return any(matches(kept, subject) for kept in self._kept)
 
     async def close(self) -> None:
         """End a look that is under way."""
@@ -144,13 +145,13 @@ class Streams:
                     raise
                 found = await self._create(stream)
         if stream == subjects.FACT_STREAM:
-            self._missing = await self._widen(found.config)
+            self._kept = await self._widen(found.config)
             self.clustered = bool(found.cluster and found.cluster.name)
         if self._creates:
             self._complain(stream, found.config)
 
     async def _widen(self, found: api.StreamConfig) -> tuple[str, ...]:
-        """Have the stream take every kind of fact, if an earlier release made it; return what it does not take.
+        """Have the stream take every kind of fact, if an earlier release made it; return what it takes.
 
         Where the bus has users, no service may change a stream.
         """
@@ -159,15 +160,15 @@ class Streams:
             subject for subject in subjects.FACT_SUBJECTS if not any(matches(known, subject) for known in kept)
         )
         if not missing or not self._creates:
-            return missing
+            return kept if missing else _ALL
         if set(kept) < set(subjects.FACT_SUBJECTS):
             with suppress(NotPermitted), translated(self.client, f"stream {subjects.FACT_STREAM}"):
                 await self.jetstream.update_stream(found.evolve(subjects=[*kept, *missing]))
-                return ()
+                return _ALL
         if self._is_news(subjects.FACT_STREAM, "subjects"):
             fix = f"nats stream edit {subjects.FACT_STREAM} --subjects '{','.join((*kept, *missing))}'"
             _log.warning("stream does not keep all facts", stream=subjects.FACT_STREAM, missing=missing, fix=fix)
-        return missing
+        return kept
 
     async def _create(self, stream: str) -> api.StreamInfo:
         if not self._creates:

@@ -1,6 +1,7 @@
 """The outbox of facts: those that wait leave together, and the next ones when these are acknowledged.
 
-So the busier a service is, the less a fact costs it, and the stream has them in the order in which they were stated. Each carries an id, so a fact
+So the busier a service is, the less a fact costs it. The stream has them in the order in which they were stated, whatever is
+lost or repeated; only a fact that the server refuses may come after those that left with it. Each carries an id, so a fact
 that is sent again after a lost acknowledgement is stored once.
 """
 
@@ -8,7 +9,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import islice
-from typing import Final
+from typing import Final, TypeAlias
 
 import msgspec
 import structlog
@@ -35,11 +36,14 @@ class StoredFact(msgspec.Struct, frozen=True):
     data: bytes
 
 
+Store: TypeAlias = Callable[[Sequence[StoredFact], Callable[[StoredFact], None]], Awaitable[None]]
+
+
 class Outbox:
     """Keeps facts until they are stored, and in order."""
 
-    def __init__(self, store: Callable[[Sequence[StoredFact]], Awaitable[int]]) -> None:
-        """`store` returns how many of the facts it has stored, from the first on. Raises BusError: it is tried again."""
+    def __init__(self, store: Store) -> None:
+        """`store` sends the first of some facts, or more, and tells each that is stored. Raises BusError: it is tried again."""
         self._store = store
         self._waiting: deque[StoredFact] = deque()
         self._more = asyncio.Event()
@@ -74,15 +78,13 @@ class Outbox:
         while True:
             await self._more.wait()
             try:
-                stored = await self._store(tuple(islice(self._waiting, at_once)))
+                await self._store(tuple(islice(self._waiting, at_once)), self._waiting.remove)
             except BusError as error:
                 if not isinstance(error, BusUnreachable):
                     _log.warning("fact not stored, retrying", pending=self.pending, error=str(error))
-                at_once = 1  # none is to overtake one that is refused again
+                at_once = 1  # no more are to overtake one that is refused
                 await asyncio.sleep(pauses.next())
                 continue
-            for _ in range(stored):
-                self._waiting.popleft()
             at_once = _AT_ONCE
             pauses.reset()
             if not self._waiting:

@@ -2,9 +2,11 @@
 
 import asyncio
 
+import nats
 from nats.aio.client import Client
 from nats.aio.msg import Msg
 
+from shared.protocol import subjects
 from shared.protocol.facts import DeviceRemoved, Fact, LeaseClosed, LeaseExecuted, LinkDown, LinkUp, What
 from shared.runtime import Bus
 from shared.runtime.service import Facts
@@ -211,3 +213,20 @@ async def test_a_follower_asks_once_for_what_comes_together(bus: Bus, person: Cl
     await until(lambda: len(heard) == 201)
     following.cancel()
     assert 0 < len(asked) < 50, "two or three for each fact were usual"
+
+
+async def test_p10_a_fact_that_the_server_refuses_comes_later_and_those_that_left_with_it_are_not_said_again(
+    own_nats_server: NatsServer,
+) -> None:
+    async with bus_to(own_nats_server) as bus, await nats.connect(own_nats_server.url) as person:
+        jetstream, heard = person.jetstream(), list[str]()
+        usual = (await jetstream.stream_info(subjects.FACT_STREAM)).config
+        await jetstream.update_stream(usual.evolve(max_msg_size=1000))
+        await bus.watch_facts("pcie.lab.*.link.up", lambda fact: heard.append(fact.data["why"][0]))
+        facts = Facts(bus, "hotplug", "lab")
+        for why in ("a", "b" * 2000, "c"):
+            facts.record(LinkUp(why=why), PORT)
+        await until(lambda: heard.count("b") > 1)
+        await jetstream.update_stream(usual)
+        assert sorted(fact.seq for fact in await stored(bus, 3)) == [1, 2, 3]
+        assert [why for why in heard if why != "b"] == ["a", "c"]

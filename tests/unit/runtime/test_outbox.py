@@ -1,5 +1,5 @@
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import cast
 
 import pytest
@@ -17,11 +17,12 @@ async def sent(count: int, *answers: int | None) -> list[str]:
     """Return what leaves at a time, of facts that are called by digits. `answers`: how many are stored; None: no answer."""
     left, found = list(answers), list[str]()
 
-    async def store(facts: Sequence[StoredFact]) -> int:
+    async def store(facts: Sequence[StoredFact], stored: Callable[[StoredFact], None]) -> None:
         found.append("".join(fact.identity for fact in facts))
-        if (stored := left.pop(0) if left else len(facts)) is None:
+        if (taken := left.pop(0) if left else len(facts)) is None:
             raise Unanswered
-        return stored
+        for fact in facts[:taken]:
+            stored(fact)
 
     outbox, facts = Outbox(store), Facts(cast("Bus", None), "hotplug", "lab")
     for number in range(count):

@@ -268,13 +268,14 @@ class MemoryBus:
 
     # --- What is stored ---
 
-    async def _store(self, facts: Sequence[StoredFact]) -> int:
-        def store() -> int:
+    async def _store(self, facts: Sequence[StoredFact], stored: Callable[[StoredFact], None]) -> None:
+        def store() -> None:
             for fact in facts:
                 self._server.store(fact)
-            return len(facts)
 
-        return await self._call(facts[0].subject, store)
+        await self._call(facts[0].subject, store)
+        for fact in facts:
+            stored(fact)
 
     async def _write(self, key: str, value: bytes, condition: str, revision: int, *, above: int, note: str) -> int:
         def put() -> int:

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from collections import defaultdict
 from collections.abc import Callable
 from typing import Final, Self
 
@@ -58,7 +59,7 @@ class Steps:
         self._leases: tuple[str, ...] = ()
         self._subscriptions: list[Subscription] = []
         self.ended: dict[str, RecoveryClosed] = {}  # by lease, the recoveries that closed meanwhile
-        self._ending = asyncio.Event()
+        self._ending: defaultdict[str, asyncio.Event] = defaultdict(asyncio.Event)
 
     async def __aenter__(self) -> Self:
         for what in ("recovery.>", What.LEASE_UNMASKED):
@@ -77,16 +78,16 @@ class Steps:
         for fact in early:
             self._hand_on(fact)
 
-    async def until_an_end(self) -> None:
-        """Return when a recovery has told its end since the last call, or after a while."""
-        await first_of(self._ending.wait(), timeout_s=_POLL_S)
-        self._ending.clear()
+    async def until_end(self, lease: str) -> None:
+        """Return when the end of this lease has been told since the last call, or after a while."""
+        await first_of(self._ending[lease].wait(), timeout_s=_POLL_S)
+        self._ending[lease].clear()
 
     def _hear(self, fact: Fact) -> None:
         ending = fact.read(RecoveryClosed)
         if ending is not None and fact.lease is not None:
             self.ended[fact.lease] = ending
-            self._ending.set()
+            self._ending[fact.lease].set()
         if not self._leases:
             self._early.append(fact)
         else:
@@ -132,7 +133,7 @@ async def closed(session: Session, port: Address, lease: str, steps: Steps) -> O
                 except (Failure, BusError):
                     if loop.time() - answered > _SILENCE_MAX_S:
                         raise
-                await steps.until_an_end()
+                await steps.until_end(lease)
     except asyncio.CancelledError:
         session.tell(f"lease {lease} on {port} goes on: `holdfast logs -f {lease}` follows it, `lease break` ends it")
         raise

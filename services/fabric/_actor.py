@@ -13,7 +13,7 @@ from shared.protocol.fabric import Rank, Role
 from shared.protocol.facts import LeaseRefused
 from shared.protocol.procedures import ApplyReset, RollForward
 from shared.recovery import in_step
-from shared.runtime import MAILBOX_LIMIT, Actor, Request, cancel_and_wait, first_of
+from shared.runtime import Actor, cancel_and_wait, first_of
 from shared.runtime.metrics import Reading
 from shared.runtime.metrics import _gauges as gauges
 from shared.runtime.service import Context, actor_gauges
@@ -21,7 +21,7 @@ from shared.runtime.service import Context, actor_gauges
 from ._dead_man import DeadMansSwitch
 from ._gauges import lease_gauges
 from ._hints import Hints
-from ._mail import Looks, Mail, RoleRequest
+from ._mail import LookGroups, Looks, Mail, RoleRequest
 from ._orphan_watch import OrphanWatch
 from ._performer import Performer
 from ._polling import InterruptPolling
@@ -85,17 +85,13 @@ class Fabric(Actor[Mail]):
         self.owner = PortOwner(self._performer)
         self._hints = Hints(context, self._performer, partial(self.tell, urgent=True))
         self._polling = InterruptPolling(self._performer, self._hints.publish)
-        self._looks = Looks([])  # those that wait in the mailbox
+        self._looks = LookGroups(partial(self.tell, urgent=True))
 
     def ask(self, asked: RoleRequest) -> bool:
         """Take a request. False: too many wait."""
-        if not isinstance(asked.request.message, fabric.Look):
-            return self.tell(asked, urgent=asked.urgent)
-        waiting = self._looks.requests
-        taken = len(waiting) < MAILBOX_LIMIT if waiting else self.tell(self._looks, urgent=True)
-        if taken:
-            waiting.append(asked.request)
-        return taken
+        if isinstance(asked.request.message, fabric.Look):
+            return self._looks.add(asked.request)
+        return self.tell(asked, urgent=asked.urgent)
 
     async def started(self) -> None:
         """Enumerate, and finish what was left half done."""
@@ -132,7 +128,7 @@ class Fabric(Actor[Mail]):
         if isinstance(message, RoleRequest):
             await message.request.answer(_STOPPING)
         elif isinstance(message, Looks):
-            for request in self._take(message):
+            for request in self._looks.take(message):
                 await request.answer(_STOPPING)
 
     async def run(self) -> None:
@@ -210,16 +206,12 @@ class Fabric(Actor[Mail]):
         self._performer.flush()
         await asked.request.answer(reply)
 
-    def _take(self, looks: Looks) -> list[Request]:
-        """Return the looks that are still awaited, see `_answer`. The next one begins another group."""
-        self._looks = Looks([])
-        return [request for request in looks.requests if not request.abandoned]
-
-    async def _look(self, waiting: Looks) -> None:
-        """Answer all looks that wait, by one trip to the hardware."""
-        requests, book, now = self._take(waiting), self._performer.book, asyncio.get_running_loop().time()
+    async def _look(self, group: Looks) -> None:
+        """Answer a group of looks by one trip to the hardware."""
+        requests, book, now = self._looks.take(group), self._performer.book, asyncio.get_running_loop().time()
         looks = (look(book, cast("fabric.Look", request.message), self._activity, now) for request in requests)
         replies = await self._performer.run(in_step(*looks))
+        self._looks.answered(since=now)
         self._performer.flush()
         for request, reply in zip(requests, replies, strict=True):
             if isinstance(reply, Refused):

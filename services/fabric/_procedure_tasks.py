@@ -7,9 +7,7 @@ nothing is concurrent at the hardware; a pause is slept outside of it, so that o
 procedure at a time. A holder who asks for the one under way waits for its end; one who asks after its end is answered
 from the ledger.
 
-In a storm dozens of procedures want the turn, and a port that has just failed wants it for its mask. So they do not all
-stand in line: those that only read take one turn and one trip to the hardware together, and of those that write one waits
-at a time.
+In a storm dozens of procedures wait for the turn. Those that only read take it together, and one trip to the hardware.
 """
 
 import asyncio
@@ -46,7 +44,6 @@ class Procedures:
         self._performer = performer
         self._activity = activity
         self._running: dict[tuple[int, int], _Running] = {}
-        self._writing = asyncio.Lock()
         self._reads: list[tuple[Procedure, Do]] = []  # steps that wait for their turn ...
         self._reading: asyncio.Task[tuple[_Read, ...]]  # ... and what does them
         self._readers: set[asyncio.Task[Any]] = set()
@@ -121,7 +118,7 @@ class Procedures:
         return result
 
     async def _write(self, asked: Procedure, effect: Do) -> tuple[Value, ...]:
-        async with self._writing, self._performer.turn:
+        async with self._performer.turn:
             return await self._performer.run(step(self._performer.book, asked, effect))
 
     async def _read(self, asked: Procedure, effect: Do) -> tuple[Value, ...]:

@@ -7,7 +7,7 @@ and why, stands in `timeouts`.
 """
 
 from . import timeouts
-from ._actor import MAILBOX_LIMIT, Actor
+from ._actor import Actor
 from ._exit_codes import EXIT_BUS_UNREACHABLE, EXIT_FAILED, EXIT_OK, EXIT_PORT, EXIT_UNWRITABLE, EXIT_USAGE, Fatal
 from ._failpoints import FailpointReached, declare, failpoints, reached, witnessed
 from ._outside import random_id, simulated, wall_clock

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 from abc import ABC, abstractmethod
-from itertools import count
 from typing import Final, Generic, TypeVar
 
 import msgspec
@@ -14,7 +13,7 @@ from shared.backoff import Backoff
 from . import timeouts
 
 MAILBOX_LIMIT: Final = 1024
-HEAD_START: Final = 256  # messages that an urgent one may overtake
+URGENT_IN_A_ROW: Final = 16  # at most, while other messages wait
 
 M = TypeVar("M")
 _log = structlog.get_logger()
@@ -39,8 +38,9 @@ class Actor(ABC, Generic[M]):
 
     def __init__(self, name: str, *, limit: int = MAILBOX_LIMIT) -> None:
         self.name = name
-        self._mailbox: asyncio.PriorityQueue[tuple[int, int, M]] = asyncio.PriorityQueue(limit)
-        self._numbers = count()
+        self._mailbox: asyncio.PriorityQueue[tuple[int, bool, M]] = asyncio.PriorityQueue(limit)
+        self._place = 0  # of the message that was taken last; the lowest is taken next (fair queueing)
+        self._last_place = {True: 0, False: 0}  # of the last urgent message, and of the last other one
         self._handled = 0
         self._dropped = 0
         self._crashes = 0
@@ -48,15 +48,16 @@ class Actor(ABC, Generic[M]):
     def tell(self, message: M, *, urgent: bool = False) -> bool:
         """Put a message into the mailbox; False if it is full, and the message is dropped and counted.
 
-        An urgent one overtakes others, but only the latest: a flood of urgent ones must not keep anything waiting for ever.
+        An urgent one overtakes others, which keep their share of the turns: no flood has anything wait for ever.
         """
-        number = next(self._numbers)
+        place = max(self._last_place[urgent], self._place) + (1 if urgent else URGENT_IN_A_ROW)
         try:
-            self._mailbox.put_nowait((number - HEAD_START if urgent else number, number, message))
+            self._mailbox.put_nowait((place, urgent, message))
         except asyncio.QueueFull:
             self._dropped += 1
             _log.warning("mailbox full", actor=self.name, dropped=self._dropped)
             return False
+        self._last_place[urgent] = place
         return True
 
     @abstractmethod
@@ -97,7 +98,7 @@ class Actor(ABC, Generic[M]):
     async def _live(self) -> None:
         await self.started()
         while True:
-            _, _, message = await self._mailbox.get()
+            self._place, _, message = await self._mailbox.get()
             await self.receive(message)
             self._handled += 1
 

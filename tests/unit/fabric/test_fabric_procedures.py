@@ -2,10 +2,12 @@
 
 import asyncio
 import errno
+from collections.abc import Callable
 
 import pytest
 
 from services.fabric._mail import RoleRequest
+from services.fabric.hardware import Span
 from services.fabric.ledger import Ledger, LedgerError
 from services.fabric.ledger._medium import LedgerFile
 from shared.pcie import Address
@@ -28,7 +30,8 @@ from shared.protocol.fabric import (
 )
 from shared.protocol.procedures import ApplyReset, PortState, ResetApplied, RollForward, Verified
 from shared.recovery import read_at
-from shared.runtime import MAILBOX_LIMIT, cancel_and_wait
+from shared.runtime import cancel_and_wait, timeouts
+from shared.runtime._actor import URGENT_IN_A_ROW
 
 from .fabric_asking import BRIDGE_CONTROL, SBR, opened, reason
 from .fabric_bench import CARD, DOWN, DPC_STATUS, ENABLES, LINK_STATUS, NESTED, OTHER, ROOT, UP, FakeRequest, Rig
@@ -304,7 +307,57 @@ async def test_looks_that_wait_are_answered_together_and_each_by_itself(rig: Rig
 
 
 async def test_no_more_looks_wait_than_a_mailbox_holds_and_at_the_end_all_are_refused(rig: Rig) -> None:
-    looks = [FakeRequest(Look(port=ROOT, operations=())) for _ in range(MAILBOX_LIMIT + 1)]
-    assert [rig.fabric.ask(RoleRequest(request, None)) for request in looks] == [True] * MAILBOX_LIMIT + [False]
+    looks = []
+    while rig.fabric.ask(RoleRequest(request := FakeRequest(Look(port=ROOT, operations=())), None)):
+        looks.append(request)
+    assert rig.fabric.statistics().dropped == 1
     await rig.fabric._answer_rest()
-    assert {reason(await ended(request)) for request in looks[:-1]} == {Reason.STOPPING}
+    assert {reason(await ended(request)) for request in looks} == {Reason.STOPPING}
+
+
+def slow_reads(rig: Rig, takes_s: Callable[[Span], float]) -> None:
+    read = rig.bench.read
+
+    async def slowly(*spans: Span) -> tuple[bytes, ...]:
+        await asyncio.sleep(sum(map(takes_s, spans)))
+        return await read(*spans)
+
+    rig.bench.read = slowly  # type: ignore[method-assign]
+
+
+async def looked(rig: Rig, port: Address) -> None:
+    """Look as a service does: again and again, until an answer comes in time."""
+    while True:
+        request = FakeRequest(Look(port=port, operations=(read_at(port, 0, 4),)))
+        rig.fabric.ask(RoleRequest(request, None))
+        if (await asyncio.wait({request.reply}, timeout=timeouts.FABRIC_ATTEMPT_S))[0]:
+            return
+        request.abandoned = True
+
+
+async def test_p9_a_device_whose_reads_time_out_keeps_no_look_from_its_answer(rig: Rig) -> None:
+    running = asyncio.create_task(rig.fabric.run())
+    await asyncio.sleep(1)
+    slow_reads(rig, lambda span: 0.4 if span.address == CARD else 0.0)
+    async with asyncio.timeout(timeouts.FABRIC_ANSWER_S):
+        await asyncio.gather(*(looked(rig, port) for port in (ROOT, CARD, CARD, CARD)))
+    await cancel_and_wait(running)
+
+
+async def test_p2_who_looks_on_and_on_does_not_put_off_a_close(rig: Rig) -> None:
+    lease, running = await opened(rig, DOWN), asyncio.create_task(rig.fabric.run())
+    await asyncio.sleep(1)
+    slow_reads(rig, lambda _: 0.001)
+
+    async def looking(after_s: float) -> None:
+        while True:
+            await asyncio.sleep(after_s)
+            await looked(rig, ROOT)
+
+    lookers = [asyncio.create_task(looking(after_s)) for after_s in (0.0001, 0.0005)]
+    await asyncio.sleep(0.1)
+    closing, before = FakeRequest(Close(token=lease.token)), rig.fabric.statistics().handled
+    rig.fabric.ask(RoleRequest(closing, Role.COORDINATOR))
+    assert isinstance(await ended(closing), Closed)
+    assert rig.fabric.statistics().handled - before <= URGENT_IN_A_ROW + 2
+    await cancel_and_wait(running, *lookers)

@@ -3,7 +3,6 @@ import asyncio
 import pytest
 
 from shared.runtime import Actor
-from shared.runtime._actor import HEAD_START
 
 pytestmark = pytest.mark.virtual_time
 
@@ -69,12 +68,10 @@ async def test_what_is_left_in_the_mailbox_at_the_end_is_refused() -> None:
 
 
 async def test_what_is_urgent_comes_first_and_a_flood_of_it_keeps_nothing_waiting_for_ever() -> None:
-    actor = Recording(limit=2 * HEAD_START)
-    actor.tell("usual")
-    for number in range(HEAD_START + 10):
-        actor.tell(str(number), urgent=True)
+    actor = Recording(limit=100)
+    for message, urgent in [("-", False)] * 2 + [("!", True)] * 40:
+        actor.tell(message, urgent=urgent)
     running = asyncio.create_task(actor.run())
     await asyncio.sleep(1)
-    assert actor.story.index("usual") == HEAD_START
-    assert [int(told) for told in actor.story if told.isdigit()] == list(range(HEAD_START + 10))
+    assert "".join(actor.story) == "started" + "!" * 15 + "-" + "!" * 16 + "-" + "!" * 9
     await end(running)

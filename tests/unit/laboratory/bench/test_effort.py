@@ -111,7 +111,8 @@ def test_the_floor_that_bench_compares_a_recovery_with_is_what_one_takes() -> No
 
     asked, floor = (one.requests + one.hints + one.written for one in (effort, RECOVERY))
     assert abs(asked - floor) <= 2, "beats of owners may fall into the time"
-    assert len(effort.synced) == len(RECOVERY.synced)
+    of_close = 2  # they come after the driver has resumed
+    assert len(effort_of(BENCHMARKS["recovery"].topology, recovered).synced) == len(RECOVERY.synced) + of_close
 
 
 def test_the_floor_that_bench_compares_a_lease_with_is_what_one_takes() -> None:

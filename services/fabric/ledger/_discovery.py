@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from shared.pcie import Address, Capabilities, Topology, describe_all, register_in
+from shared.pcie import Address, Capabilities, Function, Topology, describe_all, register_in, same_device
 from shared.pcie.registers import COMMAND, RRS_VENDOR_ID, VENDOR_ID, Command
 
 from ._snapshot import Snapshot, take
@@ -53,8 +53,9 @@ def merge(
     old = {snapshot.function.address: snapshot for snapshot in before}
     new = {snapshot.function.address: snapshot for snapshot in found}
     merged = {address: snapshot for address, snapshot in old.items() if address not in forget}
+    others = [now.function for address, now in new.items() if _is_another(merged.get(address), now)]
     merged |= {
-        address: _as_set_up(merged.get(address), snapshot)
+        address: _as_set_up(others, merged.get(address), snapshot)
         for address, snapshot in new.items()
         if address not in keep or address not in old
     }
@@ -62,13 +63,17 @@ def merge(
     return tuple(merged[address] for address in sorted(merged))
 
 
-def _as_set_up(before: Snapshot | None, now: Snapshot) -> Snapshot:
+def _is_another(before: Snapshot | None, now: Snapshot) -> bool:
+    return before is not None and before.function.identity != now.function.identity
+
+
+def _as_set_up(others: Iterable[Function], before: Snapshot | None, now: Snapshot) -> Snapshot:
     """Return a function as it is now; but as it was before, if it has been reset behind our back.
 
     Then it decodes no memory any more, and a bridge has no bus. If that were taken for what software wants, no recovery would
-    set it up again.
+    set it up again. `others`: functions that are not what they were. Their card is another, with all its functions.
     """
-    if before is None or before.function.identity != now.function.identity:
+    if before is None or any(same_device(now.function, other) for other in others):
         return now
     was_reset = _decodes(before) and not _decodes(now)
     return msgspec.structs.replace(before, link=now.link) if was_reset else now

@@ -147,6 +147,8 @@ class SlotActor(TrackingActor):
         if not decision.needs_lease:
             return 0.0
         if decision.write:
+            # A write without an answer may have cleared all that told of a change.
+            self.slot = self.slot.but(change_cleared=self.slot.change_cleared or decision.slot.change_cleared)
             written = await lease.do(*decision.write, provided=decision.provided)
             if not all(map(answered, written)):
                 return 0.0  # the port has gone meanwhile: what was decided for it is not remembered

@@ -141,6 +141,7 @@ class SlotOperations:
 
     async def _bind(self, lease: SlotLease, function: Function) -> str | None:
         """Have a driver bind. Raises NotReady once the card is gone: a driver may wait for it for ever (scenario 20)."""
+        await self._host.fabric.confirm(lease)
         binding = asyncio.create_task(self._host.bind_driver(function.address, lease.id, lease.token))
         try:
             while True:
@@ -159,6 +160,7 @@ class SlotOperations:
         await self._have_forgotten(lease)
         for device in self._slot.behind():
             if has_driver(device):
+                await self._host.fabric.confirm(lease)
                 await self._unbind(lease, device, Channel.NORMAL)
             function = self._host.topology.find(device.function)
             if function is not None and not self._host.topology.is_shared:

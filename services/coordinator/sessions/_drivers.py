@@ -25,10 +25,11 @@ Wait = Callable[[tuple[Address, ...], float], None]
 
 
 class DriverCallbacks:
-    """The drivers of one host."""
+    """The drivers of one host, for one holder. `confirm` raises if its lease is lost: no driver hears that from the fabric (P7)."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, confirm: Callable[[], Awaitable[None]]) -> None:
         self._context = context
+        self._confirm = confirm
         self.busy: set[Address] = set()  # their driver has not come back yet; also after the asker was stopped
 
     async def call(self, calls: Sequence[DriverCall], within_s: float | None, hear: Hear, waiting: Wait) -> None:
@@ -60,6 +61,7 @@ class DriverCallbacks:
 
     async def _in_turn(self, call: DriverCall, within_s: float | None, turn: asyncio.Lock) -> RecoveryVote:
         async with turn:
+            await self._confirm()
             loop = asyncio.get_running_loop()
             started, answered = loop.time(), True
             self.busy.add(call.function)

@@ -8,6 +8,7 @@ stops as well: the lease falls silent, a successor adopts it, or the fabric ends
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -120,7 +121,7 @@ class LeaseSession(ABC):
         self.finished = False  # the lease has been closed; false after a stop in the middle
         self.closing = False  # the fabric has been asked to close, and finishes it
         self.failure = ""  # what the fabric refused, and ended the session by it
-        self._drivers = DriverCallbacks(host.context)
+        self._drivers = DriverCallbacks(host.context, partial(host.fabric.confirm, handle))
         self._calling = ""  # the callback under way, as the journal names it
         self._began = asyncio.get_running_loop().time() - handle.lease.age_s
 
@@ -279,7 +280,7 @@ class LeaseSession(ABC):
                 await self.journal.save()  # others are asked again by a successor, and answer at once
 
         def waiting(awaited: tuple[Address, ...], waited_s: float) -> None:
-            self.record(RecoveryProgress(step=step, waiting=awaited, waited_s=round(waited_s, 3)))
+            self.record(RecoveryProgress(step=key, waiting=awaited, waited_s=round(waited_s, 3)))
 
         self._calling = key
         begins = DriverStep.ERROR_DETECTED if step is DriverStep.SLOT_RESET else key  # what ends with `resume`

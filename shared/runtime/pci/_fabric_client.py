@@ -164,6 +164,11 @@ class FabricClient(FabricReader):
         """Say that the holder lives. Raises Fenced."""
         accepted(await self._on_lease(handle, "beat", fabric.Beat(token=handle.token), fabric.BeatReply))
 
+    async def confirm(self, handle: LeaseHandle) -> None:
+        """Ask whether the lease is still ours, if it may not be: a holder that was frozen does not know. Raises Fenced."""
+        if asyncio.get_running_loop().time() - handle.heard >= handle.allowed_s:
+            await self.beat(handle)
+
     async def owe(self, handle: LeaseHandle, drivers: DriverDebts) -> None:
         """Have the fabric keep what drivers await from now on; one of an earlier release does not. Raises Fenced."""
         if handle.lease.drivers is not None:

@@ -185,6 +185,9 @@ class SessionBench:
             handle.lost.set()
             raise Fenced(handle.id, "absorbed")
 
+    async def confirm(self, handle: LeaseHandle) -> None:
+        """The holder is never frozen here, so it has nothing to ask."""
+
     async def owe(self, handle: LeaseHandle, drivers: DriverDebts) -> None:
         await self.beat(handle)
         if handle.lease.drivers is not None:  # else it is a fabric of an earlier release

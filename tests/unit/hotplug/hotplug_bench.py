@@ -321,7 +321,7 @@ class Lab:
         self.store = Store()
         self.facts: list[tuple[What, dict[str, Any]]] = []
         fabric = SimpleNamespace(
-            look=self.bench.look, topology=self.bench.topology_now,
+            look=self.bench.look, topology=self.bench.topology_now, confirm=self.bench.beat,
             open=self.bench.open, adopt=self.bench.adopt, execute=self.bench.execute, beat=self.bench.beat, close=self.bench.close,
         )  # fmt: skip
         self.context: Any = SimpleNamespace(

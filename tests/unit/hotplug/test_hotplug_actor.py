@@ -1,6 +1,7 @@
 """One slot's actor: what it does to the hardware, and what it says."""
 
 import asyncio
+from typing import Any
 
 import msgspec
 import pytest
@@ -164,6 +165,24 @@ async def test_p5_a_recovery_may_take_such_an_operation_before_it_is_closed(lab:
     lab.bench.fenced = True
     await lab.look(Wake.START)
     assert not lab.bench.closed
+
+
+async def test_p7_a_slot_that_lost_its_lease_unawares_takes_no_driver_off(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await lab.occupied()
+    lab.store.calls.clear()
+
+    async def lost_after(*operations: Any, **more: Any) -> Any:
+        values = await lab.bench.execute(*operations, **more)
+        lab.bench.fenced = True
+        return values
+
+    monkeypatch.setattr(lab.host.fabric, "execute", lost_after)
+    lab.ask("power_off")
+    await lab.look()
+    assert lab.bench.opened
+    assert not lab.store.calls
 
 
 async def test_p4_a_swap_during_a_lease_is_found_with_nothing_latched(lab: Lab) -> None:

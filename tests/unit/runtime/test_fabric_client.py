@@ -255,3 +255,12 @@ async def test_all_that_want_the_topology_meanwhile_share_the_next_answer() -> N
     cancelled.cancel()
     await asyncio.gather(first, *others)
     assert wire.asked == 3, "the first, the one that was cancelled, and one for all others"
+
+
+async def test_p7_a_holder_asks_for_its_lease_only_once_it_has_been_silent_for_too_long() -> None:
+    wire, handle = Wire(FENCED), LeaseHandle(LEASE)
+    await client(wire).confirm(handle)
+    assert not wire.asked
+    await asyncio.sleep(LEASE.allowed_s)
+    with pytest.raises(Fenced):
+        await client(wire).confirm(handle)

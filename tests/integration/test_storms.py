@@ -80,7 +80,9 @@ async def held_down(bench: Bench, number: int, since: int) -> None:
     assert entered.data["held_by"] == ("dpc" if number % 2 else "link_disable")
     assert await quarantine_of(bench, number) is not None
     assert await link_is_down(bench, number)
-    told = bench.facts(What.RECOVERY_VOTE, since=since)
+    # A journal is read sooner than its facts are heard: those of the recovery before may come late, and so may these.
+    await bench.wait_fact(What.RECOVERY_CLOSED, port_of(number), since=since, lease=entered.lease)
+    told = [fact for fact in bench.facts(What.RECOVERY_VOTE, since=since) if fact.lease == entered.lease]
     about = [fact.data["step"] for fact in told if str(fact.data["function"]) == card_of(number)]
     assert "perm_failure" in about
     assert "resume" not in about

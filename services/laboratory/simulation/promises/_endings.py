@@ -96,8 +96,10 @@ def _drivers(
                 for address, verdict in verdicts.items():
                     if verdict not in _LIVES:
                         awaits.pop(Address.parse(address), None)
-            case facts.RecoveryVote(function=function, step=step, driver=None, answered=True) if step in _BEGINS:
-                # The answer was only late: there is no driver that could have heard anything.
+            case facts.RecoveryVote(function=function, step=step, driver=driver, vote=vote, answered=True) if (
+                step in _BEGINS and (driver is None or vote == Vote.NO_HANDLER)
+            ):
+                # The answer was only late: there is no driver, or no callback, that could have heard anything.
                 awaits[function].pop(_BEGINS[step], None)
             case facts.DeviceRebound(function=function):
                 # Also if a coordinator has died that had not told of it yet.

@@ -5,9 +5,11 @@
 #   docker-compose -f deploy/compose.host.yaml up -d             or: docker compose …
 #   docker-compose -f deploy/compose.host.yaml run --rm holdfast doctor
 #
-# HOLDFAST_MODE is observe unless it is set: no device is written to. guard: a port is taken off the kernel while it is held or reset.
-# own: HOLDFAST_OWN names the root ports that Holdfast drives; these need --profile own as well. The rest is set as for
-# compose.yaml.
+# HOLDFAST_MODE defaults to observe, which is read-only. The recommended mode is protect, which needs the hotplug service:
+#
+#   HOLDFAST_MODE=protect docker-compose -f deploy/compose.host.yaml --profile protect up -d
+#
+# guard needs no profile. own needs HOLDFAST_OWN and --profile own. The other settings are those of compose.yaml.
 services:
   nats:
     extends: {file: common.yaml, service: nats}
@@ -35,6 +37,7 @@ services:
       HOLDFAST_HOSTS: ${HOLDFAST_HOST:?the name that the keys were made for}
       HOLDFAST_MODE: ${HOLDFAST_MODE:-observe}
       HOLDFAST_OWN: ${HOLDFAST_OWN:-}
+      HOLDFAST_SECOND_STAGE: ${HOLDFAST_SECOND_STAGE:-on}
       HOLDFAST_LEDGER: /state/ledger # root's own: without further capabilities it may not write what is another's
       HOLDFAST_INSTANCE: fabric
       HOLDFAST_HEALTH: 127.0.0.1:9461
@@ -82,7 +85,7 @@ services:
 
   hotplug:
     extends: {file: common.yaml, service: service}
-    profiles: [own]
+    profiles: [protect, own]
     command: [python, -m, holdfast.services.hotplug]
     environment:
       <<: *of-the-host

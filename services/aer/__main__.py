@@ -15,7 +15,7 @@ from ._actor import RootPortActor
 def wanted(topology: Topology) -> Iterable[Address]:
     """Return the root ports and event collectors: those that error messages arrive at."""
     found = (function for function in topology if function.kind.receives_errors and function.capabilities.aer)
-    return (function.address for function in found if topology.is_ours(function.address))
+    return (function.address for function in found if topology.handles_errors(function.address))
 
 
 async def host(context: Context) -> None:

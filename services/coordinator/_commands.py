@@ -3,6 +3,7 @@
 Each is answered as soon as it is under way, or refused; the outcome is a fact and a journal.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
@@ -26,11 +27,12 @@ from shared.protocol.requests import (
     Release,
     Repair,
     Reset,
+    SecondStage,
 )
 from shared.recovery import own_methods
 from shared.runtime import Asker
 
-from .decisions import choose, is_gone
+from .decisions import choose, failed_functions, is_gone
 from .sessions import HoldSession, Journal, ResetSession, SessionRegistry, adopt, begin, blank, go_on, record_under
 
 
@@ -124,6 +126,32 @@ def _begin_inside(
     record = blank(lease, details=details, **own)
     go_on(sessions, hold.handle, record, started)
     return Accepted(lease=record.lease)
+
+
+# --- After a failed kernel recovery ---
+
+
+async def begin_second_stage(
+    sessions: SessionRegistry, port: Address, asked: SecondStage, _asker: Asker | None = None
+) -> Message:
+    """Take over the kernel's lease if its recovery has left a function unconfigured."""
+    running = sessions.second_stage_on(port)
+    if running is not None:  # the request was repeated
+        return Accepted(lease=running.id, joined=True)
+    await sessions.refresh_topology()
+    failed = await sessions.inquire(failed_functions(port, sessions.topology, asked.resumed))
+    if not failed:
+        return refuse(Reason.CONDITION, f"no function below {port} responds and has lost its configuration")
+    now = asyncio.get_running_loop().time()
+    if sessions.storms.is_over(port, now):
+        return refuse(Reason.POLICY, f"{port} has needed more than HOLDFAST_STORM_RECOVERIES second stages lately")
+    command = sessions.command(sessions.new_id("r", port), port, Rank.RECOVERY, Cause.SECOND_STAGE, Reach.RESET)
+    started = RecoveryStarted(functions=failed, reach=Reach.RESET, evidence={"after": asked.lease})
+    command = msgspec.structs.replace(command, takes_over=asked.lease)
+    reply = await _open(sessions, command, started, details=SessionDetails(failed=failed))
+    if isinstance(reply, Accepted):
+        sessions.storms.begin(port, now)
+    return reply
 
 
 # --- Holds ---
@@ -242,6 +270,7 @@ async def find_lease(sessions: SessionRegistry, lease_id: str) -> Lease | Refuse
 # What does each request: asked at the registry, for the port whose actor has taken it.
 COMMANDS: Final[Mapping[type[Message], Callable[..., Awaitable[Message]]]] = {
     Reset: begin_reset,
+    SecondStage: begin_second_stage,
     Plan: plan_reset,
     Hold: hold,
     Release: release,

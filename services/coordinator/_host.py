@@ -16,7 +16,7 @@ from shared.protocol import Message, Reason, Refused, refuse, subjects
 from shared.protocol.fabric import LeaseList, Role
 from shared.protocol.facts import Fact, What
 from shared.protocol.records import RecoveryRecord, RecoveryState
-from shared.protocol.requests import Break, Cause, Hold, Lift, Plan, Recover, Release, Repair, Reset
+from shared.protocol.requests import Break, Cause, Hold, Lift, Plan, Recover, Release, Repair, Reset, SecondStage
 from shared.runtime import Actor, BusError, Request, Subscription, cancel_and_wait, first_of
 from shared.runtime.metrics import Reading
 from shared.runtime.pci import FabricClient, RefusedError
@@ -29,6 +29,7 @@ from .sessions import SessionRegistry, adopt, count_on, pay, reopen
 # By the last token of its subject: `pcie.<host>.recover`. `_port_actor` answers the first one, `_commands` all others.
 _REQUESTS: Final[dict[str, type[Message]]] = {
     "recover": Recover,
+    "second_stage": SecondStage,
     "reset": Reset,
     "plan": Plan,
     "hold": Hold,
@@ -151,7 +152,7 @@ class HostCoordinator(Actor[Request]):
     async def _port_of(self, asked: Message) -> Address | Refused:
         """Return the port whose actor handles the request."""
         match asked:
-            case Recover():
+            case Recover() | SecondStage():
                 return await self._lease_port(asked.port, itself=True)
             case Plan():
                 return await self._lease_port(asked.function, itself=True)

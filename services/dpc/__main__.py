@@ -12,7 +12,7 @@ from ._actor import ContainmentActor
 def wanted(topology: Topology) -> Iterable[Address]:
     """Return the ports that can contain."""
     found = (function for function in topology if function.is_port and function.capabilities.dpc)
-    return (port.address for port in found if topology.is_ours(port.address))
+    return (port.address for port in found if topology.handles_errors(port.address))
 
 
 async def host(context: Context) -> None:

@@ -83,7 +83,7 @@ async def put_back(program: Program) -> int:
         with _alone(settings) as ledger:
             if not is_touched(ledger.book):
                 return EXIT_OK
-            serving = asyncio.create_task(serve(context, _hardware(settings, ledger), ledger))
+            serving = asyncio.create_task(serve(context, _hardware(settings, ledger), ledger, protects=False))
             while is_touched(ledger.book) and not serving.done():
                 await first_of(serving, timeout_s=_LEFT_S)
             program.stopping.set()
@@ -95,7 +95,11 @@ def _hardware(settings: Settings, ledger: Ledger) -> Hardware:
     if settings.hardware is HardwareKind.MACHINE:
         return MachineClient(str(settings.machine_socket))
     return LinuxHardware(
-        settings.mode, lambda: is_touched(ledger.book), own=settings.own_ports, owed=OwedResets(ledger)
+        settings.mode,
+        lambda: is_touched(ledger.book),
+        own=settings.own_ports,
+        owed=OwedResets(ledger),
+        run_dir=settings.run_dir,
     )
 
 
@@ -118,10 +122,15 @@ def _alone(settings: Settings) -> Iterator[Ledger]:
             os.close(hardware)
 
 
-async def serve(context: Context, hardware: Hardware, ledger: Ledger) -> None:
-    """Be the fabric of this hardware until told to stop. Raises Fatal."""
+async def serve(context: Context, hardware: Hardware, ledger: Ledger, *, protects: bool = True) -> None:
+    """Be the fabric of this hardware until told to stop. Raises Fatal.
+
+    Without `protects`, slots that mode protect has taken are returned to pciehp without waiting for the hotplug service.
+    """
     context.wait("no hardware has answered yet")
     fabric = Fabric(context, hardware, ledger)
+    if not protects:
+        fabric.owner.protection.stop()
     answering: set[asyncio.Task[None]] = set()
 
     def receive(asked: RoleRequest) -> None:

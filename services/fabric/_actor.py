@@ -12,7 +12,6 @@ from shared.protocol import Message, Reason, Refused, fabric, refuse
 from shared.protocol.fabric import Rank, Role
 from shared.protocol.facts import LeaseRefused
 from shared.protocol.procedures import ApplyReset, RollForward
-from shared.recovery import in_step
 from shared.runtime import Actor, cancel_and_wait, first_of
 from shared.runtime.metrics import Reading
 from shared.runtime.metrics import _gauges as gauges
@@ -27,6 +26,7 @@ from ._performer import Performer
 from ._polling import InterruptPolling
 from ._port_owner import PortOwner
 from ._procedure_tasks import Procedures
+from ._protection import SlotProtection
 from .hardware import (
     DPC,
     FirmwareNotified,
@@ -49,8 +49,8 @@ from .leases import (
     execute,
     holding_of,
     list_leases,
-    look,
     look_around,
+    look_together,
     notified,
     open_lease,
     owe,
@@ -82,8 +82,9 @@ class Fabric(Actor[Mail]):
         grace_s = context.settings.grace_s
         self._dead_man = DeadMansSwitch(self._performer, self._procedures, self._activity, grace_s)
         self._orphans = OrphanWatch(self._performer)
-        self.owner = PortOwner(self._performer)
         self._hints = Hints(context, self._performer, partial(self.tell, urgent=True))
+        self._protection = SlotProtection(self._performer, hardware.kernel, context.settings, self._hints.slot_changed)
+        self.owner = PortOwner(self._performer, self._protection)
         self._polling = InterruptPolling(self._performer, self._hints.publish)
         self._looks = LookGroups(partial(self.tell, urgent=True))
 
@@ -141,6 +142,7 @@ class Fabric(Actor[Mail]):
         if self._hardware.kernel is not None:
             running.append(asyncio.create_task(self._watch(self.owner.look), name="owner"))
             running.append(asyncio.create_task(self._polling.run(self.enumerated), name="polling"))
+            running.append(asyncio.create_task(self._protect(), name="protection"))
         try:
             await first_of(*running)
             for task in running:
@@ -158,6 +160,12 @@ class Fabric(Actor[Mail]):
                 async with self._performer.turn:
                     await look()
                 await asyncio.sleep(self._context.settings.reconcile_s)
+        except LedgerError as error:
+            self._performer.fail(error)
+
+    async def _protect(self) -> None:
+        try:
+            await self.owner.run(self.enumerated)
         except LedgerError as error:
             self._performer.fail(error)
 
@@ -209,8 +217,8 @@ class Fabric(Actor[Mail]):
     async def _look(self, group: Looks) -> None:
         """Answer a group of looks by one trip to the hardware."""
         requests, book, now = self._looks.take(group), self._performer.book, asyncio.get_running_loop().time()
-        looks = (look(book, cast("fabric.Look", request.message), self._activity, now) for request in requests)
-        replies = await self._performer.run(in_step(*looks))
+        looks = [cast("fabric.Look", request.message) for request in requests]
+        replies = await self._performer.run(look_together(book, looks, self._activity, now))
         self._looks.answered(since=now)
         self._performer.flush()
         for request, reply in zip(requests, replies, strict=True):
@@ -230,6 +238,7 @@ class Fabric(Actor[Mail]):
             )
         if isinstance(message, fabric.AskTopology):
             told = describe_topology(book)
+            told = await self._protection.with_support(told) if message.support is True else told
             return await self._performer.with_names(told) if message.names is True else told
         if isinstance(message, fabric.Read):
             return await self._performer.run(read_registers(book, message))
@@ -262,6 +271,9 @@ class Fabric(Actor[Mail]):
                 return await self._performer.run(owe(book, message, role))
             case fabric.Revoke():
                 return await self._performer.run(revoke(book, message, role))
+            case fabric.HotplugHeartbeat():
+                self._protection.on_heartbeat()
+                return fabric.Alive()
             case fabric.Beat():
                 holding = holding_of(book, message.token, role)
                 return holding if isinstance(holding, Refused) else fabric.Alive()
@@ -271,6 +283,7 @@ class Fabric(Actor[Mail]):
         """Open a lease; or none, if its holder is not to begin since a slot is not masked: what was taken is given back."""
         went_on = self._performer.book.by_id(asked.id) is not None  # a program may run under it
         reply = await self._performer.run(open_lease(self._performer.book, asked, role))
+        self._protection.renew_watchdog()  # before the holder can start a reset that pciehp must not see
         left = self._performer.book.by_id(asked.id)
         if not isinstance(reply, Refused) or reply.reason is not Reason.UNMASKED or left is None or went_on:
             return reply
@@ -347,6 +360,9 @@ class Fabric(Actor[Mail]):
             await self._performer.run(look_around(self._performer.book, function))
         await self._go_on()
         self._performer.flush()
+        for root in roots:
+            if root is not None:
+                await self._hints.slot_changed(root)
 
     async def _go_on(self) -> None:
         await self._performer.run(resume(self._performer.book))

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+import msgspec
 import structlog
 
 from shared.pcie import Function
@@ -13,7 +14,7 @@ from shared.runtime import BusUnreachable
 from shared.runtime.service import Context
 
 from ._performer import Performer
-from .hardware import InterruptRaised, sharing
+from .hardware import HOTPLUG, InterruptRaised, sharing
 
 _MODERATION_S: Final = 0.001  # of interrupts: those of one vector within this time are one
 
@@ -56,10 +57,15 @@ class Hints:
         if services:
             await self.publish(function, services)
 
-    async def publish(self, function: Function, services: tuple[str, ...]) -> None:
+    async def slot_changed(self, port: Function) -> None:
+        """Have hotplug read the topology again, where it drives slots of a real host. The caller holds the fabric lock."""
+        if self._performer.book.own or self._performer.book.taken:
+            await self.publish(port, (HOTPLUG,), topology_changed=True)
+
+    async def publish(self, function: Function, services: tuple[str, ...], *, topology_changed: bool = False) -> None:
         """Have these services look at a port. To be called in turn."""
         await self._performer.complete(function)
-        hint = Interrupt(port=function.address, services=services)
+        hint = Interrupt(port=function.address, services=services, topology_changed=topology_changed or msgspec.UNSET)
         try:
             await self._context.bus.publish(subjects.irq(self._context.host, function.address), hint)
         except BusUnreachable:

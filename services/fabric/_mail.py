@@ -36,7 +36,7 @@ class RoleRequest(msgspec.Struct, frozen=True):
         """Whether it comes before other mail: the lease, and so the mask, of a port that has failed; or a beat."""
         if isinstance(self.request.message, fabric.Open):
             return self.request.message.rank is fabric.Rank.RECOVERY
-        return isinstance(self.request.message, fabric.Beat | fabric.ClientBeat)
+        return isinstance(self.request.message, fabric.Beat | fabric.ClientBeat | fabric.HotplugHeartbeat)
 
 
 class Looks(msgspec.Struct, frozen=True):

@@ -11,7 +11,7 @@ import msgspec
 
 from shared.effects import Effect, Logic, drive
 from shared.pcie import Address, Function
-from shared.protocol.fabric import Enumerated, LeaseList, Role
+from shared.protocol.fabric import Enumerated, LeaseList, Mode, Role
 from shared.recovery import Do
 from shared.runtime import random_id, timeouts, wall_clock
 from shared.runtime.service import Context
@@ -19,6 +19,7 @@ from shared.runtime.service import Context
 from .hardware import Hardware, Registers
 from .ledger import (
     AnswerFirmware,
+    AskActivity,
     AskBusy,
     AskUses,
     Book,
@@ -67,6 +68,9 @@ class Performer:
     async def see_host(self, **changes: Any) -> None:
         """Keep what the hardware says of its host, with these fields changed."""
         if (host := await self._hardware.host()) is not None:
+            if host.mode is Mode.PROTECT:  # the protected slots are chosen at run time, and outlast a restart
+                same_run = (self.book.mode, self.book.boot) == (host.mode, host.boot)
+                changes = {"own": self.book.own if same_run else ()} | changes
             seen = HostSeen(**msgspec.structs.asdict(host) | changes)
             if seen.applied_to(self.book) != self.book:
                 self.append(seen)
@@ -105,14 +109,19 @@ class Performer:
                 return asyncio.get_running_loop().time()
             case AnswerFirmware():
                 return await self._hardware.answer_firmware(effect.port, effect.status)
-            case AskBusy():
-                return {} if self._hardware.kernel is None else self._hardware.kernel.under_way()
-            case AskUses():
-                kernel = self._hardware.kernel
-                return () if kernel is None else await kernel.uses(effect.functions)
+            case AskBusy() | AskActivity() | AskUses():
+                return await self._query_kernel(effect)
             case Do():
                 return await self.registers.do(effect.operations, self.book.topology)
         raise AssertionError(f"the fabric does not {effect}: a command neither waits nor notes")
+
+    async def _query_kernel(self, effect: AskBusy | AskActivity | AskUses) -> Any:
+        kernel, topology = self._hardware.kernel, self.book.topology
+        if isinstance(effect, AskUses):
+            return () if kernel is None else await kernel.uses(effect.functions)
+        if isinstance(effect, AskBusy):
+            return {} if kernel is None else kernel.under_way()
+        return await kernel.activity(effect.ports, topology) if kernel is not None and topology.kernel_recovers else {}
 
     async def complete(self, port: Function) -> None:
         """Clear Command Completed without a lease. Where the kernel drives the slots, it is the kernel's."""

@@ -8,6 +8,7 @@ Giving back is a lease like any other. It closes over verified devices, so the k
 nothing else for a change (P3, P4). A port that somebody else's lease covers is given back when that has ended.
 """
 
+import asyncio
 from collections.abc import Iterator, MutableMapping
 from typing import Final
 
@@ -15,12 +16,13 @@ import structlog
 
 from shared.pcie import Address, answered
 from shared.pcie import registers as reg
-from shared.protocol import Refused
-from shared.protocol.fabric import Close, Closed, Open, Opened, Operation, PortService, Rank, Reach, Role, Verb
+from shared.protocol import Reason, Refused
+from shared.protocol.fabric import Close, Closed, Mode, Open, Opened, Operation, PortService, Rank, Reach, Role, Verb
 from shared.protocol.requests import Cause
 from shared.recovery import Do, ask, modify, read
 
 from ._performer import Performer
+from ._protection import SlotProtection
 from .hardware import ResetWays
 from .leases import close, open_lease
 from .ledger import FABRIC, AskBusy, Book, Ledger, Persist, PortTaken, ResetsTaken
@@ -70,29 +72,49 @@ class OwedResets(MutableMapping[Address, tuple[ResetWays, ...]]):
 class PortOwner:
     """Brings who drives each port in line with the book's `own`. On a bench there is nothing to do."""
 
-    def __init__(self, performer: Performer) -> None:
+    def __init__(self, performer: Performer, protection: SlotProtection) -> None:
         self._performer = performer
+        self.protection = protection
 
     async def look(self) -> None:
         """Take what is ours, and give back what is not any more. To be called in turn."""
-        if not self._performer.book.topology.is_shared:
+        book = self._performer.book
+        if not book.topology.is_shared:
             return
-        if self._performer.ledger.failure is None:  # else nobody would know later what to give back
-            await self._performer.run(_take(self._performer.book))
-        await self._performer.run(_report_errors(self._performer.book))
-        await self._performer.run(_note_returned(self._performer.book))
-        for top, ports in (await self._performer.run(_to_give_back(self._performer.book))).items():
-            await self._give_back(top, ports)
+        if book.mode is Mode.PROTECT:
+            await self._performer.run(_return_error_services(book))
+            wanted = await self.protection.reconcile()
+        else:
+            wanted = frozenset(port.address for port in book.topology if book.topology.is_ours(port.address))
+            if self._performer.ledger.failure is None:  # else nobody would know later what to give back
+                await self._performer.run(_take(book))
+            await self._performer.run(_report_errors(self._performer.book))
+            await self.protection.warn_at_risk()
+        await self._performer.run(_note_returned(self._performer.book, wanted))
+        for top, ports in (await self._performer.run(_to_give_back(self._performer.book, wanted))).items():
+            await self._give_back(top, ports, wanted)
         self._performer.flush()
+        self.protection.renew_watchdog()
+
+    async def run(self, hardware_is_there: asyncio.Event) -> None:
+        """In mode protect, follow the hotplug service's heartbeats and renew the watchdog until cancelled."""
+        while True:
+            await hardware_is_there.wait()
+            async with self._performer.turn:
+                if self.protection.needs_reconcile():
+                    await self.look()
+                self.protection.renew_watchdog()
+            await self.protection.pause()
 
     async def leave(self) -> None:
         """Give back everything that no lease covers: the fabric stops on purpose."""
         if self._performer.book.taken:
             async with self._performer.turn:
+                self.protection.stop()
                 await self._performer.see_host(own=())
                 await self.look()
 
-    async def _give_back(self, top: Address, ports: tuple[Address, ...]) -> None:
+    async def _give_back(self, top: Address, ports: tuple[Address, ...], wanted: frozenset[Address]) -> None:
         """Have the kernel drive a port, and those below it, as it did. May run twice."""
         book = self._performer.book
         asked = Open(
@@ -109,9 +131,10 @@ class PortOwner:
             closing = close(self._performer.book, Close(token=reply.lease.token), Role.COORDINATOR)
             reply = await self._performer.run(closing)
         if isinstance(reply, Refused):
-            _log.warning("port not given back to the kernel yet", port=str(top), why=reply.message)
+            log = _log.info if reply.reason is Reason.HELD else _log.warning
+            log("port not given back to the kernel yet", port=str(top), why=reply.message)
             return
-        await self._performer.run(_bind_rest(self._performer.book, ports))
+        await self._performer.run(_bind_rest(self._performer.book, ports, wanted))
 
 
 async def _take(book: Book) -> None:
@@ -126,6 +149,16 @@ async def _take(book: Book) -> None:
             await Persist(PortTaken(port=port, services=taken | before.get(port, 0)))
             await Do((Operation(verb=Verb.UNBIND, function=port, value=taken),))
             _log.info("port taken off the kernel", port=str(port), services=taken.name)
+
+
+async def _return_error_services(book: Book) -> None:
+    """Give AER and DPC back to the kernel where a fabric in mode own has left them unbound."""
+    for taken in book.taken:
+        if others := PortService(taken.services) & ~PortService.HOTPLUG:
+            await Do((Operation(verb=Verb.BIND, function=taken.port, value=others),))
+            (undriven,) = await ask((Operation(verb=Verb.UNDRIVEN, function=taken.port),))
+            if answered(undriven) and not undriven & others:
+                await Persist(PortTaken(port=taken.port, services=taken.services & PortService.HOTPLUG))
 
 
 async def _report_errors(book: Book) -> None:
@@ -147,20 +180,20 @@ async def _report_errors(book: Book) -> None:
         await Do(missing)
 
 
-async def _bind_rest(book: Book, ports: tuple[Address, ...]) -> None:
+async def _bind_rest(book: Book, ports: tuple[Address, ...], wanted: frozenset[Address]) -> None:
     """Have the kernel drive again what it drove beside the slots, which the lease has given back."""
     taken = {record.port: PortService(record.services) for record in book.taken}
     for port in ports:
         await Do((Operation(verb=Verb.BIND, function=port, value=taken[port] & ~PortService.HOTPLUG),))
-    for port, left in (await _note_returned(book)).items():
+    for port, left in (await _note_returned(book, wanted)).items():
         if port in ports:
             _log.warning("the kernel does not drive a port as it did", port=str(port), without=left.name)
 
 
-async def _note_returned(book: Book) -> dict[Address, PortService]:
+async def _note_returned(book: Book, wanted: frozenset[Address]) -> dict[Address, PortService]:
     """Write down which ports the kernel drives again as it did; return what the others lack."""
     busy = await AskBusy()
-    given = [taken for taken in book.taken if not book.topology.is_ours(taken.port) and taken.port not in busy]
+    given = [taken for taken in book.taken if taken.port not in wanted and taken.port not in busy]
     undriven = await ask(Operation(verb=Verb.UNDRIVEN, function=taken.port) for taken in given)
     lacking = {}
     for taken, services in zip(given, undriven, strict=True):
@@ -172,15 +205,13 @@ async def _note_returned(book: Book) -> dict[Address, PortService]:
     return lacking
 
 
-async def _to_give_back(book: Book) -> dict[Address, tuple[Address, ...]]:
+async def _to_give_back(book: Book, wanted: frozenset[Address]) -> dict[Address, tuple[Address, ...]]:
     """Return the ports that were taken, are not ours any more, and that no lease covers: by the topmost of them.
 
     Not where the kernel is at a change of all of them: it may be this one.
     """
     busy = await AskBusy()
-    ports = [
-        taken.port for taken in book.taken if not book.topology.is_ours(taken.port) and not book.covering(taken.port)
-    ]
+    ports = [taken.port for taken in book.taken if taken.port not in wanted and not book.covering(taken.port)]
     found: dict[Address, tuple[Address, ...]] = {}
     for port in ports:
         top = next(above for above in reversed(book.topology.path(port)) if above in ports)

@@ -1,6 +1,7 @@
 """One host: an actor for each hotplug slot, and one for the functions of each root port outside of slots."""
 
 import asyncio
+import contextlib
 from collections.abc import Iterable
 from typing import Final
 
@@ -9,17 +10,20 @@ from shared.pcie.registers import DeviceType
 from shared.protocol import Reason, Refused, refuse, subjects
 from shared.protocol.fabric import Role
 from shared.protocol.facts import What
+from shared.protocol.records import Device
 from shared.protocol.requests import SlotReport, SlotReports, SlotRequest
-from shared.runtime import Request, start_among
-from shared.runtime.pci import FabricClient, PortActor, PortActors
+from shared.runtime import BusError, Request, cancel_and_wait, start_among
+from shared.runtime.pci import FabricClient, PortActor, PortActors, RefusedError
 from shared.runtime.service import Context
 
 from ._devices import SlotlessActor
 from ._host_resources import HostResources
 from ._slot_actor import SlotActor
+from .decisions import keeper_of
 
 _REQUESTS: Final = ("power_on", "power_off", "status")
 _LAST_ANSWERS_S: Final = 1.0  # for answers under way when the service stops
+_HEARTBEAT_S: Final = 1.0
 _BEGINNINGS: Final = (What.LEASE_OPENED, What.LEASE_ADOPTED)  # they freeze channels, and may end our own lease
 
 
@@ -42,7 +46,8 @@ class Host:
     def __init__(self, context: Context) -> None:
         self._context = context
         fabric = FabricClient(context.bus, context.host, Role.HOTPLUG, context.settings.instance)
-        self._actors = PortActors(context, fabric, wanted, self._make, _BEGINNINGS)
+        self._actors = PortActors(context, fabric, wanted, self._make, _BEGINNINGS, self._reload_new_slots)
+        self._fabric = fabric
         self._state = HostResources(context, fabric, self._actors)
         self._by_port: dict[Address, PortActor] = {}
         self._answers: set[asyncio.Task[None]] = set()
@@ -53,12 +58,30 @@ class Host:
         host = self._context.host
         endpoints = {subjects.slot(host, "*", request): (SlotRequest, self._asked) for request in _REQUESTS}
         requests = await self._context.bus.serve(self._context.service, endpoints)
+        heartbeats = asyncio.create_task(self._send_heartbeats(), name="heartbeats")
         try:
             await self._actors.run()
         finally:
+            await cancel_and_wait(heartbeats)
             await requests.close()
             if self._answers:
                 await asyncio.wait(self._answers, timeout=_LAST_ANSWERS_S)
+
+    async def _send_heartbeats(self) -> None:
+        """In mode protect, keep the slots: the fabric returns them to pciehp when heartbeats stop."""
+        while True:
+            if self._actors.topology.kernel_recovers:
+                with contextlib.suppress(BusError, RefusedError):
+                    await self._fabric.hotplug_heartbeat()
+            await asyncio.sleep(_HEARTBEAT_S)
+
+    async def _reload_new_slots(self) -> None:
+        """Read the device records of slots that were just taken over: the kernel service kept them until now."""
+        if self._actors.topology.kernel_recovers:
+            await self._state.registry.reload(lambda device: not self._actors.has_actor(self._keeper(device)))
+
+    def _keeper(self, device: Device) -> Address:
+        return keeper_of(device.function, self._actors.topology) or device.port
 
     def _make(self, port: Address, actors: PortActors) -> PortActor:
         kind = SlotActor if actors.topology.get(port).hotplug_capable else SlotlessActor

@@ -89,7 +89,7 @@ class SlotActor(TrackingActor):
     async def look(self, wakes: frozenset[Wake]) -> None:  # noqa: ARG002 - registers decide
         """Look and act until nothing is left to do."""
         for _ in range(_ROUNDS_MAX):
-            if self.host.topology.find(self.port) is None:
+            if self.host.topology.find(self.port) is None or not self.host.topology.is_ours(self.port):
                 return
             self.heed()
             self.rest()  # the decision plans the next look
@@ -104,7 +104,7 @@ class SlotActor(TrackingActor):
 
     def _decide(self, seen: Observation) -> SlotDecision:
         why = "the registry says so" if self.slot.judged else "found at start"
-        self._remember(self.slot.following(registered=bool(seen.devices)), why)
+        self._remember(self.slot.following(registered=bool(seen.devices), protected=seen.protected), why)
         now = asyncio.get_running_loop().time()
         requests = tuple(PowerRequest(request.subject.rpartition(".")[2]) for request in self.requests)
         decision = decide(self.slot, seen, requests, now, self._graces)
@@ -167,6 +167,8 @@ class SlotActor(TrackingActor):
             await self.requests.popleft().answer(answer or self.report())
         if decision.freeze:
             await self.freeze(decision.why)
+        for function in decision.unregister:
+            await self.host.registry.remove(function, lease=None, why=decision.why)
         if decision.register:
             await self.register_running(seen, decision.why)
         if decision.compare:

@@ -22,6 +22,10 @@ class HostDevices:
     async def load(self) -> None:
         await self._registry.load()
 
+    async def reload(self) -> None:
+        """Read the records again, because the hotplug service has kept some of them."""
+        await self._registry.reload(lambda _: True)
+
     def behind(self, port: Function) -> tuple[Address, ...]:
         return tuple(device.function for device in self._registry.behind(port))
 
@@ -37,7 +41,7 @@ class HostDevices:
         known = {present.function: present for present in self._registry.present()}
         for function in topology:
             known_here = function.address in there and function.kind is not DeviceType.ROOT_PORT
-            if known_here and not topology.is_taken(function.address):
+            if known_here and not topology.is_taken(function.parent or function.address):
                 await self._see(function, known.get(function.address), topology, why)
         return all(topology.find(address) is not None for address in there)
 

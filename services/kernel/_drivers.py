@@ -19,11 +19,12 @@ import structlog
 from shared.pcie import Address
 from shared.protocol import Reason, Refused
 from shared.protocol.fabric import Mode
-from shared.protocol.requests import DriverAnswer, DriverCall, DriverReply, DriverStep, Vote
+from shared.protocol.requests import Channel, DriverAnswer, DriverCall, DriverReply, DriverStep, Vote
 from shared.runtime.linux import KernelCalls, Late, PciFiles, SysfsError, link_name, read_text, until_seen, write_text
 
 _DRIVERS: Final = "sys/bus/pci/drivers"
 _TAKEN: Final = "drivers.json"  # in the run directory: function -> what was taken off it
+_PORT_DRIVER: Final = "pcieport"
 _VIRTUAL: Final = "sriov_numvfs"
 _NO_OVERRIDE: Final = frozenset({None, "", "(null)"})  # driver_override of a function that has none
 _TAKES_OFF: Final = frozenset({DriverStep.UNBIND, DriverStep.RESET_PREPARE})
@@ -35,12 +36,16 @@ _log = structlog.get_logger()
 class Taken(msgspec.Struct, frozen=True, omit_defaults=True):
     """What was taken off a function: its driver, and that of each virtual function that it had ("": none).
 
-    `device`: the inode of its directory, which another card in the same slot does not have.
+    `device`: the inode of its directory, which another card in the same slot does not have. `offline`: a failed
+    recovery has left the kernel's device marked as offline, so it must be enumerated again before a driver is bound.
     """
 
     driver: str
     virtual: tuple[str, ...] = ()
     device: int = 0
+    offline: bool = False
+    bus: str = ""  # the sysfs directory of its bus, which outlasts its removal
+    override: str = ""  # its driver_override, which does not
 
 
 class HostDrivers:
@@ -75,14 +80,20 @@ class HostDrivers:
     @until_seen
     async def _run(self, call: DriverCall) -> DriverAnswer:
         return await self._calls.run(
-            call.function, partial(self._do, call.function, call.step), allowed_s=self._allowed_s
+            call.function, partial(self._do, call.function, call.step, call.channel), allowed_s=self._allowed_s
         )
 
-    def _do(self, function: Address, step: DriverStep) -> DriverAnswer:
+    def _do(self, function: Address, step: DriverStep, channel: Channel) -> DriverAnswer:
         """Run in a thread, one for each function: the kernel returns when the driver does."""
         driver = self._files.driver(function)
         if step in _GIVES_BACK:
+            taken = self._taken.get(function)
+            if taken is not None and taken.offline:
+                return self._enumerate_again(function, taken)
             return self._give_back(function, driver)
+        if step is DriverStep.UNBIND and channel is Channel.FROZEN:
+            self._take_offline(function, driver)
+            return DriverAnswer(vote=Vote.NONE, driver=driver)
         if step is DriverStep.RESET:
             if not write_text(self._files.directory(function) / "reset", "1"):
                 raise SysfsError(f"the kernel has no way to reset {function}, or it is gone")
@@ -104,6 +115,49 @@ class HostDrivers:
         write_text(self._files.root / _DRIVERS / driver / "unbind", str(function))
         for address in virtual:  # its own driver may have been taken off just before
             self._remember(address, None)
+
+    def _take_offline(self, function: Address, driver: str | None) -> None:
+        """Record a function of a failed kernel recovery, with or without a driver, and unbind it. May run twice."""
+        home, before = self._files.directory(function), self._taken.get(function)
+        if before is None or not before.offline:
+            override = read_text(home / "driver_override")
+            taken = Taken(
+                driver or "",
+                tuple(map(self._found_on, self._virtual(function))),
+                home.stat().st_ino,
+                offline=True,
+                bus=str(home.resolve().parent / "pci_bus" / str(function).rpartition(":")[0]),
+                override="" if override is None or override in _NO_OVERRIDE else override,
+            )
+            self._remember(function, taken)
+        if driver not in {None, _PORT_DRIVER}:
+            if self._virtual(function):
+                write_text(home / _VIRTUAL, "0")
+            write_text(self._files.root / _DRIVERS / str(driver) / "unbind", str(function))
+
+    def _enumerate_again(self, function: Address, taken: Taken) -> DriverAnswer:
+        """Remove and rescan a function, then restore its driver binding. May run twice.
+
+        Binding alone is not enough: pci_channel_offline() stays true after a failed recovery, and only the kernel knows
+        which addresses the BARs must get.
+        """
+        home = self._files.directory(function)
+        if self._files.registration(function) == taken.device:
+            for behind in self._files.behind(function):  # `remove` would wait for drivers under the global rescan lock
+                if (driver := self._files.driver(behind)) not in {None, _PORT_DRIVER}:
+                    write_text(self._files.root / _DRIVERS / str(driver) / "unbind", str(behind))
+            write_text(home / "remove", "1")
+        if not home.exists():
+            write_text(Path(taken.bus) / "rescan", "1")
+        if (device := self._files.registration(function)) is None:
+            self._remember(function, None)
+            raise SysfsError(f"{function} did not reappear after a rescan")
+        if taken.override:
+            write_text(home / "driver_override", taken.override)
+        if (probed := self._files.driver(function)) not in {None, taken.driver}:
+            write_text(self._files.root / _DRIVERS / str(probed) / "unbind", str(function))
+        self._remember(function, Taken(taken.driver, taken.virtual, device) if taken.driver else None)
+        return self._give_back(function, self._files.driver(function))
 
     def _virtual(self, function: Address) -> tuple[Address, ...]:
         """Return the virtual functions that are on, in the order of their numbers."""

@@ -43,6 +43,8 @@ class Seen(StrEnum):
     POWER_FAULT = "power_fault"
     IGNORED = "ignored"  # hotplug let a link change pass
     SLOT = "slot"  # something else about a slot
+    OWNER = "owner"  # a service driver was bound to a port, or unbound from it
+    CHECK = "check"  # a timer: check whether the kernel is still running a recovery
     LINK = "link"  # it may run at another speed or width now
 
 
@@ -77,7 +79,7 @@ def of_uevent(event: Uevent) -> KernelEvent | None:
         errors = _ERROR_EVENTS.get(event.about.get("ERROR_EVENT", ""))
         seen = errors or _OF_FUNCTIONS.get(event.action)
     elif event.subsystem == "pci_express":
-        seen = Seen.SLOT  # somebody took a service off its port, or gave it back
+        seen = Seen.OWNER
     return None if seen is None or event.function is None else KernelEvent(seen=seen, at=event.function)
 
 
@@ -95,6 +97,10 @@ _DECIDED: Final[Mapping[Decided, Seen]] = {
 }
 
 
+# The last line that pci_print_aer() logs for an uncorrectable error from the firmware, before the recovery begins.
+_GHES_UNCORRECTABLE: Final = re.compile(r"\S+ (?P<function>[0-9a-f:.]+): (AER: )?aer_uncor_severity: ")
+
+
 def line_of(record: str) -> str:
     """Return the line in a record of /dev/kmsg (linux Documentation/ABI/testing/dev-kmsg)."""
     return record.partition(";")[2].partition("\n")[0]
@@ -102,6 +108,8 @@ def line_of(record: str) -> str:
 
 def of_log(line: str) -> KernelEvent | None:
     """Translate a line of the log; None for what is no concern of ours."""
+    if (reported := _GHES_UNCORRECTABLE.match(line)) and (function := address_in(reported["function"])):
+        return KernelEvent(seen=Seen.REPORTED, at=function, text=line.partition(": ")[2])
     event = read_line(line)
     if isinstance(event, logged.OfFunction) and address_in(str(event.function)) is None:
         return None  # behind Intel VMD

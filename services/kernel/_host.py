@@ -1,11 +1,13 @@
 """One host: an actor that hears what its kernel says, looks at what that concerns, and tells it on the bus."""
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections import Counter
+from collections.abc import Callable, Coroutine, Hashable
 from typing import Any, Final
 
 from shared.backoff import Backoff
 from shared.pcie import Address, Function, PortView, Topology, port_registers
+from shared.protocol.fabric import KernelActivity
 from shared.protocol.facts import ErrorData, FactData, RecoveryClosed, RecoveryStarted, SlotButton
 from shared.protocol.records import Verdict
 from shared.protocol.requests import Cause, SlotReport
@@ -21,11 +23,13 @@ from ._events import KernelEvent, Seen
 from ._leases import HOLDER, ForeignLeases
 from ._rescue import Rescue
 from ._slots import AT_REST, SlotSeen, changes, see
-from ._story import KernelStory, Told, tell
+from ._story import KernelStory, Told, abandon, tell
 
 _AGAIN_S: Final = 0.25  # between two looks at a slot that the kernel is working on
 _RETRY_MAX_S: Final = 5.0  # between two looks for functions that the fabric has not found yet, or while it is away
 _LONGEST_S: Final = 600.0  # a recovery whose end was not heard of counts as failed after that
+_CHECK_S: Final = 1.0  # mode protect: between two checks that the kernel is still running a recovery
+_IDLE_CHECKS: Final = 2
 _LOOK: Final = KernelEvent(seen=Seen.MISSED)
 _RESETS: Final = frozenset({Seen.RESETTING, Seen.RESET})
 _OF_DEVICES: Final = frozenset({Seen.CHANGED, Seen.REMOVED})
@@ -45,7 +49,8 @@ class KernelHost(Actor[KernelEvent]):
         self._story = KernelStory()
         self._begun: dict[Address, float] = {}  # port -> loop time at which the kernel began to recover it
         self._slots: dict[Address, SlotSeen] = {}
-        self._timers: dict[Address | None, asyncio.TimerHandle] = {}
+        self._timers: dict[Hashable, asyncio.TimerHandle] = {}
+        self._idle_checks: Counter[Address] = Counter()  # in a row, during a recovery that has not reported its end
         self._pauses = Backoff(longest_s=_RETRY_MAX_S)
 
     async def run(self) -> None:
@@ -104,14 +109,26 @@ class KernelHost(Actor[KernelEvent]):
 
     async def _hear(self, event: KernelEvent) -> None:
         at = event.at
+        if event.seen is Seen.CHECK and at is not None:
+            await self._check_recovery(at)
+            return
         self._perform(told := tell(self._story, event, self._topology))
         if not self._knows:  # the fabric was away
             await self._begin()
             return
         if at is not None and event.seen in _RESETS:
             await self._tell_reset(at, event)
+        if self._topology.kernel_recovers and event.seen is Seen.OWNER:
+            await self._look_at_devices("found when the slot returned to pciehp")
         if at is not None and self.is_taken(at):
+            if event.seen in _OF_DEVICES and self._topology.kernel_recovers:  # its recoveries are still tracked here
+                await self._refresh_topology()
             return
+        await self._follow_kernel(event, told)
+
+    async def _follow_kernel(self, event: KernelEvent, told: Told) -> None:
+        """Update devices and slots after an event outside the slots that the hotplug service drives."""
+        at = event.at
         await self._devices.set_channels(told.channels, event.text or f"the kernel's recovery has {event.seen}")
         if at is None:
             self._end_forgotten()
@@ -149,14 +166,31 @@ class KernelHost(Actor[KernelEvent]):
         if told.begun is not None:
             self._begun[told.begun.port] = asyncio.get_running_loop().time()
             self._leases.recovery_begins(told.begun)
+            self._idle_checks.pop(told.begun.port, None)
+            self._check_later(told.begun.port)
         if told.ended is not None:
             del self._begun[told.ended.port]
             self._leases.recovery_ends(told.ended)
 
+    def _check_later(self, port: Address) -> None:
+        if self._topology.kernel_recovers:
+            self._later((port, Seen.CHECK), KernelEvent(seen=Seen.CHECK, at=port), _CHECK_S)
+
+    async def _check_recovery(self, port: Address) -> None:
+        """End a recovery whose last log line was lost, once the kernel's threads are idle. There is no time limit."""
+        if port not in self._begun:
+            return
+        self._check_later(port)
+        gone = self._topology.find(port) is None
+        idle = gone or (await self._fabric.look(port, ()))[1].kernel_activity is KernelActivity.IDLE
+        self._idle_checks[port] = self._idle_checks[port] + 1 if idle else 0
+        if self._idle_checks[port] >= _IDLE_CHECKS:
+            self._perform(abandon(self._story, port))
+
     def _end_forgotten(self) -> None:
         now = asyncio.get_running_loop().time()
         for port, began in tuple(self._begun.items()):
-            if now - began > _LONGEST_S:
+            if now - began > _LONGEST_S and not self._topology.is_protected(port):
                 self._perform(tell(self._story, KernelEvent(seen=Seen.FAILED, at=port), self._topology))
 
     # --- Looking ---
@@ -171,11 +205,21 @@ class KernelHost(Actor[KernelEvent]):
 
     async def _look_at_devices(self, why: str) -> bool:
         """Bring the registry up to date. False: the fabric has not found everything yet."""
-        self._topology = await self._fabric.topology()
+        await self._refresh_topology()
         complete = await self._devices.compare(self._topology, why)
         if complete:
             self._pauses.reset()
         return complete
+
+    async def _refresh_topology(self) -> None:
+        """Read the topology, and follow slots that have moved between pciehp and the hotplug service."""
+        topology = await self._fabric.topology()
+        if not {*(self._topology.own or ())} <= {*(topology.own or ())}:
+            await self._devices.reload()
+        self._topology = topology
+        for port in [slot for slot in self._slots if topology.is_taken(slot)]:
+            del self._slots[port]
+            self._leases.operation(port, under_way=False)
 
     def _slot_of(self, address: Address) -> Function | None:
         """Return the nearest slot above, or the port itself: by its bus numbers, as the function may be gone."""
@@ -207,7 +251,7 @@ class KernelHost(Actor[KernelEvent]):
         lease = next((over.id for over in concerning.leases if over.port in path), None)
         return PortView.of(port, registers, values), lease
 
-    def _later(self, about: Address | None, event: KernelEvent, after_s: float) -> None:
+    def _later(self, about: Hashable, event: KernelEvent, after_s: float) -> None:
         """Hear this event then, and not at another time that was set for the same."""
         if (timer := self._timers.pop(about, None)) is not None:
             timer.cancel()

@@ -5,21 +5,26 @@ there is told as something inside ours.
 """
 
 import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Final
 
 from shared.pcie import Address
 from shared.protocol import Refused
-from shared.protocol.fabric import Open, Opened, Rank, Reach, Role
+from shared.protocol.fabric import Mode, Open, Opened, Rank, Reach, Role
 from shared.protocol.facts import RecoveryClosed, RecoveryStarted
+from shared.protocol.records import Verdict
 from shared.protocol.requests import Cause
 from shared.runtime import BusError, cancel_and_wait, first_of, random_id, start_among
 from shared.runtime.pci import FabricClient, Fenced, LeaseHandle, RefusedError, keep_alive
 from shared.runtime.service import Context
 
+from ._second_stage import request_second_stage
 from ._story import KernelRecovery
 
 HOLDER: Final = "kernel"
 _ID_BYTES: Final = 4
+_RETRY_S: Final = 0.25
 
 
 class ForeignLeases:
@@ -73,13 +78,29 @@ class ForeignLeases:
         loop, facts = asyncio.get_running_loop(), self._context.facts
         began, asked = loop.time(), self._command(recovery.port, Rank.RECOVERY, recovery.cause)
         reply = await self._ask(asked)
+        while _is_own_lease(reply) and not end.done():  # that of the previous recovery is still being closed
+            await first_of(end, timeout_s=_RETRY_S)
+            reply = await self._ask(asked)
         inside = reply.lease.id if isinstance(reply, Refused) and reply.lease is not None else None
         started = RecoveryStarted(functions=recovery.waits, holder=HOLDER, inside=inside)
         facts.record(started, recovery.port, lease=asked.id, cause=asked.cause)
-        await self._keep(reply, end)
+        await self._keep(reply, end, finish=partial(self._finish_recovery, end))
         verdicts = {str(function): verdict for function, verdict in (await end).verdicts.items()}
         closed = RecoveryClosed(verdicts=verdicts, took_s=round(loop.time() - began, 3))
         facts.record(closed, recovery.port, lease=asked.id, cause=asked.cause)
+
+    async def _finish_recovery(self, end: asyncio.Future[KernelRecovery], handle: LeaseHandle) -> None:
+        """Close the lease of a recovery that has ended, or hand it to the coordinator if the recovery has failed."""
+        recovery = end.result()
+        resumed = tuple(function for function, verdict in recovery.verdicts.items() if verdict is Verdict.KEPT)
+        if self._context.settings.mode is not Mode.PROTECT:
+            await self._fabric.close(handle)
+        elif recovery.result is Verdict.KEPT:
+            await self._fabric.close(handle, resumed=tuple(saved.address for saved in handle.lease.functions))
+        elif recovery.result is not Verdict.FAILED or not await request_second_stage(
+            self._context, handle, resumed, superseded=lambda: recovery.port in self._recoveries
+        ):
+            await self._fabric.close(handle)
 
     async def _operate(self, asked: Open, end: asyncio.Future[None]) -> None:
         await self._keep(await self._ask(asked), end)
@@ -92,8 +113,13 @@ class ForeignLeases:
             self._context.log.warning("no lease for what the kernel does", port=str(asked.port), why=str(trouble))
             return None
 
-    async def _keep(self, reply: Opened | Refused | None, end: asyncio.Future[Any]) -> None:
-        """Keep a lease until `end`, and close it."""
+    async def _keep(
+        self,
+        reply: Opened | Refused | None,
+        end: asyncio.Future[Any],
+        finish: Callable[[LeaseHandle], Awaitable[object]] | None = None,
+    ) -> None:
+        """Keep a lease until `end`, and close it; or have `finish` dispose of it."""
         if not isinstance(reply, Opened):
             return
         handle = LeaseHandle(reply.lease)
@@ -101,7 +127,7 @@ class ForeignLeases:
             async with keep_alive(self._fabric, handle):
                 await first_of(end, handle.lost.wait())
                 if not handle.lost.is_set():
-                    await self._fabric.close(handle)
+                    await (finish or self._fabric.close)(handle)
         except (BusError, Fenced, RefusedError) as trouble:
             self._context.log.warning("lease not closed, it will lapse", lease=handle.id, why=str(trouble))
 
@@ -117,3 +143,9 @@ class ForeignLeases:
             holder=HOLDER,
             allowed_s=self._context.settings.allowed_s,
         )
+
+
+def _is_own_lease(reply: Opened | Refused | None) -> bool:
+    """Return whether a lease was refused because of another kernel recovery."""
+    blocker = reply.lease if isinstance(reply, Refused) else None
+    return blocker is not None and blocker.holder == HOLDER and blocker.cause != Cause.SLOT

@@ -49,6 +49,7 @@ class KernelRecovery(msgspec.Struct, frozen=True):
     cause: Cause
     waits: tuple[Address, ...] = ()
     verdicts: Mapping[Address, Verdict] = {}
+    result: Verdict | None = None  # of the whole recovery; None while it runs, or if its end was not observed
 
 
 class KernelStory(msgspec.Struct, frozen=True):
@@ -121,6 +122,13 @@ def tell(story: KernelStory, event: KernelEvent, topology: Topology) -> Told:
     return Told(story)
 
 
+def abandon(story: KernelStory, port: Address) -> Told:
+    """End a recovery that the kernel is no longer running, although its result was not observed."""
+    others = {other: recovery for other, recovery in story.recoveries.items() if other != port}
+    rest = msgspec.structs.replace(story, recoveries=others, reported=story.reported - {port})
+    return Told(rest, ended=story.recoveries[port])
+
+
 def _caused(story: KernelStory, event: KernelEvent, port: Address) -> KernelStory:
     """Note the error as the cause of the next recovery of its port."""
     if event.severity not in _CAUSES:
@@ -191,6 +199,7 @@ def _end(story: KernelStory, event: KernelEvent, at: Address, known: KernelRecov
         known,
         waits=tuple(function for function in known.waits if function not in ended),
         verdicts={**known.verdicts, **dict.fromkeys(ended, _ENDS[event.seen])},
+        result=_ENDS[event.seen] if over else None,
     )
     others = {port: other for port, other in story.recoveries.items() if port != known.port}
     released = over and known.cause is Cause.DPC and event.seen is Seen.RECOVERED

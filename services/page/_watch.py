@@ -30,6 +30,7 @@ _BENCH: Final = "This machine is simulated: nothing that happens here harms anyt
 _ABOUT: Final = {
     Mode.OBSERVE: "The kernel of this host drives its ports. Holdfast looks on, and changes nothing.",
     Mode.GUARD: "The kernel of this host drives its ports, but for one that is held or reset.",
+    Mode.PROTECT: "Holdfast drives the hotplug slots. The kernel of this host handles errors and calls the drivers.",
     Mode.OWN: "Holdfast drives the ports that it was given, and the kernel of this host the others.",
 }
 

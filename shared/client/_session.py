@@ -1,6 +1,7 @@
 """The questions that people ask the services: each by the name of its row in `routes`, each answered or a Failure."""
 
 import asyncio
+import contextlib
 import getpass
 import logging
 import os
@@ -158,9 +159,13 @@ class Session:
         """Return the host's functions."""
         return (await self.enumerated()).topology
 
-    async def enumerated(self) -> fabric.Enumerated:
-        """Return the host's functions, and who drives its ports."""
-        return await self.ask("fabric.topology", fabric.AskTopology(), fabric.Enumerated)
+    async def enumerated(self, *, support: bool = False) -> fabric.Enumerated:
+        """Return the host's functions, and who drives its ports. With `support`, also what each mode can do there."""
+        reply: fabric.Enumerated = await self.ask("fabric.topology", fabric.AskTopology(), fabric.Enumerated)
+        if support and reply.kernel:
+            with contextlib.suppress(Failure):  # the first releases refuse a field that they do not know
+                reply = await self.ask("fabric.topology", fabric.AskTopology(support=True), fabric.Enumerated)
+        return reply
 
     async def driven(self, ports: Sequence[Function]) -> dict[Address, PortService]:
         """Return which services of each port the host's kernel drives."""

@@ -147,6 +147,8 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
     own: tuple[Address, ...] | None = None
     # Functions that a kernel resets in any way but by their bus: it may break them.
     no_bus_reset: tuple[Address, ...] = ()
+    # Mode protect: the kernel keeps error recovery everywhere. `own` lists the topmost slots whose hotplug is ours.
+    kernel_recovers: bool = False
 
     def __iter__(self) -> Iterator[Function]:
         return iter(self.functions)
@@ -159,6 +161,14 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
     def is_ours(self, address: Address) -> bool:
         """Tell whether Holdfast drives the port, or what is below it."""
         return self.own is None or self.is_taken(address)
+
+    def handles_errors(self, address: Address) -> bool:
+        """Return whether Holdfast, and not the host's kernel, handles AER and DPC of a function."""
+        return self.is_ours(address) and not self.kernel_recovers
+
+    def is_protected(self, address: Address) -> bool:
+        """Return whether Holdfast drives hotplug at or above a function while the kernel recovers its errors."""
+        return self.kernel_recovers and self.is_taken(address)
 
     def is_taken(self, address: Address) -> bool:
         """Tell whether the port, or what is above it, was taken off the host's kernel: all below a root port goes together."""

@@ -72,6 +72,7 @@ class SessionDetails(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     inside: str | None = None  # ... and in whose lease, if it has none of its own
     prepares: tuple[Address, ...] = ()  # what drivers await is kept by the fabric now; earlier releases noted it here
     unbinds: bool = False  # a hold: drivers are taken off while its program runs
+    failed: tuple[Address, ...] = ()  # a second stage: the functions that it resets and rebinds
     took_s: float = 0.0  # from the lease's opening to its end
 
 

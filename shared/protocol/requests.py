@@ -26,6 +26,7 @@ class Cause(StrEnum):
     SLOT = "slot"
     REPAIR = "repair"  # a mask, reset or disabled link that no lease explains is ended
     LIFT = "lift"  # a quarantine ends: what is behind the port is brought back
+    SECOND_STAGE = "second_stage"  # the kernel's own recovery failed and left functions unconfigured
 
 
 class ResetMethod(StrEnum):
@@ -50,6 +51,17 @@ class Recover(Message, frozen=True):
     cause: Cause
     functions: tuple[Address, ...] = ()
     evidence: dict[str, Any] = msgspec.field(default_factory=dict)
+
+
+class SecondStage(Message, frozen=True):
+    """Take over from a kernel recovery that has failed at `port`. `lease` is the kernel's lease, which is still open.
+
+    `resumed`: functions whose drivers the kernel has resumed. They are left alone.
+    """
+
+    port: Address
+    lease: str
+    resumed: tuple[Address, ...] = ()
 
 
 class Reset(Message, frozen=True):

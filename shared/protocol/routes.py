@@ -14,7 +14,7 @@ import msgspec
 
 from . import fabric, requests, subjects
 from ._base import Message
-from .fabric import Role
+from .fabric import Mode, Role
 from .facts import Fact, Interrupt, What
 from .procedures import ApplyReset, ResetReply, RollForward, RollReply
 
@@ -84,6 +84,11 @@ _RECORDERS: Final[Mapping[str, frozenset[User]]] = {
     What.RECOVERY_PROGRESS: frozenset({User.COORDINATOR, User.FABRIC}),
     What.RECOVERY_ERRORS: frozenset({User.COORDINATOR, User.FABRIC}),
 }
+
+
+def port_drivers(mode: Mode) -> frozenset[User]:
+    """Return the services that a mode needs on a real host in addition to BESIDE_A_KERNEL."""
+    return {Mode.PROTECT: frozenset({User.HOTPLUG}), Mode.OWN: PORT_DRIVERS}.get(mode, frozenset())
 
 
 def recorders(what: What) -> frozenset[User]:
@@ -164,13 +169,14 @@ def _to_the_fabric() -> Iterator[Route]:
         fabric.AcknowledgeReply,
     )
     access = ("execute", "Access registers under a slot operation.", fabric.Execute, fabric.ExecuteReply)
+    heartbeat = ("heartbeat", "The hotplug service is running.", fabric.HotplugHeartbeat, fabric.BeatReply)
     procedures = (
         ("reset", "Reset ports or functions of a lease.", ApplyReset, ResetReply),
         ("roll", "Roll the domain of a lease forward.", RollForward, RollReply),
     )
     for role, own in (
         (Role.COORDINATOR, (*commands, *procedures, owe, revoke)),
-        (Role.HOTPLUG, (*commands, access)),
+        (Role.HOTPLUG, (*commands, access, heartbeat)),
         (Role.KERNEL, commands),
         (Role.AER, (cleared,)),
         (Role.OPERATOR, (client,)),
@@ -182,8 +188,10 @@ def _to_the_fabric() -> Iterator[Route]:
 def _to_the_coordinator() -> Iterator[Route]:
     finders = frozenset({User.AER, User.DPC})
     lifters = _OPERATOR | {User.HOTPLUG}  # hotplug: another card is seated
+    kernel = frozenset({User.KERNEL})
     for name, about, message, reply, senders in (
         ("recover", "Recover a port.", requests.Recover, requests.AcceptReply, finders),
+        ("second_stage", "Take over a failed kernel recovery.", requests.SecondStage, requests.AcceptReply, kernel),
         ("reset", "Reset a function.", requests.Reset, requests.AcceptReply | requests.Planned, _OPERATOR),
         ("plan", "What a reset would hit.", requests.Plan, requests.PlanReply, PEOPLE),
         ("hold", "Hold a port.", requests.Hold, requests.AcceptReply, _OPERATOR),

@@ -28,7 +28,7 @@ from ._effects import (
     write_at,
 )
 from ._forward import roll_forward, settle
-from ._identity import Finding, command_read, find, identity_reads, is_ready
+from ._identity import Finding, command_read, find, identity_reads, is_ready, is_unconfigured, setup_reads
 from ._link import Bounds, hold_down, hold_down_again
 from ._resets import IN_FUNCTION, own_methods, reset, wait_for_cards
 from ._restore import found_reporting, is_error_register, mute, muted_bits, reporting_registers

@@ -23,6 +23,7 @@ _REVISION: Final = 0xFF
 _EXTENDED_ID: Final = 0xFFFF  # §7.6.3: the id in an extended capability's header
 _DOUBLEWORD: Final = 4
 _BAR_ADDRESS: Final = 0xFFFF_FFF0  # §7.5.1.2.1: below it stand flags
+_BRIDGE_BARS: Final = 2  # §7.5.1.3: a type 1 header has two
 _SERIAL: Final = frozenset({IdentityField.SERIAL})
 
 
@@ -177,6 +178,23 @@ def _verify_reads(function: Function, saved: SavedFunction) -> tuple[Operation, 
         return identity_reads(function)
     mapped = (bar for bar in reg.BAR if held.get(bar.offset, 0) & _BAR_ADDRESS and not function.kind.is_bridge)
     return (*identity_reads(function), command_read(saved.address), *(read(function, bar) for bar in mapped))
+
+
+def setup_reads(function: Function) -> tuple[Operation, ...]:
+    """Return the reads that `is_unconfigured` evaluates: the BARs, then Command."""
+    bars = reg.BAR[:_BRIDGE_BARS] if function.kind.is_bridge else reg.BAR
+    return (*(read(function, bar) for bar in bars), command_read(function.address))
+
+
+def is_unconfigured(values: Sequence[Value]) -> bool:
+    """Return whether a function responds as it does after a reset that no software has restored.
+
+    A driver may disable decoding, but only a reset also clears the BARs. A 64-bit BAR counts through either half.
+    """
+    *bars, command = values
+    if not answered(command) or command & reg.Command.MEMORY_SPACE:
+        return False
+    return not any(answered(bar) and bar & _BAR_ADDRESS for bar in bars)
 
 
 def _command_after_reset(command: Value = NO_ANSWER, *bars: Value) -> Value:

@@ -102,7 +102,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     button_s: float = timing.BUTTON_GRACE_S  # time in which a second press of the attention button cancels
     hardware: HardwareKind = HardwareKind.MACHINE  # a simulated machine, or the Linux host that this runs on
     mode: Mode = Mode.OBSERVE  # who drives the ports of a Linux host
-    own: tuple[str, ...] = ()  # in mode own: the root ports that Holdfast drives, with all below; 0000:00:08.0,…
+    own: tuple[str, ...] = ()  # ports that Holdfast drives, with all below: 0000:00:08.0,…; empty in mode protect: all
+    second_stage: Switch = Switch.ON  # in mode protect: reset and rebind a device after the kernel's recovery failed
     rescue: Switch = Switch.ON  # but in mode observe: take a driver off in time where removals would hang the host
     run_dir: Path = Path("/run/holdfast")  # of a Linux host: state until the next boot, and the lock of its fabric
     machine_socket: Path = Path(".holdfast/machine.sock")  # where the simulated machine listens
@@ -221,8 +222,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             return [f"HOLDFAST_MODE={self.mode} is of a real host: set HOLDFAST_HARDWARE=linux too"]
         if self.mode is Mode.OWN and not self.own:
             return ["HOLDFAST_MODE=own takes ports off the kernel: name their root ports in HOLDFAST_OWN"]
-        if self.own and self.mode is not Mode.OWN:
-            return [f"HOLDFAST_OWN names ports, and in mode {self.mode} the kernel drives all: set HOLDFAST_MODE=own"]
+        if self.own and self.mode not in {Mode.PROTECT, Mode.OWN}:
+            return [
+                f"HOLDFAST_OWN names ports, and in mode {self.mode} the kernel drives all: set HOLDFAST_MODE=own or protect"
+            ]
         try:
             self.own_ports  # noqa: B018 - each is read
         except AddressError as error:

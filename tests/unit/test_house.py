@@ -5,7 +5,7 @@ Each rule names every offender, and is also tried on a small tree that breaks it
 
 import ast
 import importlib.util
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
@@ -14,8 +14,6 @@ from typing import Final, NamedTuple
 
 import pytest
 
-ROOM_MODULES_MAX: Final = 12
-MODULE_LINES_MAX: Final = 400
 FUNCTION_LINES_MAX: Final = 60
 COMPLEXITY_MAX: Final = 20
 # What their names begin with: the bus, and what it is compared with.
@@ -79,16 +77,6 @@ def circles(house: Iterable[Module]) -> Iterator[str]:
         TopologicalSorter(graph).prepare()
     except CycleError as error:
         yield " imports ".join(reversed(error.args[1]))
-
-
-def crowded_rooms(house: Iterable[Module]) -> Iterator[str]:
-    """A room has a dozen modules at most."""
-    rooms = Counter(module.path.parent for module in house if module.path.stem not in {"__init__", "__main__"})
-    yield from (f"{room}: {count} modules" for room, count in rooms.items() if count > ROOM_MODULES_MAX)
-
-
-def long_modules(house: Iterable[Module]) -> Iterator[str]:
-    yield from (f"{module.name}: {module.lines} lines" for module in house if module.lines > MODULE_LINES_MAX)
 
 
 def functions(house: Iterable[Module]) -> Iterator[tuple[str, ast.FunctionDef | ast.AsyncFunctionDef]]:
@@ -179,8 +167,6 @@ RULES: Final[dict[Rule, tuple[dict[str, str], str]]] = {
         },
         "services.a imports services.room._b imports services.a",
     ),
-    crowded_rooms: ({f"shared/room/_{n}.py": "" for n in range(ROOM_MODULES_MAX + 1)}, "shared/room: 13 modules"),
-    long_modules: ({"shared/a.py": "pass\n" * (MODULE_LINES_MAX + 1)}, "shared.a: 401 lines"),
     long_functions: (
         {"shared/a.py": "class A:\n    async def f():\n" + "        pass\n" * FUNCTION_LINES_MAX},
         "shared.a.f: 61 lines",

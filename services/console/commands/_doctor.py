@@ -14,9 +14,9 @@ from services.console.session import Session, on_bus
 from services.console.terminal import ExitCode, Failure, Json, print_json, print_table
 from shared.client import HostPort, ServiceState, ask_services, look_at_ports, orphan_masks
 from shared.pcie import Address, Topology
-from shared.protocol.fabric import Enumerated, LeaseList, Mode, PortService
+from shared.protocol.fabric import Enumerated, LeaseList, Mode, PortService, PortSupport
 from shared.protocol.facts import FindingMade
-from shared.protocol.routes import PORT_DRIVERS
+from shared.protocol.routes import port_drivers
 from shared.runtime import wall_clock
 
 
@@ -44,7 +44,13 @@ _RESETS: Final = {
         "pciehp is taken off a port while it is held or reset, and bound again after it; removals that would hang the host are"
         " disentangled (HOLDFAST_RESCUE=off ends that)"
     ),
+    Mode.PROTECT: "Holdfast drives hotplug; the kernel keeps AER, DPC and EDR, so drivers stay bound in a recovery",
     Mode.OWN: "Holdfast drives the ports that HOLDFAST_OWN names, and the kernel the others",
+}
+_DPC_WAIT: Final = {
+    True: "this kernel's pciehp waits up to 4 s for a DPC recovery, and removes the device if it takes longer",
+    False: "this kernel's pciehp does not wait for a DPC recovery (no CONFIG_PCIE_EDR), and removes the device at once",
+    None: "not known whether this kernel's pciehp waits for a DPC recovery; if so, for 4 s at most",
 }
 _KEEPS_RESETS_OFF: Final = (5, 15)  # the release that brought `reset_method`
 _ANY_RESET: Final = (
@@ -66,11 +72,12 @@ async def doctor(session: Session, *, as_json: Json = False) -> ExitCode:
     services = await ask_services(session)
     checks = [CheckUp("bus", Grade.OK, "connected, JetStream answers"), *map(_service, services)]
     try:
-        listed, host = await session.leases(), await session.enumerated()
+        listed, host = await session.leases(), await session.enumerated(support=True)
         ports = await look_at_ports(session, host.topology, listed)
-        checks += map(_service, _lacking(host.topology, services))
+        checks += map(_service, _lacking(host, services))
         checks += [
             *_host(host, ports),
+            *_support(host),
             *_masks(ports, await _orphans(session, host.topology, ports)),
             *_leases(listed),
             *_delays(listed),
@@ -88,12 +95,11 @@ async def doctor(session: Session, *, as_json: Json = False) -> ExitCode:
     return max(check.code for check in checks)
 
 
-def _lacking(topology: Topology, found: Sequence[ServiceState]) -> Iterator[ServiceState]:
+def _lacking(host: Enumerated, found: Sequence[ServiceState]) -> Iterator[ServiceState]:
     """Yield the services that are not there, and that ports taken off a kernel need: nobody else listens to these."""
     here = {state.service for state in found}
-    yield from (
-        ServiceState(service, alive=False, owner=None) for service in sorted(PORT_DRIVERS - here) if topology.own
-    )
+    needed = port_drivers(host.mode) if host.topology.is_shared else frozenset()
+    yield from (ServiceState(service, alive=False, owner=None) for service in sorted(needed - here))
 
 
 def _service(state: ServiceState) -> CheckUp:
@@ -122,6 +128,30 @@ def _host(host: Enumerated, ports: Sequence[HostPort]) -> Iterator[CheckUp]:
         if (at := [str(port.function.address) for port in ports if port.driven and service in port.driven])
     ]
     yield CheckUp("port services", Grade.OK, f"the kernel drives {'; '.join(driven) or 'none'}")
+
+
+def _support(host: Enumerated) -> Iterator[CheckUp]:
+    """Report whether pciehp waits for DPC, which modes can act on each port, and what mode own puts at risk."""
+    if host.support is msgspec.UNSET:
+        return
+    yield CheckUp("pciehp and DPC", Grade.OK, _DPC_WAIT[host.support.pciehp_waits_for_dpc])
+    for port in host.support.ports:
+        yield _port_modes(host, port)
+    for use in host.support.at_risk:
+        says = f"{use.detail or use.name}: in mode own a fatal error unbinds its driver; HOLDFAST_MODE=protect keeps it"
+        yield CheckUp(f"device {use.function}", Grade.WARNING, says)
+
+
+def _port_modes(host: Enumerated, port: PortSupport) -> CheckUp:
+    obstacles = {Mode.GUARD: port.guard, Mode.PROTECT: port.protect, Mode.OWN: port.own}
+    available = ", ".join((Mode.OBSERVE, *(mode for mode, why in obstacles.items() if not why)))
+    parts = [f"modes: {available}", *(f"not {mode}: {why}" for mode, why in obstacles.items() if why)]
+    function, grade = host.topology.find(port.port), Grade.OK
+    if host.mode is Mode.PROTECT and function is not None and function.hotplug_capable:
+        protected = host.topology.is_protected(port.port) and not port.protect
+        parts.insert(0, "protected" if protected else "stays with the kernel")
+        grade = Grade.OK if protected else Grade.WARNING
+    return CheckUp(f"port {port.port}", grade, "; ".join(parts))
 
 
 def _release(kernel: str) -> tuple[int, ...]:

@@ -23,6 +23,7 @@ from ._hold import HELD, HoldSession, ResetSession
 from ._journal import Journal, blank
 from ._recovery import RecoverySession
 from ._registry import SessionRegistry
+from ._second_stage import SecondStageSession
 from ._session import HostState, LeaseSession
 
 _RESUMABLE: Final = frozenset(str(step) for step in Step if step is not Step.CLOSED)  # as a journal names them
@@ -60,6 +61,8 @@ def _session(sessions: SessionRegistry, handle: LeaseHandle, record: RecoveryRec
         return ForcedClose(sessions, handle, record, failure)
     if record.rank is Rank.RECOVERY and record.cause in PLANS and record.step in _RESUMABLE:
         return RecoverySession(sessions, handle, record)
+    if record.cause == Cause.SECOND_STAGE:
+        return SecondStageSession(sessions, handle, record)
     kind = ResetSession if record.rank is Rank.USER else HoldSession
     return kind(sessions, handle, record)
 

@@ -17,6 +17,7 @@ from shared.runtime.service import Context
 
 from ._hold import HoldSession, ResetSession
 from ._recovery import RecoverySession
+from ._second_stage import SecondStageSession
 from ._session import HostState, LeaseSession
 
 ALIKE_MAX: Final = 3  # so often a session may end by the same failure under one lease
@@ -54,6 +55,11 @@ class SessionRegistry(HostState):
     def find(self, lease: str | None) -> LeaseSession | None:
         """Return the session under this lease, if it is ours and under way."""
         return self._running[lease][0] if lease in self._running else None
+
+    def second_stage_on(self, port: Address) -> SecondStageSession | None:
+        """Return the second stage that is running on a port."""
+        stages = (session for session, _ in self._running.values() if isinstance(session, SecondStageSession))
+        return next((session for session in stages if session.port == port), None)
 
     def recovery_on(self, port: Address) -> RecoverySession | None:
         """Return the recovery on this very port, if one is under way."""

@@ -6,13 +6,13 @@ What it does **not** promise: that a write arrived (config writes to nothing are
 is delivered, or that anything is there. A read that is not completed is all ones (PCIe r6.2 §2.3.2).
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import msgspec
 
-from shared.pcie import Address
-from shared.protocol.fabric import Delay, Mode, PortService, Use
+from shared.pcie import Address, Topology
+from shared.protocol.fabric import Delay, HostSupport, KernelActivity, Mode, PortService, Use
 
 
 class InterruptRaised(msgspec.Struct, frozen=True):
@@ -119,6 +119,18 @@ class Kernel(Protocol):
 
     async def rescan(self, port: Address) -> bool:
         """Have the kernel look for functions behind a port, and bind their drivers. False: it is still at that."""
+
+    async def activity(self, ports: Collection[Address], topology: Topology) -> Mapping[Address, KernelActivity]:
+        """Return for each port whether the kernel is recovering or resetting it, or a port above it."""
+
+    async def protect_obstacles(self, slots: Collection[Address], topology: Topology) -> Mapping[Address, str]:
+        """Return the slots that pciehp must keep in mode protect, each with the reason."""
+
+    async def support(self, topology: Topology) -> HostSupport:
+        """Return which modes the kernel and the firmware allow on each port."""
+
+    def arm_watchdog(self, slots: Collection[Address], timeout_s: float) -> None:
+        """Have pciehp bound to these slots unless this is called again within `timeout_s`, even if the caller dies."""
 
     def under_way(self) -> Mapping[Address, float]:
         """Return the ports with changes that have not been finished, and for how many seconds."""

@@ -27,7 +27,7 @@ async def acknowledge(book: Book, asked: Acknowledge) -> AcknowledgeReply:
         wrong = malformed(operation)
         if wrong:
             return refuse(Reason.MALFORMED, wrong)
-        if not topology.is_ours(operation.function):
+        if not topology.handles_errors(operation.function):
             return refuse(
                 Reason.POLICY, f"the kernel drives the port of {operation.function}: its errors are the kernel's"
             )

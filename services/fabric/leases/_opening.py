@@ -14,6 +14,8 @@ from services.fabric.rules import (
     Admission,
     admit,
     as_fact,
+    check_kernel_idle,
+    check_takeover,
     handed_over,
     inside,
     is_in_use,
@@ -48,6 +50,7 @@ from shared.protocol.fabric import (
     SavedSlot,
 )
 from shared.protocol.facts import LeaseAbsorbed, LeaseMasked, LeaseOpened, QuarantineLifted
+from shared.protocol.requests import Cause
 from shared.recovery import (
     Do,
     ask,
@@ -103,12 +106,13 @@ async def _open(book: Book, asked: Open, role: Role) -> OpenReply:
     if own is None:
         book = await as_set_up_now(book, asked, port)
     others = tuple(holding.lease for holding in book.leases if holding.lease.id != asked.id)
-    admission = admit(port, rank, asked.reach, others, topology, role)
+    admission = _admit(asked, role, port, rank, others, topology)
     if admission.waits_for is not None:
         other = admission.waits_for
         message = f"{other.rank.name.lower()} {other.id} of {other.holder} on {other.port} comes first"
         return refuse(Reason.HELD, message, other.ref)
-    if (refusal := await may_not_interrupt(book, asked, port)) is not None:
+    refusal = await may_not_interrupt(book, asked, port) or await check_kernel_idle(book, asked, role, port)
+    if refusal is not None:
         return refusal
     lease = await _lease(book, asked, role, own, admission, port)
     absorbed = tuple(below.id for below in admission.absorbed)
@@ -116,6 +120,16 @@ async def _open(book: Book, asked: Open, role: Role) -> OpenReply:
     await Persist(granted, facts=_facts_of(granted))
     await mask_all(lease, topology)
     return Opened(lease=lease, absorbed=absorbed)
+
+
+def _admit(
+    asked: Open, role: Role, port: Address, rank: Rank, others: tuple[Lease, ...], topology: Topology
+) -> Admission:
+    """Decide on admission. The kernel's lease that the request takes over is preempted instead of waited for."""
+    taken_over = tuple(lease for lease in others if lease.id == asked.takes_over and lease.role is Role.KERNEL)
+    rest = tuple(lease for lease in others if lease not in taken_over)
+    admission = admit(port, rank, asked.reach, rest, topology, role)
+    return msgspec.structs.replace(admission, absorbed=(*taken_over, *admission.absorbed))
 
 
 async def mask_all(lease: Lease, topology: Topology) -> None:
@@ -158,7 +172,7 @@ def _may_open(book: Book, asked: Open, role: Role) -> Refused | None:
 
 async def _may_cover(book: Book, asked: Open, role: Role, port: Address, *, widens: bool) -> Refused | None:
     """Return the first reason against the request in the state of its port and of what is behind it."""
-    refusal = None if widens else await is_needless(book, asked, port)
+    refusal = None if widens else check_takeover(book, asked, port) or await is_needless(book, asked, port)
     refusal = refusal or may_not_open(book, asked, role, port) or await may_not_mask(book, asked, port)
     return refusal if refusal is not None or widens else await is_in_use(book, asked, port)
 
@@ -202,6 +216,9 @@ async def _lease(
     before = [*admission.absorbed, *([own.lease] if own is not None else [])]
     legacy = _legacy(port, before, lifted)
     domain = reachable(topology, port, quarantined)
+    second_stage = asked.cause == Cause.SECOND_STAGE
+    if second_stage:  # anything further down stays unreachable until the kernel enumerates its bridge again
+        domain = tuple(function for function in domain if port in {function.address, function.parent})
     firmware_owned = not handed_over(topology, book.edr, port)
     slots = tuple(function for function in domain if function.address in legacy.slots)
     if asked.reach is not Reach.NOTHING:
@@ -210,6 +227,8 @@ async def _lease(
     saved = await save(book, slots, inherited, firmware_owned=firmware_owned, unexplained=asked.unexplained)
     masked = frozenset(slot.port for slot in saved)
     functions, links = await both(_functions(book, domain, legacy, masked=masked), _links(book, domain, legacy.links))
+    if second_stage:  # the kernel configures these functions; a restore after a crash would overwrite its values
+        functions = tuple(msgspec.structs.replace(saved, registers=()) for saved in functions)
     lease = Lease(
         id=asked.id,
         token=book.minted + 1,

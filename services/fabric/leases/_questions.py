@@ -1,11 +1,11 @@
 """Questions that every role may ask. They change nothing, and no lease stands in their way."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import msgspec
 
-from services.fabric.ledger import AskBusy, Book
+from services.fabric.ledger import AskActivity, AskBusy, Book
 from services.fabric.rules import HolderActivity, malformed, quarantine_key, silent
 from shared.pcie import Address, Topology, as_sent
 from shared.protocol import Reason, Refused, refuse
@@ -13,6 +13,7 @@ from shared.protocol.fabric import (
     QUESTIONS,
     Delay,
     Enumerated,
+    KernelActivity,
     Lease,
     LeaseList,
     Look,
@@ -25,7 +26,7 @@ from shared.protocol.fabric import (
     Values,
     Verb,
 )
-from shared.recovery import ask
+from shared.recovery import ask, in_step
 
 from ._leases import with_debts
 
@@ -43,6 +44,29 @@ async def read_registers(book: Book, asked: Read) -> ReadReply:
         if wrong:
             return refuse(Reason.MALFORMED, wrong)
     return Values(values=as_sent(await ask(asked.operations)))
+
+
+async def look_together(
+    book: Book, requests: Sequence[Look], activity: HolderActivity, now: float
+) -> tuple[LookReply, ...]:
+    """Answer several `Look` requests with one pass over the hardware.
+
+    The kernel's activity is sampled before and after the reads, because a recovery may begin or end between them.
+    """
+    ports = tuple({request.port: None for request in requests if book.topology.find(request.port) is not None})
+    before = await AskActivity(ports)
+    replies = await in_step(*(look(book, request, activity, now) for request in requests))
+    after = await AskActivity(tuple(port for port, found in before.items() if found is KernelActivity.IDLE))
+    sampled = {**before, **after}
+    return tuple(
+        _with_activity(reply, sampled.get(request.port)) for request, reply in zip(requests, replies, strict=True)
+    )
+
+
+def _with_activity(reply: LookReply, found: KernelActivity | None) -> LookReply:
+    if found is None or isinstance(reply, Refused):
+        return reply
+    return msgspec.structs.replace(reply, concerning=msgspec.structs.replace(reply.concerning, kernel_activity=found))
 
 
 async def look(book: Book, asked: Look, activity: HolderActivity, now: float) -> LookReply:

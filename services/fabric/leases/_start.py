@@ -8,9 +8,10 @@ from collections.abc import Iterable, Mapping, Sequence
 import msgspec
 
 from services.fabric.ledger import Book, Enumerate, Enumeration, FunctionsSeen, LeaseGranted, Persist, Snapshot, merge
-from shared.pcie import Address, Function, all_ones
-from shared.pcie.registers import BAR, COMMAND, SECONDARY_BUS, SRIOV_CONTROL, Command, SriovControl
+from shared.pcie import SLOT_CHANGES, Address, Function, all_ones, answered
+from shared.pcie.registers import BAR, COMMAND, SECONDARY_BUS, SLOT_STATUS, SRIOV_CONTROL, Command, SriovControl
 from shared.protocol.fabric import Lease, Open, Reach, SavedFunction, SavedRegister
+from shared.protocol.requests import Cause
 from shared.recovery import ask, look_at, read
 
 
@@ -64,8 +65,23 @@ async def look_around(book: Book, at: Address | None = None) -> Book | None:
         return None
     looked_at = book.topology.functions if root is None else book.topology.domain(root.address)
     back = seen.not_ready | await held_back(book, looked_at)
-    known = after_enumeration(book, seen.found, back, looked_at)
+    found = seen.found
+    if book.topology.kernel_recovers:
+        # A function that the kernel still lists is only silent for the moment if the kernel is resetting its link.
+        unsettled = await _behind_latched_slots(book, looked_at)
+        found = tuple(snapshot for snapshot in seen.found if snapshot.function.address not in unsettled)
+        back |= seen.silent | (unsettled & {snapshot.function.address for snapshot in seen.found})
+    known = after_enumeration(book, found, back, looked_at)
     return book if known == book.known else await Persist(FunctionsSeen(known=known))
+
+
+async def _behind_latched_slots(book: Book, functions: Sequence[Function]) -> frozenset[Address]:
+    """Return the known functions behind protected slots with a latched change, which hotplug has yet to evaluate."""
+    topology = book.topology
+    slots = [slot for slot in functions if slot.hotplug_capable and topology.is_protected(slot.address)]
+    statuses = await ask(read(slot, SLOT_STATUS) for slot in slots)
+    latched = (slot for slot, status in zip(slots, statuses, strict=True) if answered(status) and status & SLOT_CHANGES)
+    return frozenset(function.address for slot in latched for function in topology.below(slot.address))
 
 
 async def as_set_up_now(book: Book, asked: Open, port: Address) -> Book:
@@ -87,7 +103,7 @@ async def as_drivers_left_it(book: Book, lease: Lease) -> Lease:
     A driver switches off what it had enabled, virtual functions among it, and enables it again when it is bound. If a
     reset gave that back before, the driver would find it in its way.
     """
-    if not book.topology.is_shared:
+    if not book.topology.is_shared or lease.cause == Cause.SECOND_STAGE:
         return lease
     seen: Enumeration = await Enumerate(lease.port)
     now = {snapshot.function.address: snapshot for snapshot in seen.found}

@@ -122,7 +122,12 @@ class Book(msgspec.Struct, frozen=True, dict=True):
     @property
     def of_host(self) -> dict[str, Any]:
         """What the topology has from the host, and not from its functions."""
-        return {"firmware_first": self.firmware_first, "own": self.own, "no_bus_reset": self.no_bus_reset}
+        return {
+            "firmware_first": self.firmware_first,
+            "own": self.own,
+            "no_bus_reset": self.no_bus_reset,
+            "kernel_recovers": self.mode is Mode.PROTECT,
+        }
 
     @cached_property
     def _places(self) -> dict[Address, int]:

@@ -11,7 +11,7 @@ import msgspec
 from shared.effects import Effect
 from shared.pcie import Address
 from shared.protocol import to_builtins
-from shared.protocol.fabric import Use
+from shared.protocol.fabric import KernelActivity, Use
 from shared.protocol.facts import FactData
 
 from ._book import Book, FactRecorded
@@ -58,6 +58,12 @@ class AskBusy(msgspec.Struct, Effect[Mapping[Address, float]], frozen=True):
 
     The result: for how many seconds.
     """
+
+
+class AskActivity(msgspec.Struct, Effect[Mapping[Address, KernelActivity]], frozen=True):
+    """Ask whether the host's kernel is recovering these ports. Outside mode protect the result is empty."""
+
+    ports: tuple[Address, ...]
 
 
 class AnswerFirmware(msgspec.Struct, Effect[bool], frozen=True):

@@ -28,7 +28,7 @@ from shared.protocol.procedures import ResetApplied, Verified
 from ._book import Book, EdrAnswer, EndedLease, FactRecorded, Holding, TakenPort, TakenResets
 from ._snapshot import Snapshot
 
-LEDGER_VERSION: Final = 5  # raised whenever an older fabric would misread an entry
+LEDGER_VERSION: Final = 6  # raised whenever an older fabric would misread an entry
 _ENDED_MAX: Final = 64  # leases remembered after their end: for `leases`, and for holders who ask again
 
 

@@ -57,6 +57,11 @@ def _to_5(entry: Plain) -> Plain:
     return _owing(entry, "unpaid") if entry["type"] == "lease_retired" else entry
 
 
+def _to_6(entry: Plain) -> Plain:
+    """Return the entry unchanged: version 6 only adds the mode `protect`, which earlier releases cannot read."""
+    return entry
+
+
 def _owing(left: Plain, name: str) -> Plain:
     below = [function["address"] for quarantine in left.get("quarantines", ()) for function in quarantine["functions"]]
     return {name: {"unbind": below}, **left} if below else left
@@ -67,6 +72,7 @@ STEPS: Final[Mapping[int, Callable[[Plain], Plain]]] = {
     2: _to_3,
     3: _to_4,
     4: _to_5,
+    5: _to_6,
 }  # by the version that each begins with
 
 

@@ -63,6 +63,10 @@ class Accesses:
         self._threads = ThreadPoolExecutor(_THREADS, thread_name_prefix="config")
         self._stuck: set[Address] = set()
 
+    def stuck(self) -> frozenset[Address]:
+        """Return the functions whose config space the kernel has locked for a reset."""
+        return frozenset(self._stuck)
+
     async def do(self, *asked: tuple[Address, Callable[[], R]]) -> tuple[R | None, ...]:
         """Do these in their order. Return what each returns, None of a function that is stuck. Raises what one raises."""
         done: dict[int, R | None] = {}

@@ -3,16 +3,16 @@
 import asyncio
 import contextlib
 from collections import defaultdict
-from collections.abc import Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
 import structlog
 
-from shared.pcie import Address
-from shared.protocol.fabric import Delay, PortService, Use, UseKind
+from shared.pcie import Address, Topology
+from shared.protocol.fabric import Delay, HostSupport, KernelActivity, PortService, Use, UseKind
 from shared.runtime import timeouts
-from shared.runtime.linux import PciFiles, Removal, Removals, UnseenError, programs_at, until_seen
+from shared.runtime.linux import PciFiles, RecoveryThreads, Removal, Removals, UnseenError, programs_at, until_seen
 
 from ._changes import Changes, driver_file, ended, left_behind, write_in_order
 from ._claims import ClaimAsker
@@ -31,6 +31,7 @@ from ._port_services import (
 from ._resets import OwedResets, allow_resets, no_resets
 from ._use_files import read_names, read_uses
 from ._uses import uses
+from .protect import Watchdog, host_support, protect_obstacles, sample_activity, unconfigured_functions
 
 _PORT_DRIVER: Final = "pcieport"  # of the ports themselves: it waits for nobody
 _LOOK_S: Final = 0.1  # for a look behind a port; who asks for it asks again
@@ -45,8 +46,20 @@ class LinuxKernel:
     slot: whoever needs it done asks `driven`.
     """
 
-    def __init__(self, files: PciFiles, owed: OwedResets) -> None:
-        """`owed`: the resets that were taken away, and have not been given back."""
+    def __init__(
+        self,
+        files: PciFiles,
+        owed: OwedResets,
+        in_reset: Callable[[], frozenset[Address]] = frozenset,
+        run_dir: Path | None = None,
+    ) -> None:
+        """`owed`: the resets that were taken away, and have not been given back.
+
+        `in_reset` returns the functions that the kernel is resetting. Without `run_dir` there is no watchdog.
+        """
+        self._in_reset = in_reset
+        self._threads = RecoveryThreads(files)
+        self._watchdog = None if run_dir is None else Watchdog(run_dir, files.root)
         self._files = files
         self._claims = ClaimAsker(files.root)
         self._owed = owed
@@ -99,6 +112,25 @@ class LinuxKernel:
             return False
         del self._looking[port]
         return True
+
+    async def activity(self, ports: Collection[Address], topology: Topology) -> dict[Address, KernelActivity]:
+        """Return for each port whether the kernel is recovering or resetting it, or a port above it."""
+        if not ports:
+            return {}
+        return await asyncio.to_thread(sample_activity, self._threads, ports, topology, self._in_reset())
+
+    async def protect_obstacles(self, slots: Collection[Address], topology: Topology) -> dict[Address, str]:
+        """Return the slots that pciehp must keep in mode protect, each with the reason."""
+        return await asyncio.to_thread(protect_obstacles, self._files, self._threads, slots, topology)
+
+    async def support(self, topology: Topology) -> HostSupport:
+        """Return which modes the kernel and the firmware allow on each port."""
+        return await asyncio.to_thread(host_support, self._files, self._threads, topology)
+
+    def arm_watchdog(self, slots: Collection[Address], timeout_s: float) -> None:
+        """Have pciehp bound to these slots unless this is called again within `timeout_s`."""
+        if self._watchdog is not None:
+            self._watchdog.arm(slots, timeout_s)
 
     def under_way(self) -> dict[Address, float]:
         """Return for how many seconds each slot has had changes that are not done."""
@@ -182,6 +214,11 @@ class LinuxKernel:
             await bind(self._files, port, wanted)
             return
         await removal_above(self._files, port)
+        if PortService.HOTPLUG in services(self._files, port, driven=False):
+            # pciehp discards latched events when it binds, so it would keep a card that was reset in the meantime.
+            for function in await asyncio.to_thread(unconfigured_functions, self._files, port):
+                if (device := self._files.registration(function)) is not None:
+                    await self._forget(port, function, device)
         if await asyncio.to_thread(is_pressed, self._files, port):
             await write_in_order(*_users(self._files, self._files.behind(port)))
         async with no_resets(self._files, port, self._owed, may_be_open=True):

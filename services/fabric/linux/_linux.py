@@ -58,6 +58,9 @@ def obstacle(mode: Mode, own: Collection[Address] = (), root: Path = Path("/")) 
         return "only the first 64 bytes of config space can be read: run the fabric as root (CAP_SYS_ADMIN)"
     if mode is not Mode.OBSERVE and not os.access(config, os.W_OK):
         return f"config space cannot be written in mode {mode}: run the fabric as root, with /sys writable"
+    if mode is Mode.PROTECT:  # a slot that cannot be protected stays with the kernel, and is no reason not to start
+        unknown = next((port for port in own if not files.directory(port).exists()), None)
+        return "" if unknown is None else _may_not_own(files, unknown)
     if own and _is_locked_down(root):
         return "the kernel is locked down: it lets nobody write config space, so no port can be taken off it (HOLDFAST_OWN)"
     return next((why for port in own if (why := _may_not_own(files, port))), "")
@@ -93,11 +96,12 @@ class LinuxHardware:
         root: Path = Path("/"),
         own: tuple[Address, ...] = (),
         owed: OwedResets | None = None,
+        run_dir: Path | None = None,
     ) -> None:
         """`is_touched`: whether there is something to put back. In mode observe nothing else is ever written (P2).
 
         `own`: the root ports that Holdfast drives. `owed`: the resets that the kernel has lost for a moment; what is set
-        there outlives this process, but in tests.
+        there outlives this process, but in tests. `run_dir`: where the watchdog of mode protect keeps its state.
         """
         self._mode = mode
         self._own = own
@@ -110,7 +114,7 @@ class LinuxHardware:
         self._bus_resets = BusResets(self._files)
         self._errors_kept: tuple[bool, str] | None = None  # as the firmware has decided at the boot
         self._owed: OwedResets = {} if owed is None else owed
-        self.kernel: Final = LinuxKernel(self._files, self._owed)
+        self.kernel: Final = LinuxKernel(self._files, self._owed, self._accesses.stuck, run_dir)
 
     @until_seen
     async def enumerate(self) -> tuple[Address, ...]:

@@ -7,7 +7,7 @@ It never persists. Begin with `_admission` (rank by ancestry) and `_rules` (oper
 from ._admission import Admission, admit
 from ._firmware import answers, handed_over, is_theirs, is_unclaimed, may_not_mask, unrecovered
 from ._mask import as_fact, is_speaking, is_switching, mask, may_not_interrupt, save
-from ._modes import is_in_use, is_touched, may_not_drive
+from ._modes import check_kernel_idle, check_takeover, is_in_use, is_touched, may_not_drive
 from ._need import is_needless
 from ._quarantine import (
     held_by,

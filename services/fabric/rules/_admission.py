@@ -89,6 +89,15 @@ def rank_order(rank: Rank, role: Role, lease: Lease) -> RankOrder:
     return RankOrder.LOWER if other < rank else RankOrder.HIGHER
 
 
+def _coexist(rank: Rank, role: Role, lease: Lease, topology: Topology) -> bool:
+    """Return whether one lease is a kernel recovery and the other a slot operation, in mode protect.
+
+    The kernel waits for no lease, and hotplug must remove a pulled card while the kernel still waits for it (P8).
+    """
+    pair = {(role, rank), (lease.role, lease.rank)}
+    return topology.kernel_recovers and pair == {(Role.KERNEL, Rank.RECOVERY), (Role.HOTPLUG, Rank.SLOT_OPERATION)}
+
+
 def admit(
     port: Address,
     rank: Rank,
@@ -101,7 +110,7 @@ def admit(
     absorbed = []
     for lease in leases:
         where = place(port, lease.port, topology)
-        if where is None:
+        if where is None or _coexist(rank, role, lease, topology):
             continue
         meeting = Meeting(rank_order(rank, role, lease), where, resets=reach is Reach.RESET)
         if TABLE.judge(meeting).verdict is Ruling.WAIT:

@@ -6,10 +6,12 @@ uses what is behind them.
 
 from shlex import quote
 
-from services.fabric.ledger import AskUses, Book
+import msgspec
+
+from services.fabric.ledger import AskActivity, AskUses, Book
 from shared.pcie import Address
-from shared.protocol import Reason, Refused
-from shared.protocol.fabric import Mode, Open, Rank, Reach, Role, Use, UseKind
+from shared.protocol import Reason, Refused, refuse
+from shared.protocol.fabric import KernelActivity, Mode, Open, Rank, Reach, Role, Use, UseKind
 
 
 def may_not_drive(book: Book, role: Role, port: Address) -> Refused | None:
@@ -26,6 +28,33 @@ def may_not_drive(book: Book, role: Role, port: Address) -> Refused | None:
     else:
         return None
     return Refused(reason=Reason.POLICY, message=why)
+
+
+async def check_kernel_idle(book: Book, asked: Open, role: Role, port: Address) -> Refused | None:
+    """Refuse a coordinator's lease while the kernel may be recovering the port, even if no kernel lease shows that."""
+    if role is not Role.COORDINATOR or not book.topology.kernel_recovers:
+        return None
+    found = (await AskActivity((port,))).get(port, KernelActivity.IDLE)
+    # On other ports a hold works as in mode guard, also where the kernel's threads cannot be inspected.
+    strict = book.topology.is_taken(port) or any(taken.port == port for taken in book.taken) or asked.takes_over
+    if found is KernelActivity.RECOVERING or (found is KernelActivity.POSSIBLE and strict):
+        verb = "is" if found is KernelActivity.RECOVERING else "may be"
+        return refuse(Reason.HELD, f"the kernel {verb} recovering or resetting {port}")
+    return None
+
+
+def check_takeover(book: Book, asked: Open, port: Address) -> Refused | None:
+    """Refuse a second stage whose kernel lease has ended, or whose reset would make pciehp remove a card."""
+    if asked.takes_over is msgspec.UNSET:
+        return None
+    topology, failed = book.topology, book.by_id(asked.takes_over)
+    if not topology.kernel_recovers:
+        return refuse(Reason.POLICY, "a second stage runs only in mode protect")
+    if failed is None or (failed.lease.role, failed.lease.port) != (Role.KERNEL, port):
+        return refuse(Reason.UNKNOWN_LEASE, f"{asked.takes_over} is not an open kernel lease on {port}")
+    if not all(topology.is_taken(slot.address) for slot in topology.slots(port)):
+        return refuse(Reason.POLICY, f"Holdfast does not drive every hotplug slot at and below {port}")
+    return None
 
 
 def is_touched(book: Book) -> bool:

@@ -25,6 +25,7 @@ from shared.pcie import (
 )
 from shared.pcie import registers as r
 from shared.protocol.fabric import (
+    KernelActivity,
     Lease,
     LeaseList,
     Operation,
@@ -37,7 +38,7 @@ from shared.protocol.fabric import (
 )
 from shared.protocol.records import Device
 from shared.protocol.requests import Cause
-from shared.recovery import Finding, command_read, find, identity_reads, read
+from shared.recovery import Finding, command_read, find, identity_reads, is_unconfigured, read, setup_reads
 
 from ._slot_tables import Identities
 
@@ -130,13 +131,22 @@ class Observation(msgspec.Struct, frozen=True):
     disabled: frozenset[Address] = frozenset()  # virtual functions that their physical one does not enable
     recorded_off: bool = False  # an earlier release recorded it, see KnownDevices
 
+    @property
+    def protected(self) -> bool:
+        """Whether the host's kernel recovers errors here (mode protect)."""
+        return self.topology.kernel_recovers
+
     # --- Leases ---
 
     def covering(self, address: Address) -> Lease | None:
         """Return a lease that covers the function; one that takes the link down before one that does not."""
         path = path_of(address, self.topology)
         found = [lease for lease in self.listed.leases if lease.port in path and lease.id != self.own_lease]
-        return max(found, key=lambda lease: (lease.reach is Reach.RESET, lease.rank), default=None)
+        return max(
+            found,
+            key=lambda lease: (lease.role is not Role.KERNEL, lease.reach is Reach.RESET, lease.rank),
+            default=None,
+        )
 
     def quarantine(self, address: Address) -> Quarantine | None:
         """Return the quarantine that the function is in: the highest, of its port or of one above."""
@@ -173,15 +183,20 @@ class Observation(msgspec.Struct, frozen=True):
         After a change, a card without a function that is still set up was out, or reset without being restored. One
         such function shows that the card is the same, and keeps its registration (P3): the others of it hang.
         """
-        if self.half_done:
-            return Identities.DIFFERENT
         found = self.findings.values()
+        if self.half_done or (changed and self._is_removed_by_kernel):
+            return Identities.DIFFERENT
         answering = [finding for finding in found if finding.answers]
         if found and (reseated or not all(finding.same for finding in answering)):
             return Identities.DIFFERENT
         if changed and answering and not any(finding.holds for finding in answering):
             return Identities.DIFFERENT
         return Identities.SAME if answering or not found else Identities.SILENT
+
+    @property
+    def _is_removed_by_kernel(self) -> bool:
+        """Whether the host's kernel has removed every registered function, as at the end of a slow replacement."""
+        return self.topology.is_shared and bool(self.findings) and not any(map(self.topology.find, self.findings))
 
     @property
     def given_back(self) -> tuple[Device, ...]:
@@ -227,9 +242,9 @@ class Observation(msgspec.Struct, frozen=True):
 
     @property
     def fatal(self) -> tuple[str, ...]:
-        """The fatal errors that are pending, here or above. The firmware's are left out: no recovery will clear them."""
+        """The fatal errors that are pending, here or above. Firmware and the kernel may leave theirs set indefinitely."""
         found = []
-        for view in self.views if not self.topology.firmware_first else ():
+        for view in () if self.topology.firmware_first or self.protected else self.views:
             if view and view.fatal_pending:
                 found.append(f"{view.port.address} uncorrectable status {view.fatal_pending:#010x}")
             if view and view.fatal_received:
@@ -245,7 +260,8 @@ class Observation(msgspec.Struct, frozen=True):
     @property
     def certain(self) -> bool:
         """No recovery is concerned that could be the reason for what the slot's registers say."""
-        return not (self.silent or self.held_down or self.fatal or self.covering(self.port.address))
+        busy = self.listed.kernel_activity not in {msgspec.UNSET, KernelActivity.IDLE}
+        return not (self.silent or self.held_down or self.fatal or busy or self.covering(self.port.address))
 
     @property
     def may_hold_card(self) -> bool:
@@ -278,7 +294,7 @@ async def observe(
         tuple(read(bridge, register) for register in each) for bridge, each in zip(bridges, registers, strict=True)
     ]
     kept = kept_by(port, topology)
-    identities = [(*identity_reads(function), _setup_read(function, topology)) for function in kept]
+    identities = [(*identity_reads(function), *_setup_reads(function, topology)) for function in kept]
     held, listed = await LookAt(port.address, (*evidence, *identities))
     views = tuple(map(PortView.of, bridges, registers, held))
     seen = Observation(port, topology, views, listed, devices, {}, (), own_lease)
@@ -292,7 +308,7 @@ async def observe(
             if not (seen.covering(device.function) or seen.quarantine(device.function))
         },
         running=tuple(function for function in absent if _runs(function, seen, answers[function.address])),
-        unregistered=port.parent is not None and not known.is_present(port.address),
+        unregistered=port.parent is not None and topology.is_ours(port.parent) and not known.is_present(port.address),
         half_done=any(
             function.address in known.devices and _is_unset(function, seen, answers[function.address])
             for function in absent
@@ -302,13 +318,15 @@ async def observe(
     )
 
 
-def _setup_read(function: Function, topology: Topology) -> Operation:
+def _setup_reads(function: Function, topology: Topology) -> tuple[Operation, ...]:
     """Return what tells whether the function is set up: Command; of a virtual one, SR-IOV Control of its physical one.
 
-    A virtual function's own Memory Space Enable is zero by rule (§9.3.4.1.3).
+    A virtual function's own Memory Space Enable is zero by rule (§9.3.4.1.3). In mode protect the BARs are read first.
     """
     physical = None if function.physical is None else topology.find(function.physical)
-    return command_read(function.address) if physical is None else read(physical, r.SRIOV_CONTROL)
+    if physical is not None:
+        return (read(physical, r.SRIOV_CONTROL),)
+    return setup_reads(function) if topology.kernel_recovers else (command_read(function.address),)
 
 
 def _is_disabled(function: Function, values: tuple[Value, ...]) -> bool:
@@ -326,10 +344,24 @@ def _found(
     if values is None:
         return Finding(function=device.function, answers=False)
     function = seen.topology.get(device.function)
-    # A virtual function is set up by its physical one; and a kernel leaves one off that has no driver.
-    untold = function.physical is not None or (seen.topology.is_shared and device.driver is None)
-    command = NO_ANSWER if untold else values[-1]
-    return find(function, device.identity, values[:-1], command, accept=_accepted(device, seen, compared))
+    count = len(identity_reads(function))
+    identity, setup = values[:count], values[count:]
+    if seen.protected:
+        # After a successful kernel recovery the configuration is the driver's business: vfio-pci leaves it to the VM.
+        untold = not is_unconfigured(setup) or _is_newly_recovered(device, seen, compared)
+    else:
+        untold = seen.topology.is_shared and device.driver is None  # a kernel leaves one off that has no driver
+    # A virtual function is set up by its physical one.
+    command = NO_ANSWER if untold or function.physical is not None else setup[-1]
+    return find(function, device.identity, identity, command, accept=_accepted(device, seen, compared))
+
+
+def _is_newly_recovered(device: Device, seen: Observation, compared: Mapping[Address, frozenset[str]]) -> bool:
+    """Return whether the last lease over a device was a successful kernel recovery that has not been evaluated yet."""
+    last = next(iter(seen.ended(device.function)), None)
+    if last is None or last.lease.holder != Role.KERNEL or last.lease.id in compared.get(device.function, ()):
+        return False
+    return any(outcome.function == device.function for outcome in last.outcomes)
 
 
 def _runs(function: Function, seen: Observation, values: tuple[Value, ...]) -> bool:

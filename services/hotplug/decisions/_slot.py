@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from shared.decision import Row
-from shared.pcie import PortView, timing
+from shared.pcie import Address, PortView, timing
 from shared.pcie.registers import SLOT_STATUS, SlotStatus
 from shared.protocol import LeaseRef, Refused
 from shared.protocol.fabric import Condition, Operation
@@ -50,6 +50,16 @@ class OutOfBandPresence(msgspec.Struct, frozen=True):
         return view.out_of_band and changed and not (self.late and view.detected)
 
 
+class LinkHistory(msgspec.Struct, frozen=True, kw_only=True):
+    """Since when conditions have held at a protected slot whose link is down. Loop times; None: it does not hold."""
+
+    sampled_at: float = 0.0
+    absent_since: float | None = None  # no card is detected, and nothing holds the link down
+    present_since: float | None = None  # a card is detected while the link is held down
+    abandoned_since: float | None = None  # the link is held down, and the kernel runs no recovery
+    has_presence_pins: bool = False  # presence was seen not to follow the link
+
+
 class Slot(msgspec.Struct, frozen=True, kw_only=True):
     """All that is remembered of a slot; the rest is read at each look (P9). Times are those of the event loop."""
 
@@ -72,6 +82,7 @@ class Slot(msgspec.Struct, frozen=True, kw_only=True):
     change_cleared: bool = False  # and perhaps another with it: some function has not answered since
     presence: OutOfBandPresence = OutOfBandPresence()
     not_taken: int = 0  # enables that were set, and have not been seen set since
+    history: LinkHistory = LinkHistory()  # mode protect
     latch_moved: bool = False  # the change is cleared, and not reported yet
     fault: FaultState = FaultState.NONE
     fault_due: float = 0.0  # when a fault that lasts is cleared once more
@@ -100,11 +111,14 @@ class Slot(msgspec.Struct, frozen=True, kw_only=True):
         """Return the slot after an event, with these fields changed."""
         return self.but(state=SLOT_STATES[self.state][event], **fields)
 
-    def following(self, *, registered: bool) -> Slot:
-        """Return the slot as the registry shows it: after an operation, or when its card came or left with the one above."""
+    def following(self, *, registered: bool, protected: bool = False) -> Slot:
+        """Return the slot as the registry shows it: after an operation, or when its card came or left with the one above.
+
+        `protected`: in mode protect a change stays latched until the card is removed, so no predecessor has lost one.
+        """
         if registered and self.state in {SlotState.OFF, SlotState.BLINKING_ON}:
             # At the start, a predecessor may have cleared what told of a change, and died before it took the card out.
-            cleared = self.change_cleared or not self.judged
+            cleared = self.change_cleared or not (self.judged or protected)
             return self.after(SlotEvent.FOUND, judged=True, change_cleared=cleared, off_reason=None, button_due=None)
         if self.state in WORKING or (self.occupied and not registered):
             return self.after(SlotEvent.FOUND if registered else SlotEvent.EMPTY)
@@ -181,6 +195,7 @@ class SlotDecision(msgspec.Struct, frozen=True):
     cause: str | None = None  # ... and its cause
     answers: tuple[Refused | None, ...] = ()  # to the requests, the oldest first; None: with the slot's state
     freeze: bool = False  # the channels of all devices, while it is not known whether they are gone
+    unregister: tuple[Address, ...] = ()  # functions that the host's kernel has removed or replaced by itself
     register: bool = False  # the functions that run already
     compare: bool = False  # report the same devices: after a lease that has ended, or all after a change (`why`)
     work: SlotWork | None = None

@@ -104,7 +104,7 @@ def button_grace(case: Case) -> SlotDecision | None:
     slot = case.slot
     if slot.button_due is None or slot.state not in BLINKING or case.now < slot.button_due:
         return None
-    if case.row.verdict in {SlotHandling.REMOVE, SlotHandling.REPLACE}:
+    if case.row.verdict in {SlotHandling.REMOVE, SlotHandling.REMOVE_NOW, SlotHandling.REPLACE}:
         return None
     if slot.occupied:
         return disable_slot(case, "switched off by its button")

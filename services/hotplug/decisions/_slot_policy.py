@@ -14,6 +14,14 @@ from shared.protocol import Reason, refuse
 from shared.protocol.fabric import Condition, Quarantine
 from shared.protocol.facts import Ignored, LinkDown, SlotDeferred, SlotIgnored
 
+from ._kernel_recovery import (
+    follows_kernel_recovery,
+    has_responding_function,
+    next_sample_s,
+    outdated_records,
+    recovery_row,
+    update_history,
+)
 from ._observation import Observation
 from ._slot import Case, FaultState, Graces, Slot, SlotDecision, SlotWork
 from ._slot_control import clear
@@ -43,6 +51,8 @@ from ._slot_tables import (
 
 DEFERRED_LOOK_S: Final = timing.VENDOR_ID_MAX_S  # while a lease covers the slot, in case no event tells of its end
 _WAIT_S: Final = timing.LINK_TO_FIRST_CONFIG_S + timing.VENDOR_ID_MAX_S  # for a device whose link is back
+# In addition to the removal grace. In mode protect, firmware may release a port a moment before it notifies the kernel.
+_SUSPICION_S: Final = {SlotHandling.WAIT: _WAIT_S, SlotHandling.REPLACE: 0.3}
 _BEFORE_START: Final = SLOT_CHANGES | r.SlotStatus.ATTENTION_BUTTON_PRESSED  # what pciehp clears when it starts
 _UNDECIDED: Final = frozenset({SlotHandling.READ_AGAIN, SlotHandling.DEFER})
 
@@ -68,6 +78,8 @@ def decide(
     case = case.with_slot(
         deferral_told=False, ignored=None, emptied_in=None, release_asked_in=None, not_taken=not_taken
     )
+    if seen.protected and (first := _remove_or_follow_kernel(case)) is not None:
+        return first
     if seen.recorded_off:
         return SlotDecision(case.slot, work=SlotWork.HAND_OVER)
     if not case.slot.judged:
@@ -101,13 +113,17 @@ def examine(slot: Slot, seen: Observation, requests: tuple[PowerRequest, ...], n
         fatal=bool(seen.fatal),
         covered=lease is not None,
         occupied=slot.occupied,
-        link=seen.slot.link_up,
+        # A read of a function blocks while the kernel resets it, so its response is newer than the port's status.
+        link=seen.slot.link_up or (seen.protected and has_responding_function(seen)),
         stays_off=slot.off_reason is not None,
         card=bool(seen.slot.detected),
         latched=latched,
         identity=seen.identities(reseated=presence.reseated(seen.slot), changed=latched or slot.change_cleared),
     )
     row = SLOT_TABLE.judge(facts)
+    if seen.protected and row.verdict not in {SlotHandling.LEAVE, SlotHandling.READ_AGAIN}:
+        slot = slot.but(history=update_history(slot.history, seen, now))
+        row = recovery_row(slot, seen, now) or row
     slot = slot.but(
         covered_by=None if lease is None else lease.ref,
         presence=presence,
@@ -145,7 +161,7 @@ def _defer(case: Case) -> SlotDecision:
         cause=None if lease is None else lease.cause,
         answers=(refusal,) * len(case.requests),
         again_s=None,
-        look_at=case.now + DEFERRED_LOOK_S,
+        look_at=case.now + (next_sample_s(case.slot, seen) or DEFERRED_LOOK_S),
     )
 
 
@@ -203,6 +219,25 @@ def _seat_in_quarantine(case: Case, lease: str) -> SlotDecision:
             return SlotDecision(case.slot.but(release_asked_in=lease), ask_release=True, again_s=None)
 
 
+def _remove_or_follow_kernel(case: Case) -> SlotDecision | None:
+    """Remove a pulled card before anything else; or, if no event is latched, update the registry from the kernel's list.
+
+    An operator may remove and rescan devices through sysfs, and pciehp may have driven the slot in between. Neither is a
+    hotplug event, so no device is touched.
+    """
+    slot, seen = case.slot, case.seen
+    if case.row.verdict is SlotHandling.REMOVE_NOW:
+        return _remove(case.with_slot(judged=True))
+    if seen.slot.latched or slot.change_cleared or not seen.slot.link_up:
+        return None
+    if outdated := outdated_records(seen):
+        slot = slot.but(off_reason="the kernel has removed its devices")
+        return SlotDecision(slot, why="the kernel has removed it", unregister=outdated)
+    if seen.running and not slot.occupied and not seen.switched_off:
+        return SlotDecision(slot, why="the kernel has added it", register=True)
+    return None
+
+
 # --- At the start ---
 
 
@@ -229,13 +264,15 @@ def _changes(case: Case) -> SlotDecision:
     slot = case.slot
     match case.row.verdict:
         case SlotHandling.KEEP:
-            return _clear(case, slot.but(change_cleared=True), Ignored.SAME_DEVICE)
+            # The check after the clear would fault a function that a kernel recovery left unconfigured on purpose.
+            recheck = not (case.seen.protected and follows_kernel_recovery(case.seen))
+            return _clear(case, slot.but(change_cleared=recheck), Ignored.SAME_DEVICE)
         case SlotHandling.CLEAR:
             return _clear(case, slot.but(off_reason=None, retry_due=None, retries=0), Ignored.NOTHING_LEFT)
         case SlotHandling.WAIT | SlotHandling.REMOVE:
             return _suspect(case)
         case SlotHandling.REPLACE:
-            return _remove(case)
+            return _suspect(case) if case.seen.protected else _remove(case)
         case SlotHandling.ENABLE:
             return enable_slot(case, case.why)
         case _:
@@ -261,7 +298,7 @@ def _suspect(case: Case) -> SlotDecision:
     slot, grace_s = case.slot, case.graces.removal_s
     if slot.suspicion is not None:
         return _remove(case) if case.now >= slot.suspicion_due else SlotDecision(slot, again_s=grace_s)
-    wait_s = _WAIT_S if case.row.verdict is SlotHandling.WAIT else 0.0
+    wait_s = _SUSPICION_S.get(case.row.verdict, 0.0)
     slot = case.slot.but(suspicion=case.row.verdict, suspicion_due=case.now + grace_s + wait_s)
     return SlotDecision(slot, why=case.why, freeze=True, again_s=grace_s)
 
@@ -271,6 +308,8 @@ def _remove(case: Case) -> SlotDecision:
     # If this is not brought to its end, nothing but `change_cleared` tells that the card was out.
     slot = case.slot.but(change_cleared=True, off_reason=None, retry_due=None, suspicion=None)
     decision = _clear(case, slot.after(SlotEvent.DISABLE))
+    if case.seen.protected:  # the change stays latched, as evidence for a successor, until the slot is empty or enabled
+        decision = SlotDecision(decision.slot.but(change_cleared=False), case.why)
     link_down = LinkDown(slot=case.seen.port.slot_number, presence=case.seen.presence)
     facts = () if case.seen.slot.link_up else (link_down,)
     return msgspec.structs.replace(decision, facts=facts, work=SlotWork.REMOVE)

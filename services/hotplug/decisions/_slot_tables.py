@@ -72,6 +72,7 @@ class SlotHandling(StrEnum):
     KEEP = "keep"  # say so, and clear the latch
     WAIT = "wait"  # the link is back, the device is not yet: replace it if it stays silent
     REMOVE = "remove"  # after a grace
+    REMOVE_NOW = "remove now"  # mode protect: without a grace
     REPLACE = "replace"  # remove, then enable
     ENABLE = "enable"
     CLEAR = "clear"  # a change that left nothing behind: say so, and clear the latch

@@ -15,7 +15,8 @@ from typing import Final, Self
 import msgspec
 
 from services.console.processes import OnLine, Process, ProcessError, ScratchFolder
-from shared.protocol.routes import BESIDE_A_KERNEL, ON_A_BENCH, PORT_DRIVERS, User
+from shared.protocol.fabric import Mode
+from shared.protocol.routes import BESIDE_A_KERNEL, ON_A_BENCH, User, port_drivers
 from shared.runtime import HardwareKind
 
 from . import _nats_server
@@ -89,11 +90,8 @@ class Fleet:
         self.host = host
         self.topology = topology
         self.environment = dict(environment or {})
-        here = (
-            ON_A_BENCH
-            if topology
-            else BESIDE_A_KERNEL | (PORT_DRIVERS if self.environment.get("HOLDFAST_OWN") else set())
-        )
+        mode = Mode(self.environment.get("HOLDFAST_MODE", Mode.OBSERVE))
+        here = ON_A_BENCH if topology else BESIDE_A_KERNEL | port_drivers(mode)
         self.services = tuple(service for service in _ALL if service in here)
         self.processes: dict[str, Process] = {}
         self._port = port

@@ -60,12 +60,15 @@ def up(
     topology: Annotated[Path, typer.Option(help="Topology file of the simulated machine.")] = DATA / "lab.toml",
     real: Annotated[bool, typer.Option("--real", help="Drive this very host instead of a simulated machine.")] = False,
     mode: Annotated[
-        Mode, typer.Option(help="With --real: only look, or also take ports over for a reset or hold.")
+        Mode,
+        typer.Option(
+            help="With --real: protect (recommended) keeps devices through kernel recoveries; observe is read-only; guard allows only holds and resets; own replaces AER and DPC as well."
+        ),
     ] = Mode.OBSERVE,
     own: Annotated[
         list[str] | None,
         typer.Option(
-            help="With --real: a root port that Holdfast drives with all below it, instead of the kernel. Repeat it."
+            help="With --real: a port that Holdfast drives with all below it. Limits --mode protect; otherwise implies --mode own. Repeatable."
         ),
     ] = None,
     port: Annotated[int, typer.Option(min=0, max=65535, help="Port of the bus on 127.0.0.1; 0 takes a free one.")] = (
@@ -95,7 +98,7 @@ def up(
         raise UsageError("--own takes a port off the kernel of a real host: add --real")
     if mode is Mode.OWN and not own:
         raise UsageError("--mode own takes ports off the kernel: name their root ports with --own")
-    mode = Mode.OWN if own else mode
+    mode = Mode.OWN if own and mode is not Mode.PROTECT else mode
     environment = {"HOLDFAST_MODE": mode, "HOLDFAST_OWN": ",".join(own or ())} if real else {}
     state = state or (_STATE_OF_A_HOST if real else None)
     keys = completed(state / "keys", host) if state is not None and mode is not Mode.OBSERVE else None

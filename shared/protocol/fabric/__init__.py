@@ -21,13 +21,14 @@ from ._commands import (
     Execute,
     Executed,
     ExecuteReply,
+    HotplugHeartbeat,
     Open,
     Opened,
     OpenReply,
     Owe,
     Revoke,
 )
-from ._host import Delay, Mode, PortService, Use, UseKind
+from ._host import Delay, HostSupport, KernelActivity, Mode, PortService, PortSupport, Use, UseKind
 from ._leases import (
     Debts,
     DriverDebts,

@@ -33,6 +33,8 @@ class Open(Message, frozen=True):
     if_needed: bool = False
     despite: tuple[str, ...] = ()  # names of uses (Use.name) that do not refuse it: the asker knows what it breaks
     lifts: bool = False  # ends the quarantine of exactly this port, and inherits what it owes
+    # The lease of a failed kernel recovery. It ends as this one opens, so hotplug cannot act in between.
+    takes_over: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class Opened(Message, frozen=True, tag="opened"):
@@ -78,6 +80,10 @@ class ClientBeat(Message, frozen=True):
     key: str
 
 
+class HotplugHeartbeat(Message, frozen=True):
+    """The hotplug service is running. In mode protect the fabric returns the slots to pciehp when these stop."""
+
+
 class Revoke(Message, frozen=True):
     """Refuse the client of a hold from now on: it ends its program. Asked by the holder before the lease can end."""
 
@@ -109,12 +115,14 @@ class Close(Message, frozen=True):
 
     Their containment (or Link Disable) is written before, under the lease; close is refused for a port without it.
     `rebound`: functions whose driver was bound again, which the fabric of releases before does not ask for.
+    `resumed`: for the lease of a kernel recovery, the functions that the kernel reported as recovered.
     """
 
     token: int
     quarantine: tuple[Address, ...] = ()
     why: str = ""
     rebound: tuple[Address, ...] | msgspec.UnsetType = msgspec.UNSET
+    resumed: tuple[Address, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class Closed(Message, frozen=True, tag="closed"):

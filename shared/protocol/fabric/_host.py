@@ -12,7 +12,25 @@ class Mode(StrEnum):
 
     OBSERVE = "observe"  # the kernel; Holdfast writes to no device
     GUARD = "guard"  # the kernel, but for the ports of a reset or a hold, for as long as that lasts
+    PROTECT = "protect"  # Holdfast drives hotplug slots; the kernel keeps AER, DPC and EDR, and so calls the drivers
     OWN = "own"  # Holdfast
+
+
+class KernelActivity(StrEnum):
+    """Whether the host's kernel is recovering or resetting a port. Slot registers mean little unless it is idle."""
+
+    IDLE = "idle"
+    POSSIBLE = "possible"  # a recovery runs that cannot be attributed to a port, or the kernel cannot be inspected
+    RECOVERING = "recovering"  # an AER or DPC thread of this port is running, or a function reset is in progress
+
+
+class PortSupport(msgspec.Struct, frozen=True, kw_only=True):
+    """What prevents each mode from acting on a port. An empty string means that nothing does."""
+
+    port: Address
+    guard: str = ""
+    protect: str = ""
+    own: str = ""
 
 
 class PortService(IntFlag):
@@ -64,3 +82,11 @@ class Use(msgspec.Struct, frozen=True, kw_only=True):
     kind: UseKind
     name: str  # of the driver, mount point, volume, interface or group
     detail: str = ""  # for people: "ext4 on nvme0n1p1"
+
+
+class HostSupport(msgspec.Struct, frozen=True, kw_only=True):
+    """What the modes can do on a real host."""
+
+    ports: tuple[PortSupport, ...] = ()
+    pciehp_waits_for_dpc: bool | None = None  # None: the kernel's build configuration is not available
+    at_risk: tuple[Use, ...] = ()  # mode own: uses that a fatal error would end, because their driver is unbound

@@ -5,7 +5,7 @@ import msgspec
 from shared.pcie import Address, Topology
 from shared.protocol._base import Message, Refused
 
-from ._host import Delay, Mode
+from ._host import Delay, HostSupport, KernelActivity, Mode
 from ._leases import DriverDebts, Lease, Quarantine, RetiredLease
 from ._operations import Operation
 
@@ -39,6 +39,7 @@ class LeaseList(Message, frozen=True, tag="leases"):
     ended_s: dict[str, float] = msgspec.field(default_factory=dict)  # retired lease -> seconds since, if known
     owed: DriverDebts | msgspec.UnsetType = msgspec.UNSET  # to drivers, where the fabric has ended a lease itself
     delays: tuple[Delay, ...] | msgspec.UnsetType = msgspec.UNSET  # of the host's kernel, where there are any
+    kernel_activity: KernelActivity | msgspec.UnsetType = msgspec.UNSET  # in the reply to `Look`, in mode protect
 
     @property
     def unpaid(self) -> DriverDebts:
@@ -80,6 +81,7 @@ class AskTopology(Message, frozen=True):
     """Ask for the host's functions. `names`: and for what else people call them, which releases before do not know."""
 
     names: bool | msgspec.UnsetType = msgspec.UNSET
+    support: bool | msgspec.UnsetType = msgspec.UNSET  # also report what each mode can do on this host
 
 
 class Enumerated(Message, frozen=True, tag="topology"):
@@ -91,6 +93,7 @@ class Enumerated(Message, frozen=True, tag="topology"):
     locked_down: bool = False  # its kernel lets nobody write config space
     # Network interfaces, disks, and the UUIDs of GPUs, each with its functions: several where a disk has several ways.
     names: dict[str, tuple[Address, ...]] | msgspec.UnsetType = msgspec.UNSET
+    support: HostSupport | msgspec.UnsetType = msgspec.UNSET
 
 
 ReadReply = Values | Refused

@@ -145,3 +145,4 @@ class Interrupt(Message, frozen=True):
 
     port: Address
     services: tuple[str, ...] = ()  # that it may concern; all, where none is named
+    topology_changed: bool | msgspec.UnsetType = msgspec.UNSET  # functions below the port, or its owner, have changed

@@ -86,6 +86,12 @@ class FabricClient(FabricReader):
         reply = await self._command("acknowledge", command, fabric.AcknowledgeReply, timeout_s)
         return values_of(accepted(reply).values)
 
+    async def hotplug_heartbeat(self) -> None:
+        """Report that the hotplug service is running. Raises BusError, RefusedError."""
+        accepted(
+            await self._command("heartbeat", fabric.HotplugHeartbeat(), fabric.BeatReply, timeouts.FABRIC_ATTEMPT_S)
+        )
+
     # --- Leases ---
 
     async def open(self, command: fabric.Open) -> Opened | Refused:
@@ -186,14 +192,20 @@ class FabricClient(FabricReader):
         quarantine: tuple[Address, ...] = (),
         why: str = "",
         rebound: tuple[Address, ...] = (),
+        resumed: tuple[Address, ...] = (),
     ) -> fabric.Closed | Refused:
         """Verify, drain, unmask and retire; `quarantine` ports stay held down. Refused while a reset bit is set.
 
-        `rebound`: functions whose driver was bound again. Raises Fenced.
+        `rebound`: functions whose driver was bound again. `resumed`: functions that the kernel recovered.
+        Raises Fenced.
         """
         keeps = rebound and handle.lease.drivers is not None
         command = fabric.Close(
-            token=handle.token, quarantine=quarantine, why=why, rebound=rebound if keeps else msgspec.UNSET
+            token=handle.token,
+            quarantine=quarantine,
+            why=why,
+            rebound=rebound if keeps else msgspec.UNSET,
+            resumed=resumed or msgspec.UNSET,
         )
         async with handle.commanding:
             try:

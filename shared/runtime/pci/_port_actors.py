@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import abstractmethod
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from enum import StrEnum
 from typing import Final
 
@@ -164,8 +164,13 @@ class PortActors:
         wanted: Callable[[Topology], Iterable[Address]],
         make: Callable[[Address, PortActors], PortActor],
         hints: Iterable[What] = (),
+        on_new_ports: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """`hints`: facts that wake actors beside the ends of leases and recoveries."""
+        """`hints`: facts that wake actors beside the ends of leases and recoveries.
+
+        `on_new_ports` is awaited before actors start for ports that were taken over from the host's kernel.
+        """
+        self._on_new_ports = on_new_ports
         self.context = context
         self.fabric = fabric
         self.topology = Topology()
@@ -212,6 +217,10 @@ class PortActors:
         if port in self._running:
             self._running[port][0].wake(why)
 
+    def has_actor(self, port: Address) -> bool:
+        """Return whether an actor is running for a port."""
+        return port in self._running
+
     def changed(self) -> None:
         """Say that the topology may have changed."""
         self._changed.set()
@@ -238,6 +247,8 @@ class PortActors:
         """Read the topology, begin and end actors accordingly, and have those look that a change may concern."""
         try:
             self.topology = await self.fabric.topology(timeout_s=timeouts.TOPOLOGY_ANSWER_S)
+            if self._on_new_ports is not None and not {*(self.topology.own or ())} <= {*(self._looked_at.own or ())}:
+                await self._on_new_ports()
         except (BusError, RefusedError) as trouble:
             self.context.log.warning("topology unknown", why=str(trouble) or repr(trouble))
             self.tell_ready()
@@ -308,7 +319,7 @@ class PortActors:
             return
         if hint.port in self._running:
             self._running[hint.port][0].wake(Wake.INTERRUPT)
-        else:
+        if hint.port not in self._running or hint.topology_changed is True:
             self.changed()  # hardware that was not there when the topology was read
 
     def _ended(self, fact: Fact) -> None:

@@ -7,7 +7,7 @@ record outlives its device: `generation` counts on when another, or the same, is
 """
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from typing import Any, Final
 
@@ -41,6 +41,13 @@ class DeviceRegistry:
         self._devices = {device.function: device for device in self._context.look_through(entries, Device)}
         self._order = sorted(self._devices)
         self._left_off = {device.port for device in self._devices.values() if device.switched_off is True}
+
+    async def reload(self, wanted: Callable[[Device], bool]) -> None:
+        """Read again the records that `wanted` selects: the other service wrote them until a slot changed owner."""
+        entries = await self._context.bus.keys(f"device.{self._context.host}.")
+        stored = {device.function: device for device in self._context.look_through(entries, Device) if wanted(device)}
+        self._devices = self._devices | stored
+        self._order = sorted(self._devices)
 
     def present(self) -> tuple[Device, ...]:
         """Return the devices that are present, in address order."""

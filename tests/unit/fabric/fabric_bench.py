@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -15,10 +15,22 @@ from services.fabric.hardware import HostInfo, Span, Write
 from services.fabric.leases import Stopped, step
 from services.fabric.ledger._ledger import Ledger
 from services.fabric.ledger._medium import LedgerFile
-from shared.pcie import Address, ConfigSpace, answered
+from shared.pcie import Address, ConfigSpace, Topology, answered
 from shared.pcie import registers as reg
 from shared.protocol import Message, Refused
-from shared.protocol.fabric import Delay, Execute, Executed, Look, Mode, PortService, Role, Use
+from shared.protocol.fabric import (
+    Delay,
+    Execute,
+    Executed,
+    HostSupport,
+    KernelActivity,
+    Look,
+    Mode,
+    PortService,
+    PortSupport,
+    Role,
+    Use,
+)
 from shared.protocol.facts import Fact
 from shared.protocol.procedures import RollForward
 from shared.recovery import Do
@@ -102,6 +114,9 @@ class BenchKernel:
         self.looked: list[Address] = []  # behind which ports
         self.binds_drivers = False  # it is still at it
         self.busy: set[Address] = set()  # ports where it is at an earlier change, and comes to no other
+        self.recovering: dict[Address, KernelActivity] = {}
+        self.obstacles: dict[Address, str] = {}
+        self.watchdog: tuple[frozenset[Address], float] = frozenset(), 0.0
         self.holds_on = False  # its hotplug service does not let go: it is bringing a card up
 
     async def driven(self, port: Address) -> PortService:
@@ -131,6 +146,18 @@ class BenchKernel:
     async def rescan(self, port: Address) -> bool:
         self.looked.append(port)
         return not self.binds_drivers
+
+    async def activity(self, ports: Collection[Address], _topology: Topology) -> dict[Address, KernelActivity]:
+        return {port: self.recovering.get(port, KernelActivity.IDLE) for port in ports}
+
+    async def protect_obstacles(self, slots: Collection[Address], _topology: Topology) -> dict[Address, str]:
+        return {slot: why for slot, why in self.obstacles.items() if slot in slots}
+
+    async def support(self, topology: Topology) -> HostSupport:
+        return HostSupport(ports=tuple(PortSupport(port=port.address) for port in topology if port.is_port))
+
+    def arm_watchdog(self, slots: Collection[Address], timeout_s: float) -> None:
+        self.watchdog = frozenset(slots), timeout_s
 
     def under_way(self) -> dict[Address, float]:
         return dict.fromkeys(self.busy, 9.0)

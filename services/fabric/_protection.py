@@ -1,0 +1,240 @@
+"""Mode protect: choose the slots that the hotplug service drives, and take them from pciehp.
+
+Theory of operation
+-------------------
+A slot without pciehp is safe only while the hotplug service is running. So slots are taken after its first heartbeat,
+and `PortOwner` returns them when heartbeats stop, for whatever reason: hotplug, NATS or its storage. If the fabric
+itself stops, a watchdog process returns them.
+
+Slots are taken as whole subtrees. A slot that must stay with the kernel keeps the slots above it there too, because
+pciehp and the hotplug service must never remove the same devices. A subtree enters `Topology.own`, and so gets its hotplug
+actors, only after pciehp has released every slot in it.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from typing import Final
+
+import msgspec
+import structlog
+
+from shared.pcie import Address, Function, Topology, answered
+from shared.protocol.fabric import Enumerated, KernelActivity, Mode, Operation, PortService, Use, UseKind, Verb
+from shared.recovery import Do, ask, look_at
+from shared.runtime import Settings, first_of
+
+from ._performer import Performer
+from .hardware import Kernel
+from .ledger import AskActivity, AskBusy, Book, Persist, PortTaken
+from .rules import is_switching
+
+_RENEW_S: Final = 1.0  # between two renewals of the watchdog
+_NO_HOTPLUG: Final = "the hotplug service is not running"
+_LOCKDOWN: Final = "kernel lockdown forbids writes to config space"
+_NOT_SELECTED: Final = "not below a port in HOLDFAST_OWN"
+_UNBOUND: Final = "pciehp was unbound from it by another program"
+_EMPTIED: Final = "a card is present, but the kernel has no device for it (switched off, removed or still starting)"
+_BUSY: Final = "the kernel or a lease is busy with the slot; Holdfast will try again"
+
+_log = structlog.get_logger()
+
+
+class SlotProtection:
+    """Tracks the hotplug service, and takes slots from pciehp. Callers of `reconcile` hold the fabric lock."""
+
+    def __init__(
+        self,
+        performer: Performer,
+        kernel: Kernel | None,
+        settings: Settings,
+        notify: Callable[[Function], Awaitable[None]],
+    ) -> None:
+        """`notify` is awaited with each topmost slot that has changed owner."""
+        self._performer = performer
+        self._kernel = kernel
+        self._notify = notify
+        self._selected = frozenset(settings.own_ports)
+        self._timeout_s = settings.allowed_s + settings.grace_s
+        # After a restart the slots stay taken for one timeout, in which hotplug reconnects.
+        self._silent_s = 0.0 if performer.book.taken else self._timeout_s
+        self._reconciled_alive = False
+        self._stopped = False
+        self._wake = asyncio.Event()
+        self._obstacles: dict[Address, str] = {}
+        self._wanted: frozenset[Address] = frozenset()
+        self._warned_at_risk = False
+
+    @property
+    def _hotplug_alive(self) -> bool:
+        return not self._stopped and self._silent_s < self._timeout_s
+
+    def on_heartbeat(self) -> None:
+        """Record a heartbeat of the hotplug service."""
+        if not self._hotplug_alive:
+            self._wake.set()
+        self._silent_s = 0.0
+
+    def stop(self) -> None:
+        """Give up all slots, because the fabric is stopping."""
+        self._stopped = True
+
+    async def pause(self) -> None:
+        """Wait for the next renewal. Time in which the fabric itself was frozen does not count against hotplug."""
+        await first_of(self._wake.wait(), timeout_s=_RENEW_S)
+        self._silent_s += 0.0 if self._wake.is_set() else _RENEW_S
+        self._wake.clear()
+
+    def needs_reconcile(self) -> bool:
+        """Return whether hotplug has started or stopped, or a slot has yet to change owner."""
+        book = self._performer.book
+        if book.mode is not Mode.PROTECT:
+            return False
+        settled = {taken.port for taken in book.taken} == self._wanted and all(
+            map(book.topology.is_taken, self._wanted)
+        )
+        return not settled or self._hotplug_alive is not self._reconciled_alive or _BUSY in self._obstacles.values()
+
+    async def reconcile(self) -> frozenset[Address]:
+        """Take every slot that can be protected from pciehp, and return these slots."""
+        performer, before = self._performer, self._performer.book.own or ()
+        self._reconciled_alive = self._hotplug_alive
+        obstacles = await self._find_obstacles()
+        for slot, why in obstacles.items():
+            if self._obstacles.get(slot) != why and why not in {_NOT_SELECTED, _NO_HOTPLUG}:
+                _log.info("slot stays with the kernel", port=str(slot), why=why)
+        self._obstacles = obstacles
+        slots = (slot.address for slot in performer.book.topology if slot.hotplug_capable)
+        self._wanted = frozenset(slot for slot in slots if slot not in obstacles)
+        if performer.ledger.failure is None:
+            await self._take(self._wanted)
+        own = await performer.run(_released_subtrees(performer.book.topology, self._wanted))
+        if own != before:
+            await performer.see_host(own=own)
+            performer.flush()
+            _log.info("protected slots changed", protected=[str(slot) for slot in own])
+            for slot in sorted({*own} ^ {*before}):
+                if (function := performer.book.topology.find(slot)) is not None:
+                    await self._notify(function)
+        return self._wanted
+
+    async def _find_obstacles(self) -> dict[Address, str]:
+        assert self._kernel is not None, "mode protect runs on real hosts only"
+        book = self._performer.book
+        topology = book.topology
+        slots = [slot.address for slot in topology if slot.hotplug_capable]
+        if book.locked_down or not self._hotplug_alive:
+            return dict.fromkeys(slots, _LOCKDOWN if book.locked_down else _NO_HOTPLUG)
+        found = {
+            slot: _NOT_SELECTED for slot in slots if self._selected and self._selected.isdisjoint(topology.path(slot))
+        }
+        found |= await self._kernel.protect_obstacles([slot for slot in slots if slot not in found], topology)
+        for slot in slots:
+            # A slot that is protected already stays so while it is busy; only its takeover has to wait.
+            if slot not in found and not topology.is_taken(slot):
+                found |= {slot: why} if (why := await self._performer.run(_takeover_obstacle(book, slot))) else {}
+        return _with_slots_above(found, topology)
+
+    async def _take(self, slots: Collection[Address]) -> None:
+        performer = self._performer
+        bound = await performer.run(_record_takeover(performer.book, slots))
+        if bound:
+            self.renew_watchdog()
+            await performer.run(_unbind(bound))
+
+    def renew_watchdog(self) -> None:
+        """Renew the watchdog for all taken slots, except those whose link a lease may take down."""
+        book = self._performer.book
+        if self._kernel is None:
+            return
+        taken = (record.port for record in book.taken if book.mode is Mode.PROTECT)
+        slots = [port for port in taken if all(lease.touches_nothing for lease in book.covering(port))]
+        try:
+            self._kernel.arm_watchdog(slots, 0.0 if self._stopped else self._timeout_s)
+        except OSError as error:
+            _log.error("cannot renew the watchdog that returns slots to pciehp", why=str(error))
+
+    async def at_risk(self) -> tuple[Use, ...]:
+        """Return the uses that a fatal error would end in mode own, which unbinds drivers to recover."""
+        topology = self._performer.book.topology
+        owned = [function.address for function in topology if topology.handles_errors(function.address)]
+        uses = await self._kernel.uses(owned) if self._kernel is not None and owned else ()
+        return tuple(use for use in uses if use.kind is not UseKind.DRIVER)
+
+    async def warn_at_risk(self) -> None:
+        """Log the cost of mode own once, at the start."""
+        if not self._warned_at_risk:
+            self._warned_at_risk = True
+            for use in await self.at_risk():
+                fix = "HOLDFAST_MODE=protect keeps drivers bound"
+                what = use.detail or use.name
+                _log.warning("a fatal error would unbind this device", port=str(use.function), use=what, fix=fix)
+
+    async def with_support(self, reply: Enumerated) -> Enumerated:
+        """Add to a topology reply which modes can act on each port of a real host."""
+        if self._kernel is None:
+            return reply
+        support = await self._kernel.support(reply.topology)
+        ports = []
+        for port in support.ports:
+            if reply.locked_down:
+                reasons = dict.fromkeys(("guard", "protect", "own"), _LOCKDOWN)
+            else:
+                reasons = {"protect": port.protect or self._obstacles.get(port.port, "")}
+            ports.append(msgspec.structs.replace(port, **reasons))
+        support = msgspec.structs.replace(support, ports=tuple(ports), at_risk=await self.at_risk())
+        return msgspec.structs.replace(reply, support=support)
+
+
+def _with_slots_above(obstacles: Mapping[Address, str], topology: Topology) -> dict[Address, str]:
+    above = {
+        bridge.address: f"{slot} below it stays with the kernel"
+        for slot in obstacles
+        for bridge in topology.ancestors(slot)
+        if bridge.hotplug_capable
+    }
+    return above | dict(obstacles)
+
+
+async def _has_pciehp(slots: Collection[Address]) -> list[bool]:
+    found = await ask(Operation(verb=Verb.DRIVEN, function=slot) for slot in slots)
+    return [answered(services) and bool(services & PortService.HOTPLUG) for services in found]
+
+
+async def _takeover_obstacle(book: Book, slot: Address) -> str:
+    """Return why a slot that hotplug does not drive yet cannot be taken now; an empty string if it can."""
+    port, recorded = book.topology.get(slot), any(taken.port == slot for taken in book.taken)
+    if book.covering(slot) or await is_switching(port):
+        return _BUSY
+    if await _has_pciehp((slot,)) == [False]:
+        return "" if recorded else _UNBOUND
+    view = await look_at(port)
+    if view is None or (await AskActivity((slot,))).get(slot) is not KernelActivity.IDLE:
+        return _BUSY
+    # Hotplug would bring such a card up, against the wish of the operator who switched it off.
+    return _EMPTIED if (view.detected or view.link_up) and not book.topology.children(slot) else ""
+
+
+async def _record_takeover(book: Book, slots: Collection[Address]) -> tuple[Address, ...]:
+    """Record in the ledger that pciehp is about to lose these slots; return those to which it is bound."""
+    busy, recorded = await AskBusy(), {taken.port: taken.services for taken in book.taken}
+    idle = sorted(slot for slot in slots if slot not in busy)
+    bound = tuple(slot for slot, is_bound in zip(idle, await _has_pciehp(idle), strict=True) if is_bound)
+    for slot in bound:
+        if not recorded.get(slot, 0) & PortService.HOTPLUG:
+            await Persist(PortTaken(port=slot, services=recorded.get(slot, 0) | PortService.HOTPLUG))
+    return bound
+
+
+async def _unbind(slots: Collection[Address]) -> None:
+    await Do(tuple(Operation(verb=Verb.UNBIND, function=slot, value=PortService.HOTPLUG) for slot in slots))
+
+
+async def _released_subtrees(topology: Topology, wanted: frozenset[Address]) -> tuple[Address, ...]:
+    """Return the topmost wanted slots at and below which pciehp is bound nowhere."""
+    ordered = sorted(wanted)
+    free = {slot for slot, is_bound in zip(ordered, await _has_pciehp(ordered), strict=True) if not is_bound}
+    # A switch card that arrives in a protected slot gets pciehp on its ports. The slot stays ours while they follow.
+    whole = {
+        slot for slot in free if topology.is_taken(slot) or all(below.address in free for below in topology.slots(slot))
+    }
+    return tuple(slot for slot in ordered if slot in whole and whole.isdisjoint(topology.path(slot)[1:]))

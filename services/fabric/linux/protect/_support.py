@@ -1,0 +1,129 @@
+"""Determine from sysfs and /proc which modes can act on each port, and why the others cannot."""
+
+import gzip
+from collections.abc import Collection, Iterator
+from typing import Final
+
+from services.fabric.linux._port_services import services
+from services.fabric.linux._use_files import read_vfio_users
+from shared.pcie import Address, Function, Topology
+from shared.protocol.fabric import HostSupport, PortService, PortSupport
+from shared.runtime.linux import PciFiles, RecoveryThreads, UnseenError, names_in, read_text
+
+_SLOTS: Final = "sys/bus/pci/slots"
+_NO_SLOT: Final = "not a hotplug slot, so pciehp never removes its device"
+_FIRMWARE_HOTPLUG: Final = "the firmware has not granted native hotplug"
+_ACPIPHP: Final = "acpiphp drives this slot, not pciehp"
+
+
+def protect_obstacles(
+    files: PciFiles, threads: RecoveryThreads, slots: Collection[Address], topology: Topology
+) -> dict[Address, str]:
+    """Return the slots that must stay with the kernel in mode protect, each with the reason."""
+    try:
+        threads.check_visible()
+    except UnseenError as error:
+        return dict.fromkeys(slots, _cannot_detect(error))
+    found = {slot: _obstacle(files, threads, slot, topology) for slot in slots}
+    # pciehp cannot be unbound safely while a VM can reset the card. Once it is unbound, a VM may start.
+    with_pciehp = [slot for slot, why in found.items() if not why and _is_bound(files, slot)]
+    return {slot: why for slot, why in found.items() if why} | dict(_vfio_obstacles(files, with_pciehp, topology))
+
+
+def _cannot_detect(error: UnseenError) -> str:
+    return f"kernel recoveries cannot be detected: {error}"
+
+
+def _is_bound(files: PciFiles, slot: Address) -> bool:
+    return PortService.HOTPLUG in services(files, slot, driven=True)
+
+
+def _offered(files: PciFiles, port: Address) -> PortService:
+    return services(files, port, driven=True) | services(files, port, driven=False)
+
+
+def _obstacle(files: PciFiles, threads: RecoveryThreads, slot: Address, topology: Topology) -> str:
+    try:
+        if PortService.HOTPLUG not in _offered(files, slot):
+            return _without_pciehp(files, topology.get(slot))
+        for port in topology.path(slot):
+            threads.check_port(port)
+    except UnseenError as error:
+        return _cannot_detect(error)
+    return ""
+
+
+def _without_pciehp(files: PciFiles, slot: Function) -> str:
+    """Return why a slot has no pciehp service. A slot that has a power file all the same belongs to acpiphp."""
+    address = f"{slot.address.domain:04x}:{slot.secondary:02x}:00"
+    homes = (files.root / _SLOTS / name for name in names_in(files.root / _SLOTS))
+    driven = any(read_text(home / "address") == address and (home / "power").exists() for home in homes)
+    return _ACPIPHP if driven else _FIRMWARE_HOTPLUG
+
+
+def _vfio_obstacles(files: PciFiles, slots: list[Address], topology: Topology) -> Iterator[tuple[Address, str]]:
+    slot_of = {card.address: slot for slot in slots for card in topology.children(slot)}
+    try:
+        users = read_vfio_users(files, tuple(slot_of)).devices if slot_of else ()
+    except UnseenError as error:
+        yield from ((slot, f"cannot check for VFIO users: {error}") for slot in slots)
+        return
+    for user in users:
+        for function in user.functions & slot_of.keys():
+            yield slot_of[function], f"{user.detail}; the slot is protected once that process has closed the device"
+
+
+def host_support(files: PciFiles, threads: RecoveryThreads, topology: Topology) -> HostSupport:
+    """Return which modes the kernel and the firmware allow on each port."""
+    ports = [function for function in topology if function.is_port]
+    obstacles = protect_obstacles(files, threads, [port.address for port in ports if port.hotplug_capable], topology)
+    return HostSupport(
+        ports=tuple(
+            PortSupport(
+                port=port.address,
+                guard=why if (why := obstacles.get(port.address)) in {_ACPIPHP, _FIRMWARE_HOTPLUG} else "",
+                protect=obstacles.get(port.address, "") if port.hotplug_capable else _NO_SLOT,
+                own=_own_obstacle(files, port, topology),
+            )
+            for port in ports
+        ),
+        pciehp_waits_for_dpc=_waits_for_dpc(files),
+    )
+
+
+def _own_obstacle(files: PciFiles, port: Function, topology: Topology) -> str:
+    root = topology.root_port(port.address)
+    if root is None or PortService.AER not in _offered(files, root.address):
+        return "the kernel has no native AER at its root port"
+    return ""
+
+
+def _waits_for_dpc(files: PciFiles) -> bool | None:
+    """Return whether pciehp waits up to 4 s for DPC (pci_dpc_recovered, since Linux 5.14); None if that is unknown.
+
+    It needs CONFIG_PCIE_EDR or the host bridge's native_dpc flag, which sysfs does not show. Without EDR the flag is
+    only set by `pcie_ports=`, and only in some releases.
+    """
+    release = read_text(files.root / "proc/sys/kernel/osrelease") or ""
+    config = _kernel_config(files, release)
+    if config is None:
+        return None
+    if "\nCONFIG_PCIE_DPC=y" not in config:
+        return False
+    version = tuple(int(part) for part in release.split(".")[:2] if part.isdecimal())
+    if version < (5, 14):
+        return None  # distributions have backported the wait
+    if "\nCONFIG_PCIE_EDR=y" in config:
+        return True
+    forced = {"pcie_ports=native", "pcie_ports=dpc-native"} & {*(read_text(files.root / "proc/cmdline") or "").split()}
+    return None if forced and version > (6, 1) else False
+
+
+def _kernel_config(files: PciFiles, release: str) -> str | None:
+    try:
+        plain = read_text(files.root / f"boot/config-{release}") or read_text(
+            files.root / f"lib/modules/{release}/config"
+        )
+        return plain or gzip.decompress((files.root / "proc/config.gz").read_bytes()).decode()
+    except (OSError, UnseenError):
+        return None

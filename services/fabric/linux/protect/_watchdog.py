@@ -1,0 +1,104 @@
+"""Return protected slots to pciehp when the fabric has died or is frozen.
+
+The fabric keeps a deadline and the list of slots in a file, and renews it every second. A separate process reads that
+file. When the deadline passes, it waits until the kernel runs no recovery and then binds pciehp. It needs neither NATS nor
+another service.
+
+This file is also that process's program. It imports only the standard library, so that it starts fast and stays small.
+"""
+
+import contextlib
+import fcntl
+import json
+import os
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Collection
+from pathlib import Path
+from typing import Final
+
+_STATE: Final = "watchdog.json"
+_LOCK: Final = "watchdog.lock"
+_POLL_S: Final = 0.5
+_IDLE_SAMPLES: Final = 2  # in a row: the stack of a thread that is on a CPU reads as empty
+_RECOVERY: Final = re.compile(r"\b(pcie_do_recovery|aer_recover_work_func|edr_handle_event|pci_\w*reset_\w+)\b")
+
+
+class Watchdog:
+    """The fabric's side of the watchdog."""
+
+    def __init__(self, run_dir: Path, root: Path) -> None:
+        self._run_dir = run_dir
+        self._root = root
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def arm(self, slots: Collection[object], timeout_s: float) -> None:
+        """Set the slots and the deadline, and start the process if none is running. Raises OSError."""
+        state = self._run_dir / _STATE
+        if not slots:
+            state.unlink(missing_ok=True)  # the process exits
+            return
+        draft = state.with_suffix(".new")
+        draft.write_text(json.dumps({"deadline": time.monotonic() + timeout_s, "slots": sorted(map(str, slots))}))
+        draft.replace(state)
+        if self._process is None or self._process.poll() is not None:
+            self._start()
+
+    def _start(self) -> None:
+        """Start the process, which inherits the lock. Do nothing while that of an earlier fabric still holds it."""
+        with (self._run_dir / _LOCK).open("w") as lock:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return
+            self._process = subprocess.Popen(  # noqa: S603 - this very file
+                [sys.executable, "-I", "-S", __file__, str(self._run_dir / _STATE), str(self._root)],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                pass_fds=(lock.fileno(),),
+                start_new_session=True,
+            )
+
+
+def _overdue_slots(state: Path) -> list[str]:
+    """Return the slots if the deadline has passed. Raises FileNotFoundError once the watchdog is disarmed."""
+    found = json.loads(state.read_text())
+    return list(found["slots"]) if time.monotonic() >= found["deadline"] else []
+
+
+def _kernel_is_busy(root: Path) -> bool:
+    """Return whether any process is in a recovery or a reset, whose link change pciehp would take for a removal."""
+    for stack in root.glob("proc/[0-9]*/stack"):
+        with contextlib.suppress(OSError):
+            if _RECOVERY.search(stack.read_text()):
+                return True
+    return False
+
+
+def _bind_pciehp(root: Path, slot: str) -> None:
+    for service in root.glob(f"sys/bus/pci/devices/{slot}/{slot}:pcie?04"):
+        if not (service / "driver").is_symlink():
+            with contextlib.suppress(OSError):
+                (root / "sys/bus/pci_express/drivers/pciehp/bind").write_text(service.name)
+                message = f"<4>holdfast: {slot}: the fabric is not running; slot returned to pciehp\n"
+                with open(os.open(root / "dev/kmsg", os.O_WRONLY), "w") as log:  # noqa: PTH123 - must not create it
+                    log.write(message)
+
+
+def watch(state: Path, root: Path) -> None:
+    """Run until the watchdog is disarmed or has bound pciehp."""
+    idle_samples = 0
+    with contextlib.suppress(FileNotFoundError):
+        while idle_samples < _IDLE_SAMPLES:
+            time.sleep(_POLL_S)
+            idle_samples = idle_samples + 1 if _overdue_slots(state) and not _kernel_is_busy(root) else 0
+        for slot in _overdue_slots(state):
+            if slot in _overdue_slots(state):  # binding takes time, and a fabric may have come back
+                _bind_pciehp(root, slot)
+
+
+if __name__ == "__main__":
+    watch(Path(sys.argv[1]), Path(sys.argv[2]))

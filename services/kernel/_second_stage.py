@@ -1,0 +1,54 @@
+"""Ask the coordinator to take over the lease of a kernel recovery that has failed."""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from shared.backoff import Backoff
+from shared.pcie import Address
+from shared.protocol import Reason, Refused, subjects
+from shared.protocol.requests import Accepted, AcceptReply, SecondStage
+from shared.runtime import BusError, Switch, timeouts
+from shared.runtime.pci import FabricReader, LeaseHandle
+from shared.runtime.service import Context
+
+_ATTEMPTS: Final = 2  # without an answer; after that hotplug enumerates the card again, as pciehp would
+_RETRY_MAX_S: Final = 1.0
+
+
+async def request_second_stage(
+    context: Context, lease: LeaseHandle, resumed: tuple[Address, ...], superseded: Callable[[], bool]
+) -> bool:
+    """Return whether the coordinator has taken over the lease. If not, the caller must close it.
+
+    The request is repeated while the kernel is busy, until `superseded` reports a new recovery of the port.
+    """
+    settings, port = context.settings, lease.lease.port
+    selected = not settings.own or await _is_selected(context, port)
+    if settings.second_stage is Switch.OFF or not selected:
+        return False
+    request = SecondStage(port=port, lease=lease.id, resumed=resumed)
+    subject, pauses = subjects.coordinator(context.host, "second_stage"), Backoff(longest_s=_RETRY_MAX_S)
+    unanswered, why = 0, "the kernel has begun another recovery"
+    while unanswered < _ATTEMPTS and not superseded() and not lease.lost.is_set():
+        try:
+            reply: Accepted | Refused = await context.bus.request(
+                subject, request, AcceptReply, timeout_s=timeouts.COORDINATOR_ANSWER_S
+            )
+        except BusError as error:
+            unanswered, why = unanswered + 1, f"the coordinator does not answer: {error}"
+        else:
+            if isinstance(reply, Accepted):
+                return True
+            if reply.reason is not Reason.HELD:
+                why = reply.message
+                break
+        await asyncio.sleep(pauses.next())
+    context.log.info("no second stage", port=str(port), lease=lease.id, why=why)
+    return False
+
+
+async def _is_selected(context: Context, port: Address) -> bool:
+    """Return whether the port is at or below one in HOLDFAST_OWN."""
+    topology = await FabricReader(context.bus, context.host).topology()
+    return not {*context.settings.own_ports}.isdisjoint(topology.path(port))

@@ -9,6 +9,7 @@ import tempfile
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from itertools import product
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
@@ -25,12 +26,12 @@ from shared.pcie.registers import CONFIG_SPACE_SIZE, SLOT_STATUS, SlotStatus
 from shared.protocol.fabric import Mode
 from tests.topologies import slot
 
-PORTS: Final = (1, 16, 64)
+PORTS: Final = (1, 24, 64)
 SECONDS: Final = 5.0
 
 
 @asynccontextmanager
-async def polled(files: Path, count: int) -> AsyncIterator[tuple[InterruptPolling, Path, Function]]:
+async def polled(files: Path, count: int, mode: Mode) -> AsyncIterator[tuple[InterruptPolling, Path, Function]]:
     """Write the files of a host with so many ports; yield what looks at them, and the config space of one."""
     machine = Machine(parse(slot(1)))
     port = machine.enumerate()[0]
@@ -40,10 +41,10 @@ async def polled(files: Path, count: int) -> AsyncIterator[tuple[InterruptPollin
         home = files / f"sys/bus/pci/devices/{address}"
         home.mkdir(parents=True)
         (home / "config").write_bytes(image)
-    hardware = LinuxHardware(Mode.OWN, lambda: True, files, tuple(addresses))
+    hardware = LinuxHardware(mode, lambda: True, files, tuple(addresses))
     registers = Registers(hardware)
     found = enumeration_of(await registers.images(tuple(addresses))).found
-    book = Book(known=found, own=tuple(addresses))
+    book = Book(known=found, own=tuple(addresses), mode=mode)
 
     async def heard(*_: Any) -> None:
         """Have nobody to tell."""
@@ -53,7 +54,7 @@ async def polled(files: Path, count: int) -> AsyncIterator[tuple[InterruptPollin
 
 
 def latch(config: Path, port: Function) -> None:
-    """Latch a change at a port, which keeps the fabric looking often."""
+    """Latch a change at a port, which makes the fabric poll faster for a second."""
     image = bytearray(config.read_bytes())
     image[port.offset(SLOT_STATUS)] |= int(SlotStatus.PRESENCE_CHANGED)
     config.write_bytes(image)
@@ -72,14 +73,14 @@ async def share_of_a_core(polling: InterruptPolling) -> float:
 
 async def measure() -> None:
     """Print a line for each number of ports."""
-    sys.stdout.write("PORTS    IDLE    BUSY\n")
-    for count in PORTS:
+    sys.stdout.write("MODE    PORTS    IDLE    BUSY\n")
+    for mode, count in product((Mode.PROTECT, Mode.OWN), PORTS):
         with tempfile.TemporaryDirectory(dir="/dev/shm") as files:
-            async with polled(Path(files), count) as (polling, config, port):
+            async with polled(Path(files), count, mode) as (polling, config, port):
                 idle = await share_of_a_core(polling)
                 latch(config, port)
                 busy = await share_of_a_core(polling)
-        sys.stdout.write(f"{count:5} {idle:7.2%} {busy:7.2%}\n")
+        sys.stdout.write(f"{mode:7} {count:5} {idle:7.2%} {busy:7.2%}\n")
         sys.stdout.flush()
 
 

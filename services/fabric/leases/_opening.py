@@ -215,10 +215,7 @@ async def _lease(
     quarantined = inside(topology, quarantines, port)
     before = [*admission.absorbed, *([own.lease] if own is not None else [])]
     legacy = _legacy(port, before, lifted)
-    domain = reachable(topology, port, quarantined)
-    second_stage = asked.cause == Cause.SECOND_STAGE
-    if second_stage:  # anything further down stays unreachable until the kernel enumerates its bridge again
-        domain = tuple(function for function in domain if port in {function.address, function.parent})
+    domain = _covered(asked, port, reachable(topology, port, quarantined))
     firmware_owned = not handed_over(topology, book.edr, port)
     slots = tuple(function for function in domain if function.address in legacy.slots)
     if asked.reach is not Reach.NOTHING:
@@ -227,7 +224,7 @@ async def _lease(
     saved = await save(book, slots, inherited, firmware_owned=firmware_owned, unexplained=asked.unexplained)
     masked = frozenset(slot.port for slot in saved)
     functions, links = await both(_functions(book, domain, legacy, masked=masked), _links(book, domain, legacy.links))
-    if second_stage:  # the kernel configures these functions; a restore after a crash would overwrite its values
+    if asked.cause == Cause.SECOND_STAGE:  # the kernel configures these functions; a restore after a crash would overwrite its values
         functions = tuple(msgspec.structs.replace(saved, registers=()) for saved in functions)
     lease = Lease(
         id=asked.id,
@@ -258,6 +255,13 @@ async def _lease(
     if asked.unexplained:
         owed.append(Debts(link_disabled=(port,)))
     return msgspec.structs.replace(lease, debts=await debts.settle(lease, debts.merge(owed), topology))
+
+
+def _covered(asked: Open, port: Address, domain: tuple[Function, ...]) -> tuple[Function, ...]:
+    """Return the functions that a lease saves. A second stage reaches nothing behind a bridge that was reset."""
+    if asked.cause != Cause.SECOND_STAGE:
+        return domain
+    return tuple(function for function in domain if port in {function.address, function.parent})
 
 
 _KEPT_WHEN_WIDENED: Final = ("token", "rank", "role", "cause", "holder", "allowed_s", "last_n", "firmware_owned")

@@ -92,19 +92,24 @@ def up(
     """Run everything on this machine: an embedded NATS server and all services."""
     if not real and not topology.is_file():
         raise UsageError(f"no topology file {topology}; name one with --topology")
-    if not real and mode is not Mode.OBSERVE:
-        raise UsageError(f"--mode {mode} says how a real host is driven: add --real")
-    if own and not real:
-        raise UsageError("--own takes a port off the kernel of a real host: add --real")
-    if mode is Mode.OWN and not own:
-        raise UsageError("--mode own takes ports off the kernel: name their root ports with --own")
-    mode = Mode.OWN if own and mode is not Mode.PROTECT else mode
+    mode = _checked_mode(mode, own, real=real)
     environment = {"HOLDFAST_MODE": mode, "HOLDFAST_OWN": ",".join(own or ())} if real else {}
     state = state or (_STATE_OF_A_HOST if real else None)
     keys = completed(state / "keys", host) if state is not None and mode is not Mode.OBSERVE else None
     show = json_line if as_json else text_line if verbose else trouble_line
     with contextlib.suppress(StoppedBySignal):
         run_to_the_end(_up(None if real else topology, port or None, state, log_dir, host, environment, show, keys))
+
+
+def _checked_mode(mode: Mode, own: list[str] | None, *, real: bool) -> Mode:
+    """Return the mode that the options select. Raises UsageError."""
+    if not real and mode is not Mode.OBSERVE:
+        raise UsageError(f"--mode {mode} says how a real host is driven: add --real")
+    if own and not real:
+        raise UsageError("--own takes a port off the kernel of a real host: add --real")
+    if mode is Mode.OWN and not own:
+        raise UsageError("--mode own takes ports off the kernel: name their root ports with --own")
+    return Mode.OWN if own and mode is not Mode.PROTECT else mode
 
 
 async def _up(

@@ -19,6 +19,7 @@ from shared.protocol.fabric import (
     Condition,
     Delay,
     DriverDebts,
+    KernelActivity,
     Lease,
     LeaseList,
     Open,
@@ -90,6 +91,7 @@ class Bench:
         self.fenced = False
         self.questions: Counter[str] = Counter()  # asked of the fabric
         self.unpaid = DriverDebts()
+        self.activity: KernelActivity | msgspec.UnsetType = msgspec.UNSET
 
     def seat(self, identity: Identity = WHO, *, link: bool = True, command: int = 0) -> None:
         """Put a card into the slot."""
@@ -176,6 +178,7 @@ class Bench:
             switched_off=(PORT,) if self.switched_off else (),
             delays=self.delays,
             owed=self.unpaid,
+            kernel_activity=self.activity,
         )
         return tuple(self._value(operation) for operation in operations), listed
 
@@ -228,7 +231,7 @@ class Bench:
             answers = (CARD, r.VENDOR_ID.offset) in self.registers and self.registers[
                 PORT, EXPRESS + r.LINK_STATUS.offset
             ]
-            self.topology = Topology((ROOT, ENDPOINT) if answers else (ROOT,), own=self.topology.own)
+            self.topology = msgspec.structs.replace(self.topology, functions=(ROOT, ENDPOINT) if answers else (ROOT,))
             return int(bool(answers))
         if operation.verb is Verb.FORGET:
             self.delays = (Delay(port=PORT, seconds=2.0),) if self.in_use else ()

@@ -8,7 +8,7 @@ from shared.pcie import registers as r
 from shared.protocol import Reason, Refused
 from shared.protocol.facts import What
 from shared.protocol.requests import SlotState
-from tests.unit.hotplug.hotplug_bench import ENDPOINT, EXPRESS, PORT, ROOT, Lab
+from tests.unit.hotplug.hotplug_bench import ENDPOINT, EXPRESS, LINK_CHANGED, PORT, ROOT, WHO, Lab
 
 POWERED = msgspec.structs.replace(ROOT, slot=(ROOT.slot or 0) | r.SlotCapabilities.POWER_CONTROLLER)
 
@@ -62,4 +62,16 @@ async def test_a_card_whose_link_is_lost_keeps_its_power_and_one_that_was_pulled
     real.bench.pull()
     await real.look()
     assert not has_power(real)
+    assert real.said(What.DEVICE_REMOVED)
+
+
+async def test_p4_a_replacement_continues_after_a_slow_removal(real: Lab) -> None:
+    real.bench.seat(msgspec.structs.replace(WHO, device=0x1234))
+    real.bench.status |= LINK_CHANGED
+    await real.look()
+    assert not real.said(What.DEVICE_REMOVED)
+
+    let_go(real)
+    real.enumerated(Topology((POWERED,), own=(PORT,)))  # the kernel has finished removing the old card
+    await real.look()
     assert real.said(What.DEVICE_REMOVED)

@@ -93,7 +93,7 @@ def test_a_fatal_error_that_the_kernel_recovers_is_a_recovery_from_its_first_dri
     assert error.facts[0][1].status is None
     assert begun.begun == KernelRecovery(PORT, Cause.AER_FATAL, (CARD,))
     assert begun.channels == {CARD: Channel.FROZEN}
-    assert ended.ended == KernelRecovery(PORT, Cause.AER_FATAL, (), {CARD: KEPT})
+    assert ended.ended == KernelRecovery(PORT, Cause.AER_FATAL, (), {CARD: KEPT}, KEPT)
     assert ended.channels == {CARD: Channel.NORMAL}
     assert after.ended is None
     assert story.recoveries == {}
@@ -121,7 +121,7 @@ def test_p6_a_recovery_whose_driver_asks_for_a_reset_begins_with_its_error() -> 
         ]
     )
     assert [one.begun for one in told] == [None, KernelRecovery(PORT, Cause.AER_FATAL, (CARD,)), None, None]
-    assert [one.ended for one in told] == [None, None, KernelRecovery(PORT, Cause.AER_FATAL, (), {CARD: KEPT}), None]
+    assert [one.ended for one in told] == [None, None, KernelRecovery(PORT, Cause.AER_FATAL, (), {CARD: KEPT}, KEPT), None]
     assert story.recoveries == {}
 
 
@@ -167,7 +167,7 @@ def test_a_containment_that_ends_with_the_device_lost_lasts_until_the_kernel_giv
     assert (entered.status, entered.reason, entered.source) == (0x1F05, "err_fatal", CARD)
     assert told[0].begun == KernelRecovery(PORT, Cause.DPC)
     assert told[1].begun is told[2].ended is None
-    assert told[3].ended == KernelRecovery(PORT, Cause.DPC, (), {CARD: Verdict.REMOVED})
+    assert told[3].ended == KernelRecovery(PORT, Cause.DPC, (), {CARD: Verdict.REMOVED}, Verdict.FAILED)
     assert told[3].facts == ()
     assert story.recoveries == {}
 
@@ -205,7 +205,7 @@ def test_what_the_sources_say_beside_it_is_no_event() -> None:
 
 def test_lost_events_and_a_driver_that_hotplug_lost_are_a_reason_to_look() -> None:
     assert of_uevent(Uevent("lost")) == KernelEvent(seen=Seen.MISSED)
-    assert uevent("unbind", PORT, "pci_express") == KernelEvent(seen=Seen.SLOT, at=PORT)
+    assert uevent("unbind", PORT, "pci_express") == KernelEvent(seen=Seen.OWNER, at=PORT)
     assert kmsg(f"pcieport {PORT}: pciehp: Slot(1): Button press: will power off in 5 sec") == KernelEvent(
         seen=Seen.BUTTON, at=PORT, text="pciehp: Slot(1): Button press: will power off in 5 sec"
     )

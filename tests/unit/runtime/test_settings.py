@@ -129,7 +129,7 @@ def test_a_place_for_health_that_is_none_is_refused_with_an_example(health: str)
     ("told", "why"),
     [
         ({"HOLDFAST_HARDWARE": "lunix"}, "one of machine, linux"),
-        ({"HOLDFAST_HARDWARE": "linux", "HOLDFAST_MODE": "watch"}, "one of observe, guard, own"),
+        ({"HOLDFAST_HARDWARE": "linux", "HOLDFAST_MODE": "watch"}, "one of observe, guard, protect, own"),
         ({"HOLDFAST_MODE": "guard"}, "set HOLDFAST_HARDWARE=linux too"),
         ({"HOLDFAST_HARDWARE": "linux", "HOLDFAST_MODE": "own"}, "name their root ports in HOLDFAST_OWN"),
         ({"HOLDFAST_HARDWARE": "linux", "HOLDFAST_MODE": "guard", "HOLDFAST_OWN": "00:08.0"}, "set HOLDFAST_MODE=own"),

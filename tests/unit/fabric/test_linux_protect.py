@@ -1,0 +1,163 @@
+"""The Linux side of mode protect, over a generated /sys and /proc."""
+
+import time
+from pathlib import Path
+
+import pytest
+
+from services.fabric.ledger import enumeration_of, topology_of
+from services.fabric.linux.protect import (
+    Watchdog,
+    host_support,
+    protect_obstacles,
+    sample_activity,
+    unconfigured_functions,
+)
+from shared.pcie import Address, Topology
+from shared.protocol.fabric import KernelActivity
+from shared.runtime.linux import PciFiles, RecoveryThreads
+
+from .fabric_bench import ROOT, UP
+from .linux_tree import AER, PCIEHP, LinuxTree, populate
+
+RECOVERY = "[<0>] msleep+0x2d/0x40\n[<0>] pcie_do_recovery+0x97/0x380\n"
+
+
+@pytest.fixture
+def tree(tmp_path: Path) -> LinuxTree:
+    made = LinuxTree(tmp_path / "root")
+    populate(made)
+    made.offer(ROOT, PCIEHP)
+    thread(made, 2, "kthreadd", wchan="kthreadd", stack="[<0>] kthreadd+0x15c/0x180\n")
+    return made
+
+
+def thread(tree: LinuxTree, pid: int, name: str, *, wchan: str = "0", stack: str = "") -> None:
+    for file, text in (("comm", name), ("wchan", wchan), ("stack", stack)):
+        tree.file(f"proc/{pid}/{file}", text)
+
+
+def topology(tree: LinuxTree) -> Topology:
+    images = {at: (tree.directory(at) / "config").read_bytes() for at in (ROOT, UP)}
+    return topology_of(enumeration_of(images).found)
+
+
+def activity(tree: LinuxTree, *in_reset: Address) -> KernelActivity:
+    return sample_activity(RecoveryThreads(PciFiles(tree.root)), (ROOT,), topology(tree), in_reset)[ROOT]
+
+
+def obstacle(tree: LinuxTree) -> str:
+    files = PciFiles(tree.root)
+    return protect_obstacles(files, RecoveryThreads(files), (ROOT,), topology(tree)).get(ROOT, "")
+
+
+@pytest.mark.parametrize("irq_file", ["msi_irqs/24", "irq"])
+@pytest.mark.parametrize("name", ["irq/24-aerdrv", "irq/24-s-aerdrv", "irq/24-aer"])
+@pytest.mark.parametrize(("wchan", "busy"), [("irq_thread", False), ("msleep", True), ("0", True)])
+def test_the_aer_thread_shows_a_recovery(tree: LinuxTree, irq_file: str, name: str, wchan: str, *, busy: bool) -> None:
+    tree.offer(ROOT, AER)
+    tree.file(f"sys/bus/pci/devices/{ROOT}/{irq_file}", "24\n")
+    thread(tree, 50, name, wchan=wchan)
+    thread(tree, 51, "irq/25-aerdrv", wchan="msleep")  # of another port
+    assert activity(tree) is (KernelActivity.RECOVERING if busy else KernelActivity.IDLE)
+
+
+@pytest.mark.parametrize(
+    ("name", "stack", "expected"),
+    [
+        ("kworker/0:1+events", RECOVERY, KernelActivity.POSSIBLE),
+        ("kworker/0:1+kacpi_notify", "[<0>] edr_handle_event+0x1/0x2\n", KernelActivity.POSSIBLE),
+        ("kworker/0:1+events", "", KernelActivity.POSSIBLE),  # on a CPU, so it cannot be unwound
+        ("kworker/0:1+xfs-conv", "", KernelActivity.IDLE),
+        ("kworker/0:1+events", "[<0>] msleep+0x2d/0x40\n", KernelActivity.IDLE),
+        ("kworker/0:1-events", "", KernelActivity.IDLE),
+    ],
+)
+def test_a_kworker_shows_a_firmware_first_recovery(
+    tree: LinuxTree, name: str, stack: str, expected: KernelActivity
+) -> None:
+    thread(tree, 60, name, stack=stack)
+    assert activity(tree) is expected
+
+
+def test_a_function_reset_counts_as_activity(tree: LinuxTree) -> None:
+    assert activity(tree, UP) is KernelActivity.RECOVERING
+
+
+@pytest.mark.parametrize("file", ["stack", "comm"])
+def test_without_visible_kernel_threads_the_slot_stays_with_the_kernel(tree: LinuxTree, file: str) -> None:
+    assert obstacle(tree) == ""
+    (tree.root / "proc/2" / file).unlink()
+    assert obstacle(tree)
+    assert activity(tree) is KernelActivity.POSSIBLE
+
+
+def test_without_wchan_a_slot_with_native_aer_stays_with_the_kernel(tree: LinuxTree) -> None:
+    tree.offer(ROOT, AER)
+    tree.file(f"sys/bus/pci/devices/{ROOT}/irq", "24\n")
+    assert "thread" in obstacle(tree)
+    thread(tree, 50, "irq/24-aerdrv")
+    tree.file("proc/2/wchan", "0")
+    assert "wchan" in obstacle(tree)
+
+
+def test_a_slot_without_a_pciehp_service_stays_with_its_owner(tree: LinuxTree) -> None:
+    service = tree.directory(ROOT) / f"{ROOT}:{PCIEHP}"
+    (service / "driver").unlink()
+    service.rmdir()
+    assert "native hotplug" in obstacle(tree)
+    tree.file("sys/bus/pci/slots/3/address", "0000:01:00\n")
+    tree.file("sys/bus/pci/slots/3/power", "1\n")
+    assert "acpiphp" in obstacle(tree)
+
+
+@pytest.mark.parametrize(
+    ("config", "waits"),
+    [("\nCONFIG_PCIE_DPC=y\nCONFIG_PCIE_EDR=y", True), ("\nCONFIG_PCIE_DPC=y\n", False), (None, None)],
+)
+def test_whether_pciehp_waits_follows_the_kernel_config(
+    tree: LinuxTree, config: str | None, waits: bool | None
+) -> None:
+    tree.file("proc/sys/kernel/osrelease", "6.1.0-50-amd64\n")
+    if config is not None:
+        tree.file("boot/config-6.1.0-50-amd64", config)
+    files = PciFiles(tree.root)
+    assert host_support(files, RecoveryThreads(files), topology(tree)).pciehp_waits_for_dpc is waits
+
+
+@pytest.mark.parametrize(("bar", "lost"), [(0x4, True), (0xFE00_0004, False), (0x38_0000_0004, False)])
+def test_a_card_that_lost_its_bars_is_found(tree: LinuxTree, bar: int, *, lost: bool) -> None:
+    tree.file(f"sys/bus/pci/devices/{UP}/resource", "0x00000000fe000000 0x00000000fe003fff 0x0000000000140204\n")
+    with (tree.directory(UP) / "config").open("r+b") as config:
+        config.seek(0x10)
+        config.write(bar.to_bytes(8, "little"))
+    assert unconfigured_functions(PciFiles(tree.root), ROOT) == ((UP,) if lost else ())
+
+
+def test_the_watchdog_binds_pciehp_after_its_deadline_but_not_during_a_recovery(
+    tree: LinuxTree, tmp_path: Path
+) -> None:
+    (tree.directory(ROOT) / f"{ROOT}:{PCIEHP}/driver").unlink()
+    bind = tree.root / "sys/bus/pci_express/drivers/pciehp/bind"
+    thread(tree, 60, "kworker/0:1+events", stack=RECOVERY)
+    watchdog = Watchdog(tmp_path, tree.root)
+    watchdog.arm((ROOT,), 0.0)
+    time.sleep(2)
+    assert bind.read_text() == ""
+
+    thread(tree, 60, "kworker/0:1-events")
+    assert watchdog._process is not None
+    assert watchdog._process.wait(60) == 0
+    assert bind.read_text() == f"{ROOT}:{PCIEHP}"
+
+
+def test_a_disarmed_watchdog_exits_without_binding(tree: LinuxTree, tmp_path: Path) -> None:
+    (tree.directory(ROOT) / f"{ROOT}:{PCIEHP}/driver").unlink()
+    watchdog, successor = Watchdog(tmp_path, tree.root), Watchdog(tmp_path, tree.root)
+    watchdog.arm((ROOT,), 600.0)
+    successor.arm((ROOT,), 600.0)
+    successor.arm((), 600.0)
+    assert successor._process is None
+    assert watchdog._process is not None
+    assert watchdog._process.wait(60) == 0
+    assert (tree.root / "sys/bus/pci_express/drivers/pciehp/bind").read_text() == ""

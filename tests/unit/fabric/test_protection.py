@@ -1,0 +1,193 @@
+"""Mode protect in the fabric: which slots are taken from pciehp, when they return, and what a kernel recovery blocks."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from services.fabric.hardware import FunctionsChanged
+from shared.pcie import Address
+from shared.protocol import Reason
+from shared.protocol.fabric import (
+    AskTopology,
+    Close,
+    HotplugHeartbeat,
+    KernelActivity,
+    Lease,
+    Look,
+    Mode,
+    Opened,
+    PortService,
+    Rank,
+    Reach,
+    Role,
+)
+from shared.protocol.requests import Cause
+from shared.recovery import command_read
+from shared.runtime import cancel_and_wait
+
+from .fabric_asking import opened, reason, request
+from .fabric_bench import CARD, DOWN, NESTED, OTHER, ROOT, UP, Rig, shared
+
+pytestmark = pytest.mark.virtual_time
+SLOTS = {ROOT, DOWN, OTHER}
+TIMEOUT_S = 12  # allowed_s and grace_s, and one more renewal
+
+
+class Host:
+    """A fabric in mode protect, with a switch below the first slot."""
+
+    def __init__(self, path: Path) -> None:
+        self.bench, self.kernel = shared(Mode.PROTECT)
+        self.rig = Rig(path, self.bench)
+
+    async def run(self, seconds: int, *, hotplug: bool = True) -> None:
+        fabric = self.rig.fabric
+        running = asyncio.create_task(fabric.owner.run(fabric.enumerated))
+        for _ in range(seconds):
+            if hotplug:
+                await self.rig.ask(HotplugHeartbeat(), Role.HOTPLUG)
+            await asyncio.sleep(1)
+        await cancel_and_wait(running)
+
+    def with_pciehp(self) -> set[Address]:
+        return {slot for slot, services in self.kernel.bound.items() if PortService.HOTPLUG in services}
+
+    async def kernel_lease(self, port: Address) -> Lease:
+        reply = await self.rig.ask(request(port, Rank.RECOVERY, Reach.NOTHING, holder="kernel"), Role.KERNEL)
+        assert isinstance(reply, Opened), reply
+        return reply.lease
+
+
+@pytest.fixture
+async def host(tmp_path: Path) -> AsyncIterator[Host]:
+    made = Host(tmp_path / "ledger")
+    await made.rig.start()
+    yield made
+    made.rig.ledger.close()
+
+
+async def test_only_pciehp_is_unbound_and_only_once_hotplug_runs(host: Host) -> None:
+    await host.run(3, hotplug=False)
+    assert host.with_pciehp() == SLOTS
+
+    await host.run(2)
+    assert host.kernel.bound == dict.fromkeys(SLOTS, PortService.AER | PortService.BANDWIDTH)
+    assert (await host.rig.ask(AskTopology())).topology.own == (ROOT, OTHER)
+    assert host.kernel.watchdog[0] == SLOTS
+
+
+async def test_a_slot_with_an_obstacle_and_those_above_it_stay_with_the_kernel(host: Host) -> None:
+    host.kernel.obstacles = {DOWN: "vfio/9 is open"}
+    await host.run(2)
+
+    assert host.with_pciehp() == {ROOT, DOWN}
+    reasons = {port.port: port.protect for port in (await host.rig.ask(AskTopology(support=True))).support.ports}
+    assert reasons[OTHER] == ""
+    assert reasons[DOWN] == "vfio/9 is open"
+    assert str(DOWN) in reasons[ROOT]
+
+
+async def test_under_lockdown_every_slot_stays_with_the_kernel(host: Host) -> None:
+    host.bench.locked_down = True
+    await host.rig.restart()
+    await host.run(2)
+    assert host.with_pciehp() == SLOTS
+
+
+async def test_hotplug_gets_no_slot_that_pciehp_has_not_released(host: Host) -> None:
+    host.kernel.holds_on = True
+    await host.run(2)
+    assert (await host.rig.ask(AskTopology())).topology.own == ()
+
+
+@pytest.mark.parametrize("activity", [KernelActivity.RECOVERING, KernelActivity.POSSIBLE])
+async def test_slots_return_to_pciehp_without_hotplug_but_not_during_a_recovery(
+    host: Host, activity: KernelActivity
+) -> None:
+    await host.run(2)
+    host.kernel.recovering = {OTHER: activity}
+    await host.run(TIMEOUT_S, hotplug=False)
+    assert host.with_pciehp() == {ROOT, DOWN}
+
+    host.kernel.recovering = {}
+    await host.run(2, hotplug=False)
+    assert host.with_pciehp() == SLOTS
+    assert not host.kernel.watchdog[0]
+
+
+async def test_a_restarted_fabric_keeps_the_slots(host: Host) -> None:
+    await host.run(2)
+    await host.rig.restart()
+    assert not host.with_pciehp()
+    assert (await host.rig.ask(AskTopology())).topology.own == (ROOT, OTHER)
+
+
+async def test_a_fabric_that_stops_during_a_recovery_leaves_the_slot_to_the_watchdog(host: Host) -> None:
+    await host.run(2)
+    host.kernel.recovering = {OTHER: KernelActivity.RECOVERING}
+    await host.rig.fabric.owner.leave()
+
+    assert host.with_pciehp() == {ROOT, DOWN}
+    assert host.kernel.watchdog == (frozenset({OTHER}), 0.0)
+
+
+async def test_p1_the_watchdog_does_not_cover_a_held_slot(host: Host) -> None:
+    await host.run(2)
+    lease = await opened(host.rig, OTHER, Rank.HOLD)
+    assert host.kernel.watchdog[0] == {ROOT, DOWN}
+
+    await host.rig.ask(Close(token=lease.token))
+    await host.run(2)
+    assert host.kernel.watchdog[0] == SLOTS
+    assert not host.with_pciehp()
+
+
+async def test_p6_a_hold_waits_for_a_recovery_that_no_lease_shows(host: Host) -> None:
+    await host.run(2)
+    host.kernel.recovering = {OTHER: KernelActivity.RECOVERING}
+    assert reason(await host.rig.ask(request(OTHER, Rank.HOLD))) is Reason.HELD
+
+
+async def test_p3_a_recovery_that_begins_between_two_reads_is_reported(host: Host) -> None:
+    await host.run(2)
+    host.bench.after_read = lambda *_: host.kernel.recovering.update({DOWN: KernelActivity.RECOVERING})
+    reply = await host.rig.ask(Look(port=DOWN, operations=(command_read(CARD),)))
+    assert reply.concerning.kernel_activity is KernelActivity.RECOVERING
+
+
+async def test_p3_a_function_that_is_silent_during_a_recovery_stays_in_the_topology(host: Host) -> None:
+    await host.run(2)
+    host.bench.take_down(DOWN, CARD, NESTED)
+    host.bench.enumerate = lambda: asyncio.sleep(0, tuple(host.bench.spaces))  # type: ignore[method-assign]
+    await host.rig.fabric.receive(FunctionsChanged(frozenset({UP})))
+    assert (await host.rig.ask(AskTopology())).topology.find(CARD) is not None
+
+
+async def test_p8_a_slot_operation_does_not_wait_for_the_kernels_lease(host: Host) -> None:
+    await host.run(2)
+    await host.kernel_lease(OTHER)
+    await opened(host.rig, OTHER, Rank.SLOT_OPERATION)
+
+
+async def test_a_second_stage_replaces_the_kernels_lease_and_saves_no_registers(host: Host) -> None:
+    await host.run(2)
+    failed = await host.kernel_lease(DOWN)
+    lease = await opened(host.rig, DOWN, cause=Cause.SECOND_STAGE, takes_over=failed.id)
+
+    assert [holding.lease.id for holding in host.rig.ledger.book.leases] == [lease.id]
+    assert {saved.address: saved.registers for saved in lease.functions} == {DOWN: (), CARD: (), NESTED: ()}
+
+
+async def test_a_late_request_for_a_second_stage_is_refused(host: Host) -> None:
+    await host.run(2)
+    failed = await host.kernel_lease(DOWN)
+    await host.rig.ask(Close(token=failed.token), Role.KERNEL)
+    late = request(DOWN, cause=Cause.SECOND_STAGE, takes_over=failed.id)
+    assert reason(await host.rig.ask(late)) is Reason.UNKNOWN_LEASE
+
+
+async def test_no_second_stage_where_pciehp_drives_the_slot(host: Host) -> None:
+    failed = await host.kernel_lease(DOWN)
+    assert reason(await host.rig.ask(request(DOWN, cause=Cause.SECOND_STAGE, takes_over=failed.id))) is Reason.POLICY

@@ -1,0 +1,105 @@
+"""A slot in mode protect: hotplug defers to the kernel's recoveries, except for a card that is certainly gone."""
+
+import asyncio
+
+import msgspec
+import pytest
+
+from services.hotplug.decisions._kernel_recovery import RECOVERY_TABLE
+from shared.pcie import Topology
+from shared.pcie import registers as r
+from shared.protocol.fabric import KernelActivity, Verb
+from shared.protocol.facts import What
+from tests.unit.hotplug.hotplug_bench import CARD, ENDPOINT, LINK_CHANGED, PORT, PRESENT, ROOT, WHO, Lab
+
+pytestmark = pytest.mark.virtual_time
+BUSY = [KernelActivity.RECOVERING, KernelActivity.POSSIBLE]
+
+
+@pytest.fixture
+async def slot(lab: Lab) -> Lab:
+    await lab.occupied()
+    lab.enumerated(Topology((ROOT, ENDPOINT), own=(PORT,), kernel_recovers=True))
+    lab.bench.activity = KernelActivity.IDLE
+    await lab.look()
+    return lab
+
+
+async def is_removed_within(slot: Lab, seconds: float) -> bool:
+    for _ in range(round(seconds / 0.2) + 1):
+        await slot.look()
+        await asyncio.sleep(0.2)
+    return bool(slot.said(What.DEVICE_REMOVED))
+
+
+def contain(slot: Lab, activity: KernelActivity, *, presence_follows_link: bool) -> None:
+    slot.bench.pull()
+    slot.bench.status |= 0 if presence_follows_link else PRESENT
+    slot.bench.dpc(triggered=True)
+    slot.bench.activity = activity
+
+
+def test_exactly_one_row_fits_each_input() -> None:
+    assert {len(RECOVERY_TABLE.fitting(conditions)) for conditions in RECOVERY_TABLE.inputs()} == {1}
+
+
+@pytest.mark.parametrize("activity", BUSY)
+@pytest.mark.parametrize("in_band", [False, True])
+async def test_p3_a_card_is_kept_through_a_long_recovery(slot: Lab, activity: KernelActivity, *, in_band: bool) -> None:
+    contain(slot, activity, presence_follows_link=in_band)
+    assert not await is_removed_within(slot, 60)
+
+    slot.bench.dpc(triggered=False)
+    assert not await is_removed_within(slot, 0.4), "the link is training"
+    slot.bench.seat(command=0)
+    assert not await is_removed_within(slot, 30), "the driver has not restored config space yet"
+
+    slot.bench.registers[CARD, r.BAR[0].offset] = 0x9000_0000
+    slot.bench.activity = KernelActivity.IDLE
+    assert not await is_removed_within(slot, 2)
+    assert not slot.bench.status & LINK_CHANGED
+
+
+@pytest.mark.parametrize("activity", BUSY)
+async def test_p8_a_card_pulled_during_containment_is_removed_at_once(slot: Lab, activity: KernelActivity) -> None:
+    contain(slot, activity, presence_follows_link=False)
+    assert not await is_removed_within(slot, 1)
+    slot.bench.pull()
+    assert await is_removed_within(slot, 0)
+
+
+async def test_p8_with_in_band_presence_a_card_is_removed_once_its_link_stays_down(slot: Lab) -> None:
+    contain(slot, KernelActivity.RECOVERING, presence_follows_link=True)
+    slot.bench.dpc(triggered=False)
+    assert await is_removed_within(slot, 1.2)
+
+
+async def test_a_containment_that_the_kernel_never_recovers_ends_in_a_removal(slot: Lab) -> None:
+    contain(slot, KernelActivity.IDLE, presence_follows_link=True)
+    assert not await is_removed_within(slot, 3)
+    assert await is_removed_within(slot, 2)
+
+
+@pytest.mark.parametrize("device", [WHO.device, 0x1234])
+async def test_p4_a_card_that_was_reset_or_swapped_is_enumerated_again_once(slot: Lab, device: int) -> None:
+    slot.bench.seat(msgspec.structs.replace(WHO, device=device), command=0)
+    slot.bench.status |= LINK_CHANGED
+    latched_at_removal = []
+    slot.bench.on_execute = lambda op: latched_at_removal.append(slot.bench.status) if op.verb is Verb.FORGET else None
+    for _ in range(3):
+        if await is_removed_within(slot, 0):
+            break
+
+    assert len(slot.said(What.DEVICE_REMOVED)) == 1
+    assert latched_at_removal[0] & LINK_CHANGED, "a successor must still find the change"
+
+
+async def test_a_device_removed_through_sysfs_is_not_brought_back(slot: Lab) -> None:
+    slot.enumerated(Topology((ROOT,), own=(PORT,), kernel_recovers=True))
+    leases = len(slot.bench.opened)
+    assert await is_removed_within(slot, 2)
+    assert len(slot.bench.opened) == leases
+
+    slot.enumerated(Topology((ROOT, ENDPOINT), own=(PORT,), kernel_recovers=True))
+    await slot.look()
+    assert slot.device().present

@@ -224,7 +224,9 @@ async def _lease(
     saved = await save(book, slots, inherited, firmware_owned=firmware_owned, unexplained=asked.unexplained)
     masked = frozenset(slot.port for slot in saved)
     functions, links = await both(_functions(book, domain, legacy, masked=masked), _links(book, domain, legacy.links))
-    if asked.cause == Cause.SECOND_STAGE:  # the kernel configures these functions; a restore after a crash would overwrite its values
+    if (
+        asked.cause == Cause.SECOND_STAGE
+    ):  # the kernel configures these functions; a restore after a crash would overwrite its values
         functions = tuple(msgspec.structs.replace(saved, registers=()) for saved in functions)
     lease = Lease(
         id=asked.id,

@@ -121,7 +121,12 @@ def test_p6_a_recovery_whose_driver_asks_for_a_reset_begins_with_its_error() -> 
         ]
     )
     assert [one.begun for one in told] == [None, KernelRecovery(PORT, Cause.AER_FATAL, (CARD,)), None, None]
-    assert [one.ended for one in told] == [None, None, KernelRecovery(PORT, Cause.AER_FATAL, (), {CARD: KEPT}, KEPT), None]
+    assert [one.ended for one in told] == [
+        None,
+        None,
+        KernelRecovery(PORT, Cause.AER_FATAL, (), {CARD: KEPT}, KEPT),
+        None,
+    ]
     assert story.recoveries == {}
 
 

@@ -18,9 +18,12 @@ COMMANDS: Final = tuple(
     for verb in ("open", "beat", "owe", "revoke", "adopt", "close", "reset", "roll")
 )
 SLOT_COMMANDS: Final = tuple(
-    f"pcie.lab.fabric.hotplug.{verb}" for verb in ("open", "execute", "beat", "adopt", "close")
+    f"pcie.lab.fabric.hotplug.{verb}" for verb in ("open", "execute", "heartbeat", "beat", "adopt", "close")
 )
-KERNEL_COMMANDS: Final = tuple(f"pcie.lab.fabric.kernel.{verb}" for verb in ("open", "beat", "adopt", "close"))
+KERNEL_COMMANDS: Final = (
+    *(f"pcie.lab.fabric.kernel.{verb}" for verb in ("open", "beat", "adopt", "close")),
+    "pcie.lab.second_stage",
+)
 ACKNOWLEDGE: Final = "pcie.lab.fabric.aer.acknowledge"
 RECOVER: Final = "pcie.lab.recover"
 DRIVER: Final = f"pcie.lab.{PORT}.driver"
@@ -125,7 +128,12 @@ ANSWERS: Final[dict[User, set[User]]] = {
     User.HOTPLUG: set(),
     User.AER: set(),
     User.DPC: set(),
-    User.COORDINATOR: {User.AER, User.DPC, User.HOTPLUG},  # hotplug: a quarantine is lifted by another card
+    User.COORDINATOR: {
+        User.AER,
+        User.DPC,
+        User.HOTPLUG,
+        User.KERNEL,
+    },  # hotplug: a quarantine is lifted by another card
     User.OPERATOR: set(),
     User.VIEWER: set(),
 }

@@ -105,7 +105,7 @@ async def test_a_replay_ends_well_with_one_json_document_as_design_8_has_it(repl
     assert "Traceback" not in ran.err
     result = ran.result
     open_ended = {"variants"} if name == OPEN_ENDED else set()
-    assert result.keys() == {"log", "devices", "facts", "leases"} | open_ended
+    assert result.keys() == {"log", "devices", "real_host", "facts", "leases"} | open_ended
     assert result["log"] == str(ran.log)
     variant = {"variant"} if name == OPEN_ENDED else set()
     for device in result["devices"]:

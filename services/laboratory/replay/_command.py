@@ -104,7 +104,8 @@ def _tell(log: KernelLog, *, as_json: bool) -> None:
     """Tell the story of a log of which nothing can be run again."""
     found = diagnose(log)
     if as_json:
-        print_json({"log": log.name, "devices": [], "facts": [], "leases": [], "why": _NOTHING, "diagnosis": found})
+        nothing: dict[str, list[object]] = {"devices": [], "real_host": [], "facts": [], "leases": []}
+        print_json({"log": log.name, **nothing, "why": _NOTHING, "diagnosis": found})
         return
     print_line((f"{log.name} is told, not run again: {_NOTHING}", "bold"))
     print_line()
@@ -133,6 +134,7 @@ def _run_one(plan: ReplayPlan, wanted: _Wanted) -> Replayed:
         if not wanted.brief:
             _show_premises(result)
         _show_devices(result)
+        _show_real_host(result)
     return result
 
 
@@ -168,6 +170,16 @@ def _show_devices(result: Replayed) -> None:
     ]
     print_line()
     print_table(("DEVICE", "THAT KERNEL", "HOLDFAST", "WHY"), rows, title=f"What became of the devices{condition}")
+
+
+def _show_real_host(result: Replayed) -> None:
+    functions_by_why: dict[str, list[str]] = {}
+    for device in result.real_host:
+        functions_by_why.setdefault(device.why, []).append(str(device.function))
+    print_line()
+    print_line(("This was a simulation. On a real host:", "bold"))
+    for why, functions in functions_by_why.items():
+        print_line(f"  {', '.join(functions)}: {why}")
 
 
 def _fate(fate: Fate) -> Text:

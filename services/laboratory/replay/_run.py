@@ -17,6 +17,7 @@ from shared.protocol.records import Verdict
 from ._kernel_fate import kernel_fate
 from ._plan import ReplayPlan
 from ._premises import Premise
+from ._real_host import RealHostResult, on_real_host
 from ._steps import Ending
 
 _POLL_S: Final = 0.1
@@ -46,6 +47,11 @@ class Replayed(msgspec.Struct, frozen=True):
     facts: tuple[Fact, ...]  # from the first injection on
     variant: Ending | None = None
 
+    @property
+    def real_host(self) -> tuple[RealHostResult, ...]:
+        """Which modes would give each device's result on a real host."""
+        return on_real_host({device.function: device.holdfast for device in self.devices}, self.facts)
+
     def as_json(self) -> dict[str, Any]:
         """Return it as docs/diagnosis.md describes it."""
         return {
@@ -54,6 +60,7 @@ class Replayed(msgspec.Struct, frozen=True):
                 {"function": str(fate.function), "kernel": fate.kernel, "holdfast": fate.holdfast, "why": fate.why}
                 for fate in self.devices
             ],
+            "real_host": to_builtins(self.real_host),
             "facts": to_builtins(self.premises),
             "leases": [
                 {
@@ -72,11 +79,11 @@ def as_document(replays: tuple[Replayed, ...]) -> dict[str, Any]:
     if len(documents) == 1:
         return documents[0]
     merged: dict[str, Any] = {"log": replays[0].log, "variants": [replay.variant for replay in replays]}
-    for part in ("devices", "facts", "leases"):
+    for part in ("devices", "real_host", "facts", "leases"):
         merged[part] = []
         for replay, document in zip(replays, documents, strict=True):
             for row in document[part]:
-                in_all = part != "devices" and all(row in other[part] for other in documents)
+                in_all = part not in {"devices", "real_host"} and all(row in other[part] for other in documents)
                 told = row if in_all else {**row, "variant": replay.variant}
                 if told not in merged[part]:
                     merged[part].append(told)

@@ -132,7 +132,7 @@ async def test_p3_a_grown_generation_is_a_lost_device_whatever_the_recovery_says
 async def test_json_has_the_form_of_the_design() -> None:
     document = (await run(Services())).as_json()
 
-    assert list(document) == ["log", "devices", "facts", "leases"]
+    assert list(document) == ["log", "devices", "real_host", "facts", "leases"]
     assert list(document["devices"][0]) == ["function", "kernel", "holdfast", "why"]
     assert list(document["facts"][0]) == ["what", "from", "line"]
     assert {fact["from"] for fact in document["facts"]} == {"log", "inferred", "assumed"}

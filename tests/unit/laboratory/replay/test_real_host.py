@@ -1,0 +1,50 @@
+"""A replay states that it was a simulation, and which modes would give its result on a real host."""
+
+import json
+
+import pytest
+
+from services.laboratory.fleet import Fate
+from services.laboratory.replay import _command as command
+from services.laboratory.replay._real_host import on_real_host
+from shared.pcie import Address
+from shared.protocol.fabric import Mode
+from shared.protocol.facts import RecoveryClosed
+from shared.protocol.records import Verdict
+from tests.unit.console.facts import fact
+
+FIRST, SECOND = Address.parse("0000:01:00.0"), Address.parse("0000:01:00.1")
+
+
+def test_demo_names_mode_protect_after_the_device_table(capsys: pytest.CaptureFixture[str]) -> None:
+    command.demo(simulate=True)
+
+    output = " ".join(capsys.readouterr().out.split())
+    _, after_table = output.split("What became of the devices")
+    assert "This was a simulation" in after_table
+    assert "mode protect gives this result" in after_table
+    assert "make demo-guest" in after_table
+
+
+def test_demo_json_names_mode_protect(capsys: pytest.CaptureFixture[str]) -> None:
+    command.demo(as_json=True, simulate=True)
+
+    document = json.loads(capsys.readouterr().out)
+    assert [device["modes"] for device in document["real_host"]] == [["protect"]] * len(document["devices"])
+
+
+@pytest.mark.parametrize(("fate", "modes"), [(Fate.REMOVED, tuple(Mode)), (Fate.QUARANTINED, ())])
+def test_removal_needs_no_mode_and_quarantine_is_simulator_only(fate: Fate, modes: tuple[Mode, ...]) -> None:
+    (result,) = on_real_host({FIRST: fate}, ())
+
+    assert result.modes == modes
+
+
+def test_partial_recovery_is_simulator_only() -> None:
+    verdicts = {str(FIRST): Verdict.KEPT, str(SECOND): Verdict.FAILED}
+    closed = fact(RecoveryClosed, lease="L1", cause="dpc", verdicts=verdicts)
+
+    kept, _ = on_real_host({FIRST: Fate.KEPT, SECOND: Fate.FAILED}, (closed,))
+
+    assert kept.modes == ()
+    assert "only the simulator" in kept.why

@@ -4,6 +4,7 @@ import os
 import signal
 import time
 import zlib
+from enum import StrEnum
 from pathlib import Path
 from shlex import quote
 from typing import Annotated, Final
@@ -33,6 +34,13 @@ _FACTS_SHOWN: Final = 30
 _HOUR_S: Final = 3600.0
 
 
+class SimulatedMode(StrEnum):
+    """The modes that the simulator can run."""
+
+    OWN = "own"
+    PROTECT = "protect"
+
+
 class ExploredSeeds(msgspec.Struct, kw_only=True):
     """What `--json` prints at the end. `digest` is the same for two runs exactly if they were the same to the letter."""
 
@@ -52,6 +60,9 @@ def explore(
     first_seed: Annotated[int, typer.Option("--first-seed", min=0, help="The seed of the first.")] = 0,
     jobs: Annotated[int, typer.Option("--jobs", "-j", min=0, help="Worlds at once; 0: one for each processor.")] = 0,
     no_faults: Annotated[bool, typer.Option("--no-faults", help="Only a workload: nothing is killed or lost.")] = False,
+    mode: Annotated[
+        SimulatedMode, typer.Option(help="own: Holdfast recovers errors. protect: a simulated kernel does.")
+    ] = SimulatedMode.OWN,
     compare: Annotated[
         bool, typer.Option("--compare", help="Compare with what else was proposed, and with what Linux did.")
     ] = False,
@@ -62,6 +73,8 @@ def explore(
     """Look for an order of events in which a promise is broken."""
     if plot is not None and not compare:
         raise UsageError("--plot draws a comparison: add --compare")
+    if compare and mode is SimulatedMode.PROTECT:
+        raise UsageError("--compare runs mode own only: leave out --mode protect")
     if files:
         raise typer.Exit(_again(files))
     jobs = jobs or os.cpu_count() or 1
@@ -72,7 +85,8 @@ def explore(
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: what there is so far is told
     digests: list[tuple[int, int]] = []
     began = time.monotonic()
-    outcomes = explore_seeds(range(first_seed, first_seed + seeds), jobs=jobs, faults=not no_faults)
+    protect = mode is SimulatedMode.PROTECT
+    outcomes = explore_seeds(range(first_seed, first_seed + seeds), jobs=jobs, faults=not no_faults, protect=protect)
     try:
         for outcome in track(outcomes, "worlds", seeds, console=console(stderr=True), transient=True):
             found.seeds += 1
@@ -83,7 +97,7 @@ def explore(
                 found.failures[outcome.plan.seed] = outcome.broken
                 _keep(outcome, keep, as_json=as_json)
     except KeyboardInterrupt:
-        rest = f"--first-seed {first_seed + found.seeds} --seeds {seeds - found.seeds}"
+        rest = f"--first-seed {first_seed + found.seeds} --seeds {seeds - found.seeds}" + " --mode protect" * protect
         tell(f"interrupted; to go on: holdfast explore {rest}")
     found.seconds = round(time.monotonic() - began, 1)
     found.seeds_per_second = round(found.seeds / max(found.seconds, 0.1), 1)

@@ -4,25 +4,33 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+import msgspec
+
 from services.fabric.hardware import (
     FirmwareNotified,
+    FunctionsChanged,
     HardwareReturned,
     HostInfo,
     InterruptRaised,
+    Kernel,
     Listener,
     Span,
     Write,
 )
 from services.machine import Machine
 from shared.pcie import Address
+from shared.protocol.fabric import Mode
 
 from ._loop import SimulatedLoop, SimulatedNode
+from .kernel import SimulatedKernel
+
+_UEVENT_SETTLE_S: Final = 0.1  # as in LinuxHardware
 
 
 class SimulatedHardware:
     """Config access for one life of a fabric. What a killed fabric still does in its last callback reaches nothing."""
 
-    kernel: Final = None
+    kernel: Kernel | None = None
 
     def __init__(
         self,
@@ -79,3 +87,46 @@ class SimulatedHardware:
             return False
         self._context.run(self._machine.firmware.answer, address, status)
         return True
+
+
+class HardwareWithKernel:
+    """The machine as the fabric sees it in mode protect: through the kernel's device list, and without interrupts."""
+
+    def __init__(self, raw: SimulatedHardware, kernel: SimulatedKernel) -> None:
+        self.kernel: Final = kernel
+        self._raw = raw
+
+    async def run(self, tell: Listener) -> None:
+        """Report the functions that the kernel adds or removes, until cancelled."""
+        uevent = asyncio.Event()
+        self.kernel.on_uevent = uevent.set
+        before = dict(self.kernel.devices.known)
+        tell(HardwareReturned())
+        while True:
+            await uevent.wait()
+            await asyncio.sleep(_UEVENT_SETTLE_S)
+            uevent.clear()
+            now = dict(self.kernel.devices.known)
+            if changed := frozenset(address for address in now | before if now.get(address) is not before.get(address)):
+                tell(FunctionsChanged(changed))
+            before = now
+
+    async def enumerate(self) -> tuple[Address, ...]:
+        await asyncio.sleep(0)
+        return tuple(sorted(self.kernel.devices.known))
+
+    async def read(self, *spans: Span) -> tuple[bytes, ...]:
+        """Read config space. A function that the kernel does not know has no sysfs file, and reads as all ones."""
+        found, known = await self._raw.read(*spans), self.kernel.devices.known
+        return tuple(
+            data if span.address in known else b"\xff" * len(data) for span, data in zip(spans, found, strict=True)
+        )
+
+    async def write(self, *writes: Write) -> None:
+        await self._raw.write(*(write for write in writes if write.address in self.kernel.devices.known))
+
+    async def host(self) -> HostInfo:
+        return msgspec.structs.replace(await self._raw.host(), mode=Mode.PROTECT, own=())
+
+    async def answer_firmware(self, address: Address, status: int) -> bool:  # noqa: ARG002 - the kernel answers
+        return False

@@ -18,16 +18,19 @@ from services.fabric.ledger import Ledger
 from services.hotplug._host import host as hotplug
 from services.machine import Machine, MachineEndpoints, parse
 from shared.pcie import Address
+from shared.protocol.requests import Inject
 from shared.runtime import MemoryBus, MemoryServer, Settings
 from shared.runtime.service import Context, HostRunner
 
 from ._disk import SimulatedDisk
-from ._hardware import SimulatedHardware
+from ._hardware import HardwareWithKernel, SimulatedHardware
 from ._loop import SimulatedLoop
 from ._process import SimulatedProcess
+from .kernel import SimulatedKernel
 
 _OWNERS: Final[dict[str, HostRunner]] = {"hotplug": hotplug, "aer": aer, "dpc": dpc, "coordinator": coordinator}
 SERVICES: Final = ("fabric", *_OWNERS)
+_PROTECT_SERVICES: Final = ("fabric", "hotplug", "coordinator")
 
 
 class SimulatedHost:
@@ -53,11 +56,23 @@ class SimulatedHost:
         self._lives = 0
         self._board = loop.node("machine")
         self.machine = loop.within(self._board).run(Machine, parse(topology), "boot 1")
+        self.services: tuple[str, ...] = SERVICES
+        self.kernel: SimulatedKernel | None = None
+
+    def boot_kernel(self) -> SimulatedKernel:
+        """Run the host in mode protect, below a simulated kernel. Must be called before `start`."""
+        self.services = _PROTECT_SERVICES
+        self.kernel = SimulatedKernel(self.machine, self._loop.within(self._board))
+        drivers = self.machine.board.drivers
+        for function, driver in tuple(drivers.bound.items()):
+            # The kernel binds drivers and waits for their callbacks. Hotplug only requests their names, at no delay.
+            drivers.change(function, driver and msgspec.structs.replace(driver, delay_s=0.0))
+        return self.kernel
 
     async def start(self) -> None:
         """Start the machine's side of the bus and all services, and wait until they are ready."""
         await self._loop.create_task(self._on_the_bus(), context=self._loop.within(self._board))
-        for service in SERVICES:
+        for service in self.services:
             self.launch(service)
         for process in tuple(self.processes.values()):
             await process.ready()
@@ -70,6 +85,10 @@ class SimulatedHost:
         process = SimulatedProcess(self._loop, self._server, service, settings, runner)
         self.processes[name or service] = process
         return process
+
+    def inject(self, request: Inject) -> None:
+        """Inject a fault or a hotplug event at once, without NATS. Raises MachineError."""
+        self._loop.within(self._board).run(self.machine.inject, request)
 
     def _written(self, address: Address, offset: int, data: bytes) -> None:
         self.on_write(address, offset, data)
@@ -84,4 +103,5 @@ class SimulatedHost:
 
     async def _fabric(self, context: Context) -> None:
         hardware = SimulatedHardware(self.machine, self._board, self._loop, self._written, self._trip)
-        await fabric(context, hardware, Ledger(self.disk))
+        seen = hardware if self.kernel is None else HardwareWithKernel(hardware, self.kernel)
+        await fabric(context, seen, Ledger(self.disk))

@@ -6,5 +6,6 @@ must come to); `_campaign` runs many.
 
 from . import _plan as happens
 from ._campaign import explore_seeds, in_parallel, shrink
-from ._plan import PlanError, WorldPlan, draw_plan, read_plan, write_plan
-from ._world import WorldOutcome, explore
+from ._plan import PlanError, WorldPlan, draw_plan, draw_protect_plan, read_plan, write_plan
+from ._run import explore
+from ._world import WorldOutcome

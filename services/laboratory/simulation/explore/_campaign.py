@@ -9,8 +9,9 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from ._plan import draw_plan
-from ._world import WorldOutcome, explore
+from ._plan import draw_plan, draw_protect_plan
+from ._run import explore
+from ._world import WorldOutcome
 
 T = TypeVar("T")
 _BATCH: Final = 50  # worlds for each process, of which the results wait for one another
@@ -32,13 +33,15 @@ def in_parallel(work: Callable[[int], T], seeds: Iterable[int], *, jobs: int) ->
             pool.shutdown(wait=False, cancel_futures=True)
 
 
-def explore_seeds(seeds: Iterable[int], *, jobs: int, faults: bool = True) -> Iterator[WorldOutcome]:
+def explore_seeds(
+    seeds: Iterable[int], *, jobs: int, faults: bool = True, protect: bool = False
+) -> Iterator[WorldOutcome]:
     """Run a world for each seed, `jobs` at once; yield what became of each. Facts only where one failed."""
-    return in_parallel(partial(_explore_seed, faults=faults), seeds, jobs=jobs)
+    return in_parallel(partial(_explore_seed, faults=faults, protect=protect), seeds, jobs=jobs)
 
 
-def _explore_seed(seed: int, *, faults: bool) -> WorldOutcome:
-    outcome = explore(draw_plan(seed, faults=faults))
+def _explore_seed(seed: int, *, faults: bool, protect: bool) -> WorldOutcome:
+    outcome = explore((draw_protect_plan if protect else draw_plan)(seed, faults=faults))
     return outcome if outcome.broken else msgspec.structs.replace(outcome, facts=())
 
 

@@ -25,6 +25,7 @@ _WORKS: Final = (1, 5)  # things that are done to the machine, or asked of the s
 _NEAR: Final = 0.8  # of what is done, below one root port
 _FAULTS: Final = (0, 3)
 _FROZEN_MAX_S: Final = 20.0  # longer than a holder may be silent, grace included
+_OUTAGE_S: Final = (25.0, 40.0)  # long enough that the slots must return to pciehp
 _ERRORS: Final = ("MalfTLP", "CmpltTO", "UnsupReq", "BadTLP", "Timeout")
 
 
@@ -90,6 +91,12 @@ class MessageFaults(_Happening, frozen=True, tag="travel"):
 Happening: TypeAlias = MachineChange | OperatorRequest | ServiceFault | BusFault | ClockDrift | MessageFaults
 
 
+class ProtectPlan(msgspec.Struct, frozen=True, kw_only=True):
+    """The host of a run in mode protect."""
+
+    firmware_first: bool = False  # the kernel recovers containments in a kworker (EDR), and receives no AER interrupt
+
+
 class WorldPlan(msgspec.Struct, frozen=True, kw_only=True):
     """One world. `seed` also draws the order in which processes run."""
 
@@ -98,16 +105,27 @@ class WorldPlan(msgspec.Struct, frozen=True, kw_only=True):
     machine: tuple[Table, ...]  # the tables of a topology file
     happenings: tuple[Happening, ...]
     polls: bool = True  # services read their registers now and then; without it, events must be enough (P9)
+    protect: ProtectPlan | msgspec.UnsetType = msgspec.UNSET  # if set, a simulated kernel recovers errors
 
 
 def draw_plan(seed: int, *, faults: bool = True) -> WorldPlan:
     """Draw a world from a seed. Where nothing is lost and no card is slow, no service polls: that would mend its errors."""
     machine = draw_machine(_stream(seed, "machine"))
-    work = _Workload(_stream(seed, "work"), machine).draw()
+    work = _Workload(_stream(seed, "work"), machine).draw(_KINDS)
     struck = tuple(_faults(_stream(seed, "faults"))) if faults else ()
     slow = any(table.get("ready_s") == SLOW_S for table in machine)
     happenings = sorted((*work, *struck), key=lambda happening: happening.at)
     return WorldPlan(seed=seed, machine=machine, happenings=tuple(happenings), polls=bool(struck) or slow)
+
+
+def draw_protect_plan(seed: int, *, faults: bool = True) -> WorldPlan:
+    """Draw a run in mode protect: the machine of `draw_plan`, with errors and hotplug events but no operator requests."""
+    machine = draw_machine(_stream(seed, "machine"))
+    work = _Workload(_stream(seed, "protect work"), machine).draw(_PROTECT_KINDS)
+    struck = tuple(_protect_faults(_stream(seed, "protect faults"))) if faults else ()
+    happenings = sorted((*work, *struck), key=lambda happening: happening.at)
+    protect = ProtectPlan(firmware_first=chance(_stream(seed, "firmware"), 0.3))
+    return WorldPlan(seed=seed, machine=machine, happenings=tuple(happenings), protect=protect)
 
 
 class PlanError(ValueError):
@@ -150,12 +168,12 @@ class _Workload:
             table for table in machine if first <= table.get("bus", (Address.parse(table["address"]).bus,))[0] <= last
         ]
 
-    def draw(self) -> Iterator[Happening]:
+    def draw(self, kinds: "_Kinds") -> Iterator[Happening]:
         """Yield everything, in no order."""
         dice, at = self._dice, 0.0
         for _ in range(dice.randint(*_WORKS)):
             at = min(at + dice.choice((0.0, 0.01, 0.1, 0.3, 1.0, 3.0)) * dice.random(), BUSY_S)
-            work, fits = dice.choice(_KINDS)
+            work, fits = dice.choice(kinds)
             among = self._near if chance(dice, _NEAR) else self._machine
             if targets := [Address.parse(table["address"]) for table in among if fits(table)]:
                 yield from work(self, dice.choice(targets), at)
@@ -199,6 +217,12 @@ class _Workload:
         change = self.swap if chance(self._dice, 0.6) else self.pull
         yield from change(slot, at + self._dice.choice((0.005, 0.05, 0.3, 1.0)) * self._dice.random())
 
+    def change_in_containment(self, slot: Address, at: float) -> Iterator[Happening]:
+        """Pull or swap a card while the kernel recovers its port."""
+        yield from self.contain(slot, at)
+        change = self.swap if chance(self._dice, 0.5) else self.pull
+        yield from change(slot, at + self._dice.choice((0.005, 0.3, 1.0, 6.0)) * self._dice.random())
+
     def reset_below(self, port: Address, at: float) -> Iterator[Happening]:
         bus, _ = buses_below(port, self._machine)
         yield from self.reset(Address(port.domain, bus, 0, 0), at)
@@ -233,8 +257,9 @@ def _contains(table: Table) -> bool:
 
 
 _Work: TypeAlias = Callable[[_Workload, Address, float], Iterator[Happening]]
+_Kinds: TypeAlias = tuple[tuple[_Work, Callable[[Table], bool]], ...]
 # Those that stand twice happen twice as often.
-_KINDS: Final[tuple[tuple[_Work, Callable[[Table], bool]], ...]] = (
+_KINDS: Final[_Kinds] = (
     (_Workload.contain, _contains),
     (_Workload.contain, _contains),
     (_Workload.err, lambda table: table["kind"] == "endpoint"),
@@ -247,6 +272,16 @@ _KINDS: Final[tuple[tuple[_Work, Callable[[Table], bool]], ...]] = (
     (_Workload.change_in_reset, lambda table: _has_slot(table) and _contains(table)),
     (_Workload.switch, lambda table: bool(table.get("slot", {}).get("power_controller"))),
     (_Workload.press, lambda table: bool(table.get("slot", {}).get("button"))),
+)
+_PROTECT_KINDS: Final[_Kinds] = (
+    (_Workload.contain, _contains),
+    (_Workload.contain, _contains),
+    (_Workload.err, lambda table: table["kind"] == "endpoint"),
+    (_Workload.err, lambda table: table["kind"] == "endpoint"),
+    (_Workload.flap, _has_slot),
+    (_Workload.pull, _has_slot),
+    (_Workload.swap, _has_slot),
+    (_Workload.change_in_containment, lambda table: _has_slot(table) and _contains(table)),
 )
 
 # Between what is written down and the act that follows, or the act and what is written down next.
@@ -296,3 +331,13 @@ def _faults(dice: random.Random) -> Iterator[Happening]:
                 yield MessageFaults(
                     at=at, lost=per_mille[0], repeated=per_mille[1], late=per_mille[2], late_s=dice.uniform(0.0, 5.0)
                 )
+
+
+def _protect_faults(dice: random.Random) -> Iterator[Happening]:
+    """Yield the usual faults of the services that run in mode protect, and sometimes a long outage."""
+    for fault in _faults(dice):
+        if not isinstance(fault, ServiceFault | ClockDrift) or fault.service not in {"aer", "dpc"}:
+            yield fault
+    if chance(dice, 0.3):
+        service, at = dice.choice(("fabric", "hotplug")), dice.random() ** 2 * BUSY_S
+        yield ServiceFault(at=at, service=service, frozen=chance(dice, 0.5), for_s=dice.uniform(*_OUTAGE_S))

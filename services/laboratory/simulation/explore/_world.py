@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 import tomli_w
 
-from services.laboratory.simulation import SERVICES, SimulatedHost, SimulatedLoop, Stuck, promises, simulate
+from services.laboratory.simulation import SimulatedHost, SimulatedLoop, promises
 from services.laboratory.simulation.promises import WorldState
 from shared.pcie import Address, Function, Topology, timing
 from shared.protocol import decode, fabric, subjects
@@ -51,35 +51,6 @@ class WorldOutcome(msgspec.Struct, frozen=True, kw_only=True):
     digest: int
 
 
-def explore(plan: WorldPlan) -> WorldOutcome:
-    """Run one world to its end, and check every promise."""
-    crashes: list[str] = []
-    worlds: list[World] = []
-
-    async def run(loop: SimulatedLoop) -> list[str]:
-        worlds.append(world := World(loop, plan))
-        return await world.run()
-
-    try:
-        broken = simulate(run, seed=plan.seed, on_line=lambda name, line: crashes.append(f"{name}: {line}"))
-    except Stuck as stuck:
-        broken = [str(stuck)]
-    (world,) = worlds
-    return WorldOutcome(
-        plan=plan,
-        broken=(*broken, *(line for line in crashes if "crashed" in line)),
-        facts=tuple(world.facts()),
-        injected=tuple(world.injected),
-        functions=world.functions,
-        before=world.before,
-        after=world.after,
-        resets=world.watch.resets if world.watch else 0,
-        steps=world.loop.steps,
-        seconds=world.loop.now,
-        digest=world.loop.digest,
-    )
-
-
 class World:
     def __init__(self, loop: SimulatedLoop, plan: WorldPlan) -> None:
         self.loop = loop
@@ -96,13 +67,19 @@ class World:
             hosts=(_HOST,), storm_recoveries=1000, reconcile_s=timing.RECONCILE_INTERVAL_S if plan.polls else _NEVER_S
         )
         dice = random.Random(f"{plan.seed} disk")  # noqa: S311
-        topology = tomli_w.dumps({"function": list(plan.machine)})
+        firmware_first = isinstance(plan.protect, happens.ProtectPlan) and plan.protect.firmware_first
+        topology = tomli_w.dumps({"firmware_first": firmware_first, "function": list(plan.machine)})
         self._host = SimulatedHost(loop, topology, self._server, settings, dice)
         self._operator = Operator(MemoryBus(self._server), _HOST)
         self._aimed: list[tuple[ServiceFault, list[int]]] = []
         self._lasting: list[str] = []  # leases that no one ended
         self._swapped: list[tuple[datetime, Address]] = []  # functions that became another card's
         self._forgotten: dict[str, bytes] = {}  # facts that a server lost with its disk, though they happened
+
+    @property
+    def resets(self) -> int:
+        """How many resets were started."""
+        return self.watch.resets if self.watch else 0
 
     async def run(self) -> list[str]:
         """Let everything happen; return what was broken."""
@@ -111,17 +88,11 @@ class World:
         if isinstance(before, str):
             return [f"progress: not ready after {_PROGRESS_MAX_S:g} s: {before}"]
         self.before = before
-        question = subjects.fabric(_HOST, "topology"), fabric.AskTopology(), fabric.AskTopologyReply
-        topology: Topology = (await self._operator.request(*question)).topology
+        topology = await self._topology()
         self.functions = topology.functions
         self.watch = promises.RegisterWatch(topology, self._host.machine.read)
         self._host.on_write = self.watch
-        with witnessed(self._reached):
-            async with asyncio.TaskGroup() as group:
-                for happening in self._plan.happenings:
-                    group.create_task(self._happen(happening))
-                group.create_task(asyncio.sleep(happens.BUSY_S))
-        await self._heal()
+        await self._run_happenings()
         after = await self._rest(before)
         if isinstance(after, str):
             return [*self.watch.broken, f"progress: after {_PROGRESS_MAX_S:g} s without a fault: {after}"]
@@ -147,6 +118,15 @@ class World:
         return {fact.identity: fact.data for fact in self._server.facts}
 
     # --- What happens ---
+
+    async def _run_happenings(self) -> None:
+        """Run the workload and the faults, then end every fault."""
+        with witnessed(self._reached):
+            async with asyncio.TaskGroup() as group:
+                for happening in self._plan.happenings:
+                    group.create_task(self._happen(happening))
+                group.create_task(asyncio.sleep(happens.BUSY_S))
+        await self._heal()
 
     async def _happen(self, happening: happens.Happening) -> None:
         await asyncio.sleep(happening.at)
@@ -244,7 +224,7 @@ class World:
         self._aimed.clear()
         await self._operator.ended()
         self._message_faults = happens.MessageFaults(at=0.0)
-        for service in SERVICES:
+        for service in self._host.services:
             process = self._host.processes[service]
             process.signal(signal.SIGCONT)
             if service == "coordinator" and process.exit_code is not None:
@@ -304,6 +284,12 @@ class World:
         for function in topology:
             if not touched & {above.address for above in topology.ancestors(function.address)}:
                 yield function.address
+
+    async def _topology(self) -> Topology:
+        """Return the fabric's topology; an empty one if it does not reply."""
+        question = subjects.fabric(_HOST, "topology"), fabric.AskTopology(), fabric.AskTopologyReply
+        reply = await self._operator.request(*question)
+        return reply.topology if isinstance(reply, fabric.Enumerated) else Topology()
 
     async def _leases(self) -> fabric.LeaseList | None:
         found = await self._operator.request(subjects.fabric(_HOST, "leases"), fabric.Leases(), fabric.LeasesReply)

@@ -7,6 +7,7 @@ promise; nothing if it was kept.
 
 from ._end import WorldState, broken_at_the_end, function_state, pending, slot_enables
 from ._endings import broken_endings, needless_recoveries, repeated_registrations
+from ._protect import SlotMonitor, disagreements, needless_removals
 from ._registers import RegisterWatch
 from ._story import (
     broken_in_story,

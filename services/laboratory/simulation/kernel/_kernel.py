@@ -1,0 +1,221 @@
+"""The simulated kernel behind the fabric's `Kernel` protocol. It stands in for `LinuxKernel` and for the watchdog."""
+
+import asyncio
+import contextvars
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
+from functools import partial
+from math import inf
+from typing import Any, Final
+
+from services.machine import Machine
+from shared.pcie import Address, Topology
+from shared.pcie import registers as r
+from shared.protocol.fabric import Delay, HostSupport, KernelActivity, PortService, Use
+from shared.runtime import timeouts
+
+from ._devices import DeviceList, KernelDevice, wait_until
+from ._pciehp import Pciehp
+from ._recovery import ErrorRecovery
+
+_RESCAN_WAIT_S: Final = 0.1  # as in LinuxKernel
+_WATCHDOG_POLL_S: Final = 0.5
+_WATCHDOG_IDLE_SAMPLES: Final = 2
+_SOURCE_SHIFT: Final = 16  # of the ERR_FATAL/NONFATAL source in Error Source Identification
+
+
+class SimulatedKernel:
+    """One host's kernel. Its threads run in `context`, so they go on while a service is dead or frozen."""
+
+    def __init__(self, machine: Machine, context: contextvars.Context) -> None:
+        self.devices = DeviceList(machine, self._on_device_change)
+        self.recovery = ErrorRecovery(self.devices)
+        self.slots = {
+            address: Pciehp(device, self.devices, self.recovery)
+            for address, device in self.devices.known.items()
+            if device.function.spec.slot is not None
+        }
+        self.crashes: list[str] = []  # exceptions in this model
+        self.on_uevent: Callable[[], None] = lambda: None
+        self._context = context
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._changes: dict[Address, tuple[float, asyncio.Task[None]]] = {}  # by slot: since when, and the last one
+        self._rescans: dict[Address, asyncio.Task[None]] = {}
+        self._watched: tuple[Address, ...] = ()
+        self._deadline = inf
+        machine.listen(self._queue_interrupt)
+        if machine.firmware is not None:
+            machine.firmware.listen(lambda port: self._spawn(self._on_edr(port)))
+        self._spawn(self._run_watchdog())
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no recovery, no pciehp thread and no change for the fabric is running."""
+        return self.recovery.is_idle and not self.under_way() and not any(slot.busy for slot in self.slots.values())
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.get_running_loop().create_task(work, context=self._context.copy())
+        self._tasks.add(task)
+        task.add_done_callback(self._reap, context=self._context.copy())
+        return task
+
+    def _reap(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.crashes.append(f"the kernel model crashed: {error!r}")
+
+    def _now(self) -> float:
+        """Return the kernel's time: the clock of the calling service may drift."""
+        return self._context.copy().run(asyncio.get_running_loop().time)
+
+    def _on_device_change(self, device: KernelDevice) -> None:
+        if not self.devices.is_current(device):
+            self.slots.pop(device.address, None)
+        elif device.function.spec.slot is not None:
+            self.slots[device.address] = slot = Pciehp(device, self.devices, self.recovery)
+            self._spawn(slot.probe())
+        self.on_uevent()
+
+    # --- Interrupts ---
+
+    def _queue_interrupt(self, address: Address, _vector: int) -> None:
+        self._spawn(self._on_interrupt(address))
+
+    async def _on_interrupt(self, address: Address) -> None:
+        devices, port = self.devices, self.devices.known.get(address)
+        if port is None:
+            return
+        if devices.machine.firmware is None:
+            if devices.read(address, r.DPC_STATUS) & r.DpcStatus.INTERRUPT:
+                devices.write(address, r.DPC_STATUS, r.DpcStatus.INTERRUPT)
+                self._spawn(self.recovery.handle_dpc(port))
+            if status := devices.read(address, r.ROOT_ERROR_STATUS):
+                source = address.with_requester_id(devices.read(address, r.ERROR_SOURCE) >> _SOURCE_SHIFT)
+                devices.write(address, r.ROOT_ERROR_STATUS, status)
+                if status & r.RootErrorStatus.UNCORRECTABLE_RECEIVED:
+                    fatal = bool(status & r.RootErrorStatus.FATAL_RECEIVED)
+                    self._spawn(self.recovery.handle_aer(port, source, fatal=fatal))
+        if address in self.slots:
+            await self.slots[address].on_interrupt()
+
+    async def _on_edr(self, address: Address) -> None:
+        if (port := self.devices.known.get(address)) is not None:
+            await self.recovery.handle_edr(port)
+
+    # --- The Kernel protocol ---
+
+    async def driven(self, port: Address) -> PortService:
+        """Return HOTPLUG if pciehp is bound. Mode protect never unbinds another service."""
+        return PortService.HOTPLUG if port in self.slots and self.slots[port].bound else PortService(0)
+
+    async def undriven(self, port: Address) -> PortService:
+        """Return HOTPLUG for a slot without pciehp."""
+        return PortService.HOTPLUG if port in self.slots and not self.slots[port].bound else PortService(0)
+
+    async def unbind(self, port: Address, services: PortService) -> None:
+        """Unbind pciehp."""
+        if PortService.HOTPLUG in services and port in self.slots:
+            await self._change(port, self.slots[port].unbind)
+
+    async def bind(self, port: Address, services: PortService) -> None:
+        """Bind pciehp, after removing a card that has lost its BARs, as `LinuxKernel` does."""
+        if PortService.HOTPLUG in services and port in self.slots:
+            await self._change(port, partial(self._bind, self.slots[port]))
+
+    async def _bind(self, slot: Pciehp) -> None:
+        if slot.bound:
+            return
+        below = self.devices.below(slot.port.address)
+        card = [device for device in below if self.devices.path(device)[1] is slot.port]
+        with_bars = [device for device in card if device.function.spec.bars]
+        if with_bars and all(map(self.devices.has_lost_bars, with_bars)):
+            for device in reversed(card):
+                await self.devices.remove(device, by_holdfast=True)
+        self._probe(slot)
+
+    def _probe(self, slot: Pciehp) -> None:
+        if not slot.bound:
+            slot.bound = True
+            self._spawn(slot.probe())
+
+    async def forget(self, function: Address) -> bool:
+        """Remove a function and all below it. False: a driver's callback is still running."""
+        if (device := self.devices.known.get(function)) is not None:
+            slots = (above.address for above in self.devices.path(device)[1:] if above.address in self.slots)
+            await self._change(next(slots, function), partial(self.devices.remove, device, by_holdfast=True))
+        return function not in self.devices.known
+
+    async def rescan(self, port: Address) -> bool:
+        """Scan below a port. False: the scan is still running."""
+        if (bridge := self.devices.known.get(port)) is None:
+            return True
+        if port not in self._rescans:
+            self._rescans[port] = self._start_change(port, partial(self.devices.scan, bridge))
+        await asyncio.wait({self._rescans[port]}, timeout=_RESCAN_WAIT_S)
+        if not self._rescans[port].done():
+            return False
+        del self._rescans[port]
+        return True
+
+    async def activity(self, ports: Collection[Address], topology: Topology) -> dict[Address, KernelActivity]:
+        """Return RECOVERING at and below a port whose thread runs, and POSSIBLE elsewhere while a kworker does."""
+        await asyncio.sleep(0)
+        elsewhere = KernelActivity.POSSIBLE if self.recovery.kworkers else KernelActivity.IDLE
+        threads = self.recovery.threads
+        return {
+            port: KernelActivity.RECOVERING if any(threads[above] for above in topology.path(port)) else elsewhere
+            for port in ports
+        }
+
+    async def protect_obstacles(self, slots: Collection[Address], topology: Topology) -> dict[Address, str]:  # noqa: ARG002
+        """Return no obstacle: every simulated slot can be protected."""
+        return {}
+
+    async def support(self, topology: Topology) -> HostSupport:  # noqa: ARG002
+        """Return that pciehp waits for DPC."""
+        return HostSupport(pciehp_waits_for_dpc=True)
+
+    def arm_watchdog(self, slots: Collection[Address], timeout_s: float) -> None:
+        """Have pciehp bound to these slots unless this is called again within `timeout_s`."""
+        self._watched, self._deadline = tuple(sorted(slots)), self._now() + timeout_s
+
+    def under_way(self) -> dict[Address, float]:
+        """Return for how many seconds each slot has had unfinished changes."""
+        return {slot: self._now() - since for slot, (since, last) in self._changes.items() if not last.done()}
+
+    async def delays(self, begun: Mapping[Address, float]) -> tuple[Delay, ...]:  # noqa: ARG002
+        """Return the unfinished changes. No program ever has a simulated device open."""
+        return tuple(Delay(port=slot, seconds=seconds) for slot, seconds in self.under_way().items())
+
+    async def uses(self, functions: Iterable[Address]) -> tuple[Use, ...]:  # noqa: ARG002
+        """Return no uses."""
+        return ()
+
+    async def names(self) -> dict[str, tuple[Address, ...]]:
+        """Return no names."""
+        return {}
+
+    def _start_change(self, slot: Address, change: Callable[[], Coroutine[Any, Any, None]]) -> asyncio.Task[None]:
+        """Run a change after the earlier ones of the same slot."""
+        since, earlier = self._changes[slot] if slot in self.under_way() else (self._now(), None)
+
+        async def run() -> None:
+            await wait_until(lambda: earlier is None or earlier.done())
+            await change()
+
+        self._changes[slot] = since, self._spawn(run())
+        return self._changes[slot][1]
+
+    async def _change(self, slot: Address, change: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        timeout_s = max(0.0, timeouts.HARDWARE_ANSWER_S - self.under_way().get(slot, 0.0))
+        await asyncio.wait({self._start_change(slot, change)}, timeout=timeout_s)
+
+    async def _run_watchdog(self) -> None:
+        idle_samples = 0
+        while True:
+            await asyncio.sleep(_WATCHDOG_POLL_S)
+            idle_samples = idle_samples + 1 if self._now() >= self._deadline and self.recovery.is_idle else 0
+            if idle_samples >= _WATCHDOG_IDLE_SAMPLES:
+                self._deadline = inf
+                for address in self._watched:
+                    if address in self.slots:
+                        self._probe(self.slots[address])

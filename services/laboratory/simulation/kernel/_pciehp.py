@@ -1,0 +1,113 @@
+"""A minimal pciehp: presence and link changes, slot power, and the wait for DPC. It has no attention button."""
+
+import asyncio
+from typing import Final
+
+from shared.pcie import SLOT_CHANGES
+from shared.pcie import registers as r
+
+from ._devices import DeviceList, KernelDevice, wait_until
+from ._recovery import ErrorRecovery
+
+_DPC_WAIT_S: Final = 4.0  # pci_dpc_recovered
+_POWER_OFF_S: Final = 1.0  # remove_board
+_CHANGES: Final = int(SLOT_CHANGES)
+_NOTIFICATIONS: Final = int(
+    r.SlotControl.HOTPLUG_INTERRUPT_ENABLE
+    | r.SlotControl.PRESENCE_CHANGED_ENABLE
+    | r.SlotControl.LINK_STATE_CHANGED_ENABLE
+)
+_OTHER_ENABLES: Final = int(
+    r.SlotControl.ATTENTION_BUTTON_ENABLE | r.SlotControl.POWER_FAULT_ENABLE | r.SlotControl.COMMAND_COMPLETED_ENABLE
+)
+
+
+class Pciehp:
+    """The driver of one slot. It is bound when the kernel adds the port."""
+
+    def __init__(self, port: KernelDevice, devices: DeviceList, recovery: ErrorRecovery) -> None:
+        self.port = port
+        self.bound = True
+        self.busy = False  # its thread is running
+        self._address = port.address
+        self._devices = devices
+        self._recovery = recovery
+        self._pending = False
+
+    async def probe(self) -> None:
+        """Bind: discard latched events, then compare presence with the device list (pciehp_check_presence)."""
+        self.bound = True
+        self._devices.write(self._address, r.SLOT_STATUS, _CHANGES)
+        self._devices.modify(self._address, r.SLOT_CONTROL, _NOTIFICATIONS, _NOTIFICATIONS)
+        if self._is_occupied() != bool(self._devices.below(self._address)):
+            await self._run_thread()
+
+    async def unbind(self) -> None:
+        """Wait for the thread, then disable notifications."""
+        await wait_until(lambda: not self.busy)
+        self.bound = False
+        self._devices.modify(self._address, r.SLOT_CONTROL, _NOTIFICATIONS | _OTHER_ENABLES, 0)
+
+    async def on_interrupt(self) -> None:
+        """Clear the latched events and handle them (pciehp_isr)."""
+        if not self.bound:
+            return
+        latched = self._devices.read(self._address, r.SLOT_STATUS) & (_CHANGES | r.SlotStatus.COMMAND_COMPLETED)
+        if latched:
+            self._devices.write(self._address, r.SLOT_STATUS, latched)
+        if latched & _CHANGES:
+            await self._run_thread()
+
+    async def _run_thread(self) -> None:
+        self._pending = True
+        if self.busy:
+            return
+        self.busy = True
+        while self._pending and self._devices.is_current(self.port):
+            self._pending = False
+            if not await self._caused_by_dpc():
+                await self._handle_change()
+        self.busy = False
+
+    async def _caused_by_dpc(self) -> bool:
+        devices, recovery, port = self._devices, self._recovery, self._address
+        if not devices.below(port):
+            return False
+        await wait_until(lambda: port not in recovery.in_dpc and not devices.is_contained(port), _DPC_WAIT_S)
+        recovered = port in recovery.dpc_recovered
+        recovery.dpc_recovered.discard(port)
+        if not (recovered and devices.link_active(port)):
+            return False
+        self._pending = False
+        for device in devices.below(port):
+            device.missed_by_pciehp = True
+        return True
+
+    async def _handle_change(self) -> None:
+        """Remove the devices, and enumerate again if a card is present (pciehp_handle_presence_or_link_change)."""
+        devices = self._devices
+        if below := devices.below(self._address):
+            for device in below:
+                device.touched = True  # a removal by pciehp explains whatever follows it
+            for device in reversed(below):
+                await devices.remove(device, by_holdfast=False)
+            if self._set_power(on=False):
+                await asyncio.sleep(_POWER_OFF_S)
+        if not self._is_occupied():
+            return
+        self._set_power(on=True)
+        if await devices.wait_link(self._address):
+            self._pending = False
+            await devices.scan(self.port)
+
+    def _is_occupied(self) -> bool:
+        present = self._devices.read(self._address, r.SLOT_STATUS) & r.SlotStatus.PRESENCE
+        return bool(present) or self._devices.link_active(self._address)
+
+    def _set_power(self, *, on: bool) -> bool:
+        """Switch slot power; return False if the slot has no power controller."""
+        slot, off = self.port.function.spec.slot, r.SlotControl.POWER_OFF
+        if slot is None or not slot.power_controller:
+            return False
+        self._devices.modify(self._address, r.SLOT_CONTROL, off, 0 if on else off)
+        return True

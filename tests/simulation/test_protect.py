@@ -1,0 +1,109 @@
+"""Mode protect keeps its guarantees above the simulated kernel, and the checkers detect when it does not."""
+
+from collections.abc import Collection
+from typing import Any, Final
+
+import pytest
+
+from services.fabric._protection import SlotProtection
+from services.laboratory.simulation.explore import (
+    WorldPlan,
+    draw_plan,
+    draw_protect_plan,
+    explore,
+    explore_seeds,
+    happens,
+    read_plan,
+    write_plan,
+)
+from services.laboratory.simulation.kernel import SimulatedKernel
+from shared.pcie import Address
+from shared.protocol.fabric import KernelActivity
+from shared.protocol.requests import Inject, Injection
+
+PORT: Final = Address.parse("0000:00:01.0")
+CONTAIN: Final = happens.MachineChange(at=0.0, inject=Inject(what=Injection.DPC, target=PORT, reason="uncorrectable"))
+PULL: Final = happens.MachineChange(at=1.0, inject=Inject(what=Injection.REMOVE, target=PORT))
+SWAP: Final = happens.MachineChange(at=1.0, inject=Inject(what=Injection.SWAP, target=PORT, card={"0": {"serial": 2}}))
+BATCH: Final = 12
+
+
+def one_slot(*happenings: happens.Happening, firmware_first: bool = False) -> WorldPlan:
+    """Return a plan for one slot with presence pins, and a card whose driver takes 10 s for each callback."""
+    slot = {"number": 1, "out_of_band_presence": True}
+    port = {"address": str(PORT), "kind": "root_port", "bus": [1, 1], "dpc": True, "slot": slot}
+    driver = {"name": "slow", "delay_s": 10.0}
+    card = {"address": "0000:01:00.0", "kind": "endpoint", "serial": 1, "bars": [0x4000], "driver": driver}
+    machine: tuple[dict[str, Any], ...] = tuple({"vendor": 0x8086, "device": 1} | table for table in (port, card))
+    protect = happens.ProtectPlan(firmware_first=firmware_first)
+    return WorldPlan(seed=0, machine=machine, happenings=happenings, protect=protect)
+
+
+def broken_guarantees(plan: WorldPlan) -> set[str]:
+    return {line.partition(":")[0] for line in explore(plan).broken}
+
+
+@pytest.mark.parametrize("faults", [False, True])
+@pytest.mark.parametrize("first", [0, BATCH])
+def test_guarantees_hold_for_drawn_seeds(first: int, faults: bool) -> None:
+    resets = 0
+    for outcome in explore_seeds(range(first, first + BATCH), jobs=1, faults=faults, protect=True):
+        assert not outcome.broken, f"holdfast explore --mode protect --first-seed {outcome.plan.seed} -n 1"
+        resets += outcome.resets
+    assert resets > 0
+
+
+@pytest.mark.parametrize("firmware_first", [False, True])
+def test_p3_slow_recovery_keeps_the_card(monkeypatch: pytest.MonkeyPatch, firmware_first: bool) -> None:
+    async def always_idle(_: object, ports: Collection[Address], __: object) -> dict[Address, KernelActivity]:
+        return dict.fromkeys(ports, KernelActivity.IDLE)
+
+    plan = one_slot(CONTAIN, firmware_first=firmware_first)
+    assert not broken_guarantees(plan)
+
+    monkeypatch.setattr(SimulatedKernel, "activity", always_idle)
+    assert "P3" in broken_guarantees(plan)
+
+
+def test_p4_swapped_card_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def pretend(*_: object) -> bool:
+        return True
+
+    plan = one_slot(CONTAIN, SWAP)
+    assert not broken_guarantees(plan)
+
+    monkeypatch.setattr(SimulatedKernel, "forget", pretend)
+    assert "P4" in broken_guarantees(plan)
+
+
+def test_p8_pulled_card_is_removed_during_the_recovery(monkeypatch: pytest.MonkeyPatch) -> None:
+    plan = one_slot(CONTAIN, PULL)
+    assert not broken_guarantees(plan)
+
+    monkeypatch.setattr("services.hotplug.decisions._kernel_recovery._is_pulled", lambda *_: False)
+    assert "P8" in broken_guarantees(plan)
+
+
+@pytest.mark.parametrize(
+    ("service", "owner", "method"),
+    [("fabric", SimulatedKernel, "arm_watchdog"), ("hotplug", SlotProtection, "needs_reconcile")],
+)
+def test_slot_returns_to_pciehp(monkeypatch: pytest.MonkeyPatch, service: str, owner: type, method: str) -> None:
+    plan = one_slot(happens.ServiceFault(at=0.0, service=service, for_s=40.0))
+    assert not broken_guarantees(plan)
+
+    original = getattr(owner, method)
+    # Taking the slot at the start must still work.
+    sabotaged = (lambda *_: None) if service == "fabric" else (lambda self: original(self) and self._hotplug_alive)
+    monkeypatch.setattr(owner, method, sabotaged)
+    assert "P2" in broken_guarantees(plan)
+
+
+def test_run_is_reproducible_from_its_file() -> None:
+    plan = draw_protect_plan(3)
+
+    assert explore(read_plan(write_plan(plan).encode())).digest == explore(plan).digest
+
+
+def test_plan_file_of_the_default_mode_has_no_protect_field() -> None:
+    assert "protect" not in write_plan(draw_plan(0))

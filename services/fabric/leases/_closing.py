@@ -66,7 +66,7 @@ async def close(book: Book, asked: Close, role: Role) -> CloseReply:
         down = tuple(dict.fromkeys(asked.quarantine))
         started = CloseStarted(id=lease.id, quarantine=down, why=asked.why, rebound=asked.rebound or ())
         book = await Persist(started)
-    reply, _ = await finish_close(book, lease.id, resumed=asked.resumed or ())
+    reply, _ = await finish_close(book, lease.id)
     return reply
 
 
@@ -100,11 +100,10 @@ def _away(lease: Lease) -> Refused:
     return refuse(Reason.CONDITION, f"the root port above {lease.port} is away: nothing can be unmasked", lease.ref)
 
 
-async def finish_close(book: Book, lease_id: str, resumed: tuple[Address, ...] = ()) -> tuple[CloseReply, Book]:
+async def finish_close(book: Book, lease_id: str) -> tuple[CloseReply, Book]:
     """Do what close does once it is allowed and written down. May run twice. Returns the book after it, too.
 
     If the hardware goes away meanwhile, the lease stays as it is, half closed: `resume` ends it when it is back.
-    `resumed`: the functions that the kernel has recovered under a lease of its own.
     """
     holding = book.by_id(lease_id)
     assert holding is not None, "a lease that is being closed is open"
@@ -112,11 +111,10 @@ async def finish_close(book: Book, lease_id: str, resumed: tuple[Address, ...] =
     if lease.touches_nothing:
         owed = await answers(book, lease, ())
         ended = fact_of(LeaseClosed(outcomes={}), lease.port, lease.id, lease.cause)
-        kept = tuple(FunctionOutcome(function=function, result=Result.RECOVERED) for function in resumed)
-        book = await Persist(LeaseRetired(id=lease.id, outcomes=kept, answers=owed, at=await Now()), facts=(ended,))
+        book = await Persist(LeaseRetired(id=lease.id, outcomes=(), answers=owed, at=await Now()), facts=(ended,))
         if topology.is_shared:  # the kernel was at work, and what it has removed was known for the lease alone
             book = await look_around(book, lease.port) or book
-        return Closed(lease=lease.ref, outcomes=kept), await answer_firmware(book)
+        return Closed(lease=lease.ref, outcomes=()), await answer_firmware(book)
     closed = await close_lease(lease, topology, holding.quarantine)
     if not await _hardware_answers(lease, topology):
         return _away(lease), book

@@ -8,14 +8,14 @@ driver has resumed:
 - On firmware-first platforms GHES and EDR recover in a kworker. Its stack does not name the port.
 """
 
+import os
 import re
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
 from shared.pcie import Address
 
-from ._sysfs import PciFiles, UnseenError, link_name, names_in, read_text
+from ._sysfs import PciFiles, UnseenError, link_name, names_in, read_text, told_apart
 
 # With forced threading a second thread is named irq/N-s-NAME. Before Linux 5.17 names are cut to 15 characters.
 _IRQ_THREAD: Final = re.compile(r"irq/(?P<irq>\d+)-(s-)?(?P<handler>.*)")
@@ -24,90 +24,95 @@ _IDLE: Final = frozenset({"irq_thread", "irq_wait_for_interrupt"})  # wchan; a r
 _RECOVERY: Final = re.compile(r"\b(pcie_do_recovery|aer_recover_work_func|edr_handle_event)\b")
 _RECOVERY_QUEUES: Final = frozenset({"events", "kacpi_notify"})  # the workqueues of GHES and of EDR
 _KTHREADD: Final = "2"
+_READ_SIZE: Final = 8192
 
 
 class RecoveryThreads:
-    """Inspects the recovery threads of one host. Methods raise UnseenError where the threads cannot be inspected."""
+    """Inspects the recovery threads of one host. Methods raise UnseenError where the threads cannot be inspected.
+
+    `port_is_busy` and `worker_is_busy` run for every read of a slot, so they read as few files as they can.
+    """
 
     def __init__(self, files: PciFiles) -> None:
         self._files = files
-        self._proc = files.root / "proc"
-        self._irq_threads: dict[str, dict[Path, str]] = {}  # interrupt number -> thread directory -> its name
+        self._proc = str(files.root / "proc")
+        self._names: dict[str, str] = {}  # of kernel threads, by process id
+        self._port_threads: dict[Address, tuple[str, ...]] = {}  # process ids
+        self._last_worker: str | None = None  # in a recovery at the last call
 
     def check_visible(self) -> None:
         """Raise UnseenError unless this process can read the stacks of kernel threads."""
-        kthreadd = self._proc / _KTHREADD
-        if read_text(kthreadd / "comm") != "kthreadd":
+        if self._read(_KTHREADD, "comm") != "kthreadd":
             raise UnseenError("kernel threads are not visible in /proc (a container needs `pid: host`)")
-        if not read_text(kthreadd / "stack"):
-            raise UnseenError(f"{kthreadd / 'stack'} is missing or empty (CONFIG_STACKTRACE)")
+        if not self._read(_KTHREADD, "stack"):
+            raise UnseenError(f"{self._proc}/{_KTHREADD}/stack is missing or empty (CONFIG_STACKTRACE)")
 
     def check_port(self, port: Address) -> None:
-        """Raise UnseenError unless the state of the port's AER and DPC threads can be read."""
-        if self._threads_of(port) and read_text(self._proc / _KTHREADD / "wchan") in {None, "", "0"}:
-            raise UnseenError(f"{self._proc / _KTHREADD / 'wchan'} names no function (CONFIG_KALLSYMS, CAP_SYS_PTRACE)")
+        """Find the port's AER and DPC threads again, and raise UnseenError unless their state can be read."""
+        if self._find_threads(port) and self._read(_KTHREADD, "wchan") in {None, "", "0"}:
+            raise UnseenError(f"{self._proc}/{_KTHREADD}/wchan names no function (CONFIG_KALLSYMS, CAP_SYS_PTRACE)")
 
     def port_is_busy(self, port: Address) -> bool:
         """Return whether an AER or DPC thread of the port is running. On a shared INTx line, that of any port counts."""
-        return any(read_text(thread / "wchan") not in _IDLE for thread in self._threads_of(port))
+        known = self._port_threads.get(port)
+        states = {None} if known is None else {self._read(pid, "wchan") for pid in known}
+        if None in states:  # a service that was bound again has new threads
+            states = {self._read(pid, "wchan") for pid in self._find_threads(port)}
+        return not states <= _IDLE
 
     def worker_is_busy(self) -> bool:
         """Return whether a kworker is, or may be, running a recovery."""
-        self.check_visible()
-        for thread, name in self._kernel_threads():
-            # kworker/3:1+events is executing a work item; kworker/3:1-events is idle.
-            worker, executing, queue = name.partition("+")
-            if not (executing and worker.startswith("kworker/")):
-                continue
-            stack = read_text(thread / "stack")
-            on_cpu = stack == ""  # the kernel cannot unwind a thread that is running
-            if _RECOVERY.search(stack or "") or (on_cpu and queue in _RECOVERY_QUEUES):
-                return True
-        return False
+        if self._last_worker is None or not self._is_recovering(self._last_worker):
+            self.check_visible()
+            workers = (pid for pid, name in self._kernel_threads().items() if name.startswith("kworker/"))
+            self._last_worker = next(filter(self._is_recovering, workers), None)
+        return self._last_worker is not None
 
-    def _threads_of(self, port: Address) -> tuple[Path, ...]:
+    def _is_recovering(self, worker: str) -> bool:
+        # kworker/3:1+events is executing a work item; kworker/3:1-events is idle.
+        _, executing, queue = (self._read(worker, "comm") or "").partition("+")
+        stack = self._read(worker, "stack") if executing else None
+        on_cpu = stack == ""  # the kernel cannot unwind a thread that is running
+        return bool(_RECOVERY.search(stack or "")) or (on_cpu and queue in _RECOVERY_QUEUES)
+
+    def _find_threads(self, port: Address) -> tuple[str, ...]:
+        self._port_threads.pop(port, None)
         home = self._files.directory(port)
         drivers = (link_name(home / name / "driver") for name in names_in(home) if ":pcie" in name)
-        handlers = {_HANDLERS[driver] for driver in drivers if driver in _HANDLERS}
-        if not handlers:
-            return ()
         irqs = names_in(home / "msi_irqs") or (read_text(home / "irq") or "",)
-        threads = self._cached(irqs)
-        # A rebound service has new threads. With INTx, other ports add threads to the same interrupt.
-        if not (names_in(home / "msi_irqs") and _covers(threads, handlers) and _still_exist(threads)):
-            self._scan()
-            threads = self._cached(irqs)
-        if not _covers(threads, handlers):
-            raise UnseenError(f"the AER or DPC interrupt thread of {port} is not visible in /proc")
-        return tuple(threads)
+        found: list[str] = []
+        for handler in (_HANDLERS[driver] for driver in drivers if driver in _HANDLERS):
+            threads = [pid for pid, name in self._kernel_threads().items() if _runs(name, irqs, handler)]
+            if not threads:
+                raise UnseenError(f"the {handler} interrupt thread of {port} is not visible in /proc")
+            found += threads
+        self._port_threads[port] = tuple(found)
+        return tuple(found)
 
-    def _cached(self, irqs: tuple[str, ...]) -> dict[Path, str]:
-        return {thread: name for irq in irqs for thread, name in self._irq_threads.get(irq, {}).items()}
+    def _kernel_threads(self) -> dict[str, str]:
+        """Return the name of each kernel thread; of each process, without CONFIG_PROC_CHILDREN."""
+        children = self._read(_KTHREADD, f"task/{_KTHREADD}/children")
+        pids = children.split() if children else filter(str.isdecimal, names_in(Path(self._proc)))
+        known = self._names if children else {}  # the id of a user process is soon used again
+        names = {pid: known.get(pid) or self._read(pid, "comm") or "" for pid in pids}
+        self._names = {pid: name for pid, name in names.items() if name != "kthreadd"}  # a new thread's first name
+        return names
 
-    def _scan(self) -> None:
-        found: dict[str, dict[Path, str]] = {}
-        for thread, name in self._kernel_threads():
-            if any(_runs(name, handler) for handler in _HANDLERS.values()):
-                found.setdefault(name.removeprefix("irq/").partition("-")[0], {})[thread] = name
-        self._irq_threads = found
+    def _read(self, pid: str, name: str) -> str | None:
+        """Do what `read_text` does, without the cost of Path and file objects."""
+        path = f"{self._proc}/{pid}/{name}"
+        try:
+            descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+            try:
+                return b"".join(iter(lambda: os.read(descriptor, _READ_SIZE), b"")).decode(errors="replace").rstrip()
+            finally:
+                os.close(descriptor)
+        except OSError as error:
+            told_apart(error, Path(path))
+            return None
 
-    def _kernel_threads(self) -> Iterator[tuple[Path, str]]:
-        """Yield the directory and name of each kernel thread; of each process, without CONFIG_PROC_CHILDREN."""
-        children = read_text(self._proc / _KTHREADD / "task" / _KTHREADD / "children")
-        for pid in children.split() if children else filter(str.isdecimal, names_in(self._proc)):
-            if name := read_text(self._proc / pid / "comm"):
-                yield self._proc / pid, name
 
-
-def _runs(thread_name: str, handler: str) -> bool:
-    """Return whether a thread name, which may be truncated, can be that of the handler's interrupt thread."""
+def _runs(thread_name: str, irqs: tuple[str, ...], handler: str) -> bool:
+    """Return whether a thread name, which may be truncated, can be that of the handler on one of these interrupts."""
     match = _IRQ_THREAD.fullmatch(thread_name)
-    return match is not None and handler.startswith(match["handler"])
-
-
-def _covers(threads: dict[Path, str], handlers: set[str]) -> bool:
-    return all(any(_runs(name, handler) for name in threads.values()) for handler in handlers)
-
-
-def _still_exist(threads: dict[Path, str]) -> bool:
-    return all(read_text(thread / "comm") == name for thread, name in threads.items())
+    return match is not None and match["irq"] in irqs and handler.startswith(match["handler"])

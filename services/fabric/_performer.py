@@ -21,6 +21,7 @@ from .ledger import (
     AnswerFirmware,
     AskActivity,
     AskBusy,
+    AskPassthrough,
     AskUses,
     Book,
     Entry,
@@ -109,16 +110,18 @@ class Performer:
                 return asyncio.get_running_loop().time()
             case AnswerFirmware():
                 return await self._hardware.answer_firmware(effect.port, effect.status)
-            case AskBusy() | AskActivity() | AskUses():
+            case AskBusy() | AskActivity() | AskPassthrough() | AskUses():
                 return await self._query_kernel(effect)
             case Do():
                 return await self.registers.do(effect.operations, self.book.topology)
         raise AssertionError(f"the fabric does not {effect}: a command neither waits nor notes")
 
-    async def _query_kernel(self, effect: AskBusy | AskActivity | AskUses) -> Any:
+    async def _query_kernel(self, effect: AskBusy | AskActivity | AskPassthrough | AskUses) -> Any:
         kernel, topology = self._hardware.kernel, self.book.topology
         if isinstance(effect, AskUses):
             return () if kernel is None else await kernel.uses(effect.functions)
+        if isinstance(effect, AskPassthrough):
+            return () if kernel is None else kernel.passthrough(effect.functions)
         if isinstance(effect, AskBusy):
             return {} if kernel is None else kernel.under_way()
         return await kernel.activity(effect.ports, topology) if kernel is not None and topology.kernel_recovers else {}

@@ -16,8 +16,21 @@ import structlog
 
 from shared.pcie import Address, answered
 from shared.pcie import registers as reg
-from shared.protocol import Reason, Refused
-from shared.protocol.fabric import Close, Closed, Mode, Open, Opened, Operation, PortService, Rank, Reach, Role, Verb
+from shared.protocol import Refused
+from shared.protocol.fabric import (
+    Close,
+    Closed,
+    KernelActivity,
+    Mode,
+    Open,
+    Opened,
+    Operation,
+    PortService,
+    Rank,
+    Reach,
+    Role,
+    Verb,
+)
 from shared.protocol.requests import Cause
 from shared.recovery import Do, ask, modify, read
 
@@ -37,6 +50,8 @@ _REPORTING: Final = (
     *((reg.DEVICE_CONTROL, int(bit), int(bit)) for bit in reg.ERROR_REPORTING),
     (reg.DPC_CONTROL, int(_TRIGGERS), int(reg.DpcControl.TRIGGER_ON_FATAL)),
 )
+# A recovery that may be at another port, or threads that cannot be inspected, leave a slot without hotplug only this long.
+_UNATTRIBUTED_MAX_S: Final = 120.0
 _ALLOWED_S: Final = 10.0  # it is closed in the same breath
 
 _log = structlog.get_logger()
@@ -75,6 +90,7 @@ class PortOwner:
     def __init__(self, performer: Performer, protection: SlotProtection) -> None:
         self._performer = performer
         self.protection = protection
+        self._refused_since: dict[Address, float] = {}  # loop time, by port that is to be returned
 
     async def look(self) -> None:
         """Take what is ours, and give back what is not any more. To be called in turn."""
@@ -91,7 +107,9 @@ class PortOwner:
             await self._performer.run(_report_errors(self._performer.book))
             await self.protection.warn_at_risk()
         await self._performer.run(_note_returned(self._performer.book, wanted))
-        for top, ports in (await self._performer.run(_to_give_back(self._performer.book, wanted))).items():
+        returning = await self._performer.run(_to_give_back(self._performer.book, wanted))
+        self._refused_since = {top: since for top, since in self._refused_since.items() if top in returning}
+        for top, ports in returning.items():
             await self._give_back(top, ports, wanted)
         self._performer.flush()
         self.protection.renew_watchdog()
@@ -116,7 +134,8 @@ class PortOwner:
 
     async def _give_back(self, top: Address, ports: tuple[Address, ...], wanted: frozenset[Address]) -> None:
         """Have the kernel drive a port, and those below it, as it did. May run twice."""
-        book = self._performer.book
+        book, now = self._performer.book, asyncio.get_running_loop().time()
+        overdue = now - self._refused_since.get(top, now) > _UNATTRIBUTED_MAX_S
         asked = Open(
             id=f"return-{top.token}-{book.minted}",
             port=top,
@@ -125,14 +144,16 @@ class PortOwner:
             cause=Cause.REPAIR,
             holder=FABRIC,
             allowed_s=_ALLOWED_S,
+            despite=(KernelActivity.POSSIBLE,) if overdue else (),
         )
         reply: Opened | Closed | Refused = await self._performer.run(open_lease(book, asked, Role.COORDINATOR))
         if isinstance(reply, Opened):
             closing = close(self._performer.book, Close(token=reply.lease.token), Role.COORDINATOR)
             reply = await self._performer.run(closing)
         if isinstance(reply, Refused):
-            log = _log.info if reply.reason is Reason.HELD else _log.warning
-            log("port not given back to the kernel yet", port=str(top), why=reply.message)
+            if top not in self._refused_since:
+                self._refused_since[top] = now
+                _log.warning("port not given back to the kernel yet", port=str(top), why=reply.message)
             return
         await self._performer.run(_bind_rest(self._performer.book, ports, wanted))
 

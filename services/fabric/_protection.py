@@ -62,6 +62,7 @@ class SlotProtection:
         self._wake = asyncio.Event()
         self._obstacles: dict[Address, str] = {}
         self._wanted: frozenset[Address] = frozenset()
+        self._pciehp_remains = False  # on a wanted slot
         self._warned_at_risk = False
 
     @property
@@ -89,9 +90,7 @@ class SlotProtection:
         book = self._performer.book
         if book.mode is not Mode.PROTECT:
             return False
-        settled = {taken.port for taken in book.taken} == self._wanted and all(
-            map(book.topology.is_taken, self._wanted)
-        )
+        settled = {taken.port for taken in book.taken} == self._wanted and not self._pciehp_remains
         return not settled or self._hotplug_alive is not self._reconciled_alive or _BUSY in self._obstacles.values()
 
     async def reconcile(self) -> frozenset[Address]:
@@ -107,6 +106,7 @@ class SlotProtection:
         self._wanted = frozenset(slot for slot in slots if slot not in obstacles)
         if performer.ledger.failure is None:
             await self._take(self._wanted)
+        self._pciehp_remains = any(await performer.run(_has_pciehp(sorted(self._wanted))))
         own = await performer.run(_released_subtrees(performer.book.topology, self._wanted))
         if own != before:
             await performer.see_host(own=own)
@@ -179,8 +179,9 @@ class SlotProtection:
             if reply.locked_down:
                 reasons = dict.fromkeys(("guard", "protect", "own"), _LOCKDOWN)
             else:
-                reasons = {"protect": port.protect or self._obstacles.get(port.port, "")}
-            ports.append(msgspec.structs.replace(port, **reasons))
+                reasons = {"unprotected": self._obstacles.get(port.port, "")}
+            selected = self._obstacles.get(port.port) != _NOT_SELECTED
+            ports.append(msgspec.structs.replace(port, selected=selected, **reasons))
         support = msgspec.structs.replace(support, ports=tuple(ports), at_risk=await self.at_risk())
         return msgspec.structs.replace(reply, support=support)
 
@@ -219,6 +220,10 @@ async def _record_takeover(book: Book, slots: Collection[Address]) -> tuple[Addr
     busy, recorded = await AskBusy(), {taken.port: taken.services for taken in book.taken}
     idle = sorted(slot for slot in slots if slot not in busy)
     bound = tuple(slot for slot, is_bound in zip(idle, await _has_pciehp(idle), strict=True) if is_bound)
+    # Below a protected slot, and after the watchdog has fired, no obstacle was checked for these.
+    activity = await AskActivity(bound)
+    calm = (slot for slot in bound if activity[slot] is KernelActivity.IDLE)
+    bound = tuple([slot for slot in calm if not await is_switching(book.topology.get(slot))])
     for slot in bound:
         if not recorded.get(slot, 0) & PortService.HOTPLUG:
             await Persist(PortTaken(port=slot, services=recorded.get(slot, 0) | PortService.HOTPLUG))

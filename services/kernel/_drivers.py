@@ -44,6 +44,7 @@ class Taken(msgspec.Struct, frozen=True, omit_defaults=True):
     virtual: tuple[str, ...] = ()
     device: int = 0
     offline: bool = False
+    removing: bool = False  # set before its removal: any other device at its address is another card
     bus: str = ""  # the sysfs directory of its bus, which outlasts its removal
     override: str = ""  # its driver_override, which does not
 
@@ -89,6 +90,9 @@ class HostDrivers:
         if step in _GIVES_BACK:
             taken = self._taken.get(function)
             if taken is not None and taken.offline:
+                if not taken.removing and self._files.registration(function) != taken.device:
+                    self._remember(function, None)  # the card was pulled during its second stage
+                    return DriverAnswer(vote=Vote.NONE, driver=driver)
                 return self._enumerate_again(function, taken)
             return self._give_back(function, driver)
         if step is DriverStep.UNBIND and channel is Channel.FROZEN:
@@ -119,7 +123,7 @@ class HostDrivers:
     def _take_offline(self, function: Address, driver: str | None) -> None:
         """Record a function of a failed kernel recovery, with or without a driver, and unbind it. May run twice."""
         home, before = self._files.directory(function), self._taken.get(function)
-        if before is None or not before.offline:
+        if before is None or not before.offline or before.device != self._files.registration(function):
             override = read_text(home / "driver_override")
             taken = Taken(
                 driver or "",
@@ -146,6 +150,7 @@ class HostDrivers:
             for behind in self._files.behind(function):  # `remove` would wait for drivers under the global rescan lock
                 if (driver := self._files.driver(behind)) not in {None, _PORT_DRIVER}:
                     write_text(self._files.root / _DRIVERS / str(driver) / "unbind", str(behind))
+            self._remember(function, msgspec.structs.replace(taken, removing=True))
             write_text(home / "remove", "1")
         if not home.exists():
             write_text(Path(taken.bus) / "rescan", "1")

@@ -93,12 +93,14 @@ class ForeignLeases:
         """Close the lease of a recovery that has ended, or hand it to the coordinator if the recovery has failed."""
         recovery = end.result()
         resumed = tuple(function for function, verdict in recovery.verdicts.items() if verdict is Verdict.KEPT)
-        if self._context.settings.mode is not Mode.PROTECT:
-            await self._fabric.close(handle)
-        elif recovery.result is Verdict.KEPT:
-            await self._fabric.close(handle, resumed=tuple(saved.address for saved in handle.lease.functions))
-        elif recovery.result is not Verdict.FAILED or not await request_second_stage(
-            self._context, handle, resumed, superseded=lambda: recovery.port in self._recoveries
+        # After a non-fatal error the kernel gives up without a reset, and the card is as it was.
+        was_reset = recovery.cause is not Cause.AER_NONFATAL
+        wanted = self._context.settings.mode is Mode.PROTECT and recovery.result is Verdict.FAILED and was_reset
+        if not (
+            wanted
+            and await request_second_stage(
+                self._context, handle, resumed, superseded=lambda: recovery.port in self._recoveries
+            )
         ):
             await self._fabric.close(handle)
 

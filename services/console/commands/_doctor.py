@@ -49,7 +49,7 @@ _RESETS: Final = {
 }
 _DPC_WAIT: Final = {
     True: "this kernel's pciehp waits up to 4 s for a DPC recovery, and removes the device if it takes longer",
-    False: "this kernel's pciehp does not wait for a DPC recovery (no CONFIG_PCIE_EDR), and removes the device at once",
+    False: "this kernel's pciehp does not wait for a DPC recovery (built without EDR or DPC), and removes the device at once",
     None: "not known whether this kernel's pciehp waits for a DPC recovery; if so, for 4 s at most",
 }
 _KEEPS_RESETS_OFF: Final = (5, 15)  # the release that brought `reset_method`
@@ -148,9 +148,10 @@ def _port_modes(host: Enumerated, port: PortSupport) -> CheckUp:
     parts = [f"modes: {available}", *(f"not {mode}: {why}" for mode, why in obstacles.items() if why)]
     function, grade = host.topology.find(port.port), Grade.OK
     if host.mode is Mode.PROTECT and function is not None and function.hotplug_capable:
-        protected = host.topology.is_protected(port.port) and not port.protect
-        parts.insert(0, "protected" if protected else "stays with the kernel")
-        grade = Grade.OK if protected else Grade.WARNING
+        protected = host.topology.is_protected(port.port)
+        why = f": {port.unprotected}" if port.unprotected not in {"", port.protect} else ""
+        parts.insert(0, "protected" if protected else f"stays with the kernel{why}")
+        grade = Grade.OK if protected or not port.selected else Grade.WARNING
     return CheckUp(f"port {port.port}", grade, "; ".join(parts))
 
 

@@ -123,6 +123,9 @@ class Kernel(Protocol):
     async def activity(self, ports: Collection[Address], topology: Topology) -> Mapping[Address, KernelActivity]:
         """Return for each port whether the kernel is recovering or resetting it, or a port above it."""
 
+    def passthrough(self, functions: Iterable[Address]) -> tuple[Address, ...]:
+        """Return those of the functions that have a VFIO driver, which leaves their configuration to its user."""
+
     async def protect_obstacles(self, slots: Collection[Address], topology: Topology) -> Mapping[Address, str]:
         """Return the slots that pciehp must keep in mode protect, each with the reason."""
 

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import msgspec
 
-from services.fabric.ledger import AskActivity, AskBusy, Book
+from services.fabric.ledger import AskActivity, AskBusy, AskPassthrough, Book
 from services.fabric.rules import HolderActivity, malformed, quarantine_key, silent
 from shared.pcie import Address, Topology, as_sent
 from shared.protocol import Reason, Refused, refuse
@@ -79,8 +79,11 @@ async def look(book: Book, asked: Look, activity: HolderActivity, now: float) ->
     about = concerning(book.topology, asked.port)
     known = list_leases(book, activity, now, about)
     delays = tuple(Delay(port=port, seconds=seconds) for port, seconds in (await AskBusy()).items() if about(port))
+    below = book.topology.below(asked.port) if book.topology.is_protected(asked.port) else ()
+    passthrough = await AskPassthrough(tuple(function.address for function in below)) if below else ()
     seen = msgspec.structs.replace(
         known,
+        passthrough=passthrough or msgspec.UNSET,
         leases=tuple(msgspec.structs.replace(lease, **_NOTHING_SAVED, quiet=()) for lease in known.leases),
         quarantines=tuple(msgspec.structs.replace(record, **_NOTHING_SAVED) for record in known.quarantines),
         delays=delays or msgspec.UNSET,

@@ -6,7 +6,19 @@ It never touches the hardware and never decides. Begin with `_book`, then `_entr
 
 from ._book import FABRIC, Book, EdrAnswer, EndedLease, FactRecorded, Holding
 from ._discovery import Enumeration, discover, enumeration_of, merge, topology_of
-from ._effects import AnswerFirmware, AskActivity, AskBusy, AskUses, Enumerate, Now, Persist, Record, fact_of, record
+from ._effects import (
+    AnswerFirmware,
+    AskActivity,
+    AskBusy,
+    AskPassthrough,
+    AskUses,
+    Enumerate,
+    Now,
+    Persist,
+    Record,
+    fact_of,
+    record,
+)
 from ._entries import (
     ClientRevoked,
     CloseStarted,

@@ -66,6 +66,12 @@ class AskActivity(msgspec.Struct, Effect[Mapping[Address, KernelActivity]], froz
     ports: tuple[Address, ...]
 
 
+class AskPassthrough(msgspec.Struct, Effect[tuple[Address, ...]], frozen=True):
+    """Ask which of these functions have a VFIO driver."""
+
+    functions: tuple[Address, ...]
+
+
 class AnswerFirmware(msgspec.Struct, Effect[bool], frozen=True):
     """Tell the firmware how the EDR event of a port ended. The result: whether the answer arrived."""
 

@@ -31,7 +31,14 @@ from ._port_services import (
 from ._resets import OwedResets, allow_resets, no_resets
 from ._use_files import read_names, read_uses
 from ._uses import uses
-from .protect import Watchdog, host_support, protect_obstacles, sample_activity, unconfigured_functions
+from .protect import (
+    Watchdog,
+    host_support,
+    may_be_passed_through,
+    protect_obstacles,
+    sample_activity,
+    unconfigured_functions,
+)
 
 _PORT_DRIVER: Final = "pcieport"  # of the ports themselves: it waits for nobody
 _LOOK_S: Final = 0.1  # for a look behind a port; who asks for it asks again
@@ -118,6 +125,10 @@ class LinuxKernel:
         if not ports:
             return {}
         return await asyncio.to_thread(sample_activity, self._threads, ports, topology, self._in_reset())
+
+    def passthrough(self, functions: Iterable[Address]) -> tuple[Address, ...]:
+        """Return those of the functions that have a VFIO driver, or whose driver cannot be read."""
+        return tuple(function for function in functions if may_be_passed_through(self._files, function))
 
     async def protect_obstacles(self, slots: Collection[Address], topology: Topology) -> dict[Address, str]:
         """Return the slots that pciehp must keep in mode protect, each with the reason."""

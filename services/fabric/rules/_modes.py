@@ -9,9 +9,22 @@ from shlex import quote
 import msgspec
 
 from services.fabric.ledger import AskActivity, AskUses, Book
-from shared.pcie import Address
+from shared.pcie import Address, answered
 from shared.protocol import Reason, Refused, refuse
-from shared.protocol.fabric import KernelActivity, Mode, Open, Rank, Reach, Role, Use, UseKind
+from shared.protocol.fabric import (
+    KernelActivity,
+    Mode,
+    Open,
+    Operation,
+    PortService,
+    Rank,
+    Reach,
+    Role,
+    Use,
+    UseKind,
+    Verb,
+)
+from shared.recovery import ask
 
 
 def may_not_drive(book: Book, role: Role, port: Address) -> Refused | None:
@@ -31,13 +44,22 @@ def may_not_drive(book: Book, role: Role, port: Address) -> Refused | None:
 
 
 async def check_kernel_idle(book: Book, asked: Open, role: Role, port: Address) -> Refused | None:
-    """Refuse a coordinator's lease while the kernel may be recovering the port, even if no kernel lease shows that."""
-    if role is not Role.COORDINATOR or not book.topology.kernel_recovers:
+    """Refuse a coordinator's lease while the kernel may be recovering the port, even if no kernel lease shows that.
+
+    Refuse hotplug's while pciehp is bound to the slot, as it is at first on a switch card that has just arrived.
+    """
+    if role is Role.KERNEL or not book.topology.kernel_recovers:
         return None
+    if role is Role.HOTPLUG:
+        (services,) = await ask((Operation(verb=Verb.DRIVEN, function=port),))
+        has_pciehp = answered(services) and services & PortService.HOTPLUG
+        return refuse(Reason.HELD, f"pciehp still drives {port}") if has_pciehp else None
     found = (await AskActivity((port,))).get(port, KernelActivity.IDLE)
     # On other ports a hold works as in mode guard, also where the kernel's threads cannot be inspected.
     strict = book.topology.is_taken(port) or any(taken.port == port for taken in book.taken) or asked.takes_over
-    if found is KernelActivity.RECOVERING or (found is KernelActivity.POSSIBLE and strict):
+    if found is KernelActivity.RECOVERING or (
+        found is KernelActivity.POSSIBLE and strict and found not in asked.despite
+    ):
         verb = "is" if found is KernelActivity.RECOVERING else "may be"
         return refuse(Reason.HELD, f"the kernel {verb} recovering or resetting {port}")
     return None

@@ -101,12 +101,6 @@ def has_responding_function(seen: Observation) -> bool:
     return any(finding.answers for finding in seen.findings.values())
 
 
-def follows_kernel_recovery(seen: Observation) -> bool:
-    """Return whether the last lease on the slot was that of a successful kernel recovery."""
-    last = next(iter(seen.ended(seen.port.address)), None)
-    return last is not None and last.lease.holder == Role.KERNEL and bool(last.outcomes)
-
-
 def outdated_records(seen: Observation) -> tuple[Address, ...]:
     """Return the registered functions that the kernel has removed, or has replaced by another that it configured."""
 

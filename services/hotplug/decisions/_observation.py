@@ -43,6 +43,7 @@ from shared.recovery import Finding, command_read, find, identity_reads, is_unco
 from ._slot_tables import Identities
 
 _RUNNING: Final = r.Command.MEMORY_SPACE | r.Command.BUS_MASTER
+_FIRMWARE_FIELDS: Final = frozenset({IdentityField.REVISION, IdentityField.SUBSYSTEM})
 _NEVER_REGISTERED: Final = frozenset({r.DeviceType.ROOT_PORT, r.DeviceType.ROOT_COMPLEX_EVENT_COLLECTOR})
 
 
@@ -187,7 +188,9 @@ class Observation(msgspec.Struct, frozen=True):
         if self.half_done or (changed and self._is_removed_by_kernel):
             return Identities.DIFFERENT
         answering = [finding for finding in found if finding.answers]
-        if found and (reseated or not all(finding.same for finding in answering)):
+        # New firmware that is activated without a link drop is no hotplug event, and pciehp would not react to it.
+        harmless = _FIRMWARE_FIELDS if self.protected and not changed else frozenset()
+        if found and (reseated or not all(finding.differs <= harmless for finding in answering)):
             return Identities.DIFFERENT
         if changed and answering and not any(finding.holds for finding in answering):
             return Identities.DIFFERENT
@@ -347,21 +350,13 @@ def _found(
     count = len(identity_reads(function))
     identity, setup = values[:count], values[count:]
     if seen.protected:
-        # After a successful kernel recovery the configuration is the driver's business: vfio-pci leaves it to the VM.
-        untold = not is_unconfigured(setup) or _is_newly_recovered(device, seen, compared)
+        # vfio-pci does not restore config space after a recovery: it leaves that to the VM.
+        untold = not is_unconfigured(setup) or device.function in (seen.listed.passthrough or ())
     else:
         untold = seen.topology.is_shared and device.driver is None  # a kernel leaves one off that has no driver
     # A virtual function is set up by its physical one.
     command = NO_ANSWER if untold or function.physical is not None else setup[-1]
     return find(function, device.identity, identity, command, accept=_accepted(device, seen, compared))
-
-
-def _is_newly_recovered(device: Device, seen: Observation, compared: Mapping[Address, frozenset[str]]) -> bool:
-    """Return whether the last lease over a device was a successful kernel recovery that has not been evaluated yet."""
-    last = next(iter(seen.ended(device.function)), None)
-    if last is None or last.lease.holder != Role.KERNEL or last.lease.id in compared.get(device.function, ()):
-        return False
-    return any(outcome.function == device.function for outcome in last.outcomes)
 
 
 def _runs(function: Function, seen: Observation, values: tuple[Value, ...]) -> bool:

@@ -15,7 +15,6 @@ from shared.protocol.fabric import Condition, Quarantine
 from shared.protocol.facts import Ignored, LinkDown, SlotDeferred, SlotIgnored
 
 from ._kernel_recovery import (
-    follows_kernel_recovery,
     has_responding_function,
     next_sample_s,
     outdated_records,
@@ -264,9 +263,7 @@ def _changes(case: Case) -> SlotDecision:
     slot = case.slot
     match case.row.verdict:
         case SlotHandling.KEEP:
-            # The check after the clear would fault a function that a kernel recovery left unconfigured on purpose.
-            recheck = not (case.seen.protected and follows_kernel_recovery(case.seen))
-            return _clear(case, slot.but(change_cleared=recheck), Ignored.SAME_DEVICE)
+            return _clear(case, slot.but(change_cleared=True), Ignored.SAME_DEVICE)
         case SlotHandling.CLEAR:
             return _clear(case, slot.but(off_reason=None, retry_due=None, retries=0), Ignored.NOTHING_LEFT)
         case SlotHandling.WAIT | SlotHandling.REMOVE:

@@ -115,14 +115,12 @@ class Close(Message, frozen=True):
 
     Their containment (or Link Disable) is written before, under the lease; close is refused for a port without it.
     `rebound`: functions whose driver was bound again, which the fabric of releases before does not ask for.
-    `resumed`: for the lease of a kernel recovery, the functions that the kernel reported as recovered.
     """
 
     token: int
     quarantine: tuple[Address, ...] = ()
     why: str = ""
     rebound: tuple[Address, ...] | msgspec.UnsetType = msgspec.UNSET
-    resumed: tuple[Address, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class Closed(Message, frozen=True, tag="closed"):

@@ -31,6 +31,8 @@ class PortSupport(msgspec.Struct, frozen=True, kw_only=True):
     guard: str = ""
     protect: str = ""
     own: str = ""
+    unprotected: str = ""  # in mode protect: why the slot is with the kernel at the moment
+    selected: bool = True  # false where HOLDFAST_OWN leaves the slot out
 
 
 class PortService(IntFlag):

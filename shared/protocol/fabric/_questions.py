@@ -40,6 +40,7 @@ class LeaseList(Message, frozen=True, tag="leases"):
     owed: DriverDebts | msgspec.UnsetType = msgspec.UNSET  # to drivers, where the fabric has ended a lease itself
     delays: tuple[Delay, ...] | msgspec.UnsetType = msgspec.UNSET  # of the host's kernel, where there are any
     kernel_activity: KernelActivity | msgspec.UnsetType = msgspec.UNSET  # in the reply to `Look`, in mode protect
+    passthrough: tuple[Address, ...] | msgspec.UnsetType = msgspec.UNSET  # likewise: functions with a VFIO driver
 
     @property
     def unpaid(self) -> DriverDebts:

@@ -192,20 +192,14 @@ class FabricClient(FabricReader):
         quarantine: tuple[Address, ...] = (),
         why: str = "",
         rebound: tuple[Address, ...] = (),
-        resumed: tuple[Address, ...] = (),
     ) -> fabric.Closed | Refused:
         """Verify, drain, unmask and retire; `quarantine` ports stay held down. Refused while a reset bit is set.
 
-        `rebound`: functions whose driver was bound again. `resumed`: functions that the kernel recovered.
-        Raises Fenced.
+        `rebound`: functions whose driver was bound again. Raises Fenced.
         """
         keeps = rebound and handle.lease.drivers is not None
         command = fabric.Close(
-            token=handle.token,
-            quarantine=quarantine,
-            why=why,
-            rebound=rebound if keeps else msgspec.UNSET,
-            resumed=resumed or msgspec.UNSET,
+            token=handle.token, quarantine=quarantine, why=why, rebound=rebound if keeps else msgspec.UNSET
         )
         async with handle.commanding:
             try:

@@ -150,6 +150,9 @@ class BenchKernel:
     async def activity(self, ports: Collection[Address], _topology: Topology) -> dict[Address, KernelActivity]:
         return {port: self.recovering.get(port, KernelActivity.IDLE) for port in ports}
 
+    def passthrough(self, _functions: Iterable[Address]) -> tuple[Address, ...]:
+        return ()
+
     async def protect_obstacles(self, slots: Collection[Address], _topology: Topology) -> dict[Address, str]:
         return {slot: why for slot, why in self.obstacles.items() if slot in slots}
 

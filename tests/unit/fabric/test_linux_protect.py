@@ -119,6 +119,7 @@ def test_whether_pciehp_waits_follows_the_kernel_config(
     tree: LinuxTree, config: str | None, waits: bool | None
 ) -> None:
     tree.file("proc/sys/kernel/osrelease", "6.1.0-50-amd64\n")
+    tree.file("sys/firmware/acpi/pm_profile")
     if config is not None:
         tree.file("boot/config-6.1.0-50-amd64", config)
     files = PciFiles(tree.root)

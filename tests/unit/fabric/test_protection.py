@@ -83,7 +83,7 @@ async def test_a_slot_with_an_obstacle_and_those_above_it_stay_with_the_kernel(h
     await host.run(2)
 
     assert host.with_pciehp() == {ROOT, DOWN}
-    reasons = {port.port: port.protect for port in (await host.rig.ask(AskTopology(support=True))).support.ports}
+    reasons = {port.port: port.unprotected for port in (await host.rig.ask(AskTopology(support=True))).support.ports}
     assert reasons[OTHER] == ""
     assert reasons[DOWN] == "vfio/9 is open"
     assert str(DOWN) in reasons[ROOT]
@@ -191,3 +191,16 @@ async def test_a_late_request_for_a_second_stage_is_refused(host: Host) -> None:
 async def test_no_second_stage_where_pciehp_drives_the_slot(host: Host) -> None:
     failed = await host.kernel_lease(DOWN)
     assert reason(await host.rig.ask(request(DOWN, cause=Cause.SECOND_STAGE, takes_over=failed.id))) is Reason.POLICY
+
+
+async def test_a_recovery_that_cannot_be_attributed_delays_the_return_only_for_a_while(host: Host) -> None:
+    await host.run(2)
+    host.kernel.recovering = dict.fromkeys(SLOTS, KernelActivity.POSSIBLE)
+    await host.run(150, hotplug=False)
+    assert host.with_pciehp() == SLOTS
+
+
+async def test_hotplug_gets_no_lease_on_a_slot_to_which_pciehp_is_bound(host: Host) -> None:
+    await host.run(2)
+    await host.kernel.bind(DOWN, PortService.HOTPLUG)
+    assert reason(await host.rig.ask(request(DOWN, Rank.SLOT_OPERATION), Role.HOTPLUG)) is Reason.HELD

@@ -91,6 +91,7 @@ class Bench:
         self.fenced = False
         self.questions: Counter[str] = Counter()  # asked of the fabric
         self.unpaid = DriverDebts()
+        self.passthrough: tuple[Address, ...] = ()
         self.activity: KernelActivity | msgspec.UnsetType = msgspec.UNSET
 
     def seat(self, identity: Identity = WHO, *, link: bool = True, command: int = 0) -> None:
@@ -179,6 +180,7 @@ class Bench:
             delays=self.delays,
             owed=self.unpaid,
             kernel_activity=self.activity,
+            passthrough=self.passthrough,
         )
         return tuple(self._value(operation) for operation in operations), listed
 

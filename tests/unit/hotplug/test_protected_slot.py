@@ -103,3 +103,15 @@ async def test_a_device_removed_through_sysfs_is_not_brought_back(slot: Lab) -> 
     slot.enumerated(Topology((ROOT, ENDPOINT), own=(PORT,), kernel_recovers=True))
     await slot.look()
     assert slot.device().present
+
+
+async def test_p3_a_vfio_card_is_kept_although_the_recovery_left_it_unconfigured(slot: Lab) -> None:
+    slot.bench.passthrough = (CARD,)
+    slot.bench.seat(command=0)
+    slot.bench.status |= LINK_CHANGED
+    assert not await is_removed_within(slot, 3)
+
+
+async def test_a_new_revision_without_a_link_drop_is_no_hotplug_event(slot: Lab) -> None:
+    slot.bench.registers[CARD, r.REVISION_AND_CLASS.offset] += 1
+    assert not await is_removed_within(slot, 3)

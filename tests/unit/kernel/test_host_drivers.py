@@ -14,7 +14,7 @@ from services.kernel._drivers import HostDrivers
 from shared.pcie import Address
 from shared.protocol import Reason, Refused
 from shared.protocol.fabric import Lease, LeaseList, Mode, Rank, Reach, Role
-from shared.protocol.requests import DriverAnswer, DriverCall, DriverStep, Vote
+from shared.protocol.requests import Channel, DriverAnswer, DriverCall, DriverStep, Vote
 from shared.runtime.linux import PciFiles, write_text
 from shared.runtime.service import Context
 
@@ -207,3 +207,16 @@ async def test_p2_mode_observe_gives_back_what_another_mode_has_taken_off_once_i
     await service.give_back(cast("Context", context), drivers(sysfs, Mode.OBSERVE))
     assert bound == [False, False]
     assert sysfs.file(CARD, "driver").is_symlink()
+
+
+async def test_the_next_card_is_not_touched_for_one_that_was_pulled_during_its_second_stage(sysfs: Sysfs) -> None:
+    host = drivers(sysfs, Mode.PROTECT)
+    await host.call(DriverCall(function=CARD, step=DriverStep.UNBIND, channel=Channel.FROZEN))
+    home = sysfs.file(CARD, "driver").parent
+    home.rename(sysfs.root / "pulled")
+    home.mkdir()
+    sysfs.bind(CARD, "vfio-pci")
+    sysfs.written.clear()
+
+    assert await host.call(call(DriverStep.BIND)) == DriverAnswer(vote=Vote.NONE, driver="vfio-pci")
+    assert (sysfs.written, host.taken) == ([], ())

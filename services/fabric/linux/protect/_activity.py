@@ -40,12 +40,22 @@ def sample_activity(
     return {port: activity(port) for port in ports}
 
 
+def may_be_passed_through(files: PciFiles, function: Address) -> bool:
+    """Return whether a function has a VFIO driver. After a reset its BARs stay zero until the VM restores them."""
+    try:
+        return "vfio" in (files.driver(function) or "")
+    except UnseenError:
+        return True
+
+
 def unconfigured_functions(files: PciFiles, port: Address) -> tuple[Address, ...]:
     """Return the functions of the card in a slot if all of them have lost the BARs that the kernel assigned.
 
     May block while the kernel resets a function. Raises ConfigError.
     """
     functions = [address for name in names_in(files.directory(port)) if (address := address_in(name)) is not None]
+    if any(may_be_passed_through(files, function) for function in functions):
+        return ()
     lost = [found for function in functions if (found := _has_lost_bars(files, function)) is not None]
     return tuple(reversed(functions)) if lost and all(lost) else ()
 

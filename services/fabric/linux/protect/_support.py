@@ -101,8 +101,8 @@ def _own_obstacle(files: PciFiles, port: Function, topology: Topology) -> str:
 def _waits_for_dpc(files: PciFiles) -> bool | None:
     """Return whether pciehp waits up to 4 s for DPC (pci_dpc_recovered, since Linux 5.14); None if that is unknown.
 
-    It needs CONFIG_PCIE_EDR or the host bridge's native_dpc flag, which sysfs does not show. Without EDR the flag is
-    only set by `pcie_ports=`, and only in some releases.
+    It needs CONFIG_PCIE_EDR or the host bridge's native_dpc flag, which sysfs does not show. Only ACPI clears that flag;
+    without EDR it is set again by `pcie_ports=` alone, and only in some releases.
     """
     release = read_text(files.root / "proc/sys/kernel/osrelease") or ""
     config = _kernel_config(files, release)
@@ -113,7 +113,7 @@ def _waits_for_dpc(files: PciFiles) -> bool | None:
     version = tuple(int(part) for part in release.split(".")[:2] if part.isdecimal())
     if version < (5, 14):
         return None  # distributions have backported the wait
-    if "\nCONFIG_PCIE_EDR=y" in config:
+    if "\nCONFIG_PCIE_EDR=y" in config or not (files.root / "sys/firmware/acpi").exists():
         return True
     forced = {"pcie_ports=native", "pcie_ports=dpc-native"} & {*(read_text(files.root / "proc/cmdline") or "").split()}
     return None if forced and version > (6, 1) else False

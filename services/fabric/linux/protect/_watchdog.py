@@ -10,10 +10,10 @@ This file is also that process's program. It imports only the standard library, 
 import contextlib
 import fcntl
 import json
-import os
 import re
 import subprocess
 import sys
+import syslog
 import time
 from collections.abc import Collection
 from pathlib import Path
@@ -23,7 +23,9 @@ _STATE: Final = "watchdog.json"
 _LOCK: Final = "watchdog.lock"
 _POLL_S: Final = 0.5
 _IDLE_SAMPLES: Final = 2  # in a row: the stack of a thread that is on a CPU reads as empty
-_RECOVERY: Final = re.compile(r"\b(pcie_do_recovery|aer_recover_work_func|edr_handle_event|pci_\w*reset_\w+)\b")
+_RECOVERY: Final = re.compile(
+    r"\b(pcie_do_recovery|aer_recover_work_func|edr_handle_event|dpc_handler|aer_isr|pci_\w*reset_\w+)\b"
+)
 
 
 class Watchdog:
@@ -81,11 +83,12 @@ def _kernel_is_busy(root: Path) -> bool:
 def _bind_pciehp(root: Path, slot: str) -> None:
     for service in root.glob(f"sys/bus/pci/devices/{slot}/{slot}:pcie?04"):
         if not (service / "driver").is_symlink():
-            with contextlib.suppress(OSError):
+            try:
                 (root / "sys/bus/pci_express/drivers/pciehp/bind").write_text(service.name)
-                message = f"<4>holdfast: {slot}: the fabric is not running; slot returned to pciehp\n"
-                with open(os.open(root / "dev/kmsg", os.O_WRONLY), "w") as log:  # noqa: PTH123 - must not create it
-                    log.write(message)
+            except OSError as error:
+                syslog.syslog(syslog.LOG_ERR, f"holdfast: {slot}: cannot bind pciehp: {error.strerror}")
+            else:
+                syslog.syslog(syslog.LOG_WARNING, f"holdfast: {slot}: the fabric has stopped; slot returned to pciehp")
 
 
 def watch(state: Path, root: Path) -> None:
@@ -96,6 +99,8 @@ def watch(state: Path, root: Path) -> None:
             time.sleep(_POLL_S)
             idle_samples = idle_samples + 1 if _overdue_slots(state) and not _kernel_is_busy(root) else 0
         for slot in _overdue_slots(state):
+            while _kernel_is_busy(root):
+                time.sleep(_POLL_S)
             if slot in _overdue_slots(state):  # binding takes time, and a fabric may have come back
                 _bind_pciehp(root, slot)
 

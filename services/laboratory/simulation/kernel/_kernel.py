@@ -166,6 +166,10 @@ class SimulatedKernel:
             for port in ports
         }
 
+    def passthrough(self, functions: Iterable[Address]) -> tuple[Address, ...]:  # noqa: ARG002 - the interface's
+        """Return no function: VFIO is not simulated."""
+        return ()
+
     async def protect_obstacles(self, slots: Collection[Address], topology: Topology) -> dict[Address, str]:  # noqa: ARG002
         """Return no obstacle: every simulated slot can be protected."""
         return {}

@@ -55,6 +55,9 @@ def recovery_row(slot: Slot, seen: Observation, now: float) -> Row[SlotHandling]
     if lease is not None and lease.role is not Role.KERNEL:
         return None  # a hold or a reset takes the link down on purpose
     kernel = KernelActivity.RECOVERING if lease is not None else _activity(seen)
+    if kernel is KernelActivity.POSSIBLE and not slot.occupied and seen.topology.children(seen.port.address):
+        # The kernel has a card that the registry lacks, as after NATS lost its data. Enabling the slot would remove it.
+        kernel = KernelActivity.RECOVERING
     conditions = RecoveryConditions(
         occupied=slot.occupied,
         pulled=_is_pulled(slot.history, seen, kernel, now),

@@ -99,6 +99,11 @@ def test_slot_returns_to_pciehp(monkeypatch: pytest.MonkeyPatch, service: str, o
     assert "P2" in broken_guarantees(plan)
 
 
+@pytest.mark.xfail(strict=True, reason="pciehp discards latched events when the watchdog binds it")
+def test_p4_card_swapped_while_the_fabric_is_dead_is_replaced() -> None:
+    assert not broken_guarantees(one_slot(happens.ServiceFault(at=0.0, service="fabric", for_s=40.0), SWAP))
+
+
 def test_run_is_reproducible_from_its_file() -> None:
     plan = draw_protect_plan(3)
 

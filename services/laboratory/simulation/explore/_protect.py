@@ -68,8 +68,8 @@ class ProtectWorld(World):
         while True:
             await asyncio.sleep(_SAMPLE_S)
             fabric_runs = self._is_running("fabric")
-            if fabric_runs and not fabric_ran:
-                self._monitor.on_fabric_start()
+            if fabric_runs is not fabric_ran:
+                self._monitor.restart_timeouts()
             fabric_ran = fabric_runs
             self._monitor.sample(self.loop.now, services_run=fabric_runs and self._is_running("hotplug"))
 

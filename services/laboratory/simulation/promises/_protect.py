@@ -24,8 +24,8 @@ class SlotMonitor:
         self._pulled_since: dict[Address, float] = {}
         self._unattended_since: dict[Address, float] = {}
 
-    def on_fabric_start(self) -> None:
-        """Restart the heartbeat timeouts: a fabric that starts or thaws gives hotplug time to reconnect."""
+    def restart_timeouts(self) -> None:
+        """Restart the heartbeat timeouts: the watchdog and a fabric that resumes each count from zero."""
         self._unattended_since.clear()
 
     def sample(self, now: float, *, services_run: bool) -> None:

@@ -1,22 +1,53 @@
 """The kernels that a guest may run, and their modules."""
 
+import hashlib
 import lzma
 import re
 import shutil
 import subprocess
+import tempfile
+from collections.abc import Iterable
 from functools import cached_property
 from pathlib import Path
 from typing import Final
 
-from .packages import Missing, Suite
+from .packages import CACHE, Missing, Suite
 
 # Each behaves differently in a reset: the first acts on link changes that come late, the second ignores those of its own
 # resets, the third says on tracepoints what its hotplug sees.
 SUITES: Final = {"6.1": "bookworm", "6.18": "trixie-backports", "7.3": "trixie-backports"}
-_PACKAGE: Final = (
-    r"linux-(image|binary|modules)-({version}\.[\d.]+)(\+deb\d+|-\d+)-amd64"  # no cloud, no real-time variant
-)
+# Neither the cloud nor the real-time variant.
+_PACKAGE: Final = r"linux-(image|binary|binary-unsigned|modules)-({version}\.[\d.]+(?:\+deb\d+|-\d+))-amd64"
+# The build tools of a backported kernel are linked against the libraries of the release it was backported to.
+_BUILD_LIBRARIES: Final = ("libc6", "libelf1t64")
+# These options need gcc 14 and pahole; a module works without them.
+_BUILD_OPTIONS: Final = "CC=gcc CONFIG_CC_HAS_MIN_FUNCTION_ALIGNMENT= CONFIG_DEBUG_INFO_BTF_MODULES="
 _DEPENDS: Final = re.compile(rb"\0depends=([^\0]*)\0")
+
+
+class BuildError(Exception):
+    """A kernel module does not compile. Unlike Missing, this is never a reason to skip a test."""
+
+
+def select_packages(version: str, names: Iterable[str]) -> tuple[str, list[str]]:
+    """Return the newest bootable release of a version such as 6.1, and its packages. Raises Missing.
+
+    Newer kernels are split into `binary` and `modules`. Debian signs the binary days after building it, so the newest
+    release may only have `binary-unsigned`.
+    """
+    pattern = re.compile(_PACKAGE.format(version=re.escape(version)))
+    releases: dict[str, dict[str, str]] = {}
+    for name in names:
+        if match := pattern.fullmatch(name):
+            releases.setdefault(match[2], {})[match[1]] = name
+    for release in sorted(releases, key=_order, reverse=True):
+        packages = releases[release]
+        binary = packages.get("binary") or packages.get("binary-unsigned")
+        if binary and "modules" in packages:
+            return release, [binary, packages["modules"]]
+        if "image" in packages:
+            return release, [packages["image"]]
+    raise Missing(f"{SUITES[version]} has no Linux {version} any more")
 
 
 class Kernel:
@@ -28,13 +59,8 @@ class Kernel:
             raise Missing(f"GUEST_KERNEL={version} is none of {', '.join(SUITES)}")
         self.version = version
         self._suite = suite = Suite(SUITES[version])
-        pattern = re.compile(_PACKAGE.format(version=re.escape(version)))
-        found = [match for name in suite.names("linux-") if (match := pattern.fullmatch(name))]
-        if not found:
-            raise Missing(f"{SUITES[version]} has no Linux {version} any more")
-        newest = max((_order(match[2] + match[3]), match[2] + match[3]) for match in found)[1]
-        self._release = newest
-        self._packages = [suite.unpacked(match[0]) for match in found if match[2] + match[3] == newest]
+        self._release, packages = select_packages(version, suite.names("linux-"))
+        self._packages = [suite.unpacked(name) for name in packages]
 
     @property
     def image(self) -> Path:
@@ -60,27 +86,49 @@ class Kernel:
             add(name)
         return order
 
-    def build(self, source: Path, target: Path) -> Path:
-        """Return a module made of a directory with its source, built in `target`. Raises Missing."""
+    def build(self, source: Path) -> Path:
+        """Build the modules in the directory `source`; return the cached directory with their .ko files.
+
+        Raises BuildError if they do not compile, and Missing if this machine cannot build modules at all.
+        """
+        content = b"".join(file.name.encode() + file.read_bytes() for file in sorted(source.iterdir()))
+        target = CACHE / "modules" / f"{self._release}-{hashlib.sha256(content).hexdigest()[:16]}"
+        if not target.exists():
+            target.parent.mkdir(exist_ok=True)
+            with tempfile.TemporaryDirectory(dir=target.parent) as scratch:
+                directory = Path(shutil.copytree(source, Path(scratch, "build")))
+                self._make(directory)
+                if not target.exists():  # a concurrent test may have built the same
+                    directory.rename(target)
+        return target
+
+    def _make(self, directory: Path) -> None:
+        for program in ("gcc", "make", "unshare"):
+            if shutil.which(program) is None:
+                raise Missing(f"cannot build kernel modules: {program} is not installed")
         headers = f"linux-headers-{self._release}-amd64"
         needed = [name for name in self._suite.depends(headers) if name.startswith(("linux-headers", "linux-kbuild"))]
-        layers = ":".join(f"{self._suite.unpacked(name)}/usr" for name in (headers, *needed))
-        shutil.copytree(source, target)
-        # The headers name one another by where they are installed. So they are, for as long as this command runs.
-        build = (
-            f"mount -t overlay -o lowerdir={layers}:/usr overlay /usr && make -C /usr/src/{headers} M={target} CC=gcc"
-        )
-        done = subprocess.run(
-            ["unshare", "--map-root-user", "--mount", "sh", "-c", build], capture_output=True, text=True, check=False
-        )
-        if done.returncode != 0:
-            raise Missing(f"{source.name} cannot be built for Linux {self._release} here: {done.stderr.strip()[-500:]}")
-        return next(target.glob("*.ko"))
+        layers = [self._suite.unpacked(name) for name in (headers, *needed)]
+        base, _, backports = SUITES[self.version].partition("-")
+        if backports:
+            layers += [Suite(base).unpacked(name) for name in _BUILD_LIBRARIES]
+        # The headers refer to each other by absolute path, so overlay them on /usr in a private mount namespace.
+        mount = f"mount -t overlay -o lowerdir={':'.join(f'{layer}/usr' for layer in layers)}:/usr overlay /usr"
+        if (mounted := _run_unshared(mount)).returncode != 0:
+            raise Missing(f"cannot build kernel modules: no overlay mount in a user namespace: {mounted.stderr}")
+        made = _run_unshared(f"{mount} && make -j2 -C /usr/src/{headers} M={directory} {_BUILD_OPTIONS}")
+        if made.returncode != 0:
+            raise BuildError(f"modules do not compile for Linux {self._release}:\n{made.stderr[-3000:]}")
 
     @cached_property
     def _files(self) -> dict[str, Path]:
         files = (file for package in self._packages for file in package.rglob("*.ko*"))
         return {file.name.partition(".")[0].replace("-", "_"): file for file in files}
+
+
+def _run_unshared(script: str) -> subprocess.CompletedProcess[str]:
+    command = ["unshare", "--map-root-user", "--mount", "sh", "-c", script]
+    return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
 def _order(version: str) -> list[int]:

@@ -1,36 +1,59 @@
-"""A slot whose link really goes down; QEMU's own keep theirs, whatever is done to them."""
+"""Root ports whose links really go down; QEMU's own links stay up whatever is done to them."""
 
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal
 
 from .guest import Guest
 from .kernels import Kernel
 
-_SOURCE: Final = Path(__file__).parent / "link_port"
-_ACTIONS: Final = "/sys/kernel/debug/link_port"
+MODULES: Final = Path(__file__).parent / "modules"
+_CONTROL: Final = "/sys/kernel/debug/link_ports"
+
+# Described at the top of modules/link_ports.c.
+Action = Literal["pull", "yank", "seat", "drop", "dpc", "edr", "ghes", "unblock", "restore"]
 
 
-class LinkPort:
-    """A root port in the guest that the module `link_port` has taken over."""
+def load_modules(guest: Guest, kernel: Kernel, *modules: str) -> None:
+    """Build and load test modules, each given as "NAME [PARAMETER=VALUE ...]". Raises Missing, BuildError."""
+    directory = kernel.build(MODULES)
+    parts = (module.partition(" ") for module in modules)
+    guest.run(" && ".join(f"/run/busybox insmod {directory}/{name}.ko {options}" for name, _, options in parts))
 
-    def __init__(self, guest: Guest, kernel: Kernel, port: str, scratch: Path) -> None:
-        """Have the guest's kernel meet the port anew. Raises Missing where no module can be built."""
-        self._guest = guest
-        module = kernel.build(_SOURCE, scratch / _SOURCE.name)
-        guest.run(f"/run/busybox insmod {module}")
-        guest.run(f"echo 1 > /sys/bus/pci/devices/{port}/remove; echo 1 > /sys/bus/pci/rescan")
 
-    def pull(self) -> None:
-        """Take the card out by surprise."""
-        self._act("pull")
+def set_parameters(guest: Guest, module: str, **parameters: int) -> None:
+    """Set parameters of a loaded module."""
+    directory = f"/sys/module/{module}/parameters"
+    guest.run(" && ".join(f"echo {value:d} > {directory}/{name}" for name, value in parameters.items()))
 
-    def seat(self) -> None:
-        """Put the same card back."""
-        self._act("seat")
 
-    def contain(self) -> None:
-        """Let the card send ERR_FATAL, upon which the port contains it."""
-        self._act("dpc")
+class LinkPorts:
+    """Root ports on the guest's bus 0 that are controlled by the module `link_ports`."""
 
-    def _act(self, word: str) -> None:
-        self._guest.run(f"echo {word} > {_ACTIONS}")
+    def __init__(self, guest: Guest, kernel: Kernel, *ports: str) -> None:
+        """Load the module; `enumerate` makes it take effect. Raises Missing, BuildError."""
+        self._guest, self._ports = guest, ports
+        load_modules(guest, kernel, "link_ports devices=" + ",".join(f"0x{_device(port)}" for port in ports))
+
+    def enumerate(self) -> None:
+        """Remove the ports with their cards and rescan the bus."""
+        removals = "; ".join(f"echo 1 > /sys/bus/pci/devices/{port}/remove" for port in self._ports)
+        self._guest.run(f"{removals}; echo 1 > /sys/bus/pci/rescan")
+
+    def act(self, action: Action, *ports: str) -> None:
+        """Apply an action to the ports, within milliseconds of each other."""
+        self._guest.run(self.command(action, *ports))
+
+    def command(self, action: Action, *ports: str) -> str:
+        """Return the shell command for `act`, for sequences that must be timed inside the guest."""
+        return " && ".join(f"echo {_device(port)} {action} > {_CONTROL}" for port in ports)
+
+    def removal_s(self, port: str) -> float | None:
+        """Return the time from the last pull or yank until the device left sysfs; None if it is still there."""
+        times = dict(line.split() for line in self._guest.run(f"cat {_CONTROL}").splitlines())
+        microseconds = int(times[_device(port)])
+        return None if microseconds < 0 else microseconds / 1e6
+
+
+def _device(port: str) -> str:
+    """Return the device number of an address, in hex."""
+    return port.rpartition(":")[2].partition(".")[0]

@@ -10,7 +10,7 @@ from shared.protocol.fabric import Mode
 from .guest import Guest, changes
 from .holdfast import Holdfast
 from .kernels import Kernel
-from .links import LinkPort
+from .links import LinkPorts
 from .packages import Missing
 from .test_bed import CARD_1, SLOT_1, reset_by_hand
 
@@ -20,12 +20,13 @@ HOTPLUG: Final = "/sys/bus/pci_express/drivers/pciehp"
 
 
 @pytest.fixture(scope="module")
-def link(guest: Guest, kernel: Kernel, tmp_path_factory: pytest.TempPathFactory) -> LinkPort:
+def link(guest: Guest, kernel: Kernel) -> LinkPorts:
     """The first slot, with a link that goes down."""
     try:
-        made = LinkPort(guest, kernel, SLOT_1, tmp_path_factory.mktemp("link"))
+        made = LinkPorts(guest, kernel, SLOT_1)
     except Missing as missing:
         pytest.skip(str(missing))
+    made.enumerate()
     guest.eventually(lambda: guest.driver(CARD_1) == "e1000e", "the card's driver")
     return made
 
@@ -39,7 +40,7 @@ def test_the_kernel_takes_a_reset_by_hand_for_a_removal(guest: Guest) -> None:
 
 
 def test_p3_p4_under_a_hold_a_reset_keeps_the_device_and_a_pulled_card_is_gone(
-    guest: Guest, link: LinkPort, holdfast: Holdfast
+    guest: Guest, link: LinkPorts, holdfast: Holdfast
 ) -> None:
     before, config = guest.inode(CARD_1), guest.config(CARD_1)
     with holdfast.hold(SLOT_1, "--drivers", "unbind") as hold:
@@ -49,10 +50,10 @@ def test_p3_p4_under_a_hold_a_reset_keeps_the_device_and_a_pulled_card_is_gone(
     assert changes(config, guest.config(CARD_1)) == {}
 
     with holdfast.hold(SLOT_1, "--drivers", "unbind") as hold:
-        link.pull()
+        link.act("pull", SLOT_1)
     assert hold.code == ExitCode.ABSENT, hold.said
     guest.eventually(lambda: CARD_1 not in guest.functions(), "the card's removal")
-    link.seat()
+    link.act("seat", SLOT_1)
     guest.eventually(lambda: guest.driver(CARD_1) == "e1000e", "the driver of the card that is back")
 
 
@@ -65,7 +66,7 @@ def test_without_its_hotplug_driver_the_kernel_keeps_the_device(guest: Guest) ->
     assert guest.inode(CARD_1) == before is not None
 
 
-def test_the_kernel_loses_a_device_that_its_port_has_contained(guest: Guest, link: LinkPort) -> None:
+def test_the_kernel_loses_a_device_that_its_port_has_contained(guest: Guest, link: LinkPorts) -> None:
     before = guest.inode(CARD_1)
-    link.contain()
+    link.act("dpc", SLOT_1)
     guest.eventually(lambda: guest.inode(CARD_1) != before, "the loss of the device")

@@ -1,1 +1,0 @@
-obj-m := link_port.o

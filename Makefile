@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 # The tests start hundreds of processes: what these import is compiled once, also where the environment forbids it.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test test-deploy test-guest campaign chaos nightly mutants soak check format constraints clean setup deb
+.PHONY: run test test-deploy test-guest demo-guest campaign chaos nightly mutants soak check format constraints clean setup deb
 
 run: $(VENV)/.run
 	$(BIN)/holdfast demo
@@ -49,6 +49,10 @@ test-deploy: setup
 # A real Linux kernel with hotplug slots, emulated by QEMU; GUEST_KERNEL=7.3 takes another one. Skips what cannot be had.
 test-guest: setup
 	$(BIN)/pytest -m 'not campaign' tests/guest
+
+# The same DPC event on a real kernel in QEMU: first with Linux alone, then with Holdfast in mode protect.
+demo-guest: setup
+	$(BIN)/python -m tests.guest.recovery.demo
 
 # A package for the Debian that this runs on; see deploy/deb/build.
 deb: setup

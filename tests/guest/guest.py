@@ -207,10 +207,14 @@ def _switched_on(machine: Callable[[], Qemu], tries: int = 3) -> Qemu:
 
 
 @contextmanager
-def booted(kernel: Kernel, directory: Path, devices: tuple[str, ...], parameters: str = "") -> Iterator[Guest]:
-    """Boot a host, and switch it off in the end. Raises Missing."""
+def booted(
+    kernel: Kernel, directory: Path, devices: tuple[str, ...], parameters: str = "", *, force_native: bool = True
+) -> Iterator[Guest]:
+    """Boot a host, and switch it off in the end. See Qemu for `force_native`. Raises Missing."""
     initramfs.build(kernel, directory / "initramfs")
-    qemu = _switched_on(partial(Qemu, directory, kernel.image, directory / "initramfs", devices, parameters))
+    qemu = _switched_on(
+        partial(Qemu, directory, kernel.image, directory / "initramfs", devices, parameters, force_native=force_native)
+    )
     try:
         guest = Guest(qemu)
         guest.set_clock()  # facts of the guest and of what runs outside are ordered by their time

@@ -31,6 +31,18 @@ _OUTSIDE_SEEN_FROM_THE_GUEST: Final = "10.0.2.2"
 _READY: Final = '"event":"ready"'
 
 
+def services_of(mode: Mode) -> tuple[str, ...]:
+    """Return the services that a mode runs, in the order in which they start."""
+    drivers = {"own": DRIVERS, "protect": ("hotplug",)}.get(mode.value, ())
+    return (*IN_THE_GUEST, *OUTSIDE, *drivers)
+
+
+def precompile() -> None:
+    """Compile the services to bytecode: that takes a second here and a minute in the guest."""
+    for package in ("services", "shared"):
+        compileall.compile_dir(REPOSITORY / package, quiet=1)
+
+
 class Holdfast:
     """The services of one host, and the command."""
 
@@ -44,7 +56,8 @@ class Holdfast:
         own: tuple[str, ...] = (),
         settings: Mapping[str, str] | None = None,
     ) -> None:
-        """`host`: the guest's name on the bus, which others use too. `own`: in mode own, the root ports that Holdfast drives.
+        """`host`: the guest's name on the bus, which others use too. `own`: the root ports that Holdfast drives;
+        required in mode own, and in mode protect empty for all slots.
 
         `settings`: of the services, by their variables.
         """
@@ -66,34 +79,67 @@ class Holdfast:
 
     def start(self, *services: str, failpoints: str = "") -> None:
         """Start services one after another, each when the one before is ready: they share an emulated processor."""
-        settings = self._services | {"HOLDFAST_FAILPOINTS": failpoints}
         for service in services:
-            if service in IN_THE_GUEST:
-                log = f"/run/{service}.log"
-                self._guest.run(f"mkdir -p /run/holdfast; : > {log}")
-                nursery.start(self._guest, service, log, settings | self._host)
-            else:
-                with self._log(service).open("wb") as log_file:
-                    self._processes[service] = subprocess.Popen(
-                        [sys.executable, "-m", f"services.{service}"],
-                        env={**self._command, **settings},
-                        stdin=subprocess.DEVNULL,
-                        stdout=log_file,
-                        stderr=log_file,
-                        preexec_fn=tie_to_parent,  # noqa: PLW1509 - two system calls, made for this
-                    )
-            deadline, pauses = time.monotonic() + PATIENCE_S, Backoff(0.5, 4.0)
-            while _READY not in (said := self.log(service)):
-                assert time.monotonic() < deadline, f"{service} is not ready: {said[-3000:]}"
-                time.sleep(pauses.next())
+            self._launch(service, failpoints)
+            self._await_ready(service)
+
+    def start_together(self, *services: str) -> None:
+        """Start services concurrently, as systemd does, and wait until all are ready."""
+        for service in services:
+            self._launch(service, "")
+        for service in services:
+            self._await_ready(service)
+
+    def _launch(self, service: str, failpoints: str) -> None:
+        settings = self._services | {"HOLDFAST_FAILPOINTS": failpoints}
+        if service in IN_THE_GUEST:
+            log = f"/run/{service}.log"
+            self._guest.run(f"mkdir -p /run/holdfast; : > {log}")
+            nursery.start(self._guest, service, log, settings | self._host)
+            return
+        with self._log(service).open("wb") as log_file:
+            self._processes[service] = subprocess.Popen(
+                [sys.executable, "-m", f"services.{service}"],
+                env={**self._command, **settings},
+                stdin=subprocess.DEVNULL,
+                stdout=log_file,
+                stderr=log_file,
+                preexec_fn=tie_to_parent,  # noqa: PLW1509 - two system calls, made for this
+            )
+
+    def _await_ready(self, service: str) -> None:
+        deadline, pauses = time.monotonic() + PATIENCE_S, Backoff(0.25, 1.0)
+        while _READY not in (said := self.log(service)):
+            assert time.monotonic() < deadline, f"{service} is not ready: {said[-3000:]}"
+            time.sleep(pauses.next())
 
     def kill(self, service: str, number: signal.Signals = signal.SIGKILL) -> None:
-        """Send a signal to a service, and wait for its end."""
-        if service in IN_THE_GUEST:
-            self._guest.run(f"kill -{number} $(cat {_pid(service)})")
-        else:
-            self._processes[service].send_signal(number)
+        """Send a signal to a service, and wait for its end. A frozen service is thawed to receive it."""
+        self._signal(service, number, thaw=True)
         self.await_end(service)
+
+    def freeze(self, service: str) -> None:
+        """Stop a service with SIGSTOP: it keeps its connections but does not respond."""
+        self._signal(service, signal.SIGSTOP)
+
+    def thaw(self, service: str) -> None:
+        """Continue a frozen service."""
+        self._signal(service, signal.SIGCONT)
+
+    def is_running(self, service: str) -> bool:
+        """Return whether the service's process exists, frozen or not."""
+        if service in IN_THE_GUEST:
+            return self._guest.start(f"kill -0 $(cat {_pid(service)})").ended()[0] == 0
+        return service in self._processes and self._processes[service].poll() is None
+
+    def _signal(self, service: str, number: signal.Signals, *, thaw: bool = False) -> None:
+        if service in IN_THE_GUEST:
+            then = " && { kill -CONT $pid 2>/dev/null || true; }" if thaw else ""
+            self._guest.run(f"pid=$(cat {_pid(service)}); kill -{number} $pid{then}")
+            return
+        self._processes[service].send_signal(number)
+        if thaw:
+            self._processes[service].send_signal(signal.SIGCONT)
 
     def await_end(self, service: str) -> None:
         """Wait until a service has ended."""
@@ -104,11 +150,7 @@ class Holdfast:
 
     def revive(self, service: str) -> bool:
         """Start a service again if it has died, as its unit would."""
-        if service in IN_THE_GUEST:
-            lives = self._guest.start(f"kill -0 $(cat {_pid(service)})").ended()[0] == 0
-        else:
-            lives = self._processes[service].poll() is None
-        if not lives:
+        if not self.is_running(service):
             self.start(service)
         return True
 
@@ -177,11 +219,10 @@ def running(
     settings: Mapping[str, str] | None = None,
 ) -> Iterator[Holdfast]:
     """Start all services that a mode needs, and stop them in the end."""
-    for room in ("services", "shared"):  # here it takes a second, in the guest a minute
-        compileall.compile_dir(REPOSITORY / room, quiet=1)
+    precompile()
     holdfast = Holdfast(guest, nats, mode, host, directory, own, settings)
     try:
-        holdfast.start(*IN_THE_GUEST, *OUTSIDE, *(DRIVERS if own else ()))
+        holdfast.start(*services_of(mode))
         yield holdfast
     finally:
         holdfast.stop()

@@ -22,10 +22,15 @@ _ORDERS: Final = "/run/nursery"
 _SERVICES: Final = ("fabric", "kernel")
 
 
-def start(guest: Guest, service: str, log: str, environment: Mapping[str, str]) -> None:
-    """Start a service that writes to `log`; its process id stands in /run/SERVICE.pid."""
+def prepare(guest: Guest) -> None:
+    """Begin the imports in the background, unless that has been done."""
     if guest.start(f"mkfifo {_ORDERS}").ended()[0] == 0:
         guest.start(f"exec {sys.executable} -m {__name__} 2> /run/nursery.log")
+
+
+def start(guest: Guest, service: str, log: str, environment: Mapping[str, str]) -> None:
+    """Start a service that writes to `log`; its process id stands in /run/SERVICE.pid."""
+    prepare(guest)
     order = json.dumps([service, log, dict(environment)])
     guest.start(f"echo {shlex.quote(order)} > {_ORDERS}")  # which waits until somebody reads
 

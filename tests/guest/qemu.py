@@ -21,9 +21,11 @@ _BOOT_S: Final = 240.0  # 3 s of the guest's time; ten of these on a machine tha
 _ANSWER_S: Final = 120.0
 
 
-def _option(device: str) -> str:
-    """Return the option by which QEMU is given a device, or the memory of one."""
-    return "-object" if device.startswith("memory-backend") else "-device"
+def _arguments(device: str) -> list[str]:
+    """Return QEMU's arguments for a device, a memory backend, or an explicit option such as "-netdev user,id=a"."""
+    if device.startswith("-"):
+        return device.split(maxsplit=1)
+    return ["-object" if device.startswith("memory-backend") else "-device", device]
 
 
 class Refused(Exception):
@@ -65,18 +67,30 @@ class Qemu:
     """A machine that emulates its processor: it needs no /dev/kvm, and root only to read what root alone may read."""
 
     def __init__(
-        self, directory: Path, kernel: Path, initramfs: Path, devices: tuple[str, ...], parameters: str
+        self,
+        directory: Path,
+        kernel: Path,
+        initramfs: Path,
+        devices: tuple[str, ...],
+        parameters: str,
+        *,
+        force_native: bool = True,
     ) -> None:
-        """Start it; files of the machine, its console among them, lie in `directory`. Raises Missing."""
+        """Start it; files of the machine, its console among them, lie in `directory`. Raises Missing.
+
+        `force_native`: boot with pcie_ports=native, so that the kernel ignores which features the firmware grants.
+        """
         if shutil.which(_PROGRAM) is None:
             raise Missing(f"there is no {_PROGRAM} here: install qemu-system-x86")
         self.console = directory / "console.txt"
         self._directory = directory
+        if force_native:
+            parameters = f"pcie_ports=native {parameters}"
         command = [
             *(_PROGRAM, "-machine", "q35,accel=tcg", "-cpu", _PROCESSOR, "-smp", "2", "-m", "1024"),
             *("-nodefaults", "-display", "none", "-no-reboot"),
             *("-kernel", str(kernel), "-initrd", str(initramfs)),
-            *("-append", f"console=ttyS0 panic=-1 no_timer_check net.ifnames=0 pcie_ports=native {parameters}"),
+            *("-append", f"console=ttyS0 panic=-1 no_timer_check net.ifnames=0 {parameters}"),
             *("-serial", f"file:{self.console}"),
             *("-qmp", f"unix:{directory}/monitor,server=on,wait=off"),
             *("-device", "virtio-serial", "-device", "virtserialport,chardev=agent"),
@@ -84,7 +98,7 @@ class Qemu:
             *("-virtfs", "local,path=/,mount_tag=root,security_model=none,readonly=on,multidevs=remap"),
             *("-global", "ICH9-LPC.acpi-pci-hotplug-with-bridge-support=off"),  # the slots are pciehp's, not ACPI's
             *("-netdev", "user,id=network", "-device", "virtio-net-pci,netdev=network,romfile="),
-            *(word for device in devices for word in (_option(device), device)),
+            *(word for device in devices for word in _arguments(device)),
         ]
         with (directory / "qemu.txt").open("wb") as log:
             self._process = subprocess.Popen(

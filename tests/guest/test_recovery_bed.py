@@ -1,0 +1,88 @@
+"""The recovery test bed presents each platform as it claims to. Holdfast does not run here."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from .kernels import Kernel
+from .packages import Missing
+from .recovery.bed import Bed, booted_bed
+from .recovery.model import NO_HANDLERS_FUNCTION, PORTS, Card, Fault, Platform, Verdict
+
+pytestmark = [pytest.mark.guest, pytest.mark.timeout(900)]
+
+
+@pytest.fixture(scope="module")
+def bed(kernel: Kernel, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bed]:
+    try:
+        with booted_bed(kernel, tmp_path_factory.mktemp("bed"), two_functions=True) as bed:
+            bed.configure(driver_delay_s=2)
+            yield bed
+    except Missing as missing:
+        pytest.skip(str(missing))
+
+
+@pytest.mark.parametrize("platform", Platform)
+def test_port_services_and_interrupts(bed: Bed, platform: Platform) -> None:
+    bed.set_platform(platform)
+    port = Card.NVME.port
+    drivers = set(bed.guest.run(f"readlink /sys/bus/pci_express/devices/{port}:*/driver | xargs -n1 basename").split())
+    assert drivers & {"aer", "dpc"} == (set() if platform is Platform.FIRMWARE_FIRST else {"aer", "dpc"})
+    assert bed.pciehp_ports() == set(PORTS)
+    # The directory can exist on INTx too: the kernel creates it before it finds that MSI is unavailable.
+    vectors = bed.guest.run(f"ls /sys/bus/pci/devices/{port}/msi_irqs 2>/dev/null || true")
+    assert bool(vectors) == (platform is not Platform.INTX)
+
+
+@pytest.mark.parametrize(
+    ("platform", "fault", "thread"),
+    [
+        (Platform.NATIVE, Fault.DPC, "irq/"),
+        (Platform.INTX, Fault.FATAL, "irq/"),
+        (Platform.FIRMWARE_FIRST, Fault.GHES, "kworker/"),
+        (Platform.FIRMWARE_FIRST, Fault.EDR, "kworker/"),
+    ],
+)
+def test_recovery_thread_and_failure_without_error_handlers(
+    bed: Bed, platform: Platform, fault: Fault, thread: str
+) -> None:
+    bed.set_platform(platform)
+    with bed.in_use(Card.SLOW, timeout_s=0):
+        bed.inject(fault, Card.SLOW)
+        (name,) = bed.guest.eventually(bed.recovery_threads, "a recovery").values()
+    assert name.startswith(thread)
+    bed.await_recoveries()
+    last = bed.guest.run("dmesg | grep 'device recovery' | tail -n 1")
+    assert last.endswith(f"{Card.SLOW.port}: AER: device recovery failed")
+
+
+def test_driver_without_handlers_refuses_an_offline_device(bed: Bed) -> None:
+    bed.set_platform(Platform.NATIVE)
+    bed.inject(Fault.FATAL, Card.SLOW)
+    bed.guest.eventually(bed.recovery_threads, "a recovery")
+    bed.await_recoveries()
+    driver = "/sys/bus/pci/drivers/no_handlers"
+    bed.guest.run(f"echo {NO_HANDLERS_FUNCTION} > {driver}/unbind; ! echo {NO_HANDLERS_FUNCTION} > {driver}/bind")
+    assert "probe refused" in bed.guest.dmesg()
+
+
+def test_unrecovered_containment_stays_triggered(bed: Bed) -> None:
+    bed.set_platform(Platform.FIRMWARE_FIRST)
+    outcome = bed.run_fault(Fault.UNRECOVERED, Card.NIC)[Card.NIC]
+    assert (outcome.verdict, outcome.recovery) == (Verdict.REMOVED, None)
+    assert "Trigger+" in bed.guest.run(f"lspci -vv -s {Card.NIC.port} | grep DpcSta")
+
+
+@pytest.mark.parametrize("in_band", [False, True])
+def test_presence_follows_the_link_only_if_in_band(bed: Bed, in_band: bool) -> None:
+    bed.set_platform(Platform.NATIVE)
+    bed.configure(in_band=in_band)
+    port = Card.NIC.port
+    status = bed.guest.run(
+        f"{bed.links.command('drop', port)}; /run/busybox od -An -tx1 -v /sys/bus/pci/devices/{port}/config"
+    )
+    bed.configure(in_band=False)
+    config = bytes.fromhex(status)
+    express = config[0x34]  # the first capability of QEMU's root port
+    assert config[express] == 0x10
+    assert bool(config[express + 0x1A] & 0x40) != in_band  # Presence Detect State

@@ -57,6 +57,7 @@ class SlotProtection:
         self._timeout_s = settings.allowed_s + settings.grace_s
         # After a restart the slots stay taken for one timeout, in which hotplug reconnects.
         self._silent_s = 0.0 if performer.book.taken else self._timeout_s
+        self._heard = False
         self._reconciled_alive = False
         self._stopped = False
         self._wake = asyncio.Event()
@@ -73,7 +74,7 @@ class SlotProtection:
         """Record a heartbeat of the hotplug service."""
         if not self._hotplug_alive:
             self._wake.set()
-        self._silent_s = 0.0
+        self._silent_s, self._heard = 0.0, True
 
     def stop(self) -> None:
         """Give up all slots, because the fabric is stopping."""
@@ -104,7 +105,7 @@ class SlotProtection:
         self._obstacles = obstacles
         slots = (slot.address for slot in performer.book.topology if slot.hotplug_capable)
         self._wanted = frozenset(slot for slot in slots if slot not in obstacles)
-        if performer.ledger.failure is None:
+        if performer.ledger.failure is None and self._heard:
             await self._take(self._wanted)
         self._pciehp_remains = any(await performer.run(_has_pciehp(sorted(self._wanted))))
         own = await performer.run(_released_subtrees(performer.book.topology, self._wanted))
@@ -223,7 +224,8 @@ async def _record_takeover(book: Book, slots: Collection[Address]) -> tuple[Addr
     # Below a protected slot, and after the watchdog has fired, no obstacle was checked for these.
     activity = await AskActivity(bound)
     calm = (slot for slot in bound if activity[slot] is KernelActivity.IDLE)
-    bound = tuple([slot for slot in calm if not await is_switching(book.topology.get(slot))])
+    # On a slot that was ours, the indicator may still blink for the hotplug service, which alone would stop it.
+    bound = tuple([slot for slot in calm if slot in recorded or not await is_switching(book.topology.get(slot))])
     for slot in bound:
         if not recorded.get(slot, 0) & PortService.HOTPLUG:
             await Persist(PortTaken(port=slot, services=recorded.get(slot, 0) | PortService.HOTPLUG))

@@ -12,7 +12,8 @@ from shared.runtime import BusError, Switch, timeouts
 from shared.runtime.pci import FabricReader, LeaseHandle
 from shared.runtime.service import Context
 
-_ATTEMPTS: Final = 2  # without an answer; after that hotplug enumerates the card again, as pciehp would
+_ATTEMPTS: Final = 3  # without an answer; after that hotplug enumerates the card again, as pciehp would
+_UNAVAILABLE: Final = frozenset({Reason.STOPPING, Reason.NOT_OWNER})
 _RETRY_MAX_S: Final = 1.0
 
 
@@ -40,8 +41,10 @@ async def request_second_stage(
         else:
             if isinstance(reply, Accepted):
                 return True
-            if reply.reason is not Reason.HELD:
-                why = reply.message
+            why = reply.message
+            if reply.reason in _UNAVAILABLE:
+                unanswered += 1
+            elif reply.reason is not Reason.HELD:
                 break
         await asyncio.sleep(pauses.next())
     context.log.info("no second stage", port=str(port), lease=lease.id, why=why)

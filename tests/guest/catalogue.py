@@ -83,7 +83,7 @@ class Hosts:
         guest = self._stack.enter_context(booted(self._kernel, place, DEVICES, PARAMETERS))
         if self._mode is None:
             return guest, None
-        own = ROOT_PORTS if self._mode is Mode.OWN else ()
+        own = ROOT_PORTS if self._mode in {Mode.PROTECT, Mode.OWN} else ()
         return guest, self._stack.enter_context(running(guest, self._nats, self._mode, place.name, place, own))
 
 

@@ -195,8 +195,8 @@ def _errors_in_shutdown(guest: Guest) -> Iterable[Wait]:
     return [guest.goes_off]
 
 
-_ALWAYS: Final = frozenset({Mode.GUARD, Mode.OWN})
-_OWN: Final = frozenset({Mode.OWN})
+_ALWAYS: Final = frozenset({Mode.GUARD, Mode.PROTECT, Mode.OWN})
+_OWN: Final = frozenset({Mode.PROTECT, Mode.OWN})
 FAULTS: Final = (  # those that hang in every mode come last, as each costs its host
     Fault("P0", "two cards of a program are taken out by their buttons, and it ends", _two_buttons, _ALWAYS),
     Fault("P0-remove", "the same, one of them by `remove`", _remove_and_button, _ALWAYS),

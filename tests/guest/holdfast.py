@@ -33,7 +33,7 @@ _READY: Final = '"event":"ready"'
 
 def services_of(mode: Mode) -> tuple[str, ...]:
     """Return the services that a mode runs, in the order in which they start."""
-    drivers = {"own": DRIVERS, "protect": ("hotplug",)}.get(mode.value, ())
+    drivers = {Mode.OWN: DRIVERS, Mode.PROTECT: ("hotplug",)}.get(mode, ())
     return (*IN_THE_GUEST, *OUTSIDE, *drivers)
 
 
@@ -112,6 +112,14 @@ class Holdfast:
         while _READY not in (said := self.log(service)):
             assert time.monotonic() < deadline, f"{service} is not ready: {said[-3000:]}"
             time.sleep(pauses.next())
+
+    def await_slots(self, *slots: str) -> None:
+        """Wait until pciehp has released these slots and the hotplug service has set them up."""
+        for slot in slots:
+            bound = f"ls /sys/bus/pci_express/drivers/pciehp | grep -c {slot} || true"
+            self._guest.eventually(lambda: self._guest.run(bound) == "0", f"pciehp to release {slot}")  # noqa: B023
+            enables = f"setpci -s {slot} CAP_EXP+18.w"  # hotplug sets Presence Detect Changed Enable
+            self._guest.eventually(lambda: int(self._guest.run(enables), 16) & 0x8, f"hotplug at {slot}")  # noqa: B023
 
     def kill(self, service: str, number: signal.Signals = signal.SIGKILL) -> None:
         """Send a signal to a service, and wait for its end. A frozen service is thawed to receive it."""
@@ -223,6 +231,8 @@ def running(
     holdfast = Holdfast(guest, nats, mode, host, directory, own, settings)
     try:
         holdfast.start(*services_of(mode))
+        if mode is Mode.PROTECT:
+            holdfast.await_slots(*own)
         yield holdfast
     finally:
         holdfast.stop()

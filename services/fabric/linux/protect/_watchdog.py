@@ -10,12 +10,13 @@ This file is also that process's program. It imports only the standard library, 
 import contextlib
 import fcntl
 import json
+import os
 import re
 import subprocess
 import sys
 import syslog
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +24,8 @@ _STATE: Final = "watchdog.json"
 _LOCK: Final = "watchdog.lock"
 _POLL_S: Final = 0.5
 _IDLE_SAMPLES: Final = 2  # in a row: the stack of a thread that is on a CPU reads as empty
+_BAR_0, _BARS, _BAR_FLAGS = 0x10, 6, 0xF  # PCIe r6.2 §7.5.1.2.1
+_IORESOURCE_MEM, _IORESOURCE_MEM_64, _IORESOURCE_UNSET = 0x200, 0x10_0000, 0x2000_0000  # include/linux/ioport.h
 _RECOVERY: Final = re.compile(
     r"\b(pcie_do_recovery|aer_recover_work_func|edr_handle_event|dpc_handler|aer_isr|pci_\w*reset_\w+)\b"
 )
@@ -80,10 +83,37 @@ def _kernel_is_busy(root: Path) -> bool:
     return False
 
 
+def unconfigured_card(port: Path) -> list[Path]:
+    """Return the directories of the functions in a slot, last one first, if they have lost the BARs that the kernel assigned.
+
+    pciehp discards latched events when it is bound, so it would keep such a card. A VM restores the BARs of a VFIO card.
+    """
+    functions = sorted(port.glob("????:??:??.?"), reverse=True)
+    try:
+        if any("vfio" in (home / "driver").resolve().name for home in functions):
+            return []
+        values = [value for home in functions if not (home / "physfn").exists() for value in _assigned_bars(home)]
+    except OSError:
+        return []
+    return functions if values and not any(values) else []
+
+
+def _assigned_bars(home: Path) -> Iterator[int]:
+    """Yield the address that a function holds in each memory BAR to which the kernel has assigned one."""
+    resources = (home / "resource").read_text().splitlines()[:_BARS]
+    with (home / "config").open("rb", buffering=0) as config:
+        for index, (start, _, flags) in enumerate([int(field, 16) for field in line.split()] for line in resources):
+            if start and flags & _IORESOURCE_MEM and not flags & _IORESOURCE_UNSET:
+                size = 8 if flags & _IORESOURCE_MEM_64 else 4
+                yield int.from_bytes(os.pread(config.fileno(), size, _BAR_0 + 4 * index), "little") & ~_BAR_FLAGS
+
+
 def _bind_pciehp(root: Path, slot: str) -> None:
     for service in root.glob(f"sys/bus/pci/devices/{slot}/{slot}:pcie?04"):
         if not (service / "driver").is_symlink():
             try:
+                for function in unconfigured_card(service.parent):
+                    (function / "remove").write_text("1")
                 (root / "sys/bus/pci_express/drivers/pciehp/bind").write_text(service.name)
             except OSError as error:
                 syslog.syslog(syslog.LOG_ERR, f"holdfast: {slot}: cannot bind pciehp: {error.strerror}")

@@ -1,0 +1,182 @@
+"""Mode protect on a real kernel: devices in use keep their drivers through the kernel's own recoveries."""
+
+import signal
+import time
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any, Final
+
+import pytest
+
+from shared.protocol.fabric import Mode
+from shared.protocol.facts import What
+
+from .holdfast import Holdfast
+from .kernels import Kernel
+from .packages import Missing
+from .recovery.bed import Bed, booted_bed
+from .recovery.model import PORTS, Card, Fault, Outcome
+
+pytestmark = pytest.mark.timeout(900)
+# Slots return to pciehp after 15 s without hotplug or the fabric.
+SETTINGS: Final = {"HOLDFAST_ALLOWED_S": "12", "HOLDFAST_GRACE_S": "3", "HOLDFAST_OWNER_S": "12"}
+DEVICES: Final = "/sys/bus/pci/devices"
+
+
+@pytest.fixture(scope="module")
+def bed(kernel: Kernel, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bed]:
+    try:
+        with booted_bed(kernel, tmp_path_factory.mktemp("bed")) as booted:
+            yield booted
+    except Missing as missing:
+        pytest.skip(str(missing))
+
+
+@pytest.fixture
+def holdfast(bed: Bed) -> Holdfast:
+    return bed.holdfast or bed.start_holdfast(Mode.PROTECT)
+
+
+def damaged(outcomes: dict[Card, Outcome]) -> dict[Card, str]:
+    return {card: str(outcome) for card, outcome in outcomes.items() if not outcome.intact}
+
+
+def events(holdfast: Holdfast, card: Card, what: What) -> list[dict[str, Any]]:
+    return [event for event in holdfast.asked("history", card.port) if event["what"] == what]
+
+
+def test_p3_three_cards_in_use_keep_their_drivers_through_dpc(bed: Bed, holdfast: Holdfast) -> None:
+    outcomes = bed.run_fault(Fault.DPC)
+
+    assert damaged(outcomes) == {}
+    assert [call.partition("(")[0] for call in outcomes[Card.SLOW].callbacks] == [
+        "error_detected",
+        "slot_reset",
+        "resume",
+    ]
+    bed.guest.eventually(lambda: events(holdfast, Card.SLOW, What.RECOVERY_CLOSED), "the end of the recovery")
+    history = holdfast.asked("history", Card.SLOW.port)
+    counts = Counter(event["what"] for event in history if event.get("cause") != "slot")
+    once = (What.CONTAINMENT_ENTERED, What.CONTAINMENT_RELEASED, What.LEASE_OPENED, What.RECOVERY_CLOSED)
+    assert [counts[what] for what in once] == [1] * len(once)
+
+
+def test_p4_p8_a_card_pulled_during_a_recovery_is_removed_and_the_next_comes_up(bed: Bed, holdfast: Holdfast) -> None:
+    card, device = Card.SLOW, bed.guest.inode(Card.SLOW.function)
+    removals = len(events(holdfast, card, What.DEVICE_REMOVED))
+    bed.inject(Fault.DPC, card)
+    bed.links.act("pull", card.port)
+    bed.guest.eventually(lambda: card.function not in bed.guest.functions(), "the removal")
+    bed.restore()
+
+    assert bed.guest.inode(card.function) not in {None, device}
+    assert len(events(holdfast, card, What.DEVICE_REMOVED)) == removals + 1
+    assert bed.pciehp_ports() == set()
+
+
+@pytest.mark.guest
+def test_doctor_reports_each_port(holdfast: Holdfast) -> None:
+    checks = {check["name"]: check for check in holdfast.asked("doctor")}
+    assert [checks[f"port {port}"]["says"].partition(";")[0] for port in PORTS] == ["protected"] * 3
+    assert "pciehp and DPC" in checks
+    assert "service aer" not in checks
+
+
+@pytest.mark.guest
+@pytest.mark.usefixtures("holdfast")
+def test_p3_a_bus_reset_through_sysfs_keeps_the_mounted_filesystem(bed: Bed) -> None:
+    home = f"{DEVICES}/{Card.NVME.function}"
+    with bed.in_use(Card.NVME) as outcomes:
+        bed.guest.run(f"echo bus > {home}/reset_method; for _ in 1 2 3 4 5; do echo 1 > {home}/reset; done")
+    assert damaged(outcomes) == {}
+
+
+@pytest.mark.guest
+@pytest.mark.usefixtures("holdfast")
+def test_p4_a_link_drop_without_a_recovery_enumerates_the_card_again(bed: Bed) -> None:
+    device = bed.guest.inode(Card.NIC.function)
+    bed.links.act("drop", Card.NIC.port)
+    bed.guest.eventually(lambda: bed.guest.inode(Card.NIC.function) not in {None, device}, "a new device")
+    assert bed.await_drivers(Card.NIC)
+
+
+@pytest.mark.guest
+def test_a_device_removed_through_sysfs_stays_removed_until_a_rescan(bed: Bed, holdfast: Holdfast) -> None:
+    card = Card.NIC
+    removed, added = (len(events(holdfast, card, what)) for what in (What.DEVICE_REMOVED, What.DEVICE_ADDED))
+    bed.guest.run(f"echo 1 > {DEVICES}/{card.function}/remove")
+    bed.guest.eventually(lambda: events(holdfast, card, What.DEVICE_REMOVED)[removed:], "the removal event")
+    time.sleep(3)
+    assert card.function not in bed.guest.functions()
+
+    bed.guest.run("echo 1 > /sys/bus/pci/rescan")
+    bed.guest.eventually(lambda: events(holdfast, card, What.DEVICE_ADDED)[added:], "the registration")
+
+
+@pytest.mark.guest
+def test_hold_and_reset_keep_the_device_and_the_protection(bed: Bed, holdfast: Holdfast) -> None:
+    card, device = Card.NIC, bed.guest.inode(Card.NIC.function)
+    bed.guest.run(f"ip link set $(ls {DEVICES}/{card.function}/net) down")
+    with holdfast.hold(card.port, "--drivers", "unbind") as hold:
+        bed.links.act("drop", card.port)
+        time.sleep(2)
+    assert hold.code == 0, hold.said
+    code, printed = holdfast.run("reset", card.function, "--method", "bus", "--yes")
+    assert code == 0, printed
+    time.sleep(2)
+    assert (bed.guest.inode(card.function), bed.guest.driver(card.function)) == (device, "e1000e")
+    assert bed.pciehp_ports() == set()
+
+
+@pytest.mark.guest
+@pytest.mark.parametrize("failure", ["killed", "frozen"])
+@pytest.mark.parametrize("service", ["hotplug", "fabric", "kernel", "coordinator"])
+def test_a_service_that_fails_during_a_recovery_costs_no_card_and_no_hotplug(
+    bed: Bed, service: str, failure: str
+) -> None:
+    if bed.holdfast is None or (service, failure) == ("hotplug", "killed"):  # the first case
+        bed.stop_holdfast()
+        bed.start_holdfast(Mode.PROTECT, (), **SETTINGS)
+    holdfast = bed.holdfast
+    assert holdfast is not None
+    drives_slots = service in {"hotplug", "fabric"}
+    bed.restore()
+    bed.configure(driver_delay_s=20 if drives_slots else 6)  # the recovery outlasts the heartbeat timeout
+    with bed.in_use() as outcomes:
+        bed.inject(Fault.DPC)
+        time.sleep(0.5)
+        if failure == "killed":
+            holdfast.kill(service, signal.SIGKILL)
+        else:
+            holdfast.freeze(service)
+    assert damaged(outcomes) == {}
+
+    if drives_slots:
+        bed.guest.eventually(lambda: bed.pciehp_ports() == set(PORTS), "the return of the slots to pciehp")
+    kept = bed.guest.inode(Card.NVME.function), bed.guest.inode(Card.SLOW.function)
+    bed.links.act("pull", Card.NIC.port)
+    bed.guest.eventually(lambda: Card.NIC.function not in bed.guest.functions(), "the removal of a pulled card")
+    bed.links.act("seat", Card.NIC.port)
+    assert bed.await_drivers(Card.NIC)
+
+    if failure == "killed":
+        holdfast.start(service)
+    else:
+        holdfast.thaw(service)
+    bed.guest.eventually(lambda: not bed.pciehp_ports(), "the protection of the slots")
+    time.sleep(3)
+    assert (bed.guest.inode(Card.NVME.function), bed.guest.inode(Card.SLOW.function)) == kept
+
+
+@pytest.mark.guest
+def test_under_lockdown_the_slots_stay_with_pciehp(bed: Bed) -> None:
+    """Lockdown cannot be turned off again, so this test comes last."""
+    bed.stop_holdfast()
+    bed.guest.run("echo integrity > /sys/kernel/security/lockdown")
+    assert (
+        bed.guest.start(f"printf '\\0' | dd of={DEVICES}/{PORTS[0]}/config bs=1 seek=60 conv=notrunc").ended()[0] != 0
+    )
+    holdfast = bed.start_holdfast(Mode.PROTECT)
+    checks = {check["name"]: check for check in holdfast.asked("doctor")}
+    assert all("lockdown" in checks[f"port {port}"]["says"] for port in PORTS)
+    assert bed.pciehp_ports() == set(PORTS)

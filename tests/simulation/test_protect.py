@@ -28,11 +28,11 @@ SWAP: Final = happens.MachineChange(at=1.0, inject=Inject(what=Injection.SWAP, t
 BATCH: Final = 12
 
 
-def one_slot(*happenings: happens.Happening, firmware_first: bool = False) -> WorldPlan:
-    """Return a plan for one slot with presence pins, and a card whose driver takes 10 s for each callback."""
+def one_slot(*happenings: happens.Happening, firmware_first: bool = False, driver_delay_s: float = 10.0) -> WorldPlan:
+    """Return a plan for one slot with presence pins, and a card whose driver is slow in each callback."""
     slot = {"number": 1, "out_of_band_presence": True}
     port = {"address": str(PORT), "kind": "root_port", "bus": [1, 1], "dpc": True, "slot": slot}
-    driver = {"name": "slow", "delay_s": 10.0}
+    driver = {"name": "slow", "delay_s": driver_delay_s}
     card = {"address": "0000:01:00.0", "kind": "endpoint", "serial": 1, "bars": [0x4000], "driver": driver}
     machine: tuple[dict[str, Any], ...] = tuple({"vendor": 0x8086, "device": 1} | table for table in (port, card))
     protect = happens.ProtectPlan(firmware_first=firmware_first)
@@ -99,8 +99,15 @@ def test_slot_returns_to_pciehp(monkeypatch: pytest.MonkeyPatch, service: str, o
     assert "P2" in broken_guarantees(plan)
 
 
-@pytest.mark.xfail(strict=True, reason="pciehp discards latched events when the watchdog binds it")
 def test_p4_card_swapped_while_the_fabric_is_dead_is_replaced() -> None:
+    """pciehp discards latched events when it is bound, so the watchdog has to remove the old device."""
+    fabric_dies = happens.ServiceFault(at=0.0, service="fabric", for_s=60.0)
+    insert = happens.MachineChange(at=5.0, inject=Inject(what=Injection.INSERT, target=PORT, card={"0": {"serial": 2}}))
+    assert not broken_guarantees(one_slot(fabric_dies, PULL, insert, driver_delay_s=0.0))
+
+
+@pytest.mark.xfail(strict=True, reason="the watchdog does not compare identities: docs/protect.md#limits")
+def test_p4_card_swapped_during_a_recovery_while_the_fabric_is_dead_is_replaced() -> None:
     assert not broken_guarantees(one_slot(happens.ServiceFault(at=0.0, service="fabric", for_s=40.0), SWAP))
 
 

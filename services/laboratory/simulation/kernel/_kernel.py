@@ -222,4 +222,4 @@ class SimulatedKernel:
                 self._deadline = inf
                 for address in self._watched:
                     if address in self.slots:
-                        self._probe(self.slots[address])
+                        await self._bind(self.slots[address])

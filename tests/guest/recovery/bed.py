@@ -122,9 +122,9 @@ class Bed:
         named = own or (PORTS if mode is Mode.OWN else ())
         self.holdfast = Holdfast(self.guest, self._nats, mode, "lab", directory, named, _SETTINGS | settings)
         self.holdfast.start_together(*services_of(mode))
-        if "hotplug" in services_of(mode):
-            if "[none]" in self.guest.run("cat /sys/kernel/security/lockdown"):  # else pciehp keeps the slots
-                self.holdfast.await_slots(*(own or PORTS))
+        # Under lockdown pciehp keeps the slots.
+        if "hotplug" in services_of(mode) and "[none]" in self.guest.run("cat /sys/kernel/security/lockdown"):
+            self.holdfast.await_slots(*(own or PORTS))
         if mode is Mode.OWN:  # DPC is disabled from the unbinding of the kernel's driver until Holdfast enables it
             self.guest.eventually(lambda: all(map(self._is_dpc_enabled, named)), "DPC to be enabled")
         return self.holdfast

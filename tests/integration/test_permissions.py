@@ -39,7 +39,7 @@ ANSWERS = {
     User.MACHINE: (User.COORDINATOR, User.HOTPLUG),
     User.FABRIC: (User.KERNEL, User.COORDINATOR, User.HOTPLUG, User.AER, User.DPC),
     User.KERNEL: (User.COORDINATOR, User.HOTPLUG),
-    User.COORDINATOR: (User.AER, User.DPC, User.HOTPLUG),
+    User.COORDINATOR: (User.AER, User.DPC, User.HOTPLUG, User.KERNEL),
 }
 NAMES = (
     *(user for user in User if user not in OF_HOST),

@@ -18,6 +18,7 @@ from tests.releases import STATES, unpack
 from .test_fabric_ledger_tool import tool
 
 EARLIER = "e834086"  # version 1
+WITHOUT_DRIVER_RECORDS = (EARLIER, "340390f")
 
 
 @pytest.fixture
@@ -41,7 +42,8 @@ def test_p2_what_a_release_had_open_when_it_was_killed_is_known_to_this_one(tmp_
     assert list(map(str, leases["dpc"].debts.contained)) == ["0000:00:02.0"]
     assert [str(one.port) for one in ledger.book.quarantines] == ["0000:00:03.0"]
     below = {one.address for one in ledger.book.quarantines[0].functions}
-    assert set(ledger.book.owed.unbind) == below, "nobody knows which drivers were taken off"
+    # Older ledgers do not record which drivers were unbound, so the migration assumes that all were.
+    assert set(ledger.book.owed.unbind) == (below if release in WITHOUT_DRIVER_RECORDS else set())
     assert ledger.book.minted == max(lease.token for lease in leases.values())
     ledger.close()
 

@@ -25,7 +25,7 @@ class KernelActivity(StrEnum):
 
 
 class PortSupport(msgspec.Struct, frozen=True, kw_only=True):
-    """What prevents each mode from acting on a port. An empty string means that nothing does."""
+    """The reason why each mode cannot act on a port; an empty string if it can."""
 
     port: Address
     guard: str = ""
@@ -87,7 +87,7 @@ class Use(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HostSupport(msgspec.Struct, frozen=True, kw_only=True):
-    """What the modes can do on a real host."""
+    """Mode support of a real host and its ports."""
 
     ports: tuple[PortSupport, ...] = ()
     pciehp_waits_for_dpc: bool | None = None  # None: the kernel's build configuration is not available

@@ -61,7 +61,7 @@ class Verdict(StrEnum):
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """What happened to one card in use."""
+    """The result of a fault for one card in use."""
 
     verdict: Verdict
     stall_s: float | None  # the longest gap between two successful operations; None if the workload did not resume

@@ -148,7 +148,8 @@ class SlotProtection:
         if self._kernel is None:
             return
         taken = (record.port for record in book.taken if book.mode is Mode.PROTECT)
-        slots = [port for port in taken if all(lease.touches_nothing for lease in book.covering(port))]
+        unleased = (port for port in taken if all(lease.touches_nothing for lease in book.covering(port)))
+        slots = {port: book.topology.children(port) if book.topology.find(port) else () for port in unleased}
         try:
             self._kernel.arm_watchdog(slots, 0.0 if self._stopped else self._timeout_s)
         except OSError as error:
@@ -219,7 +220,9 @@ async def _takeover_obstacle(book: Book, slot: Address) -> str:
 async def _record_takeover(book: Book, slots: Collection[Address]) -> tuple[Address, ...]:
     """Record in the ledger that pciehp is about to lose these slots; return those to which it is bound."""
     busy, recorded = await AskBusy(), {taken.port: taken.services for taken in book.taken}
-    idle = sorted(slot for slot in slots if slot not in busy)
+    # A slot that the watchdog has returned keeps pciehp until its leases end: that fences their queued commands.
+    fenced = {slot for slot in slots if slot in recorded and book.covering(slot)}
+    idle = sorted(slot for slot in slots if slot not in busy and slot not in fenced)
     bound = tuple(slot for slot, is_bound in zip(idle, await _has_pciehp(idle), strict=True) if is_bound)
     # Below a protected slot, and after the watchdog has fired, no obstacle was checked for these.
     activity = await AskActivity(bound)

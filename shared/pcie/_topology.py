@@ -8,7 +8,16 @@ import msgspec
 
 from ._address import Address
 from ._identity import Identity
-from .registers import COMMAND, LINK_CAPABILITIES, VENDOR_ID, DeviceType, Register, SlotCapabilities
+from .registers import (
+    COMMAND,
+    LINK_CAPABILITIES,
+    SERIAL_NUMBER_HIGH,
+    SERIAL_NUMBER_LOW,
+    VENDOR_ID,
+    DeviceType,
+    Register,
+    SlotCapabilities,
+)
 
 
 class Capabilities(msgspec.Struct, frozen=True):
@@ -84,6 +93,17 @@ class Function(msgspec.Struct, frozen=True):
         base = self.capabilities.base(register)
         assert base is not None, f"{self.address} has no {register.name}"
         return base + register.offset
+
+    @property
+    def identity_dwords(self) -> dict[int, int]:
+        """The config space dwords that hold the IDs and the serial number, by offset. Empty for a virtual function."""
+        if self.physical is not None:
+            return {}
+        dwords = {VENDOR_ID.offset: self.identity.device << 16 | self.identity.vendor}
+        if self.identity.serial is not None:
+            high, low = divmod(self.identity.serial, 1 << 32)
+            dwords |= {self.offset(SERIAL_NUMBER_LOW): low, self.offset(SERIAL_NUMBER_HIGH): high}
+        return dwords
 
     @property
     def is_port(self) -> bool:

@@ -169,6 +169,19 @@ def test_a_service_that_fails_during_a_recovery_costs_no_card_and_no_hotplug(
 
 
 @pytest.mark.guest
+def test_p4_a_card_that_is_reset_while_the_fabric_is_dead_is_enumerated_again(bed: Bed) -> None:
+    bed.stop_holdfast()
+    holdfast = bed.start_holdfast(Mode.PROTECT, (), **SETTINGS)
+    bed.restore()
+    device = bed.guest.inode(Card.NIC.function)
+    holdfast.kill("fabric", signal.SIGKILL)
+    bed.links.act("drop", Card.NIC.port)
+    bed.guest.eventually(lambda: bed.guest.inode(Card.NIC.function) not in {None, device}, "a new device")
+    assert bed.await_drivers(Card.NIC)
+    holdfast.start("fabric")
+
+
+@pytest.mark.guest
 def test_under_lockdown_the_slots_stay_with_pciehp(bed: Bed) -> None:
     """Lockdown cannot be turned off again, so this test comes last."""
     bed.stop_holdfast()

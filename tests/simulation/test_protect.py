@@ -106,9 +106,19 @@ def test_p4_card_swapped_while_the_fabric_is_dead_is_replaced() -> None:
     assert not broken_guarantees(one_slot(fabric_dies, PULL, insert, driver_delay_s=0.0))
 
 
-@pytest.mark.xfail(strict=True, reason="the watchdog does not compare identities: docs/protect.md#limits")
 def test_p4_card_swapped_during_a_recovery_while_the_fabric_is_dead_is_replaced() -> None:
     assert not broken_guarantees(one_slot(happens.ServiceFault(at=0.0, service="fabric", for_s=40.0), SWAP))
+
+
+def test_p7_a_command_queued_at_a_frozen_fabric_is_refused_after_the_watchdog_has_fired(monkeypatch) -> None:
+    async def never(*_):
+        return False
+
+    plan = draw_protect_plan(221)  # the fabric freezes while hotplug removes a swapped card
+    assert not broken_guarantees(plan)
+
+    monkeypatch.setattr("services.fabric.leases._execute._watchdog_has_fired", never)
+    assert "P4" in broken_guarantees(plan)
 
 
 def test_run_is_reproducible_from_its_file() -> None:

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import msgspec
 
-from shared.pcie import Address, Topology
+from shared.pcie import Address, Function, Topology
 from shared.protocol.fabric import Delay, HostSupport, KernelActivity, Mode, PortService, Use
 
 
@@ -132,8 +132,11 @@ class Kernel(Protocol):
     async def support(self, topology: Topology) -> HostSupport:
         """Return which modes the kernel and the firmware allow on each port."""
 
-    def arm_watchdog(self, slots: Collection[Address], timeout_s: float) -> None:
-        """Have pciehp bound to these slots unless this is called again within `timeout_s`, even if the caller dies."""
+    def arm_watchdog(self, slots: Mapping[Address, Collection[Function]], timeout_s: float) -> None:
+        """Have pciehp bound to these slots unless this is called again within `timeout_s`, even if the caller dies.
+
+        Each slot maps to the functions of its card. A card that has been replaced by then is removed first.
+        """
 
     def under_way(self) -> Mapping[Address, float]:
         """Return the ports with changes that have not been finished, and for how many seconds."""

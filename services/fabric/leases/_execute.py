@@ -8,9 +8,20 @@ executing, could leave a link in reset that the holder believes released.
 
 from services.fabric.ledger import Book, CommandDone, CommandStarted, Holding, Persist, Snapshot
 from services.fabric.rules import find_violation
-from shared.pcie import as_sent
+from shared.pcie import answered, as_sent
 from shared.protocol import Reason, Refused, refuse
-from shared.protocol.fabric import Execute, Executed, ExecuteReply, Lease, Rank, Role, Verb
+from shared.protocol.fabric import (
+    Execute,
+    Executed,
+    ExecuteReply,
+    Lease,
+    Mode,
+    Operation,
+    PortService,
+    Rank,
+    Role,
+    Verb,
+)
 from shared.recovery import ask
 
 from ._access import access, record_writes, unmet
@@ -40,10 +51,24 @@ async def execute(book: Book, asked: Execute, role: Role) -> ExecuteReply:
         return Executed(values=values)
     # It may write no reset bit, so what it owes stays as it is, and no slot is masked.
     book = await Persist(CommandStarted(id=lease.id, n=asked.n, operations=asked.operations, debts=lease.debts))
+    # Checked after the sync, because a stalled disk can stop the fabric for that long.
+    if await _watchdog_has_fired(book, lease):
+        return refuse(Reason.CONDITION, f"pciehp has driven {lease.port} since this operation began", lease.ref)
     got, renewed = await access(book, lease, asked.operations)
     await Persist(_done(lease, asked, as_sent(got), renewed))
     await record_writes(lease, asked.n, asked.operations, got, masked=None)
     return Executed(values=as_sent(got))
+
+
+async def _watchdog_has_fired(book: Book, lease: Lease) -> bool:
+    """Return whether pciehp drives the slot of a lease in mode protect: the watchdog binds it while the fabric is frozen.
+
+    A command that was queued before that could remove or power off the card that pciehp has enumerated since.
+    """
+    if book.mode is not Mode.PROTECT:
+        return False
+    (services,) = await ask((Operation(verb=Verb.DRIVEN, function=lease.port),))
+    return answered(services) and bool(services & PortService.HOTPLUG)
 
 
 def _numbered(holding: Holding, asked: Execute) -> ExecuteReply | None:

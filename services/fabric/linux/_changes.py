@@ -5,14 +5,22 @@ Each write is done by a process of its own. The fabric can leave that behind: el
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
 import structlog
 
 from shared.pcie import Address
-from shared.runtime.linux import PciFiles, SysfsError, names_in, read_text, run_apart, write_apart
+from shared.runtime.linux import (
+    PciFiles,
+    SysfsError,
+    names_in,
+    read_text,
+    run_apart,
+    run_with_confirmation,
+    write_apart,
+)
 
 # Whoever is left behind here goes on to the end: asyncio kills the process that it has started, and that one only waits.
 _IN_ORDER: Final = """
@@ -20,6 +28,23 @@ _IN_ORDER: Final = """
     printf '%s\\n' "$2" | dd status=none conv=notrunc,nocreat of="$1" || failed=$?
     shift 2
 done; exit ${failed:-0}) & wait $!
+"""
+# One shell does a whole removal, with built-in commands, because starting processes dominates its time. It reports the end
+# of the unbinding, and removes only after a confirmation. dd repeats a failed write, because it reports the errno.
+# An unbind counts as failed only if the driver still lists the function.
+_REMOVE: Final = """
+put() {
+    { [ -e "$1" ] && printf '%s\\n' "$2" > "$1"; } 2> /dev/null ||
+        printf '%s\\n' "$2" | dd status=none conv=notrunc,nocreat of="$1"
+}
+exec 3<&0
+(while [ $# -gt 2 ]; do
+    put "$1" "$2" || [ ! -e "${1%/*}/$2" ] || failed=1
+    shift 2
+done
+[ -z "$failed" ] || exit "$failed"
+echo; read -r _ <&3 || exit 0
+put "$1" "$2") & wait $!
 """
 # Binding pciehp clears a press of the button. A slot is bound once: who has done it carries the press out, and nobody else.
 _BIND_AND_SWITCH_OFF = """
@@ -40,6 +65,14 @@ async def write_in_order(*writes: tuple[Path, str]) -> None:
     Raises SysfsError.
     """
     await run_apart("sh", "-c", _IN_ORDER, "sh", *(str(word) for write in writes for word in write))
+
+
+async def unbind_and_remove(
+    unbinds: Iterable[tuple[Path, str]], device: Path, confirm: Callable[[], Awaitable[bool]]
+) -> None:
+    """Unbind drivers, and then remove the device with this sysfs directory if `confirm` returns True. Raises SysfsError."""
+    words = (str(word) for write in (*unbinds, (device / "remove", "1")) for word in write)
+    await run_with_confirmation("sh", "-c", _REMOVE, "sh", *words, confirm=confirm)
 
 
 async def bind_and_switch_off(driver: Path, service: str, slots: Path, address: str) -> None:
@@ -68,7 +101,7 @@ async def ended(process: Path) -> None:
 def _changed_by(process: Path) -> str | None:
     """Return the function that a process removes, or the service of a port whose driver it puts on or takes off."""
     match (read_text(process / "cmdline") or "").split("\0"):
-        case ["sh", "-c", script, *_, file, text, ""] if script == _IN_ORDER:
+        case ["sh", "-c", script, *_, file, text, ""] if script in {_IN_ORDER, _REMOVE}:
             return Path(file).parent.name if text == "1" else text
     return None
 

@@ -9,12 +9,12 @@ from typing import Any, Final
 
 import structlog
 
-from shared.pcie import Address, Topology
+from shared.pcie import Address, Function, Topology
 from shared.protocol.fabric import Delay, HostSupport, KernelActivity, PortService, Use, UseKind
 from shared.runtime import timeouts
 from shared.runtime.linux import PciFiles, RecoveryThreads, Removal, Removals, UnseenError, programs_at, until_seen
 
-from ._changes import Changes, driver_file, ended, left_behind, write_in_order
+from ._changes import Changes, driver_file, ended, left_behind, unbind_and_remove, write_in_order
 from ._claims import ClaimAsker
 from ._port_services import (
     bind,
@@ -138,10 +138,11 @@ class LinuxKernel:
         """Return which modes the kernel and the firmware allow on each port."""
         return await asyncio.to_thread(host_support, self._files, self._threads, topology)
 
-    def arm_watchdog(self, slots: Collection[Address], timeout_s: float) -> None:
+    def arm_watchdog(self, slots: Mapping[Address, Collection[Function]], timeout_s: float) -> None:
         """Have pciehp bound to these slots unless this is called again within `timeout_s`."""
         if self._watchdog is not None:
-            self._watchdog.arm(slots, timeout_s)
+            identities = {function.address: function.identity_dwords for card in slots.values() for function in card}
+            self._watchdog.arm(slots, timeout_s, identities)
 
     def under_way(self) -> dict[Address, float]:
         """Return for how many seconds each slot has had changes that are not done."""
@@ -202,11 +203,13 @@ class LinuxKernel:
         if self._files.registration(function) != device:
             return
         self._forgotten[slot].add(function)
-        if users := tuple(_users(self._files, self._files.behind(function))):
-            await write_in_order(*users)
-        await removal_above(self._files, function)
-        if self._files.registration(function) == device:
-            await write_in_order((self._files.directory(function) / "remove", "1"))
+
+        async def may_remove() -> bool:
+            await removal_above(self._files, function)
+            return self._files.registration(function) == device
+
+        users = _users(self._files, self._files.behind(function))
+        await unbind_and_remove(users, self._files.directory(function), may_remove)
 
     async def _unbind(self, port: Address, wanted: PortService) -> None:
         if PortService.HOTPLUG not in wanted & services(self._files, port, driven=True):

@@ -4,7 +4,7 @@ For the services that run on a real host. Nothing here decides. The root of all 
 a tree of its own.
 """
 
-from ._apart import run_apart, write_apart
+from ._apart import run_apart, run_with_confirmation, write_apart
 from ._calls import KernelCalls, Late, until_seen
 from ._programs import open_nodes, programs_at, vfio_nodes
 from ._recoveries import RecoveryThreads

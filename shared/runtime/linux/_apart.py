@@ -5,7 +5,9 @@ kernel until then, and a process that has such a thread neither ends nor closes 
 """
 
 import asyncio
+import contextlib
 import os
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -22,19 +24,49 @@ async def write_apart(file: Path, text: str) -> bool:
 
 async def run_apart(*command: str, text: str = "") -> bool:
     """Run a command that speaks to the kernel. False: what it speaks to is gone. Raises SysfsError."""
-    pipe = asyncio.subprocess.PIPE
-    try:
+    with _as_sysfs_error(command):
         line = _line(text)
         try:
-            process = await asyncio.create_subprocess_exec(
-                *command, env=_PLAIN, stdin=line, stdout=pipe, stderr=pipe, start_new_session=True
-            )
+            process = await _start(command, line)
         finally:
             os.close(line)
+    return await _result(command, process)
+
+
+async def run_with_confirmation(*command: str, confirm: Callable[[], Awaitable[bool]]) -> bool:
+    """Like `run_apart`, for a command that prints a line and then reads one before its last step.
+
+    It gets that line only if `confirm` returns True. Otherwise, also if this process dies, it reads end of file.
+    """
+    with _as_sysfs_error(command):
+        process = await _start(command, asyncio.subprocess.PIPE)
+    assert process.stdin is not None
+    assert process.stdout is not None
+    with contextlib.closing(process.stdin):
+        if await process.stdout.readline() and await confirm():
+            process.stdin.write(b"\n")
+    return await _result(command, process)
+
+
+@contextlib.contextmanager
+def _as_sysfs_error(command: Sequence[str]) -> Iterator[None]:
+    try:
+        yield
     except OSError as error:  # no descriptor, no memory
         raise SysfsError(f"{command[0]}: {error.strerror}") from error
-    _, said = await process.communicate()
-    why = said.decode(errors="replace").strip()
+
+
+async def _start(command: Sequence[str], stdin: int) -> asyncio.subprocess.Process:
+    pipe = asyncio.subprocess.PIPE
+    return await asyncio.create_subprocess_exec(
+        *command, env=_PLAIN, stdin=stdin, stdout=pipe, stderr=pipe, start_new_session=True
+    )
+
+
+async def _result(command: Sequence[str], process: asyncio.subprocess.Process) -> bool:
+    assert process.stderr is not None
+    why = (await process.stderr.read()).decode(errors="replace").strip()
+    await process.wait()
     if process.returncode and not why.endswith(_GONE):
         raise SysfsError(why or f"{' '.join(command)}: ended with {process.returncode}")
     return not process.returncode

@@ -92,6 +92,7 @@ class LinuxTree:
             monkeypatch.setattr(room, "write_apart", self.told)
         for room in (_kernel, _port_services):
             monkeypatch.setattr(room, "write_in_order", self.told_in_order)
+        monkeypatch.setattr(_kernel, "unbind_and_remove", self.unbind_and_remove)
         monkeypatch.setattr(_resets, "write_text", self.act)
         monkeypatch.setattr(_claims, "is_claimed", lambda node, _number: node.name in self.claimed)
 
@@ -99,6 +100,12 @@ class LinuxTree:
         """Do several things that a process of the fabric's writes."""
         for file, text in writes:
             await self.told(file, text)
+
+    async def unbind_and_remove(self, unbinds, device: Path, confirm) -> None:
+        """Act as the kernel does on the writes of a removal."""
+        await self.told_in_order(*unbinds)
+        if await confirm():
+            await self.told(device / "remove", "1")
 
     async def told(self, file: Path, text: str) -> bool:
         """Do what a process of the fabric's writes."""

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from services.fabric.linux import LinuxHardware, _port_services
-from services.fabric.linux._changes import _IN_ORDER, bind_and_switch_off, write_apart
+from services.fabric.linux._changes import _IN_ORDER, bind_and_switch_off, unbind_and_remove, write_apart
 from shared.protocol.fabric import Mode, PortService
 from shared.runtime.linux import PciFiles, SysfsError
 
@@ -39,6 +39,35 @@ def test_who_is_left_behind_does_all_that_was_asked(tmp_path: Path) -> None:
             asked.wait()
             assert lets_go.read() == b"0000:01:00.0\n"
         assert remove.read_bytes() == b"1\n"
+
+
+@pytest.mark.parametrize("confirmed", [True, False])
+async def test_removal_follows_the_unbinding_and_needs_confirmation(tmp_path: Path, *, confirmed: bool) -> None:
+    unbind, remove = tmp_path / "unbind", tmp_path / "remove"
+    for file in (unbind, remove):
+        file.write_text("")
+
+    async def confirm() -> bool:
+        assert (unbind.read_text(), remove.read_text()) == (f"{UP}\n", "")
+        return confirmed
+
+    gone = tmp_path / "unloaded/unbind"
+    await unbind_and_remove([(gone, str(DOWN)), (unbind, str(UP))], tmp_path, confirm)
+    assert remove.read_text() == ("1\n" if confirmed else "")
+
+
+async def test_a_device_whose_driver_cannot_be_unbound_is_not_removed(tmp_path: Path) -> None:
+    for directory in ("unbind", str(UP)):
+        (tmp_path / directory).mkdir()
+    (tmp_path / "remove").write_text("")
+    with pytest.raises(SysfsError, match="Is a directory"):
+        await unbind_and_remove([(tmp_path / "unbind", str(UP))], tmp_path, lambda: asyncio.sleep(0, result=True))
+    assert (tmp_path / "remove").read_text() == ""
+
+
+async def test_removing_a_device_that_is_gone_is_no_error(tmp_path: Path) -> None:
+    await unbind_and_remove([], tmp_path, lambda: asyncio.sleep(0, result=True))
+    assert not (tmp_path / "remove").exists()
 
 
 async def test_p4_a_press_is_carried_out_by_who_binds_pciehp_and_at_no_other_slot(tmp_path: Path) -> None:

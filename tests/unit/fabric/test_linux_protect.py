@@ -14,6 +14,7 @@ from services.fabric.linux.protect import (
     unconfigured_functions,
 )
 from shared.pcie import Address, Topology
+from shared.pcie.registers import SERIAL_NUMBER_LOW
 from shared.protocol.fabric import KernelActivity
 from shared.runtime.linux import PciFiles, RecoveryThreads
 
@@ -142,7 +143,7 @@ def test_the_watchdog_binds_pciehp_after_its_deadline_but_not_during_a_recovery(
     bind = tree.root / "sys/bus/pci_express/drivers/pciehp/bind"
     thread(tree, 60, "kworker/0:1+events", stack=RECOVERY)
     watchdog = Watchdog(tmp_path, tree.root)
-    watchdog.arm((ROOT,), 0.0)
+    watchdog.arm((ROOT,), 0.0, {})
     time.sleep(2)
     assert bind.read_text() == ""
 
@@ -152,12 +153,49 @@ def test_the_watchdog_binds_pciehp_after_its_deadline_but_not_during_a_recovery(
     assert bind.read_text() == f"{ROOT}:{PCIEHP}"
 
 
+@pytest.mark.parametrize(
+    ("field", "value", "removed"),
+    [
+        ("serial", b"", False),
+        ("serial", b"\x99\0\0\0", True),
+        ("ids", b"\x34\x12\x78\x56", True),
+        ("ids", b"\xff" * 4, False),
+    ],
+    ids=["same card", "other serial number", "other model", "no response"],
+)
+def test_p4_the_watchdog_removes_a_replaced_card(
+    tree: LinuxTree, tmp_path: Path, field: str, value: bytes, *, removed: bool
+) -> None:
+    (tree.directory(ROOT) / f"{ROOT}:{PCIEHP}/driver").unlink()
+    card = topology(tree).get(UP)
+    with (tree.directory(UP) / "config").open("r+b") as config:
+        config.seek(card.offset(SERIAL_NUMBER_LOW) if field == "serial" else 0)
+        config.write(value)
+    watchdog = Watchdog(tmp_path, tree.root)
+    watchdog.arm((ROOT,), 0.0, {UP: card.identity_dwords})
+    assert watchdog._process is not None
+    assert watchdog._process.wait(60) == 0
+    assert ((tree.directory(UP) / "remove").read_text() == "1") is removed
+    assert (tree.root / "sys/bus/pci_express/drivers/pciehp/bind").read_text() == f"{ROOT}:{PCIEHP}"
+
+
+def test_p4_the_watchdog_scans_a_slot_that_has_no_devices(tree: LinuxTree, tmp_path: Path) -> None:
+    (tree.directory(ROOT) / f"{ROOT}:{PCIEHP}/driver").unlink()
+    tree.remove(UP)
+    rescan = tree.file(f"sys/bus/pci/devices/{ROOT}/pci_bus/0000:01/rescan")
+    watchdog = Watchdog(tmp_path, tree.root)
+    watchdog.arm((ROOT,), 0.0, {})
+    assert watchdog._process is not None
+    assert watchdog._process.wait(60) == 0
+    assert rescan.read_text() == "1"
+
+
 def test_a_disarmed_watchdog_exits_without_binding(tree: LinuxTree, tmp_path: Path) -> None:
     (tree.directory(ROOT) / f"{ROOT}:{PCIEHP}/driver").unlink()
     watchdog, successor = Watchdog(tmp_path, tree.root), Watchdog(tmp_path, tree.root)
-    watchdog.arm((ROOT,), 600.0)
-    successor.arm((ROOT,), 600.0)
-    successor.arm((), 600.0)
+    watchdog.arm((ROOT,), 600.0, {})
+    successor.arm((ROOT,), 600.0, {})
+    successor.arm((), 600.0, {})
     assert successor._process is None
     assert watchdog._process is not None
     assert watchdog._process.wait(60) == 0

@@ -77,13 +77,13 @@ async def test_p2_a_driver_that_does_not_let_go_holds_up_its_own_slot_alone_and_
     tree.file(f"{DRIVERS}/nvme/unbind")
     for port in (ROOT, OTHER):
         tree.offer(port, PCIEHP, driven=False)
-    let_go, tell = asyncio.Event(), _kernel.write_in_order
+    let_go, tell = asyncio.Event(), _kernel.unbind_and_remove
 
-    async def blocked(*writes: tuple[Path, str]) -> None:
+    async def blocked(*arguments) -> None:
         await let_go.wait()
-        await tell(*writes)
+        await tell(*arguments)
 
-    monkeypatch.setattr(_kernel, "write_in_order", blocked)
+    monkeypatch.setattr(_kernel, "unbind_and_remove", blocked)
     monkeypatch.setattr(timeouts, "HARDWARE_ANSWER_S", 0.01)
     kernel = guarding(tree).kernel
     assert not await kernel.forget(UP)
@@ -102,25 +102,24 @@ async def test_a_card_that_is_seated_before_the_last_one_was_let_go_is_not_forgo
     tree: LinuxTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     populate(tree)
-    let_go, registration, tell = asyncio.Event(), 1, _kernel.write_in_order
+    let_go, registration, tell = asyncio.Event(), 1, _kernel.unbind_and_remove
 
-    async def replaced(*writes: tuple[Path, str]) -> None:
+    async def replaced(*arguments) -> None:
         nonlocal registration
         await let_go.wait()
-        if writes[-1][0].name == "remove":
-            await tell(*writes)
-            tree.add(UP, space(KINDS.ENDPOINT).image(), above=ROOT)
-            registration += 1
+        await tell(*arguments)
+        tree.add(UP, space(KINDS.ENDPOINT).image(), above=ROOT)
+        registration += 1
 
     monkeypatch.setattr(PciFiles, "registration", lambda *_: registration)
-    monkeypatch.setattr(_kernel, "write_in_order", replaced)
+    monkeypatch.setattr(_kernel, "unbind_and_remove", replaced)
     monkeypatch.setattr(timeouts, "HARDWARE_ANSWER_S", 0.01)
     kernel = guarding(tree).kernel
     for _ in range(2):  # whoever waits asks again
         assert not await kernel.forget(UP)
     let_go.set()
     await asyncio.gather(*(one for one in asyncio.all_tasks() if one.get_name().startswith("change of")))
-    assert [Path(file).name for file, _ in tree.written] == ["remove"]
+    assert [Path(file).name for file, _ in tree.written] == ["unbind", "remove"]
 
 
 async def test_a_card_is_not_removed_while_what_it_is_behind_is_nor_the_next_one_in_its_place(
@@ -142,14 +141,15 @@ async def test_a_card_is_not_removed_while_what_it_is_behind_is_nor_the_next_one
     assert tree.written == []
 
 
+@pytest.mark.parametrize("script", [_changes._IN_ORDER, _changes._REMOVE], ids=["earlier release", "current"])
 async def test_a_removal_that_a_fabric_before_has_begun_is_known_and_waited_for(
-    tree: LinuxTree, monkeypatch: pytest.MonkeyPatch
+    tree: LinuxTree, monkeypatch: pytest.MonkeyPatch, script: str
 ) -> None:
     populate(tree)
     tree.offer(ROOT, PCIEHP, driven=False)
     monkeypatch.setattr(timeouts, "HARDWARE_ANSWER_S", 0.05)
     monkeypatch.setattr(_changes, "_LOOK_S", 0.0)
-    removal = ("sh", "-c", _changes._IN_ORDER, "sh", f"/{DRIVERS}/nvme/unbind", str(UP), f"/sys/{UP}/remove", "1", "")
+    removal = ("sh", "-c", script, "sh", f"/{DRIVERS}/nvme/unbind", str(UP), f"/sys/{UP}/remove", "1", "")
     processes = [
         tree.file(f"proc/{number}/cmdline", "\0".join(removal)) for number in (312, 313)
     ]  # one waits for the other

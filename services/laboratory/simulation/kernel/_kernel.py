@@ -8,7 +8,7 @@ from math import inf
 from typing import Any, Final
 
 from services.machine import Machine
-from shared.pcie import Address, Topology
+from shared.pcie import Address, Function, Topology
 from shared.pcie import registers as r
 from shared.protocol.fabric import Delay, HostSupport, KernelActivity, PortService, Use
 from shared.runtime import timeouts
@@ -40,7 +40,7 @@ class SimulatedKernel:
         self._tasks: set[asyncio.Task[None]] = set()
         self._changes: dict[Address, tuple[float, asyncio.Task[None]]] = {}  # by slot: since when, and the last one
         self._rescans: dict[Address, asyncio.Task[None]] = {}
-        self._watched: tuple[Address, ...] = ()
+        self._watched: dict[Address, Collection[Function]] = {}
         self._deadline = inf
         machine.listen(self._queue_interrupt)
         if machine.firmware is not None:
@@ -117,20 +117,31 @@ class SimulatedKernel:
             await self._change(port, self.slots[port].unbind)
 
     async def bind(self, port: Address, services: PortService) -> None:
-        """Bind pciehp, after removing a card that has lost its BARs, as `LinuxKernel` does."""
+        """Bind pciehp, after removing a card that has lost its BARs, and scan an empty slot, as `LinuxKernel` does."""
         if PortService.HOTPLUG in services and port in self.slots:
             await self._change(port, partial(self._bind, self.slots[port]))
 
-    async def _bind(self, slot: Pciehp) -> None:
+    async def _bind(self, slot: Pciehp, expected: Collection[Function] = ()) -> None:
         if slot.bound:
             return
         below = self.devices.below(slot.port.address)
         card = [device for device in below if self.devices.path(device)[1] is slot.port]
         with_bars = [device for device in card if device.function.spec.bars]
-        if with_bars and all(map(self.devices.has_lost_bars, with_bars)):
+        unconfigured = with_bars and all(map(self.devices.has_lost_bars, with_bars))
+        if unconfigured or any(map(self._is_replaced, expected)):
             for device in reversed(card):
                 await self.devices.remove(device, by_holdfast=True)
         self._probe(slot)
+        if not self.devices.below(slot.port.address):
+            await self.devices.scan(slot.port)
+
+    def _is_replaced(self, function: Function) -> bool:
+        """Return whether another device responds at the address of a function."""
+        address, read = function.address, self.devices.machine.read
+        return self.devices.responds(address) and any(
+            read(address, offset, 4) != value.to_bytes(4, "little")
+            for offset, value in function.identity_dwords.items()
+        )
 
     def _probe(self, slot: Pciehp) -> None:
         if not slot.bound:
@@ -178,9 +189,9 @@ class SimulatedKernel:
         """Return that pciehp waits for DPC."""
         return HostSupport(pciehp_waits_for_dpc=True)
 
-    def arm_watchdog(self, slots: Collection[Address], timeout_s: float) -> None:
+    def arm_watchdog(self, slots: Mapping[Address, Collection[Function]], timeout_s: float) -> None:
         """Have pciehp bound to these slots unless this is called again within `timeout_s`."""
-        self._watched, self._deadline = tuple(sorted(slots)), self._now() + timeout_s
+        self._watched, self._deadline = dict(sorted(slots.items())), self._now() + timeout_s
 
     def under_way(self) -> dict[Address, float]:
         """Return for how many seconds each slot has had unfinished changes."""
@@ -220,6 +231,6 @@ class SimulatedKernel:
             idle_samples = idle_samples + 1 if self._now() >= self._deadline and self.recovery.is_idle else 0
             if idle_samples >= _WATCHDOG_IDLE_SAMPLES:
                 self._deadline = inf
-                for address in self._watched:
+                for address, card in self._watched.items():
                     if address in self.slots:
-                        await self._bind(self.slots[address])
+                        await self._bind(self.slots[address], card)

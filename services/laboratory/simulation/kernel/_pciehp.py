@@ -35,11 +35,15 @@ class Pciehp:
         self._pending = False
 
     async def probe(self) -> None:
-        """Bind: discard latched events, then compare presence with the device list (pciehp_check_presence)."""
+        """Bind: discard latched events, then compare presence with the device list (pciehp_check_presence).
+
+        A slot whose power controller is on counts as enabled, so its card is not enumerated (__pciehp_enable_slot).
+        """
         self.bound = True
         self._devices.write(self._address, r.SLOT_STATUS, _CHANGES)
         self._devices.modify(self._address, r.SLOT_CONTROL, _NOTIFICATIONS, _NOTIFICATIONS)
-        if self._is_occupied() != bool(self._devices.below(self._address)):
+        has_devices = bool(self._devices.below(self._address))
+        if self._is_occupied() != has_devices and (has_devices or not self._has_controlled_power()):
             await self._run_thread()
 
     async def unbind(self) -> None:
@@ -103,6 +107,10 @@ class Pciehp:
     def _is_occupied(self) -> bool:
         present = self._devices.read(self._address, r.SLOT_STATUS) & r.SlotStatus.PRESENCE
         return bool(present) or self._devices.link_active(self._address)
+
+    def _has_controlled_power(self) -> bool:
+        slot, control = self.port.function.spec.slot, self._devices.read(self._address, r.SLOT_CONTROL)
+        return slot is not None and slot.power_controller and not control & r.SlotControl.POWER_OFF
 
     def _set_power(self, *, on: bool) -> bool:
         """Switch slot power; return False if the slot has no power controller."""

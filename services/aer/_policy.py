@@ -29,7 +29,7 @@ class ErrorHandling(StrEnum):
     """What becomes of a case that is not ignored. One that waits is judged again; until then the evidence stays."""
 
     RECOVER = "recover"
-    AWAIT_LEASE = "await_lease"  # of the recovery that will see the evidence (docs/lease.md)
+    AWAIT_LEASE = "await_lease"  # of the recovery that will see the evidence (docs/leases.md)
     AWAIT_REMOVAL = "await_removal"  # a card that is missing is not believed to be gone at once
 
 

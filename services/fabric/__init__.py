@@ -1,4 +1,4 @@
-"""The fabric: access to one host's config space, and the authority on its leases (docs/lease.md).
+"""The fabric: access to one host's config space, and the authority on its leases (docs/leases.md).
 
 One serial process next to the hardware, with a synced disk. It admits leases, mints their tokens, executes fenced
 register transactions, resets, rolls forward, raises interrupts on the bus, and closes leases. It never calls a driver,

@@ -165,7 +165,7 @@ PlanReply = Planned | Refused
 
 
 class SlotState(StrEnum):
-    """States of a slot (docs/services.md#hotplug)."""
+    """States of a slot (docs/architecture.md#hotplug)."""
 
     OFF = "off"
     BLINKING_ON = "blinking_on"

@@ -33,7 +33,7 @@ from ._effects import Do, both, in_step, look_at, modify, write
 from ._identity import Finding, verify
 from ._restore import unmute
 
-ROUNDS_MAX: Final = 5  # docs/lease.md#closing: clear and look again, five times at most
+ROUNDS_MAX: Final = 5  # docs/leases.md#closing: clear and look again, five times at most
 _SURPRISE_DOWN: Final = int(reg.Uncorrectable.SURPRISE_DOWN)
 _PRESSED: Final = int(reg.SlotStatus.ATTENTION_BUTTON_PRESSED)
 

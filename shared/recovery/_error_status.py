@@ -1,6 +1,6 @@
 """Error status after a reset: what could not be read while the link was down is read now, published, and cleared.
 
-No evidence is cleared before the lease is open (docs/lease.md#opening), and none is cleared unread.
+No evidence is cleared before the lease is open (docs/leases.md#opening), and none is cleared unread.
 Cleared are the errors that the lease was opened over, and those that a reset provokes by itself. Whatever else appeared
 during the lease is left where it is: it is a new cause, and its reporter will ask for a recovery of its own.
 """

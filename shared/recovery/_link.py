@@ -250,7 +250,7 @@ def _is_another(target: Target, ids: int) -> bool:
 # --- Holding down for good ---
 #
 # Containment and Link Disable both keep the link down over everything that follows, also over the death of any process,
-# until the fabric's record of the quarantine is lifted (docs/lease.md#storms). Where the firmware comes first it is Link
+# until the fabric's record of the quarantine is lifted (docs/leases.md#storms). Where the firmware comes first it is Link
 # Disable for all: containment may be released only as long as its EDR event is open, and a quarantine is lifted later.
 
 

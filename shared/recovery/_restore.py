@@ -100,7 +100,7 @@ async def drop_relocated(target: Target) -> Target:
 async def restore(targets: tuple[Target, ...]) -> None:
     """Write back what differs, function by function, each in the order of its saved registers.
 
-    Every one of `targets` has been identified before (docs/lease.md#rolling-forward): this writes.
+    Every one of `targets` has been identified before (docs/leases.md#rolling-forward): this writes.
     """
     wanted = tuple((target, register) for target in targets for register in _restorable(target))
     for _ in range(RESTORE_TRIES):

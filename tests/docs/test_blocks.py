@@ -18,7 +18,7 @@ from tests.docs.reader import PAGE_S, Reader
 # What some machines have, and how to see it. Blocks that need anything else are only checked for their options.
 # A stand-in for `nats` is beside this file.
 TOOLS: Final = {"dmesg": "dmesg | grep -q .", "lspci": "lspci", "nats": "true"}
-SOON: Final = frozenset({"README.md", "messages.md"})  # the others run in `make campaign`
+SOON: Final = frozenset({"README.md", "nats.md"})  # the others run in `make campaign`
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)

@@ -95,7 +95,7 @@ def references() -> Iterator[tuple[str, str]]:
 
 
 def test_what_the_code_refers_to_is_there() -> None:
-    """The code says `docs/lease.md#storms`."""
+    """The code says `docs/leases.md#storms`."""
     asked = set(references())
     assert asked
     assert not [one for one in asked if leads_nowhere(ROOT / one[0], one[1])]

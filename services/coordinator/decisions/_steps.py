@@ -40,7 +40,7 @@ def before(one: Step, other: Step) -> bool:
 
 
 def joinable(step: Step) -> bool:
-    """Tell whether a second cause still may join: until verification has begun (docs/lease.md)."""
+    """Tell whether a second cause still may join: until verification has begun (docs/leases.md)."""
     return before(step, Step.VERIFY)
 
 

@@ -1,4 +1,4 @@
-"""When it is enough: ports that do not come up, or fail too often, end in quarantine (docs/lease.md#storms). Pure.
+"""When it is enough: ports that do not come up, or fail too often, end in quarantine (docs/leases.md#storms). Pure.
 
 Which ports are reset again inside the same lease is asked of what rolling forward came to, so the same question is
 asked after each attempt. A port that does not come up is reset again after 1 and 2 s, so that hotplug never sees the

@@ -1,4 +1,4 @@
-"""The journal of one session: what the fabric cannot know, written before each step (docs/crashes.md#the-journal).
+"""The journal of one session: what the fabric cannot know, written before each step (docs/failure-modes.md#the-journal).
 
 One key per port, conditional on our ownership of the host. What drivers answer is noted in memory at once and saved
 with the next write; a vote that is lost with us is asked again by our successor, under another token.

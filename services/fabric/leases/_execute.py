@@ -2,7 +2,7 @@
 
 **At least once, for one command.** The intent is synced before the hardware is touched and the answer after, so a
 fabric that dies in between does not know whether the command was executed. It executes it when it is asked again:
-every step of a recovery may run twice (docs/lease.md#rolling-forward), and the other choice, to answer without
+every step of a recovery may run twice (docs/leases.md#rolling-forward), and the other choice, to answer without
 executing, could leave a link in reset that the holder believes released.
 """
 

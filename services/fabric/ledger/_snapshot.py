@@ -1,7 +1,7 @@
 """What every function's registers hold as software set them: taken at enumeration, renewed at every write by software.
 
 After containment everything below the port reads all ones, and a hot reset clears Slot Control and bus numbers. The
-snapshot then is the only place that knows what to put back (docs/lease.md#opening).
+snapshot then is the only place that knows what to put back (docs/leases.md#opening).
 
 It holds the slots' enables as software set them. What a lease masks, and what a recovery writes back, does
 not show here.

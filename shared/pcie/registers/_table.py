@@ -47,7 +47,7 @@ _UNCORRECTABLE: Final = 0xFFFF_F030  # every bit that §7.8.4.2 defines
 _CORRECTABLE: Final = 0x0000_F1C1  # every bit that §7.8.4.5 defines
 _RP_PIO: Final = 0x0007_0707  # every bit that §7.9.14.6 defines
 
-# Turns of the restore (docs/lease.md#rolling-forward): bus numbers and windows first, so that what is below can be reached;
+# Turns of the restore (docs/leases.md#rolling-forward): bus numbers and windows first, so that what is below can be reached;
 # Resizable BAR before BARs; what a capability is told before it is enabled; then what must find others enabled: ATS after
 # PASID (§10.5.1.3), ASPM after the L1 PM Substates (§5.5.4). The command register comes last.
 _ROUTING, _SIZES, _BARS, _CAPABILITIES, _ENABLES, _DEPENDENTS, _COMMAND = range(1, 8)

@@ -24,7 +24,7 @@ class Role(StrEnum):
 
 
 class Rank(IntEnum):
-    """Which lease waits for which (docs/lease.md#who-comes-first)."""
+    """Which lease waits for which (docs/leases.md#who-comes-first)."""
 
     SLOT_OPERATION = 0
     USER = 1
@@ -188,7 +188,7 @@ class Result(StrEnum):
 class FunctionOutcome(msgspec.Struct, frozen=True, kw_only=True):
     """The outcome of a lease for one function; `differs` names the identity fields that do not agree.
 
-    `degraded`: it recovered, but the link above is slower or narrower than before (docs/lease.md#rolling-forward).
+    `degraded`: it recovered, but the link above is slower or narrower than before (docs/leases.md#rolling-forward).
     """
 
     function: Address

@@ -1,4 +1,4 @@
-"""Which ports are reset again inside the same lease, when, and when that is over (docs/lease.md#storms)."""
+"""Which ports are reset again inside the same lease, when, and when that is over (docs/leases.md#storms)."""
 
 from itertools import product
 

@@ -1,4 +1,4 @@
-"""Too many recoveries in a minute (docs/lease.md#storms)."""
+"""Too many recoveries in a minute (docs/leases.md#storms)."""
 
 from services.coordinator.decisions._storms import Storms
 from shared.pcie import Address

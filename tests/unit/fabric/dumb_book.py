@@ -1,4 +1,4 @@
-"""What the fabric remembers, once more: lists that are searched from the front, and the sentences of docs/lease.md. Nothing is kept to be quick."""
+"""What the fabric remembers, once more: lists that are searched from the front, and the sentences of docs/leases.md. Nothing is kept to be quick."""
 
 from dataclasses import dataclass, field
 

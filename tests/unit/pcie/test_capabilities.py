@@ -215,7 +215,7 @@ def test_a_virtual_function_is_described_by_its_physical_one() -> None:
 
 
 def test_resizable_bars_are_restored_before_bars_and_the_number_of_virtual_functions_before_their_enable() -> None:
-    """docs/lease.md#rolling-forward: resizable BAR before BARs, SR-IOV, ..., command last."""
+    """docs/leases.md#rolling-forward: resizable BAR before BARs, SR-IOV, ..., command last."""
     image = card_image()
     function = describe(HERE, image, None)
     assert function is not None

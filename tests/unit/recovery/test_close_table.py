@@ -23,7 +23,7 @@ ENABLES = int(reg.SLOT_MASKED)
 
 
 def _expected(seen: SlotCondition) -> Closing:
-    """docs/lease.md#closing, sentence by sentence."""
+    """docs/leases.md#closing, sentence by sentence."""
     if not seen.reachable:
         return Closing.DROP
     if not seen.holds or (seen.out_of_band and seen.presence_latched):

@@ -1,4 +1,4 @@
-"""The promises of docs/promises.md as checkers, one for each, outside of the code that has to keep them.
+"""The promises of docs/guarantees.md as checkers, one for each, outside of the code that has to keep them.
 
 `_story` judges the facts of any run, also one of real processes; `_registers` watches the hardware of a simulation, write by
 write; `_end` compares what is left with what was there. Each returns what was broken, as sentences that begin with the

@@ -85,7 +85,7 @@ def _unprotected(
 
 
 def p2_closed_in_order(story: Iterable[Fact], topology: Topology) -> list[str]:
-    """Check over every close that it came after `resume`, and restored exactly what open had saved (docs/lease.md#closing).
+    """Check over every close that it came after `resume`, and restored exactly what open had saved (docs/leases.md#closing).
 
     Over a latch that is left, or after it was cleared and seen to stay clear: never over one that came in between.
     In the order in which they were stated: each service stores its own, and late if its server has died. What a

@@ -7,7 +7,7 @@ where the firmware has granted the service to the kernel; its `driver` link tell
 import asyncio
 import re
 from collections.abc import Collection, Iterator
-from functools import reduce
+from functools import lru_cache, reduce
 from operator import or_
 from pathlib import Path
 from typing import Final
@@ -128,11 +128,17 @@ async def removal_above(files: PciFiles, port: Address) -> None:
 
     pciehp, and whoever writes to `rescan` there, would wait for the end of that removal, and the removal for them: for ever.
     """
-    removals = Removals(files)
+    removals = _removals_of(files)
     while True:
         if not await asyncio.to_thread(removals.above, port):
             return
         await asyncio.sleep(_LOOK_S)
+
+
+@lru_cache(maxsize=1)
+def _removals_of(files: PciFiles) -> Removals:
+    """Return one instance per host: a new one would read the name of every process again."""
+    return Removals(files)
 
 
 def _devices(files: PciFiles, port: Address) -> Iterator[ServiceDevice]:

@@ -7,6 +7,7 @@ script learns from `$?` is in `shared.failures`.
 from shared.failures import SIGNAL_BASE, ExitCode, Failure, UsageError
 from shared.target import DEFAULT_HOST, Credentials
 
+from ._duration import duration_option, parse_duration
 from ._figures import check_figure, new_figure, save_figure
 from ._guarded import guarded
 from ._options import (

@@ -8,6 +8,8 @@ import typer
 
 from services.console.terminal import Credentials, UsageError
 
+from ._duration import duration_option
+
 WORDS_AFTER_DASHES: Final = "holdfast.words_after_dashes"  # in the `meta` of a command's context: how many follow `--`
 
 Despite = Annotated[
@@ -23,13 +25,10 @@ Verbose = Annotated[
 ]
 Port = Annotated[str, typer.Argument(help="A port or its device: 0000:3b:00.0, 3b:00.0, Slot(4), or a serial number.")]
 Simulate = Annotated[bool, typer.Option("--simulate", help="In one process and in virtual time: waits cost nothing.")]
-Timeout = Annotated[float, typer.Option("--timeout", min=0.1, help="Seconds until the outcome must be known.")]
-Url = Annotated[str, typer.Option("--nats", envvar="HOLDFAST_NATS_URL", help="URL of the bus.")]
+Timeout = Annotated[float, duration_option("--timeout", minimum_s=0.1, help="How long to wait for the outcome.")]
+Url = Annotated[str, typer.Option("--nats", envvar="HOLDFAST_NATS_URL", metavar="URL", help="URL of the NATS server.")]
 Wait = Annotated[
-    float,
-    typer.Option(
-        "--wait", min=0.0, help="Wait so many seconds for whoever holds the port, or a service that restarts."
-    ),
+    float, duration_option("--wait", help="How long to wait if the port is leased or a service is restarting.")
 ]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask before something is changed.")]
 

@@ -20,7 +20,7 @@ from shared.runtime.pci import FabricClient, PortActor, PortActors, RefusedError
 from ._correctable import Correctables
 from ._known import Known
 from ._policy import answered, conclude, judge, request
-from ._reports import PortFact, left_to_firmware
+from ._reports import PortFact, describe, left_to_firmware
 from ._sources import ErrorCase
 from ._survey import ErrorSurvey, RootLatch, decode_latch, decode_survey, latch_reads, survey_reads
 
@@ -104,7 +104,7 @@ class RootPortActor(PortActor):
 
     async def _recover(self, survey: ErrorSurvey, case: ErrorCase) -> bool:
         """Ask for a recovery. False: it has to be asked for again."""
-        reply = await ask_recovery(self.context, request(case, survey))
+        reply = await ask_recovery(self.context, request(case, survey), describe(case, survey))
         if reply is None:
             return False
         judgement = answered(self._known, survey, case, reply)

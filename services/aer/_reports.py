@@ -7,7 +7,7 @@ import msgspec
 
 from shared.pcie import Address, error_wording
 from shared.pcie.errors import Severity
-from shared.protocol.facts import ErrorIgnored, FactData, Ignored, error_fact, unreadable_error_fact
+from shared.protocol.facts import ErrorData, ErrorIgnored, FactData, Ignored, error_fact, unreadable_error_fact
 from shared.protocol.requests import Cause
 
 from ._sources import ErrorCase, ErrorSource
@@ -34,6 +34,12 @@ def errors_of(case: ErrorCase, survey: ErrorSurvey) -> Iterator[PortFact]:
         for report in source.reports:
             function, errors = survey.topology.get(source.function), survey.errors[source.function]
             yield PortFact(case.port, error_fact(function, errors, report, received=received), cause)
+
+
+def describe(case: ErrorCase, survey: ErrorSurvey) -> tuple[str, ...]:
+    """Return the errors of a case as lines of the kernel log."""
+    errors = (report.fact for report in errors_of(case, survey))
+    return tuple(line for error in errors if isinstance(error, ErrorData) for line in error.text)
 
 
 def ignored(case: ErrorCase, survey: ErrorSurvey, reason: Ignored, why: str) -> PortFact:

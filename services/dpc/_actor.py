@@ -6,7 +6,7 @@ from shared.protocol.facts import Fact, What
 from shared.runtime.pci import PortActor, PortActors, Wake, ask_recovery
 
 from ._containment import ContainmentView, contained_above, decode, reads, unread
-from ._policy import ContainmentDecision, ContainmentEpisode, answered, cause_of, decide
+from ._policy import ContainmentDecision, ContainmentEpisode, answered, cause_of, decide, describe
 
 
 class ContainmentActor(PortActor):
@@ -35,7 +35,7 @@ class ContainmentActor(PortActor):
         self._perform(decision)
         if decision.request is None:
             return
-        reply = await ask_recovery(self.context, decision.request)
+        reply = await ask_recovery(self.context, decision.request, describe(containment))
         if reply is None:
             self.retry()
         else:

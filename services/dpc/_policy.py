@@ -16,7 +16,15 @@ from shared.pcie import Topology, error_wording
 from shared.pcie import registers as r
 from shared.protocol import Refused
 from shared.protocol.fabric import LeaseList, quarantine_over
-from shared.protocol.facts import ContainmentEntered, ContainmentIgnored, FactData, Ignored, OwnError, error_fact
+from shared.protocol.facts import (
+    ContainmentEntered,
+    ContainmentIgnored,
+    ErrorData,
+    FactData,
+    Ignored,
+    OwnError,
+    error_fact,
+)
 from shared.protocol.requests import Accepted, Cause, Recover
 
 from ._containment import ContainmentView
@@ -167,7 +175,7 @@ def _recover(episode: ContainmentEpisode, containment: ContainmentView, cause: C
     return ContainmentDecision(msgspec.structs.replace(episode, entered=True), tuple(_facts(containment)), request)
 
 
-def _facts(containment: ContainmentView) -> Iterator[FactData]:
+def _facts(containment: ContainmentView) -> Iterator[ContainmentEntered | ErrorData]:
     """Yield the containment, and the errors that the port itself has detected if they have triggered it."""
     pio = containment.reason is r.DpcReason.RP_PIO and containment.view.rp_pio
     errors = containment.errors
@@ -186,6 +194,12 @@ def _facts(containment: ContainmentView) -> Iterator[FactData]:
     )
     if errors is not None and containment.reason is r.DpcReason.UNCORRECTABLE:
         yield from (error_fact(containment.view.port, errors, report) for report in own)
+
+
+def describe(containment: ContainmentView) -> tuple[str, ...]:
+    """Return the cause of a containment as lines of the kernel log; none if the port is not contained."""
+    events = _facts(containment) if containment.triggered else ()
+    return tuple(line for event in events for line in event.text)
 
 
 def _rp_pio_text(containment: ContainmentView) -> tuple[str, ...]:

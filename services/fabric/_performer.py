@@ -14,6 +14,7 @@ from shared.pcie import Address, Function
 from shared.protocol.fabric import Enumerated, LeaseList, Mode, Role
 from shared.recovery import Do
 from shared.runtime import random_id, timeouts, wall_clock
+from shared.runtime.logs import use_topology
 from shared.runtime.service import Context
 
 from .hardware import Hardware, Registers
@@ -55,6 +56,7 @@ class Performer:
         self.broken: asyncio.Future[LedgerError] = asyncio.get_running_loop().create_future()
         self._unsynced = False  # something was appended that must be durable before an answer tells of it
         self._told = 0  # how many facts of the book the bus has been given; the next flush tells the others
+        use_topology(context.host, lambda: self.book.topology)
 
     @property
     def book(self) -> Book:

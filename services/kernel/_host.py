@@ -8,7 +8,16 @@ from typing import Any, Final
 from shared.backoff import Backoff
 from shared.pcie import Address, Function, PortView, Topology, port_registers
 from shared.protocol.fabric import KernelActivity
-from shared.protocol.facts import ErrorData, FactData, RecoveryClosed, RecoveryStarted, SlotButton
+from shared.protocol.facts import (
+    ContainmentEntered,
+    ErrorData,
+    ErrorFatal,
+    ErrorNonfatal,
+    FactData,
+    RecoveryClosed,
+    RecoveryStarted,
+    SlotButton,
+)
 from shared.protocol.records import Verdict
 from shared.protocol.requests import Cause, SlotReport
 from shared.recovery import read
@@ -46,6 +55,7 @@ class KernelHost(Actor[KernelEvent]):
         self._errors = ErrorTally(lambda error: context.facts.record(error, error.function))
         self._knows = False  # what is registered, and what there is
         self._topology = Topology()
+        self._last_errors: dict[Address, tuple[str, ...]] = {}  # by port: log lines of the cause of its next recovery
         self._story = KernelStory()
         self._begun: dict[Address, float] = {}  # port -> loop time at which the kernel began to recover it
         self._slots: dict[Address, SlotSeen] = {}
@@ -159,17 +169,20 @@ class KernelHost(Actor[KernelEvent]):
     def _perform(self, told: Told) -> None:
         self._story = told.story
         for port, fact in told.facts:
+            if isinstance(fact, ErrorFatal | ErrorNonfatal | ContainmentEntered):
+                self._last_errors[self._topology.lease_address(port)] = fact.text
             if isinstance(fact, ErrorData):
                 self._errors.hear(fact)
             else:
                 self._context.facts.record(fact, port)
         if told.begun is not None:
             self._begun[told.begun.port] = asyncio.get_running_loop().time()
-            self._leases.recovery_begins(told.begun)
+            self._leases.recovery_begins(told.begun, self._last_errors.get(told.begun.port, ()))
             self._idle_checks.pop(told.begun.port, None)
             self._check_later(told.begun.port)
         if told.ended is not None:
             del self._begun[told.ended.port]
+            self._last_errors.pop(told.ended.port, None)
             self._leases.recovery_ends(told.ended)
 
     def _check_later(self, port: Address) -> None:

@@ -16,6 +16,7 @@ from shared.protocol.facts import RecoveryClosed, RecoveryStarted
 from shared.protocol.records import Verdict
 from shared.protocol.requests import Cause
 from shared.runtime import BusError, cancel_and_wait, first_of, random_id, start_among
+from shared.runtime.logs import RECOVERY_OBSERVED
 from shared.runtime.pci import FabricClient, Fenced, LeaseHandle, RefusedError, keep_alive
 from shared.runtime.service import Context
 
@@ -51,10 +52,10 @@ class ForeignLeases:
         """Stop. What is open then falls silent, and the fabric ends it; or the next process does."""
         await cancel_and_wait(*self._tasks)
 
-    def recovery_begins(self, recovery: KernelRecovery) -> None:
-        """Open a lease for a recovery of the kernel, and tell of it."""
+    def recovery_begins(self, recovery: KernelRecovery, text: tuple[str, ...]) -> None:
+        """Open a lease for a kernel recovery and publish its start. `text` is its cause, from the kernel log."""
         end = self._recoveries[recovery.port] = asyncio.get_running_loop().create_future()
-        start_among(self._tasks, self._recover(recovery, end))
+        start_among(self._tasks, self._recover(recovery, text, end))
 
     def recovery_ends(self, recovery: KernelRecovery) -> None:
         """Close it, and tell what became of the functions."""
@@ -74,9 +75,12 @@ class ForeignLeases:
         """Return the lease that stands for what the kernel does to a slot."""
         return self._operations[port][0] if port in self._operations else None
 
-    async def _recover(self, recovery: KernelRecovery, end: asyncio.Future[KernelRecovery]) -> None:
+    async def _recover(
+        self, recovery: KernelRecovery, text: tuple[str, ...], end: asyncio.Future[KernelRecovery]
+    ) -> None:
         loop, facts = asyncio.get_running_loop(), self._context.facts
         began, asked = loop.time(), self._command(recovery.port, Rank.RECOVERY, recovery.cause)
+        self._context.log.info(RECOVERY_OBSERVED, port=str(asked.port), lease=asked.id, cause=asked.cause, text=text)
         reply = await self._ask(asked)
         while _is_own_lease(reply) and not end.done():  # that of the previous recovery is still being closed
             await first_of(end, timeout_s=_RETRY_S)

@@ -11,7 +11,7 @@ from ._actor import Actor
 from ._exit_codes import EXIT_BUS_UNREACHABLE, EXIT_FAILED, EXIT_OK, EXIT_PORT, EXIT_UNWRITABLE, EXIT_USAGE, Fatal
 from ._failpoints import FailpointReached, declare, failpoints, reached, witnessed
 from ._outside import random_id, simulated, wall_clock
-from ._settings import HardwareKind, RecoveryPolicy, Settings, SettingsError, Switch, Tls
+from ._settings import HardwareKind, LogFormat, RecoveryPolicy, Settings, SettingsError, Switch, Tls
 from ._tasks import cancel_and_wait, first_of, start_among, uncut, unless
 from .bus import (
     UNPROVEN,

@@ -71,6 +71,13 @@ class Switch(StrEnum):
     OFF = "off"
 
 
+class LogFormat(StrEnum):
+    """The format of the log on stdout."""
+
+    JSON = "json"
+    CONSOLE = "console"
+
+
 class RecoveryPolicy(StrEnum):
     """What a recovery that resets does with drivers that have error callbacks."""
 
@@ -110,6 +117,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     ledger: Path = Path(".holdfast/ledger")  # the fabric's ledger
     topology: Path = Path(".holdfast/topology.toml")  # the topology file of the simulated machine
     log_level: Level = Level.INFO  # lowest level that is logged
+    log_format: LogFormat = LogFormat.JSON  # log format on stdout; if unset, a terminal gets `console`
     log_dir: Path | None = None  # directory for rotated log files, beside what goes to stdout
     nats_credential: Path | None = None  # seed file of a user of the bus, made by `holdfast keys init`
     nats_ca: Path | None = None  # certificate of the authority behind the NATS servers; empty: the system's

@@ -44,6 +44,7 @@ _PRIVATE: Final = frozenset(
         "HOLDFAST_NATS_CREDENTIAL",
         "HOLDFAST_NATS_CA",
         "HOLDFAST_TLS",
+        "HOLDFAST_LOG_FORMAT",  # their output is parsed here, so it must stay JSON
     }
 )
 

@@ -9,12 +9,14 @@ import structlog
 
 from shared.protocol.facts import What
 
+from ._events import RECOVERY_OBSERVED, RECOVERY_REQUESTED
+
 TEXT_MAX: Final = 1000  # characters of one value
 SAID_MAX: Final = 20  # lines that say the same, in a period
 _PERIOD_S: Final = 60.0
 _KINDS_MAX: Final = 1000  # addresses may be made up
 _WHAT: Final = ("event", "host", "port", "function")
-_FACTS: Final = frozenset(What)  # each is told, as each is stored
+_FACTS: Final = frozenset({*What, RECOVERY_REQUESTED, RECOVERY_OBSERVED})  # never dropped: they record recoveries
 
 
 def cut(_logger: Any, _method: str, event: dict[str, Any]) -> dict[str, Any]:

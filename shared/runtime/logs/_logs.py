@@ -1,4 +1,4 @@
-"""Logs: one JSON line per event on stdout, or coloured text where stdout is a terminal; and in a file, if so told."""
+"""Logs: one line per event on stdout, as JSON or in the console format, and optionally as JSON in a file."""
 
 import logging
 import sys
@@ -9,9 +9,12 @@ from typing import Any, Final
 import msgspec
 import structlog
 
-from shared.printable import printable
 from shared.protocol.requests import Level
+from shared.runtime._settings import LogFormat
 
+from ._console import ConsoleLine
+from ._devices import add_devices
+from ._events import REGISTER_WRITES, with_hex
 from ._flood import Counted, cut
 from ._log_file import LogFile
 
@@ -62,7 +65,9 @@ def change_level(level: Level) -> Level:
     return _threshold.change(level)
 
 
-def configure_logging(service: str, level: Level = Level.INFO, file: Path | None = None) -> None:
+def configure_logging(
+    service: str, level: Level = Level.INFO, file: Path | None = None, log_format: LogFormat = LogFormat.JSON
+) -> None:
     """Set up logging for this process: every line carries `service`; `file` gets the lines besides stdout.
 
     Raises Fatal where the file cannot be written.
@@ -76,14 +81,15 @@ def configure_logging(service: str, level: Level = Level.INFO, file: Path | None
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True, key="at"),
         _Service(service),
+        add_devices,
         *(() if file is None else (LogFile(file, _JsonLine()),)),
     ]
-    on_terminal = sys.stdout.isatty()
-    last = [_printable, structlog.dev.ConsoleRenderer(timestamp_key="at")] if on_terminal else [_JsonLine()]
+    console = [_drop_register_writes, ConsoleLine(color=sys.stdout.isatty())]
+    last = console if log_format is LogFormat.CONSOLE else [_JsonLine()]
     structlog.configure(
         processors=[*shared, *last],
         wrapper_class=structlog.make_filtering_bound_logger(logging.NOTSET),
-        logger_factory=structlog.PrintLoggerFactory() if on_terminal else structlog.BytesLoggerFactory(),
+        logger_factory=structlog.BytesLoggerFactory(),
         cache_logger_on_first_use=True,
     )
     root = logging.getLogger()
@@ -103,9 +109,11 @@ class _Service:
         return event
 
 
-def _printable(_logger: Any, _method: str, event: dict[str, Any]) -> dict[str, Any]:
-    """Keep what others have said from speaking to the terminal. JSON writes such codes out by itself."""
-    return {key: printable(value) if isinstance(value, str) else value for key, value in event.items()}
+def _drop_register_writes(_logger: Any, _method: str, event: dict[str, Any]) -> dict[str, Any]:
+    """Show register writes on the console only at level debug. JSON always has them: scripts may read them."""
+    if event["event"] in REGISTER_WRITES and _threshold.level is not Level.DEBUG:
+        raise structlog.DropEvent
+    return event
 
 
 class _JsonLine:
@@ -116,6 +124,6 @@ class _JsonLine:
         self._tracebacks = structlog.processors.ExceptionRenderer(transformer)
 
     def __call__(self, logger: Any, method: str, event: MutableMapping[str, Any]) -> bytes:
-        rendered = dict(self._tracebacks(logger, method, event))
+        rendered = with_hex(self._tracebacks(logger, method, event), replace=False)
         first = {key: rendered.pop(key) for key in KEYS if key in rendered}
         return _JSON.encode(first | rendered)

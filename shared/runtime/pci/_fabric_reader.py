@@ -13,6 +13,7 @@ from shared.protocol import Message, Reason, Refused, fabric, subjects
 from shared.protocol.fabric import LeaseList, Operation
 from shared.runtime import timeouts
 from shared.runtime.bus import Bus, BusError, BusUnreachable, NoResponders, Unanswered
+from shared.runtime.logs import use_topology
 
 # Questions about registers that are under way. The fabric answers one after the other: if hundreds of ports asked at once,
 # each answer would come too late, and be asked for again.
@@ -84,7 +85,8 @@ class FabricReader:
                 self._begun, self._found = self._begun + 1, None
                 try:
                     reply = await self._question("topology", fabric.AskTopology(), fabric.AskTopologyReply, timeout_s)
-                    self._found = reply.topology
+                    self._found = topology = reply.topology
+                    use_topology(self._host, lambda: topology)
                 except (BusError, RefusedError) as trouble:
                     self._found = trouble
             if not isinstance(self._found, Topology):

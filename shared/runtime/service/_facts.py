@@ -11,6 +11,7 @@ from shared.protocol.facts import Fact, FactData, What
 from shared.runtime._failpoints import fact_recorded
 from shared.runtime._outside import wall_clock
 from shared.runtime.bus import Bus
+from shared.runtime.logs import level_of
 from shared.runtime.metrics import Metrics
 
 
@@ -60,7 +61,7 @@ class Facts:
             self._count(fact)
         keys = {"port": str(fact.port), "lease": fact.lease, "cause": fact.cause}
         known = {key: value for key, value in keys.items() if value is not None}
-        self._log.info(fact.what.value, **known, **fact.data)
+        self._log.log(level_of(fact.what, fact.data), fact.what.value, **known, **fact.data)
 
     def _numbered(
         self,

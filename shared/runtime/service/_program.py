@@ -22,7 +22,7 @@ from shared.backoff import Backoff
 from shared.requirements import unmet_requirements
 from shared.runtime._exit_codes import EXIT_CREDENTIAL, EXIT_FAILED, EXIT_OK, EXIT_USAGE, Fatal
 from shared.runtime._failpoints import FailpointError, arm, failpoints
-from shared.runtime._settings import Settings, SettingsError
+from shared.runtime._settings import LogFormat, Settings, SettingsError
 from shared.runtime._tasks import cancel_and_wait, first_of, unless
 from shared.runtime.bus import Bus, BusError, BusRefused, NatsBus, NotPermitted
 from shared.runtime.logs import configure_logging, log_file
@@ -138,7 +138,7 @@ def launch(service: str, main: Main, *, check: Check | None = None, argv: Sequen
             sys.stdout.buffer.write(msgspec.json.format(msgspec.json.encode(settings.shown())) + b"\n")
             sys.exit(EXIT_OK)
         arm(settings.failpoints, failpoints(service))
-        configure_logging(service, settings.log_level, log_file(service, settings))
+        configure_logging(service, settings.log_level, log_file(service, settings), _log_format(settings))
     except (SettingsError, FailpointError) as error:
         _refuse(service, Fatal(f"bad settings\n{error}", EXIT_USAGE))
     except Fatal as fatal:
@@ -146,6 +146,11 @@ def launch(service: str, main: Main, *, check: Check | None = None, argv: Sequen
     with asyncio.Runner(loop_factory=_loop_factory()) as runner:
         code = runner.run(_run(Program(service, settings), main, check))
     sys.exit(code)
+
+
+def _log_format(settings: Settings) -> LogFormat:
+    """Return the configured format. A terminal gets the console format unless the setting is given."""
+    return LogFormat.CONSOLE if "HOLDFAST_LOG_FORMAT" not in os.environ and sys.stdout.isatty() else settings.log_format
 
 
 def _refuse(service: str, fatal: Fatal) -> NoReturn:

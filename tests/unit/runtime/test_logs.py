@@ -7,9 +7,10 @@ import msgspec
 import pytest
 import structlog
 
+from shared.protocol.facts import What
 from shared.protocol.requests import Level
-from shared.runtime import configure_logging
-from shared.runtime.logs import _flood
+from shared.runtime import LogFormat, configure_logging
+from shared.runtime.logs import _flood, level_of
 from shared.runtime.logs._flood import SAID_MAX, TEXT_MAX
 from shared.runtime.logs._logs import change_level
 
@@ -118,3 +119,62 @@ def test_a_level_that_is_changed_holds_at_once_also_for_loggers_that_are_bound_a
     for logger in (loose, bound):
         logger.warning("quiet again")
     assert [line["event"] for line in lines(capfd)] == ["in use", "in use", "loud", "loud"]
+
+
+WRITE = {"verb": "write", "function": "0000:00:02.0", "value": 9, "offset": 344, "width": 2}
+
+
+def test_json_keeps_register_values_as_numbers_and_adds_them_in_hex(capfd: pytest.CaptureFixture[str]) -> None:
+    configure_logging("aer")
+    log = structlog.get_logger()
+    log.error("error.fatal", status=1 << 18, header=[0x60000080, 1], held_back=3)
+    log.info("lease.executed", operations=[WRITE, {"verb": "rescan", "function": "0000:00:02.0", "value": 2}])
+    log.info("request", status=404)
+    error, executed, other = lines(capfd)
+    assert (error["status"], error["status_hex"]) == (1 << 18, "0x00040000")
+    assert error["header_hex"] == ["0x60000080", "0x00000001"]
+    assert executed["operations"][0] == WRITE | {"value_hex": "0x0009", "offset_hex": "0x158"}
+    assert not {"held_back_hex", "value_hex", "status_hex"} & {*executed["operations"][1], *other}
+
+
+def test_console_format_is_one_line_with_registers_in_hex(capfd: pytest.CaptureFixture[str]) -> None:
+    configure_logging("dpc", log_format=LogFormat.CONSOLE)
+    log = structlog.get_logger().bind(host="h", lease="l1", port="0000:00:02.0")
+    log.error("containment.entered", status=9, errors=[], text=["DPC: containment event"])
+    assert capfd.readouterr().out.split(maxsplit=1)[1] == (
+        'ERROR   dpc         containment.entered  0000:00:02.0 status=0x0009 text="DPC: containment event" lease=l1 host=h\n'
+    )
+
+
+def test_console_format_escapes_control_codes_and_prints_tracebacks(capfd: pytest.CaptureFixture[str]) -> None:
+    configure_logging("dpc", log_format=LogFormat.CONSOLE)
+    structlog.get_logger().warning("a\nb\x1b[2J", why="c\nd\x1b[2J", names=["\x9b"])
+    out = capfd.readouterr().out
+    assert (out.count("\n"), "\x1b" in out, "\x9b" in out) == (1, False, False)
+    structlog.get_logger().error("crashed", exc_info=ValueError("broken"))
+    assert capfd.readouterr().out.endswith("\nValueError: broken\n")
+
+
+def test_console_format_shows_register_writes_only_at_debug(capfd: pytest.CaptureFixture[str]) -> None:
+    for level, count in ((Level.INFO, 0), (Level.DEBUG, 1)):
+        configure_logging("fabric", level, log_format=LogFormat.CONSOLE)
+        structlog.get_logger().info("lease.executed", operations=[WRITE])
+        assert capfd.readouterr().out.count("value=0x0009 offset=0x158") == count
+
+
+@pytest.mark.parametrize(
+    ("what", "data", "level"),
+    [
+        (What.ERROR_FATAL, {}, logging.ERROR),
+        (What.CONTAINMENT_ENTERED, {}, logging.ERROR),
+        (What.QUARANTINE_ENTERED, {}, logging.ERROR),
+        (What.ERROR_NONFATAL, {}, logging.WARNING),
+        (What.RECOVERY_VOTE, {"answered": False}, logging.WARNING),
+        (What.RECOVERY_VOTE, {"answered": True}, logging.INFO),
+        (What.RECOVERY_CLOSED, {"verdicts": {"a": "kept", "b": "failed"}}, logging.ERROR),
+        (What.RECOVERY_CLOSED, {"verdicts": {"a": "removed"}}, logging.WARNING),
+        (What.RECOVERY_CLOSED, {"verdicts": {"a": "kept"}}, logging.INFO),
+    ],
+)
+def test_level_of_an_event(what: What, data: dict[str, Any], level: int) -> None:
+    assert level_of(what, data) == level

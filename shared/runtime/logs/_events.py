@@ -1,0 +1,94 @@
+"""Log levels of the published events, and the fields of each that hold register values."""
+
+import logging
+from collections.abc import Mapping
+from typing import Any, Final
+
+from shared.protocol.facts import What
+from shared.protocol.records import Verdict
+
+RECOVERY_REQUESTED: Final = "recovery.requested"  # logged only: it links a lease to the error that caused it
+RECOVERY_OBSERVED: Final = "recovery.observed"  # the same for a recovery that the kernel runs
+REGISTER_WRITES: Final = frozenset({What.LEASE_EXECUTED, What.LEASE_ACKNOWLEDGED, What.SLOT_RECONCILED})
+
+_ERRORS: Final = frozenset({What.ERROR_FATAL, What.CONTAINMENT_ENTERED, What.QUARANTINE_ENTERED, What.SLOT_POWER_FAULT})
+_WARNINGS: Final = frozenset(
+    {
+        What.ERROR_CORRECTABLE,
+        What.ERROR_NONFATAL,
+        What.LINK_DOWN,
+        What.SLOT_NOT_READY,
+        What.LEASE_ADOPTED,
+        What.LEASE_ORPHANED,
+        What.RECOVERY_ESCALATED,
+        What.RECOVERY_BROKEN,
+        What.FINDING_MADE,
+    }
+)
+_FAILED: Final = frozenset({Verdict.FAILED, Verdict.QUARANTINED})
+_LOST: Final = frozenset({Verdict.REMOVED, Verdict.REPLACED})
+
+
+def level_of(what: What, data: Mapping[str, Any]) -> int:
+    """Return the `logging` level of an event: error for a hardware failure, warning for what may need attention."""
+    if what is What.RECOVERY_CLOSED:
+        verdicts = set(data.get("verdicts", {}).values())
+        if verdicts & _FAILED:
+            return logging.ERROR
+        return logging.WARNING if verdicts & _LOST or data.get("degraded") else logging.INFO
+    if what in _ERRORS:
+        return logging.ERROR
+    timed_out = what is What.RECOVERY_VOTE and not data.get("answered", True)
+    return logging.WARNING if what in _WARNINGS or timed_out else logging.INFO
+
+
+_WITH_REGISTERS: Final = frozenset({*What, RECOVERY_REQUESTED})
+# Hex digits by field name.
+_DIGITS: Final = {
+    **dict.fromkeys(("status", "mask", "value", "header", "uncorrectable", "correctable"), 8),
+    **dict.fromkeys(("rp_pio_status", "rp_pio_mask", "root_error_status", "error_source", "subsystem"), 8),
+    **dict.fromkeys(("dpc_status", "dpc_source", "latched", "cleared", "enables", "saved_enables", "set"), 4),
+    "vendor": 4,
+    "device": 4,
+    "class_code": 6,
+    "revision": 2,
+    "serial": 16,
+    "offset": 3,
+}
+_STATUS_DIGITS: Final = {What.CONTAINMENT_ENTERED: 4, What.CONTAINMENT_IGNORED: 4, What.LEASE_FIRMWARE_ANSWERED: 2}
+
+
+def with_hex(line: Mapping[str, Any], *, replace: bool) -> dict[str, Any]:
+    """Return a log line with its register values in hex: in place of each number, or beside it as `<key>_hex`."""
+    event = line.get("event")
+    if event not in _WITH_REGISTERS:
+        return dict(line)
+    return _fields(line, replace, {"status": _STATUS_DIGITS.get(event, _DIGITS["status"])})
+
+
+def _fields(fields: Mapping[str, Any], replace: bool, digits: Mapping[str, int]) -> dict[str, Any]:
+    if isinstance(width := fields.get("width"), int):  # a register access states its size in bytes
+        digits = {"value": 2 * width, "mask": 2 * width}
+    is_count = fields.get("verb") is not None and fields.get("offset") is None  # a rescan: `value` counts functions
+    result = {}
+    for key, value in fields.items():
+        text = None if is_count or key not in _DIGITS else _hex(value, digits.get(key, _DIGITS[key]))
+        if text is None:
+            result[key] = _nested(value, replace)
+        else:
+            result |= {key: text} if replace else {key: value, f"{key}_hex": text}
+    return result
+
+
+def _nested(value: Any, replace: bool) -> Any:
+    if isinstance(value, dict):
+        return _fields(value, replace, {})
+    return [_nested(item, replace) for item in value] if isinstance(value, list | tuple) else value
+
+
+def _hex(value: Any, digits: int) -> str | list[str] | None:
+    if isinstance(value, int) and not isinstance(value, bool):
+        return f"0x{value:0{digits}x}"
+    if isinstance(value, list | tuple) and value and all(isinstance(item, int) for item in value):
+        return [f"0x{item:0{digits}x}" for item in value]
+    return None

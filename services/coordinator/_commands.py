@@ -99,7 +99,7 @@ async def _choose(sessions: SessionRegistry, asked: Reset | Plan) -> ChosenReset
 
 
 def _absent(function: Address) -> Refused:
-    return refuse(Reason.ABSENT, f"{function} is gone: nothing answers there")
+    return refuse(Reason.ABSENT, f"{function} is absent: it does not respond to config reads")
 
 
 def _begin_inside(
@@ -117,10 +117,10 @@ def _begin_inside(
     hold = sessions.find(details.inside)
     covered = details.function in {function.address for function in sessions.topology.domain(port)}
     if not isinstance(hold, HoldSession) or not hold.open or hold.port != port or not covered:
-        return refuse(Reason.UNKNOWN_LEASE, f"{details.inside} is not an open hold that covers {details.function}")
+        return refuse(Reason.UNKNOWN_LEASE, f"{details.inside} is not an active hold that covers {details.function}")
     lease = hold.handle.lease
     if not (hold.is_taken_by(asker) if key is msgspec.UNSET else lease.is_client(key)):
-        message = "only who has the key of a hold may reset inside it: `holdfast hold` gives it to its program"
+        message = "a reset inside a hold requires the hold's key: run it from the command that `holdfast hold` started"
         return refuse(Reason.FENCED, message, lease.ref)
     own = {"lease": sessions.new_id("u", port), "cause": Cause.USER_RESET, "rank": Rank.USER}
     record = blank(lease, details=details, **own)
@@ -141,10 +141,15 @@ async def begin_second_stage(
     await sessions.refresh_topology()
     failed = await sessions.inquire(failed_functions(port, sessions.topology, asked.resumed))
     if not failed:
-        return refuse(Reason.CONDITION, f"no function below {port} responds and has lost its configuration")
+        return refuse(
+            Reason.CONDITION,
+            f"no second-stage recovery needed: no responding function below {port} has lost its configuration",
+        )
     now = asyncio.get_running_loop().time()
     if sessions.storms.is_over(port, now):
-        return refuse(Reason.POLICY, f"{port} has needed more than HOLDFAST_STORM_RECOVERIES second stages lately")
+        return refuse(
+            Reason.POLICY, f"{port} has reached its limit of second-stage recoveries (HOLDFAST_STORM_RECOVERIES)"
+        )
     command = sessions.command(sessions.new_id("r", port), port, Rank.RECOVERY, Cause.SECOND_STAGE, Reach.RESET)
     started = RecoveryStarted(functions=failed, reach=Reach.RESET, evidence={"after": asked.lease})
     command = msgspec.structs.replace(command, takes_over=asked.lease)
@@ -177,10 +182,14 @@ async def release(sessions: SessionRegistry, _port: Address, asked: Release, _as
     """End a hold whose client says that its program has ended; also one that is broken."""
     held = sessions.find(asked.lease)
     if not isinstance(held, HoldSession):
-        return refuse(Reason.UNKNOWN_LEASE, f"{asked.lease} is not a hold of this coordinator, or has ended")
+        return refuse(
+            Reason.UNKNOWN_LEASE, f"{asked.lease} is not an active hold of this coordinator; it may have ended already"
+        )
     lease = held.handle.lease
     if not lease.is_client(asked.key):
-        message = f"the key is not that of the client of {lease.id}: `holdfast lease break {lease.id}` ends its program"
+        message = (
+            f"wrong key for hold {lease.id}: use `holdfast lease break {lease.id}` to stop the hold and its command"
+        )
         return refuse(Reason.FENCED, message, lease.ref)
     held.release()
     return Accepted(lease=held.id, joined=True)
@@ -228,7 +237,7 @@ async def break_lease(sessions: SessionRegistry, _port: Address, asked: Break, a
     ended = Accepted(lease=asked.lease, joined=True)
     session = sessions.find(asked.lease)
     if isinstance(session, ResetSession) and session.inside is not None:
-        return refuse(Reason.POLICY, f"{asked.lease} runs inside the hold {session.inside}: break that")
+        return refuse(Reason.POLICY, f"{asked.lease} runs inside hold {session.inside}: break the hold instead")
     if session is None:
         lease = await find_lease(sessions, asked.lease)
         if isinstance(lease, Refused):
@@ -260,10 +269,16 @@ async def find_lease(sessions: SessionRegistry, lease_id: str) -> Lease | Refuse
     """Return an open lease that can be broken, or say why there is none."""
     lease = next((listed for listed in (await sessions.fabric.leases()).leases if listed.id == lease_id), None)
     if lease is None:
-        return refuse(Reason.UNKNOWN_LEASE, f"{lease_id} is not an open lease of this host")
+        return refuse(
+            Reason.UNKNOWN_LEASE,
+            f"{lease_id} is not an active lease on this host; `holdfast leases` shows the active ones",
+        )
     if lease.role is Role.COORDINATOR:
         return lease
-    message = f"{lease_id} is a slot operation: a recovery absorbs it, and it ends by itself"
+    message = (
+        f"{lease_id} is a hotplug slot operation and cannot be broken: it finishes on its own, or a recovery "
+        "preempts it"
+    )
     return refuse(Reason.POLICY, message, lease.ref)
 
 

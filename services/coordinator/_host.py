@@ -53,7 +53,7 @@ async def host(context: Context) -> None:
         try:
             sessions = SessionRegistry(context, fabric, await fabric.topology(timeout_s=_TOPOLOGY_S))
         except (BusError, RefusedError) as error:
-            context.log.info("waiting for the fabric", error=str(error) or repr(error))
+            context.log.info("waiting for the fabric service", error=str(error) or repr(error))
             await _pause(context)
             continue
         await HostCoordinator(sessions).run_host()
@@ -137,13 +137,15 @@ class HostCoordinator(Actor[Request]):
             await self.refused(message)
             return
         if not self._sessions.owned:
-            await message.answer(refuse(Reason.NOT_OWNER, "the host is another's now; ask again"))
+            await message.answer(
+                refuse(Reason.NOT_OWNER, "another coordinator instance has taken over this host; retry the request")
+            )
             return
         found = await self._port_of(message.message)
         if isinstance(found, Refused):
             await message.answer(found)
         elif not self._actor(found).tell(message):
-            await message.answer(refuse(Reason.STOPPING, f"too many requests for {found}; ask again"))
+            await message.answer(refuse(Reason.STOPPING, f"too many requests are queued for {found}; retry later"))
 
     async def refused(self, message: Request) -> None:
         """Answer what is not taken any more."""
@@ -162,7 +164,7 @@ class HostCoordinator(Actor[Request]):
                 found = await self._lease_port(asked.port)
                 if found == asked.port or isinstance(found, Refused):
                     return found
-                return refuse(Reason.UNKNOWN_PORT, f"{asked.port} is not a port: name {found}")
+                return refuse(Reason.UNKNOWN_PORT, f"{asked.port} is not a port: use its port, {found}")
             case Reset():
                 found = await self._lease_port(asked.function, itself=True)
                 hold = self._sessions.find(asked.lease)
@@ -187,13 +189,16 @@ class HostCoordinator(Actor[Request]):
             with contextlib.suppress(BusError, RefusedError):
                 await self._sessions.refresh_topology()
         if self._sessions.topology.find(address) is None:
-            return refuse(Reason.UNKNOWN_PORT, f"there is no function {address} on this host")
+            return refuse(
+                Reason.UNKNOWN_PORT,
+                f"there is no function {address} on this host; `holdfast topology` lists the functions",
+            )
         port = self._sessions.topology.lease_port(address)
         if port is not None:
             return port.address
         if itself:
             return address
-        return refuse(Reason.UNSUPPORTED, f"no port is above {address}: it can only be reset by FLR")
+        return refuse(Reason.UNSUPPORTED, f"{address} has no port above it: it can only be reset by FLR")
 
     def _actor(self, port: Address) -> RecoveryActor:
         if port not in self._actors:
@@ -227,8 +232,8 @@ class HostCoordinator(Actor[Request]):
             listed = await self._fabric.leases()
             journals = await self._journals(listed)
         except (BusError, RefusedError) as error:
-            self._context.log.warning("survey postponed", error=str(error) or repr(error))
-            self._context.wait("its leases and journals cannot be read")
+            self._context.log.warning("lease scan failed; will retry", error=str(error) or repr(error))
+            self._context.wait("cannot read the leases and journals")
             return False
         for lease in listed.leases:
             ours = lease.role is Role.COORDINATOR and self._sessions.find(lease.id) is None

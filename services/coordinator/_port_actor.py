@@ -23,7 +23,7 @@ from .sessions import RecoverySession, SessionRegistry, begin, blank
 
 RETRY_S: Final = 0.5  # until a cause that waits is tried again; leases that end are hints to try earlier
 _NEEDLESS: Final = frozenset({Reason.CONDITION, Reason.UNKNOWN_PORT})  # no error is left, or no port
-STOPPING: Final = refuse(Reason.STOPPING, "the coordinator is stopping; ask again")
+STOPPING: Final = refuse(Reason.STOPPING, "the coordinator is stopping; retry the request")
 _JOINS: Final = frozenset({Joining.JOIN, Joining.ESCALATE})
 
 
@@ -64,7 +64,9 @@ class RecoveryActor(Actor[Mail]):
             else:
                 await message.answer(await COMMANDS[type(asked)](self._sessions, self.port, asked, message.asker))
         except (BusError, RefusedError) as error:
-            self._sessions.context.log.warning("not done", port=str(self.port), error=str(error) or repr(error))
+            self._sessions.context.log.warning(
+                "port operation failed", port=str(self.port), error=str(error) or repr(error)
+            )
             if not isinstance(message, Work):
                 await message.answer(unable(error))
             elif self._pending is not None:
@@ -86,7 +88,7 @@ class RecoveryActor(Actor[Mail]):
         """Begin a recovery, have one that is under way take the cause in, or have it wait for its turn."""
         if asked.cause not in ERRORS:
             causes = ", ".join(ERRORS)
-            return refuse(Reason.POLICY, f"{asked.cause} is not recovered; causes are {causes}")
+            return refuse(Reason.POLICY, f"cannot start a recovery for cause {asked.cause}; valid causes are {causes}")
         running, queued = self._sessions.recovery_on(self.port), self._pending
         move = meet(None if running is None else running.running(self.port), queued, asked.cause)
         if running is not None and move in _JOINS:
@@ -189,4 +191,4 @@ def unable(error: BusError | RefusedError) -> Refused:
     """Return what is answered where the fabric has refused, or does not answer."""
     if isinstance(error, RefusedError):
         return error.refused
-    return refuse(Reason.STOPPING, f"the fabric does not answer; ask again ({error!r})")
+    return refuse(Reason.STOPPING, f"the fabric service did not respond; retry the request ({error!r})")

@@ -47,7 +47,7 @@ from .ledger import Ledger, LedgerFile, lock
 from .linux import LinuxHardware, obstacle
 from .rules import is_touched
 
-_NAME_TAKEN: Final = "another fabric answers for a host of this name"
+_NAME_TAKEN: Final = "another fabric service is already serving this host name"
 _LEFT_S: Final = 0.2  # between two looks whether something is left
 _SOCKET_PATH_MAX: Final = 107  # bytes: sun_path of unix(7), less the NUL at its end
 
@@ -55,14 +55,14 @@ _SOCKET_PATH_MAX: Final = 107  # bytes: sun_path of unix(7), less the NUL at its
 def check(settings: Settings, *, own: bool = True) -> None:
     """Look whether there is one host, a way to its hardware, and a ledger to read and write. Raises Fatal."""
     if len(settings.hosts) != 1:
-        raise Fatal("a fabric is one process per host: HOLDFAST_HOSTS must name one", EXIT_USAGE)
+        raise Fatal("each fabric process serves exactly one host: set HOLDFAST_HOSTS to a single name", EXIT_USAGE)
     path, is_machine = settings.machine_socket, settings.hardware is HardwareKind.MACHINE
     if not is_machine and (why := obstacle(settings.mode, settings.own_ports if own else ())):
         raise Fatal(why, os.EX_NOPERM)
     if is_machine and len(os.fsencode(path)) > _SOCKET_PATH_MAX:
         raise Fatal(
-            f"the socket {path} cannot be there (AF_UNIX path too long): set HOLDFAST_MACHINE_SOCKET to a path of at "
-            f"most {_SOCKET_PATH_MAX} bytes",
+            f"cannot use the socket {path} (AF_UNIX path too long): set HOLDFAST_MACHINE_SOCKET to a path of at most "
+            f"{_SOCKET_PATH_MAX} bytes",
             EXIT_UNWRITABLE,
         )
     with _alone(settings):
@@ -115,7 +115,7 @@ def _alone(settings: Settings) -> Iterator[Ledger]:
             way.parent.mkdir(parents=True, exist_ok=True)
             hardware = lock(way)
         except OSError as error:
-            raise Fatal(f"the hardware at {way} cannot be locked: {error.strerror}", EXIT_UNWRITABLE) from error
+            raise Fatal(f"cannot lock the hardware at {way}: {error.strerror}", EXIT_UNWRITABLE) from error
         try:
             yield ledger
         finally:
@@ -127,7 +127,7 @@ async def serve(context: Context, hardware: Hardware, ledger: Ledger, *, protect
 
     Without `protects`, slots that mode protect has taken are returned to pciehp without waiting for the hotplug service.
     """
-    context.wait("no hardware has answered yet")
+    context.wait("waiting for the hardware")
     fabric = Fabric(context, hardware, ledger)
     if not protects:
         fabric.owner.protection.stop()
@@ -135,7 +135,9 @@ async def serve(context: Context, hardware: Hardware, ledger: Ledger, *, protect
 
     def receive(asked: RoleRequest) -> None:
         if not fabric.ask(asked):
-            start_among(answering, asked.request.answer(refuse(Reason.STOPPING, "too many requests; ask again")))
+            start_among(
+                answering, asked.request.answer(refuse(Reason.STOPPING, "too many requests are queued; retry later"))
+            )
 
     running = {
         asyncio.create_task(hardware.run(fabric.hear), name="machine"),
@@ -181,8 +183,8 @@ async def _answer(context: Context, fabric: Fabric, receive: Callable[[RoleReque
 async def _end_without_ledger(context: Context, fabric: Fabric) -> NoReturn:
     """End what is open, and raise Fatal: a mask must not last until somebody has repaired the disk (P2)."""
     error = fabric.broken.result()
-    context.log.error("the ledger cannot be written: open leases end now, then this process does", why=str(error))
-    context.wait("the ledger cannot be written")
+    context.log.error("cannot write the ledger; closing active leases, then exiting", why=str(error))
+    context.wait("cannot write the ledger")
     await first_of(fabric.end_leases(), context.stopping.wait())
     raise error
 
@@ -200,7 +202,7 @@ async def _name_is_free(context: Context) -> bool:
     except BusError:  # none listens, or one that has died with its host
         return True
     if context.waiting != _NAME_TAKEN:
-        context.log.error("standby", why=_NAME_TAKEN, fix="give each host a name of its own: HOLDFAST_HOSTS")
+        context.log.error("standby", why=_NAME_TAKEN, fix="set HOLDFAST_HOSTS to a unique name on each host")
         context.wait(_NAME_TAKEN)
     return False
 
@@ -211,7 +213,7 @@ async def _tell_ready(context: Context, fabric: Fabric) -> None:
         await fabric.enumerated.wait()
         context.ready()
         await fabric.lost.wait()
-        context.wait("the hardware does not answer")
+        context.wait("the hardware does not respond")
 
 
 if __name__ == "__main__":

@@ -62,7 +62,7 @@ from .ledger import Book, EdrOpened, Ledger, LedgerError, fact_of
 from .rules import HolderActivity, client_key, quarantine_key, silent
 
 _LEASES_LEFT_S: Final = 0.1  # between two looks whether leases are left
-_STOPPING: Final = refuse(Reason.STOPPING, "the fabric is stopping; ask again")
+_STOPPING: Final = refuse(Reason.STOPPING, "the fabric service is stopping; retry the request")
 _log = structlog.get_logger()
 
 
@@ -136,7 +136,7 @@ class Fabric(Actor[Mail]):
         """Run until cancelled, the dead-man's switch beside the mailbox. Without either, there is no fabric."""
         running = [
             asyncio.create_task(super().run(), name="mailbox"),
-            asyncio.create_task(self._dead_man.run(self.enumerated), name="dead man"),
+            asyncio.create_task(self._dead_man.run(self.enumerated), name="lease expiry"),
             asyncio.create_task(self._watch(self._orphans.look), name="orphans"),
         ]
         if self._hardware.kernel is not None:
@@ -203,7 +203,7 @@ class Fabric(Actor[Mail]):
             # An asker that gives up asks again. If expired requests were done first, as happens on a host that is slow
             # for a while, every answer would come too late from then on; and an acknowledgement would clear what came
             # in between.
-            _log.debug("request expired, dropped", request=type(asked.request.message).__name__)
+            _log.debug("dropped an expired request", request=type(asked.request.message).__name__)
             return
         reply = await self._reply(asked)
         if reply is None:
@@ -317,7 +317,7 @@ class Fabric(Actor[Mail]):
         """
         message, book = asked.request.message, self._performer.book
         if isinstance(message, fabric.Beat) and asked.role and closed_by_holder(book, message.token, asked.role):
-            _log.debug("beat after close", token=message.token)
+            _log.debug("heartbeat received for a closed lease", token=message.token)
             return
         port = getattr(message, "port", None)
         if refused.lease is not None:
@@ -384,7 +384,7 @@ class Fabric(Actor[Mail]):
         self._performer.flush()
         function = self._performer.book.topology.find(port)
         if function is None:
-            _log.warning("the firmware notifies of a port that is not known", port=str(port))
+            _log.warning("ignored a firmware notification for an unknown port", port=str(port))
             return
         await self._hints.publish(function, (DPC,))
 

@@ -60,7 +60,7 @@ class DeadMansSwitch:
         self._ending = {name: task for name, task in self._ending.items() if not task.done()}
         for lease in self._overdue():
             if lease.id not in self._ending:
-                self._ending[lease.id] = asyncio.create_task(self._try(lease), name=f"dead man {lease.id}")
+                self._ending[lease.id] = asyncio.create_task(self._try(lease), name=f"lease expiry {lease.id}")
 
     def _overdue(self) -> tuple[Lease, ...]:
         now = asyncio.get_running_loop().time()
@@ -77,7 +77,7 @@ class DeadMansSwitch:
         except LedgerError as error:
             self._performer.fail(error)
         except Exception as crash:  # noqa: BLE001 - as an actor's supervisor does: log every crash, start over
-            _log.error("dead-man's switch crashed", lease=lease.id, port=str(lease.port), exc_info=crash)
+            _log.error("lease expiry task crashed", lease=lease.id, port=str(lease.port), exc_info=crash)
 
     async def _end(self, lease: Lease) -> None:
         """Adopt, roll forward, close. What the hardware refuses now is tried again after the next silence."""
@@ -98,12 +98,14 @@ class DeadMansSwitch:
             widened = await self._widen(adopted.lease)
             rolled = await self._procedures.perform(widened, RollForward(token=token, n=widened.last_n + 1))
             if isinstance(rolled, Refused):
-                _log.warning("lease not rolled forward", lease=lease.id, why=rolled.message)
+                _log.warning("cannot roll an expired lease forward", lease=lease.id, why=rolled.message)
         async with self._performer.turn:
             closed = await self._performer.run(close(self._performer.book, Close(token=token), lease.role))
             self._performer.flush()
         if isinstance(closed, Refused):
-            _log.warning("lease not closed yet", lease=lease.id, reason=closed.reason, why=closed.message)
+            _log.warning(
+                "cannot close an expired lease; will retry", lease=lease.id, reason=closed.reason, why=closed.message
+            )
 
     async def _widen(self, lease: Lease) -> Lease:
         """Take the reach of a reset: a port may be contained that only driver callbacks were meant for."""

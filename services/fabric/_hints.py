@@ -69,4 +69,6 @@ class Hints:
         try:
             await self._context.bus.publish(subjects.irq(self._context.host, function.address), hint)
         except BusUnreachable:
-            _log.info("interrupt not published", port=str(function.address), to=services)
+            _log.info(
+                "cannot publish an interrupt notification: NATS is unreachable", port=str(function.address), to=services
+            )

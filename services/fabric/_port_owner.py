@@ -153,7 +153,7 @@ class PortOwner:
         if isinstance(reply, Refused):
             if top not in self._refused_since:
                 self._refused_since[top] = now
-                _log.warning("port not given back to the kernel yet", port=str(top), why=reply.message)
+                _log.warning("cannot return the port to the kernel yet; will retry", port=str(top), why=reply.message)
             return
         await self._performer.run(_bind_rest(self._performer.book, ports, wanted))
 
@@ -169,7 +169,7 @@ async def _take(book: Book) -> None:
         if taken and not await is_switching(book.topology.get(port)):
             await Persist(PortTaken(port=port, services=taken | before.get(port, 0)))
             await Do((Operation(verb=Verb.UNBIND, function=port, value=taken),))
-            _log.info("port taken off the kernel", port=str(port), services=taken.name)
+            _log.info("kernel port services unbound", port=str(port), services=taken.name)
 
 
 async def _return_error_services(book: Book) -> None:
@@ -208,7 +208,7 @@ async def _bind_rest(book: Book, ports: tuple[Address, ...], wanted: frozenset[A
         await Do((Operation(verb=Verb.BIND, function=port, value=taken[port] & ~PortService.HOTPLUG),))
     for port, left in (await _note_returned(book, wanted)).items():
         if port in ports:
-            _log.warning("the kernel does not drive a port as it did", port=str(port), without=left.name)
+            _log.warning("some kernel port services could not be rebound", port=str(port), without=left.name)
 
 
 async def _note_returned(book: Book, wanted: frozenset[Address]) -> dict[Address, PortService]:
@@ -222,7 +222,7 @@ async def _note_returned(book: Book, wanted: frozenset[Address]) -> dict[Address
             lacking[taken.port] = left
         else:
             await Persist(PortTaken(port=taken.port))
-            _log.info("port given back to the kernel", port=str(taken.port), services=PortService(taken.services).name)
+            _log.info("port returned to the kernel", port=str(taken.port), services=PortService(taken.services).name)
     return lacking
 
 

@@ -81,7 +81,7 @@ class Procedures:
 
     async def _run(self, running: _Running, lease: Lease, asked: Procedure) -> Result | Refused:
         """Run to the end, and answer everyone who waits."""
-        reply: Result | Refused = refuse(Reason.STOPPING, "the fabric is stopping; ask again")
+        reply: Result | Refused = refuse(Reason.STOPPING, "the fabric service is stopping; retry the request")
         try:
             reply = await self._result(lease, asked)
         except Stopped as stopped:

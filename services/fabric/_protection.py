@@ -32,9 +32,9 @@ _RENEW_S: Final = 1.0  # between two renewals of the watchdog
 _NO_HOTPLUG: Final = "the hotplug service is not running"
 _LOCKDOWN: Final = "kernel lockdown forbids writes to config space"
 _NOT_SELECTED: Final = "not below a port in HOLDFAST_OWN"
-_UNBOUND: Final = "pciehp was unbound from it by another program"
-_EMPTIED: Final = "a card is present, but the kernel has no device for it (switched off, removed or still starting)"
-_BUSY: Final = "the kernel or a lease is busy with the slot; Holdfast will try again"
+_UNBOUND: Final = "another program unbound pciehp from this slot"
+_EMPTIED: Final = "a card is present, but the kernel has no device for it (powered off, removed or still starting)"
+_BUSY: Final = "the slot is busy with a kernel operation or a lease; Holdfast will retry"
 
 _log = structlog.get_logger()
 
@@ -101,7 +101,7 @@ class SlotProtection:
         obstacles = await self._find_obstacles()
         for slot, why in obstacles.items():
             if self._obstacles.get(slot) != why and why not in {_NOT_SELECTED, _NO_HOTPLUG}:
-                _log.info("slot stays with the kernel", port=str(slot), why=why)
+                _log.info("slot not protected; it stays with the kernel", port=str(slot), why=why)
         self._obstacles = obstacles
         slots = (slot.address for slot in performer.book.topology if slot.hotplug_capable)
         self._wanted = frozenset(slot for slot in slots if slot not in obstacles)
@@ -190,7 +190,7 @@ class SlotProtection:
 
 def _with_slots_above(obstacles: Mapping[Address, str], topology: Topology) -> dict[Address, str]:
     above = {
-        bridge.address: f"{slot} below it stays with the kernel"
+        bridge.address: f"slot {slot} below it stays with the kernel"
         for slot in obstacles
         for bridge in topology.ancestors(slot)
         if bridge.hotplug_capable

@@ -67,7 +67,7 @@ class TrackingActor(PortActor):
             question = observe(topology.get(self.port), topology, known, self.host.compared, own_lease)
             seen = await drive(question, self._look_at)
             for device in seen.given_back:
-                await self.forget(device, "its physical function does not enable it any more")
+                await self.forget(device, "the VF was disabled by its physical function")
             if not (seen.given_back or await self._close_orphans(seen)):
                 return seen
 
@@ -84,7 +84,12 @@ class TrackingActor(PortActor):
                 await self.host.fabric.close(await self.host.fabric.adopt(orphan))
                 closed = True
             except (RefusedError, Fenced) as taken:  # a recovery may be quicker
-                self.context.log.info("orphan not closed", port=str(self.port), lease=orphan, why=str(taken))
+                self.context.log.info(
+                    "cannot close the stale lease of a previous instance",
+                    port=str(self.port),
+                    lease=orphan,
+                    why=str(taken),
+                )
         return closed
 
     # --- Registering ---
@@ -126,9 +131,9 @@ class TrackingActor(PortActor):
             ended = [retired.lease for retired in seen.ended(device.function)]
             fresh = [past for past in ended if past.id not in self.host.compared.get(device.function, ())]
             if finding.same and fresh:
-                after = f"the same device answers after {fresh[0].cause}"
+                after = f"the same device responds after {fresh[0].cause}"
                 if finding.accepted:
-                    after += f"; it accepts what differs: {', '.join(sorted(finding.accepted))}"
+                    after += f"; accepted identity changes: {', '.join(sorted(finding.accepted))}"
                     function = (await self.host.refresh()).get(device.function)  # the fabric keeps the new identity
                     await self.host.registry.identify(device.function, function.identity)
                 self.host.registry.report_kept(device, lease=fresh[0].id, why=after)
@@ -155,16 +160,16 @@ class TrackingActor(PortActor):
             if quarantine is not None:
                 channel, holder, why = Channel.PERM_FAILURE, quarantine.lease, f"quarantined: {quarantine.why}"
             elif lease is not None and lease.reach is Reach.RESET:
-                holder, why = lease.id, "a lease covers it"
+                holder, why = lease.id, "covered by a lease"
             else:
                 rebound = rebound_under(device.function, seen.listed)
                 if fresh := [lease_id for lease_id in rebound if lease_id not in device.rebound]:
                     await self.host.registry.count_rebound(device.function, rebound, lease=fresh[0])
                 finding = seen.findings.get(device.function)
                 if device.function in awaiting:
-                    unfinished, why = True, "its callbacks are not finished"
+                    unfinished, why = True, "driver callbacks are pending"
                 elif seen.certain and (finding is None or (finding.answers and not finding.unset)):
-                    channel, why = Channel.NORMAL, "nothing covers it"
+                    channel, why = Channel.NORMAL, "no recovery is in progress"
                 else:
                     continue  # what a recovery could not bring back stays frozen
             await self.host.registry.set_channel(device.function, channel, lease=holder, why=why)
@@ -183,7 +188,7 @@ class SlotlessActor(TrackingActor):
             for device, why in gone:
                 await self.forget(device, why)
             seen = await self.observe()
-        await self.register_running(seen, "found at start" if Wake.START in wakes else "found")
+        await self.register_running(seen, "found at startup" if Wake.START in wakes else "found")
         await self.compare(seen)
         unfinished = await self.update_channels(seen)
         if unfinished or any(seen.covering(device.function) for device in seen.devices):

@@ -98,10 +98,10 @@ class Host:
             return  # the service `kernel` answers
         actor = None if port is None else self._slot_at(port)
         if actor is None:
-            text = f"{port or request.subject} is no hotplug slot of host {self._context.host}"
+            text = f"{port or request.subject} is not a hotplug slot of host {self._context.host}"
             self._answer(request, refuse(Reason.UNKNOWN_PORT, text))
         elif self._context.stopping.is_set():
-            self._answer(request, refuse(Reason.STOPPING, "the service is stopping"))
+            self._answer(request, refuse(Reason.STOPPING, "the hotplug service is stopping; retry the request"))
         elif request.subject.endswith("status"):
             self._answer(request, actor.report())
         else:

@@ -89,5 +89,5 @@ class HostResources:
             if not isinstance(reply, Refused):
                 return reply.driver
             why = reply.message
-        self.context.log.warning("driver not called", port=str(call.function), step=str(call.step), why=why)
+        self.context.log.warning("driver callback failed", port=str(call.function), step=str(call.step), why=why)
         return None

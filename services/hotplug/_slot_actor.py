@@ -36,7 +36,7 @@ from .decisions import (
 _ROUNDS_MAX: Final = 8  # in one go; a slot that still has events then is looked at again a little later
 _LATER_S: Final = 0.1
 _RELEASE_AGAIN_S: Final = 1.0  # after a request to release a quarantine that was not answered
-_RELEASE_BY: Final = "hotplug: another card is seated"
+_RELEASE_BY: Final = "hotplug: a new card was inserted"
 
 
 class SlotActor(TrackingActor):
@@ -79,7 +79,7 @@ class SlotActor(TrackingActor):
         try:
             await super().run()
         finally:
-            message = "the slot is no longer served by this instance"
+            message = "this hotplug instance no longer manages the slot; retry the request"
             await self._refuse_all(refuse(Reason.STOPPING, message))
 
     async def _refuse_all(self, refused: Refused) -> None:
@@ -103,7 +103,7 @@ class SlotActor(TrackingActor):
         self.again(_LATER_S)
 
     def _decide(self, seen: Observation) -> SlotDecision:
-        why = "the registry says so" if self.slot.judged else "found at start"
+        why = "updated from the device registry" if self.slot.judged else "found at startup"
         self._remember(self.slot.following(registered=bool(seen.devices), protected=seen.protected), why)
         now = asyncio.get_running_loop().time()
         requests = tuple(PowerRequest(request.subject.rpartition(".")[2]) for request in self.requests)
@@ -115,7 +115,7 @@ class SlotActor(TrackingActor):
 
     async def _operate(self) -> float | None:
         """Decide again under a lease, and do it. Return the pause before the next look; None: a recovery goes first (P5)."""
-        end = "the operation has ended"
+        end = "slot operation finished"
         try:
             async with contextlib.AsyncExitStack() as beginning:
                 await beginning.enter_async_context(self.host.beginnings)
@@ -128,7 +128,7 @@ class SlotActor(TrackingActor):
         except Fenced:
             self.again(_LATER_S)
         except InUse:
-            end = "a driver or a program still has the card: `holdfast status` names it"
+            end = "the card is still in use by a driver or process; see `holdfast status`"
             self.again(_LATER_S)
         except RefusedError as refused:
             if refused.refused.reason is not Reason.CONDITION:
@@ -211,11 +211,11 @@ class SlotActor(TrackingActor):
         try:
             reply = await context.bus.request(subject, lift, AcceptReply, timeout_s=timeouts.COORDINATOR_ANSWER_S)
         except BusError as trouble:
-            context.log.warning("release from quarantine not answered", port=str(self.port), why=str(trouble))
+            context.log.warning("quarantine release request got no reply", port=str(self.port), why=str(trouble))
             self.again(_RELEASE_AGAIN_S)
             return
         if isinstance(reply, Refused):
-            context.log.warning("release from quarantine refused", port=str(self.port), why=reply.message)
+            context.log.warning("quarantine release request was refused", port=str(self.port), why=reply.message)
 
     def _remember(self, slot: Slot, why: str, lease: str | None = None) -> None:
         """Keep what is known of the slot. Each change of its state is a fact."""

@@ -77,7 +77,7 @@ class SlotLease(LeaseHandle):
         """Await `work`, or raise Fenced as soon as the lease is lost."""
         done = await unless(self.lost.wait(), work)
         if done.cancelled():
-            raise Fenced(self.id, "it is lost")
+            raise Fenced(self.id, "the slot operation's lease was lost")
         return done.result()
 
 
@@ -150,7 +150,7 @@ class SlotOperations:
                     return binding.result()
                 seen = await self._slot.observe(lease.id)
                 if seen.certain and not seen.slot.link_up and seen.presence is Presence.ABSENT:
-                    raise NotReady("the card was taken out while its driver was binding")
+                    raise NotReady("the card was removed while its driver was binding")
         finally:
             await cancel_and_wait(binding)
 

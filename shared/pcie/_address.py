@@ -87,10 +87,10 @@ class Address:
 def _parse(text: str) -> Address:
     match = _PATTERN.fullmatch(_from_token(text))
     if match is None or int(match["device"], 16) >= _DEVICES_PER_BUS:
-        raise AddressError(f"{text!r} is not a PCI address; write it as lspci does, for example 0000:3b:00.0")
+        raise AddressError(f"{text!r} is not a PCI address; use the lspci format, for example 0000:3b:00.0")
     domain = int(match["domain"] or "0", 16)
     if domain >= _VMD:
-        raise AddressError(f"{text!r} is behind Intel VMD: Holdfast does not see what is there")
+        raise AddressError(f"{text!r} is behind Intel VMD, which Holdfast does not support")
     return Address(domain, int(match["bus"], 16), int(match["device"], 16), int(match["function"]))
 
 

@@ -15,7 +15,7 @@ class NoAnswer:
     __slots__ = ()
 
     def __bool__(self) -> NoReturn:
-        raise TypeError("NO_ANSWER is neither true nor false: ask `answered(value)` first")
+        raise TypeError("NO_ANSWER is neither true nor false: check `answered(value)` first")
 
     def __repr__(self) -> str:
         return "NO_ANSWER"

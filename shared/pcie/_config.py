@@ -100,8 +100,8 @@ def from_rows(text: str) -> bytes:
         try:
             at, values = int(offset, 16), bytes.fromhex(held)
         except ValueError:
-            raise ValueError(f"{row!r} is no row of `lspci -xxxx`") from None
+            raise ValueError(f"{row!r} is not a line of `lspci -xxxx` output") from None
         if not 0 <= at <= CONFIG_SPACE_SIZE - len(values):
-            raise ValueError(f"{row!r} is outside of a config space")
+            raise ValueError(f"{row!r} is outside config space")
         image[at : at + len(values)] = values
     return bytes(image)

@@ -173,7 +173,10 @@ class LinkRates(msgspec.Struct, frozen=True):
     display: bool = False  # it leads to a graphics card, whose driver lowers the speed while there is little to do
 
     def __str__(self) -> str:
-        return f"the link runs at {self.now}, {'the device' if self.port is None else 'both ends'} can do {self.best}"
+        return (
+            f"the link runs at {self.now}, {'the device supports' if self.port is None else 'both ends support'} "
+            f"{self.best}"
+        )
 
     @property
     def is_slower(self) -> bool:

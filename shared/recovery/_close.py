@@ -59,16 +59,16 @@ class SlotCondition(msgspec.Struct, frozen=True):
     exhausted: bool  # cleared as often as we may
 
 
-_RESEATED: Final = "out-of-band presence changed: the card was out, or another is in"
-_CHANGED: Final = "link, identity or setup is not as it was"
-_UNCHANGED: Final = "unchanged, and nothing is latched"
-_RESET: Final = "unchanged; what latched was the reset"
-_AGAIN: Final = "it latches again as often as it is cleared"
+_RESEATED: Final = "out-of-band presence changed: the card was reseated or replaced"
+_CHANGED: Final = "the link, device identity or configuration changed"
+_UNCHANGED: Final = "device unchanged; no events pending"
+_RESET: Final = "device unchanged; cleared the events caused by the reset"
+_AGAIN: Final = "hotplug events keep recurring after they are cleared"
 
 TABLE: Final = Table(
     SlotCondition,
     #          reachable holds out_of_band presence_latched dirty exhausted
-    Row("C1", "0         -     -           -                -     -", Closing.DROP, "the port does not answer"),
+    Row("C1", "0         -     -           -                -     -", Closing.DROP, "the port does not respond"),
     Row("C2", "1         0     0           -                -     -", Closing.LEAVE, _CHANGED),
     Row("C3", "1         -     1           1                -     -", Closing.LEAVE, _RESEATED),
     Row("C4", "1         1     0           -                0     -", Closing.RESTORE, _UNCHANGED),
@@ -80,7 +80,7 @@ TABLE: Final = Table(
     Row("C10", "1        0     1           0                -     -", Closing.LEAVE, _CHANGED),
 )  # fmt: skip
 _UNREACHABLE: Final = TABLE.rows[0]
-_QUARANTINED: Final = Row("Q1", "", Closing.HOLD, "the port is in quarantine")
+_QUARANTINED: Final = Row("Q1", "", Closing.HOLD, "the port is quarantined")
 
 
 class LeaseOutcome(msgspec.Struct, frozen=True):
@@ -215,7 +215,7 @@ async def close_slot(
     changed = findings if row.verdict is Closing.LEAVE else ()
     if slot.services and findings and not changed and view is not None and view.at(reg.SLOT_STATUS) & _PRESSED:
         # A kernel does what the button asks for as soon as it drives the slot again.
-        because = f"the button was pressed meanwhile: slot {port.slot_number} is switched off now"
+        because = f"the attention button was pressed during the lease: slot {port.slot_number} will be powered off"
         row, latched = msgspec.structs.replace(row, because=because), latched | _PRESSED
     await Do((*_forget(slot, changed), *_restore(port, slot)))
     return msgspec.structs.replace(

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from shared.pcie import Address, Function, Topology, answered
+from shared.pcie import Address, Function, Rate, Topology, answered
 from shared.pcie import registers as reg
 from shared.protocol.fabric import FunctionOutcome, Operation, Result, SavedLink
 from shared.protocol.facts import RecoveryProgress
@@ -84,4 +84,4 @@ async def regain(port: Function, before: SavedLink, bounds: Bounds) -> PortState
 
 def _compared(before: SavedLink, lesser: dict[Address, SavedLink]) -> str:
     now = lesser[before.port]
-    return f"the link came back with speed {now.speed} x{now.width}, and had speed {before.speed} x{before.width}"
+    return f"the link retrained at {Rate(now.speed, now.width)}, down from {Rate(before.speed, before.width)}"

@@ -49,7 +49,7 @@ async def reset(function: Function, method: ResetMethod) -> str | None:
                 await Do((modify(function, reg.PM_CONTROL, mask=reg.PM_POWER_STATE, value=state),))
                 await Pause(timing.PM_D3HOT_TO_D0_S)
         case ResetMethod.KERNEL:
-            return "its kernel resets it: that is asked of its driver"
+            return "the kernel performs this reset"
         case _:
             return await _reset_bus(function)
     return None
@@ -71,11 +71,11 @@ async def _reset_bus(port: Function) -> str | None:
     """Set Secondary Bus Reset. Not over containment, which was a reset, and not for a card that is gone (P8)."""
     view = await look_at(port)
     if view is None:
-        return "the port does not answer"
+        return "the port does not respond"
     if view.contained:
-        return "containment was the reset"
+        return "DPC has already reset the link"
     if view.looks_gone:
-        return "the card is gone"
+        return "the card was removed"
     bit = int(reg.BridgeControl.SECONDARY_BUS_RESET)
     provided = () if port.slot is None else (Condition(port=port.address, present=True),)
     (done,) = await Do((modify(port, reg.BRIDGE_CONTROL, mask=bit, value=bit),), provided)

@@ -38,7 +38,7 @@ def test_the_disk_with_the_log_of_a_filesystem_is_not_reset(guest: Guest, holdfa
     guest.run(f"mkfs.ext4 -q -b 4096 -J device=/dev/{log} /dev/{data}")
     guest.run(f"mkdir -p /run/data && mount /dev/{data} /run/data")
 
-    for slot, named in {SLOT_1: "/run/data", SLOT_2: f"{log} is claimed"}.items():
+    for slot, named in {SLOT_1: "/run/data", SLOT_2: f"{log} is held open exclusively"}.items():
         code, said = holdfast.run("hold", slot, "--drivers", "unbind", "--", "true")
         assert code == ExitCode.POLICY, said
         assert named in said

@@ -140,7 +140,7 @@ def test_p4_a_button_that_is_pressed_during_a_hold_switches_the_slot_off_after_i
         guest.press(SLOT_2)
 
     assert hold.code == 0, hold.said
-    assert "the button was pressed meanwhile: slot 2 is switched off now" in hold.said
+    assert "the attention button was pressed during the lease: slot 2 will be powered off" in hold.said
     guest.eventually(lambda: not guest.cards_in(SLOT_2), "the slot is switched off")
     assert CARD_2 not in guest.functions()
     guest.plug(SLOT_2)

@@ -108,7 +108,7 @@ async def test_p9_asking_again_to_recover_a_healthy_port_masks_and_resets_nothin
             asked = Recover(port=PORT, cause=cause, functions=(Address.parse(CARD),))
             await bench.request(subjects.coordinator(bench.host, "recover"), asked, AcceptReply)
             closed = await bench.wait_fact(What.RECOVERY_CLOSED, PORT, since=since)
-            assert closed.data["why"] == "nothing is left to recover"
+            assert closed.data["why"] == "no error is pending; nothing to recover"
     assert not opened(bench, since, PORT)
 
 

@@ -116,7 +116,7 @@ async def test_a_malformed_request_names_the_field_at_fault(bench: Bench) -> Non
         ("lift", {"port": str(PORT), "by": None}, "malformed", "$.by"),
         ("lift", {"port": ABSENT}, "unknown_port", ABSENT),
         ("lift", {"port": str(DRIVE)}, "unknown_port", f"name {PORT}"),
-        ("lift", {"port": str(PORT)}, "policy", "not in quarantine"),
+        ("lift", {"port": str(PORT)}, "policy", "not quarantined"),
         ("hold", {"port": str(PORT), "accept": "revision"}, "malformed", "$.accept"),
         ("hold", {"port": str(PORT), "accept": ["colour"]}, "malformed", "'colour'"),
         ("hold", {"port": str(PORT), "quiet_errors": "yes"}, "malformed", "$.quiet_errors"),

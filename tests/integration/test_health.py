@@ -182,7 +182,7 @@ async def test_every_service_of_a_fleet_is_ready_once_its_log_says_so(bench: Ben
         return "fabric" in urls or None
 
     await bench.eventually(listening, "the fabric serves its health", PATIENCE_S)
-    await Watcher(urls["fabric"]).sees_why_not("lab: no hardware has answered yet")
+    await Watcher(urls["fabric"]).sees_why_not("lab: waiting for the hardware")
     await bench.restart("machine")
     await Watcher(urls["fabric"]).sees(is_ready)
 
@@ -196,11 +196,11 @@ async def test_who_cannot_reach_the_registers_any_more_is_not_ready_until_he_can
         await watcher.sees(is_ready)
     bench.kill("machine")
     await bench.fleet.ended("machine")
-    await watchers["fabric"].sees_why_not("lab: the hardware does not answer")
+    await watchers["fabric"].sees_why_not("lab: the hardware does not respond")
     await bench.restart("machine")
     await watchers["fabric"].sees(is_ready)
     reasons = dict.fromkeys(("hotplug", "aer", "dpc"), "lab: the fabric does not answer")
-    reasons["coordinator"] = "lab: its leases and journals cannot be read"
+    reasons["coordinator"] = "lab: cannot read the leases and journals"
     bench.kill("fabric", signal.SIGSTOP)
     for name, reason in reasons.items():
         await watchers[name].sees_why_not(reason)

@@ -48,4 +48,4 @@ async def test_a_second_fabric_of_the_host_ends_and_says_why(start: StartFabric)
     await first.said("ready")
     second = await start("fabric-2")
     assert await second.ended() == EXIT_IN_USE
-    assert "another fabric of this host is running" in str(second.lines)
+    assert "another fabric service is running" in str(second.lines)

@@ -117,8 +117,8 @@ async def test_for_people_each_line_says_when_who_what_and_why(bench: Bench) -> 
     assert vote.split()[2] == "coordinator"
     (unmasked,) = [line for line in story if "interrupts as they were found" in line]
     assert unmasked.split()[2] == "fabric"
-    assert unmasked.endswith(": unchanged, and nothing is latched")
-    assert any("device kept: the same device answers after dpc" in line for line in story)
+    assert unmasked.endswith(": device unchanged; no events pending")
+    assert any("device kept: the same device responds after dpc" in line for line in story)
     as_declared(bench.facts(since=since))
 
 

@@ -22,7 +22,7 @@ async def test_p3_a_function_that_recovered_keeps_its_registration_although_its_
         started = await bench.wait_fact(What.RECOVERY_STARTED, PORT, since=since)
         assert verdicts(await bench.closed(PORT, started.lease)) == {SOUND: "kept", MUTE: "failed"}
         ignored = await bench.wait_fact(What.SLOT_IGNORED, PORT, since=since)  # what the reset had latched
-        assert ignored.data["why"] == "the same device answers"
+        assert ignored.data["why"] == "the same device responds"
 
         async def thawed() -> Device | None:
             device = (await bench.registry())[SOUND]

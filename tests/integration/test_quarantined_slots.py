@@ -60,7 +60,7 @@ async def test_p2_p4_another_card_in_a_slot_in_quarantine_ends_it_and_is_enabled
         await bench.inject("insert", port, card={"0": {"serial": CARDS[card]}})
         lifted = await bench.wait_fact(What.QUARANTINE_LIFTED, port, since=since)
         begun: Fact = await bench.wait_fact(What.RECOVERY_STARTED, port, since=bench.facts().index(lifted))
-        assert begun.data["evidence"] == {"by": "hotplug: another card is seated"}
+        assert begun.data["evidence"] == {"by": "hotplug: a new card was inserted"}
         record = await bench.closed(port, begun.lease)
         assert function in verdicts(record)
         await once(bench, What.DEVICE_REMOVED, function, since)

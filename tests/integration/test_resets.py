@@ -112,7 +112,7 @@ async def test_a_bridge_is_not_reset_and_the_refusal_says_what_to_name(bench: Be
     refused = await ask(bench, bridge, domain=True)
     assert isinstance(refused, Refused)
     assert refused.reason is Reason.UNSUPPORTED
-    assert "behind it" in refused.message
+    assert "below it" in refused.message
 
 
 async def test_p9_what_is_integrated_is_not_recovered_because_a_message_says_so(bench: Bench) -> None:
@@ -121,7 +121,7 @@ async def test_p9_what_is_integrated_is_not_recovered_because_a_message_says_so(
     reply = await bench.request(subjects.coordinator(bench.host, "recover"), message, AcceptReply)
     assert isinstance(reply, Accepted), reply
     closed = await bench.wait_fact(What.RECOVERY_CLOSED, "0000:00:1a.0", since=since)
-    assert closed.data["why"] == "nothing is left to recover"
+    assert closed.data["why"] == "no error is pending; nothing to recover"
     assert not opened(bench, since)
 
 

@@ -143,7 +143,7 @@ async def test_p6_another_operator_resets_nothing_inside_a_hold_and_learns_whose
     held = await secured.wait_fact(What.LEASE_MASKED, "00:03.0", since=since)
     other = Cli(secured, {"HOLDFAST_LEASE": str(held.lease)})
     code, _, err = await other.run("reset", "03:00.0", "--yes")
-    assert (code, "the key" in err, "held by operator (hold " in err) == (ExitCode.HELD, True, True), err
+    assert (code, "hold's key" in err, "held by operator (hold " in err) == (ExitCode.HELD, True, True), err
     assert command.stdin is not None
     command.stdin.write(b"go\n")
     _, _, err = await ended(command)

@@ -33,7 +33,7 @@ async def test_what_a_later_release_has_stored_is_left_alone(tmp_path: Path) -> 
     first, _, rest = ledger.read_bytes().partition(b"\n")
     later = re.sub(rb'"version":\d+', b'"version":%d' % (LEDGER_VERSION + 1), first[9:], count=1)
     ledger.write_bytes(b"%08x %s\n%s" % (zlib.crc32(later), later, rest))
-    assert "Start that release again" in await refused(tmp_path)
+    assert "Start that release" in await refused(tmp_path)
 
 
 @pytest.mark.parametrize(

@@ -58,12 +58,12 @@ class Encounter(msgspec.Struct, frozen=True):
 TABLE: Final = Table(
     Encounter,
     #         running queued joinable resets same_port
-    Row("J1", "0      0      -        -      -", Joining.START, "nothing is under way"),
-    Row("J2", "0      1      -        -      -", Joining.WAIT, "another cause is next, and takes this one along"),
-    Row("J3", "1      -      0        -      -", Joining.WAIT, "verification has begun: what came after it is another fault"),
-    Row("J4", "1      -      1        1      -", Joining.JOIN, "one recovery for both (P6)"),
-    Row("J5", "1      -      1        0      1", Joining.ESCALATE, "the plan becomes a reset"),
-    Row("J6", "1      -      1        0      0", Joining.WAIT, "a recovery above does not reset for this port's sake"),
+    Row("J1", "0      0      -        -      -", Joining.START, "no recovery is in progress"),
+    Row("J2", "0      1      -        -      -", Joining.WAIT, "merged with a cause that is already queued"),
+    Row("J3", "1      -      0        -      -", Joining.WAIT, "verification has begun: a later error is a new fault"),
+    Row("J4", "1      -      1        1      -", Joining.JOIN, "one recovery handles both causes (P6)"),
+    Row("J5", "1      -      1        0      1", Joining.ESCALATE, "the recovery is escalated to a reset"),
+    Row("J6", "1      -      1        0      0", Joining.WAIT, "a recovery on a parent port is not escalated for this port"),
 )  # fmt: skip
 
 

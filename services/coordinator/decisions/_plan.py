@@ -103,10 +103,12 @@ def _never(function: Function) -> Refused | None:
     if function.kind.is_bridge:
         return refuse(
             Reason.UNSUPPORTED,
-            f"{here} is a bridge; name a function behind it, whose --method bus resets all that is behind",
+            f"{here} is a bridge: reset a function below it; --method bus resets all functions below the bridge",
         )
     if function.identity.class_code >> _CLASS_SHIFT == _HOST_BRIDGE:
-        return refuse(Reason.UNSUPPORTED, f"{here} is the host bridge: everything would go down with it")
+        return refuse(
+            Reason.UNSUPPORTED, f"{here} is the host bridge and cannot be reset: that would take down every device"
+        )
     return None
 
 
@@ -114,8 +116,8 @@ def _too_far(function: Function, chosen: ChosenReset) -> Refused:
     names = ", ".join(str(other.address) for other in chosen.beyond)
     return refuse(
         Reason.POLICY,
-        f"a {chosen.method.value} reset of {function.address} would reach beyond its device, to {names}; "
-        "ask for the whole domain (--domain) if that is meant",
+        f"a {chosen.method.value} reset of {function.address} would also reset other devices ({names}); use --domain "
+        "to reset them all",
     )
 
 
@@ -127,7 +129,10 @@ def _try_unnamed(
     if method in _OF_THE_BUS and isinstance(tried, ChosenReset):
         for hit in tried.hits:
             if hit.address in topology.no_bus_reset:
-                why = f"the kernel never resets {hit.address} by its bus, which may break it; --method bus does"
+                why = (
+                    f"the kernel disables bus reset for {hit.address} because it may break the device; use "
+                    "--method bus to force it"
+                )
                 return refuse(Reason.POLICY, why)
     return tried
 
@@ -142,16 +147,16 @@ def _try(
     integrated = function.kind in _INTEGRATED and method is ResetMethod.PM
     if method in able and not integrated:
         return ChosenReset(method, function.address, (function, *_virtual(function, topology)))
-    return refuse(Reason.UNSUPPORTED, f"{function.address} has no {_NAMES.get(method, method.value)}")
+    return refuse(Reason.UNSUPPORTED, f"{function.address} does not support {_NAMES.get(method, method.value)}")
 
 
 _OF_THE_BUS: Final = frozenset({ResetMethod.SLOT, ResetMethod.BUS})
 _INTEGRATED: Final = frozenset({DeviceType.ROOT_COMPLEX_ENDPOINT, DeviceType.ROOT_COMPLEX_EVENT_COLLECTOR})
 _NAMES: Final = {
-    ResetMethod.DEVICE_SPECIFIC: "reset of its own",
+    ResetMethod.DEVICE_SPECIFIC: "a device-specific reset",
     ResetMethod.FLR: "Function Level Reset",
-    ResetMethod.AF_FLR: "Function Level Reset by Advanced Features",
-    ResetMethod.PM: "reset by power management",
+    ResetMethod.AF_FLR: "Advanced Features FLR",
+    ResetMethod.PM: "power management reset",
 }
 
 
@@ -164,20 +169,20 @@ def _try_kernel(function: Function, topology: Topology, able: frozenset[ResetMet
     """Have the kernel do it by the first method that hits no other function (pci.c, pci_reset_function): it knows more quirks."""
     here = function.address
     if not topology.is_shared:
-        return refuse(Reason.UNSUPPORTED, f"{here} is on a bench: no kernel drives its ports")
+        return refuse(Reason.UNSUPPORTED, f"{here} is simulated: --method kernel requires a real host")
     alone = (function, *_virtual(function, topology))
     ways = (
         _try_unnamed(method, function, topology, able) for method in ResetMethod if method is not ResetMethod.KERNEL
     )
     if any(isinstance(way, ChosenReset) and {*way.hits} <= {*alone} for way in ways):
         return ChosenReset(ResetMethod.KERNEL, topology.lease_address(here), alone)
-    return refuse(Reason.UNSUPPORTED, f"the kernel has no way to reset {here} alone")
+    return refuse(Reason.UNSUPPORTED, f"the kernel has no method that resets only {here}")
 
 
 def _try_bus(method: ResetMethod, function: Function, topology: Topology) -> ChosenReset | Refused:
     bridge = topology.lease_port(function.address)
     if bridge is None:
-        return refuse(Reason.UNSUPPORTED, f"no port above {function.address} could reset it")
+        return refuse(Reason.UNSUPPORTED, f"{function.address} has no port above it that could reset it")
     if method is ResetMethod.SLOT and not bridge.hotplug_capable:
         return refuse(Reason.UNSUPPORTED, f"{bridge.address} above {function.address} is not a hotplug slot")
     hits = topology.below(bridge.address)

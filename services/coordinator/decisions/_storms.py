@@ -40,11 +40,11 @@ class PortResult(msgspec.Struct, frozen=True):
 TABLE: Final = Table(
     PortResult,
     #         state              behind
-    Row("R1", "up                none", verdict=True, because="the link is up, and nothing behind it became ready"),
-    Row("R2", "up                unknown|some|changed", verdict=False, because="nothing is left to reset for"),
-    Row("R3", "unstable|lost|busy unknown|none", verdict=True, because="it trains and drops again, or containment could not be released"),
-    Row("R4", "unstable|lost|busy some|changed", verdict=False, because="a reset would hit what works, or another device"),
-    Row("R5", "no_link|gone|no_answer|empty|firmware|held_down -", verdict=False, because="no device is there, or the port is not ours to release"),
+    Row("R1", "up                none", verdict=True, because="the link is up, but no function became ready"),
+    Row("R2", "up                unknown|some|changed", verdict=False, because="no further reset is needed"),
+    Row("R3", "unstable|lost|busy unknown|none", verdict=True, because="the link is unstable, or the DPC trigger could not be cleared"),
+    Row("R4", "unstable|lost|busy some|changed", verdict=False, because="a reset would affect a working function or a different device"),
+    Row("R5", "no_link|gone|no_answer|empty|firmware|held_down -", verdict=False, because="no device is present, or Holdfast may not release the port"),
 )  # fmt: skip
 
 

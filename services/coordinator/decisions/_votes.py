@@ -69,10 +69,10 @@ VERDICTS: Final = Table(
     Row("V2", "removed     -         -       -", Verdict.REMOVED),
     Row("V3", "failed      -         -       -", Verdict.FAILED),
     Row("V4", "quarantined -         -       -", Verdict.QUARANTINED),
-    Row("V5", "recovered   1         -       -", Verdict.FAILED, "its driver was told that it is lost"),
-    Row("V6", "recovered   0         again   -", Verdict.REBOUND, "what its driver said before is forgotten"),
-    Row("V7", "recovered   0         none    -", Verdict.FAILED, "it has no driver any more"),
-    Row("V8", "recovered   0         kept    1", Verdict.FAILED, "its driver has given up"),
+    Row("V5", "recovered   1         -       -", Verdict.FAILED, "its driver was notified of a permanent failure"),
+    Row("V6", "recovered   0         again   -", Verdict.REBOUND, "its driver was rebound, so earlier votes do not apply"),
+    Row("V7", "recovered   0         none    -", Verdict.FAILED, "its driver was unbound and not rebound"),
+    Row("V8", "recovered   0         kept    1", Verdict.FAILED, "its driver reported that it cannot recover"),
     Row("V9", "recovered   0         kept    0", Verdict.KEPT),
 )  # fmt: skip
 

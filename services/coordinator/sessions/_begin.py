@@ -158,7 +158,7 @@ class ForcedClose(LeaseSession):
 
     async def perform(self) -> None:
         """Give the session up, then roll forward."""
-        by = f"{_BROKEN_BY}: it failed the same way again and again: {self._failed_by}"
+        by = f"{_BROKEN_BY}: aborted after repeated identical failures: {self._failed_by}"
         self.record(RecoveryBroken(by=by, step=self.journal.record.step))
         self.journal.change(broken=_BROKEN_BY, quarantine=())
         await self.enter(Step.RELEASE)

@@ -85,9 +85,11 @@ class DriverCallbacks:
         except NoResponders:
             return DriverAnswer(vote=Vote.NONE)  # no driver is there
         except ProtocolError as error:
-            self._context.log.warning("driver speaks another protocol", port=str(call.function), error=str(error))
+            self._context.log.warning("invalid reply from driver", port=str(call.function), error=str(error))
             return DriverAnswer(vote=Vote.DISCONNECT)
         if isinstance(reply, Refused):
-            self._context.log.warning("driver refused", port=str(call.function), step=call.step, why=reply.message)
+            self._context.log.warning(
+                "driver callback refused", port=str(call.function), step=call.step, why=reply.message
+            )
             return DriverAnswer(vote=Vote.NONE)
         return reply

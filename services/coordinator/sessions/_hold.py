@@ -78,7 +78,9 @@ class HoldSession(LeaseSession):
                 await self.fabric.revoke(self.handle)
                 revoked = True  # it may have been heard just before: its silence is looked at again
             elif silent_s >= allowed_s:
-                self.record(RecoveryProgress(step=HELD, why="its client is silent", silent_s=round(silent_s, 3)))
+                self.record(
+                    RecoveryProgress(step=HELD, why="the client's heartbeat timed out", silent_s=round(silent_s, 3))
+                )
                 self._released.set()
             else:
                 waits = (self._released.wait(), *(() if revoked else (self._broken.wait(),)))
@@ -129,7 +131,7 @@ class ResetSession(LeaseSession):
                     await self.owe(reset_prepare=())  # the lease goes on, and would end it once more
             await self.conclude(self._outcomes)
         except (Fenced, BusError) as error:
-            self.context.log.warning("reset stopped", lease=self.id, error=str(error) or repr(error))
+            self.context.log.warning("reset aborted", lease=self.id, error=str(error) or repr(error))
 
     async def perform(self) -> None:
         """Prepare the drivers, reset, roll forward, tell the drivers. A kernel that resets prepares and tells them itself.

@@ -69,7 +69,7 @@ class Journal:
             try:
                 await self._context.put_owned(self._key, record, told)
             except (BusUnreachable, Unanswered) as error:
-                self._context.log.debug("journal not written, trying again", lease=record.lease, error=str(error))
+                self._context.log.debug("journal write failed; retrying", lease=record.lease, error=str(error))
                 await asyncio.sleep(_AGAIN_S)
             else:
                 self._saved, told = record, None

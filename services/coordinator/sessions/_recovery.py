@@ -30,7 +30,7 @@ from shared.runtime.pci import LeaseHandle, RefusedError
 
 from ._session import HostState, LeaseSession
 
-_NO_FLR: Final = "it has no Function Level Reset, and no port above it"
+_NO_FLR: Final = "the function supports no FLR and has no port above it"
 _POLL_S: Final = 0.25  # until the fabric is asked again for a wider lease; the end of another is only ever a hint (P9)
 
 
@@ -147,7 +147,7 @@ class RecoverySession(LeaseSession):
             return
         await self.call_drivers(DriverStep.UNBIND, self._to_unbind())
         if self._was_reset:
-            self.record(RecoveryProgress(step=Step.RESET, skipped="containment was the reset"))
+            self.record(RecoveryProgress(step=Step.RESET, skipped="DPC has already reset the link"))
         elif self._integrated and not self._resettable:
             self.record(RecoveryProgress(step=Step.RESET, skipped=_NO_FLR))
         else:
@@ -186,7 +186,7 @@ class RecoverySession(LeaseSession):
         """Wait, then reset exactly the ports that did not come up. A card that is gone is not waited for (P8)."""
         record = self.journal.record
         again = max(record.failures[port] for port in record.retrying)
-        why = f"failure {again} of {FAILURES_MAX}; reset again in {delay_s(again):g} s"
+        why = f"attempt {again} of {FAILURES_MAX} failed; resetting again in {delay_s(again):g} s"
         self.record(RecoveryProgress(step=Step.RESET, waiting=record.retrying, why=why))
         await self.reset(record.retrying, ResetMethod.BUS, after_s=delay_s(again))
 
@@ -202,7 +202,7 @@ class RecoverySession(LeaseSession):
         judged = judge_failures(record.failures, tuple(port for port in failed if port not in record.quarantine))
         self.journal.change(failures=judged.failures, retrying=judged.retrying)
         if judged.quarantine:
-            why = f"{FAILURES_MAX} failures in a row"
+            why = f"{FAILURES_MAX} consecutive recovery attempts failed"
             self.journal.change(quarantine=(*record.quarantine, *judged.quarantine), why=why)
 
     async def _settle(self) -> None:
@@ -225,7 +225,7 @@ class RecoverySession(LeaseSession):
         held = tuple(checked.port for checked in self._verified.ports if checked.state is PortState.HELD_DOWN)
         for address in wanted:
             if address not in held:
-                self.record(RecoveryProgress(step=Step.QUARANTINE, skipped="nothing holds it down"), address)
+                self.record(RecoveryProgress(step=Step.QUARANTINE, skipped="the link could not be held down"), address)
         if held != wanted:
             await self.journal.enter(Step.QUARANTINE, quarantine=held)
 

@@ -82,7 +82,7 @@ class SessionRegistry(HostState):
             del self._running[session.id]
         failure = session.failure
         if not task.cancelled() and (crash := task.exception()) is not None:
-            self.context.log.error("session crashed", lease=session.id, exc_info=crash)
+            self.context.log.error("recovery task crashed", lease=session.id, exc_info=crash)
             failure = repr(crash)
         if failure:
             self._failures[session.id, failure] += 1

@@ -30,7 +30,7 @@ from shared.runtime.service import Context
 from ._drivers import DriverCallbacks
 from ._journal import Journal
 
-_NO_ANSWER: Final = "the port does not answer: what is above it may have failed, and is recovered first"
+_NO_ANSWER: Final = "the port does not respond; waiting for a possible recovery of a parent port"
 _ABOVE_S: Final = 1.0  # for a recovery above to begin; interrupts and two messages take milliseconds
 SLOW_DRIVER_S: Final = 0.5  # an answer that took longer is journalled at once, others with the next step
 BROKEN_DRIVER_S: Final = 5.0  # for one callback under a lease that was broken: enough for a driver that works
@@ -41,10 +41,10 @@ _TO_BE_PUT_RIGHT: Final = frozenset({Reason.IN_RESET, Reason.CONDITION, Reason.P
 
 # Why a session ends before its end: most special first.
 _STOPPED: Final = (
-    (Fenced, "the lease is another's"),
-    (RefusedError, "the fabric refused"),
-    (WrongRevision, "the host is another's"),
-    (BusError, "no answer from the bus"),
+    (Fenced, "the lease was preempted or taken over"),
+    (RefusedError, "the fabric service refused a request"),
+    (WrongRevision, "another coordinator instance has taken over the host"),
+    (BusError, "a NATS request failed"),
 )
 
 R = TypeVar("R")
@@ -145,7 +145,7 @@ class LeaseSession(ABC):
             async with keep_alive(self.fabric, self.handle):
                 outcomes = await self._until_lost()
             if outcomes is None:
-                self._stopped("the lease is lost")
+                self._stopped("the lease was lost")
             else:
                 await self.conclude(outcomes)
         except (Fenced, RefusedError, BusError) as error:
@@ -154,7 +154,7 @@ class LeaseSession(ABC):
 
     def _stopped(self, why: str, error: Exception | None = None) -> None:
         told = {} if error is None else {"error": str(error) or repr(error)}
-        self.context.log.warning("session stopped", lease=self.id, port=str(self.port), why=why, **told)
+        self.context.log.warning("operation aborted", lease=self.id, port=str(self.port), why=why, **told)
 
     async def _until_lost(self) -> tuple[FunctionOutcome, ...] | None:
         """Perform and close; None if the lease was lost before. Once close has begun, its answer is waited for."""

@@ -35,7 +35,9 @@ _IRQ: Final = "irq"
 _EDR: Final = "edr"
 _ALL_ONES: Final = b"\xff"
 
-_OTHER_RELEASE: Final = "If it is of another release, stop machine and fabric, and start both of one"
+_OTHER_RELEASE: Final = (
+    "If the simulator is from a different release, restart the machine and fabric services from the same release"
+)
 
 _log = structlog.get_logger()
 
@@ -86,19 +88,19 @@ class MachineClient:
                 reader, self._writer = await asyncio.open_unix_connection(self._path)
             except OSError as error:
                 if not told:
-                    _log.warning("machine not reachable", path=self._path, error=str(error))
+                    _log.warning("cannot connect to the simulator", path=self._path, error=str(error))
                     told = True
                 await asyncio.sleep(pauses.next())
                 continue
             told = False
             pauses.reset()
-            _log.info("machine connected", path=self._path)
+            _log.info("connected to the simulator", path=self._path)
             tell(HardwareReturned())
             try:
                 await self._receive(reader, tell)
             finally:
                 await self._disconnect()
-            _log.warning("machine lost", path=self._path)
+            _log.warning("lost the connection to the simulator", path=self._path)
             tell(HardwareLost())
 
     async def _receive(self, reader: asyncio.StreamReader, tell: Listener) -> None:
@@ -121,7 +123,7 @@ class MachineClient:
         if waiting is None or waiting.done():
             return
         if error:
-            waiting.set_exception(HardwareError(f"the machine refuses: {error[0]}. {_OTHER_RELEASE}"))
+            waiting.set_exception(HardwareError(f"the simulator rejected a request: {error[0]}. {_OTHER_RELEASE}"))
         else:
             waiting.set_result(result)
 
@@ -155,5 +157,5 @@ class MachineClient:
 
 def _give_up(writer: asyncio.StreamWriter, request: str) -> None:
     """Drop the connection: that ends every wait for an answer."""
-    _log.warning("machine does not answer", request=request)
+    _log.warning("simulator request timed out", request=request)
     writer.transport.abort()

@@ -196,7 +196,7 @@ class Registers:
             waited = loop.time() - issued
             if waited >= timing.COMMAND_COMPLETED_MAX_S:
                 if is_ours:
-                    _log.warning("timeout on hotplug command", port=str(port.address), issued_s_ago=round(waited, 3))
+                    _log.warning("hotplug command timed out", port=str(port.address), issued_s_ago=round(waited, 3))
                 return
             await asyncio.sleep(pauses.next())
 

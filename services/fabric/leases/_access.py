@@ -86,7 +86,7 @@ async def unmet(conditions: tuple[Condition, ...], topology: Topology) -> str:
             return f"{condition.port} is not a port"
         view = await look_at(port)
         if view is None:
-            return f"{condition.port} does not answer"
+            return f"{condition.port} does not respond"
         for name, wanted, held_now in (
             ("present", condition.present, view.detected),
             ("link active", condition.link_active, view.link_active),
@@ -118,7 +118,7 @@ async def _mask_before_reset(book: Book, lease: Lease) -> Refused | tuple[Addres
         await record(LeaseMasked(slots=as_fact(saved, reached)), lease.port, lease.id, lease.cause)
     for slot in slots:
         if await is_speaking(book, slot):
-            return refuse(Reason.UNMASKED, f"{slot.address} does not take the mask", lease.ref)
+            return refuse(Reason.UNMASKED, f"cannot mask hotplug events on {slot.address}", lease.ref)
     return reached
 
 
@@ -157,7 +157,7 @@ async def _enumerate(book: Book, lease: Lease, asked: Operation) -> tuple[Value,
         down = book.down
         book = await Persist(FunctionsSeen(known=known))
         for port in sorted(down - book.down):
-            lifted = QuarantineLifted(by=f"{lease.holder}: the port is gone")
+            lifted = QuarantineLifted(by=f"{lease.holder}: the port was removed")
             await record(lifted, port, lease.id, lease.cause)
     return NO_ANSWER if waits else len(behind), book
 

@@ -29,15 +29,19 @@ async def acknowledge(book: Book, asked: Acknowledge) -> AcknowledgeReply:
             return refuse(Reason.MALFORMED, wrong)
         if not topology.handles_errors(operation.function):
             return refuse(
-                Reason.POLICY, f"the kernel drives the port of {operation.function}: its errors are the kernel's"
+                Reason.POLICY, f"cannot clear errors of {operation.function}: the kernel handles errors on its port"
             )
         if is_theirs(operation, topology, book.edr):
             return refuse(
-                Reason.POLICY, f"{operation.function}: its error registers are the firmware's (firmware first)"
+                Reason.POLICY,
+                f"cannot clear errors of {operation.function}: the firmware owns its error registers (firmware first)",
             )
         may = _acknowledgeable(function, uncorrectable=stale or bool(book.covering(operation.function)))
         if not any(_is_within(operation, function, register) for register in may):
-            return refuse(Reason.POLICY, f"{operation.function} at {operation.offset:#x} is not for aer to clear (now)")
+            return refuse(
+                Reason.POLICY,
+                f"the aer service may not currently clear offset {operation.offset:#x} of {operation.function}",
+            )
     got = as_sent(await ask(asked.operations))
     for operation, value in zip(asked.operations, got, strict=True):
         covering = next(iter(book.covering(operation.function)), None)

@@ -58,7 +58,7 @@ async def close(book: Book, asked: Close, role: Role) -> CloseReply:
         return holding
     lease = holding.lease
     if lease.touches_nothing and asked.quarantine:
-        return refuse(Reason.POLICY, "a slot operation puts no port into quarantine", lease.ref)
+        return refuse(Reason.POLICY, "a slot operation cannot quarantine a port", lease.ref)
     if not lease.touches_nothing and not holding.closing:
         refusal = await _may_close(holding, asked, book.topology)
         if refusal is not None:
@@ -82,7 +82,7 @@ async def _may_close(holding: Holding, asked: Close, topology: Topology) -> Refu
     in_reset = (*owed.in_reset, *disabled)
     if in_reset:
         ports = ", ".join(str(port) for port in in_reset)
-        return refuse(Reason.IN_RESET, f"a reset bit is set at {ports}: clear it first", lease.ref)
+        return refuse(Reason.IN_RESET, f"cannot close the lease: a reset bit is still set at {ports}", lease.ref)
     return None
 
 
@@ -97,7 +97,7 @@ async def _hardware_answers(lease: Lease, topology: Topology) -> bool:
 
 
 def _away(lease: Lease) -> Refused:
-    return refuse(Reason.CONDITION, f"the root port above {lease.port} is away: nothing can be unmasked", lease.ref)
+    return refuse(Reason.CONDITION, f"cannot unmask {lease.port}: its root port does not respond", lease.ref)
 
 
 async def finish_close(book: Book, lease_id: str) -> tuple[CloseReply, Book]:

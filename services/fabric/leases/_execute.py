@@ -35,7 +35,11 @@ async def execute(book: Book, asked: Execute, role: Role) -> ExecuteReply:
         return holding
     lease = holding.lease
     if lease.rank is not Rank.SLOT_OPERATION:
-        return refuse(Reason.POLICY, "registers of a recovery are the fabric's to write: use reset and roll", lease.ref)
+        return refuse(
+            Reason.POLICY,
+            "only slot operations may write registers directly; use the reset and roll commands",
+            lease.ref,
+        )
     answer = _numbered(holding, asked)
     if answer is not None:
         return answer
@@ -53,7 +57,7 @@ async def execute(book: Book, asked: Execute, role: Role) -> ExecuteReply:
     book = await Persist(CommandStarted(id=lease.id, n=asked.n, operations=asked.operations, debts=lease.debts))
     # Checked after the sync, because a stalled disk can stop the fabric for that long.
     if await _watchdog_has_fired(book, lease):
-        return refuse(Reason.CONDITION, f"pciehp has driven {lease.port} since this operation began", lease.ref)
+        return refuse(Reason.CONDITION, f"pciehp took control of {lease.port} after this operation began", lease.ref)
     got, renewed = await access(book, lease, asked.operations)
     await Persist(_done(lease, asked, as_sent(got), renewed))
     await record_writes(lease, asked.n, asked.operations, got, masked=None)
@@ -80,9 +84,13 @@ def _numbered(holding: Holding, asked: Execute) -> ExecuteReply | None:
     if asked.n > lease.last_n:
         return None
     if asked.n < lease.last_n or holding.answer is None:
-        return refuse(Reason.STALE, f"n={asked.n} is not above n={lease.last_n}, and its answer is gone", lease.ref)
+        return refuse(
+            Reason.STALE,
+            f"stale command: n={asked.n} is not greater than n={lease.last_n}, and its reply is no longer stored",
+            lease.ref,
+        )
     if asked.operations != holding.operations:
-        return refuse(Reason.STALE, f"n={asked.n} was executed with other operations", lease.ref)
+        return refuse(Reason.STALE, f"command n={asked.n} was already executed with different operations", lease.ref)
     return Executed(values=holding.answer)
 
 

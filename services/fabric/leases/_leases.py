@@ -53,11 +53,15 @@ def holding_of(book: Book, token: int, role: Role) -> Holding | Refused:
     if holding is not None:
         if holding.lease.role is role:
             return holding
-        return refuse(Reason.ROLE, f"the token is good only from role {holding.lease.role}", holding.lease.ref)
+        return refuse(Reason.ROLE, f"the fencing token is valid only for role {holding.lease.role}", holding.lease.ref)
     ended = next((past for past in book.ended if past.token == token), None)
     if ended is None:
         taken = book.taken_from(token)
-        how = "the token is not that of an open lease" if taken is None else "the lease was adopted by another holder"
+        how = (
+            "the fencing token does not belong to an active lease"
+            if taken is None
+            else "the lease was taken over by another holder"
+        )
         return refuse(Reason.FENCED, how, taken)
     return _over(ended)
 
@@ -70,7 +74,7 @@ def closed_by_holder(book: Book, token: int, role: Role) -> EndedLease | None:
 
 def _over(ended: EndedLease) -> Refused:
     heir = ended.retired.absorbed_by
-    how = f"absorbed by {heir}" if heir else "closed"
+    how = f"preempted by {heir}" if heir else "closed"
     return refuse(Reason.FENCED, f"the lease was {how}", ended.retired.lease)
 
 
@@ -80,7 +84,7 @@ def open_by_id(book: Book, lease: str) -> Holding | Refused:
     if holding is not None:
         return holding
     ended = next((past for past in book.ended if past.retired.lease.id == lease), None)
-    return refuse(Reason.UNKNOWN_LEASE, f"no lease {lease}") if ended is None else _over(ended)
+    return refuse(Reason.UNKNOWN_LEASE, f"unknown lease {lease}") if ended is None else _over(ended)
 
 
 def client_beat(book: Book, asked: ClientBeat) -> BeatReply:
@@ -91,7 +95,7 @@ def client_beat(book: Book, asked: ClientBeat) -> BeatReply:
     lease = holding.lease
     if lease.is_client(asked.key):
         return Alive()
-    why = "the key is not that of its client" if lease.client else "it has no client any more, and is being ended"
+    why = "wrong client key" if lease.client else "the client was revoked, and the lease is being closed"
     return refuse(Reason.FENCED, f"lease {lease.id}: {why}", lease.ref)
 
 
@@ -129,7 +133,7 @@ async def adopt(book: Book, asked: Adopt, role: Role, *, silent_s: float) -> Ado
         return holding
     before = holding.lease
     if before.role is not role:
-        return refuse(Reason.ROLE, f"lease {asked.id} can be adopted only by role {before.role}", before.ref)
+        return refuse(Reason.ROLE, f"lease {asked.id} can be taken over only by role {before.role}", before.ref)
     # Fenced first, durably: the predecessor must not act between the registers' answer and the successor's decision.
     token = book.minted + 1
     book = await Persist(HolderChanged(id=asked.id, token=token, holder=asked.holder, debts=before.debts))

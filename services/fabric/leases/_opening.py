@@ -82,8 +82,8 @@ async def open_lease(book: Book, asked: Open, role: Role) -> OpenReply:
     if reply.lease.rank is Rank.HOLD:
         for slot in (book.topology.find(saved.port) for saved in reply.lease.slots if saved.services):
             if slot is not None and await is_speaking(book, slot):
-                busy = "it is busy with the slot, or a program has a card in it open through VFIO"
-                why = f"the kernel has not let go of {slot.address} yet: {busy}"
+                busy = "pciehp is busy with the slot, or a process has its card open through VFIO"
+                why = f"pciehp is still bound to {slot.address}: {busy}"
                 return refuse(Reason.UNMASKED, why, reply.lease.ref)
     return msgspec.structs.replace(reply, lease=with_debts(book, reply.lease))
 
@@ -109,7 +109,7 @@ async def _open(book: Book, asked: Open, role: Role) -> OpenReply:
     admission = _admit(asked, role, port, rank, others, topology)
     if admission.waits_for is not None:
         other = admission.waits_for
-        message = f"{other.rank.name.lower()} {other.id} of {other.holder} on {other.port} comes first"
+        message = f"lease {other.id} ({other.rank.name.lower()}, held by {other.holder}) on {other.port} comes first"
         return refuse(Reason.HELD, message, other.ref)
     refusal = await may_not_interrupt(book, asked, port) or await check_kernel_idle(book, asked, role, port)
     if refusal is not None:
@@ -148,7 +148,7 @@ def _may_open(book: Book, asked: Open, role: Role) -> Refused | None:
     """Return the first reason against the request that does not depend on others' leases, nor on its port's state."""
     is_slot_operation = asked.rank is Rank.SLOT_OPERATION
     if role not in {Role.KERNEL, Role.HOTPLUG if is_slot_operation else Role.COORDINATOR}:
-        return refuse(Reason.ROLE, f"role {role} does not open leases of rank {asked.rank.name.lower()}")
+        return refuse(Reason.ROLE, f"role {role} may not open a lease with priority {asked.rank.name.lower()}")
     refusal = may_not_drive(book, role, asked.port)
     if refusal is not None:
         return refusal
@@ -157,16 +157,20 @@ def _may_open(book: Book, asked: Open, role: Role) -> Refused | None:
         return refuse(Reason.UNKNOWN_PORT, f"no function at {asked.port}")
     ended = next((past for past in book.ended if past.retired.lease.id == asked.id), None)
     if ended is not None:
-        return refuse(Reason.FENCED, f"lease {asked.id} has ended; open another", ended.retired.lease)
+        return refuse(Reason.FENCED, f"lease {asked.id} is closed; open a new lease with a new id", ended.retired.lease)
     own = book.by_id(asked.id)
     if own is not None and (own.lease.role, own.lease.holder) != (role, asked.holder):
-        return refuse(Reason.HELD, f"lease {asked.id} is held by {own.lease.holder}; use adopt", own.lease.ref)
+        return refuse(
+            Reason.HELD,
+            f"lease {asked.id} is held by {own.lease.holder}; use the adopt command to take it over",
+            own.lease.ref,
+        )
     if asked.allowed_s <= 0:
-        return refuse(Reason.MALFORMED, f"allowed_s is {asked.allowed_s}; it must be above 0")
+        return refuse(Reason.MALFORMED, f"allowed_s is {asked.allowed_s}; it must be greater than 0")
     if (is_slot_operation or role is Role.KERNEL) and asked.reach is not Reach.NOTHING:
-        return refuse(Reason.POLICY, "slot operations and what the kernel does mask nothing: their reach is `nothing`")
+        return refuse(Reason.POLICY, "slot operations and kernel leases cannot mask a slot: set `reach` to `nothing`")
     if asked.reach is Reach.RESET and book.topology.lease_port(asked.port) is None:
-        return refuse(Reason.UNSUPPORTED, f"no port above {asked.port} whose link could be reset")
+        return refuse(Reason.UNSUPPORTED, f"{asked.port} has no port above it whose link could be reset")
     return None
 
 

@@ -38,11 +38,11 @@ def procedure_lease(book: Book, asked: Procedure, role: Role) -> Lease | Result 
         return holding
     lease = holding.lease
     if holding.closing:
-        return refuse(Reason.POLICY, "close has begun: ask for it again", lease.ref)
+        return refuse(Reason.POLICY, "the lease is being closed; repeat the close command", lease.ref)
     if lease.rank is Rank.SLOT_OPERATION:
-        return refuse(Reason.POLICY, "a slot operation resets nothing, and owes nothing", lease.ref)
+        return refuse(Reason.POLICY, "a slot operation cannot reset or roll forward", lease.ref)
     if asked.n < lease.last_n:
-        return refuse(Reason.STALE, f"n={asked.n} is below n={lease.last_n}", lease.ref)
+        return refuse(Reason.STALE, f"stale command: n={asked.n} is less than n={lease.last_n}", lease.ref)
     return holding.result if asked.n == lease.last_n and holding.result is not None else lease
 
 
@@ -61,7 +61,7 @@ async def step(book: Book, asked: Procedure, effect: Do) -> tuple[Value, ...]:
     """
     holding = book.by_token(asked.token)
     if holding is None or holding.closing:
-        raise Stopped(refuse(Reason.FENCED, "the lease was adopted, absorbed or closed meanwhile"))
+        raise Stopped(refuse(Reason.FENCED, "the lease was taken over, preempted or closed during the operation"))
     lease, operations = holding.lease, effect.operations
     if effect.only_reads:
         return await ask(operations)
@@ -88,7 +88,7 @@ async def end_procedure(book: Book, asked: Procedure, result: Result) -> None:
     """Keep the result for a holder who asks again. Raises Stopped where the lease is lost."""
     holding = book.by_token(asked.token)
     if holding is None:
-        raise Stopped(refuse(Reason.FENCED, "the lease was adopted or absorbed meanwhile"))
+        raise Stopped(refuse(Reason.FENCED, "the lease was taken over or preempted during the operation"))
     await Persist(ProcedureEnded(id=holding.lease.id, n=asked.n, result=result), sync=False)
 
 
@@ -106,7 +106,7 @@ async def _reset(topology: Topology, asked: ApplyReset) -> ResetApplied:
         await wait_for_cards(tuple(target for target in targets.values() if target is not None), asked.after_s)
     spared = {}
     for address, function in targets.items():
-        why = "it is not there" if function is None else await reset(function, asked.method)
+        why = "the function is not present" if function is None else await reset(function, asked.method)
         if why is not None:
             spared[address] = why
     return ResetApplied(spared=spared)

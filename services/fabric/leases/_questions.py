@@ -37,7 +37,9 @@ async def read_registers(book: Book, asked: Read) -> ReadReply:
     """Read registers of any function."""
     for operation in asked.operations:
         if operation.verb not in QUESTIONS:
-            return refuse(Reason.POLICY, f"{operation.verb} needs a token: `read` only reads")
+            return refuse(
+                Reason.POLICY, f"{operation.verb} requires a fencing token and is not allowed in a `read` request"
+            )
         if book.topology.find(operation.function) is None:
             return refuse(Reason.UNKNOWN_PORT, f"no function at {operation.function}")
         wrong = malformed(operation) if operation.verb is Verb.READ else ""

@@ -48,7 +48,7 @@ def rebuild(path: Path, *, as_json: bool) -> int:
     """Write a ledger that holds all that can be read; the old file stands beside it. The fabric must not run."""
     found = replay(path, path.read_bytes())
     if not found.damaged:
-        sys.stdout.write(f"{path} is not damaged: nothing was changed\n")
+        sys.stdout.write(f"{path} is not damaged; nothing was changed\n")
         return 0
     aside = path.with_name(f"{path.name}.damaged")
     path.replace(aside)
@@ -58,9 +58,9 @@ def rebuild(path: Path, *, as_json: bool) -> int:
         _print_json({"kept": _summary(found.book), "lost_lines": len(found.damaged), "aside": str(aside)})
         return 0
     sys.stdout.write(
-        f"{path} was written again from {found.entries} entries; {len(found.damaged)} could not be read. The damaged file"
-        f" is {aside}.\nA lease that only a lost entry knew of has left its mask: start the fabric, then run `holdfast"
-        f" audit`.\n"
+        f"Rebuilt {path} from {found.entries} entries; {len(found.damaged)} could not be read. The damaged file was "
+        f"saved as {aside}.\nA lease in a lost entry may have left a slot masked: start the fabric service, then run "
+        "`holdfast audit`.\n"
     )
     return 0
 
@@ -69,13 +69,15 @@ def _judge(path: Path, found: LedgerContents) -> int:
     for problem in _problems(found):
         sys.stderr.write(f"{path}: {problem}\n")
     if found.damaged:
-        sys.stderr.write("`holdfast ledger rebuild` keeps what can be read\n")
+        sys.stderr.write("Run `holdfast ledger rebuild` to recover the readable entries.\n")
         return EXIT_CORRUPT
-    torn = f"; its last {len(found.tail)} bytes are torn, and will be put aside" if found.tail else ""
-    old = f"; it will be written again as version {LEDGER_VERSION}" if found.version < LEDGER_VERSION else ""
-    sys.stderr.write(
-        f"{path}: {found.entries} entries of version {found.version}, a fabric can start on it{torn}{old}\n"
+    torn = (
+        f"; the last {len(found.tail)} bytes are an incomplete entry and will be moved to a separate file"
+        if found.tail
+        else ""
     )
+    old = f"; it will be upgraded to version {LEDGER_VERSION}" if found.version < LEDGER_VERSION else ""
+    sys.stderr.write(f"{path}: valid ledger, version {found.version}, {found.entries} entries{torn}{old}\n")
     return 0
 
 
@@ -99,12 +101,12 @@ def _lines(book: Book) -> list[str]:
     lines = [f"{len(book.known)} functions, {len(book.leases)} open leases, {len(book.quarantines)} quarantines"]
     for holding in book.leases:
         lease = holding.lease
-        state = ", close has begun" if holding.closing else ""
-        lines.append(f"lease {lease.id} on {lease.port}: {lease.rank.name.lower()} of {lease.holder}{state}")
-        lines += [f"  masked {slot.port}: Slot Control enables {slot.enables:#06x} were set" for slot in lease.slots]
+        state = ", closing" if holding.closing else ""
+        lines.append(f"lease {lease.id} on {lease.port}: {lease.rank.name.lower()}, held by {lease.holder}{state}")
+        lines += [f"  masked {slot.port}: saved Slot Control enable bits {slot.enables:#06x}" for slot in lease.slots]
         owed = {name: ports for name, ports in to_builtins(lease.debts).items() if ports}
-        lines += [f"  owes {name.replace('_', ' ')}: {', '.join(ports)}" for name, ports in owed.items()]
-    lines += [f"quarantine of {record.port} since {record.lease}: {record.why}" for record in book.quarantines]
+        lines += [f"  pending cleanup ({name.replace('_', ' ')}): {', '.join(ports)}" for name, ports in owed.items()]
+    lines += [f"{record.port} quarantined by lease {record.lease}: {record.why}" for record in book.quarantines]
     return lines
 
 
@@ -117,10 +119,13 @@ COMMANDS: Final[dict[str, Callable[..., int]]] = {"show": show, "check": check, 
 
 def main() -> int:
     """Read the arguments; return the exit code."""
-    parser = argparse.ArgumentParser(prog="holdfast ledger", description="Read a fabric's ledger without a bus.")
+    parser = argparse.ArgumentParser(
+        prog="holdfast ledger",
+        description="Show, check or rebuild the ledger file of the fabric service. Does not need NATS.",
+    )
     parser.add_argument("command", choices=COMMANDS)
-    parser.add_argument("file", type=Path, help="the ledger, as HOLDFAST_LEDGER names it")
-    parser.add_argument("--json", action="store_true", dest="as_json")
+    parser.add_argument("file", type=Path, help="path of the ledger file (HOLDFAST_LEDGER)")
+    parser.add_argument("--json", action="store_true", dest="as_json", help="print JSON instead of text")
     asked = parser.parse_args()
     try:
         return COMMANDS[asked.command](asked.file, as_json=asked.as_json)

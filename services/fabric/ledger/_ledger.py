@@ -65,10 +65,10 @@ class Ledger:
             if data:
                 self.book = found.book
             if found.tail:
-                self._medium.put_aside(found.tail, "torn", "ledger ends in the middle of an entry; cut off")
+                self._medium.put_aside(found.tail, "torn", "removed an incomplete entry from the end of the ledger")
             if found.version < LEDGER_VERSION:
                 old = f"ledger of version {found.version}"
-                why = f"{old} is written again as version {LEDGER_VERSION}; the old one is kept"
+                why = f"upgrading {old} to version {LEDGER_VERSION}; the old file is kept"
                 self._medium.put_aside(data, f"v{found.version}", why)
         self.compact()
 

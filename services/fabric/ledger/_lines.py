@@ -54,7 +54,7 @@ def _body(path: Path, offset: int, line: bytes) -> bytes:
     """Return the entry as it was written."""
     head, _, body = line.partition(b" ")
     if len(head) != _CRC_DIGITS or head != b"%08x" % zlib.crc32(body):
-        raise _damage(path, offset, "checksum does not agree")
+        raise _damage(path, offset, "checksum mismatch")
     return body
 
 
@@ -76,10 +76,10 @@ def _version_of(path: Path, line: bytes) -> int:
         raise _damage(path, 0, str(error)) from error
     if version > LEDGER_VERSION:
         raise NewerVersion(
-            f"ledger {path} is of version {version}, and this release reads no later one than version {LEDGER_VERSION}: a"
-            f" later release wrote it. Nothing was changed. Start that release again, or one after it. To go back to this"
-            f" one all the same: let its leases close there (`holdfast leases` shows none), stop it, move the file away,"
-            f" and start this one. It will not know what was switched off or in quarantine.",
+            f"ledger {path} has version {version}, but this release supports only up to version {LEDGER_VERSION}: a "
+            "later release wrote it. Nothing was changed. Start that release or a newer one. To downgrade anyway, "
+            "wait under the later release until `holdfast leases` shows no leases, stop it, move the file away, and "
+            "start this release. The record of powered-off slots and quarantined ports will be lost.",
             EXIT_CORRUPT,
         )
     return version
@@ -91,7 +91,7 @@ def replay(path: Path, data: bytes) -> LedgerContents:
     book, offset, entries, damaged = Book(), 0, 0, dict[int, LedgerError]()
     version = min(STEPS) if data else LEDGER_VERSION  # where the first line is damaged; `_migrations` says why
     if data:  # until a whole book is found there
-        damaged[0] = _damage(path, 0, "the first entry is not a whole book: the beginning of the file is missing")
+        damaged[0] = _damage(path, 0, "the first entry is not a checkpoint: the beginning of the file is missing")
     for number, line in enumerate(lines):
         try:
             if not number:
@@ -99,7 +99,7 @@ def replay(path: Path, data: bytes) -> LedgerContents:
             found = entries_of(path, offset, line, version)
             is_book = isinstance(found[0], Checkpoint)
             if is_book and number:
-                damaged[offset] = _damage(path, offset, "a whole book stands in the middle")
+                damaged[offset] = _damage(path, offset, "unexpected checkpoint in the middle of the file")
             else:
                 book = reduce(lambda book, entry: entry.applied_to(book), found, book)
             if is_book and not number:
@@ -116,8 +116,8 @@ def replay(path: Path, data: bytes) -> LedgerContents:
 def _damage(path: Path, offset: int, what: str) -> LedgerError:
     """Return the error for a ledger that is damaged at `offset` bytes."""
     return LedgerError(
-        f"ledger {path} is damaged at byte {offset}: {what}. Nothing was changed. Leases may be open that only this"
-        f" file knows of. `holdfast ledger rebuild {quote(str(path))}` keeps what can be read; then start the fabric again, and look"
-        f" for ports that were left masked (`holdfast audit`).",
+        f"ledger {path} is damaged at byte {offset}: {what}. Nothing was changed. The file may hold the only record "
+        f"of active leases. Run `holdfast ledger rebuild {quote(str(path))}` to recover the readable entries, restart "
+        "the fabric service, and run `holdfast audit` to find ports that were left masked.",
         EXIT_CORRUPT,
     )

@@ -113,7 +113,7 @@ def lock(path: Path) -> int:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError as error:
         os.close(descriptor)
-        raise LedgerError(f"{path} is locked: another fabric of this host is running", EXIT_IN_USE) from error
+        raise LedgerError(f"{path} is locked: another fabric service is running for this host", EXIT_IN_USE) from error
     return descriptor
 
 

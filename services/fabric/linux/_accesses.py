@@ -92,7 +92,9 @@ class Accesses:
         return errand.done
 
     def _leave(self, function: Address, work: asyncio.Future[None]) -> None:
-        _log.warning("the kernel lets nobody access a function: it is being reset", function=str(function))
+        _log.warning(
+            "config space access is blocked; the kernel is probably resetting the function", function=str(function)
+        )
         self._stuck.add(function)
 
         def answers(_: object) -> None:

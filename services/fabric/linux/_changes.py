@@ -145,6 +145,6 @@ class Changes:
             async with self._turns[slot]:
                 await change
         except SysfsError as refused:  # whoever relies on the change looks whether it is there, and asks again
-            _log.error("the kernel refuses a change", port=str(slot), why=str(refused))
+            _log.error("the kernel rejected a sysfs write", port=str(slot), why=str(refused))
         finally:
             change.close()  # cancelled before its turn came, it was never begun

@@ -62,7 +62,7 @@ def is_claimed(node: Path, number: str) -> bool:
     """Ask about the block device of this number. Raises OSError where it cannot be asked: then it may be in use."""
     found = node.stat().st_rdev
     if f"{os.major(found)}:{os.minor(found)}" != number:
-        raise FileNotFoundError(errno.ENOENT, f"it is not block device {number}", str(node))
+        raise FileNotFoundError(errno.ENOENT, f"not block device {number}", str(node))
     try:
         os.close(os.open(node, _EXCLUSIVE))
     except OSError as error:

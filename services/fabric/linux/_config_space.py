@@ -126,7 +126,7 @@ def _vectors(config: Path, access: int) -> Iterator[memoryview]:
     before = table.offset % mmap.PAGESIZE
     bar = int.from_bytes(image[BAR[table.bar].offset :][:_DOUBLEWORD], "little")
     if bar % mmap.PAGESIZE & ~_BAR_FLAGS:
-        raise ConfigError(f"{file}: it does not begin with a page, so its MSI-X table is not restored after a reset")
+        raise ConfigError(f"{file}: the BAR is not page-aligned, so its MSI-X table will not be restored after a reset")
     try:
         with file.open("r+b" if access & mmap.PROT_WRITE else "rb", buffering=0) as opened:
             mapped = mmap.mmap(opened.fileno(), before + table.size, prot=access, offset=table.offset - before)
@@ -135,6 +135,6 @@ def _vectors(config: Path, access: int) -> Iterator[memoryview]:
     except (OSError, ValueError) as error:
         if isinstance(error, OSError):
             told_apart(error, file)
-        raise ConfigError(f"{file}: its MSI-X table cannot be reached: {error}") from error
+        raise ConfigError(f"{file}: cannot map the MSI-X table: {error}") from error
     with mapped, memoryview(mapped) as pages, pages[before:] as held, held.cast("I") as doublewords:
         yield doublewords

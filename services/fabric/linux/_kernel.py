@@ -182,7 +182,7 @@ class LinuxKernel:
         try:
             found = await asyncio.to_thread(read_uses, self._files, wanted)
         except UnseenError as unseen:
-            detail = f"whether it is in use is not known ({unseen})"
+            detail = f"cannot determine whether it is in use ({unseen})"
             return tuple(Use(function=at, kind=UseKind.CLAIMED, name=str(at), detail=detail) for at in sorted(wanted))
         return uses(found, await self._claims.ask(found.disks, wanted), wanted)
 
@@ -191,7 +191,7 @@ class LinuxKernel:
         try:
             return await asyncio.to_thread(read_names, self._files)
         except UnseenError as unseen:
-            _log.warning("what functions are called is not known", why=str(unseen))
+            _log.warning("cannot read device names", why=str(unseen))
             return {}
 
     async def _forget(self, slot: Address, function: Address, device: int) -> None:
@@ -251,7 +251,7 @@ class LinuxKernel:
         if work.done():
             work.result()
         else:
-            _log.warning("the kernel takes its time over a change; it goes on", port=str(slot))
+            _log.warning("a kernel operation on the slot is slow; it continues in the background", port=str(slot))
 
 
 def _users(files: PciFiles, functions: Iterable[Address]) -> Iterator[tuple[Path, str]]:

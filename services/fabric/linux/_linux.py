@@ -50,19 +50,19 @@ def obstacle(mode: Mode, own: Collection[Address] = (), root: Path = Path("/")) 
     try:
         first = next(iter(files.functions()), None)
     except UnseenError as unseen:
-        return f"this process cannot look at its host: {unseen}"
+        return f"cannot read the host's PCI devices: {unseen}"
     if first is None:
-        return "this host has no PCI functions: /sys/bus/pci/devices is empty, or not there"
+        return "this host has no PCI functions: /sys/bus/pci/devices is empty or missing"
     config = files.directory(first) / "config"
     if not reads_all(config):
-        return "only the first 64 bytes of config space can be read: run the fabric as root (CAP_SYS_ADMIN)"
+        return "only the first 64 bytes of config space are readable: run the fabric service as root (CAP_SYS_ADMIN)"
     if mode is not Mode.OBSERVE and not os.access(config, os.W_OK):
-        return f"config space cannot be written in mode {mode}: run the fabric as root, with /sys writable"
+        return f"mode {mode} needs write access to config space: run the fabric service as root, with /sys writable"
     if mode is Mode.PROTECT:  # a slot that cannot be protected stays with the kernel, and is no reason not to start
         unknown = next((port for port in own if not files.directory(port).exists()), None)
         return "" if unknown is None else _may_not_own(files, unknown)
     if own and _is_locked_down(root):
-        return "the kernel is locked down: it lets nobody write config space, so no port can be taken off it (HOLDFAST_OWN)"
+        return "kernel lockdown forbids writes to config space, so Holdfast cannot control the ports in HOLDFAST_OWN"
     return next((why for port in own if (why := _may_not_own(files, port))), "")
 
 
@@ -76,12 +76,15 @@ def _is_locked_down(root: Path) -> bool:
 def _may_not_own(files: PciFiles, port: Address) -> str:
     home = files.directory(port).resolve()
     if not home.exists():
-        return f"HOLDFAST_OWN names {port}, and this host has no such function; `lspci -t` shows its ports"
+        return f"HOLDFAST_OWN lists {port}, but this host has no such function; `lspci -t` shows its ports"
     if (above := address_in(home.parent.name)) is not None:
-        return f"HOLDFAST_OWN names {port}, which is below {above}: name the root port above, where its errors arrive"
+        return (
+            f"HOLDFAST_OWN lists {port}, which is below {above}: list its root port instead, which receives its errors"
+        )
     if not (services(files, port, driven=True) | services(files, port, driven=False)):
         return (
-            f"HOLDFAST_OWN names {port}: the firmware, or a kernel parameter (pcie_ports=), has kept it from the kernel"
+            f"HOLDFAST_OWN lists {port}, but the kernel has no native control of it: check the firmware settings and "
+            "the pcie_ports= kernel parameter"
         )
     return ""
 
@@ -133,7 +136,7 @@ class LinuxHardware:
         try:
             return read_config(self._config(span.address), span.offset, span.length)
         except ConfigError as error:
-            _log.warning("config space cannot be read", why=str(error))
+            _log.warning("cannot read config space", why=str(error))
             return _ONES * span.length
 
     async def write(self, *writes: Write) -> None:
@@ -145,7 +148,7 @@ class LinuxHardware:
     async def _write(self, address: Address, offset: int, data: bytes) -> None:
         about = {"function": str(address), "offset": offset}
         if self._looks_on():
-            _log.error("write dropped: nothing is written in this mode", mode=self._mode, **about)
+            _log.error("dropped a config space write: this mode is read-only", mode=self._mode, **about)
             return
         try:
             await self._accesses.do((address, partial(write_config, self._config(address), offset, data)))
@@ -154,7 +157,7 @@ class LinuxHardware:
             self._look_again()
             _log.error("the kernel forbids writes to config space", **about)
         except ConfigError as error:
-            _log.warning("config space cannot be written", why=str(error), **about)
+            _log.warning("cannot write config space", why=str(error), **about)
 
     def _looks_on(self) -> bool:
         """Tell whether there is nothing to do but to look."""
@@ -219,7 +222,7 @@ class LinuxHardware:
                     if event.subsystem == "pci_express" and event.action == "bind" and self._is_touched():
                         self._look_again()  # somebody else may have put pciehp on a slot that a lease took it off
         except OSError as error:
-            _log.warning("no events of the kernel: changes are found by looking", why=str(error))
+            _log.warning("cannot receive kernel uevents; falling back to polling", why=str(error))
 
     @until_seen
     async def _registered(self) -> frozenset[tuple[Address, int]]:

@@ -75,7 +75,7 @@ async def bind(files: PciFiles, port: Address, wanted: PortService) -> None:
     """Put the drivers on these services that have none. Raises SysfsError, also where a driver did not take its service."""
     await _change_services(files, port, wanted, driven=False)
     if left := services(files, port, driven=False) & wanted:
-        raise SysfsError(f"{port}: the kernel does not drive {left.name} again")
+        raise SysfsError(f"{port}: the kernel did not rebind the port service {left.name}")
 
 
 def is_pressed(files: PciFiles, port: Address) -> bool:

@@ -70,7 +70,7 @@ async def allow_resets(files: PciFiles, port: Address, owed: OwedResets) -> None
         return
     del owed[port]
     for way in left:
-        _log.warning("the kernel does not reset a function as it did", function=str(way.function), before=way.methods)
+        _log.warning("cannot restore the function's reset_method", function=str(way.function), before=way.methods)
 
 
 async def _ways(
@@ -85,7 +85,7 @@ async def _ways(
     found = await asyncio.to_thread(read_vfio_users, files, functions)
     users = found.devices
     if users and not may_be_open:
-        raise SysfsError(f"pciehp stays on the slot until a program ends: {users[0].detail}")
+        raise SysfsError(f"cannot unbind pciehp while the card is in use: {users[0].detail}")
     opened = frozenset().union(*(user.functions for user in users))
     ways = []
     for below in functions:

@@ -100,10 +100,12 @@ def _claimed_disks(found: HostUses, claims: Claims) -> Iterator[UsedDevice]:
     named = frozenset(found.swaps).union(*(mount.disks for mount in found.mounts), *(disk.parts for disk in volumes))
     for key in sorted(claims.taken):
         if not named & {key, *found.disks[key].parts}:
-            what = f"{key} is claimed, as by a pool (ZFS, bcachefs) or for the log of a filesystem"
+            what = (
+                f"{key} is held open exclusively, for example by a storage pool (ZFS, bcachefs) or as a filesystem log"
+            )
             yield UsedDevice(UseKind.CLAIMED, key, found.disks[key].functions, what)
     for key, why in claims.unknown.items():
-        what = f"whether {key} is in use is not known ({why})"
+        what = f"cannot determine whether {key} is in use ({why})"
         yield UsedDevice(UseKind.CLAIMED, key, found.disks[key].functions, what)
 
 

@@ -50,14 +50,14 @@ class Meeting(msgspec.Struct, frozen=True):
 TABLE: Final = Table(
     Meeting,
     #         order        place       resets
-    Row("L0", "kernel      -           -", Ruling.WAIT, "nobody can take anything over from the kernel, nor it from us"),
-    Row("L1", "slot        -           -", Ruling.ABSORB, "P5: a slot operation loses its lease at once, wherever it overlaps"),
-    Row("L2", "lower       above       -", Ruling.WAIT, "its domain is wider: what it owes there could not be inherited"),
-    Row("L3", "lower       same        -", Ruling.ABSORB, "rank first"),
-    Row("L4", "lower|equal below       1", Ruling.ABSORB, "a reset takes everything below with it"),
-    Row("L5", "lower|equal below       0", Ruling.WAIT, "callbacks alone wait for those below"),
+    Row("L0", "kernel      -           -", Ruling.WAIT, "kernel leases neither preempt nor can be preempted"),
+    Row("L1", "slot        -           -", Ruling.ABSORB, "P5: an overlapping slot operation is always preempted"),
+    Row("L2", "lower       above       -", Ruling.WAIT, "the other lease covers a larger subtree, so its pending cleanup cannot be inherited"),
+    Row("L3", "lower       same        -", Ruling.ABSORB, "the higher priority wins"),
+    Row("L4", "lower|equal below       1", Ruling.ABSORB, "a reset preempts leases below it"),
+    Row("L5", "lower|equal below       0", Ruling.WAIT, "a recovery without a reset waits for leases below it"),
     Row("L6", "equal       above|same  -", Ruling.WAIT, "P6: one owner per subtree"),
-    Row("L7", "higher      -           -", Ruling.WAIT, "a higher rank is never absorbed"),
+    Row("L7", "higher      -           -", Ruling.WAIT, "a lease with higher priority is never preempted"),
 )  # fmt: skip
 
 

@@ -47,7 +47,7 @@ def is_theirs(operation: Operation, topology: Topology, edr: tuple[Address, ...]
 async def may_not_mask(book: Book, asked: Open, port: Address) -> Refused | None:
     """Return why a reset by a user or a tool is refused: it would provoke an error that only the firmware may mask."""
     if asked.quiet_errors and book.topology.firmware_first:
-        return refuse(Reason.POLICY, f"{_keeps(book)}: they cannot be silenced here")
+        return refuse(Reason.POLICY, f"{_keeps(book)}, so error reporting cannot be disabled")
     if asked.reach is not Reach.RESET or asked.rank not in _RANKS_REFUSED:
         return None
     if handed_over(book.topology, book.edr, port):
@@ -61,9 +61,9 @@ async def may_not_mask(book: Book, asked: Open, port: Address) -> Refused | None
 
 def _keeps(book: Book) -> str:
     if book.firmware_not_asked:
-        told = f"the kernel was told not to ask for them ({book.firmware_not_asked})"
-        return f"the firmware may keep the error registers of this host: {told}"
-    return "the firmware keeps the error registers of this host (firmware first)"
+        told = f"a kernel parameter disabled the request for native control ({book.firmware_not_asked})"
+        return f"the firmware may own the error registers of this host: {told}"
+    return "the firmware owns the error registers of this host (firmware first)"
 
 
 async def _reports_surprise_down(port: Function) -> bool:

@@ -90,7 +90,10 @@ async def may_not_interrupt(book: Book, asked: Open, port: Address) -> Refused |
         return None
     for slot in (below for below in book.topology.domain(port) if below.hotplug_capable):
         if not book.topology.is_ours(slot.address) and await is_switching(slot):
-            why = f"the kernel is switching the slot of {slot.address}, or its button was pressed: its indicator blinks"
+            why = (
+                f"the power indicator of {slot.address} is blinking: the kernel is powering the slot on or off, "
+                "or its attention button was pressed"
+            )
             return refuse(Reason.HELD, why)
     return None
 

@@ -30,13 +30,16 @@ from shared.recovery import ask
 def may_not_drive(book: Book, role: Role, port: Address) -> Refused | None:
     """Refuse a lease to a role that has nothing to do in this mode, and to all that write where the kernel forbids it."""
     if role is Role.HOTPLUG and not book.topology.is_ours(port):
-        why = f"the kernel drives {port}: restart the fabric with HOLDFAST_MODE=own and its root port in HOLDFAST_OWN"
+        why = (
+            f"the kernel controls {port}: restart the fabric service with HOLDFAST_MODE=own and the root port in "
+            "HOLDFAST_OWN"
+        )
     elif role is Role.COORDINATOR and book.mode is Mode.OBSERVE and not book.taken:
-        why = "in mode observe the kernel drives this host's ports: restart the fabric with HOLDFAST_MODE=guard"
+        why = "mode observe is read-only: restart the fabric service with HOLDFAST_MODE=guard"
     elif book.locked_down and role is not Role.KERNEL:
         why = (
-            "this host's kernel is locked down: it lets nobody write config space, so no device could be set up again "
-            "after a reset. Boot it without lockdown (Secure Boot turns it on)"
+            "kernel lockdown forbids writes to config space, so a device could not be restored after a reset. Boot "
+            "without lockdown (Secure Boot enables it)"
         )
     else:
         return None
@@ -53,7 +56,7 @@ async def check_kernel_idle(book: Book, asked: Open, role: Role, port: Address) 
     if role is Role.HOTPLUG:
         (services,) = await ask((Operation(verb=Verb.DRIVEN, function=port),))
         has_pciehp = answered(services) and services & PortService.HOTPLUG
-        return refuse(Reason.HELD, f"pciehp still drives {port}") if has_pciehp else None
+        return refuse(Reason.HELD, f"pciehp is still bound to {port}") if has_pciehp else None
     found = (await AskActivity((port,))).get(port, KernelActivity.IDLE)
     # On other ports a hold works as in mode guard, also where the kernel's threads cannot be inspected.
     strict = book.topology.is_taken(port) or any(taken.port == port for taken in book.taken) or asked.takes_over
@@ -71,11 +74,11 @@ def check_takeover(book: Book, asked: Open, port: Address) -> Refused | None:
         return None
     topology, failed = book.topology, book.by_id(asked.takes_over)
     if not topology.kernel_recovers:
-        return refuse(Reason.POLICY, "a second stage runs only in mode protect")
+        return refuse(Reason.POLICY, "a second-stage recovery runs only in mode protect")
     if failed is None or (failed.lease.role, failed.lease.port) != (Role.KERNEL, port):
         return refuse(Reason.UNKNOWN_LEASE, f"{asked.takes_over} is not an open kernel lease on {port}")
     if not all(topology.is_taken(slot.address) for slot in topology.slots(port)):
-        return refuse(Reason.POLICY, f"Holdfast does not drive every hotplug slot at and below {port}")
+        return refuse(Reason.POLICY, f"Holdfast does not control every hotplug slot at and below {port}")
     return None
 
 
@@ -106,7 +109,9 @@ async def is_in_use(book: Book, asked: Open, port: Address) -> Refused | None:
     named = "; ".join(f"{use.function}: {use.detail or use.name}" for use in left)
     how = " ".join(f"--despite {quote(use.name)}" for use in left if use.kind is not UseKind.DRIVER)
     drivers = "--drivers unbind|keep" if any(use.kind is UseKind.DRIVER for use in left) else ""
-    message = f"in use below {port}: {named}. Stop that first, or say {' '.join(filter(None, (drivers, how)))}"
+    message = (
+        f"in use below {port}: {named}. Stop using it first, or override with {' '.join(filter(None, (drivers, how)))}"
+    )
     return Refused(reason=Reason.IN_USE, message=message)
 
 

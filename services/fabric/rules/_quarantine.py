@@ -65,11 +65,11 @@ def may_not_open(book: Book, asked: Open, role: Role, port: Address) -> Refused 
     """Return why a lease on `port` is refused for a quarantine, or None."""
     record = book.quarantine_over(port)
     if asked.lifts and role is not Role.COORDINATOR:
-        return refuse(Reason.ROLE, f"role {role} lifts no quarantine")
+        return refuse(Reason.ROLE, f"role {role} may not release a quarantine")
     if asked.lifts and (asked.rank, asked.reach) != (Rank.RECOVERY, Reach.RESET):
-        return refuse(Reason.POLICY, "a quarantine is lifted by a recovery, which reaches to reset")
+        return refuse(Reason.POLICY, "releasing a quarantine requires a recovery lease that allows resets")
     if asked.lifts and asked.port not in book.down:
-        return refuse(Reason.POLICY, f"{asked.port} is not in quarantine")
+        return refuse(Reason.POLICY, f"{asked.port} is not quarantined")
     if record is None or (record.port == asked.port and (asked.lifts or asked.rank is Rank.SLOT_OPERATION)):
         return None
     return record.refusal
@@ -94,11 +94,11 @@ async def may_not_close(holding: Holding, ports: tuple[Address, ...], topology: 
     for address in ports:
         port = topology.find(address)
         if port is None or not port.is_port or address not in domain:
-            return refuse(Reason.OUTSIDE, f"{address} is no port of the domain of {lease.port}", lease.ref)
+            return refuse(Reason.OUTSIDE, f"{address} is not a port in the subtree of {lease.port}", lease.ref)
         if address in hidden or address in lease.quarantined:
-            return refuse(Reason.POLICY, f"{address} is already in quarantine", lease.ref)
+            return refuse(Reason.POLICY, f"{address} is already quarantined", lease.ref)
         if held_by(await look_at(port)) is None:
-            why = f"nothing holds {address} down: trigger its containment or disable its link first"
+            why = f"the link of {address} is not held down: trigger DPC or set Link Disable first"
             return refuse(Reason.POLICY, why, lease.ref)
     return None
 
@@ -148,7 +148,7 @@ async def hold_again(book: Book) -> None:
             await hold_down_again(port)
             by = held_by(await look_at(port))
             if by is not None:  # else it does not answer: there is nothing to hold
-                why = f"held down again, for the hardware forgot: {kept.why}"
+                why = f"link held down again after the port lost its state: {kept.why}"
                 await record(QuarantineEntered(why=why, held_by=by), kept.port, kept.lease)
 
 

@@ -30,10 +30,11 @@ def malformed(operation: Operation, size: int = reg.CONFIG_SPACE_SIZE) -> str:
     if operation.verb in {Verb.ENUMERATE, Verb.FORGET}:
         return ""
     if operation.verb in OF_THE_KERNEL:
-        return f"{operation.verb}: only the fabric itself asks the kernel"
+        return f"{operation.verb} is reserved for the fabric service"
     if operation.width not in _WIDTHS or operation.offset % operation.width:
         return (
-            f"{operation.width} bytes at {operation.offset:#x}: a register access is 1, 2 or 4 bytes, aligned (§2.2.7)"
+            f"{operation.width} bytes at {operation.offset:#x}: a register access must be 1, 2 or 4 bytes and aligned "
+            "(§2.2.7)"
         )
     if not 0 <= operation.offset <= size - operation.width:
         return f"offset {operation.offset:#x} is outside the {reg.CONFIG_SPACE_SIZE} bytes of config space"
@@ -114,14 +115,14 @@ _UNMASKS_ERROR: Final = _writes(masks, zeros=((reg.UNCORRECTABLE_MASK, reg.Uncor
 _DESTROYS_EVIDENCE: Final = _writes(masks, ones=((reg.SLOT_STATUS, SLOT_CHANGES),))
 
 _TABLE: Final[tuple[tuple[Reason, Applies, str], ...]] = (
-    (Reason.QUARANTINED, _behind_quarantine, "it is behind a port in quarantine, and stays as it is"),
-    (Reason.QUARANTINED, _LETS_GO, "the port is in quarantine, and stays down until that is lifted"),
-    (Reason.QUARANTINED, _LISTENS, "the port is in quarantine: only Presence Detect Changed speaks"),
-    (Reason.POLICY, _is_firmwares, "AER and DPC registers are the firmware's outside an EDR event (the host is firmware first)"),
-    (Reason.UNMASKED, _unmasked_reset, "a reset bit needs a lease that reaches to reset: open it again with that reach"),
-    (Reason.POLICY, _UNMASKS, "the slot is masked: Presence and Link State enables stay clear until close"),
-    (Reason.POLICY, _UNMASKS_ERROR, "the slot is masked: Surprise Down stays masked until close"),
-    (Reason.POLICY, _DESTROYS_EVIDENCE, "the slot is masked: what latches is verified and cleared by close alone"),
+    (Reason.QUARANTINED, _behind_quarantine, "the function is below a quarantined port and cannot be written"),
+    (Reason.QUARANTINED, _LETS_GO, "the port is quarantined: its link stays down until it is released"),
+    (Reason.QUARANTINED, _LISTENS, "the port is quarantined: Data Link Layer State Changed Enable must stay clear"),
+    (Reason.POLICY, _is_firmwares, "the firmware owns the AER and DPC registers outside an EDR event (firmware first)"),
+    (Reason.UNMASKED, _unmasked_reset, "setting a reset bit requires a lease that allows resets: open it again with `reach` set to `reset`"),
+    (Reason.POLICY, _UNMASKS, "the slot is masked: the presence and link state enable bits must stay clear until the lease closes"),
+    (Reason.POLICY, _UNMASKS_ERROR, "the slot is masked: Surprise Down must stay masked until the lease closes"),
+    (Reason.POLICY, _DESTROYS_EVIDENCE, "the slot is masked: pending hotplug events are checked and cleared only when the lease closes"),
 )  # fmt: skip
 
 
@@ -138,9 +139,9 @@ def find_violation(
         if wrong:
             return refuse(Reason.MALFORMED, wrong, lease.ref)
         if operation.function not in domain:
-            return refuse(Reason.OUTSIDE, f"{operation.function} is not in the domain of {lease.port}", lease.ref)
+            return refuse(Reason.OUTSIDE, f"{operation.function} is not in the subtree of {lease.port}", lease.ref)
         if operation.verb is Verb.FORGET and operation.function == lease.port:
-            return refuse(Reason.POLICY, f"{lease.port} is the port itself, and stays", lease.ref)
+            return refuse(Reason.POLICY, f"{lease.port} is the lease's own port and cannot be removed", lease.ref)
         if operation.verb not in WRITES:
             continue
         function = topology.get(operation.function)

@@ -70,11 +70,11 @@ async def await_device(port: Function, *, link_s: float, vendor_id_s: float) -> 
     if not port.link_active_reporting:
         await Pause(timing.LINK_ACTIVE_MAX_S)
     elif not await _link_active(port, until=now + link_s):
-        raise NotReady("no link", Retry.LATER)
+        raise NotReady("the link did not come up", Retry.LATER)
     await Pause(timing.LINK_TO_FIRST_CONFIG_S)
     topology = await enumerate_ready(port, silent_s=vendor_id_s)
     if not topology.below(port.address):
-        raise NotReady("no answer", Retry.LATER)
+        raise NotReady("the card does not respond to config reads", Retry.LATER)
     return topology
 
 
@@ -121,7 +121,9 @@ def plan(slot: Address, window: range, topology: Topology, sizes: RegisterValues
         end = _place(slot, window.start, topology, sizes, made, reserved)
         if end <= window.stop:
             return made
-    raise NotReady(f"the card needs {end - window.start:#x} bytes of memory, the slot has {len(window):#x}")
+    raise NotReady(
+        f"the card needs {end - window.start:#x} bytes of memory space, but the slot's window has only {len(window):#x}"
+    )
 
 
 def _place(
@@ -189,7 +191,7 @@ def _ranges(
     room = above.subordinate - first + 1
     if room < len(siblings):
         buses = f"{above.secondary:02x}-{above.subordinate:02x}"
-        raise NotReady(f"no bus number is left below {above.address} (buses {buses})")
+        raise NotReady(f"no bus numbers are available below {above.address} (buses {buses})")
     share = room // len(siblings)
     starts = [first + n * share for n in range(len(siblings))]
     ends = [start + share - 1 for start in starts[:-1]] + [above.subordinate]
@@ -270,7 +272,7 @@ async def bring_up(
     # What has latched so far is the reason to be here; what latches from now on is news.
     status = await clear_latched(port, int(SLOT_CHANGES))
     if has(port, r.SlotCapabilities.MRL_SENSOR) and status & r.SlotStatus.MRL_OPEN:
-        raise NotReady("latch open")
+        raise NotReady("the latch (MRL) is open")
     await ask(set_power(port, on=True, attention=r.Indicator.OFF))
     topology = await await_device(port, link_s=link_s, vendor_id_s=vendor_id_s)
     if port.capabilities.aer and not topology.firmware_first:  # the last card's: this one's errors come from now on
@@ -288,11 +290,13 @@ async def bring_up(
     commands = await ask(command_read(function.address) for function in _physical(functions))
     # A kernel leaves a function off that has no driver.
     if not all(answered(command) and (topology.is_shared or command & r.Command.MEMORY_SPACE) for command in commands):
-        raise NotReady("the card was out, or reset, while it was set up", Retry.SOON)
+        raise NotReady("the card was removed or reset during configuration", Retry.SOON)
     for below in functions:
         # What comes up behind a slot of the card is found there; behind another port it would be missed for good.
         if below.is_port and not below.hotplug_capable and ((view := await look_at(below)) is None or view.held_down):
-            raise NotReady(f"{below.address} is held down, and what is behind it is not known", Retry.SOON)
+            raise NotReady(
+                f"cannot enumerate below {below.address}: the port does not respond or holds its link down", Retry.SOON
+            )
     return functions
 
 

@@ -39,10 +39,10 @@ class RecoveryConditions(msgspec.Struct, frozen=True, kw_only=True):
 RECOVERY_TABLE: Final = Table[RecoveryConditions, SlotHandling | None](
     RecoveryConditions,
     #         occupied pulled kernel     abandoned
-    Row("K1", "1       1      -          -", SlotHandling.REMOVE_NOW, "the card was pulled"),
+    Row("K1", "1       1      -          -", SlotHandling.REMOVE_NOW, "the card was removed"),
     Row("K2", "1       0      recovering -", SlotHandling.DEFER, "the kernel is recovering the port"),
     Row("K3", "1       0      possible   -", SlotHandling.DEFER, "the kernel may be recovering the port"),
-    Row("K4", "1       0      idle       1", SlotHandling.REMOVE_NOW, "the link stays down and the kernel runs no recovery"),
+    Row("K4", "1       0      idle       1", SlotHandling.REMOVE_NOW, "the link stays down and the kernel is not recovering the port"),
     Row("K5", "1       0      idle       0", None),
     Row("K6", "0       -      recovering -", SlotHandling.DEFER, "the kernel is recovering the port"),
     Row("K7", "0       -      possible|idle -", None, "a recovery elsewhere must not delay a new card"),

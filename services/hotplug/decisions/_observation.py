@@ -216,10 +216,14 @@ class Observation(msgspec.Struct, frozen=True):
         if finding is None or finding.same:
             return None
         if finding.answers:
-            return f"another device answers: {', '.join(sorted(finding.differs))}"
+            return f"a different device responds; changed: {', '.join(sorted(finding.differs))}"
         outcomes = (outcome for retired in self.ended(device.function) for outcome in retired.outcomes)
         newest = next((outcome for outcome in outcomes if outcome.function == device.function), None)
-        return "gone after its lease" if newest is not None and newest.result is Result.REMOVED else None
+        return (
+            "the device was absent when its lease closed"
+            if newest is not None and newest.result is Result.REMOVED
+            else None
+        )
 
     # --- The slot ---
 

@@ -29,7 +29,7 @@ from ._slot_tables import (
 _FAULT_SETTLE_S: Final = 0.02  # ours: a fault that lasts has latched again by then (CVE-2021-47617)
 _AT_REST: Final = {SlotState.ON: r.Indicator.ON, SlotState.OFF: r.Indicator.OFF}
 _POWER_FAULT: Final = "power fault"
-_BY_REQUEST: Final = "switched off by request"
+_BY_REQUEST: Final = "powered off by request"
 
 
 def enable_slot(case: Case, why: str) -> SlotDecision:
@@ -55,7 +55,9 @@ def missing_enables(case: Case) -> SlotDecision | None:
     fresh = missing & ~case.slot.not_taken
     if not fresh:
         return None
-    fact = SlotReconciled(slot=port.slot_number, set=fresh, why="not set, and no lease covers it")
+    fact = SlotReconciled(
+        slot=port.slot_number, set=fresh, why="slot interrupt enable bits were clear, and no lease masks the slot"
+    )
     slot = case.slot.but(not_taken=missing)
     return SlotDecision(write=set_control(port, mask=fresh, value=fresh), slot=slot, facts=(fact,))
 
@@ -107,7 +109,7 @@ def button_grace(case: Case) -> SlotDecision | None:
     if case.row.verdict in {SlotHandling.REMOVE, SlotHandling.REMOVE_NOW, SlotHandling.REPLACE}:
         return None
     if slot.occupied:
-        return disable_slot(case, "switched off by its button")
+        return disable_slot(case, "powered off by the attention button")
     if case.seen.may_hold_card:
         return enable_slot(case, "attention button")
     write = set_indicators(case.seen.port, power=r.Indicator.OFF)
@@ -185,7 +187,7 @@ def power_request(case: Case) -> SlotDecision | None:
         case RequestHandling.CANCEL:
             decision = _press(case.with_slot(off_reason=off_reason, retry_due=None))
         case RequestHandling.ENABLE:
-            decision = enable_slot(case, "power on")
+            decision = enable_slot(case, "powered on by request")
         case RequestHandling.DISABLE:
             decision = disable_slot(case, _BY_REQUEST)
         case Reason():

@@ -61,7 +61,7 @@ def decide(
 ) -> SlotDecision:
     """Return what is to be done first."""
     if not slot.judged and seen.switched_off:
-        slot = slot.but(off_reason="switched off before the restart")
+        slot = slot.but(off_reason="powered off before the service restarted")
     case = examine(slot, seen, requests, now, graces)
     quarantine = seen.quarantine(seen.port.address)
     if quarantine is not None:
@@ -142,7 +142,11 @@ def _defer(case: Case) -> SlotDecision:
     """Leave everything latched, and report that once for each recovery, if anything is."""
     lease, seen = case.slot.covered_by, case.seen
     silent = case.row.verdict is SlotHandling.READ_AGAIN
-    message = case.why if lease is None else f"lease {lease.id} ({lease.cause}) of {lease.holder} covers the slot"
+    message = (
+        case.why
+        if lease is None
+        else f"the slot is covered by lease {lease.id} ({lease.cause}), held by {lease.holder}"
+    )
     refusal = refuse(Reason.ABSENT if silent else Reason.HELD, message, lease)
     deferral = SlotDeferred(
         slot=seen.port.slot_number,
@@ -166,7 +170,7 @@ def _defer(case: Case) -> SlotDecision:
 
 def _await_kernel(case: Case) -> SlotDecision:
     """Leave the slot as it is while the host's kernel is at a change there: a driver may still have the card."""
-    why = "the kernel has not finished its last change of this slot: `holdfast status` tells what it waits for"
+    why = "the kernel has not finished the previous operation on this slot; see `holdfast status`"
     answers = (refuse(Reason.HELD, why),) * len(case.requests)
     return SlotDecision(case.slot, answers=answers, again_s=None, look_at=case.now + DEFERRED_LOOK_S)
 
@@ -230,10 +234,10 @@ def _remove_or_follow_kernel(case: Case) -> SlotDecision | None:
     if seen.slot.latched or slot.change_cleared or not seen.slot.link_up:
         return None
     if outdated := outdated_records(seen):
-        slot = slot.but(off_reason="the kernel has removed its devices")
-        return SlotDecision(slot, why="the kernel has removed it", unregister=outdated)
+        slot = slot.but(off_reason="the kernel removed the slot's devices")
+        return SlotDecision(slot, why="removed by the kernel", unregister=outdated)
     if seen.running and not slot.occupied and not seen.switched_off:
-        return SlotDecision(slot, why="the kernel has added it", register=True)
+        return SlotDecision(slot, why="added by the kernel", register=True)
     return None
 
 
@@ -252,7 +256,7 @@ def _first_card(case: Case) -> SlotDecision | None:
     older = case.status & _BEFORE_START
     if older and not case.slot.known:
         return SlotDecision(case.slot, write=(clear(case.seen.port, older),))
-    return SlotDecision(case.slot, why="found at start", register=True)
+    return SlotDecision(case.slot, why="found at startup", register=True)
 
 
 # --- Link and presence ---
@@ -323,7 +327,7 @@ def _rest(case: Case) -> SlotDecision:
     may_be_ready = seen.slot.link_up or (bool(seen.slot.detected) and not seen.slot.powered)
     retry_due = slot.retry_due if may_be_ready and not slot.occupied else None
     if retry_due is not None and case.now >= retry_due:
-        return enable_slot(case, "trying again")
+        return enable_slot(case, "retrying card initialization")
     fault_due = slot.fault_due if slot.fault is FaultState.LASTS else None
     button_due = slot.button_due if slot.state in BLINKING else None
     due = [time for time in (retry_due, fault_due, button_due) if time is not None]

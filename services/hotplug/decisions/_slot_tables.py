@@ -105,26 +105,26 @@ SLOT_TABLE: Final = Table(
     #            | | silent      covered  stays_off latched
     #            | | | contained |  occupied |      | identity
     #            | | | | fatal   |  | link|  card   |
-    Row("H1",  " 0 0 1 -   -     -  - -   -  -      -  -         ", SlotHandling.READ_AGAIN, "all ones is no evidence"),
-    Row("H2",  " 0 0 0 1   -     -  - -   -  -      -  -         ", SlotHandling.DEFER, "contained or in reset, here or above"),
+    Row("H1",  " 0 0 1 -   -     -  - -   -  -      -  -         ", SlotHandling.READ_AGAIN, "the port or a bridge above it does not respond (reads return all ones)"),
+    Row("H2",  " 0 0 0 1   -     -  - -   -  -      -  -         ", SlotHandling.DEFER, "the link is held down"),
     Row("H3",  " 0 0 0 0   1     -  - -   -  -      -  -         ", SlotHandling.DEFER, "a fatal error is pending"),
     Row("H4",  " 0 0 0 0   0     1  - -   -  -      -  -         ", SlotHandling.DEFER, "a lease covers the port"),
-    Row("H5",  " 0 0 0 0   0     0  1 1   -  -      1  same      ", SlotHandling.KEEP, "the same device answers"),
+    Row("H5",  " 0 0 0 0   0     0  1 1   -  -      1  same      ", SlotHandling.KEEP, "the same device responds"),
     Row("H6",  " 0 0 0 0   0     0  1 1   -  -      0  same      ", SlotHandling.NOTHING, "nothing has changed"),
-    Row("H7",  " 0 0 0 0   0     0  1 1   -  -      -  different ", SlotHandling.REPLACE, "another device answers, or the same one was out"),
-    Row("H8",  " 0 0 0 0   0     0  1 1   -  -      1  silent    ", SlotHandling.WAIT, "the device does not answer yet"),
-    Row("H9",  " 0 0 0 0   0     0  1 1   -  -      0  silent    ", SlotHandling.NOTHING, "a device that hangs is no change"),
+    Row("H7",  " 0 0 0 0   0     0  1 1   -  -      -  different ", SlotHandling.REPLACE, "the card was replaced or reseated"),
+    Row("H8",  " 0 0 0 0   0     0  1 1   -  -      1  silent    ", SlotHandling.WAIT, "the device does not respond yet"),
+    Row("H9",  " 0 0 0 0   0     0  1 1   -  -      0  silent    ", SlotHandling.NOTHING, "the device does not respond, but no hotplug event is pending"),
     Row("H10", " 0 0 0 0   0     0  1 0   -  -      -  -         ", SlotHandling.REMOVE, "the link is down"),
     Row("H11", " 0 0 0 0   0     0  0 1   0  -      -  -         ", SlotHandling.ENABLE, "the link is up"),
     Row("H12", " 0 0 0 0   0     0  0 0   0  1      -  -         ", SlotHandling.ENABLE, "a card is present"),
     Row("H13", " 0 0 0 0   0     0  0 0   0  0      1  -         ", SlotHandling.CLEAR, "the slot is empty"),
     Row("H14", " 0 0 0 0   0     0  0 0   0  0      0  -         ", SlotHandling.NOTHING, "the slot is empty"),
-    Row("H15", " 0 0 0 0   0     0  0 -   1  -      0  -         ", SlotHandling.NOTHING, "the slot is switched off"),
-    Row("H16", " 0 0 0 0   0     0  0 1   1  -      1  -         ", SlotHandling.ENABLE, "the link has come up"),
-    Row("H17", " 0 0 0 0   0     0  0 0   1  1      1  -         ", SlotHandling.ENABLE, "a card was seated"),
-    Row("H18", " 0 0 0 0   0     0  0 0   1  0      1  -         ", SlotHandling.CLEAR, "the card was taken out"),
-    Row("H19", " 1 - - -   -     -  - -   -  -      -  -         ", SlotHandling.LEAVE, "in quarantine"),
-    Row("H20", " 0 1 - -   -     -  - -   -  -      -  -         ", SlotHandling.LEAVE, "the card that the slot is on is not up"),
+    Row("H15", " 0 0 0 0   0     0  0 -   1  -      0  -         ", SlotHandling.NOTHING, "the slot is powered off"),
+    Row("H16", " 0 0 0 0   0     0  0 1   1  -      1  -         ", SlotHandling.ENABLE, "the link came up"),
+    Row("H17", " 0 0 0 0   0     0  0 0   1  1      1  -         ", SlotHandling.ENABLE, "a card was inserted"),
+    Row("H18", " 0 0 0 0   0     0  0 0   1  0      1  -         ", SlotHandling.CLEAR, "the card was removed"),
+    Row("H19", " 1 - - -   -     -  - -   -  -      -  -         ", SlotHandling.LEAVE, "the port is quarantined"),
+    Row("H20", " 0 1 - -   -     -  - -   -  -      -  -         ", SlotHandling.LEAVE, "the card that provides this slot is not enabled"),
 )  # fmt: skip
 
 # --- Requests to switch a slot on or off ---
@@ -160,7 +160,7 @@ REQUEST_TABLE: Final = Table[RequestConditions, RequestHandling | Reason](
     #         request   state                              latch_open card
     Row("P1", "power_on  on|power_on|power_off             -          - ", RequestHandling.REPORT),
     Row("P2", "power_on  blinking_off                      -          - ", RequestHandling.CANCEL),
-    Row("P3", "power_on  off|blinking_on                   1          - ", Reason.POLICY, "the latch is open: close it first"),
+    Row("P3", "power_on  off|blinking_on                   1          - ", Reason.POLICY, "the latch (MRL) is open: close it first"),
     Row("P4", "power_on  off|blinking_on                   0          0 ", Reason.ABSENT, "no card is in the slot"),
     Row("P5", "power_on  off|blinking_on                   0          1 ", RequestHandling.ENABLE),
     Row("P6", "power_off off|power_on|power_off            -          - ", RequestHandling.REPORT),
@@ -192,9 +192,9 @@ SEAT_TABLE: Final = Table(
     SeatConditions,
     #         card changed was_empty failed
     Row("Q1", "0    0       -         - ", SeatHandling.NOTHING, "the slot is empty"),
-    Row("Q2", "0    1       -         - ", SeatHandling.CLEAR, "the card was taken out"),
-    Row("Q3", "1    0       0         - ", SeatHandling.NOTHING, "the card is the one that failed"),
-    Row("Q4", "1    1       -         1 ", SeatHandling.CLEAR, "its release has failed"),
-    Row("Q5", "1    1       -         0 ", SeatHandling.ASK_RELEASE, "another card is seated"),
-    Row("Q6", "1    0       1         - ", SeatHandling.ASK_RELEASE, "another card was seated while the change was cleared"),
+    Row("Q2", "0    1       -         - ", SeatHandling.CLEAR, "the card was removed"),
+    Row("Q3", "1    0       0         - ", SeatHandling.NOTHING, "the failed card is still in the slot"),
+    Row("Q4", "1    1       -         1 ", SeatHandling.CLEAR, "the release from quarantine failed"),
+    Row("Q5", "1    1       -         0 ", SeatHandling.ASK_RELEASE, "a new card was inserted"),
+    Row("Q6", "1    0       1         - ", SeatHandling.ASK_RELEASE, "a new card was inserted while the presence change was being cleared"),
 )  # fmt: skip

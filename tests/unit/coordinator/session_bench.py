@@ -227,7 +227,7 @@ class SessionBench:
         self.rebound = rebound
         self.story.append(f"close, quarantine {', '.join(map(str, quarantine))}: {why}" if quarantine else "close")
         if not all(self._is_held_down(port) for port in quarantine):
-            return Refused(reason=Reason.POLICY, message="nothing holds it down")
+            return Refused(reason=Reason.POLICY, message="the link could not be held down")
         down = {function.address for port in quarantine for function in self.bench.topology.below(port)}
         outcomes = tuple(
             FunctionOutcome(

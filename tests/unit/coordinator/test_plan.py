@@ -134,7 +134,7 @@ def test_a_named_method_is_taken_or_refused_never_replaced() -> None:
 def test_bridges_are_not_reset_for_users_and_the_refusal_says_what_to_name() -> None:
     unable = refused(topology().get(PORT), topology(), None, FLR, domain=True)
     assert unable.reason is Reason.UNSUPPORTED
-    assert "behind it" in unable.message
+    assert "below it" in unable.message
 
 
 def test_the_host_bridge_is_never_reset() -> None:
@@ -180,7 +180,7 @@ def test_a_kernel_resets_no_function_whose_siblings_would_be_hit() -> None:
     card, second = function(CARD), function(SECOND)
     around = beside_a_kernel(card, second)
     assert chosen(card, around).method is ResetMethod.SLOT
-    assert "alone" in refused(card, around, ResetMethod.KERNEL).message
+    assert "resets only" in refused(card, around, ResetMethod.KERNEL).message
     assert chosen(card, around, None, FLR).method is ResetMethod.KERNEL
 
 
@@ -194,11 +194,11 @@ def test_what_its_kernel_never_resets_by_the_bus_is_reset_so_only_by_name() -> N
         assert "--method bus" in unable.message
         assert chosen(card, around, ResetMethod.BUS).method is ResetMethod.BUS
         assert chosen(card, around, None, FLR).method is ResetMethod.KERNEL
-    assert "alone" in refused(card, alone, ResetMethod.KERNEL).message
+    assert "resets only" in refused(card, alone, ResetMethod.KERNEL).message
 
 
 def test_a_bench_has_no_kernel_that_could_be_asked() -> None:
     card = function(CARD)
     unable = refused(card, topology(card), ResetMethod.KERNEL)
     assert unable.reason is Reason.UNSUPPORTED
-    assert "bench" in unable.message
+    assert "requires a real host" in unable.message

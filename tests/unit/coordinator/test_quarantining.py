@@ -72,7 +72,7 @@ async def test_what_never_answers_is_reset_twice_more_and_then_put_into_quaranti
     assert asyncio.get_running_loop().time() - began > 3 * rig.settings.ready_s + 1 + 2
     assert rig.story.count(RESET_AGAIN) == 2
     quarantined(rig, DOWN)
-    assert rig.records[-1].why == "3 failures in a row"
+    assert rig.records[-1].why == "3 consecutive recovery attempts failed"
 
 
 async def test_p3_a_port_that_comes_up_at_the_second_try_is_recovered_and_no_driver_hears_of_the_first() -> None:

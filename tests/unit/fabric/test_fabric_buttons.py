@@ -30,7 +30,7 @@ async def test_p4_a_press_during_a_lease_is_told_where_the_card_that_it_was_for_
     await rig.ask(Close(token=lease.token))
     (unmasked,) = rig.facts("lease.unmasked")
     assert bool(unmasked.data["latched"] & pressed) is not pulled
-    assert ("the button was pressed meanwhile" in unmasked.data["because"]) is not pulled
+    assert ("the attention button was pressed" in unmasked.data["because"]) is not pulled
 
 
 def blinking(bench: Bench, slot: Address) -> int:

@@ -203,7 +203,7 @@ async def test_the_firmware_is_not_blamed_where_the_kernel_was_told_not_to_ask_i
     firmware.bench.not_asked = "pci=noaer"
     await firmware.restart()
     refused = await firmware.ask(request(ROOT, Rank.HOLD))
-    assert "may keep" in refused.message
+    assert "may own" in refused.message
     assert "pci=noaer" in refused.message
 
 

@@ -96,7 +96,7 @@ async def test_p7_a_client_that_was_revoked_is_refused_for_good(rig: Rig, *, res
     await asyncio.sleep(1.0)
     reply = await beat(rig)
     assert isinstance(reply, Refused)
-    assert "is being ended" in reply.message
+    assert "is being closed" in reply.message
     assert (await listed(rig)).client_silent_s == pytest.approx(1.0)
 
 

@@ -117,7 +117,7 @@ def test_a_damaged_first_entry_is_not_taken_for_another_version(path: Path) -> N
     named = b'"version":%d' % LEDGER_VERSION
     assert named in whole
     path.write_bytes(whole.replace(named, b'"version":%d' % (LEDGER_VERSION + 1), 1))
-    with pytest.raises(LedgerError, match="is damaged at byte 0: checksum does not agree"):
+    with pytest.raises(LedgerError, match="is damaged at byte 0: checksum mismatch"):
         Ledger(LedgerFile(path))
 
 

@@ -25,8 +25,8 @@ async def test_it_shows_open_leases_and_what_they_have_masked_and_no_token(rig: 
     lease = await opened(rig, DOWN)
     shown = tool("show", rig.path)
     assert shown.returncode == 0
-    assert f"lease {lease.id} on {DOWN}: recovery of me" in shown.stdout
-    assert "masked 0000:02:00.0: Slot Control enables 0x1008 were set" in shown.stdout
+    assert f"lease {lease.id} on {DOWN}: recovery, held by me" in shown.stdout
+    assert "masked 0000:02:00.0: saved Slot Control enable bits 0x1008" in shown.stdout
     listed = json.loads(tool("show", rig.path, "--json").stdout)
     assert [(one["id"], one["token"]) for one in listed["leases"]] == [(lease.id, 0)]
 
@@ -42,7 +42,7 @@ async def test_p7_a_damaged_ledger_is_named_and_rebuilt_without_a_lease_or_a_tok
     with pytest.raises(LedgerError, match="holdfast ledger rebuild"):
         Ledger(LedgerFile(rig.path))
     assert (checked := tool("check", rig.path)).returncode == 65
-    assert "checksum does not agree" in checked.stderr
+    assert "checksum mismatch" in checked.stderr
     assert tool("rebuild", rig.path).returncode == 0
     assert tool("check", rig.path).returncode == 0
     await rig.start()

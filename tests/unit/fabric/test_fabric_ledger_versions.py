@@ -30,7 +30,7 @@ def old(tmp_path: Path) -> Path:
 def test_p2_what_a_release_had_open_when_it_was_killed_is_known_to_this_one(tmp_path: Path, release: str) -> None:
     path = unpack(release, tmp_path)
     checked = tool("check", path)
-    assert (checked.returncode, "a fabric can start on it" in checked.stderr) == (0, True)
+    assert (checked.returncode, "valid ledger" in checked.stderr) == (0, True)
     ledger = Ledger(LedgerFile(path))
     leases = {holding.lease.cause: holding.lease for holding in ledger.book.leases}
     assert {cause: lease.rank for cause, lease in leases.items()} == {
@@ -96,9 +96,7 @@ def test_a_ledger_of_a_later_release_is_refused_with_what_to_do_and_nothing_is_c
     body = b'{"type":"whole_book","version":%d}' % (LEDGER_VERSION + 1)
     path.write_bytes(b"%08x %s\n" % (zlib.crc32(body), body))
     before = path.read_bytes()
-    said = (
-        rf"is of version {LEDGER_VERSION + 1}, .*no later one than version {LEDGER_VERSION}.*Start that release again"
-    )
+    said = rf"has version {LEDGER_VERSION + 1}, .*only up to version {LEDGER_VERSION}.*Start that release"
     with pytest.raises(LedgerError, match=said) as refused:
         Ledger(LedgerFile(path))
     assert refused.value.code == EXIT_CORRUPT

@@ -58,7 +58,7 @@ async def test_a_machine_that_does_not_know_a_request_may_be_of_another_release(
         hardware = MachineClient(str(path))
         running = asyncio.create_task(hardware.run(lambda _: connected.set()))
         await connected.wait()
-        with pytest.raises(HardwareError, match=r"not a request\. .* start both of one"):
+        with pytest.raises(HardwareError, match=r"not a request\. .* from the same release"):
             await hardware.read(VENDOR)
         running.cancel()
         await asyncio.wait((running,))

@@ -169,7 +169,7 @@ async def test_the_name_of_a_use_is_an_argument_and_no_command_when_it_is_pasted
     kernel.used = (Use(function=CARD, kind=UseKind.MOUNTED, name=label),)
     rig = await Rig(tmp_path / "ledger", bench).start()
     refused = await rig.ask(hold())
-    assert split(refused.message.partition(" say ")[2]) == ["--despite", label]
+    assert split(refused.message.partition(" override with ")[2]) == ["--despite", label]
 
 
 async def test_a_reset_within_a_function_is_refused_where_that_one_is_in_use(tmp_path: Path) -> None:
@@ -215,7 +215,7 @@ async def test_a_kernel_that_forbids_writes_to_config_space_is_named_when_a_leas
     rig = await Rig(tmp_path / "ledger", bench).start()
     refused = await rig.ask(hold())
     assert refused.reason is Reason.POLICY
-    assert "locked down" in refused.message
+    assert "lockdown" in refused.message
 
 
 async def test_p3_a_reset_gives_back_what_the_drivers_had_set_up_when_it_began(tmp_path: Path) -> None:

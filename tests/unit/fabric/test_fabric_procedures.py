@@ -97,7 +97,7 @@ async def test_p8_a_card_that_is_gone_is_not_reset(rig: Rig) -> None:
     rig.bench.set(DOWN, LINK_STATUS + 8, 0)  # Slot Status: nothing is there
     lease = await opened(rig, DOWN)
     reply = await ended(await begun(rig, ApplyReset(token=lease.token, n=1, targets=(DOWN,))))
-    assert reply == ResetApplied(spared={DOWN: "the card is gone"})
+    assert reply == ResetApplied(spared={DOWN: "the card was removed"})
 
 
 async def test_others_are_served_while_a_procedure_waits(rig: Rig) -> None:

@@ -89,7 +89,7 @@ async def test_p4_a_quarantine_ends_when_its_port_went_away_with_the_card_that_i
     await do(rig, slot, 1, Operation(verb=Verb.ENUMERATE, function=ROOT))
     assert rig.ledger.book.topology.find(DOWN) is None
     assert not (await listed(rig)).quarantines
-    assert "gone" in rig.facts(What.QUARANTINE_LIFTED)[0].data["by"]
+    assert "was removed" in rig.facts(What.QUARANTINE_LIFTED)[0].data["by"]
     rig.bench.bring_up(ROOT, UP, DOWN, CARD, NESTED)
     await do(rig, slot, 2, Operation(verb=Verb.ENUMERATE, function=ROOT))
     await rig.ask(Close(token=slot.token), Role.HOTPLUG)

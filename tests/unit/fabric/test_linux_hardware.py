@@ -190,7 +190,7 @@ async def test_the_kernel_forgets_a_function_and_one_that_is_gone_is_forgotten_a
 def test_who_cannot_read_or_write_config_space_is_told_what_to_do(tree: LinuxTree) -> None:
     assert "no PCI functions" in obstacle(Mode.OBSERVE, root=tree.root)
     tree.add(CARD, bytes(64))  # what a reader without privileges sees
-    assert "run the fabric as root" in obstacle(Mode.OBSERVE, root=tree.root)
+    assert "run the fabric service as root" in obstacle(Mode.OBSERVE, root=tree.root)
     tree.remove(CARD)
     populate(tree)
     assert obstacle(Mode.GUARD, root=tree.root) == ""

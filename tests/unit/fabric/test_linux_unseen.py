@@ -83,4 +83,4 @@ async def test_what_may_be_in_use_is_told_as_not_known(
     fails(monkeypatch, os, "listdir", errno.EACCES, times=1)
     (use,) = await hardware.kernel.uses((UP,))
     assert (use.function, use.kind) == (UP, UseKind.CLAIMED)
-    assert "not known" in use.detail
+    assert "cannot determine" in use.detail

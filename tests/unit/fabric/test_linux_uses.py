@@ -98,7 +98,7 @@ async def test_a_disk_that_something_unknown_has_claimed_is_in_use(tree: LinuxTr
     (data, (function, kind, name, detail)) = await used(tree, CARD)
     assert data[1:3] == (UseKind.MOUNTED, "/data")
     assert (function, kind, name) == (CARD, UseKind.CLAIMED, "nvme0n1p2")
-    assert detail.startswith("nvme0n1p2 is claimed")
+    assert detail.startswith("nvme0n1p2 is held open exclusively")
 
 
 async def test_a_claim_is_not_told_beside_the_volume_that_has_made_it(tree: LinuxTree) -> None:
@@ -120,10 +120,10 @@ async def test_a_disk_that_cannot_be_asked_may_be_in_use(tree: LinuxTree, monkey
     """In a container that lacks the host's /dev, or has others there."""
     monkeypatch.undo()
     disk(tree, f"{below(CARD)}/nvme/nvme0/nvme0n1", "259:0")
-    for there in ("No such file or directory", "it is not block device 259:0"):
+    for there in ("No such file or directory", "not block device 259:0"):
         ((_, kind, name, detail),) = await used(tree, CARD)
         assert (kind, name) == (UseKind.CLAIMED, "nvme0n1")
-        assert "not known" in detail
+        assert "cannot determine" in detail
         assert there in detail
         tree.file("dev/nvme0n1")
 

@@ -395,4 +395,4 @@ async def test_a_card_without_a_link_is_given_up_and_not_tried_again_at_once(lab
     for _ in range(2):
         await lab.look(Wake.POLL)
     assert lab.state() is SlotState.OFF
-    assert [data["why"] for data in lab.said(What.SLOT_NOT_READY)] == ["no link"]
+    assert [data["why"] for data in lab.said(What.SLOT_NOT_READY)] == ["the link did not come up"]

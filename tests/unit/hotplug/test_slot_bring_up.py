@@ -72,13 +72,13 @@ def test_a_slow_card_is_awaited_for_a_second_after_its_link() -> None:
 
 def test_no_link_within_its_bound() -> None:
     readiness, took = run(PORT, link_at=5.0, answer_at=5.0)
-    assert readiness == "no link, retry LATER"
+    assert readiness == "the link did not come up, retry LATER"
     assert took == pytest.approx(1.02, abs=0.03)
 
 
 def test_p9_no_answer_is_not_yet_until_the_bound() -> None:
     readiness, took = run(PORT, link_at=0.0, answer_at=9.0)
-    assert readiness == "no answer, retry LATER"
+    assert readiness == "the card does not respond to config reads, retry LATER"
     assert took == pytest.approx(1.12, abs=0.25)
 
 
@@ -87,7 +87,7 @@ def test_a_function_that_says_not_yet_is_awaited_for_a_minute() -> None:
     assert readiness == "ready"
     assert took == pytest.approx(30.0, abs=0.25)
     readiness, took = run(PORT, link_at=0.0, answer_at=99.0, silence=NO_ANSWER)
-    assert readiness == "no answer, retry LATER"
+    assert readiness == "the card does not respond to config reads, retry LATER"
     assert took == pytest.approx(60.12, abs=0.25)
 
 

@@ -115,7 +115,7 @@ async def test_p4_a_card_that_is_changed_while_the_power_settles_is_brought_up(
 
     lab.bench.on_execute = change
     await lab.look(Wake.START)
-    assert [data["why"] for data in lab.said(What.SLOT_NOT_READY)] == ["no link"]
+    assert [data["why"] for data in lab.said(What.SLOT_NOT_READY)] == ["the link did not come up"]
     assert lab.state() is SlotState.ON
 
 

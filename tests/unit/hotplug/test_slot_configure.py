@@ -88,13 +88,13 @@ def test_bars_are_aligned_to_their_size_and_stay_inside_the_window() -> None:
 
 
 def test_a_card_that_needs_more_than_the_slot_has_is_refused_with_both_numbers() -> None:
-    with pytest.raises(NotReady, match=r"needs 0x200000 .* has 0x100000"):
+    with pytest.raises(NotReady, match=r"needs 0x200000 .* has only 0x100000"):
         plan(SLOT, range(0x9000_0000, 0x9010_0000), Topology((ROOT, CARD)), {CARD.address: {r.BAR[0]: 0x20_0000}})
 
 
 def test_a_disabled_window_has_no_room() -> None:
     assert window_of(0x9000, 0x900F) == range(0x9000_0000, 0x9010_0000)
-    with pytest.raises(NotReady, match="has 0x0"):
+    with pytest.raises(NotReady, match="has only 0x0"):
         plan(SLOT, window_of(0xFFF0, 0), Topology((ROOT, CARD)), {CARD.address: {r.BAR[0]: 0x1000}})
 
 
@@ -145,7 +145,7 @@ def test_siblings_share_the_buses_that_are_left() -> None:
 
 def test_no_bus_left_is_said_so() -> None:
     narrow = function("0000:00:01.0", r.DeviceType.ROOT_PORT, None, (1, 1))
-    with pytest.raises(NotReady, match="no bus number is left"):
+    with pytest.raises(NotReady, match="no bus numbers are available"):
         drive(assign_buses(narrow, (UPSTREAM,), Topology()), lambda operation: operation.value)
 
 

@@ -141,7 +141,7 @@ async def test_p4_a_new_card_is_enabled_after_the_recovery_that_absorbed_that_al
     lab.bench.seat()
     lab.bench.status |= MRL_OPEN
     await lab.look(Wake.START)
-    assert [data["why"] for data in lab.said(What.SLOT_NOT_READY)] == ["latch open"]
+    assert [data["why"] for data in lab.said(What.SLOT_NOT_READY)] == ["the latch (MRL) is open"]
     lab.bench.status = lab.bench.status & ~MRL_OPEN | PRESENCE_CHANGED
     absorb_at(lab, PRESENCE_CHANGED)
     await lab.look()

@@ -53,7 +53,7 @@ async def test_another_card_behind_out_of_band_presence_asks_for_the_release_and
     lab.bench.status |= PRESENCE_CHANGED
     await lab.look()
     (lift,) = lab.store.lifts
-    assert (lift.port, lift.by) == (PORT, "hotplug: another card is seated")
+    assert (lift.port, lift.by) == (PORT, "hotplug: a new card was inserted")
     assert lab.bench.status & PRESENCE_CHANGED, "the change is there for whoever judges the slot after the release"
     # The release brings the card up again: it is judged as after every close.
     lab.bench.quarantines = []

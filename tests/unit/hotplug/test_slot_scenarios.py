@@ -49,7 +49,7 @@ async def test_p4_scenario_15_a_card_that_was_changed_while_nobody_looked_is_rep
     lab.bench.seat(OTHER, command=BUSY)
     await restarted(lab)
     await lab.look(Wake.START)
-    assert lab.said(What.DEVICE_REMOVED)[0]["why"] == "another device answers, or the same one was out"
+    assert lab.said(What.DEVICE_REMOVED)[0]["why"] == "the card was replaced or reseated"
 
 
 async def test_p4_a_card_whose_pins_show_it_after_its_link_is_inserted_once(lab: Lab) -> None:
@@ -93,7 +93,7 @@ async def test_p4_scenario_20_no_removal_waits_for_a_driver_that_hangs_in_bind(
         lab.bench.pull()
         await look
     assert lab.state() is SlotState.OFF
-    assert "taken out" in lab.said(What.SLOT_NOT_READY)[0]["why"]
+    assert "was removed" in lab.said(What.SLOT_NOT_READY)[0]["why"]
     assert not lab.said(What.DEVICE_ADDED)
 
 
@@ -206,7 +206,7 @@ async def test_p3_an_identity_that_a_hold_accepts_is_taken_over_without_a_new_ge
     assert (lab.device().identity, lab.device().generation) == (OTHER, 1)
     (kept,) = lab.said(What.DEVICE_KEPT)
     assert kept["lease"] == "h1"
-    assert kept["why"].endswith("it accepts what differs: device")
+    assert kept["why"].endswith("accepted identity changes: device")
     assert not lab.said(What.DEVICE_REMOVED)
 
 

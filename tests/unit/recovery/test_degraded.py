@@ -43,7 +43,7 @@ def test_one_retrain_is_enough_where_it_helps(lesser: int) -> None:
     assert not any(fact.state for fact in bench.noted(RecoveryProgress))
 
 
-@pytest.mark.parametrize(("lesser", "told"), [(SLOW, "speed 1 x16"), (NARROW, "speed 4 x4")])
+@pytest.mark.parametrize(("lesser", "told"), [(SLOW, "2.5 GT/s x16"), (NARROW, "16 GT/s x4")])
 def test_a_link_that_stays_less_is_recovered_and_degraded_with_what_is_behind_it_and_nothing_else(
     lesser: int, told: str
 ) -> None:
@@ -53,7 +53,7 @@ def test_a_link_that_stays_less_is_recovered_and_degraded_with_what_is_behind_it
     assert {one.result for one in verified.outcomes} == {Result.RECOVERED}
     assert {one.function for one in verified.outcomes if one.degraded} == {CARD, NESTED}
     (fact,) = (fact for fact in bench.noted(RecoveryProgress) if fact.state == "degraded")
-    assert fact.why == f"the link came back with {told}, and had speed 4 x16"
+    assert fact.why == f"the link retrained at {told}, down from 16 GT/s x16"
 
 
 def test_a_wider_link_than_before_is_no_loss() -> None:

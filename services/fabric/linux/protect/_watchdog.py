@@ -154,7 +154,9 @@ def _bind_pciehp(root: Path, slot: str, identities: Mapping[str, Mapping[str, in
             except OSError as error:
                 syslog.syslog(syslog.LOG_ERR, f"holdfast: {slot}: cannot bind pciehp: {error.strerror}")
             else:
-                syslog.syslog(syslog.LOG_WARNING, f"holdfast: {slot}: the fabric has stopped; slot returned to pciehp")
+                syslog.syslog(
+                    syslog.LOG_WARNING, f"holdfast: {slot}: the fabric service has stopped; slot returned to pciehp"
+                )
 
 
 def _scan_if_empty(port: Path) -> None:

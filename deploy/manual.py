@@ -1,7 +1,7 @@
 # ruff: noqa: INP001 - a program, not a module
-"""`python deploy/manual.py DIRECTORY`: a page of the manual for each command, and completion for shells.
+"""`python deploy/manual.py DIRECTORY`: write a manual page for each command, and shell completion scripts.
 
-Both are made of the command line itself, so that they say what `--help` says.
+Both are generated from the command definitions, so they always match `--help`.
 """
 
 import re
@@ -14,8 +14,8 @@ from typing import Any, Final
 import typer
 from typer.completion import get_completion_script
 
-from services.console._app import app
-from services.console.terminal import HELP
+from services.console._app import COMMANDS, SECTIONS, app, examples_of
+from services.console.terminal import EXIT_CODES, EXIT_NOTE, argument_rows, option_rows
 
 # Where each shell looks, below /usr/share.
 _COMPLETION: Final = {
@@ -30,23 +30,35 @@ def pages(context: Any) -> Iterator[tuple[str, str]]:
     """Yield the name and the text of a command's page, then those of the commands below it."""
     command, name = context.command, _name(context)
     about = command.help or ""
-    below = [
-        one.make_context(word, [], parent=context, resilient_parsing=True)
+    below = {
+        word: one.make_context(word, [], parent=context, resilient_parsing=True)
         for word, one in getattr(command, "commands", {}).items()
-    ]
-    commands = [(f"{_name(one)}({_SECTION})", one.command.help.partition("\n\n")[0]) for one in below]
-    options = [told for option in command.get_params(context) if (told := option.get_help_record(context))]
+        if not one.hidden
+    }
+    sections = SECTIONS if context.parent is None else {"": list(below)}
     parts = (
         f'.TH "{name.upper()}" {_SECTION} "" "Holdfast {version("holdfast")}"',
-        f".SH NAME\n{_text(name)} \\- {_text(about.partition('.')[0])}",
+        f".SH NAME\n{_text(name)} \\- {_text(_summary(context).removesuffix('.'))}",
         f".SH SYNOPSIS\n.B {_text(context.command_path)}\n{_text(' '.join(command.collect_usage_pieces(context)))}",
         f".SH DESCRIPTION\n{_text(about)}",
-        *_list("COMMANDS", commands),
-        *_list("OPTIONS", options),
-        f".SH EXIT STATUS\n{_text(HELP.removeprefix('Exit codes: '))}",
+        *([".SH COMMANDS"] if below else []),
+        *(
+            line
+            for title, words in sections.items()
+            for line in _list(
+                f".SS {title}" if title else ".PP",
+                ((f"{_name(below[word])}({_SECTION})", _summary(below[word])) for word in words),
+            )
+        ),
+        *_list(".SH ARGUMENTS", argument_rows(context)),
+        *_list(".SH OPTIONS", option_rows(context)),
+        *_examples(context),
+        *_list(".SH EXIT STATUS", ((str(code.value), meaning) for code, meaning in EXIT_CODES.items())),
+        f".PP\n{_text(EXIT_NOTE)}",
+        *([] if context.parent is None else [f".SH SEE ALSO\n.BR holdfast ({_SECTION})"]),
     )
     yield name, "\n".join(parts) + "\n"
-    for one in below:
+    for one in below.values():
         yield from pages(one)
 
 
@@ -55,15 +67,27 @@ def _name(context: Any) -> str:
     return name
 
 
-def _list(title: str, rows: Iterable[tuple[str, str]]) -> Iterator[str]:
+def _summary(context: Any) -> str:
+    row = COMMANDS.get(context.command_path.partition(" ")[2])
+    return row[1] if row else str(context.command.help)
+
+
+def _examples(context: Any) -> Iterator[str]:
+    if lines := examples_of(context):
+        yield from (".SH EXAMPLES", ".nf", *map(_text, lines), ".fi")
+
+
+def _list(heading: str, rows: Iterable[tuple[str, str]]) -> Iterator[str]:
     entries = [f".TP\n.B {_text(name)}\n{_text(says)}" for name, says in rows]
-    yield from [f".SH {title}", *entries] if entries else []
+    yield from [heading, *entries] if entries else []
 
 
 def _text(text: str) -> str:
-    """Write what troff takes for text: no line of it begins as a request does."""
+    """Escape text for troff. A paragraph that starts with a backspace keeps its line breaks, as in `--help`."""
+    text = re.sub(r"\x08\n(.*?)(?=\n\n|\Z)", lambda block: block[1].replace("\n", "\n\x08\n"), text, flags=re.DOTALL)
     escaped = text.strip().replace("\\", "\\e").replace("-", "\\-")
-    return re.sub(r"\n\s*\n", "\n.PP\n", re.sub(r"^(?=[.'])", r"\&", escaped, flags=re.MULTILINE))
+    escaped = re.sub(r"^(?=[.'])", r"\&", escaped, flags=re.MULTILINE).replace("\b", ".br")
+    return re.sub(r"\n\s*\n", "\n.PP\n", escaped)
 
 
 def main(share: Path) -> None:

@@ -10,8 +10,8 @@ from shared.target import DEFAULT_HOST, Credentials
 from ._duration import duration_option, parse_duration
 from ._figures import check_figure, new_figure, save_figure
 from ._guarded import guarded
+from ._help import EXIT_CODES, EXIT_NOTE, argument_rows, option_rows, usage_pieces, write_examples, write_rows
 from ._options import (
-    HELP,
     WORDS_AFTER_DASHES,
     Despite,
     HostName,

@@ -1,6 +1,6 @@
 import pytest
 
-from services.console.terminal import HELP
+from services.console.terminal import EXIT_CODES
 from shared.client import _scripts, hold, of_verdicts, refusal
 from shared.failures import ExitCode, Failure
 from shared.protocol import LeaseRef, Reason, Refused
@@ -45,4 +45,4 @@ def test_the_worst_verdict_decides(verdicts: tuple[Verdict, ...], code: ExitCode
 
 
 def test_the_help_names_every_exit_code() -> None:
-    assert all(f"{code.value} " in HELP for code in ExitCode)
+    assert set(EXIT_CODES) == set(ExitCode)

@@ -1,15 +1,16 @@
 """What people and scripts see of the command line, without any service."""
 
-import importlib
-import inspect
+import re
 import subprocess
 import sys
 from datetime import UTC, datetime
 from typing import get_args, get_type_hints
 
 import pytest
+import typer
+from typer.testing import CliRunner
 
-from services.console._app import COMMANDS, GROUPS
+from services.console._app import COMMANDS, EXAMPLES, GROUPS, SECTIONS, app
 from services.console.story import in_full
 from services.console.terminal import Credentials, ExitCode, plain
 from services.laboratory.fleet import _up
@@ -17,6 +18,7 @@ from shared.pcie import Address
 from shared.protocol.facts import Fact, What
 from shared.runtime import Tls
 from shared.version import __version__
+from tests.docs.blocks import of_holdfast
 
 NOBODY = "nats://127.0.0.1:1"  # tcpmux: nothing listens there
 
@@ -81,16 +83,44 @@ def test_the_help_lists_the_commands_and_the_exit_codes() -> None:
     for command in ("up", "status", "topology", "watch", "leases", "reset", "hold", "power", "inject", "history",
                     "dump", "doctor", "replay", "demo", "timeline", "logs", "asyncapi", "audit", "lease", "quarantine"):  # fmt: skip
         assert f" {command} " in ran.stdout
-    assert "8 bus or service unreachable" in " ".join(ran.stdout.split())
+    assert "8 NATS or a service unreachable" in " ".join(ran.stdout.split())
+
+
+def test_every_command_is_under_exactly_one_heading():
+    listed = [name for names in SECTIONS.values() for name in names]
+    assert sorted(listed) == sorted({name.split()[0] for name in COMMANDS})
+    assert {name.split()[0] for name in COMMANDS if " " in name} == set(GROUPS)
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_every_row_of_the_table_is_a_command_whose_help_begins_with_its_line(name: str) -> None:
-    place, about = COMMANDS[name]
-    module, _, function = place.partition(":")
-    command = getattr(importlib.import_module(f"services.{module}"), function)
-    assert " ".join(str(inspect.getdoc(command)).split()).startswith(about)
-    assert " " not in name or name.split(maxsplit=1)[0] in GROUPS
+def test_help_has_a_description_and_examples_and_no_type_names(name):
+    result = CliRunner().invoke(app, [*name.split(), "--help"])
+    assert result.exit_code == 0
+    usage, description, *_ = result.stdout.split("\n\n")
+    assert usage.startswith(f"Usage: holdfast {name} [OPTIONS]")
+    assert description.startswith("  ")
+    assert "\nExamples:\n" in result.stdout
+    assert not re.search(r"<(str|int|float|path|list)|list\[", result.stdout)
+
+
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_every_example_parses(name):
+    for arguments in (found for line in EXAMPLES[name] for found in of_holdfast(line) if "help" not in found):
+        context = typer.main.get_command(app).make_context("holdfast", arguments)
+        while hasattr(context.command, "resolve_command"):
+            word, below, rest = context.command.resolve_command(context, [*context._protected_args, *context.args])
+            context = below.make_context(word, rest, parent=context)
+
+
+@pytest.mark.parametrize("words", [(), ("hold",), ("lease",), ("lease", "break")])
+def test_help_command_is_the_same_as_the_option(words):
+    command, option = (CliRunner().invoke(app, line) for line in (["help", *words], [*words, "--help"]))
+    assert (command.exit_code, command.stdout) == (0, option.stdout)
+
+
+def test_alias_works_and_is_not_listed():
+    assert CliRunner().invoke(app, ["quarantine", "lift", "--help"]).exit_code == 0
+    assert "lift" not in CliRunner().invoke(app, ["quarantine", "--help"]).stdout
 
 
 @pytest.mark.parametrize(

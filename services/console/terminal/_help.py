@@ -1,0 +1,111 @@
+"""The layout of `--help` and the manual pages: usage, parameters and examples.
+
+Typer's own layout prints Python type names such as `<list[str]>`, and changes between its releases.
+"""
+
+from collections.abc import Iterator, Sequence
+from enum import Enum
+from typing import Any, Final
+
+from shared.failures import ExitCode
+
+EXIT_CODES: Final = {
+    ExitCode.OK: "success",
+    ExitCode.INTERNAL: "internal error",
+    ExitCode.USAGE: "invalid command line or input file",
+    ExitCode.POLICY: "refused by policy or an interlock",
+    ExitCode.HELD: "port covered by another lease, or lease lost",
+    ExitCode.ABSENT: "device not found or removed",
+    ExitCode.REPLACED: "device replaced",
+    ExitCode.FAILED: "recovery failed, or `doctor`, `audit` or `check` found a problem",
+    ExitCode.UNREACHABLE: "NATS or a service unreachable, or --timeout expired",
+    ExitCode.UNTRUSTED: "NATS server certificate missing or untrusted",
+    ExitCode.DENIED: "permission denied",
+    ExitCode.OVERDUE: "command killed by `hold --max`",
+}
+EXIT_NOTE: Final = "`hold` returns the exit code of its command. Termination by signal N returns 128 + N."
+
+# Placeholders for options that declare no metavar. Other options use their own name, in upper case.
+_PLACEHOLDERS: Final = {"int": "N", "integer": "N", "float": "NUMBER", "path": "PATH", "file": "FILE"}
+
+
+def usage_pieces(context: Any) -> list[str]:
+    """Return the words that follow the command name in the usage line."""
+    pieces = ["[OPTIONS]"]
+    for argument in _parameters(context, "argument"):
+        name = _argument_name(argument)
+        name += "..." if argument.nargs != 1 and "..." not in name else ""
+        pieces.append(name if argument.required else f"[{name}]")
+    return pieces
+
+
+def argument_rows(context: Any) -> list[tuple[str, str]]:
+    """Return the name and description of each positional argument."""
+    arguments = _parameters(context, "argument")
+    return [(_argument_name(argument).removeprefix("-- "), _description(argument)) for argument in arguments]
+
+
+def option_rows(context: Any) -> list[tuple[str, str]]:
+    """Return the spelling and description of each option. Only the first long name is shown; later ones are aliases."""
+    rows = []
+    for option in _parameters(context, "option"):
+        short = [name for name in option.opts if not name.startswith("--")]
+        long = [name for name in option.opts if name.startswith("--")]
+        spelling = " / ".join((", ".join((*short, *long[:1])), *option.secondary_opts[:1]))
+        value = "" if option.is_flag or option.count else f" {_placeholder(option)}"
+        rows.append((spelling + value, _description(option)))
+    return rows
+
+
+def write_rows(formatter: Any, title: str, rows: Sequence[tuple[str, str]]) -> None:
+    """Write a two-column section, unless it is empty."""
+    if rows:
+        with formatter.section(title):
+            formatter.write_dl(rows)
+
+
+def write_examples(formatter: Any, examples: Sequence[str]) -> None:
+    """Write command lines without wrapping them, so that they can be copied."""
+    if examples:
+        with formatter.section("Examples"):
+            formatter.write("".join(f"  {line}\n" for line in examples))
+
+
+def _parameters(context: Any, kind: str) -> Iterator[Any]:
+    parameters = context.command.get_params(context)
+    return (parameter for parameter in parameters if parameter.param_type_name == kind and not parameter.hidden)
+
+
+def _argument_name(argument: Any) -> str:
+    return str(argument.metavar or argument.name.upper())
+
+
+def _placeholder(option: Any) -> str:
+    if option.metavar:
+        return str(option.metavar)
+    type_name = option.type_descriptor.annotation.__name__ if hasattr(option, "type_descriptor") else option.type.name
+    by_type = _PLACEHOLDERS.get(type_name.lower().removesuffix(" range"))
+    return by_type or str(option.opts[0].lstrip("-").replace("-", "_").upper())
+
+
+def _description(parameter: Any) -> str:
+    notes = []
+    # Typer releases that depend on Click have `type` instead of `type_descriptor`.
+    choices = getattr(getattr(parameter, "type_descriptor", None) or parameter.type, "choices", None)
+    if choices and parameter.show_choices:
+        notes.append(f"one of: {', '.join(map(_text, choices))}")
+    if isinstance(parameter.show_default, str):
+        notes.append(f"default: {parameter.show_default}")
+    elif parameter.show_default and parameter.default and not callable(parameter.default):
+        notes.append(f"default: {_text(parameter.default)}{'s' if parameter.metavar == 'DURATION' else ''}")
+    if parameter.envvar:
+        notes.append(f"env: {_text(parameter.envvar)}")
+    return " ".join(filter(None, (parameter.help, f"[{'; '.join(notes)}]" if notes else "")))
+
+
+def _text(value: object) -> str:
+    if isinstance(value, list | tuple):
+        return ", ".join(map(_text, value))
+    if isinstance(value, float):
+        return f"{value:g}"
+    return str(value.value if isinstance(value, Enum) else value)

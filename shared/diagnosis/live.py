@@ -1,6 +1,8 @@
 """What is said of one host now, line by line, and judged together: for whoever hears it as it happens."""
 
+import re
 from collections import deque
+from collections.abc import Iterable
 from typing import Final
 
 from shared.diagnosis import LogFinding, diagnose, vocabulary
@@ -20,7 +22,7 @@ class LiveDiagnosis:
         self._of_linux = of_linux
         self._interpreter = Interpreter(vocabulary)
         self._lines: deque[str] = deque(maxlen=_LINES_MAX)
-        self._told: set[tuple[str, tuple[str, ...]]] = set()
+        self._told: set[tuple[str, str]] = set()  # kind and device
         self._last = 0.0
 
     def hear(self, line: str, at: float) -> bool:
@@ -36,13 +38,52 @@ class LiveDiagnosis:
 
     def findings(self) -> tuple[tuple[Address, facts.FindingMade], ...]:
         """Return what the episode shows by now and did not show before, each with the first function that it concerns."""
-        found = [
-            finding
-            for finding in diagnose(parse("\n".join(self._lines), "", vocabulary)).findings
-            if (finding.kind, finding.devices) not in self._told and (self._of_linux or finding.solved is None)
-        ]
-        self._told.update((finding.kind, finding.devices) for finding in found)
+        found = []
+        for merged in _diagnosed(self._lines):
+            if not _keys(merged) <= self._told and (self._of_linux or merged.solved is None):
+                for finding in self._per_device(merged):
+                    if not _keys(finding) <= self._told:
+                        self._told |= _keys(finding)
+                        found.append(finding)
+                self._told |= _keys(merged)
         return tuple((_place(finding), _fact(finding)) for finding in found)
+
+    def _per_device(self, merged: LogFinding) -> list[LogFinding]:
+        """Split a finding whose devices each have evidence of their own.
+
+        `diagnose` merges failures of one kind into one finding. An event is published under one address, though, and
+        would blame the first device for all of them.
+        """
+        if len(merged.devices) <= 1:
+            return [merged]
+
+        def of_this_kind(lines: Iterable[str]) -> list[LogFinding]:
+            return [finding for finding in _diagnosed(lines) if finding.kind == merged.kind]
+
+        parts: list[LogFinding] = []
+        rest = list(self._lines)
+        for device in merged.devices:
+            mentions = _mention(device).search
+            if alone := of_this_kind(filter(mentions, rest)):
+                parts += alone
+                rest = [line for line in rest if not mentions(line)]
+        if parts:
+            parts += of_this_kind(rest)
+        return parts if len(parts) > 1 else [merged]
+
+
+def _diagnosed(lines: Iterable[str]) -> tuple[LogFinding, ...]:
+    return diagnose(parse("\n".join(lines), "", vocabulary)).findings
+
+
+def _keys(finding: LogFinding) -> set[tuple[str, str]]:
+    return {(finding.kind, device) for device in finding.devices or ("",)}
+
+
+def _mention(device: str) -> re.Pattern[str]:
+    """Return a pattern for a device in a log line. Some drivers omit the function number."""
+    slot = device.rpartition(".")[0] or device
+    return re.compile(rf"{re.escape(device)}\b|{re.escape(slot)}\b(?!\.\d)")
 
 
 def _place(finding: LogFinding) -> Address:

@@ -86,3 +86,22 @@ def test_an_error_that_a_service_reports_is_explained_with_its_device() -> None:
 def test_a_fact_without_words_is_no_evidence() -> None:
     ignored = ErrorIgnored(reason=Ignored.GONE, why="it is gone", severity=Severity.FATAL, functions=(CARD,))
     assert in_words(fact(ignored)) == ()
+
+
+@pytest.mark.parametrize("pause_s", [0.1, 5.0])
+@pytest.mark.parametrize("judged_between", [False, True])
+@pytest.mark.parametrize(
+    ("line", "devices"),
+    [
+        (LINK_DOWN_IN_DPC[0].replace(str(PORT), "{}"), ("0000:02:00.0", "0000:00:02.0", "0000:02:01.0")),
+        (XID.replace("0000:01:00", "{:.10}"), ("0000:01:00.0", "0000:3b:00.0")),
+    ],
+)
+def test_findings_of_one_kind_are_filed_under_their_own_devices(line, devices, judged_between, pause_s) -> None:
+    diagnosis, found = LiveDiagnosis(of_linux=False), []
+    for number, device in enumerate(devices):
+        diagnosis.hear(line.format(device), 1000.0 + number * pause_s)
+        found += diagnosis.findings() if judged_between else ()
+    found += diagnosis.findings()
+    assert [(str(place), finding.devices) for place, finding in found] == [(device, (device,)) for device in devices]
+    assert [len(finding.evidence) for _, finding in found] == [1] * len(devices)

@@ -3,7 +3,7 @@
 from typing import Final
 
 from services.console.session import Session
-from services.console.story import account
+from services.console.story import account, is_detail
 from services.console.terminal import ExitCode, print_json, tell
 from shared.client import Outcome, Steps, recovered
 from shared.pcie import Address
@@ -36,7 +36,7 @@ def _show_step(fact: Fact) -> None:
     unmasked = fact.read(LeaseUnmasked)
     if unmasked is not None and unmasked.latched & SlotStatus.ATTENTION_BUTTON_PRESSED:
         tell(unmasked.because)
-    elif fact.what in _SHOWN:
+    elif unmasked is not None or (fact.what in _SHOWN and not is_detail(fact)):
         tell(account(fact))
 
 

@@ -38,13 +38,11 @@ def check(settings: Settings) -> tuple[tuple[str, int], ssl.SSLContext | None, s
     """Return where the page is served, with which certificate and which password. Raises Fatal."""
     place = settings.page_address
     if place is None:
-        raise Fatal("HOLDFAST_PAGE=off: there is nothing to serve", EXIT_USAGE)
+        raise Fatal("the web UI is disabled (HOLDFAST_PAGE=off); set HOLDFAST_PAGE to host:port", EXIT_USAGE)
     if settings.page_clients is not None and settings.page_certificate is None:
-        raise Fatal(
-            "HOLDFAST_PAGE_CLIENTS needs a certificate of the page's own: HOLDFAST_PAGE_CERTIFICATE", EXIT_USAGE
-        )
+        raise Fatal("HOLDFAST_PAGE_CLIENTS requires a server certificate; set HOLDFAST_PAGE_CERTIFICATE", EXIT_USAGE)
     if not is_here(place[0]) and settings.page_password is None and settings.page_clients is None:
-        told = f"others reach {settings.page}: set HOLDFAST_PAGE_PASSWORD or HOLDFAST_PAGE_CLIENTS, or serve 127.0.0.1"
+        told = f"{settings.page} is reachable from other machines; set HOLDFAST_PAGE_PASSWORD or HOLDFAST_PAGE_CLIENTS, or listen on 127.0.0.1"
         raise Fatal(told, EXIT_USAGE)
     try:
         password = None if settings.page_password is None else settings.page_password.read_text().strip()
@@ -55,7 +53,7 @@ def check(settings: Settings) -> tuple[tuple[str, int], ssl.SSLContext | None, s
             if settings.page_clients is not None:
                 secure.verify_mode = ssl.CERT_REQUIRED
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
-        raise Fatal(f"password or certificate of the page cannot be read: {error}", EXIT_USAGE) from error
+        raise Fatal(f"cannot read the web UI's password or certificate: {error}", EXIT_USAGE) from error
     if password == "":
         raise Fatal(f"{settings.page_password} is empty: write a password into it", EXIT_USAGE)
     return place, secure, password
@@ -66,7 +64,7 @@ async def main(program: Program) -> int:
     settings = program.settings
     place, secure, password = check(settings)
     if secure is None and not is_here(place[0]):
-        _log.warning("the password of the page is not encrypted on its way: set HOLDFAST_PAGE_CERTIFICATE")
+        _log.warning("the web UI password is sent unencrypted; set HOLDFAST_PAGE_CERTIFICATE")
     picture, bus = Picture(), NatsBus(settings, SERVICE, creates=False, acts=False)
     watches = {host: HostWatch(bus, settings.nats_url, host, picture) for host in settings.hosts}
     bench = Bench() if settings.page_buttons is Switch.ON else None

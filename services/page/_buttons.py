@@ -30,7 +30,7 @@ BUTTONS: Final[Mapping[str, tuple[str, ...]]] = {
     "hold": ("hold", "{port}", "--", _LOAD, "{card}"),
     "drop": ("inject", "link_flap", "{card}", "--for", "3"),
     "pull": ("inject", "remove", "{card}"),
-    "insert": ("inject", "insert", "{card}"),
+    "insert": ("inject", "insert", "{port}"),
     "release": ("quarantine", "release", "{port}", "--yes"),
 }
 
@@ -61,15 +61,17 @@ class Bench:
     async def press(self, session: Session, press: Press) -> Pressed:
         """Do it. Raises Failure where that cannot be, or the host is a real one."""
         if press.button not in BUTTONS:
-            raise UsageError(f"there is no button {press.button!r}")
+            raise UsageError(f"unknown button {press.button!r}")
         try:
             places = {"port": str(Address.parse(press.port)), "card": str(Address.parse(press.card))}
         except AddressError as error:
             raise UsageError(str(error)) from error
         if not await instances(session, User.MACHINE):
-            raise Failure(ExitCode.POLICY, f"{press.host} is no bench: nothing was done")
+            raise Failure(
+                ExitCode.POLICY, f"{press.host} is not a simulated host; the buttons work only on the simulator"
+            )
         if self._turns.locked():
-            raise Failure(ExitCode.HELD, "too much is going on: wait a moment")
+            raise Failure(ExitCode.HELD, "too many commands are running; try again in a moment")
         typed = [word.format_map(places) for word in BUTTONS[press.button]]
         said: list[str] = []
         async with self._turns:

@@ -43,13 +43,13 @@ def objection(asked: Asked, *, scheme: str, password: str | None) -> Page | None
     """Return what a browser is told that may not ask this; None if it may."""
     host = asked.headers.get("host", "")
     if password is None and scheme == "http" and not _is_address(host):
-        return _refused(f"{host!r} is a name that anybody could give this machine: open the page by its address")
+        return _refused(f"host name {host!r} refused to prevent DNS rebinding; open the web UI by its IP address")
     if asked.headers.get("origin", f"{scheme}://{host}") != f"{scheme}://{host}":
-        return _refused("another page has asked that")
+        return _refused("cross-site request refused")
     if asked.path != "/" and asked.headers.get("sec-fetch-site", "none") not in _ITSELF:
-        return _refused("another page has asked that")
+        return _refused("cross-site request refused")
     if asked.method != "GET" and "origin" not in asked.headers:
-        return _refused("only the page itself may ask that")
+        return _refused("this request must come from the web UI itself")
     if password is not None and not _knows(asked.headers.get("authorization", ""), password):
         demand = {"WWW-Authenticate": 'Basic realm="Holdfast", charset="UTF-8"'}
         return Page(401, _TEXT, b"The page has a password; the name does not matter.\n", demand)

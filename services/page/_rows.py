@@ -16,15 +16,15 @@ from shared.protocol.requests import Channel
 _KINDS: Final = {
     0x0101: "IDE disk controller", 0x0104: "RAID controller", 0x0106: "SATA controller", 0x0107: "SAS controller",
     0x0108: "NVMe drive", 0x01: "storage controller", 0x0200: "network card", 0x0207: "InfiniBand card",
-    0x02: "network card", 0x03: "graphics card", 0x04: "multimedia card", 0x0604: "switch", 0x0C03: "USB controller",
+    0x02: "network card", 0x03: "GPU", 0x04: "multimedia card", 0x0604: "switch", 0x0C03: "USB controller",
     0x12: "accelerator",
 }  # fmt: skip
 _CLASS_BITS: Final = 8
 _CARES: Final = {
-    Rank.RECOVERY: "Recovered",
+    Rank.RECOVERY: "In recovery",
     Rank.HOLD: "Held",
-    Rank.USER: "Reset",
-    Rank.SLOT_OPERATION: "Switched",
+    Rank.USER: "In reset",
+    Rank.SLOT_OPERATION: "In a slot operation",
 }
 
 
@@ -130,28 +130,32 @@ def _state(port: HostPort, cards: list[Device], *, orphaned: bool) -> tuple[Mood
     there = [card for card in cards if card.present]
     given_up = [card for card in there if card.channel is Channel.PERM_FAILURE]
     if port.quarantine is not None:
-        return Mood.TROUBLE, f"Held down for good: {port.quarantine.why}. To end that: {port.quarantine.release}"
+        return Mood.TROUBLE, f"Quarantined: {port.quarantine.why}. To release it: {port.quarantine.release}"
     if port.view is None:
-        return Mood.TROUBLE, "The port does not answer"
+        return Mood.TROUBLE, "The port does not respond"
     if port.lease is not None:
-        return Mood.BUSY, "Hotplug is masked, and waits" if port.masked else ""
+        return Mood.BUSY, "Hotplug is masked" if port.masked else ""
     if orphaned:
-        return Mood.TROUBLE, "Hotplug does not listen here, and no lease says why: `holdfast audit` tells more"
+        return Mood.TROUBLE, "Hotplug is masked without a lease; run `holdfast audit`"
     if given_up:
-        return Mood.TROUBLE, f"The driver of {given_up[0].function} has given up"
+        return Mood.TROUBLE, f"{given_up[0].function} has failed permanently"
     if not there:
         off = not port.view.powered or port.view.presence() is not Presence.ABSENT
-        return Mood.EMPTY, "Switched off" if off and port.function.slot is not None else "Empty"
+        return Mood.EMPTY, "Powered off" if off and port.function.slot is not None else "Empty"
     return _of_link(port, up=port.view.link_up or not port.function.link_active_reporting)
 
 
 def _of_link(port: HostPort, *, up: bool) -> tuple[Mood, str]:
     """Say what is the matter with the link to a card that is there. A kernel lets devices sleep, and their links with them."""
     if not up:
-        return (Mood.TROUBLE, "The link is down") if port.ours else (Mood.WELL, "The link is down: asleep, perhaps")
+        return (
+            (Mood.TROUBLE, "The link is down")
+            if port.ours
+            else (Mood.WELL, "The link is down; the device may be suspended")
+        )
     if port.link is not None and port.link.could is not None:
-        return Mood.WELL, f"Slower than it could be: {port.link.could}"
-    return Mood.WELL, "The kernel does not watch this slot" if port.masked and not port.ours else ""
+        return Mood.WELL, f"Degraded link; capable of {port.link.could}"
+    return Mood.WELL, "The kernel has not enabled hotplug interrupts" if port.masked and not port.ours else ""
 
 
 def _holder(lease: Lease, since: float) -> HolderPiece:

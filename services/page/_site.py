@@ -10,7 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from services.console.forensics.explain import page as explained
-from services.console.story import Story, build, is_register_write, result, search
+from services.console.story import Story, build, is_detail, result, search
 from services.console.terminal import ExitCode, Failure
 from shared.diagnosis import diagnose, vocabulary
 from shared.kernel_log import LogError, read_logs
@@ -87,7 +87,7 @@ class Site:
             return Page(200, *self._files[asked.path])
         answer = self._pages.get((asked.method, asked.path))
         if answer is None:
-            return Page(404, _TEXT, b"there is no such page\n")
+            return Page(404, _TEXT, b"not found\n")
         try:
             return await answer(asked)
         except (Failure, BusError, ProtocolError, msgspec.ValidationError, msgspec.DecodeError) as error:
@@ -113,7 +113,7 @@ class Site:
         lines = [
             {"since_s": line.since_s, "service": line.fact.service, "text": line.text}
             for line in story.recorded()
-            if not is_register_write(line.fact)
+            if not is_detail(line.fact)
         ]
         told = {
             "lease": found.lease,
@@ -148,13 +148,13 @@ class Site:
     async def _press(self, asked: Asked) -> Page:
         """Do something to the bench."""
         if self._bench is None or not guard.may_press(asked, self._token):
-            return _json({"error": "this page was started without the right to change anything"}, 403)
+            return _json({"error": "this web UI is read-only, or the request did not come from it"}, 403)
         press = msgspec.json.decode(asked.body, type=Press)
         return _json(await self._bench.press(self._watch(press.host).session, press))
 
     def _watch(self, host: str) -> HostWatch:
         if host not in self._hosts:
-            raise Failure(ExitCode.ABSENT, f"this page does not show a host {host!r}")
+            raise Failure(ExitCode.ABSENT, f"host {host!r} is not in this web UI's HOLDFAST_HOSTS")
         return self._hosts[host]
 
 

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from services.console.story import concerned, is_over
+from services.console.story import WriteEffect, concerned, effects, is_over
 from shared.pcie import Address
 from shared.protocol import facts
 from shared.protocol.facts import Fact, What
@@ -33,31 +33,32 @@ class Sign(NamedTuple):
 
 # From the first sign to the end.
 _SIGNS: Final[Mapping[str, Sign]] = {
-    What.CONTAINMENT_ENTERED: Sign("An error takes the link down", down=True),
-    What.ERROR_FATAL: Sign("The card reports a fatal error"),
-    What.LINK_DOWN: Sign("The link goes down", down=True),
-    What.LEASE_MASKED: Sign("Hotplug is masked", masked=True),
-    What.SLOT_DEFERRED: Sign("Hotplug sees a change, and waits"),
-    "held": Sign("The link may go down"),
-    Step.RESET: Sign("The card is reset"),
-    Step.READY: Sign("The link is back", down=False),
-    What.LINK_UP: Sign("The link is back", down=False),
-    What.LEASE_UNMASKED: Sign("Hotplug listens again", masked=False),
+    What.CONTAINMENT_ENTERED: Sign("DPC triggered", down=True),
+    What.ERROR_FATAL: Sign("Fatal error reported"),
+    What.LINK_DOWN: Sign("Link down", down=True),
+    What.LEASE_MASKED: Sign("Hotplug masked", masked=True),
+    What.SLOT_DEFERRED: Sign("Hotplug event deferred"),
+    "held": Sign("Port held"),
+    WriteEffect.BUS_RESET: Sign("Secondary Bus Reset", down=True),
+    WriteEffect.FLR: Sign("Function Level Reset"),
+    Step.READY: Sign("Link up", down=False),
+    What.LINK_UP: Sign("Link up", down=False),
+    What.LEASE_UNMASKED: Sign("Hotplug unmasked", masked=False),
     What.LEASE_CLOSED: Sign(masked=False, down=False),
 }
 # What became of the card, and whether that is good.
 _FATES: Final = {
-    Verdict.KEPT: ("The card stayed", True),
-    Verdict.REBOUND: ("The card stayed, and its driver was bound again", True),
-    Verdict.REPLACED: ("Another card is there now", False),
-    Verdict.REMOVED: ("The card is gone", False),
-    Verdict.FAILED: ("The card does not work", False),
-    Verdict.QUARANTINED: ("The port is held down for good", False),
+    Verdict.KEPT: ("Device kept", True),
+    Verdict.REBOUND: ("Device kept, driver rebound", True),
+    Verdict.REPLACED: ("Device replaced", False),
+    Verdict.REMOVED: ("Device removed", False),
+    Verdict.FAILED: ("Recovery failed", False),
+    Verdict.QUARANTINED: ("Port quarantined", False),
 }
 # The same, where hotplug acts by itself.
 _CHANGES: Final = {
-    What.DEVICE_REMOVED: ("The card was taken out", False),
-    What.DEVICE_ADDED: ("It was added as a new card", None),
+    What.DEVICE_REMOVED: ("Device removed by hotplug", False),
+    What.DEVICE_ADDED: ("Device added", None),
 }
 _WORST_LAST: Final = tuple(Verdict)
 
@@ -139,10 +140,11 @@ def told(lease: str, own: list[Fact], around: list[Fact]) -> StoryPiece:
     masked = down = False
     for fact in around:
         begun = fact.read(facts.RecoveryStep)
-        sign = _SIGNS.get(fact.what if begun is None else begun.step, Sign())
+        sign = _SIGNS.get(next(iter(effects(fact)), fact.what) if begun is None else begun.step, Sign())
         masked = masked if sign.masked is None else sign.masked
+        never_down = begun is not None and sign.down is False and not down  # as in a Function Level Reset
         down = down if sign.down is None else sign.down
-        if sign.text and not _changes_nothing(fact):
+        if sign.text and not never_down and not _changes_nothing(fact):
             marks.setdefault(sign.text, Mark(sign.text, round((fact.at - first).total_seconds(), 3)))
     fate, good = _fate(own)
     return StoryPiece(
@@ -163,9 +165,9 @@ def told(lease: str, own: list[Fact], around: list[Fact]) -> StoryPiece:
 
 
 def _changes_nothing(fact: Fact) -> bool:
-    """Tell whether no slot was masked, or the only one stays so, since its port is in quarantine."""
+    """Tell whether no slot was masked, or a slot stays masked: its port is quarantined or does not respond."""
     masked, unmasked = fact.read(facts.LeaseMasked), fact.read(facts.LeaseUnmasked)
-    return (masked is not None and not masked.slots) or (unmasked is not None and unmasked.verdict == "hold")
+    return (masked is not None and not masked.slots) or (unmasked is not None and unmasked.verdict in {"hold", "drop"})
 
 
 def _fate(own: Iterable[Fact]) -> tuple[str | None, bool | None]:

@@ -26,12 +26,12 @@ _BUSY_S: Final = 0.25  # where something does
 _REST: Final = 4  # a look is followed by a pause so many times as long: a host of any size answers others too
 _IDLE: Final = 200  # the same where nothing happens
 
-_BENCH: Final = "This machine is simulated: nothing that happens here harms anything."
+_BENCH: Final = "This host is simulated; no real hardware is affected."
 _ABOUT: Final = {
-    Mode.OBSERVE: "The kernel of this host drives its ports. Holdfast looks on, and changes nothing.",
-    Mode.GUARD: "The kernel of this host drives its ports, but for one that is held or reset.",
-    Mode.PROTECT: "Holdfast drives the hotplug slots. The kernel of this host handles errors and calls the drivers.",
-    Mode.OWN: "Holdfast drives the ports that it was given, and the kernel of this host the others.",
+    Mode.OBSERVE: "Observe mode: the kernel controls all ports, and Holdfast is read-only.",
+    Mode.GUARD: "Guard mode: the kernel controls all ports, except during a hold or a reset.",
+    Mode.PROTECT: "Protect mode: Holdfast handles hotplug; the kernel handles errors and calls the drivers.",
+    Mode.OWN: "Own mode: Holdfast controls the configured ports, and the kernel controls the rest.",
 }
 
 _log = structlog.get_logger()
@@ -57,7 +57,7 @@ class HostWatch:
         self._since: dict[str, float] = {}
         self._orphans: frozenset[Address] = frozenset()  # at the last look
         self._piece = HostPiece(host, None)
-        self._say("it has not answered yet")
+        self._say("waiting for its first reply")
 
     async def run(self) -> None:
         """Hear, tell and look."""
@@ -84,7 +84,7 @@ class HostWatch:
                     self._heard.set()
                     self._news.set()
             except BusError as error:
-                _log.warning("facts cannot be read", host=self.session.host, error=str(error))
+                _log.warning("cannot read events", host=self.session.host, error=str(error))
             await asyncio.sleep(pauses.next())
 
     async def _tell(self) -> None:

@@ -66,7 +66,7 @@ async def served(
     try:
         server = await asyncio.start_server(connected, host, port, ssl=secure)
     except OSError as error:
-        told = f"the page cannot be served at {host}:{port} ({error.strerror or error}): set HOLDFAST_PAGE to another"
+        told = f"the web UI cannot listen on {host}:{port} ({error.strerror or error}): set HOLDFAST_PAGE to another host:port"
         raise Fatal(told, EXIT_PORT) from error
     host, port = server.sockets[0].getsockname()[:2]
     try:
@@ -93,7 +93,7 @@ async def _converse(
                 page = Page(error.error_status_hint, "text/plain", b"not a request\n")
             await _send(connection, writer, page)
     except Exception as crash:  # noqa: BLE001 - one request that fails must not end the others
-        _log.error("a request failed", exc_info=crash)
+        _log.error("HTTP request failed", exc_info=crash)
     finally:
         writer.close()
 
@@ -102,10 +102,10 @@ async def _event(connection: h11.Connection, reader: asyncio.StreamReader) -> h1
     """Return what comes next. Raises h11.RemoteProtocolError for what is no request."""
     while (event := connection.next_event()) is h11.NEED_DATA:
         if connection.they_are_waiting_for_100_continue:
-            raise h11.RemoteProtocolError("say it at once", error_status_hint=417)
+            raise h11.RemoteProtocolError("Expect: 100-continue is not supported", error_status_hint=417)
         connection.receive_data(await reader.read(_CHUNK))
     if isinstance(event, h11.ConnectionClosed):
-        raise ConnectionResetError("closed before it asked")
+        raise ConnectionResetError("connection closed before the request")
     assert isinstance(event, h11.Event)
     return event
 
@@ -124,7 +124,7 @@ async def _body(connection: h11.Connection, reader: asyncio.StreamReader) -> byt
     while isinstance(part := await _event(connection, reader), h11.Data):
         body += part.data
         if len(body) > BODY_MAX:
-            raise h11.RemoteProtocolError("too long", error_status_hint=413)
+            raise h11.RemoteProtocolError("request too large", error_status_hint=413)
     return bytes(body)
 
 

@@ -54,7 +54,7 @@ async def test_root_finds_the_keys_and_others_are_told_what_to_do(tmp_path: Path
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("HOLDFAST_RUN_DIR", str(run))
             with kept_for_root(server.url, keys):
-                assert "nothing has happened" in (await asking.run("history"))[2]
+                assert "no matching events" in (await asking.run("history"))[2]
                 keys.rename(tmp_path / "out of reach")  # as for anybody but root
                 code, _, err = await asking.run("history")
                 assert (code, "as root" in err, f"keys add {keys} NAME" in err) == (UNTRUSTED, True, True), err

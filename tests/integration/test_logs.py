@@ -91,7 +91,7 @@ async def test_what_is_not_over_is_told_so_far_with_how_to_follow_it(bench: Benc
     code, out, err = await Cli(bench).run("logs")  # without a name: the last recovery
 
     assert code == 0
-    assert out.startswith(f"Lease {held.lease} on {PORT} (hold), from ")
+    assert out.startswith(f"Lease {held.lease} on {PORT} for a hold, started ")
     assert f"`holdfast logs {held.lease} --follow`" in err
     assert holding.stdin is not None
     holding.stdin.close()
@@ -109,15 +109,15 @@ async def test_for_people_each_line_says_when_who_what_and_why(bench: Bench) -> 
     code, out, err = await Cli(bench).run("logs", "--follow")  # what is over is told, and that is all
 
     assert (code, err) == (0, "")
-    assert out.startswith(f"Lease {started.lease} on {PORT} (dpc), from ")
+    assert out.startswith(f"Lease {started.lease} on {PORT} for DPC recovery, started ")
     _, *story = out.splitlines()
     assert story[0].split()[:2] == ["+0.000", "s"]
-    assert ["dpc", f"{PORT}: DPC takes the link down: uncorrectable"] in [one.split(maxsplit=3)[2:] for one in story]
-    (vote,) = [line for line in story if "slot_reset → recovered" in line]
+    assert ["dpc", f"{PORT}: DPC triggered by an uncorrectable error"] in [one.split(maxsplit=3)[2:] for one in story]
+    (vote,) = [line for line in story if "slot_reset returned recovered" in line]
     assert vote.split()[2] == "coordinator"
-    (unmasked,) = [line for line in story if "interrupts as they were found" in line]
+    (unmasked,) = [line for line in story if "interrupts unmasked" in line]
     assert unmasked.split()[2] == "fabric"
-    assert unmasked.endswith(": device unchanged; no events pending")
+    assert unmasked.endswith("; no events pending")
     assert any("device kept: the same device responds after dpc" in line for line in story)
     as_declared(bench.facts(since=since))
 

@@ -177,9 +177,9 @@ async def test_a_recovery_is_watched_from_the_error_until_the_card_has_stayed(si
     await site.bench.hang("0000:01:00.0", "slot_reset")
     await site.bench.inject("dpc", PORTS[0], reason="uncorrectable")
     await tab.sees(f"{row(1)}.classList.contains('busy') && {row(1)}.textContent.includes('hotplug masked')")
-    await tab.sees("document.querySelector('#marks').textContent.includes('Hotplug is masked')")
+    await tab.sees("document.querySelector('#marks').textContent.includes('Hotplug masked')")
     await site.bench.answer("0000:01:00.0")
-    await tab.sees("document.querySelector('#marks .good')?.textContent === 'The card stayed'")
+    await tab.sees("document.querySelector('#marks .good')?.textContent === 'Device kept'")
     await tab.sees(f"{row(1)}.classList.contains('well') && !{row(1)}.textContent.includes('hotplug masked')")
     await tab.sees("document.querySelector('#lanes .mask td:last-child')?.textContent.endsWith('s')")
     assert not tab.problems
@@ -200,8 +200,21 @@ async def test_each_host_port_and_lease_has_an_address_of_its_own(site: Site, ta
 @needs_chromium
 async def test_where_nothing_has_happened_yet_there_is_something_to_try(site: Site, tab: Tab) -> None:
     await tab.open(f"{site.url}/#lab/{PORTS[2]}")
-    await tab.sees("document.querySelector('#story').textContent.includes('Nothing has happened at Slot 3 so far')")
+    await tab.sees("document.querySelector('#story').textContent.includes('No recoveries at Slot 3 yet')")
     await tab.sees("document.querySelectorAll('#buttons button').length === 5")
+    assert not tab.problems
+
+
+@needs_chromium
+async def test_a_pulled_card_can_be_put_back(site: Site, tab: Tab) -> None:
+    await tab.open(f"{site.url}/#lab/{PORTS[4]}")
+    for label, event in (("Pull the card", What.DEVICE_REMOVED), ("Put it back", What.DEVICE_ADDED)):
+        button = f"[...document.querySelectorAll('#buttons button')].find((one) => one.textContent === '{label}')"
+        await tab.sees(f"{button} !== undefined")
+        since = site.bench.mark()
+        await tab.run(f"{button}.click()")
+        await site.bench.wait_fact(event, PORTS[4], since=since)
+    await tab.sees(f"{row(5)}.classList.contains('well')")
     assert not tab.problems
 
 

@@ -5,6 +5,7 @@ sentences; `_story` says which facts belong to one lease, and tells them.
 """
 
 from ._story import Story, StoryLine, concerned, is_over, last_recovery, search
-from ._text import account, is_register_write, sentence, took
+from ._text import account, is_detail, sentence, took
 from ._timeline import Timeline, beside, build, result, show_timeline, write_trace
 from ._watch import FactPrinter, in_full
+from ._writes import WriteEffect, effects

@@ -12,8 +12,9 @@ import msgspec
 import typer
 
 from services.console.session import Session, on_bus
-from services.console.terminal import ExitCode, Failure, Json, Verbose, clock, print_json, print_line, tell
-from shared.client import lease_named
+from services.console.terminal import ExitCode, Failure, Json, Verbose, print_json, print_line, tell
+from shared.client import lease_named, literal
+from shared.pcie import Topology
 from shared.protocol import to_builtins
 from shared.protocol.facts import (
     DATA,
@@ -26,13 +27,14 @@ from shared.protocol.facts import (
     What,
 )
 
-from ._text import KINDS, Near, account, is_register_write, reason
-from ._watch import print_fact
+from ._text import KINDS, Near, account, cause_name, is_detail, reason
+from ._watch import dated, print_fact
 
 AROUND_S: Final = 1.0  # facts of the same ports count that came so long before the lease, or after it
 # Facts are stored a little out of order: a service may have had no bus, and clocks differ. So much more is read at both ends.
 _SPREAD_S: Final = 10.0
 _PORT: Final = re.compile(r"-([0-9a-f]{4,8}-[0-9a-f]{2}-[0-9a-f]{2}-[0-7])-")  # in the id of a lease
+_ONLY_IN_DEVICE_NAMES: Final = re.compile(r"[:(/]")  # 3b:00.0, slot:41, Slot(41), /dev/nvme0n1
 
 # A lease is over when all that began under it has ended: as the fabric's lease, as the coordinator's recovery.
 _BEGINS: Final = {What.LEASE_OPENED: "lease", What.RECOVERY_STARTED: "recovery", What.RECOVERY_WAITING: "recovery"}
@@ -53,10 +55,12 @@ def chosen(facts: Sequence[Fact], text: str | None, host: str) -> str:
     if text is None:
         last = last_recovery(facts)
         if last is None:
-            raise Failure(ExitCode.ABSENT, f"host {host!r} has no recovery on record; see `holdfast history`")
+            raise Failure(
+                ExitCode.ABSENT, f"host {host!r} has no recovery in its audit log; `holdfast history` lists all events"
+            )
         return last
     known = (fact.lease for fact in facts if fact.lease is not None)
-    unknown = f"host {host!r}: no fact names a lease {text!r}; see `holdfast history`"
+    unknown = f"no lease or device matches {text!r} on host {host!r}; `holdfast history` lists the lease ids"
     return lease_named(text, known, unknown=unknown)
 
 
@@ -124,7 +128,45 @@ class Found(msgspec.Struct, frozen=True):
 
 
 async def search(session: Session, text: str | None) -> Found:
-    """Find the lease that `text` names; without a text that of the last recovery. Raises Failure as `chosen` does."""
+    """Find a lease by its id, a part of the id, or the device that it recovered last; by default the last recovery.
+
+    Raises Failure if there is no match, or more than one.
+    """
+    if text is not None and _ONLY_IN_DEVICE_NAMES.search(text):
+        return await _search_lease(session, await _last_lease_of(session, text))
+    try:
+        return await _search_lease(session, text)
+    except Failure as no_lease:
+        if text is None or no_lease.code is not ExitCode.ABSENT:
+            raise
+        try:
+            await session.resolve(text)  # it may be an interface, a disk or a serial number
+        except Failure:
+            raise no_lease from None
+    return await _search_lease(session, await _last_lease_of(session, text))
+
+
+async def _last_lease_of(session: Session, device: str) -> str:
+    """Return the lease of the last recovery, reset or hold that covered a device or port. Raises Failure."""
+    try:
+        address, topology = await session.resolve(device)
+    except Failure:
+        # The audit log can be read without the fabric, and it outlives removed devices.
+        known = literal(device)
+        if known is None:
+            raise
+        address, topology = known, Topology()
+    above = (bridge.address for bridge in topology if bridge.leads_to(address))
+    ports = (*above, address, *(below.address for below in topology.below(address)))
+    # A vote is published under its endpoint, which finds a recovery when the topology is unknown.
+    async for _, fact in session.newest_facts((What.RECOVERY_STARTED, What.RECOVERY_VOTE), ports):
+        if fact.lease is not None:
+            return fact.lease
+    hint = f"`holdfast history {address}` lists its events"
+    raise Failure(ExitCode.ABSENT, f"{device}: no recovery, reset or hold in the audit log; {hint}")
+
+
+async def _search_lease(session: Session, text: str | None) -> Found:
     begins: list[tuple[int, Fact]] = []
     for kinds, port in _places(text):
         async for sequence, fact in session.newest_facts(kinds, (port,)):
@@ -237,27 +279,39 @@ class Story:
         return line
 
 
+LeaseOrDevice = Annotated[
+    str | None,
+    typer.Argument(
+        metavar="[LEASE|DEVICE]",
+        help="A lease id or a unique part of it; or a device, port or slot, for its last recovery. Default: the last recovery.",
+    ),
+]
+
+
 @partial(on_bus, timeout=False)
 async def logs(
     session: Session,
-    lease: Annotated[str | None, typer.Argument(help="A lease, or a unique part of its id; default: the last.")] = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on until the lease has ended.")] = False,
+    lease: LeaseOrDevice = None,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing until the lease is closed.")] = False,
     verbose: Verbose = False,
     as_json: Json = False,
 ) -> None:
-    """Tell the story of one recovery: what each service said, and why. With the time and the step of each line."""
+    """Show the events of one recovery, reset or hold across all services, in order.
+
+    The events come from the audit log in NATS, not from the services' log files.
+    """
     found = await search(session, lease)
     story = Story(found.lease, found.facts)
     if not as_json:
-        cause = f" ({story.opened.cause})" if story.opened.cause else ""
-        title = f"Lease {story.lease} on {story.opened.port}{cause}, from {clock(story.first.at)}"
+        cause = f" for {cause_name(story.opened.cause)}" if story.opened.cause else ""
+        title = f"Lease {story.lease} on {story.opened.port}{cause}, started {dated(story.first.at)}"
         print_line((title, "bold"))
     for line in story.recorded():
         _show(line, verbose=verbose, as_json=as_json)
     if follow:
         await _follow(session, story, found, verbose=verbose, as_json=as_json)
     elif not story.is_over:
-        tell(f"lease {story.lease} is not over; `holdfast logs {story.lease} --follow` shows how it goes on")
+        tell(f"lease {story.lease} is still open; follow it with `holdfast logs {story.lease} --follow`")
 
 
 async def _follow(session: Session, story: Story, found: Found, *, verbose: bool, as_json: bool) -> None:
@@ -282,5 +336,5 @@ def _identity(fact: Fact) -> tuple[Any, ...]:
 def _show(line: StoryLine, *, verbose: bool, as_json: bool) -> None:
     if as_json:
         print_json(line.as_json())
-    elif verbose or not is_register_write(line.fact):
+    elif verbose or not is_detail(line.fact):
         print_fact(f"{line.since_s:+9.3f} s", line.fact, line.text)

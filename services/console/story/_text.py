@@ -1,33 +1,41 @@
-"""What a fact says to people: one table, a row for each kind. Pure."""
+"""One sentence for each kind of event. Pure.
 
-from collections.abc import Callable
+A sentence states only what the event's data shows. The name of a step is no evidence that anything was done in it.
+"""
+
+from collections.abc import Callable, Iterable
 from enum import Enum, auto
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from services.console.terminal import plain
 from shared.protocol import facts
 from shared.protocol.facts import DATA, Fact, FactData
+from shared.protocol.procedures import PortState
 from shared.protocol.records import Step
+from shared.protocol.requests import Cause, Channel, DriverStep, ResetMethod, Vote
 
-_REASONS: Final = ("why", "because", "skipped", "reason")  # where a fact says why, the most telling first
+from ._writes import effects
+
+_REASONS: Final = ("why", "because", "skipped", "reason")  # fields that give a reason, the most specific first
 _OST_SUCCESS: Final = 0x80  # PCI Firmware 3.3, 4.6.12
-_NOTABLE_S: Final = 0.01  # a callback that took less is said to have taken no time
+_NOTABLE_S: Final = 0.01  # the duration of a faster callback is not printed
 
-Teller: TypeAlias = Callable[[Any], str]
+Teller: TypeAlias = Callable[[Any, Fact], str]
 
 
 class Near(Enum):
-    """How a fact that names no lease can concern one of the same port: it led to it, or followed from it."""
+    """How an event without a lease can relate to a lease on the same port: as its cause, or as its consequence."""
 
     BEFORE = auto()
     AFTER = auto()
 
 
 class FactRow(NamedTuple):
-    """What people are told of one kind of fact. `routine`: not those who only watch a recovery. `registers`: nobody.
+    """How one kind of event is printed.
 
-    A text names fields of the struct, `lease` and `cause`; what the fact gives as its reason is added. `mark` is the
-    name of its lane in a timeline, if it is drawn as a moment.
+    `text` is a template, to which the event's reason is appended, or a function that returns the whole text. A template
+    may use the event's fields, `lease`, `cause` and `activity`. `mark` names the timeline lane of an instantaneous event.
+    `routine` events are left out of a replay. `registers` events are register writes.
     """
 
     text: str | Teller
@@ -38,159 +46,291 @@ class FactRow(NamedTuple):
 
 
 def account(fact: Fact) -> str:
-    """Return what happened and why, of every fact."""
+    """Return an event as one sentence that starts with its address."""
     data = fact.read(DATA[fact.what])
-    if data is None:  # malformed, or of another version: tell what is there
+    if data is None:  # malformed, or from another release: print the raw fields
         return "  ".join((f"{fact.port}: {_words(fact.what.replace('.', ' '))}", *_listed(fact.data)))
     text = KINDS[type(data)].text
     if isinstance(text, str):
-        fields = {name: _words(_joined(getattr(data, name))) for name in data.__struct_fields__}
-        text = text.format_map(fields | {"lease": fact.lease, "cause": _words(fact.cause or "a reset")}).rstrip()
+        fields = {name: _field(getattr(data, name)) for name in data.__struct_fields__}
+        fields |= {"lease": str(fact.lease), "cause": cause_name(fact.cause), "activity": _activity(fact)}
+        text = _with_reason(text.format_map(fields), reason(data))
     else:
-        text = text(data)
-    because = _words(reason(data) or "")
-    told = f"{getattr(data, 'function', fact.port)}: {text}"
-    return told if because in told else f"{told}: {because}"
+        text = text(data, fact)
+    return f"{getattr(data, 'function', fact.port)}: {text}"
 
 
-def is_register_write(fact: Fact) -> bool:
-    """Tell whether a fact says which bits were written: for people, what that did is told by another one."""
-    return KINDS[DATA[fact.what]].registers
+def is_detail(fact: Fact) -> bool:
+    """Return whether an event is printed only with `--verbose`: routine register writes, and most step changes."""
+    if (begun := fact.read(facts.RecoveryStep)) is not None:
+        return begun.step not in _WAITS
+    return KINDS[DATA[fact.what]].registers and not effects(fact)
 
 
 def sentence(fact: Fact) -> str | None:
-    """Return what happened to people who watch a recovery; None for what is bookkeeping."""
+    """Return the sentence for a replay or a scenario; None for a routine event."""
     vote = fact.read(facts.RecoveryVote)
-    if KINDS[DATA[fact.what]].routine or (vote is not None and vote.driver is None):  # no driver: it votes at once
+    routine = KINDS[DATA[fact.what]].routine and not effects(fact)
+    if routine or is_detail(fact) or (vote is not None and vote.driver is None):
         return None
     return account(fact)
 
 
 def reason(data: FactData | None) -> str | None:
-    """Return the reason that a fact gives; None where it gives none."""
+    """Return the reason that an event gives, if any."""
     given = next((value for name in _REASONS if (value := getattr(data, name, None))), None)
     return None if given is None else str(given)
 
 
 def took(vote: facts.RecoveryVote) -> str:
-    """Say how long a driver took, if that is worth telling."""
+    """Return the duration of a driver callback as a suffix; empty if it is negligible."""
     return f" after {vote.took_s:.2f} s" if vote.took_s >= _NOTABLE_S else ""
+
+
+def cause_name(cause: str | None) -> str:
+    """Return the cause of a lease as a noun phrase."""
+    return _CAUSES.get(cause or "", _words(cause or "a reset"))
+
+
+def _activity(fact: Fact) -> str:
+    return _ACTIVITIES.get(fact.cause or "", "recovery")
+
+
+def _with_reason(text: str, why: str | None) -> str:
+    if why and why.isidentifier():  # an enum value
+        why = _words(why)
+    return text.rstrip() if not why or why in text else f"{text.rstrip()}: {why}"
 
 
 def _words(text: str) -> str:
     return text.replace("_", " ")
 
 
+def _field(value: Any) -> str:
+    return _words(value) if isinstance(value, Enum) and isinstance(value, str) else _joined(value)
+
+
 def _joined(value: Any) -> str:
-    return ", ".join(map(str, value)) if isinstance(value, tuple) else str(value)
+    return ", ".join(map(str, value)) if isinstance(value, tuple | list) else str(value)
+
+
+def _named(text: str, names: Iterable[str]) -> str:
+    return f"{text} ({listed})" if (listed := ", ".join(names)) else text
 
 
 def _listed(fields: dict[str, Any]) -> list[str]:
     return [f"{name}={plain(value)}" for name, value in fields.items()]
 
 
-def _masked(data: facts.LeaseMasked) -> str:
-    return f"hotplug interrupts masked at {_joined(tuple(slot.port for slot in data.slots)) or 'no slot'}"
+def _contained(data: facts.ContainmentEntered, _: Fact) -> str:
+    if data.reason in {"err_fatal", "err_nonfatal"}:
+        return f"DPC triggered by {str(data.reason).upper()}" + (f" from {data.source}" if data.source else "")
+    trigger = _TRIGGERS.get(data.reason or "")
+    names = (name for error in data.errors for name in error.names)
+    return _named(f"DPC triggered by {trigger}" if trigger else "DPC triggered", names)
 
 
-def _firmware_answered(data: facts.LeaseFirmwareAnswered) -> str:
-    return f"the firmware is told {'that all recovered' if data.status == _OST_SUCCESS else 'of a failure'}"
+def _masked(data: facts.LeaseMasked, fact: Fact) -> str:
+    reached = [slot.port for slot in data.slots if slot.reached]
+    missed = [slot.port for slot in data.slots if not slot.reached]
+    parts = (
+        ["hotplug interrupts masked" + ("" if reached == [fact.port] else f" on {_joined(reached)}")] if reached else []
+    )
+    parts += [f"cannot mask {_joined(missed)} yet: no response"] if missed else []
+    return "; ".join(parts) or "no hotplug slot to mask"
+
+
+def _unmasked(data: facts.LeaseUnmasked, _: Fact) -> str:
+    match data.verdict:
+        case "hold":
+            return "link-change interrupt stays masked while the port is quarantined"
+        case "drop":
+            return _with_reason("cannot unmask hotplug interrupts", data.because)
+        case "restore" if not data.latched:
+            return "hotplug interrupts unmasked; no events pending"
+    return _with_reason("hotplug interrupts unmasked" + ("; events pending" if data.latched else ""), data.because)
+
+
+def _executed(data: facts.LeaseExecuted, fact: Fact) -> str:
+    notable = (
+        effect if functions == [fact.port] else f"{effect} on {_joined(functions)}"
+        for effect, functions in effects(fact).items()
+    )
+    return "; ".join(notable) or plain(", ".join(map(_access, data.operations)))
 
 
 def _access(data: facts.Written) -> str:
     if data.offset is None:
         return f"{data.value} functions found below {data.function}"
-    return f"{data.function} {data.offset:#x} = " + ("no answer" if data.value is None else f"{data.value:#x}")
+    return f"{data.function} {data.offset:#x} = " + ("no response" if data.value is None else f"{data.value:#x}")
 
 
-def _vote(data: facts.RecoveryVote) -> str:
-    return f"{data.driver or 'no driver'}: {data.step} → {data.vote}{took(data)}"
+def _firmware_answered(data: facts.LeaseFirmwareAnswered, _: Fact) -> str:
+    return f"reported {'success' if data.status == _OST_SUCCESS else 'failure'} to the firmware (_OST)"
 
 
-def _progress(data: facts.RecoveryProgress) -> str:
-    if data.waiting:
-        return f"waits for {_joined(data.waiting)}, {data.waited_s or 0:.1f} s so far"
-    said = {name: getattr(data, name) for name in data.__struct_fields__ if name not in {*_REASONS, "step"}}
-    details = (f"{_words(name)} {plain(value)}" for name, value in said.items() if value not in {None, ()})
-    return ", ".join(details) or f"no {_words(data.step)}"
+def _vote(data: facts.RecoveryVote, _: Fact) -> str:
+    callback = "error_detected(perm_failure)" if data.step == Channel.PERM_FAILURE else data.step
+    if not data.answered:
+        return f"{data.driver or 'driver'}: {callback} timed out{took(data)}"
+    if data.driver is None:
+        return f"{callback} failed" if data.vote is Vote.DISCONNECT else f"no driver to call for {callback}"
+    if data.vote is Vote.NO_HANDLER:
+        return f"{data.driver} has no error handler for {callback}"
+    if data.step in VOTING:
+        return f"{data.driver}: {callback} returned {data.vote}{took(data)}"
+    failed = data.vote is Vote.DISCONNECT and data.step != Channel.PERM_FAILURE
+    return f"{data.driver}: {callback} {'failed' if failed else 'completed'}{took(data)}"
 
 
-def _closed(data: facts.RecoveryClosed) -> str:
-    verdicts = (f"{function} {verdict}" for function, verdict in sorted(data.verdicts.items()))
-    return f"recovery closed: {', '.join(verdicts) or f'absorbed by {data.absorbed_by}'}"
+def _progress(data: facts.RecoveryProgress, _: Fact) -> str:
+    if data.skipped:
+        return f"{_words(data.step)} step skipped: {data.skipped}"
+    if data.taken_over:
+        text = f"taken over by a new coordinator in step {data.step}"
+    elif data.waiting:
+        text = f"waiting for {_joined(data.waiting)}" + (f", {data.waited_s:.1f} s so far" if data.waited_s else "")
+    elif data.method:
+        text = f"reset method: {_METHODS.get(data.method, data.method)}"
+    elif data.retrain:
+        text = "retraining the link"
+    elif data.state:
+        text = _LINK_STATES.get(data.state, f"link is {_words(data.state)}")
+    elif data.silent_s is not None:
+        return f"no heartbeat from the holder for {data.silent_s:.1f} s"
+    else:
+        text = f"in step {data.step}"
+    return _with_reason(text, data.why)
 
 
-_STEPS: Final = {
-    Step.ERROR_DETECTED: "drivers are told of the error",
-    Step.MMIO_ENABLED: "drivers look at their devices",
-    Step.RESET: "reset",
-    Step.RELEASE: "the link is let up again",
-    Step.LINK: "waiting for the link",
-    Step.READY: "waiting for the devices",
-    Step.RESTORE: "config space is written back",
-    Step.ERRORS: "latched errors are read and cleared",
-    Step.VERIFY: "identities are compared",
-    Step.QUARANTINE: "what does not come up is held down",
-    Step.SLOT_RESET: "drivers are told that their device was reset",
-    Step.RESUME: "drivers go on",
-    Step.CLOSE: "hotplug gets its interrupts back",
+def _escalated(data: facts.RecoveryEscalated, _: Fact) -> str:
+    why = "a driver returned need_reset" if data.because == Vote.NEED_RESET else f"{cause_name(data.because)} needs one"
+    return f"escalated to a reset: {why}"
+
+
+def _closed(data: facts.RecoveryClosed, fact: Fact) -> str:
+    if data.absorbed_by:
+        return f"{_activity(fact)} preempted by lease {data.absorbed_by}"
+    verdicts = ", ".join(
+        f"{function} {verdict}{' (link degraded)' if function in data.degraded else ''}"
+        for function, verdict in sorted(data.verdicts.items())
+    )
+    ended = f"{_activity(fact)} ended"
+    return _with_reason(f"{ended}: {verdicts}" if verdicts else ended, data.why)
+
+
+def _finding(data: facts.FindingMade, _: Fact) -> str:
+    return f"diagnosis ({data.certainty}): {data.title}"
+
+
+VOTING: Final = frozenset(
+    {DriverStep.ERROR_DETECTED, DriverStep.MMIO_ENABLED, DriverStep.SLOT_RESET}
+)  # return a result
+# These steps are entered only when the wait really begins.
+_WAITS: Final[dict[str, str]] = {
+    Step.LINK: "waiting for link up",
+    Step.READY: "waiting for the devices to respond",
+    "held": "port held; the link may go down now",
+}
+_CAUSES: Final[dict[str, str]] = {
+    Cause.DPC: "DPC recovery",
+    Cause.EDR: "EDR recovery",
+    Cause.AER_FATAL: "fatal AER recovery",
+    Cause.AER_NONFATAL: "non-fatal AER recovery",
+    Cause.USER_RESET: "a reset",
+    Cause.HOLD: "a hold",
+    Cause.SLOT: "a slot operation",
+    Cause.REPAIR: "a repair",
+    Cause.LIFT: "release from quarantine",
+    Cause.SECOND_STAGE: "second-stage recovery",
+}
+_ACTIVITIES: Final[dict[str, str]] = {Cause.USER_RESET: "reset", Cause.HOLD: "hold", Cause.REPAIR: "repair"}
+_TRIGGERS: Final = {"uncorrectable": "an uncorrectable error", "rp_pio": "an RP PIO error", "software": "software"}
+_METHODS: Final = {
+    ResetMethod.KERNEL: "chosen by the kernel",
+    ResetMethod.DEVICE_SPECIFIC: "device-specific",
+    ResetMethod.FLR: "Function Level Reset",
+    ResetMethod.AF_FLR: "Advanced Features FLR",
+    ResetMethod.PM: "D3hot to D0 transition",
+    ResetMethod.SLOT: "slot reset",
+    ResetMethod.BUS: "Secondary Bus Reset",
+}
+_LINK_STATES: Final[dict[str, str]] = {
+    PortState.GONE: "link did not come up; the slot is empty",
+    PortState.NO_LINK: "link did not come up",
+    PortState.BUSY: "cannot clear the DPC trigger: RP Busy is still set",
+    PortState.NO_ANSWER: "port does not respond",
+    PortState.LOST: "link went down again",
+    PortState.FIRMWARE: "port stays contained: the firmware controls DPC",
+    PortState.UNSTABLE: "link is unstable: it went down after every attempt",
+    PortState.HELD_DOWN: "link is kept down",
 }
 
 KINDS: Final[dict[type[FactData], FactRow]] = {
     facts.LinkDown: FactRow("link down", near=Near.BEFORE),
     facts.LinkUp: FactRow("link up", near=Near.AFTER),
-    facts.SlotChanged: FactRow("slot {before} → {to}", near=Near.AFTER),
-    facts.SlotDeferred: FactRow("hotplug waits", mark="hotplug defers", near=Near.BEFORE),
-    facts.SlotIgnored: FactRow("hotplug changes nothing", mark="hotplug ignores", near=Near.AFTER),
-    facts.SlotButton: FactRow("attention button pressed, slot {state}", near=Near.BEFORE, routine=True),
+    facts.SlotChanged: FactRow("slot state {before} → {to}", near=Near.AFTER),
+    facts.SlotDeferred: FactRow("hotplug event deferred", mark="hotplug deferred", near=Near.BEFORE),
+    facts.SlotIgnored: FactRow("hotplug event ignored", mark="hotplug ignored", near=Near.AFTER),
+    facts.SlotButton: FactRow("attention button pressed; slot state {state}", near=Near.BEFORE, routine=True),
     facts.SlotPowerFault: FactRow(
-        lambda data: "power fault" + (", which lasts" if data.lasts else ""), near=Near.BEFORE, routine=True
-    ),
-    facts.SlotLatch: FactRow(
-        lambda data: f"latch {'opened' if data.open else 'closed'}, slot {_words(data.state)}",
+        lambda data, _: _with_reason("persistent power fault" if data.lasts else "power fault", data.why),
         near=Near.BEFORE,
         routine=True,
     ),
-    facts.SlotNotReady: FactRow("slot not ready", routine=True),
-    facts.SlotReconciled: FactRow(lambda data: f"slot control {data.set:#06x} set again", routine=True, registers=True),
+    facts.SlotLatch: FactRow(
+        lambda data, _: f"retention latch (MRL) {'opened' if data.open else 'closed'}; slot state {_words(data.state)}",
+        near=Near.BEFORE,
+        routine=True,
+    ),
+    facts.SlotNotReady: FactRow("slot bring-up failed", routine=True),
+    facts.SlotReconciled: FactRow(
+        lambda data, _: f"Slot Control bits {data.set:#06x} set again: {data.why}", routine=True, registers=True
+    ),
     facts.DeviceAdded: FactRow("device added", mark="added", near=Near.AFTER),
     facts.DeviceRemoved: FactRow("device removed", mark="removed", near=Near.AFTER),
     facts.DeviceKept: FactRow("device kept", mark="kept", near=Near.AFTER),
-    facts.DeviceRebound: FactRow("driver bound again", mark="rebound", near=Near.AFTER),
-    facts.DeviceChannel: FactRow("channel {before} → {to}", near=Near.AFTER, routine=True),
-    facts.ErrorCorrectable: FactRow("correctable error {names}", mark="error", near=Near.BEFORE),
-    facts.ErrorNonfatal: FactRow("nonfatal error {names}", mark="error", near=Near.BEFORE),
-    facts.ErrorFatal: FactRow("fatal error {names}", mark="error", near=Near.BEFORE),
-    facts.ErrorIgnored: FactRow("{severity} error ignored: {names}", near=Near.AFTER, routine=True),
-    facts.ContainmentEntered: FactRow("DPC takes the link down", near=Near.BEFORE),
-    facts.ContainmentIgnored: FactRow("containment needs no recovery", near=Near.AFTER),
-    facts.ContainmentReleased: FactRow("containment released"),
-    facts.LeaseOpened: FactRow("lease taken for {cause}"),
+    facts.DeviceRebound: FactRow("driver rebound", mark="rebound", near=Near.AFTER),
+    facts.DeviceChannel: FactRow("I/O channel {before} → {to}", near=Near.AFTER, routine=True),
+    facts.ErrorCorrectable: FactRow(lambda data, _: _named("correctable error", data.names), "error", Near.BEFORE),
+    facts.ErrorNonfatal: FactRow(lambda data, _: _named("non-fatal error", data.names), "error", Near.BEFORE),
+    facts.ErrorFatal: FactRow(lambda data, _: _named("fatal error", data.names), "error", Near.BEFORE),
+    facts.ErrorIgnored: FactRow(
+        lambda data, _: _with_reason(_named(f"{data.severity} error ignored", data.names), reason(data)),
+        near=Near.AFTER,
+        routine=True,
+    ),
+    facts.ContainmentEntered: FactRow(_contained, near=Near.BEFORE),
+    facts.ContainmentIgnored: FactRow("DPC event ignored", near=Near.AFTER),
+    facts.ContainmentReleased: FactRow("DPC trigger cleared"),
+    facts.LeaseOpened: FactRow("lease granted for {cause}"),
     facts.LeaseMasked: FactRow(_masked),
-    facts.LeaseExecuted: FactRow(
-        lambda data: plain(", ".join(map(_access, data.operations))), routine=True, registers=True
-    ),
-    facts.LeaseRefused: FactRow("{command} of {role} refused", routine=True),
-    facts.LeaseAbsorbed: FactRow("lease {lease} absorbed by {heir}", routine=True),
-    facts.LeaseAdopted: FactRow("lease adopted from a holder that fell silent", mark="adopted"),
-    facts.LeaseUnmasked: FactRow("hotplug interrupts as they were found"),
+    facts.LeaseExecuted: FactRow(_executed, routine=True, registers=True),
+    facts.LeaseRefused: FactRow("{command} request from {role} refused", routine=True),
+    facts.LeaseAbsorbed: FactRow("lease {lease} preempted by {heir}", routine=True),
+    facts.LeaseAdopted: FactRow("lease taken over from {before} by {holder}", mark="taken over"),
+    facts.LeaseUnmasked: FactRow(_unmasked),
     facts.LeaseClosed: FactRow("lease closed"),
-    facts.LeaseOrphaned: FactRow("masked, and no lease covers it: `{todo}` ends that", mark="orphan mask"),
+    facts.LeaseOrphaned: FactRow("hotplug interrupts are masked without a lease; run `{todo}`", mark="orphan mask"),
     facts.LeaseAcknowledged: FactRow(
-        lambda data: f"error status {data.value or 0:#x} cleared at {data.offset or 0:#x}", routine=True, registers=True
+        lambda data, _: f"error status {data.value or 0:#x} cleared at {data.offset or 0:#x}",
+        routine=True,
+        registers=True,
     ),
-    facts.LeaseFirmwareAnswered: FactRow(_firmware_answered, mark="firmware told"),
+    facts.LeaseFirmwareAnswered: FactRow(_firmware_answered, mark="firmware notified"),
     facts.QuarantineEntered: FactRow("quarantined", mark="quarantined"),
-    facts.QuarantineLifted: FactRow("quarantine lifted by {by}", mark="quarantine lifted"),
-    facts.RecoveryStarted: FactRow("recovery begins"),
-    facts.RecoveryJoined: FactRow("{second} joins the recovery under way", mark="joined"),
-    facts.RecoveryWaiting: FactRow("recovery waits"),
-    facts.RecoveryEscalated: FactRow("recovery escalated", mark="escalated"),
-    facts.RecoveryStep: FactRow(lambda data: _STEPS.get(data.step, _words(data.step))),
+    facts.QuarantineLifted: FactRow("released from quarantine by {by}", mark="quarantine released"),
+    facts.RecoveryStarted: FactRow("{activity} started"),
+    facts.RecoveryJoined: FactRow(
+        lambda data, _: f"request for {cause_name(data.second)} merged into the running recovery", mark="merged"
+    ),
+    facts.RecoveryWaiting: FactRow("{activity} is waiting"),
+    facts.RecoveryEscalated: FactRow(_escalated, mark="escalated"),
+    facts.RecoveryStep: FactRow(lambda data, _: _WAITS.get(data.step, f"entering step {data.step}")),
     facts.RecoveryVote: FactRow(_vote),
     facts.RecoveryProgress: FactRow(_progress, routine=True),
-    facts.RecoveryErrors: FactRow("latched errors read and cleared: {names}", routine=True),
-    facts.RecoveryBroken: FactRow("recovery broken by {by}", mark="broken"),
+    facts.RecoveryErrors: FactRow(lambda data, _: _named("AER status read after recovery", data.names), routine=True),
+    facts.RecoveryBroken: FactRow("lease revoked by {by}", mark="revoked"),
     facts.RecoveryClosed: FactRow(_closed),
-    facts.FindingMade: FactRow("{title} ({certainty})", routine=True),
+    facts.FindingMade: FactRow(_finding, routine=True),
 }

@@ -16,12 +16,26 @@ import typer
 from rich.text import Text
 
 from services.console.session import Session, on_bus
-from services.console.terminal import Json, clock, console, print_json, print_line, write_file
+from services.console.terminal import Json, console, print_json, print_line, write_file
 from shared.pcie import Address
-from shared.protocol.facts import DATA, ContainmentEntered, Fact, LeaseMasked, RecoveryStep, RecoveryVote, What
+from shared.protocol.facts import (
+    DATA,
+    ContainmentEntered,
+    Fact,
+    LeaseMasked,
+    LeaseUnmasked,
+    RecoveryProgress,
+    RecoveryStep,
+    RecoveryVote,
+    What,
+)
+from shared.protocol.records import Step
+from shared.protocol.requests import DriverStep
 
-from ._story import concerned, search
-from ._text import KINDS
+from ._story import LeaseOrDevice, concerned, search
+from ._text import KINDS, VOTING
+from ._watch import dated
+from ._writes import WriteEffect, effects
 
 _OPENS: Final = {
     What.LEASE_OPENED: (What.LEASE_CLOSED, "lease"),
@@ -31,6 +45,13 @@ _OPENS: Final = {
 }
 _DONE: Final = "closed"  # the last step is an end, not a stretch
 _FIRST: Final = {"lease": 0, "mask": 1}  # these lanes stand above all others
+_STEP_OF: Final = {
+    WriteEffect.BUS_RESET: Step.RESET,
+    WriteEffect.FLR: Step.RESET,
+    WriteEffect.BUS_RESET_END: Step.RELEASE,
+    WriteEffect.RESTORE: Step.RESTORE,
+}
+_MAY_BE_EMPTY: Final = frozenset({*DriverStep, *_STEP_OF.values()})  # entered even when there is nothing to do
 
 _Timed: TypeAlias = Sequence[tuple[float, Fact]]  # with the seconds since the first
 
@@ -105,7 +126,7 @@ def _paired(timed: _Timed, length: float) -> Iterator[tuple[str, TimeBar]]:
                 running.setdefault((_OPENS[fact.what][0], port), (at, fact))
         elif (fact.what, fact.port) in running:
             begun_at, begun = running.pop((fact.what, fact.port))
-            yield f"{_OPENS[begun.what][1]} {fact.port}", TimeBar(begun_at, at, _reason(begun))
+            yield f"{_OPENS[begun.what][1]} {fact.port}", TimeBar(begun_at, at, _reason(begun) or _still_masked(fact))
     for (_, port), (begun_at, begun) in running.items():
         yield f"{_OPENS[begun.what][1]} {port}", TimeBar(begun_at, length, _reason(begun), open=True)
 
@@ -115,21 +136,42 @@ def _reason(fact: Fact) -> str:
     return "" if entered is None else entered.reason or ""
 
 
+def _still_masked(fact: Fact) -> str:
+    unmasked = fact.read(LeaseUnmasked)
+    return "" if unmasked is None else {"hold": "stays masked", "drop": "not unmasked"}.get(unmasked.verdict, "")
+
+
 def _votes(timed: _Timed) -> Iterator[tuple[str, TimeBar]]:
     """Yield a bar for every driver callback: it ends with its vote."""
     for at, fact in timed:
         vote = fact.read(RecoveryVote)
         if vote is not None and vote.driver is not None:  # a function without a driver votes at once, and for nothing
-            yield f"{vote.function} {vote.step}", TimeBar(max(0.0, at - vote.took_s), at, str(vote.vote))
+            returned = str(vote.vote) if vote.step in VOTING else ""
+            yield f"{vote.function} {vote.step}", TimeBar(max(0.0, at - vote.took_s), at, returned)
 
 
 def _steps(own: _Timed, length: float) -> Iterator[tuple[str, TimeBar]]:
-    """Yield a bar for every step of the recovery: it lasts until the next one begins."""
+    """Yield a bar for every step in which something was done: it lasts until the next one begins."""
+    done = {step for _, fact in own for step in _evidence(fact)}
     told = [(at, fact) for at, fact in own if fact.what in {What.RECOVERY_STEP, What.RECOVERY_CLOSED}]
     for (at, fact), after in zip_longest(told, told[1:]):
         begun = fact.read(RecoveryStep)
-        if begun is not None and begun.step != _DONE:
+        if begun is None or begun.step == _DONE:
+            continue
+        if after is None or begun.step in done or begun.step not in _MAY_BE_EMPTY:
             yield f"step {begun.step}", TimeBar(at, length if after is None else after[0], open=after is None)
+
+
+def _evidence(fact: Fact) -> Iterator[str]:
+    """Yield the steps that an event proves to have had an effect."""
+    vote, progress = fact.read(RecoveryVote), fact.read(RecoveryProgress)
+    if vote is not None and (vote.driver is not None or not vote.answered):
+        yield vote.step
+    if progress is not None and (progress.method or progress.waiting):
+        yield progress.step
+    if fact.what is What.CONTAINMENT_RELEASED:
+        yield Step.RELEASE
+    yield from (_STEP_OF[effect] for effect in effects(fact))
 
 
 def _marks(timed: _Timed) -> Iterator[tuple[str, TimeBar]]:
@@ -156,11 +198,13 @@ _MICROSECONDS: Final = 1_000_000
 @on_bus
 async def timeline(
     session: Session,
-    lease: Annotated[str | None, typer.Argument(help="A lease, or a unique part of its id; default: the last.")] = None,
-    trace: Annotated[Path | None, typer.Option(help="Write it in Chrome's trace event format.")] = None,
+    lease: LeaseOrDevice = None,
+    trace: Annotated[
+        Path | None, typer.Option(help="Also write the timeline to this file in Chrome's trace event format.")
+    ] = None,
     as_json: Json = False,
 ) -> None:
-    """Draw a recovery with its waits to scale."""
+    """Draw one recovery, reset or hold on a time axis, with the duration of each step and driver callback."""
     found = await search(session, lease)
     drawn = build(found.facts, found.lease)
     if trace is not None:
@@ -173,7 +217,7 @@ async def timeline(
 
 def show_timeline(drawn: Timeline) -> None:
     """Draw it as wide as the terminal is."""
-    print_line((f"Recovery of {drawn.port}, lease {drawn.lease}, from {clock(drawn.started)}", "bold"))
+    print_line((f"Lease {drawn.lease} on {drawn.port}, started {dated(drawn.started)}", "bold"))
     out = console()
     for line in draw(drawn, min(out.width, _WIDTH_MAX), ascii_only=out.options.ascii_only):
         out.print(Text(line), soft_wrap=True, no_wrap=True)
@@ -221,7 +265,7 @@ def result(lane: Lane) -> str:
         when = f"at {_seconds(lane.bars[0].start)}"
     else:
         took = sum(bar.end - bar.start for bar in lane.bars)
-        when = _seconds(took) + (", not over" if lane.bars[-1].open else "")
+        when = _seconds(took) + (", not ended" if lane.bars[-1].open else "")
     return " ".join((when, *texts))
 
 

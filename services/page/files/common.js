@@ -7,15 +7,16 @@ export const picture = new Map(); // name → piece
 export const server = { hosts: [], token: "", buttons: [] };
 
 export const CAUSES = {
-  dpc: "An error took the link down",
-  edr: "The firmware reports an error",
-  aer_fatal: "A fatal error was reported",
-  aer_nonfatal: "An error was reported",
-  user_reset: "Somebody resets the card",
-  hold: "Somebody holds the port",
-  slot: "Hotplug acts on a change",
-  repair: "What was left behind is put right",
-  lift: "The port is brought back",
+  dpc: "DPC recovery",
+  edr: "EDR recovery (firmware-first)",
+  aer_fatal: "Fatal AER recovery",
+  aer_nonfatal: "Non-fatal AER recovery",
+  user_reset: "Requested reset",
+  hold: "Hold",
+  slot: "Slot operation",
+  repair: "Repair of a leftover mask or reset",
+  lift: "Release from quarantine",
+  second_stage: "Second-stage recovery",
 };
 
 export const $ = (id) => document.getElementById(id);
@@ -60,7 +61,7 @@ export const outcome = (story) => story.fate ?? story.marks.at(-1)?.text ?? "";
 // A story whose end was never told, as somebody died, is over when no lease covers its port any more.
 export const isOver = (host, story) =>
   story.over || (!picture.get(`port/${host}/${story.port}`)?.held && Date.now() - story.received > UNHEARD_MS);
-export const cause = (story) => CAUSES[story.cause] ?? "Somebody holds a lease";
+export const cause = (story) => CAUSES[story.cause] ?? "Lease";
 
 // Everything is drawn together, once for all that comes between two frames.
 export const redraw = () => dispatchEvent(new Event("redraw"));

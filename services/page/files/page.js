@@ -7,16 +7,16 @@ import { drawTree, filter } from "./tree.js";
 const SILENCE_MS = 25000; // the server says something every 10 s
 const HIDDEN_MS = 10000; // a tab that nobody sees gives its connection back: a browser has six
 const BUTTONS = {
-  error: ["Fatal error", "The card sends a fatal error: it is recovered, and stays"],
-  reset: ["Reset", "The card is reset, and stays"],
-  hold: ["Link down, held", "The link goes down for 3 s while the port is held: the card stays"],
+  error: ["Fatal error", "Inject a fatal error; the device is recovered and kept"],
+  reset: ["Reset", "Reset the device; it is kept"],
+  hold: ["Link down, held", "Take the link down for 3 s while the port is held; the device is kept"],
   drop: [
     "Link down, not held",
-    "The same, and nobody holds the port: hotplug takes the card out, and finds another one",
+    "Take the link down for 3 s without a hold; hotplug removes the device and adds it again",
   ],
-  pull: ["Pull the card", "The card is pulled out of its slot"],
-  release: ["Bring it back", "Too many errors came one after the other, and the port is held down: it is brought back"],
-  insert: ["Put it back", "The card is put into its slot again"],
+  pull: ["Pull the card", "Remove the card from its slot"],
+  release: ["Release quarantine", "Return the quarantined port to service"],
+  insert: ["Put it back", "Insert the card into its slot again"],
 };
 
 // --- Buttons, on a bench ---
@@ -27,7 +27,7 @@ function drawButtons(now, ports) {
   const port = now.port ? ports.find((one) => one.port === now.port) : usual;
   $("try").hidden = !server.buttons.length || !card(port);
   if ($("try").hidden) return;
-  if (!$("pressed").textContent) put($("pressed"), "Press one, and watch the port.");
+  if (!$("pressed").textContent) put($("pressed"), "Each button runs a holdfast command on the simulator.");
   put($("try-title"), `Try it: ${named(now.host, port.port)}, ${port.cards[0].kind}`);
   const only = port.quarantined ? "release" : port.cards[0].gone ? "insert" : "";
   const known = server.buttons.filter((button) => (only ? button === only : !["release", "insert"].includes(button)));
@@ -134,7 +134,7 @@ function alive() {
 }
 function lost() {
   if (!document.body.classList.contains("lost"))
-    put($("connection"), `Connection lost at ${clock(Date.now())}; trying again`);
+    put($("connection"), `Connection lost at ${clock(Date.now())}; reconnecting`);
   document.body.classList.add("lost");
 }
 setInterval(() => {

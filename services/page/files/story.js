@@ -52,7 +52,7 @@ export function drawStories(now) {
   if (!one) {
     put(
       $("story-title"),
-      now.port ? `Nothing has happened at ${named(now.host, now.port)} so far` : "Nothing has happened so far",
+      now.port ? `No recoveries at ${named(now.host, now.port)} yet` : "No recoveries yet",
     );
     put($("story-about"), "");
     fill($("marks"), []);
@@ -70,12 +70,12 @@ export function drawStories(now) {
 
 function drawMarks(now, story) {
   put($("story-title"), `${named(now.host, story.port)}: ${cause(story)}`);
-  const state = isOver(now.host, story) ? `over after ${span(story.took_s)}` : "going on now";
+  const state = isOver(now.host, story) ? `took ${span(story.took_s)}` : "in progress";
   put(
     $("story-about"),
-    `${clock(story.at)}, ${state}. Lease ${story.lease}${story.by ? `, by ${story.by.replace(/^hold /, "")}` : ""}`,
+    `${clock(story.at)}, ${state}. Lease ${story.lease}${story.by ? `, held by ${story.by.replace(/^hold /, "")}` : ""}`,
   );
-  const marks = story.marks.map((mark) => ({ ...mark, kind: /masked|waits/.test(mark.text) ? "held" : "" }));
+  const marks = story.marks.map((mark) => ({ ...mark, kind: / masked|deferred/.test(mark.text) ? "held" : "" }));
   if (story.fate) marks.push({ text: story.fate, kind: story.good ? "good" : story.good === false ? "bad" : "" });
   fill($("marks"), marks, ({ text, at_s, kind }) => {
     const item = make("li", kind, text);
@@ -110,7 +110,7 @@ async function tellStory(host, story, key) {
     $("told").hidden = $("lanes").hidden = false;
   } catch (error) {
     if (!story.port) {
-      put($("story-title"), "This story cannot be told");
+      put($("story-title"), "Cannot load this lease");
       put($("story-about"), error.message);
       $("told").hidden = $("lanes").hidden = true;
       tale = null;

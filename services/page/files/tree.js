@@ -76,7 +76,7 @@ function newRow() {
 // What the registers said a moment ago, and what has been heard since: a recovery may take half a second.
 function stateOf(port, story, host) {
   if (!story || isOver(host, story) || port.mood === "trouble") return port;
-  const says = story.masked ? "Hotplug is masked, and waits" : cause(story);
+  const says = story.masked ? "Hotplug is masked" : cause(story);
   return {
     ...port,
     mood: "busy",
@@ -102,9 +102,9 @@ function drawPort(item, port, story, now) {
   put(name.children[0], named(now.host, port.port));
   put(name.children[1], port.slot === null ? "" : port.port);
   put(line.children[0], state.masked ? "hotplug masked" : "");
-  put(line.children[1], state.mood === "empty" ? "no link" : down ? "link down" : (port.link ?? "no answer"));
+  put(line.children[1], state.mood === "empty" ? "no link" : down ? "link down" : (port.link ?? "no response"));
   fill(cards, devicesOf(port.cards), drawCard);
-  const held = port.held && `${port.held.what} for ${span(at / 1000 - port.held.since)} by ${port.held.holder}`;
+  const held = port.held && `${port.held.what} for ${span(at / 1000 - port.held.since)} (${port.held.holder})`;
   put(says.children[0], held ? `${held}. ` : "");
   put(says.children[1], state.says);
   last.hidden = !story || !isOver(now.host, story);
@@ -132,7 +132,7 @@ function drawCard(functions) {
     card = make("span", `card${first.gone ? " gone" : ""}`);
   const places = functions.map((one, number) => (number ? one.function.slice(-2) : one.function.replace(/^0000:/, "")));
   card.append(
-    make("span", "", `${first.kind}${first.gone ? ", gone" : ""}`),
+    make("span", "", `${first.kind}${first.gone ? ", removed" : ""}`),
     make(
       "small",
       "",
@@ -164,10 +164,10 @@ function drawNow(now, ports) {
   const told = [];
   const away = picture.get(`host/${now.host}/`)?.trouble;
   put($("about"), picture.get(`host/${now.host}/`)?.about ?? "");
-  if (away) told.push(`${ports.length ? "What you see may be old" : "Nothing is known of this host"}: ${away}.`);
+  if (away) told.push(`${ports.length ? "This view may be out of date" : "No data from this host"}: ${away}.`);
   if (trouble.length)
     told.push(
-      `${trouble.length === 1 ? "A port needs" : `${trouble.length} ports need`} somebody: ${trouble
+      `${trouble.length === 1 ? "1 port needs" : `${trouble.length} ports need`} attention: ${trouble
         .slice(0, 5)
         .map((row) => row.querySelector("b").textContent)
         .join(", ")}.`,
@@ -175,10 +175,10 @@ function drawNow(now, ports) {
   const [one] = busy;
   // Not for how long: a screen reader would read that out every second.
   const state = one?.querySelector(".says").lastChild.textContent;
-  if (busy.length === 1) told.push(`${one.querySelector("b").textContent}: ${state || "somebody takes care of it"}.`);
-  else if (busy.length) told.push(`${busy.length} ports are being taken care of.`);
+  if (busy.length === 1) told.push(`${one.querySelector("b").textContent}: ${state || "operation in progress"}.`);
+  else if (busy.length) told.push(`Operations are in progress on ${busy.length} ports.`);
   if (away === null && !ports.length) told.push("This host has no PCI Express ports.");
-  if (!told.length && ports.length) told.push(`All is well: ${ports.length} ports, and nobody has to do anything.`);
+  if (!told.length && ports.length) told.push(`${ports.length} ${ports.length === 1 ? "port" : "ports"}, no problems.`);
   put($("now"), told.join(" "));
   document.title = `${trouble.length ? `(${trouble.length}) ` : ""}Holdfast ${now.host}`;
 }

@@ -57,14 +57,14 @@ def row(
     [
         ({}, Mood.WELL, ""),
         ({"up": False}, Mood.TROUBLE, "The link is down"),
-        ({"up": False, "ours": False}, Mood.WELL, "asleep"),
+        ({"up": False, "ours": False}, Mood.WELL, "suspended"),
         ({"masked": True}, Mood.TROUBLE, "holdfast audit"),
         ({"masked": True, "up": False, "lease": LEASE}, Mood.BUSY, "Hotplug is masked"),
-        ({"channel": Channel.PERM_FAILURE}, Mood.TROUBLE, "given up"),
+        ({"channel": Channel.PERM_FAILURE}, Mood.TROUBLE, "failed permanently"),
         ({"there": False, "up": False}, Mood.EMPTY, "Empty"),
-        ({"view": None}, Mood.TROUBLE, "does not answer"),
+        ({"view": None}, Mood.TROUBLE, "does not respond"),
         ({"quarantine": Quarantine(port=PORT, lease="r-1", why="a storm")}, Mood.TROUBLE, "quarantine release"),
-        ({"link": Link("2.5 GT/s x4", "8 GT/s x4")}, Mood.WELL, "could be: 8 GT/s"),
+        ({"link": Link("2.5 GT/s x4", "8 GT/s x4")}, Mood.WELL, "capable of 8 GT/s"),
     ],
 )  # fmt: skip
 def test_what_stands_out_is_what_somebody_should_look_at(port: dict[str, Any], mood: Mood, says: str) -> None:

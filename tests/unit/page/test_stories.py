@@ -33,13 +33,13 @@ def story(*told: Fact) -> StoryPiece:
 def test_while_it_goes_on_the_slot_is_masked_and_the_link_down() -> None:
     found = story(*BEGUN)
     assert (found.over, found.masked, found.down, found.fate) == (False, True, True, None)
-    assert [mark.text for mark in found.marks] == ["An error takes the link down", "Hotplug is masked"]
+    assert [mark.text for mark in found.marks] == ["DPC triggered", "Hotplug masked"]
     assert [mark.at_s for mark in found.marks] == [0.0, 0.2]
 
 
 @pytest.mark.parametrize(
     ("verdict", "fate", "good"),
-    [(Verdict.KEPT, "The card stayed", True), (Verdict.REMOVED, "The card is gone", False)],
+    [(Verdict.KEPT, "Device kept", True), (Verdict.REMOVED, "Device removed", False)],
 )
 def test_at_the_end_it_is_said_what_became_of_the_card(verdict: Verdict, fate: str, *, good: bool) -> None:
     closed = fact(facts.RecoveryClosed, 0.6, verdicts={str(PORT): Verdict.KEPT, CARD: verdict})
@@ -50,7 +50,7 @@ def test_at_the_end_it_is_said_what_became_of_the_card(verdict: Verdict, fate: s
 
 def test_a_slot_that_stays_masked_is_not_said_to_listen() -> None:
     found = story(*BEGUN, fact(facts.LeaseUnmasked, 0.4, verdict="hold"))
-    assert found.marks[-1].text == "Hotplug is masked"
+    assert found.marks[-1].text == "Hotplug masked"
 
 
 def test_hotplug_that_takes_the_card_out_is_told_and_a_look_at_a_slot_is_not() -> None:
@@ -59,7 +59,7 @@ def test_hotplug_that_takes_the_card_out_is_told_and_a_look_at_a_slot_is_not() -
     memory.hear(opened)
     memory.hear(closed)
     assert not memory.tell()
-    assert story(opened, fact(facts.DeviceRemoved, 0.5), closed).fate == "The card was taken out"
+    assert story(opened, fact(facts.DeviceRemoved, 0.5), closed).fate == "Device removed by hotplug"
 
 
 def test_no_more_is_remembered_than_a_browser_can_hold() -> None:
@@ -67,3 +67,8 @@ def test_no_more_is_remembered_than_a_browser_can_hold() -> None:
     for number in range(STORIES_MAX + 5):
         memory.hear(fact(facts.LeaseOpened, number, lease=f"r-{number}", cause="dpc"))
     assert list(memory.tell()) == [f"r-{number}" for number in range(5, STORIES_MAX + 5)]
+
+
+def test_a_step_alone_is_no_evidence_of_a_reset_or_a_link_change() -> None:
+    steps = (fact(facts.RecoveryStep, 0.3, step=step) for step in ("reset", "ready"))
+    assert story(fact(facts.LeaseOpened, cause="user_reset"), *steps).marks == ()

@@ -29,7 +29,7 @@ class Empty:
         assert device is None
         return ("*",)
 
-    async def facts(self, *_asked: Any) -> AsyncIterator[Fact]:
+    async def facts(self, *_asked: Any, **_options: Any) -> AsyncIterator[Fact]:
         """Yield nothing."""
         stored: tuple[Fact, ...] = ()
         for fact in stored:
@@ -37,7 +37,7 @@ class Empty:
 
 
 async def test_a_lease_of_which_no_fact_tells_is_named_instead_of_silence() -> None:
-    with pytest.raises(Failure, match="host 'lab': no fact names a lease 'r-9'") as told:
+    with pytest.raises(Failure, match="host 'lab': no events for lease 'r-9'") as told:
         await inspect.unwrap(history)(cast("Session", Empty()), None, lease="r-9", limit=None, as_json=False)
     assert told.value.code is ExitCode.ABSENT
 
@@ -45,4 +45,4 @@ async def test_a_lease_of_which_no_fact_tells_is_named_instead_of_silence() -> N
 async def test_p10_a_history_without_facts_says_that_there_are_none(capsys: pytest.CaptureFixture[str]) -> None:
     await inspect.unwrap(history)(cast("Session", Empty()), None, lease=None, limit=None, as_json=True)
     shown = capsys.readouterr()
-    assert (shown.out, shown.err) == ("", "nothing has happened there so far\n")
+    assert (shown.out, shown.err) == ("", "no matching events in the audit log\n")

@@ -35,7 +35,7 @@ def test_for_programs_it_is_the_fact_as_history_has_it_with_its_place_in_the_sto
     assert last["what"] == "recovery.progress"
     assert last["data"] == {"step": "reset", "skipped": "containment was the reset"}
     assert (last["since_s"], last["step"], last["why"]) == (0.8, "reset", "containment was the reset")
-    assert last["text"] == "0000:00:01.0: no reset: containment was the reset"
+    assert last["text"] == "0000:00:01.0: reset step skipped: containment was the reset"
 
 
 def test_what_comes_later_goes_on_where_the_record_ended() -> None:

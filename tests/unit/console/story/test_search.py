@@ -1,18 +1,19 @@
 """A lease is found in a long record without reading all of it, and its story is the same."""
 
 from collections.abc import Iterator
+from datetime import timedelta
 
 import pytest
 
 from services.console.session import BusTarget, Session
 from services.console.story import search
 from services.console.story._story import Story
-from services.console.story._watch import _recorded
+from services.console.story._watch import _by_time, _recorded
 from shared.protocol import encode, facts, subjects
 from shared.protocol.facts import Fact
 from shared.runtime import MemoryBus, MemoryServer
 from shared.runtime.bus._outbox import StoredFact
-from tests.unit.console.facts import fact
+from tests.unit.console.facts import BEGIN, fact
 
 RECOVERIES = 300
 
@@ -52,3 +53,15 @@ async def test_of_the_last_facts_no_more_is_read_than_they_take(session: Session
     assert [fact async for fact in _recorded(session, ("*",), "r-9-", 2)] == [
         fact for fact in whole if fact.lease == "r-9-"
     ][-2:]
+
+
+async def test_since_selects_by_timestamp(session: Session) -> None:
+    after = BEGIN + timedelta(seconds=30.0 * 290 + 2.0)  # between two events that were stored out of order
+    expected = [fact async for fact in session.facts() if fact.at >= after]
+    assert [fact async for fact in _recorded(session, ("*",), None, None, after=after)] == expected
+    assert [fact async for fact in _recorded(session, ("*",), None, 3, after=after)] == expected[-3:]
+
+
+async def test_history_is_sorted_by_timestamp(session: Session) -> None:
+    stored = [fact.at async for fact in session.facts()]
+    assert [fact.at async for fact in _by_time(session.facts())] == sorted(stored) != stored

@@ -91,7 +91,7 @@ def test_what_is_not_over_is_drawn_to_the_end_and_said() -> None:
 
     lines = draw(built, 80)
 
-    assert next(line for line in lines if line.startswith(f"mask {PORT}")).endswith("2.00 s, not over")
+    assert next(line for line in lines if line.startswith(f"mask {PORT}")).endswith("2.00 s, not ended")
 
 
 @pytest.mark.parametrize("width", [60, 80, 120, 200])

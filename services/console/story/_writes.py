@@ -1,0 +1,46 @@
+"""Recognize resets and config space restores in the register writes that the fabric reports. Pure.
+
+A recovery enters its steps even if there is nothing to do in them, so only the writes show that a reset took place.
+"""
+
+from collections.abc import Iterator
+from enum import StrEnum
+
+from shared.pcie import Address
+from shared.pcie.registers import BRIDGE_CONTROL, COMMAND, BridgeControl, DeviceControl
+from shared.protocol.fabric import Verb
+from shared.protocol.facts import Fact, LeaseExecuted
+from shared.protocol.requests import Cause
+
+
+class WriteEffect(StrEnum):
+    """The effect of a register write, as it is printed."""
+
+    BUS_RESET = "Secondary Bus Reset asserted"
+    BUS_RESET_END = "Secondary Bus Reset deasserted"
+    FLR = "Function Level Reset initiated"
+    RESTORE = "config space restored"
+
+
+def effects(fact: Fact) -> dict[WriteEffect, list[Address]]:
+    """Return the notable effects of an event's register writes, each with the functions written to."""
+    found: dict[WriteEffect, list[Address]] = {}
+    for effect, function in dict.fromkeys(_effects(fact)):
+        found.setdefault(effect, []).append(function)
+    return found
+
+
+def _effects(fact: Fact) -> Iterator[tuple[WriteEffect, Address]]:
+    executed = fact.read(LeaseExecuted)
+    if executed is None:
+        return
+    for write in executed.operations:
+        if write.value is None:  # the function did not respond
+            continue
+        if (write.offset, write.mask) == (BRIDGE_CONTROL.offset, BridgeControl.SECONDARY_BUS_RESET):
+            asserted = write.value & BridgeControl.SECONDARY_BUS_RESET
+            yield WriteEffect.BUS_RESET if asserted else WriteEffect.BUS_RESET_END, write.function
+        elif write.mask == DeviceControl.INITIATE_FLR and len(executed.operations) == 1:  # its offset varies by device
+            yield WriteEffect.FLR, write.function
+        elif (write.verb, write.offset) == (Verb.WRITE, COMMAND.offset) and fact.cause != Cause.SLOT:
+            yield WriteEffect.RESTORE, write.function  # a restore ends with the Command register

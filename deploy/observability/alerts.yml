@@ -1,53 +1,53 @@
-# What somebody should hear of. Checked by `promtool check rules`, and by alerts_test.yml with `promtool test rules`.
+# Alerts for Holdfast. Checked by `promtool check rules`, and by alerts_test.yml with `promtool test rules`.
 groups:
   - name: holdfast
     rules:
-      # --- A port that hotplug does not watch ---
+      # --- Masks and recoveries ---
 
-      # Silence ends a lease: its coordinator adopts it after `allowed` and a survey, a third of that later. Twice
-      # `allowed` is past all of it.
+      # A coordinator takes over an expired lease within 4/3 of its TTL, so twice the TTL means that none did.
       - alert: HoldfastMaskOutlivesLease
         expr: |
           holdfast_lease_silent_seconds > 2 * holdfast_lease_allowed_seconds
           and on (host, lease) holdfast_mask_age_seconds
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.host }} {{ $labels.port }}: masked, and nobody holds the mask"
+          summary: "{{ $labels.host }} {{ $labels.port }}: masked under an expired lease"
           description: >-
-            The holder of lease {{ $labels.lease }} has been silent for {{ $value | humanizeDuration }}, and nobody has
-            adopted it. Hotplug does not see this port. Is a coordinator running (`holdfast status`, `holdfast doctor`)?
+            The holder of lease {{ $labels.lease }} has sent no heartbeat for {{ $value | humanizeDuration }}, and no
+            coordinator has taken over. Hotplug events on this port are not handled. Run `holdfast doctor` to check
+            that a coordinator is running.
 
-      # The fabric looks every 30 s, and counts a slot that was masked without a lease at two looks in a row.
+      # The fabric polls every 30 s, and counts a slot that is masked without a lease in two consecutive polls.
       - alert: HoldfastOrphanMask
         expr: holdfast_orphan_masks > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.host }}: {{ $value }} slots are masked, and no lease explains it"
-          description: A tool masked them and died before it unmasked them. `holdfast audit --fix` verifies and unmasks.
+          summary: "{{ $labels.host }}: {{ $value }} slots are masked without a lease"
+          description: A tool may have masked them and exited. Run `holdfast audit --fix` to verify and unmask them.
 
-      # A device may take 60 s to be ready, and so may each callback of its driver. Who holds a port says how long.
+      # A device may take 60 s to be ready, and so may each callback of its driver. A hold has no fixed limit.
       - alert: HoldfastMaskLong
         expr: holdfast_mask_age_seconds{cause!="hold"} > 300
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.host }} {{ $labels.port }}: masked for {{ $value | humanizeDuration }}"
           description: >-
-            The {{ $labels.cause }} lease {{ $labels.lease }} is alive and does not end: `holdfast timeline
-            {{ $labels.lease }}` shows what it waits for.
+            The {{ $labels.cause }} lease {{ $labels.lease }} is still open. Run `holdfast timeline
+            {{ $labels.lease }}` to see what it is waiting for.
 
       - alert: HoldfastQuarantine
         expr: holdfast_quarantined == 1
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.host }} {{ $labels.port }}: in quarantine"
-          description: Its recoveries failed, and none is tried any more until it is released or another card is seated.
+          summary: "{{ $labels.host }} {{ $labels.port }}: quarantined"
+          description: Recovery failed or ran too often. Replace the card, or run `holdfast quarantine release`.
 
       - alert: HoldfastRecoveryFailed
         expr: sum by (host, cause) (increase(holdfast_recoveries_total{outcome="failed"}[10m])) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.host }}: a recovery ({{ $labels.cause }}) failed"
-          description: At least one function did not come back. `holdfast history` says which.
+          description: At least one device did not recover. Run `holdfast history --since 1h` to see which.
 
       - alert: HoldfastLinkDegraded
         expr: sum by (host, cause) (increase(holdfast_recoveries_degraded_total[10m])) > 0
@@ -55,29 +55,29 @@ groups:
         annotations:
           summary: "{{ $labels.host }}: a link is slower or narrower after a recovery ({{ $labels.cause }})"
           description: >-
-            The device was kept, and retraining its link did not help. `holdfast status` and `holdfast doctor` show which
-            one: reseat the card, or look at its cable.
+            The device was kept, but retraining did not restore its link. Run `holdfast doctor` to find the port,
+            then reseat the card or check its cable.
 
-      # --- Nobody there to act ---
+      # --- Service availability ---
 
       - alert: HoldfastServiceDown
         expr: up{job="holdfast"} == 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.service }} at {{ $labels.instance }} does not answer"
-          description: Its metrics cannot be read. Its supervisor should have started it again; its exit code says why.
+          summary: "{{ $labels.service }} at {{ $labels.instance }} is down"
+          description: Prometheus cannot scrape it. Check its log and exit code, and why it was not restarted.
 
       - alert: HoldfastUnowned
         expr: max by (host, service) (holdfast_owner) == 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.host }}: no {{ $labels.service }} acts for it"
-          description: Instances run, and none owns the host. Is the bus there, and its JetStream?
+          summary: "{{ $labels.host }}: no {{ $labels.service }} instance is active"
+          description: Instances are running, but none owns the host. Check NATS and JetStream.
 
-      # More than one instance has served the host within a day, so one is meant to stand by. Prometheus knows instances
-      # by their address: one that comes back under another is missed for a day.
+      # More than one instance has served the host within a day, so a standby is expected. Prometheus identifies
+      # instances by address: one that returns at another address counts as missing for a day.
       - alert: HoldfastStandbyMissing
         expr: |
           count by (host, service) (max_over_time(holdfast_owner[1d])) > 1
@@ -85,38 +85,38 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.host }}: no {{ $labels.service }} stands by"
-          description: If the one that acts for the host dies, nobody takes over.
+          summary: "{{ $labels.host }}: no {{ $labels.service }} standby"
+          description: If the active instance fails, no other instance can take over.
 
-      # --- The bus ---
+      # --- NATS and storage ---
 
       - alert: HoldfastBusDisconnected
         expr: holdfast_bus_connected == 0
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.service }} at {{ $labels.instance }}: not connected to the bus"
-          description: It can neither hear of events nor act on them. A mask that it holds lasts until a coordinator is back.
+          summary: "{{ $labels.service }} at {{ $labels.instance }}: not connected to NATS"
+          description: The service cannot receive or handle events. Its leases stay open until they are taken over or expire.
 
       - alert: HoldfastFactsNotStored
         expr: min_over_time(holdfast_facts_pending[1m]) > 0
         for: 30s
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.service }} at {{ $labels.instance }}: facts are not stored"
-          description: For more than a minute facts have waited for the stream PCIE_FACTS. They are lost if it dies now.
+          summary: "{{ $labels.service }} at {{ $labels.instance }}: events are not being stored"
+          description: Events have been queued for the stream PCIE_FACTS for over a minute. They may be lost if the service exits.
 
-      # It is written anew beyond 16 MiB, so it grows past that only while no step may be forgotten, or the disk fails.
+      # The ledger is compacted above 16 MiB. It grows further only while compaction is blocked or the disk fails.
       - alert: HoldfastLedgerGrows
         expr: holdfast_ledger_bytes > 64 * 1024 * 1024
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.host }}: the fabric's ledger has {{ $value | humanize1024 }}B"
-          description: When its disk is full the fabric ends, and starts again only once there is room.
+          summary: "{{ $labels.host }}: the fabric's ledger has grown to {{ $value | humanize1024 }}B"
+          description: The fabric exits when its disk is full, and cannot start until space is freed.
 
-      # --- Somebody who may not ---
+      # --- Unauthorized commands ---
 
-      # One or two follow from every takeover. Who goes on holds a token that is dead, or never was his.
+      # Every takeover causes one or two. More indicate a client with a stale or foreign fencing token.
       - alert: HoldfastRefusals
         expr: |
           sum by (host, reason) (
@@ -126,5 +126,5 @@ groups:
         annotations:
           summary: "{{ $labels.host }}: commands refused ({{ $labels.reason }})"
           description: >-
-            {{ $value | humanize }} in five minutes. A deposed holder that does not notice, or somebody with a credential
-            that is not his: `holdfast history` shows role and command.
+            {{ $value | humanize }} in five minutes. A fenced lease holder is still sending commands, or a client
+            is using the wrong credential. `holdfast history` shows the role and the command.

@@ -45,10 +45,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, host: lab, port: p, lease: r-1}
             exp_annotations:
-              summary: "lab p: masked, and nobody holds the mask"
+              summary: "lab p: masked under an expired lease"
               description: >-
-                The holder of lease r-1 has been silent for 15s, and nobody has adopted it. Hotplug does not see this
-                port. Is a coordinator running (`holdfast status`, `holdfast doctor`)?
+                The holder of lease r-1 has sent no heartbeat for 15s, and no
+                coordinator has taken over. Hotplug events on this port are not handled. Run `holdfast doctor` to check
+                that a coordinator is running.
 
   - name: a silent lease that masks nothing is no mask
     interval: 5s
@@ -73,7 +74,7 @@ tests:
             exp_annotations:
               summary: "lab p: masked for 5m 30s"
               description: >-
-                The dpc lease r-1 is alive and does not end: `holdfast timeline r-1` shows what it waits for.
+                The dpc lease r-1 is still open. Run `holdfast timeline r-1` to see what it is waiting for.
 
   - name: quarantine
     interval: 5s
@@ -85,8 +86,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, host: lab, port: p}
             exp_annotations:
-              summary: "lab p: in quarantine"
-              description: Its recoveries failed, and none is tried any more until it is released or another card is seated.
+              summary: "lab p: quarantined"
+              description: Recovery failed or ran too often. Replace the card, or run `holdfast quarantine release`.
       - {alertname: HoldfastQuarantine, eval_time: 30s, exp_alerts: []}
 
   - name: a recovery failed
@@ -102,7 +103,7 @@ tests:
           - exp_labels: {severity: warning, host: lab, cause: dpc}
             exp_annotations:
               summary: "lab: a recovery (dpc) failed"
-              description: At least one function did not come back. `holdfast history` says which.
+              description: At least one device did not recover. Run `holdfast history --since 1h` to see which.
       - {alertname: HoldfastRecoveryFailed, eval_time: 15m, exp_alerts: []}
 
   - name: a device is kept over a link that is narrower than before
@@ -119,8 +120,8 @@ tests:
             exp_annotations:
               summary: "lab: a link is slower or narrower after a recovery (dpc)"
               description: >-
-                The device was kept, and retraining its link did not help. `holdfast status` and `holdfast doctor` show
-                which one: reseat the card, or look at its cable.
+                The device was kept, but retraining did not restore its link. Run `holdfast doctor` to find the port,
+                then reseat the card or check its cable.
       - {alertname: HoldfastLinkDegraded, eval_time: 15m, exp_alerts: []}
 
   - name: a service that is gone, and one that was only started again
@@ -135,9 +136,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: holdfast, instance: "aer:9463", service: aer}
             exp_annotations:
-              summary: aer at aer:9463 does not answer
+              summary: aer at aer:9463 is down
               description: >-
-                Its metrics cannot be read. Its supervisor should have started it again; its exit code says why.
+                Prometheus cannot scrape it. Check its log and exit code, and why it was not restarted.
 
   - name: a host that nobody owns
     interval: 5s
@@ -152,8 +153,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, service: coordinator, host: lab}
             exp_annotations:
-              summary: "lab: no coordinator acts for it"
-              description: Instances run, and none owns the host. Is the bus there, and its JetStream?
+              summary: "lab: no coordinator instance is active"
+              description: Instances are running, but none owns the host. Check NATS and JetStream.
 
   - name: the standby is missing, whether it took over or died; a service that never had one is not
     interval: 5s
@@ -175,12 +176,12 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, service: coordinator, host: lab}
             exp_annotations:
-              summary: "lab: no coordinator stands by"
-              description: If the one that acts for the host dies, nobody takes over.
+              summary: "lab: no coordinator standby"
+              description: If the active instance fails, no other instance can take over.
           - exp_labels: {severity: warning, service: coordinator, host: b}
             exp_annotations:
-              summary: "b: no coordinator stands by"
-              description: If the one that acts for the host dies, nobody takes over.
+              summary: "b: no coordinator standby"
+              description: If the active instance fails, no other instance can take over.
 
   - name: the bus is gone for one service, and blinked for another
     interval: 5s
@@ -194,8 +195,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, service: dpc, instance: "dpc:9464"}
             exp_annotations:
-              summary: "dpc at dpc:9464: not connected to the bus"
-              description: It can neither hear of events nor act on them. A mask that it holds lasts until a coordinator is back.
+              summary: "dpc at dpc:9464: not connected to NATS"
+              description: The service cannot receive or handle events. Its leases stay open until they are taken over or expire.
 
   - name: facts wait for the stream
     interval: 5s
@@ -209,8 +210,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, service: fabric, instance: "fabric:9461"}
             exp_annotations:
-              summary: "fabric at fabric:9461: facts are not stored"
-              description: For more than a minute facts have waited for the stream PCIE_FACTS. They are lost if it dies now.
+              summary: "fabric at fabric:9461: events are not being stored"
+              description: Events have been queued for the stream PCIE_FACTS for over a minute. They may be lost if the service exits.
 
   - name: a burst of commands with a dead token; refusals by rank are daily life
     interval: 5s
@@ -232,8 +233,8 @@ tests:
             exp_annotations:
               summary: "lab: commands refused (fenced)"
               description: >-
-                14 in five minutes. A deposed holder that does not notice, or somebody with a credential that is not
-                his: `holdfast history` shows role and command.
+                14 in five minutes. A fenced lease holder is still sending commands, or a client
+                is using the wrong credential. `holdfast history` shows the role and the command.
     promql_expr_test:  # each reason that is nobody's daily life
       - expr: count by (reason) (ALERTS{alertname="HoldfastRefusals",host="lab"})
         eval_time: 10m
@@ -255,8 +256,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, service: fabric, host: lab}
             exp_annotations:
-              summary: "lab: the fabric's ledger has 128MiB"
-              description: When its disk is full the fabric ends, and starts again only once there is room.
+              summary: "lab: the fabric's ledger has grown to 128MiB"
+              description: The fabric exits when its disk is full, and cannot start until space is freed.
 
   - interval: 15s
     input_series:
@@ -268,5 +269,5 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, service: fabric, host: lab}
             exp_annotations:
-              summary: "lab: 1 slots are masked, and no lease explains it"
-              description: A tool masked them and died before it unmasked them. `holdfast audit --fix` verifies and unmasks.
+              summary: "lab: 1 slots are masked without a lease"
+              description: A tool may have masked them and exited. Run `holdfast audit --fix` to verify and unmask them.

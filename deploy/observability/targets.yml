@@ -1,5 +1,5 @@
-# The services of compose.yaml. A second instance is one more target under its service: it is missed when it does not
-# stand by any more (see HoldfastStandbyMissing).
+# The services of compose.yaml. Add a standby instance as another target of its service, so that its loss
+# raises an alert (see HoldfastStandbyMissing).
 - {targets: ["machine:9460"], labels: {service: machine}}
 - {targets: ["fabric:9461"], labels: {service: fabric}}
 - {targets: ["hotplug:9462"], labels: {service: hotplug}}

@@ -83,7 +83,7 @@ class Correctables:
         root = survey.root.address
         if survey.latch.correctable and not writes and self._traceless.admit(root, now):
             held_back = self._traceless.owed(root)
-            why = f"{TRACELESS}, as of {held_back} before it that were not told" if held_back else TRACELESS
+            why = f"{TRACELESS}; {held_back} earlier reports like this were suppressed" if held_back else TRACELESS
             told.append(traceless(survey, Severity.CORRECTABLE, why))
         return tuple(told), tuple(writes)
 

@@ -50,17 +50,17 @@ class CaseFacts(msgspec.Struct, frozen=True):
     card: Card
 
 
-_CONTAINED: Final = "the port, or one above it, is contained: DPC's case, one recovery (P6)"
+_CONTAINED: Final = "DPC has triggered on this port or upstream, and its recovery covers the error"
 TABLE: Final = Table[CaseFacts, ErrorHandling | Ignored](
     CaseFacts,
     #         quarantined contained covered released provoked card
-    Row("A1", "1          -         -       -        -        -", Ignored.QUARANTINED, "the port, or one above it, is in quarantine: nothing is recovered until it is released"),
+    Row("A1", "1          -         -       -        -        -", Ignored.QUARANTINED, "this port or an upstream port is quarantined; no recovery until it is released"),
     Row("A2", "0          1         0       -        -        -", ErrorHandling.AWAIT_LEASE, _CONTAINED),
     Row("A3", "0          1         1       -        -        -", Ignored.CONTAINED, _CONTAINED),
     Row("A4", "0          0         -       1        -        -", Ignored.CONTAINED, _CONTAINED),
-    Row("A5", "0          0         -       0        1        -", Ignored.PROVOKED, "a lease covers the port, and a reset provokes no other bits than these"),
+    Row("A5", "0          0         -       0        1        -", Ignored.PROVOKED, "expected side effect of a reset under the port's lease"),
     Row("A6", "0          0         -       0        0        missing", ErrorHandling.AWAIT_REMOVAL),
-    Row("A7", "0          0         -       0        0        gone", Ignored.GONE, "surprise removal: no link and no presence, hotplug's case"),
+    Row("A7", "0          0         -       0        0        gone", Ignored.GONE, "surprise removal (link down, slot empty); left to hotplug"),
     Row("A8", "0          0         -       0        0        there", ErrorHandling.RECOVER),
 )  # fmt: skip
 

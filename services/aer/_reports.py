@@ -14,7 +14,7 @@ from ._sources import ErrorCase, ErrorSource
 from ._survey import ErrorSurvey, RootLatch
 
 CAUSES: Final = {Severity.FATAL: Cause.AER_FATAL, Severity.NONFATAL: Cause.AER_NONFATAL}
-TRACELESS: Final = "no function below the root port has the status of it"
+TRACELESS: Final = "no function below the root port has a matching error status"
 
 
 class PortFact(msgspec.Struct, frozen=True):
@@ -59,7 +59,7 @@ def stale(source: ErrorSource) -> PortFact:
     """Tell of status that is older than the first look at its function."""
     fact = ErrorIgnored(
         reason=Ignored.STALE,
-        why="set before the function was first looked at, and no message of it was received",
+        why="stale status: already set when the function was first read, with no error message",
         severity=source.severity,
         functions=(source.function,),
         names=source.names,
@@ -85,7 +85,7 @@ def left_to_firmware(root: Address, latch: RootLatch) -> PortFact:
     severity = latch.first_severity if latch.uncorrectable else Severity.CORRECTABLE
     fact = ErrorIgnored(
         reason=Ignored.FIRMWARE,
-        why="the firmware keeps AER for itself on this host",
+        why="the firmware controls AER on this host",
         severity=severity,
         functions=(latch.sender(root, severity),),
         status=int(latch.status),

@@ -95,9 +95,9 @@ TABLE: Final = Table[ContainmentConditions, ContainmentHandling | Ignored](
     ContainmentConditions,
     #         due interrupt above quarantined stage     hint
     Row("D1", "0  0         -     -           -         -", ContainmentHandling.NOTHING),
-    Row("D2", "0  1         -     -           -         -", Ignored.SPURIOUS, "DPC Interrupt Status is set without DPC Trigger Status: nothing is contained"),
+    Row("D2", "0  1         -     -           -         -", Ignored.SPURIOUS, "DPC Interrupt Status is set without DPC Trigger Status (spurious interrupt)"),
     Row("D3", "1  -         1     -           -         -", ContainmentHandling.WAIT),  # the recovery above releases this one, too
-    Row("D4", "1  -         0     1           -         -", Ignored.QUARANTINED, "the port is in quarantine: it stays contained until an operator releases it"),
+    Row("D4", "1  -         0     1           -         -", Ignored.QUARANTINED, "the port is quarantined and stays contained until it is released"),
     Row("D5", "1  -         0     0           not_asked -", ContainmentHandling.RECOVER),
     Row("D6", "1  -         0     0           under_way -", ContainmentHandling.WAIT),
     Row("D7", "1  -         0     0           ended     -", ContainmentHandling.RECOVER_AGAIN),  # it failed, or the port has triggered again

@@ -29,9 +29,13 @@ Listen: TypeAlias = Callable[[Hear, Read, Path], Coroutine[Any, Any, None]]
 def of_this_host(settings: Settings) -> None:
     """Raise Fatal where there is no kernel to speak for."""
     if settings.hardware is not HardwareKind.LINUX:
-        raise Fatal("a bench has no kernel: set HOLDFAST_HARDWARE=linux on a real host", EXIT_USAGE)
+        raise Fatal(
+            "the kernel service does not run on the simulator; set HOLDFAST_HARDWARE=linux on a real host", EXIT_USAGE
+        )
     if len(settings.hosts) != 1:
-        raise Fatal(f"a kernel is that of one host; HOLDFAST_HOSTS names {len(settings.hosts)}", EXIT_USAGE)
+        raise Fatal(
+            f"the kernel service serves exactly one host, but HOLDFAST_HOSTS lists {len(settings.hosts)}", EXIT_USAGE
+        )
 
 
 async def give_back(context: Context, drivers: HostDrivers) -> None:

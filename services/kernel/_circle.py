@@ -21,7 +21,7 @@ from shared.protocol.facts import FindingMade
 _WAITS: Final = "removal_waits_for_program"
 _HANGS: Final = "removals_about_to_hang"
 _UNHOOKED: Final = (
-    "End the program when it suits you: the host will not hang.",
+    "You can stop the program at any time; the host will not hang.",
     "Until then no device of this host can be added or removed.",
 )
 
@@ -48,8 +48,8 @@ def told(what: Remedy, cards: Mapping[Address, str], programs: tuple[str, ...]) 
     advice = tuple(text.replace("{device}", device) for text in kind.advice)
     commands = tuple(f"echo {card} > /sys/bus/pci/drivers/{driver}/unbind" for card, driver in cards.items())
     details = {
-        Remedy.WARN: (f"before that program ends: {'; '.join(commands)}",),
-        Remedy.UNBIND: (f"Holdfast has taken {', '.join(cards.values())} off {', '.join(map(str, cards))}",),
+        Remedy.WARN: (f"run this before that program exits: {'; '.join(commands)}",),
+        Remedy.UNBIND: (f"Holdfast unbound {', '.join(cards.values())} from {', '.join(map(str, cards))}",),
     }
     return FindingMade(
         kind=name,

@@ -48,7 +48,7 @@ class HostDevices:
     async def removed(self, function: Address) -> None:
         self._unbound.discard(function)
         if self._registry.is_present(function):
-            await self._registry.remove(function, lease=None, why="the kernel has removed it")
+            await self._registry.remove(function, lease=None, why="removed by the kernel")
 
     async def unbound(self, function: Address) -> None:
         """Note that a driver was taken off a function. What sysfs shows by now may be that of the next device there."""

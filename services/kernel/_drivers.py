@@ -70,7 +70,7 @@ class HostDrivers:
     async def call(self, call: DriverCall) -> DriverReply:
         """Do what stands for one callback. A driver that does not come back, or refuses its device, votes DISCONNECT."""
         if self._mode is Mode.OBSERVE and call.step not in _GIVES_BACK:
-            message = "in mode observe Holdfast leaves all drivers alone: restart it with HOLDFAST_MODE=guard"
+            message = "observe mode is read-only; restart Holdfast with HOLDFAST_MODE=guard to bind, unbind or reset"
             return Refused(reason=Reason.POLICY, message=message)
         try:
             return await self._run(call)
@@ -100,7 +100,7 @@ class HostDrivers:
             return DriverAnswer(vote=Vote.NONE, driver=driver)
         if step is DriverStep.RESET:
             if not write_text(self._files.directory(function) / "reset", "1"):
-                raise SysfsError(f"the kernel has no way to reset {function}, or it is gone")
+                raise SysfsError(f"the kernel has no reset method for {function}, or the device was removed")
             return DriverAnswer(vote=Vote.RECOVERED, driver=driver)
         if driver is None:
             return DriverAnswer(vote=Vote.NONE)
@@ -188,7 +188,7 @@ class HostDrivers:
             self._switch_on(function, taken.virtual)
         self._remember(function, None)
         if self._files.driver(function) != taken.driver:
-            raise SysfsError(f"{taken.driver} does not take {function} again")
+            raise SysfsError(f"{taken.driver} failed to rebind to {function}")
         return DriverAnswer(vote=Vote.NONE, driver=taken.driver)
 
     def _switch_on(self, function: Address, drivers: tuple[str, ...]) -> None:
@@ -229,5 +229,5 @@ def _read(file: Path) -> dict[Address, Taken]:
     except FileNotFoundError:
         return {}
     except (OSError, ValueError) as trouble:
-        _log.error("what was taken off drivers is not known", file=str(file), why=str(trouble))
+        _log.error("cannot read the list of unbound drivers", file=str(file), why=str(trouble))
         return {}

@@ -54,16 +54,16 @@ class KernelEndpoints:
         try:
             return SlotReports(slots=await self._host.reports())
         except (BusError, RefusedError) as trouble:
-            return Refused(reason=Reason.STOPPING, message=f"the slots cannot be read: {trouble}")
+            return Refused(reason=Reason.STOPPING, message=f"cannot read the slots: {trouble}")
 
     async def _reply(self, token: str, asked: str) -> Message:
         try:
             found = await self._host.report(Address.parse(token))
         except (AddressError, BusError, RefusedError) as trouble:
-            return Refused(reason=Reason.UNKNOWN_PORT, message=f"{token} cannot be read: {trouble}")
+            return Refused(reason=Reason.UNKNOWN_PORT, message=f"cannot read {token}: {trouble}")
         if found is None:
-            return Refused(reason=Reason.UNKNOWN_PORT, message=f"{token} is no hotplug slot, or does not answer")
+            return Refused(reason=Reason.UNKNOWN_PORT, message=f"{token} is not a hotplug slot, or does not respond")
         if asked == "status":
             return found
         switch = f"echo {int(asked == 'power_on')} > /sys/bus/pci/slots/{found.slot_number}/power"
-        return Refused(reason=Reason.POLICY, message=f"the kernel of this host drives its slots: {switch}")
+        return Refused(reason=Reason.POLICY, message=f"the kernel controls this slot; as root, run: {switch}")

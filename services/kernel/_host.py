@@ -139,16 +139,16 @@ class KernelHost(Actor[KernelEvent]):
     async def _follow_kernel(self, event: KernelEvent, told: Told) -> None:
         """Update devices and slots after an event outside the slots that the hotplug service drives."""
         at = event.at
-        await self._devices.set_channels(told.channels, event.text or f"the kernel's recovery has {event.seen}")
+        await self._devices.set_channels(told.channels, event.text or f"kernel recovery {event.seen}")
         if at is None:
             self._end_forgotten()
-            await self._look_everywhere("found by looking")
+            await self._look_everywhere("found by a rescan")
             return
         if event.seen is Seen.UNBOUND:
             await self._devices.unbound(at)
         elif event.seen is Seen.REMOVED:
             await self._devices.removed(at)
-        if event.seen in _OF_DEVICES and not await self._look_at_devices("the kernel has added it"):
+        if event.seen in _OF_DEVICES and not await self._look_at_devices("added by the kernel"):
             self._later(None, _LOOK, self._pauses.next())
         if (slot := self._slot_of(at)) is not None:
             await self._look_at_slot(slot, event.text or f"function {event.seen}")

@@ -46,7 +46,7 @@ class ForeignLeases:
                 try:
                     await self._fabric.close(await self._fabric.adopt(lease.id))
                 except (RefusedError, Fenced) as ended:
-                    self._context.log.info("lease of an earlier process", lease=lease.id, why=str(ended))
+                    self._context.log.info("leftover lease not closed", lease=lease.id, why=str(ended))
 
     async def close(self) -> None:
         """Stop. What is open then falls silent, and the fabric ends it; or the next process does."""
@@ -116,7 +116,9 @@ class ForeignLeases:
         try:
             return await self._fabric.open(asked)
         except BusError as trouble:
-            self._context.log.warning("no lease for what the kernel does", port=str(asked.port), why=str(trouble))
+            self._context.log.warning(
+                "cannot open a lease for a kernel operation", port=str(asked.port), why=str(trouble)
+            )
             return None
 
     async def _keep(
@@ -135,7 +137,7 @@ class ForeignLeases:
                 if not handle.lost.is_set():
                     await (finish or self._fabric.close)(handle)
         except (BusError, Fenced, RefusedError) as trouble:
-            self._context.log.warning("lease not closed, it will lapse", lease=handle.id, why=str(trouble))
+            self._context.log.warning("lease not closed, it will expire", lease=handle.id, why=str(trouble))
 
     def _command(self, port: Address, rank: Rank, cause: Cause) -> Open:
         lease = f"k-{port.token}-{random_id(_ID_BYTES)}"

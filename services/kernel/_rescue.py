@@ -82,6 +82,4 @@ class Rescue:
         try:
             await write_apart(self._files.root / "sys/bus/pci/drivers" / driver / "unbind", str(function))
         except SysfsError as refused:
-            self._context.log.warning(
-                "the kernel refuses to take a driver off", function=str(function), why=str(refused)
-            )
+            self._context.log.warning("driver unbind failed", function=str(function), why=str(refused))

@@ -30,14 +30,14 @@ async def request_second_stage(
         return False
     request = SecondStage(port=port, lease=lease.id, resumed=resumed)
     subject, pauses = subjects.coordinator(context.host, "second_stage"), Backoff(longest_s=_RETRY_MAX_S)
-    unanswered, why = 0, "the kernel has begun another recovery"
+    unanswered, why = 0, "the kernel started another recovery"
     while unanswered < _ATTEMPTS and not superseded() and not lease.lost.is_set():
         try:
             reply: Accepted | Refused = await context.bus.request(
                 subject, request, AcceptReply, timeout_s=timeouts.COORDINATOR_ANSWER_S
             )
         except BusError as error:
-            unanswered, why = unanswered + 1, f"the coordinator does not answer: {error}"
+            unanswered, why = unanswered + 1, f"no reply from the coordinator: {error}"
         else:
             if isinstance(reply, Accepted):
                 return True
@@ -47,7 +47,7 @@ async def request_second_stage(
             elif reply.reason is not Reason.HELD:
                 break
         await asyncio.sleep(pauses.next())
-    context.log.info("no second stage", port=str(port), lease=lease.id, why=why)
+    context.log.info("second-stage recovery not started", port=str(port), lease=lease.id, why=why)
     return False
 
 

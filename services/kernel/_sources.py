@@ -34,9 +34,9 @@ _log = structlog.get_logger()
 async def listen(hear: Hear, read: Read, root: Path = Path("/")) -> None:
     """Hand over every event from now on, and to `read` every line of the log, until cancelled."""
     async with asyncio.TaskGroup() as sources:
-        sources.create_task(_follow("its uevents", heard_uevents(), _later(hear)))
-        sources.create_task(_follow("its log", logged(root, read), _and_while_it_resets(hear)))
-        sources.create_task(_follow("its trace of errors", traced(root), hear))
+        sources.create_task(_follow("uevents", heard_uevents(), _later(hear)))
+        sources.create_task(_follow("kernel log", logged(root, read), _and_while_it_resets(hear)))
+        sources.create_task(_follow("AER tracepoint", traced(root), hear))
 
 
 async def _follow(name: str, source: AsyncGenerator[KernelEvent, None], hear: Hear) -> None:
@@ -45,7 +45,7 @@ async def _follow(name: str, source: AsyncGenerator[KernelEvent, None], hear: He
             async for event in source:
                 hear(event)
     except (OSError, SysfsError) as missing:
-        _log.warning("the kernel cannot be heard", source=name, why=str(missing))
+        _log.warning("kernel event source unavailable", source=name, why=str(missing))
 
 
 def _later(hear: Hear) -> Hear:
@@ -95,7 +95,7 @@ async def traced(root: Path) -> AsyncGenerator[KernelEvent, None]:
     instance = root / _INSTANCE
     instance.mkdir(exist_ok=True)  # it is there if our predecessor was killed
     if not write_text(instance / _ERRORS, "1"):
-        raise SysfsError(f"{instance / _ERRORS} is not there: this kernel was built without it")
+        raise SysfsError(f"{instance / _ERRORS} does not exist: this kernel was built without the tracepoint")
     write_text(instance / _LINKS, "1")
     descriptor = os.open(instance / "trace_pipe", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     try:

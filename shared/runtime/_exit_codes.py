@@ -7,14 +7,16 @@ From 64 on they are those of sysexits.h, by which a supervisor or an operator ca
 import os
 from typing import Final
 
-EXIT_OK: Final = 0  # it was asked to stop
+EXIT_OK: Final = 0  # stopped on request
 EXIT_FAILED: Final = 1  # an internal error
-EXIT_USAGE: Final = 2  # settings, a topology or the command line are wrong
-EXIT_BUS_UNREACHABLE: Final = 8  # the bus was not found in time, or has closed the connection for good
-EXIT_PORT: Final = os.EX_OSERR  # 71: the address for health and metrics, or for the page, cannot be had
-EXIT_UNWRITABLE: Final = os.EX_IOERR  # 74: a directory or a volume cannot be written
-EXIT_UNTRUSTED: Final = os.EX_PROTOCOL  # 76: a certificate expired or is not trusted, or the bus offers no TLS
-EXIT_CREDENTIAL: Final = os.EX_NOPERM  # 77: a credential is missing, unreadable, malformed or refused
+EXIT_USAGE: Final = 2  # invalid settings, topology file or command line
+EXIT_BUS_UNREACHABLE: Final = 8  # cannot connect to NATS, or the server closed the connection permanently
+EXIT_PORT: Final = os.EX_OSERR  # 71: cannot listen on the address for health checks and metrics, or for the web UI
+EXIT_UNWRITABLE: Final = os.EX_IOERR  # 74: a directory or volume is not writable
+EXIT_UNTRUSTED: Final = (
+    os.EX_PROTOCOL
+)  # 76: a certificate expired or is not trusted, or the NATS server does not offer TLS
+EXIT_CREDENTIAL: Final = os.EX_NOPERM  # 77: a credential is missing, unreadable, malformed or rejected
 
 
 class Fatal(Exception):

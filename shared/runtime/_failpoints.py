@@ -84,7 +84,7 @@ def arm(text: str, known: Collection[str]) -> None:
     found = dict(_parsed(part.strip()) for part in text.split(",") if part.strip())
     for name in found:
         if name not in known:
-            raise FailpointError(f"there is no failpoint {name!r}; this process has: {', '.join(sorted(known))}")
+            raise FailpointError(f"unknown failpoint {name!r}; this service has: {', '.join(sorted(known))}")
     _armed.update(found)
 
 
@@ -105,8 +105,8 @@ def _parsed(text: str) -> tuple[str, _Armed]:
     try:
         return name, _Armed(Action(action), float(seconds or 0), int(count or 1))
     except ValueError as error:
-        form = "NAME:kill, NAME:stop, NAME:error or NAME:delay=SECONDS, each with @COUNT if wanted"
-        raise FailpointError(f"failpoint {text!r} is none: write {form}") from error
+        form = "NAME:kill, NAME:stop, NAME:error or NAME:delay=SECONDS, each optionally followed by @COUNT"
+        raise FailpointError(f"invalid failpoint {text!r}; use {form}") from error
 
 
 def reached(name: str) -> None:

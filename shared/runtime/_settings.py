@@ -88,47 +88,49 @@ class RecoveryPolicy(StrEnum):
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """What may be configured. Each field is read from HOLDFAST_<NAME>; durations are in seconds."""
 
-    nats_url: str = "nats://127.0.0.1:4222"  # the NATS server; several of a cluster, separated by commas
-    hosts: tuple[str, ...] = ("lab",)  # the hosts that this process serves, separated by commas
-    instance: str = ""  # the name of this process among its peers; empty: its service and its process id
-    replicas: int = 1  # copies of what the bus keeps: 1, or 3 or 5 on a cluster, where both silences are 15 s
-    facts_mb: int = 512  # size of the audit log in MB; the oldest facts go first
-    facts_days: float = 90.0  # age in days at which a fact is dropped
-    allowed_s: float = timing.LEASE_ALLOWED_S  # silence after which the holder of a lease counts as dead
-    grace_s: float = timing.LEASE_GRACE_S  # further silence after which the fabric ends the lease itself
-    recovery: RecoveryPolicy = RecoveryPolicy.CALLBACKS  # what drivers with error callbacks get at a reset
-    storm_recoveries: int = 5  # recoveries of one port within `storm_s`; one more ends in quarantine
-    storm_s: float = 60.0  # time in which recoveries are counted
-    driver_s: float = 60.0  # longest wait for one driver callback
-    ready_s: float = timing.READY_MAX_S  # longest wait for a device to answer after a reset
-    link_s: float = timing.LINK_ACTIVE_MAX_S  # longest wait for a link to come up
-    vendor_id_s: float = timing.VENDOR_ID_MAX_S  # longest wait for a new card to answer, once its link is up
-    owner_s: float = 5.0  # silence after which a service loses its host to a standby
-    reconcile_s: float = timing.RECONCILE_INTERVAL_S  # time after which every service reads its registers again
-    removal_grace_s: float = timing.REMOVAL_GRACE_S  # wait before a link change is believed
+    nats_url: str = "nats://127.0.0.1:4222"  # URL of the NATS server; for a cluster, a comma-separated list
+    hosts: tuple[str, ...] = ("lab",)  # comma-separated names of the hosts that this process serves
+    instance: str = ""  # unique name of this process; if empty, the service name and process id
+    replicas: int = 1  # JetStream replicas: 1, or 3 or 5 on a cluster, where both heartbeat timeouts default to 15 s
+    facts_mb: int = 512  # size limit of the audit log in MB; the oldest events are dropped first
+    facts_days: float = 90.0  # retention time of the audit log in days
+    allowed_s: float = timing.LEASE_ALLOWED_S  # lease TTL: heartbeat timeout of a lease holder
+    grace_s: float = timing.LEASE_GRACE_S  # time after the TTL until the fabric closes the lease itself
+    recovery: RecoveryPolicy = RecoveryPolicy.CALLBACKS  # at a reset, call a driver's error callbacks or rebind it
+    storm_recoveries: int = 5  # recoveries allowed per port within `HOLDFAST_STORM_S`; one more quarantines it
+    storm_s: float = 60.0  # time window in which recoveries are counted
+    driver_s: float = 60.0  # timeout for one driver callback
+    ready_s: float = timing.READY_MAX_S  # timeout for a device to respond after a reset
+    link_s: float = timing.LINK_ACTIVE_MAX_S  # timeout for a link to come up
+    vendor_id_s: float = timing.VENDOR_ID_MAX_S  # timeout for a new card to respond after link up
+    owner_s: float = 5.0  # heartbeat timeout after which a standby instance takes over a host
+    reconcile_s: float = timing.RECONCILE_INTERVAL_S  # interval at which each service polls its registers
+    removal_grace_s: float = timing.REMOVAL_GRACE_S  # debounce time for link and presence changes
     button_s: float = timing.BUTTON_GRACE_S  # time in which a second press of the attention button cancels
-    hardware: HardwareKind = HardwareKind.MACHINE  # a simulated machine, or the Linux host that this runs on
-    mode: Mode = Mode.OBSERVE  # who drives the ports of a Linux host
-    own: tuple[str, ...] = ()  # ports that Holdfast drives, with all below: 0000:00:08.0,…; empty in mode protect: all
-    second_stage: Switch = Switch.ON  # in mode protect: reset and rebind a device after the kernel's recovery failed
-    rescue: Switch = Switch.ON  # but in mode observe: take a driver off in time where removals would hang the host
-    run_dir: Path = Path("/run/holdfast")  # of a Linux host: state until the next boot, and the lock of its fabric
-    machine_socket: Path = Path(".holdfast/machine.sock")  # where the simulated machine listens
-    ledger: Path = Path(".holdfast/ledger")  # the fabric's ledger
-    topology: Path = Path(".holdfast/topology.toml")  # the topology file of the simulated machine
+    hardware: HardwareKind = HardwareKind.MACHINE  # the simulator, or the Linux host that the service runs on
+    mode: Mode = Mode.OBSERVE  # how much of a Linux host Holdfast controls
+    own: tuple[
+        str, ...
+    ] = ()  # ports that Holdfast controls, with their subtrees, comma-separated; in protect mode, empty means all
+    second_stage: Switch = Switch.ON  # in protect mode, reset and rebind a device after a failed kernel recovery
+    rescue: Switch = Switch.ON  # unbind VFIO before a removal deadlocks the host; inactive in observe mode
+    run_dir: Path = Path("/run/holdfast")  # on a Linux host, directory for per-boot state and the fabric's lock
+    machine_socket: Path = Path(".holdfast/machine.sock")  # Unix socket of the simulator
+    ledger: Path = Path(".holdfast/ledger")  # path of the fabric's ledger
+    topology: Path = Path(".holdfast/topology.toml")  # topology file of the simulator
     log_level: Level = Level.INFO  # lowest level that is logged
     log_format: LogFormat = LogFormat.JSON  # log format on stdout; if unset, a terminal gets `console`
-    log_dir: Path | None = None  # directory for rotated log files, beside what goes to stdout
-    nats_credential: Path | None = None  # seed file of a user of the bus, made by `holdfast keys init`
-    nats_ca: Path | None = None  # certificate of the authority behind the NATS servers; empty: the system's
-    tls: Tls = Tls.AUTO  # whether the bus must be encrypted; auto: yes, unless it is on this machine
-    failpoints: str = ""  # for tests: where this process dies, freezes, fails or waits (shared/runtime/_failpoints.py)
-    health: str = ""  # host:port for health and metrics; port 0 takes a free one; off; empty: the service's own port
-    page: str = "127.0.0.1:9480"  # host:port of the page that shows the ports; port 0 takes a free one; off
-    page_password: Path | None = None  # file with the password of the page; it needs one where others reach it
-    page_certificate: Path | None = None  # certificate and its key, one PEM file: the page is served by HTTPS
-    page_clients: Path | None = None  # authorities (PEM) of the browsers' own certificates, which the page then demands
-    page_buttons: Switch = Switch.OFF  # whether the page may pull, reset and hold: on a bench alone
+    log_dir: Path | None = None  # directory for rotated JSON log files, in addition to stdout
+    nats_credential: Path | None = None  # NKey seed file of the NATS user, from `holdfast keys init`
+    nats_ca: Path | None = None  # CA certificate for the NATS servers; if empty, the system's CAs
+    tls: Tls = Tls.AUTO  # require TLS for NATS; `auto` requires it unless the server is local
+    failpoints: str = ""  # for tests: points at which the process is killed, stopped, fails or waits
+    health: str = ""  # host:port for health checks and metrics, or `off`; port 0 picks a free port; if empty, the service's default
+    page: str = "127.0.0.1:9480"  # host:port of the web UI, or `off`; port 0 picks a free port
+    page_password: Path | None = None  # file with the web UI's password
+    page_certificate: Path | None = None  # PEM file with certificate and key; enables HTTPS for the web UI
+    page_clients: Path | None = None  # PEM file of CAs; the web UI then requires a client certificate
+    page_buttons: Switch = Switch.OFF  # show the web UI's fault injection buttons, for simulated hosts only
 
     @classmethod
     def from_env(cls, service: str, environ: Mapping[str, str] | None = None) -> Settings:
@@ -185,11 +187,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         found = [problem for url in self.servers for problem in _url_problems(url)]
         found += _name_problems("HOLDFAST_HOSTS", self.hosts) + _name_problems("HOLDFAST_INSTANCE", (self.instance,))
         if not self.hosts:
-            found.append("HOLDFAST_HOSTS is empty: name at least one host")
+            found.append("HOLDFAST_HOSTS is empty; list at least one host")
         if len(set(self.hosts)) != len(self.hosts):
-            found.append("HOLDFAST_HOSTS names a host twice")
+            found.append("HOLDFAST_HOSTS lists a host twice")
         found += [
-            f"{PREFIX}{name.upper()}={value} must be more than 0 and finite"
+            f"{PREFIX}{name.upper()}={value} must be positive and finite"
             for name, value in msgspec.structs.asdict(self).items()
             if isinstance(value, float) and not 0 < value < float("inf")
         ]
@@ -204,7 +206,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         if self.link_s > self.ready_s:
             found.append("HOLDFAST_LINK_S must not exceed HOLDFAST_READY_S: a device is ready only after its link")
         if self.removal_grace_s >= self.reconcile_s:
-            found.append("HOLDFAST_REMOVAL_GRACE_S must be below HOLDFAST_RECONCILE_S, or no removal is ever believed")
+            found.append("HOLDFAST_REMOVAL_GRACE_S must be below HOLDFAST_RECONCILE_S, or no removal is ever confirmed")
         for name, place, port in (("HEALTH", self.health or _OFF, 9460), ("PAGE", self.page, 9480)):
             try:
                 place == _OFF or _host_and_port(place)
@@ -215,10 +217,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     def _silence_problems(self) -> list[str]:
         """Say which leases would end before they could be renewed; those that end at once are reported elsewhere."""
         if self.replicas not in _REPLICAS:
-            return [f"HOLDFAST_REPLICAS={self.replicas} is none of {', '.join(map(str, _REPLICAS))}"]
+            return [f"HOLDFAST_REPLICAS={self.replicas} must be one of {', '.join(map(str, _REPLICAS))}"]
         replicated = self.replicas > 1
         least = timing.LEASE_ALLOWED_REPLICATED_S if replicated else timing.LEASE_ATTEMPT_S
-        why = "a replicated bus may be without its leader for half of that" if replicated else "a renewal may take that"
+        why = "a NATS leader election can take half that time" if replicated else "one lease renewal can take that long"
         return [
             f"{PREFIX}{name.upper()}={value:g} must be at least {least:g} s: {why}"
             for name in _SILENCES
@@ -227,12 +229,12 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     def _mode_problems(self) -> list[str]:
         if self.hardware is HardwareKind.MACHINE and self.mode is not Mode.OBSERVE:
-            return [f"HOLDFAST_MODE={self.mode} is of a real host: set HOLDFAST_HARDWARE=linux too"]
+            return [f"HOLDFAST_MODE={self.mode} needs a real host; also set HOLDFAST_HARDWARE=linux"]
         if self.mode is Mode.OWN and not self.own:
-            return ["HOLDFAST_MODE=own takes ports off the kernel: name their root ports in HOLDFAST_OWN"]
+            return ["HOLDFAST_MODE=own needs the root ports to take over from the kernel; list them in HOLDFAST_OWN"]
         if self.own and self.mode not in {Mode.PROTECT, Mode.OWN}:
             return [
-                f"HOLDFAST_OWN names ports, and in mode {self.mode} the kernel drives all: set HOLDFAST_MODE=own or protect"
+                f"HOLDFAST_OWN has no effect in {self.mode} mode, where the kernel controls all ports; set HOLDFAST_MODE=own or protect"
             ]
         try:
             self.own_ports  # noqa: B018 - each is read
@@ -260,7 +262,7 @@ def _convert(text: str, kind: Any) -> Any:
 def _kind(kind: Any) -> str:
     if isinstance(kind, type) and issubclass(kind, StrEnum):
         return f"one of {', '.join(kind)}"
-    return {float: "a number of seconds", int: "a whole number"}.get(kind, f"a {kind.__name__}")
+    return {float: "a number of seconds", int: "an integer"}.get(kind, f"a {kind.__name__}")
 
 
 def _strangers(environ: Mapping[str, str]) -> list[str]:
@@ -278,9 +280,9 @@ def _host_and_port(text: str) -> tuple[str, int]:
     """Read `host:port`, an IPv6 address in brackets. Raises ValueError with what is wrong."""
     host, colon, port = text.rpartition(":")
     if not colon or not host:
-        raise ValueError("it names no host and port")
+        raise ValueError("expected host:port")
     if not port.isdecimal() or int(port) > _PORT_MAX:
-        raise ValueError(f"{port!r} is not a port")
+        raise ValueError(f"{port!r} is not a port number")
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 
@@ -292,7 +294,7 @@ def _url_problems(url: str) -> list[str]:
     except ValueError as error:
         return [f"HOLDFAST_NATS_URL={_without_secret(url)!r} is not a URL ({error}); {example}"]
     if parts.scheme not in _URL_SCHEMES or not parts.hostname or port == 0:
-        return [f"HOLDFAST_NATS_URL={_without_secret(url)!r} does not name a NATS server; {example}"]
+        return [f"HOLDFAST_NATS_URL={_without_secret(url)!r} is not a NATS server URL; {example}"]
     return []
 
 

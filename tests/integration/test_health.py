@@ -85,7 +85,7 @@ async def test_a_service_without_its_bus_is_healthy_and_not_ready_and_says_why(s
     assert await watcher.get("/healthz") == (200, "ok\n")
     status, seen = await watcher.readiness()
     assert (status, seen["ready"], seen["bus"]) == (503, False, False)
-    assert "the bus is not connected" in seen["reasons"]
+    assert "not connected to NATS" in seen["reasons"]
 
 
 async def test_an_owner_and_its_standby_are_both_ready_and_name_the_owner(start: Start) -> None:
@@ -108,7 +108,7 @@ async def test_a_service_that_has_not_read_its_registers_is_not_ready(start: Sta
     watcher = await watcher_of(await start(WRONG="blind"))
     seen = await watcher.sees(lambda seen: bool(seen["bus"] and seen["hosts"]))
     (host,) = seen["hosts"]
-    seen = await watcher.sees_why_not(f"{host}: its registers have not been read yet")
+    seen = await watcher.sees_why_not(f"{host}: port registers have not been read yet")
     assert seen["hosts"][host]["role"] == "owner"
 
 
@@ -119,7 +119,7 @@ async def test_a_service_that_has_lost_its_bus_is_not_ready_until_it_is_back(
     watcher = await watcher_of(service)
     await watcher.sees(is_ready)
     own_nats_server.kill()
-    await watcher.sees_why_not("the bus is not connected")
+    await watcher.sees_why_not("not connected to NATS")
     assert (await watcher.get("/healthz"))[0] == 200
     own_nats_server.start()
     await watcher.sees(is_ready)
@@ -199,7 +199,7 @@ async def test_who_cannot_reach_the_registers_any_more_is_not_ready_until_he_can
     await watchers["fabric"].sees_why_not("lab: the hardware does not respond")
     await bench.restart("machine")
     await watchers["fabric"].sees(is_ready)
-    reasons = dict.fromkeys(("hotplug", "aer", "dpc"), "lab: the fabric does not answer")
+    reasons = dict.fromkeys(("hotplug", "aer", "dpc"), "lab: no reply from the fabric")
     reasons["coordinator"] = "lab: cannot read the leases and journals"
     bench.kill("fabric", signal.SIGSTOP)
     for name, reason in reasons.items():

@@ -150,7 +150,7 @@ async def test_a_service_that_the_bus_locks_out_exits_for_its_supervisor(
     service = await start(HOLDFAST_NATS_URL=own_nats_server.url)
     await service.said("ready")
     own_nats_server.reload('authorization { user: "somebody", password: "else" }')
-    await service.said("the connection to the bus was closed for good")
+    await service.said("the NATS connection was closed permanently")
     assert await service.ended() == 8
 
 

@@ -61,7 +61,7 @@ async def test_a_service_that_waits_or_cannot_go_on_says_why(start: Start, manag
     waiting = await start(NOTIFY_SOCKET=manager.address, HOLDFAST_NATS_URL=ABSENT)
     told = await manager.hears("WATCHDOG=1")
     assert "READY" not in told
-    assert "the bus is not connected" in told["STATUS"]
+    assert "not connected to NATS" in told["STATUS"]
     waiting.process.kill()
     await start(NOTIFY_SOCKET=manager.address, WRONG="fatal")
     await manager.hears("STATUS=the ledger is torn")

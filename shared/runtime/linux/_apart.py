@@ -68,7 +68,7 @@ async def _result(command: Sequence[str], process: asyncio.subprocess.Process) -
     why = (await process.stderr.read()).decode(errors="replace").strip()
     await process.wait()
     if process.returncode and not why.endswith(_GONE):
-        raise SysfsError(why or f"{' '.join(command)}: ended with {process.returncode}")
+        raise SysfsError(why or f"{' '.join(command)}: exited with code {process.returncode}")
     return not process.returncode
 
 

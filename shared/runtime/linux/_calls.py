@@ -31,7 +31,7 @@ def until_seen(look: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, An
             try:
                 return await look(*args, **kwargs)
             except UnseenError as unseen:
-                _log.error("this process cannot look at its host, and tries again", why=str(unseen))
+                _log.error("cannot read host state, will retry", why=str(unseen))
                 await asyncio.sleep(_AGAIN_S)
 
     return looking
@@ -41,7 +41,7 @@ class Late(Exception):
     """The call has not returned in time. It goes on: `end` is done when it returns."""
 
     def __init__(self, end: asyncio.Future[Any]) -> None:
-        super().__init__("the kernel has not returned yet")
+        super().__init__("kernel call still blocked")
         self.end = end
 
 

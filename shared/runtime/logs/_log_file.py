@@ -43,12 +43,12 @@ class LogFile:
             self._handler = _OwnFile(path)
         except BlockingIOError as error:
             raise Fatal(
-                f"another process writes the log {path}: give each instance a name of its own (HOLDFAST_INSTANCE)",
+                f"another process is writing to {path}; give each instance a unique HOLDFAST_INSTANCE",
                 EXIT_UNWRITABLE,
             ) from error
         except OSError as error:
             raise Fatal(
-                f"the log {path} cannot be written ({error.strerror}): set HOLDFAST_LOG_DIR to a directory that can be",
+                f"cannot write the log file {path} ({error.strerror}); set HOLDFAST_LOG_DIR to a writable directory",
                 EXIT_UNWRITABLE,
             ) from error
 

@@ -120,37 +120,37 @@ _CAUSE: Final = Label("cause", tuple(Cause), lambda fact: fact.cause)
 
 FACTS: Final = Measure(
     name="holdfast_facts",
-    about="Facts stated, by kind.",
+    about="Events published, by kind.",
     labels=(Label("what", tuple(What), lambda fact: fact.what),),
 )
 COUNTERS: Final = (
     Counter(
         name="holdfast_leases_closed",
-        about="Leases closed, by cause, and by the worst outcome of a function.",
+        about="Leases closed, by cause and worst device outcome.",
         whats=frozenset({What.LEASE_CLOSED}),
         labels=(_CAUSE, Label("outcome", (*_RESULTS, NONE), _in(LeaseClosed, _lease_outcome))),
     ),
     Counter(
         name="holdfast_leases_adopted",
-        about="Leases taken over from another holder, dead or stopped.",
+        about="Leases taken over from a holder that died or stopped.",
         whats=frozenset({What.LEASE_ADOPTED}),
         labels=(_CAUSE,),
     ),
     Counter(
         name="holdfast_leases_expired",
-        about="Leases taken over from a holder that had been silent for longer than it was allowed.",
+        about="Leases taken over after their holder's heartbeat timed out.",
         whats=frozenset({What.LEASE_ADOPTED}),
         labels=(_CAUSE,),
         provided=_in(LeaseAdopted, lambda adopted: adopted.expired),
     ),
     Counter(
         name="holdfast_leases_broken",
-        about="Leases ended by an operator's word.",
+        about="Leases revoked by an operator.",
         whats=frozenset({What.RECOVERY_BROKEN}),
     ),
     Counter(
         name="holdfast_recoveries",
-        about="Recoveries, resets and holds that have ended, by cause, and by the worst verdict on a function.",
+        about="Finished recoveries, resets and holds, by cause and worst device outcome.",
         whats=frozenset({What.RECOVERY_CLOSED}),
         labels=(_CAUSE, Label("outcome", (*_VERDICTS, ABSORBED, NONE), _in(RecoveryClosed, _recovery_outcome))),
     ),
@@ -169,7 +169,7 @@ COUNTERS: Final = (
     ),
     Counter(
         name="holdfast_events_ignored",
-        about="Events and errors about which nothing was done, by reason.",
+        about="Hotplug, AER and DPC events that were ignored, by reason.",
         whats=frozenset({What.SLOT_IGNORED, What.ERROR_IGNORED, What.CONTAINMENT_IGNORED}),
         labels=(Label("reason", tuple(Ignored), lambda fact: fact.data.get("reason")),),
     ),
@@ -178,7 +178,7 @@ COUNTERS: Final = (
 # A link takes tenths of a second; a device may take 60 s to be ready, and each callback of a driver as well.
 RECOVERY_DURATION: Final = Durations(
     name="holdfast_recovery_duration_seconds",
-    about="How long recoveries, resets and holds took under their lease, by cause.",
+    about="Duration of recoveries, resets and holds, by cause.",
     what=What.RECOVERY_CLOSED,
     seconds=_in(RecoveryClosed, lambda closed: closed.took_s),
     labels=(_CAUSE,),
@@ -196,7 +196,7 @@ class Errors(msgspec.Struct, frozen=True):
 
 ERRORS: Final = Errors(
     "holdfast_errors",
-    "Errors that functions reported, by severity and the kernel's short name.",
+    "AER errors, by function, severity and the kernel's error name.",
     ("function", "severity", "error"),
 )
 _ERRORS: Final = (ErrorCorrectable, ErrorNonfatal, ErrorFatal)

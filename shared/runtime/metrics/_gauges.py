@@ -38,40 +38,42 @@ Source: TypeAlias = Callable[[], Iterable[Reading]]
 # --- Every service ---
 
 OWNER: Final = Gauge("holdfast_owner", "1 while this instance owns the host, else 0.", ("host",))
-STANDBY: Final = Gauge(
-    "holdfast_standby", "1 while another instance owns the host and this one would take over, else 0.", ("host",)
-)
-ACTORS: Final = Gauge("holdfast_actors", "Actors that run, by kind.", ("host", "actor"))
+STANDBY: Final = Gauge("holdfast_standby", "1 while this instance is a standby for the host, else 0.", ("host",))
+ACTORS: Final = Gauge("holdfast_actors", "Running actors, by kind.", ("host", "actor"))
 MAILBOX_DEPTH: Final = Gauge(
-    "holdfast_mailbox_depth", "Messages that wait in the fullest mailbox of this kind of actor.", ("host", "actor")
+    "holdfast_mailbox_depth", "Length of the longest message queue, by kind of actor.", ("host", "actor")
 )
-BUS_CONNECTED: Final = Gauge("holdfast_bus_connected", "1 while the connection to the bus is usable, else 0.")
-BUS_RECONNECTS: Final = Gauge("holdfast_bus_reconnects_total", "Connections to the bus after the first.")
-BUS_MALFORMED: Final = Gauge("holdfast_bus_malformed_total", "Messages ignored because they could not be understood.")
-BUS_SLOW: Final = Gauge("holdfast_bus_slow_total", "Times that messages were dropped because too many came.")
-FACTS_PENDING: Final = Gauge("holdfast_facts_pending", "Facts established and not yet stored in the stream.")
+BUS_CONNECTED: Final = Gauge("holdfast_bus_connected", "1 while connected to NATS, else 0.")
+BUS_RECONNECTS: Final = Gauge("holdfast_bus_reconnects_total", "Reconnections to NATS.")
+BUS_MALFORMED: Final = Gauge("holdfast_bus_malformed_total", "Malformed messages that were ignored.")
+BUS_SLOW: Final = Gauge("holdfast_bus_slow_total", "Slow-consumer incidents, in which messages were dropped.")
+FACTS_PENDING: Final = Gauge("holdfast_facts_pending", "Events not yet acknowledged by JetStream.")
 
 # --- The fabric ---
 
-LEASES_OPEN: Final = Gauge("holdfast_leases_open", "Leases open now.", ("host", "rank"))
+LEASES_OPEN: Final = Gauge("holdfast_leases_open", "Open leases.", ("host", "rank"))
 MASK_AGE: Final = Gauge(
     "holdfast_mask_age_seconds",
-    "Since the lease that masks this slot was opened, or since the fabric started if that was later.",
+    "Seconds since the lease that masks this slot was opened, or since the fabric started if that is later.",
     ("host", "port", "lease", "cause"),
 )
 LEASE_SILENT: Final = Gauge(
-    "holdfast_lease_silent_seconds", "Since the holder of this lease was last heard.", ("host", "port", "lease")
+    "holdfast_lease_silent_seconds",
+    "Seconds since the last heartbeat of this lease's holder.",
+    ("host", "port", "lease"),
 )
 LEASE_ALLOWED: Final = Gauge(
     "holdfast_lease_allowed_seconds",
-    "Silence after which the holder of this lease counts as dead.",
+    "Heartbeat timeout (TTL) of this lease in seconds.",
     ("host", "port", "lease"),
 )
 
-ORPHAN_MASKS: Final = Gauge("holdfast_orphan_masks", "Slots that are masked, and no lease explains it.", ("host",))
-LEDGER_BYTES: Final = Gauge(
-    "holdfast_ledger_bytes", "Size of the fabric's ledger. It is written anew beyond 16 MiB.", ("host",)
+ORPHAN_MASKS: Final = Gauge(
+    "holdfast_orphan_masks", "Slots whose hotplug interrupts are masked without a lease.", ("host",)
 )
-QUARANTINED: Final = Gauge("holdfast_quarantined", "1 for every port in quarantine.", ("host", "port"))
+LEDGER_BYTES: Final = Gauge(
+    "holdfast_ledger_bytes", "Size of the fabric's ledger. It is compacted above 16 MiB.", ("host",)
+)
+QUARANTINED: Final = Gauge("holdfast_quarantined", "1 for each quarantined port.", ("host", "port"))
 
 ALL: Final = tuple(value for value in tuple(globals().values()) if isinstance(value, Gauge))

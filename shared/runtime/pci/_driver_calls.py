@@ -52,7 +52,7 @@ class DriverCalls:
     async def _answer(self, request: Request) -> None:
         call = cast("DriverCall", request.message)
         if request.subject != subjects.driver(self._host, call.function):
-            message = f"the subject {request.subject} is not that of {call.function}"
+            message = f"the subject {request.subject} does not match function {call.function}"
             await request.answer(Refused(reason=Reason.MALFORMED, message=message))
             return
         answering = self._once(call)
@@ -62,7 +62,7 @@ class DriverCalls:
         """Return the call under way or answered, begun if it is new; a refusal where its token is fenced."""
         lease = self._lease(call)
         if call.token < lease.token:
-            return Refused(reason=Reason.FENCED, message=f"the lease {call.lease} has another holder by now")
+            return Refused(reason=Reason.FENCED, message=f"fenced: lease {call.lease} has a new holder")
         lease.token = call.token
         key = (call.step, call.channel, call.nonce)
         if key not in lease.calls:

@@ -21,9 +21,7 @@ _AT_ONCE: Final = 8
 _PASSING: Final = (Reason.STOPPING, Reason.NOT_OWNER)  # the fabric is being restarted: its successor will answer
 
 
-_NO_FABRIC: Final = (
-    "The fabric is down, or too old to run beside this release: stop all services, and start all of this one"
-)
+_NO_FABRIC: Final = "The fabric service is down, or too old for this release; if it is old, stop all services and start them from this release"
 
 
 class RefusedError(Exception):

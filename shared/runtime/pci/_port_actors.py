@@ -250,7 +250,7 @@ class PortActors:
             if self._on_new_ports is not None and not {*(self.topology.own or ())} <= {*(self._looked_at.own or ())}:
                 await self._on_new_ports()
         except (BusError, RefusedError) as trouble:
-            self.context.log.warning("topology unknown", why=str(trouble) or repr(trouble))
+            self.context.log.warning("cannot read topology, will retry", why=str(trouble) or repr(trouble))
             self.tell_ready()
             self._refresh_later()
             return
@@ -281,7 +281,7 @@ class PortActors:
         Called after each reading, so a fabric that has gone is noticed at the next one.
         """
         if not self.fabric.answers:
-            self.context.wait("the fabric does not answer")
+            self.context.wait("no reply from the fabric")
         elif self._unread:
             named = sorted(self._unread) if len(self._unread) <= _NAMED_MAX else (f"{len(self._unread)} ports",)
             self.context.wait(f"not read yet: {', '.join(map(str, named))}")

@@ -55,7 +55,7 @@ class Context:
         self._follows = True  # what a predecessor has left was not looked through yet
         # Once set: take no new work, finish what must not be left half done, return.
         self.stopping = asyncio.Event() if stopping is None else stopping
-        self.waiting: str | None = "its registers have not been read yet"  # None while it is ready
+        self.waiting: str | None = "port registers have not been read yet"  # None while it is ready
         self.was_ready = False  # once: then the credential was right, whatever the bus says of it later
 
     def ready(self) -> None:
@@ -81,7 +81,7 @@ class Context:
         host is another's.
         """
         if self.ownership is None:
-            raise WrongRevision(f"{key}: {self.service} owns nothing")
+            raise WrongRevision(f"{key}: {self.service} does not own this host")
         if not self.bus.statistics().facts_pending:
             self._kept.clear()
         kept = self._kept.get(key, ())
@@ -117,5 +117,5 @@ class Context:
         try:
             return msgspec.json.decode(entry.note, type=tuple[KeptFact, ...])
         except msgspec.MsgspecError as error:  # as a malformed record, it is passed over
-            self.log.warning("malformed note, passed over", key=entry.key, error=str(error))
+            self.log.warning("malformed record metadata skipped", key=entry.key, error=str(error))
             return ()

@@ -49,7 +49,7 @@ def reasons_against(hosts: Mapping[str, HostHealth], *, bus: bool, stopping: boo
     if stopping:
         found.append("the service is stopping")
     if not bus:
-        found.append("the bus is not connected")
+        found.append("not connected to NATS")
     for name, host in hosts.items():
         if host.role is OwnerRole.UNKNOWN:
             found.append(f"{name}: the owner of the host is not known")
@@ -74,7 +74,7 @@ class ServedHost:
 
     def health(self) -> HostHealth:
         """Say how the host stands at this moment."""
-        waiting = "nothing serves it yet" if self.context is None else self.context.waiting
+        waiting = "not being served yet" if self.context is None else self.context.waiting
         if not self._owned:
             return HostHealth(role=OwnerRole.SERVING, waiting=waiting)
         ownership = self.ownership

@@ -61,7 +61,7 @@ class HealthServer:
             self._server = await asyncio.start_server(self._converse, host, port)
         except OSError as error:
             raise Fatal(
-                f"health and metrics cannot be served at {host}:{port} ({error.strerror or error}): "
+                f"cannot listen for health checks and metrics on {host}:{port} ({error.strerror or error}): "
                 "set HOLDFAST_HEALTH to another host:port, or to off",
                 EXIT_PORT,
             ) from error
@@ -116,7 +116,7 @@ async def _request(connection: h11.Connection, reader: asyncio.StreamReader) -> 
     while (event := connection.next_event()) is h11.NEED_DATA:
         connection.receive_data(await reader.read(_CHUNK))
     if not isinstance(event, h11.Request):
-        raise ConnectionResetError("closed before it asked")
+        raise ConnectionResetError("connection closed before the request")
     return event
 
 

@@ -121,7 +121,7 @@ class Ownership:
                     known = await self._try_beat()
                 pause = self._silence_s / (_BEATS_PER_SILENCE if known else _RETRIES_PER_SILENCE)
         except TimeoutError:
-            _log.warning("ownership lost", key=self.key, why="no beat was accepted in time")
+            _log.warning("ownership lost", key=self.key, why="heartbeat timed out")
         except WrongRevision as deposed:
             _log.warning("ownership lost", key=self.key, why=str(deposed))
         finally:
@@ -169,7 +169,7 @@ class Ownership:
             async with asyncio.timeout_at(self._deadline), self._writing:
                 await self._write_caught_up(self._write_release)
         except (BusError, TimeoutError) as error:
-            _log.info("ownership not released, it will lapse", key=self.key, error=str(error))
+            _log.info("ownership not released, it will expire", key=self.key, error=str(error))
 
     def _may_claim(self, record: Owner | None, unchanged_s: float, *, free: bool) -> bool:
         """Tell whether the host may be taken. `unchanged_s` is not above 0 at the first look at a record."""
@@ -191,7 +191,7 @@ class Ownership:
             except WrongRevision:
                 raise
             except BusError as error:
-                _log.debug("beat not accepted", key=self.key, error=str(error))
+                _log.debug("heartbeat failed", key=self.key, error=str(error))
                 return False
             return True
 
@@ -224,7 +224,7 @@ class Ownership:
                 self.lost.set()
                 raise
             if entry.revision == self._revision:
-                raise Unanswered(f"{self.key}: an earlier write is not finished") from refused
+                raise Unanswered(f"{self.key}: an earlier write is still pending") from refused
             self._revision = entry.revision
             return await write()
 

@@ -86,8 +86,8 @@ class Program:
     def wrong_credential(self, denied: NotPermitted) -> BusRefused:
         """Return what it means where a service that starts may not do its own work: the credential is another user's."""
         hosts = ", ".join(self.settings.hosts)
-        told = f"the credential {self.settings.nats_credential} is not that of {self.service} for {hosts} ({denied})"
-        return BusRefused(f"{told}; `holdfast keys init` makes one for each service, and each host", EXIT_CREDENTIAL)
+        told = f"the credential {self.settings.nats_credential} is not valid for service {self.service} on {hosts} ({denied})"
+        return BusRefused(f"{told}; `holdfast keys init` creates one for each service and host", EXIT_CREDENTIAL)
 
     async def _named(self, bus: Bus) -> None:
         """Answer to the service's name for as long as the connection lasts. Raises BusRefused where that is not permitted."""
@@ -126,7 +126,13 @@ def launch(service: str, main: Main, *, check: Check | None = None, argv: Sequen
     `check` raises Fatal where something is missing that the service cannot do without; it must leave nothing behind.
     """
     if not __debug__:
-        _refuse(service, Fatal("does not start with assertions off (python -O): they guard the hardware", EXIT_USAGE))
+        _refuse(
+            service,
+            Fatal(
+                "refusing to start with assertions disabled, since they protect the hardware; run without python -O",
+                EXIT_USAGE,
+            ),
+        )
     if (unmet := unmet_requirements()) is not None:
         _refuse(service, Fatal(unmet, EXIT_USAGE))
     parser = argparse.ArgumentParser(prog=f"python -m services.{service}", description=f"Holdfast's {service} service.")
@@ -140,7 +146,7 @@ def launch(service: str, main: Main, *, check: Check | None = None, argv: Sequen
         arm(settings.failpoints, failpoints(service))
         configure_logging(service, settings.log_level, log_file(service, settings), _log_format(settings))
     except (SettingsError, FailpointError) as error:
-        _refuse(service, Fatal(f"bad settings\n{error}", EXIT_USAGE))
+        _refuse(service, Fatal(f"invalid settings\n{error}", EXIT_USAGE))
     except Fatal as fatal:
         _refuse(service, fatal)
     with asyncio.Runner(loop_factory=_loop_factory()) as runner:

@@ -98,7 +98,7 @@ class _Hosts:
                 return EXIT_OK
         finally:
             await cancel_and_wait(*hosts, timeout_s=timeouts.SERVICE_CANCELLED_S)
-        _log.critical("the connection to the bus was closed for good", url=self._settings.nats_url_shown)
+        _log.critical("the NATS connection was closed permanently", url=self._settings.nats_url_shown)
         return EXIT_BUS_UNREACHABLE
 
     async def _host(self, host: str) -> None:
@@ -114,7 +114,7 @@ class _Hosts:
             except NotPermitted as denied:
                 if not self._served[host].was_ready:
                     raise self._program.wrong_credential(denied) from denied
-                _log.error("no longer permitted, restarting", host=host, error=str(denied))
+                _log.error("NATS permission denied, restarting", host=host, error=str(denied))
             except BusError as trouble:
                 _log.warning("service interrupted, restarting", host=host, error=str(trouble))
             except Exception as crash:  # noqa: BLE001 - the supervisor's job: log every crash, start over
@@ -171,7 +171,7 @@ class _Hosts:
             if running.done():
                 running.result()
                 return
-            context.log.warning("cancelling", why="stopping took too long" if self._stopping.is_set() else "deposed")
+            context.log.warning("cancelling", why="shutdown timed out" if self._stopping.is_set() else "deposed")
         finally:
             self._served[host].leave()
             running.cancel()

@@ -56,4 +56,4 @@ def test_a_flood_is_counted_to_the_last_error_and_told_ten_times_in_five_seconds
 def test_a_flood_of_messages_of_which_no_function_has_the_status_is_limited_too() -> None:
     told = [each.fact for each in flood(Correctables(), traced=False) if isinstance(each.fact, ErrorIgnored)]
     assert len(told) == BURST * FLOOD * SPACING_S / INTERVAL_S
-    assert "as of 490 before it that were not told" in told[BURST].why
+    assert "490 earlier reports like this were suppressed" in told[BURST].why

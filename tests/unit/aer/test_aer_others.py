@@ -28,7 +28,7 @@ async def test_p6_what_dpc_contains_is_not_recovered_twice(lab: Lab) -> None:
     assert not lab.recovers
     assert lab.root_status(SWITCH_ROOT) == 0
     [fact] = lab.said(What.ERROR_IGNORED)
-    assert "contained" in fact.data["why"]
+    assert "DPC has triggered" in fact.data["why"]
 
 
 async def test_bits_that_a_reset_provokes_are_ignored_under_its_lease(lab: Lab) -> None:

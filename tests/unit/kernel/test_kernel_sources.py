@@ -73,5 +73,5 @@ async def test_p10_a_source_that_is_missing_is_said_once_and_is_no_reason_to_end
     with capture_logs() as lines:
         listening = asyncio.create_task(listen(print, print, tmp_path))
         await asyncio.wait({listening}, timeout=0.2)
-    assert sorted(line["source"] for line in lines) == ["its log", "its trace of errors", "its uevents"]
+    assert sorted(line["source"] for line in lines) == ["AER tracepoint", "kernel log", "uevents"]
     assert listening.exception() is None

@@ -80,7 +80,7 @@ def test_mode_observe_names_the_command_and_does_nothing() -> None:
     assert said.devices == (str(CARD),)
     assert said.details == (
         "vfio/9 is open in python (312)",
-        f"before that program ends: echo {CARD} > /sys/bus/pci/drivers/vfio-pci/unbind",
+        f"run this before that program exits: echo {CARD} > /sys/bus/pci/drivers/vfio-pci/unbind",
     )
 
 

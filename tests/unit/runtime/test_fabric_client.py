@@ -81,7 +81,7 @@ async def test_a_question_nobody_answers_ends_in_bounded_time(trouble: type[Exce
 
 
 async def test_a_fabric_that_is_too_old_to_be_looked_at_ends_in_what_to_do() -> None:
-    with pytest.raises(NoResponders, match="stop all services, and start all of this one"):
+    with pytest.raises(NoResponders, match="stop all services and start them from this release"):
         await client(Wire(NoResponders)).look(PORT, READ)
 
 

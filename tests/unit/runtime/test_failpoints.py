@@ -40,7 +40,7 @@ def test_a_failpoint_acts_once_at_its_time_and_is_free_of_cost_when_none_is_arme
 @pytest.mark.parametrize(
     ("text", "told"),
     [
-        ("lease.maskd:kill", "there is no failpoint 'lease.maskd'"),
+        ("lease.maskd:kill", "unknown failpoint 'lease.maskd'"),
         ("lease.masked:explode", "NAME:kill"),
         ("lease.masked:kill,lease.opened", "NAME:kill"),
     ],

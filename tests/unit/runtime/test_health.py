@@ -52,7 +52,7 @@ def test_connected_with_every_owner_known_and_every_register_read_is_ready(host:
 @pytest.mark.parametrize(
     ("found", "said"),
     [
-        (reasons(bus=False, lab=HostHealth(role=OwnerRole.SERVING)), ("the bus is not connected",)),
+        (reasons(bus=False, lab=HostHealth(role=OwnerRole.SERVING)), ("not connected to NATS",)),
         (reasons(stopping=True, lab=HostHealth(role=OwnerRole.SERVING)), ("the service is stopping",)),
         (reasons(lab=HostHealth(role=OwnerRole.UNKNOWN)), ("lab: the owner of the host is not known",)),
         (
@@ -102,7 +102,7 @@ def test_a_service_that_owns_nothing_serves() -> None:
 
 def test_a_process_without_its_bus_is_not_ready_and_neither_is_one_that_stops() -> None:
     health = Health("aer", "aer-1")
-    assert health.readiness().reasons == ("the bus is not connected",)
+    assert health.readiness().reasons == ("not connected to NATS",)
     connected = True
     bus: Any = SimpleNamespace(statistics=lambda: SimpleNamespace(connected=connected))
     health.bus = bus

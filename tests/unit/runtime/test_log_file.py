@@ -49,7 +49,7 @@ def test_a_file_that_has_grown_is_rotated_and_the_oldest_goes(tmp_path: Path, mo
 
 def test_a_file_has_one_writer(tmp_path: Path) -> None:
     configure_logging("fabric", Level.INFO, tmp_path / "fabric.log")
-    with pytest.raises(Fatal, match=r"another process writes the log.*HOLDFAST_INSTANCE") as caught:
+    with pytest.raises(Fatal, match=r"another process is writing to.*HOLDFAST_INSTANCE") as caught:
         configure_logging("fabric", Level.INFO, tmp_path / "fabric.log")
     assert caught.value.code == os.EX_IOERR
 

@@ -162,7 +162,7 @@ async def test_a_service_whose_fabric_does_not_answer_is_not_ready_until_the_top
     await calm()
     lab.bench.without_fabric = True
     lab.ports.changed()
-    await sees(lab, "the fabric does not answer")
+    await sees(lab, "no reply from the fabric")
     lab.bench.without_fabric = False
     lab.ports.changed()
     await sees(lab, None)
@@ -173,7 +173,7 @@ async def test_a_service_whose_fabric_does_not_answer_is_not_ready_until_a_regis
     lab.watchers[ROOT].reads = True
     lab.bench.without_fabric = True
     lab.hint(ROOT)
-    await sees(lab, "the fabric does not answer")
+    await sees(lab, "no reply from the fabric")
     lab.bench.without_fabric = False
     await sees(lab, None)  # it looks again by itself
 

@@ -130,8 +130,8 @@ def test_a_place_for_health_that_is_none_is_refused_with_an_example(health: str)
     [
         ({"HOLDFAST_HARDWARE": "lunix"}, "one of machine, linux"),
         ({"HOLDFAST_HARDWARE": "linux", "HOLDFAST_MODE": "watch"}, "one of observe, guard, protect, own"),
-        ({"HOLDFAST_MODE": "guard"}, "set HOLDFAST_HARDWARE=linux too"),
-        ({"HOLDFAST_HARDWARE": "linux", "HOLDFAST_MODE": "own"}, "name their root ports in HOLDFAST_OWN"),
+        ({"HOLDFAST_MODE": "guard"}, "also set HOLDFAST_HARDWARE=linux"),
+        ({"HOLDFAST_HARDWARE": "linux", "HOLDFAST_MODE": "own"}, "list them in HOLDFAST_OWN"),
         ({"HOLDFAST_HARDWARE": "linux", "HOLDFAST_MODE": "guard", "HOLDFAST_OWN": "00:08.0"}, "set HOLDFAST_MODE=own"),
         ({"HOLDFAST_HARDWARE": "linux", "HOLDFAST_MODE": "own", "HOLDFAST_OWN": "eight"}, "HOLDFAST_OWN: "),
     ],
@@ -173,8 +173,8 @@ def test_a_lease_that_would_end_before_it_could_be_renewed_is_refused(
 
 @pytest.mark.parametrize("replicas", ["0", "2", "4", "7", "-3"])
 def test_the_number_of_replicas_is_odd_and_at_most_5(replicas: str) -> None:
-    assert f"HOLDFAST_REPLICAS={replicas} is none of 1, 3, 5" in refused(HOLDFAST_REPLICAS=replicas)
+    assert f"HOLDFAST_REPLICAS={replicas} must be one of 1, 3, 5" in refused(HOLDFAST_REPLICAS=replicas)
 
 
 def test_replicas_that_are_no_number_are_refused() -> None:
-    assert "HOLDFAST_REPLICAS='three' is not a whole number" in refused(HOLDFAST_REPLICAS="three")
+    assert "HOLDFAST_REPLICAS='three' is not an integer" in refused(HOLDFAST_REPLICAS="three")

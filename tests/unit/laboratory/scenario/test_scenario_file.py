@@ -105,7 +105,7 @@ def test_every_name_that_nothing_has_is_said_at_once() -> None:
             EXPECT + '[[register]]\nfunction = "00:02.0"\nregister = "slot_control"\n',
             "say what it holds",
         ),
-        (EXPECT + "[settings]\ndriver_s = -1\n", "HOLDFAST_DRIVER_S=-1.0 must be more than 0"),
+        (EXPECT + "[settings]\ndriver_s = -1\n", "HOLDFAST_DRIVER_S=-1.0 must be positive"),
         (EXPECT + "[[function]]\naddress = '00:00.0'\n", "choose one machine"),
     ],
     ids=lambda value: value[:40] if isinstance(value, str) else None,

@@ -1,13 +1,16 @@
 """What each NATS user may publish and subscribe: made from ROUTES, and from what the records and the audit log need.
 
-What is not allowed here is refused. Three rules are less plain than they look:
+What is not allowed here is refused. Four rules are less plain than they look:
 
 - **Replies go to the inboxes of askers only.** NATS lets a responder answer to *any* address that the asker names
   (`allow_responses`). So a user that may ask a service could have it write where that user may not: over a journal, say.
-  Instead, a service may answer to the inboxes of the users that may ask it, and each user may listen only to its own.
+  Instead, a service may answer to the inboxes of the users that may ask it, and each service may listen only to its own.
 - **JetStream itself answers wherever it is told to**, and no permission prevents that: it sends a stored message, byte
   for byte, to a subject of the asker's choice. So services, which can store facts, may not ask for them; and people, who
   may, live in an account of their own, where no such subject means anything to a service.
+- **Each key for people has its own account**, which contains only the events, that key's requests and their replies. So such
+  a key may subscribe to any subject, and a plain NATS client gets its reply on whichever inbox it chooses. Its own
+  requests are denied, because people who share a key would see each other's lease keys in them.
 - **No user may change or empty the streams**, not even their makers.
 """
 
@@ -24,7 +27,8 @@ from .routes import PEOPLE, ROUTES, SERVICES, Route, User
 PER_HOST: Final = frozenset({User.MACHINE, User.FABRIC, User.KERNEL})
 # The accounts of the NATS servers. A person with a key of his own has an account of his name: so the server tells it.
 SERVICES_ACCOUNT: Final = "SERVICES"
-PEOPLE_ACCOUNT: Final = "PEOPLE"
+PEOPLE_ACCOUNT: Final = "PEOPLE"  # of the shared operator key
+VIEWERS_ACCOUNT: Final = "VIEWERS"  # of the shared viewer key
 ANY_HOST: Final = ("*",)
 INBOXES: Final = "_INBOX"  # what the client library calls them unless told otherwise
 _ACROSS_ACCOUNTS: Final = "_R_.>"  # where the server has answers sent that leave the account
@@ -56,6 +60,7 @@ class Permissions(msgspec.Struct, frozen=True):
 
     publish: tuple[str, ...]
     subscribe: tuple[str, ...]
+    deny_subscribe: tuple[str, ...] = ()  # not delivered, even to a wildcard subscription
 
 
 class Crossing(msgspec.Struct, frozen=True):
@@ -82,13 +87,13 @@ def permissions(
     hosts = tuple(hosts)
     assert len(hosts) == 1 or user not in PER_HOST, hosts
     publish = set(_sends(user, hosts))
-    subscribe = {*_takes(user, hosts), f"{own_inbox}.>"}
-    if user in SERVICES:
-        publish |= {*_INSPECT, *_answers(user, inboxes), _ACROSS_ACCOUNTS}
-        subscribe |= set(_answers_discovery(user, hosts))
-    else:
+    if user in PEOPLE:
         publish |= {_PING if user is User.VIEWER else _DISCOVERY, *map(among_people, (*_INSPECT, _READ_FACTS))}
-    if user in SERVICES - {User.MACHINE}:  # the machine neither states facts nor keeps records
+        requests = tuple(sorted(publish))
+        return Permissions(requests, (">",), deny_subscribe=requests)
+    publish |= {*_INSPECT, *_answers(user, inboxes), _ACROSS_ACCOUNTS}
+    subscribe = {*_takes(user, hosts), f"{own_inbox}.>", *_answers_discovery(user, hosts)}
+    if user is not User.MACHINE:  # the machine neither states facts nor keeps records
         publish |= {*_CREATE, *_keys(user, hosts)}
     return Permissions(tuple(sorted(publish)), tuple(sorted(subscribe)))
 

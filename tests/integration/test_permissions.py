@@ -124,14 +124,43 @@ async def test_each_user_may_publish_what_the_table_says_and_nothing_else(server
         assert await user.may_publish(wanted) == {subject for subject, may in wanted.items() if may}
 
 
-@pytest.mark.parametrize("name", NAMES)
-async def test_each_user_may_hear_what_the_table_says_and_nothing_else(server: SecuredServer, name: str) -> None:
+@pytest.mark.parametrize("name", [name for name in NAMES if name not in PEOPLE])
+async def test_each_service_may_subscribe_only_to_its_subjects(server: SecuredServer, name: str) -> None:
     wanted = {subject: may for subject, (_, may) in examples(name).items()}
     async with guest(server, name) as user:
         wanted |= {f"{user.inbox}.x": True, f"{permissions.INBOXES}.UANOTHER.x": False}
         wanted |= dict.fromkeys((">", "*.>", "pcie.>", "_INBOX.>", "_R_.>", "$JS.>", "$KV.>", "$SYS.>"), False)
-        wanted |= {"$SRV.PING": who(name)[0] not in PEOPLE}
+        wanted |= {"$SRV.PING": True}
         assert await user.may_subscribe(wanted) == {subject for subject, may in wanted.items() if may}
+
+
+@pytest.mark.parametrize("name", ["operator", "viewer"])
+@pytest.mark.parametrize("pattern", [">", "pcie.>", "pcie.lab.>", "*.*.*", "pcie.lab.*.*.*"])
+async def test_a_wildcard_shows_people_no_request_with_a_lease_key(
+    server: SecuredServer, name: str, pattern: str
+) -> None:
+    async with (
+        guest(server, "coordinator") as coordinator,
+        guest(server, "operator") as operator,
+        guest(server, name) as listener,
+    ):
+        received = await heard(listener, pattern)
+        for request in ("release", "reset", "hold", "fabric.operator.beat"):
+            await operator.send(f"pcie.lab.{request}", b"secret")
+        await coordinator.send("pcie.lab.fabric.coordinator.beat", b"token")
+        await coordinator.send(FACT, b"an event")
+        await listener.settled()
+        if pattern != "*.*.*":
+            assert (await arrived(received)).data == b"an event"
+        assert received.empty()
+
+
+async def test_a_viewer_does_not_see_the_replies_to_an_operator(server: SecuredServer) -> None:
+    async with guest(server, "operator") as operator, guest(server, "viewer") as viewer:
+        received = await heard(viewer, "_INBOX.>")
+        assert (await operator.ask("$JS.API.STREAM.INFO.KV_PCIE", b"")).data
+        await viewer.settled()
+        assert received.empty()
 
 
 # --- Strangers ---
@@ -264,8 +293,8 @@ async def test_what_is_not_permitted_fails_at_once_and_says_so(server: SecuredSe
     try:
         with pytest.raises(NotPermitted, match=r"pcie\.lab\.inject"):
             await bus.request("pcie.lab.inject", Read(operations=()), InjectReply, timeout_s=3600.0)
-        with pytest.raises(NotPermitted, match=r"\*\.irq"):
-            await bus.subscribe("pcie.lab.*.irq", Read, lambda _: None)
+        with pytest.raises(NotPermitted, match=r"fabric\.leases"):
+            await bus.subscribe("pcie.lab.fabric.leases", Read, lambda _: None)
         with pytest.raises(NotPermitted, match=r"owner\.lab\.dpc"):
             await bus.put("owner.lab.dpc", Owner(owner="me", beat=1), revision=0)
     finally:

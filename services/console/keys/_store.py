@@ -130,13 +130,13 @@ def problems(directory: Path, keys: Keys, now: dt.datetime) -> list[str]:
         found.append("no host has keys")
     for pair, (name, _) in ((keys.authority, AUTHORITY), (keys.server, SERVER)):
         if pair is None:
-            found.append(f"{name} is missing, or its key is, or they do not belong together")
+            found.append(f"{name} or its private key is missing, or they do not match")
         elif pair.ends_within(dt.timedelta(), now):
             found.append(f"{name} has expired")
     if USERS not in present(directory):
         found.append(f"{USERS} is missing")
     elif not found and (directory / USERS).read_bytes() != users.config(keys.hosts, keys.public_keys()).encode():
-        found.append(f"{USERS} was not made of these keys, or by another version")
+        found.append(f"{USERS} is out of date: the keys or the Holdfast version have changed")
     return found
 
 
@@ -155,7 +155,9 @@ def _seed(file: Path) -> bytes:
     try:
         public_key(held)
     except ValueError as error:
-        raise UsageError(f"{file}: {error}; remove it and complete the directory, or --force") from error
+        raise UsageError(
+            f"{file}: {error}; delete it and run `holdfast keys init` with --if-missing, or use --force"
+        ) from error
     return held
 
 

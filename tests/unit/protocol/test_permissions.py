@@ -197,7 +197,10 @@ def test_a_message_is_sent_by_its_senders_and_taken_by_its_takers_and_by_no_othe
         may = of(user)
         for route in ROUTES:
             subject = example(route, service=user if user in route.takers else "aer")
-            found = allowed(may.publish, subject), allowed(may.subscribe, subject)
+            # People may subscribe to anything in their account, but only exported subjects and their own requests reach it.
+            reaches = user in SERVICES or allowed((*permissions.crossing().heard, *may.publish), subject)
+            received = reaches and allowed(may.subscribe, subject) and not allowed(may.deny_subscribe, subject)
+            found = allowed(may.publish, subject), received
             if found != (user in route.senders, user in route.takers):
                 wrong.append((user, route.name, found))
     assert not wrong
@@ -206,7 +209,7 @@ def test_a_message_is_sent_by_its_senders_and_taken_by_its_takers_and_by_no_othe
 def test_a_user_of_one_host_may_do_nothing_on_another() -> None:
     elsewhere = [example(route, host="other") for route in ROUTES if "{host}" in route.subject]
     elsewhere.append(f"$KV.PCIE.recovery.other.{PORT}")
-    may = {user: (*of(user).publish, *of(user).subscribe) for user in User}
+    may = {user: (*of(user).publish, *(of(user).subscribe if user in SERVICES else ())) for user in User}
     assert not [(user, subject) for user in User for subject in elsewhere if allowed(may[user], subject)]
 
 
@@ -217,8 +220,8 @@ def test_a_user_of_two_hosts_may_on_both_what_it_may_on_one() -> None:
         assert {*of(user, "lab").subscribe, *of(user, "other").subscribe} == {*both.subscribe}
 
 
-def test_no_user_may_listen_to_everything_or_to_the_answers_for_others() -> None:
-    for user in User:
+def test_no_service_may_subscribe_to_everything_or_to_the_replies_for_others() -> None:
+    for user in SERVICES:
         heard = of(user).subscribe
         assert not [subject for subject in heard if subject == ">" or subject.startswith(("*", "$JS", "$KV", "$SYS"))]
         assert [subject for subject in heard if subject.startswith(permissions.INBOXES)] == [f"{INBOX[user]}.>"]

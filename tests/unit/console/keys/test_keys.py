@@ -287,8 +287,8 @@ def test_a_person_gets_a_key_and_loses_it_and_all_others_stay(keys: Path) -> Non
         (("add", "PEOPLE"), "PEOPLE"),
         (("add", "fabric"), "fabric"),
         (("add", "bob", "--hosts", "c"), "--hosts: c"),
-        (("revoke", "bob"), "bob has no key"),
-        (("revoke", "operator"), "operator has no key"),
+        (("revoke", "bob"), "bob has no personal key"),
+        (("revoke", "operator"), "operator has no personal key"),
     ],
 )
 def test_a_person_who_cannot_get_or_lose_a_key_is_named(keys: Path, arguments: tuple[str, ...], named: str) -> None:
@@ -304,8 +304,8 @@ def test_the_server_soon_forgets_who_awaits_an_answer_to_what_viewers_may_ask() 
     """By itself it would keep that for minutes: gigabytes, where a viewer asks as fast as he can."""
     public = {name: public_key(new_seed()).strip() for name in user_names(("lab",))}
     accounts = json.loads(config(("lab",), public).partition("accounts: ")[2])
-    (viewer,) = (user for user in accounts["PEOPLE"]["users"] if user["nkey"] == public["viewer"])
+    (viewer,) = (user for user in accounts["VIEWERS"]["users"] if user["nkey"] == public["viewer"])
     asked = {one.replace(".lab.", ".*.") for one in viewer["permissions"]["publish"]["allow"]}
-    kept = {one["to"]: one["service"]["subject"] for one in accounts["PEOPLE"]["imports"] if "service" in one}
+    kept = {one["to"]: one["service"]["subject"] for one in accounts["VIEWERS"]["imports"] if "service" in one}
     forgotten = {one["service"] for one in accounts["SERVICES"]["exports"] if "response_threshold" in one}
     assert {kept.get(one, "$SRV.>") for one in asked} == forgotten

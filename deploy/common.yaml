@@ -2,7 +2,7 @@
 services:
   # Whatever runs Holdfast's image: nothing to write to but volumes, and no privilege of any kind.
   holdfast:
-    image: ${HOLDFAST_IMAGE:-holdfast:0.2.0}
+    image: ${HOLDFAST_IMAGE:-holdfast:0.3.0}
     build:
       context: ..
       dockerfile: deploy/Dockerfile
@@ -27,6 +27,7 @@ services:
     extends: {service: holdfast}
     environment:
       HOLDFAST_LOG_LEVEL: ${HOLDFAST_LOG_LEVEL:-info}
+      HOLDFAST_LOG_FORMAT: ${HOLDFAST_LOG_FORMAT:-json}
     healthcheck:
       test: [CMD, probe]
       interval: 3s

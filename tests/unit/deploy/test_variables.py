@@ -19,7 +19,7 @@ def test_a_variable_of_compose_in_the_shell_keeps_no_service_from_starting(file:
     """A service refuses each HOLDFAST_ name that it does not know; a developer may have exported those of compose."""
     own = {"HOLDFAST_TLS": "on", "HOLDFAST_REPLICAS": "3", "HOLDFAST_LOG_LEVEL": "info", "HOLDFAST_HEALTH": "off"}
     own |= {"HOLDFAST_HARDWARE": "linux", "HOLDFAST_MODE": "own", "HOLDFAST_OWN": "0000:00:01.0"}
-    own |= {"HOLDFAST_PAGE": "off", "HOLDFAST_SECOND_STAGE": "off"}
+    own |= {"HOLDFAST_PAGE": "off", "HOLDFAST_SECOND_STAGE": "off", "HOLDFAST_LOG_FORMAT": "console"}
     named = set(VARIABLE.findall(file.read_text()))
     assert "HOLDFAST_KEYS" in named
     path_like = dict.fromkeys(named - {"HOLDFAST_NATS_URL", "HOLDFAST_HOSTS", *own}, "4222")

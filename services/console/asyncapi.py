@@ -35,8 +35,8 @@ _AS_JSON: Final = ".json"  # the names of messages that travel so end with it
 _PARAMETER: Final = re.compile(r"\{(\w+)\}")
 
 
-def asyncapi(output: Annotated[Path | None, typer.Option(help="The file to write; else stdout.")] = None) -> None:
-    """Describe all that travels on the bus, as an AsyncAPI document."""
+def asyncapi(output: Annotated[Path | None, typer.Option(help="Output file. Default: stdout.")] = None) -> None:
+    """Print the AsyncAPI description of all NATS subjects and messages."""
     if output is None:
         sys.stdout.write(text())
     else:

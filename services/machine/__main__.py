@@ -35,7 +35,7 @@ _log = structlog.get_logger()
 def topology(settings: Settings) -> TopologyFile:
     """Read the topology file. Raises Fatal where no hardware could be so."""
     if len(settings.hosts) != 1:
-        raise Fatal(f"a machine is one host; HOLDFAST_HOSTS names {len(settings.hosts)}", EXIT_USAGE)
+        raise Fatal(f"the simulator serves one host; HOLDFAST_HOSTS names {len(settings.hosts)}", EXIT_USAGE)
     try:
         return load(settings.topology)
     except MachineError as error:
@@ -54,8 +54,8 @@ async def power_on(program: Program) -> int:
         raise Fatal(str(error), EXIT_FAILED) from error
     except OSError as error:
         raise Fatal(
-            f"the socket {settings.machine_socket} cannot be made ({error.strerror or error}): set "
-            "HOLDFAST_MACHINE_SOCKET to a path in a directory that can be written",
+            f"the socket {settings.machine_socket} cannot be created ({error.strerror or error}): set "
+            "HOLDFAST_MACHINE_SOCKET to a path in a writable directory",
             EXIT_UNWRITABLE,
         ) from error
     functions = len(machine.enumerate())
@@ -81,7 +81,11 @@ async def _on_the_bus(program: Program, machine: Machine) -> None:
                 raise
             if not served.was_ready and isinstance(error, NotPermitted):
                 raise program.wrong_credential(error) from error
-            _log.warning("the bus is away; the hardware goes on", host=program.settings.hosts[0], error=str(error))
+            _log.warning(
+                "NATS is unavailable; the simulated hardware keeps running",
+                host=program.settings.hosts[0],
+                error=str(error),
+            )
         await program.pause(pauses.next())
 
 

@@ -3,8 +3,11 @@
 import asyncio
 from typing import Any, Final, cast
 
+import structlog
+
+from shared.pcie import AddressError
 from shared.protocol import Message, Reason, refuse, subjects
-from shared.protocol.requests import Inject, Injected
+from shared.protocol.requests import Injected, InjectRequest
 from shared.runtime import cancel_and_wait, start_among
 from shared.runtime.bus import Bus, Endpoints, Request, Subscription
 from shared.runtime.pci import DriverCalls
@@ -13,6 +16,8 @@ from ._machine import Machine
 from .topology import MachineError
 
 SERVICE: Final = "machine"
+
+_log = structlog.get_logger()
 
 
 class MachineEndpoints:
@@ -25,7 +30,10 @@ class MachineEndpoints:
     async def serve(self, bus: Bus) -> Subscription:
         """Answer on the bus until the subscription returned is closed."""
         endpoints: Endpoints = {
-            subjects.inject(self._host): (Inject, lambda request: start_among(self._injections, self._inject(request))),
+            subjects.inject(self._host): (
+                InjectRequest,
+                lambda request: start_among(self._injections, self._inject(request)),
+            ),
             **self._calls.endpoints,
         }
         return await bus.serve(SERVICE, endpoints)
@@ -36,10 +44,16 @@ class MachineEndpoints:
         await self._calls.close()
 
     async def _inject(self, request: Request) -> None:
-        asked = cast("Inject", request.message)
-        reply: Message = Injected(what=asked.what, target=asked.target)
+        message = cast("InjectRequest", request.message)
+        reply: Message
         try:
-            self._machine.inject(asked)
+            injection = self._machine.resolve(message)
+            self._machine.inject(injection)
+        except AddressError as error:
+            reply = refuse(Reason.MALFORMED, f"`target`: {error}, or name a slot, for example slot:41")
         except MachineError as error:
             reply = refuse(Reason.UNSUPPORTED, str(error))
+        else:
+            reply = Injected(what=injection.what, target=injection.target)
+            _log.info("event injected", what=str(reply.what), target=str(reply.target), after_s=injection.after_s)
         await request.answer(reply)

@@ -11,12 +11,14 @@ from shared.pcie import Address
 from shared.pcie import registers as r
 from shared.pcie.errors import Severity
 from shared.protocol.requests import Inject, Injection
+from shared.spelling import unknown_name
 
 from .board import SERVICES, Board
 from .functions import Card, Detected, RpPioError, SimulatedFunction, SimulatedPort, SimulatedSlot, contain, detect, log
 from .topology import LinkSpec, MachineError, changed, new_driver, new_function, status_bits
 
 _RP_PIO: Final = {bit.name.lower(): bit for bit in r.RpPio if bit.name is not None}
+_DEFAULT_REASON: Final = "uncorrectable"
 _FLAP_S: Final = 0.05  # ours: a flap without a duration
 _BURST_S: Final = 0.01  # ours: a flood comes in bursts so far apart, between which the board settles
 _UNSTABLE_S: Final = 0.006  # ours: an unstable link without a duration drops so soon after it is up
@@ -41,7 +43,7 @@ class Injector:
             Injection.INSERT: self._insert,
             Injection.SWAP: self._swap,
             Injection.LINK_FLAP: self._link_flap,
-            Injection.LINK_DOWN: lambda target, _: _port(target).cut(),
+            Injection.LINK_DOWN: self._link_down,
             Injection.LINK_UP: lambda target, _: _port(target).mend(),
             Injection.STUCK_TRAINING: lambda target, request: _port(target).link.delay_training(request.for_s),
             Injection.DEGRADED_LINK: self._degraded_link,
@@ -62,7 +64,7 @@ class Injector:
         """Check the request, then do it at once or later. Raises MachineError."""
         target = self._meant(request)
         if target is None and request.target not in self._known:
-            raise MachineError(f"there is no function {request.target} in this machine")
+            raise MachineError(f"the simulator has no function {request.target}; `holdfast topology` lists them")
         if request.what is Injection.EDR and self._board.firmware is None:
             raise MachineError("edr needs a host with firmware_first = true in its topology file")
         if target is not None:
@@ -89,7 +91,7 @@ class Injector:
         if request.what is Injection.DRIVER:  # software: it stays when the card is pulled
             self._driver(request)
         elif target is None:
-            raise MachineError(f"{request.target} is not seated now")
+            raise MachineError(f"{request.target} is not present: its card has been removed")
         else:
             self._actions[request.what](target, request)
 
@@ -105,7 +107,7 @@ class Injector:
     def _insert(self, target: SimulatedFunction, request: Inject) -> None:
         port = _port(target)
         if port.seated:
-            raise MachineError(f"{target.address} has a card already; swap it")
+            raise MachineError(f"{target.address} already has a card; use swap to replace it")
         port.replace(_next_card(port, request.card))
 
     def _swap(self, target: SimulatedFunction, request: Inject) -> None:
@@ -119,6 +121,12 @@ class Injector:
         port.replace(card)
 
     # --- Links ---
+
+    def _link_down(self, target: SimulatedFunction, request: Inject) -> None:
+        if request.for_s is None:
+            _port(target).cut()
+        else:
+            self._link_flap(target, request)
 
     def _link_flap(self, target: SimulatedFunction, request: Inject) -> None:
         port = _port(target)
@@ -153,7 +161,7 @@ class Injector:
 
     def _dpc(self, target: SimulatedFunction, request: Inject) -> None:
         """Trigger containment for the reason; `names` are logged at the port, or at the source of a message."""
-        reason = r.DpcReason[(request.reason or "").upper()]
+        reason = r.DpcReason[(request.reason or _DEFAULT_REASON).upper()]
         received = reason in {r.DpcReason.ERR_FATAL, r.DpcReason.ERR_NONFATAL}
         source, rp_pio = request.source if received else target.address, None
         if reason is r.DpcReason.RP_PIO:
@@ -196,20 +204,20 @@ def _check_target(request: Inject, target: SimulatedFunction) -> None:
     if what in _OF_INTERRUPTS and target.port is None and not target.spec.is_root:
         raise MachineError(f"{what} needs a port or an event collector; {target.address} raises no interrupts here")
     if what in _OF_CONTAINMENT and not target.spec.dpc:
-        raise MachineError(f"{what} needs containment; {target.address} has none")
+        raise MachineError(f"{what} needs a port with the DPC capability; {target.address} has none")
 
 
 def _check_fields(request: Inject) -> None:
     what = request.what
     for name, seconds in (("after_s", request.after_s), ("for_s", request.for_s or 0.0)):
         if not 0 <= seconds < math.inf:
-            raise MachineError(f"{name} is a time in seconds, not {seconds}")
+            raise MachineError(f"{name} must be a non-negative number of seconds, not {seconds}")
     if request.count < (0 if what in _ENDLESS else 1):
         raise MachineError(f"{what} needs a count of at least 1, not {request.count}")
     if what is Injection.ERROR and not request.names:
         raise MachineError("error needs names, for example MalfTLP")
     if what is Injection.MRL and request.state is None:
-        raise MachineError("mrl needs a state: true is open")
+        raise MachineError("mrl needs a state: true (open) or false (closed)")
     if what in _OF_INTERRUPTS and request.service not in SERVICES:
         raise MachineError(f"{what} needs a service: {', '.join(SERVICES)}")
     if what is Injection.DPC:
@@ -220,12 +228,12 @@ def _check_fields(request: Inject) -> None:
 
 def _check_reason(request: Inject) -> None:
     reasons = [reason.name.lower() for reason in r.DpcReason]
-    if request.reason not in reasons:
-        raise MachineError(f"dpc needs a reason: {', '.join(reasons)}")
+    if (reason := request.reason or _DEFAULT_REASON) not in reasons:
+        raise MachineError(unknown_name("DPC reason", reason, reasons))
     if request.reason != r.DpcReason.RP_PIO.name.lower():
         _detected(request)
-    elif not set(request.names) <= set(_RP_PIO):
-        raise MachineError(f"rp_pio knows the names {', '.join(_RP_PIO)}")
+    elif unknown := [name for name in request.names if name not in _RP_PIO]:
+        raise MachineError(unknown_name("rp_pio error", unknown[0], _RP_PIO))
 
 
 def _detected(request: Inject) -> Detected:
@@ -280,7 +288,7 @@ def _next_card(port: SimulatedPort, changes: dict[str, dict[str, Any]]) -> Card:
             card.append(changed(known[number], {**fields, "present": True}))
             continue
         if not number.isdecimal() or int(number) > _LAST_FUNCTION:
-            raise MachineError(f"{number!r} is no function number of a card: 0 to {_LAST_FUNCTION}")
+            raise MachineError(f"{number!r} is not a function number; use 0 to {_LAST_FUNCTION}")
         address = spec.address.with_requester_id(spec.bus[0] << 8 | int(number))
         card.append(new_function({"address": str(address), "under": str(spec.address), "kind": "endpoint", **fields}))
     return (*card, *(below for below in port.card if below.under != spec.address))

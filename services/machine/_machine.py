@@ -1,13 +1,16 @@
 """One host's simulated hardware as its processor sees it: config access and interrupts. No bus and no socket in here."""
 
+import re
 from collections.abc import Callable, Iterable
 from itertools import groupby
 from operator import itemgetter
 from typing import Final
 
+import msgspec
+
 from shared.pcie import Address
 from shared.pcie import registers as r
-from shared.protocol.requests import DriverAnswer, DriverCall, Inject
+from shared.protocol.requests import DriverAnswer, DriverCall, Inject, InjectRequest
 
 from ._inject import Injector
 from .board import Board, react, store
@@ -15,6 +18,7 @@ from .functions import Routes, SimulatedFunction, reachable
 from .topology import MachineError, TopologyFile
 
 OnInterrupt = Callable[[Address, int], None]
+_SLOT: Final = re.compile(r"slot(?:\((?P<dmesg>\d{1,4})\)|:(?P<short>\d{1,4}))", re.IGNORECASE)
 _ONES: Final = b"\xff"
 _BUSES: Final = (r.SECONDARY_BUS, r.SUBORDINATE_BUS)
 
@@ -74,6 +78,24 @@ class Machine:
         """
         self._listeners.append(on_interrupt)
         return lambda: self._listeners.remove(on_interrupt)
+
+    def resolve(self, request: InjectRequest) -> Inject:
+        """Return the injection with its target as an address. Raises AddressError, or MachineError for an unknown slot."""
+        fields = msgspec.structs.asdict(request)
+        slot = _SLOT.fullmatch(request.target)
+        fields["target"] = (
+            self._slot_port(int(slot["short"] or slot["dmesg"])) if slot else Address.parse(request.target)
+        )
+        return Inject(**fields)
+
+    def _slot_port(self, number: int) -> Address:
+        slots = [(found.spec.slot.number, found.address) for found in self.board.functions() if found.spec.slot]
+        ports = [port for slot, port in slots if slot == number]
+        if len(ports) != 1:
+            problem = f"slot {number} is ambiguous" if ports else f"there is no slot {number}"
+            listed = ", ".join(f"{slot} ({port})" for slot, port in slots) or "none"
+            raise MachineError(f"{problem}; slots: {listed}")
+        return ports[0]
 
     def inject(self, request: Inject) -> None:
         """Plan the injection, or do it if it has no delay. Raises MachineError where it makes no sense."""

@@ -66,7 +66,7 @@ class MachineServer:
         with contextlib.suppress(ConnectionRefusedError):
             _, writer = await asyncio.open_unix_connection(self._path)
             writer.close()
-            raise MachineError(f"another machine serves {self._path}")
+            raise MachineError(f"another simulator is listening on {self._path}")
         self._path.unlink()
 
     async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -124,7 +124,7 @@ def _do(machine: Machine, request: Any) -> Any:
             return True
         case [int(), "ost", str(address), int(status)]:
             if machine.firmware is None:
-                raise MachineError("the firmware of this host keeps nothing for itself, and awaits no answer")
+                raise MachineError("this host is not firmware-first, so its firmware expects no response")
             machine.firmware.answer(Address.parse(address), status)
             return True
     raise MachineError(f"not a request: {request!r:.200}")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import Final
+from typing import Any, ClassVar, Final
 
 import msgspec
 
@@ -15,12 +15,20 @@ PART: Final = "Holdfast-Part"
 
 
 class Message(msgspec.Struct, frozen=True, kw_only=True):
-    """The root of all that travels on the bus. `v` may be left out by a person who writes JSON by hand.
+    """The base of all NATS messages. `v` is optional.
 
-    A field that is not known here is passed over: a later release may have sent it. What a person writes is checked (`decode`).
+    Unknown fields from Holdfast's own programs are ignored, because a later release may have added them. Other senders get
+    an error: see `decode`.
     """
 
+    always_strict: ClassVar[bool] = False  # unknown fields are errors, whoever sends them
+
     v: int = VERSION
+
+    @classmethod
+    def canonical_fields(cls, fields: dict[str, Any]) -> dict[str, Any]:
+        """Return hand-written fields with their aliases replaced. Raises ValueError."""
+        return fields
 
 
 class Reason(StrEnum):

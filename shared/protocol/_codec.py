@@ -1,12 +1,14 @@
 """Bytes and messages: msgpack between services, JSON for people. The first byte tells which (`{` is JSON)."""
 
-from collections.abc import Hashable, Iterable
-from functools import lru_cache
-from typing import Any, Final, TypeVar, cast
+from collections.abc import Hashable, Iterator
+from enum import StrEnum
+from functools import cache, lru_cache
+from typing import Any, Final, TypeGuard, TypeVar, cast, get_args
 
 import msgspec
 
 from shared.pcie import Address, AddressError
+from shared.spelling import unknown_name
 
 from ._base import VERSION, Message
 
@@ -31,7 +33,7 @@ class _Envelope(msgspec.Struct):
 def _encode_foreign(value: Any) -> Any:
     if isinstance(value, Address):
         return str(value)
-    raise NotImplementedError(f"{type(value).__name__} does not travel on the bus")
+    raise NotImplementedError(f"{type(value).__name__} cannot be sent over NATS")
 
 
 def _decode_foreign(kind: type, value: Any) -> Any:
@@ -39,7 +41,7 @@ def _decode_foreign(kind: type, value: Any) -> Any:
         if not isinstance(value, str):
             raise AddressError(f"{value!r} is not a PCI address; write it as lspci does, for example 0000:3b:00.0")
         return Address.parse(value)
-    raise NotImplementedError(f"{kind.__name__} does not travel on the bus")
+    raise NotImplementedError(f"{kind.__name__} cannot be sent over NATS")
 
 
 _TO_MSGPACK: Final = msgspec.msgpack.Encoder(enc_hook=_encode_foreign)
@@ -67,23 +69,54 @@ def _decoders(kind: Hashable) -> tuple[msgspec.msgpack.Decoder[Any], msgspec.jso
 _VERSION_DECODERS: Final = (msgspec.msgpack.Decoder(_Envelope), msgspec.json.Decoder(_Envelope))
 
 
-def _check_fields(given: Iterable[str], kind: Any) -> None:
-    """Refuse a field that messages of `kind` do not have. Unions are what services answer or store: no person writes them."""
-    if not (isinstance(kind, type) and issubclass(kind, Message)):
-        return
-    known = kind.__struct_encode_fields__
-    for name in given:
-        if name not in known and name != kind.__struct_config__.tag_field:
-            raise ProtocolError(f"unknown field `{name}`; {kind.__name__} takes {', '.join(known)}")
+def _is_message(kind: Any) -> TypeGuard[type[Message]]:
+    """Return whether `kind` is one message type. Unions are replies and records, which only services write."""
+    return isinstance(kind, type) and issubclass(kind, Message)
 
 
-def decode(data: bytes, kind: type[M] | Any) -> M:
-    """Read a message of `kind` (a Message class or a union of them).
+def _checked(given: dict[str, Any], kind: type[Message]) -> dict[str, Any]:
+    """Return the fields with aliases replaced. Raises ProtocolError for an unknown field name or enum value."""
+    try:
+        given = kind.canonical_fields(given)
+    except ValueError as error:
+        raise ProtocolError(str(error)) from error
+    fields = _field_types(kind)
+    for name, value in given.items():
+        if name not in fields and name != kind.__struct_config__.tag_field:
+            raise ProtocolError(unknown_name("field", name, fields))
+        for enum in _enums_in(fields.get(name)):
+            for item in value if isinstance(value, list | tuple) else (value,):
+                _check_value(name, item, enum)
+    return given
 
-    A service may be of a later release, so a field that is not known here is passed over. In JSON it is refused: a person
-    wrote it, and whoever mistypes an option must not get what the request does without it.
 
-    Raises VersionError for an unknown version, else ProtocolError, both naming what is wrong.
+@cache
+def _field_types(kind: type[Message]) -> dict[str, Any]:
+    return {field.encode_name: field.type for field in msgspec.structs.fields(kind)}
+
+
+def _enums_in(annotation: Any) -> Iterator[type[StrEnum]]:
+    if isinstance(annotation, type) and issubclass(annotation, StrEnum):
+        yield annotation
+    for argument in get_args(annotation):
+        yield from _enums_in(argument)
+
+
+def _check_value(field: str, value: object, enum: type[StrEnum]) -> None:
+    if isinstance(value, str):
+        try:
+            enum(value)
+        except ValueError as error:
+            raise ProtocolError(f"`{field}`: {unknown_name('value', value, tuple(enum))}") from error
+
+
+def decode(data: bytes, kind: type[M] | Any, *, strict: bool = False) -> M:
+    """Decode a message of `kind`, a Message class or a union of them.
+
+    Unknown fields in msgpack are ignored, because the sender may be of a later release. In JSON, and with `strict`, they
+    are errors: a mistyped option must not run the request without it.
+
+    Raises VersionError for an unknown version, and ProtocolError for any other fault.
     """
     which = 1 if is_json(data) else 0
     key: Any = kind  # types and unions of types hash; the checker cannot know
@@ -91,11 +124,14 @@ def decode(data: bytes, kind: type[M] | Any) -> M:
     try:
         version = _VERSION_DECODERS[which].decode(data).v
         if version != VERSION:
-            raise VersionError(f"message version {version} is not spoken here; send version {VERSION}")
-        if which:
-            _check_fields(msgspec.json.decode(data, type=dict[str, msgspec.Raw]), kind)
+            raise VersionError(f"message version {version} is not supported; send version {VERSION}")
+        if _is_message(kind) and (which or strict or kind.always_strict):
+            codec: Any = msgspec.json if which else msgspec.msgpack
+            given = codec.decode(data, type=dict[str, Any])
+            if (fields := _checked(given, kind)) != given:
+                data = codec.encode(fields)
         message: M = _decoders(key)[which].decode(data)
-    except (msgspec.MsgspecError, AddressError, UnicodeDecodeError, RecursionError) as error:
+    except (msgspec.MsgspecError, AddressError, UnicodeDecodeError, RecursionError, OverflowError) as error:
         raise ProtocolError(f"not a valid {form} message: {error}") from error
     return message
 
@@ -107,8 +143,8 @@ def to_builtins(message: Any) -> Any:
 
 def from_builtins(value: Any, kind: type[M]) -> M:
     """Turn plain dicts (from TOML, say) into `kind`. Raises ProtocolError with the path of the field at fault."""
-    if isinstance(value, dict):
-        _check_fields(value, kind)
+    if isinstance(value, dict) and _is_message(kind):
+        value = _checked(value, kind)
     try:
         return msgspec.convert(value, kind, dec_hook=_decode_foreign)
     except (msgspec.ValidationError, AddressError) as error:

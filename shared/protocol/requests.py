@@ -1,7 +1,7 @@
 """What is asked of services other than the fabric. Who may send each, and on which subject, stands in `routes`."""
 
 from enum import StrEnum
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, ClassVar, Final
 
 import msgspec
 
@@ -267,32 +267,64 @@ DriverReply = DriverAnswer | Refused
 
 
 class Injection(StrEnum):
-    """What can be done to the machine. Each uses `target` and the fields of `Inject` that it names."""
+    """A fault or hotplug event that the simulator can inject. INJECTION_HELP describes each."""
 
-    REMOVE = "remove"  # surprise removal of the card behind `target` (a port)
-    INSERT = "insert"  # a card into the slot `target`: the last one, changed by `card`
-    SWAP = "swap"  # remove and insert at once, changed by `card`
-    LINK_FLAP = "link_flap"  # the link goes down for `for_s`, and comes back
-    LINK_DOWN = "link_down"  # ... and stays down until LINK_UP
+    REMOVE = "remove"
+    INSERT = "insert"
+    SWAP = "swap"
+    LINK_FLAP = "link_flap"
+    LINK_DOWN = "link_down"
     LINK_UP = "link_up"
-    STUCK_TRAINING = "stuck_training"  # the next training takes `for_s` (None: never ends)
-    DEGRADED_LINK = "degraded_link"  # the next trainings reach only `speed` and `width`
-    SLOW_READY = "slow_ready"  # the device below `target` answers only `for_s` after its link is up
-    UNSTABLE_LINK = "unstable_link"  # after a training the link drops `for_s` later, `count` times (0: always)
-    BUTTON = "button"  # the attention button is pressed
-    POWER_FAULT = "power_fault"  # `for_s`: re-asserts when cleared until then; None: once
-    MRL = "mrl"  # the latch is opened (`state` true) or closed
-    ERROR = "error"  # AER error `names` at function `target`, with `header`
-    DPC = "dpc"  # containment at port `target` for `reason`; with `source` for a received message
-    EDR = "edr"  # firmware first: the firmware notifies of port `target`, once more or without a containment
-    DRIVER = "driver"  # change the driver of function `target`: `driver` as in the topology file
-    INTERRUPT = "interrupt"  # an unrelated interrupt on the vector of `service` of port `target` (a shared vector)
-    INTERRUPT_DELAY = "interrupt_delay"  # the port's interrupts of `service` arrive `for_s` late from now on
-    INTERRUPT_LOST = "interrupt_lost"  # the next `count` interrupts of `service` never arrive
+    STUCK_TRAINING = "stuck_training"
+    DEGRADED_LINK = "degraded_link"
+    SLOW_READY = "slow_ready"
+    UNSTABLE_LINK = "unstable_link"
+    BUTTON = "button"
+    POWER_FAULT = "power_fault"
+    MRL = "mrl"
+    ERROR = "error"
+    DPC = "dpc"
+    EDR = "edr"
+    DRIVER = "driver"
+    INTERRUPT = "interrupt"
+    INTERRUPT_DELAY = "interrupt_delay"
+    INTERRUPT_LOST = "interrupt_lost"
+
+
+# A name in braces is a field of Inject.
+INJECTION_HELP: Final = {
+    Injection.ERROR: "AER error at a function ({names}; optional: {severity}, {header}, {count}, {for_s})",
+    Injection.DPC: "DPC triggers at a port (optional: {reason}, {names}, {source})",
+    Injection.EDR: "Firmware sends an EDR notification; needs a firmware-first topology",
+    Injection.LINK_DOWN: "The link goes down, until link_up or for some time ({for_s})",
+    Injection.LINK_UP: "The link comes back after link_down",
+    Injection.LINK_FLAP: "The link goes down for 50 ms or a given time ({for_s})",
+    Injection.STUCK_TRAINING: "The next link training never ends, or is slow ({for_s})",
+    Injection.DEGRADED_LINK: "The link trains below its capability ({speed}, {width}; optional: {for_s})",
+    Injection.UNSTABLE_LINK: "The link drops again shortly after training (optional: {for_s}; {count}, 0 for always)",
+    Injection.SLOW_READY: "The device is slow to become ready after link-up ({for_s})",
+    Injection.REMOVE: "Surprise removal of the card",
+    Injection.INSERT: "The last card is inserted again (optional changes: {card})",
+    Injection.SWAP: "The card is replaced in an instant (changes: {card})",
+    Injection.BUTTON: "The attention button is pressed",
+    Injection.POWER_FAULT: "Slot power fault, once or for some time ({for_s})",
+    Injection.MRL: "The retention latch is moved ({state})",
+    Injection.DRIVER: "The simulated driver of a function is changed ({driver})",
+    Injection.INTERRUPT: "Spurious interrupt of a port service ({service})",
+    Injection.INTERRUPT_DELAY: "Interrupts arrive late from now on ({service}, {for_s})",
+    Injection.INTERRUPT_LOST: "The next interrupts are lost ({service}, {count})",
+}
+_FIELD_ALIASES: Final = {"name": "names", "for": "for_s", "after": "after_s"}  # the options of `holdfast inject`
+_EVENT_ALIASES: Final = {"aer": "error"}
 
 
 class Inject(Message, frozen=True):
-    """One injection, at once or `after_s` seconds later. Answered when it has been planned."""
+    """Inject one event into the simulator, at once or after `after_s` seconds. The reply does not wait for the delay.
+
+    Over NATS, `target` may also be a slot, such as `slot:41`.
+    """
+
+    always_strict: ClassVar[bool] = True
 
     what: Injection
     target: Address
@@ -301,7 +333,7 @@ class Inject(Message, frozen=True):
     names: tuple[str, ...] = ()  # kernel short names, "MalfTLP", "CmpltTO" ...; DPC's RP PIO: "memory_timeout" ...
     header: tuple[int, ...] = ()  # four doublewords
     severity: str | None = None  # ERROR: "fatal" or "nonfatal" overrides the severity register for this error
-    reason: str | None = None  # DPC: "uncorrectable", "err_nonfatal", "err_fatal", "rp_pio", "software"
+    reason: str | None = None  # DPC: "uncorrectable" (the default), "err_nonfatal", "err_fatal", "rp_pio", "software"
     source: Address | None = None  # DPC: the requester of the message received
     service: str | None = None  # "hotplug", "aer" or "dpc"
     state: bool | None = None
@@ -310,6 +342,25 @@ class Inject(Message, frozen=True):
     card: dict[str, dict[str, Any]] = msgspec.field(default_factory=dict)  # function number -> changed fields
     driver: dict[str, Any] = msgspec.field(default_factory=dict)
     count: int = 1  # ERROR (floods), INTERRUPT_LOST, UNSTABLE_LINK: how many times
+
+    @classmethod
+    def canonical_fields(cls, fields: dict[str, Any]) -> dict[str, Any]:
+        """Accept the option names of `holdfast inject`, a single error name, and event names such as `link-down`."""
+        if twice := [alias for alias, name in _FIELD_ALIASES.items() if alias in fields and name in fields]:
+            raise ValueError(f"`{twice[0]}` is an alias of `{_FIELD_ALIASES[twice[0]]}`; give only one of them")
+        fields = {_FIELD_ALIASES.get(name, name): value for name, value in fields.items()}
+        if isinstance(fields.get("names"), str):
+            fields["names"] = [fields["names"]]
+        if isinstance(fields.get("what"), str):
+            what = fields["what"].lower().replace("-", "_").replace(".", "_")
+            fields["what"] = _EVENT_ALIASES.get(what, what)
+        return fields
+
+
+class InjectRequest(Inject, frozen=True):
+    """An injection whose `target` is a PCI address, or a slot such as `slot:41` or `Slot(41)`."""
+
+    target: str  # type: ignore[assignment]  # the simulator resolves it to an Inject
 
 
 class Injected(Message, frozen=True, tag="injected"):

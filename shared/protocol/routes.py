@@ -99,7 +99,7 @@ def recorders(what: What) -> frozenset[User]:
 _INTERRUPT: Final = Route(
     name="irq",
     subject=subjects.irq(_HOST, _PORT),
-    about="An interrupt: a hint, read before you act (P9).",
+    about="Interrupt notification. The receiver reads the registers before it acts (P9).",
     message=Interrupt,
     senders=frozenset({User.FABRIC}),
     takers=frozenset({User.HOTPLUG, User.AER, User.DPC}),
@@ -111,7 +111,7 @@ def _facts() -> Iterator[Route]:
         yield Route(
             name=f"fact.{what}",
             subject=subjects.fact(_HOST, _PORT, what),
-            about=f"The fact {what}, kept in the stream {subjects.FACT_STREAM}.",
+            about=f"The event {what}, stored in the stream {subjects.FACT_STREAM}.",
             message=Fact,
             senders=recorders(what),
             takers=_ALL_ASKERS,
@@ -145,23 +145,23 @@ def _to(
 def _to_the_fabric() -> Iterator[Route]:
     for name, about, question, answer in (
         ("read", "Read registers.", fabric.Read, fabric.ReadReply),
-        ("look", "Registers, and who covers a port, at one instant.", fabric.Look, fabric.LookReply),
-        ("dump", "The whole config space of a function.", fabric.Dump, fabric.DumpReply),
-        ("leases", "Open and retired leases, without tokens.", fabric.Leases, fabric.LeasesReply),
-        ("topology", "The functions of the host.", fabric.AskTopology, fabric.AskTopologyReply),
+        ("look", "Read the registers and leases of a port atomically.", fabric.Look, fabric.LookReply),
+        ("dump", "Read the whole config space of a function.", fabric.Dump, fabric.DumpReply),
+        ("leases", "List open and recently closed leases.", fabric.Leases, fabric.LeasesReply),
+        ("topology", "List the host's PCI functions.", fabric.AskTopology, fabric.AskTopologyReply),
     ):
         # A fabric that starts asks whether there is another one of its name.
         askers = _ALL_ASKERS | {User.FABRIC} if name == "topology" else _ALL_ASKERS
         yield _to(User.FABRIC, subjects.fabric(_HOST, name), about, question, answer, askers)
     commands = (
-        ("open", "Take a lease.", fabric.Open, fabric.OpenReply),
-        ("beat", "The holder lives.", fabric.Beat, fabric.BeatReply),
+        ("open", "Acquire a lease.", fabric.Open, fabric.OpenReply),
+        ("beat", "Renew a lease (heartbeat).", fabric.Beat, fabric.BeatReply),
         ("adopt", "Take over the lease of a dead holder.", fabric.Adopt, fabric.AdoptReply),
-        ("close", "Verify, unmask and retire a lease.", fabric.Close, fabric.CloseReply),
+        ("close", "Verify the devices, unmask and close a lease.", fabric.Close, fabric.CloseReply),
     )
-    owe = ("owe", "Keep what drivers await.", fabric.Owe, fabric.BeatReply)
-    revoke = ("revoke", "Refuse the client of a hold from now on.", fabric.Revoke, fabric.BeatReply)
-    client = ("beat", "The client of a hold lives; proven by its key.", fabric.ClientBeat, fabric.BeatReply)
+    owe = ("owe", "Record pending driver callbacks.", fabric.Owe, fabric.BeatReply)
+    revoke = ("revoke", "Fence the client of a hold.", fabric.Revoke, fabric.BeatReply)
+    client = ("beat", "Renew a hold with the client's key.", fabric.ClientBeat, fabric.BeatReply)
     cleared = (
         "acknowledge",
         "Clear error status that aer has read and published.",
@@ -169,10 +169,10 @@ def _to_the_fabric() -> Iterator[Route]:
         fabric.AcknowledgeReply,
     )
     access = ("execute", "Access registers under a slot operation.", fabric.Execute, fabric.ExecuteReply)
-    heartbeat = ("heartbeat", "The hotplug service is running.", fabric.HotplugHeartbeat, fabric.BeatReply)
+    heartbeat = ("heartbeat", "Heartbeat of the hotplug service.", fabric.HotplugHeartbeat, fabric.BeatReply)
     procedures = (
         ("reset", "Reset ports or functions of a lease.", ApplyReset, ResetReply),
-        ("roll", "Roll the domain of a lease forward.", RollForward, RollReply),
+        ("roll", "Roll a lease's subtree forward.", RollForward, RollReply),
     )
     for role, own in (
         (Role.COORDINATOR, (*commands, *procedures, owe, revoke)),
@@ -193,22 +193,22 @@ def _to_the_coordinator() -> Iterator[Route]:
         ("recover", "Recover a port.", requests.Recover, requests.AcceptReply, finders),
         ("second_stage", "Take over a failed kernel recovery.", requests.SecondStage, requests.AcceptReply, kernel),
         ("reset", "Reset a function.", requests.Reset, requests.AcceptReply | requests.Planned, _OPERATOR),
-        ("plan", "What a reset would hit.", requests.Plan, requests.PlanReply, PEOPLE),
+        ("plan", "List the devices that a reset would affect.", requests.Plan, requests.PlanReply, PEOPLE),
         ("hold", "Hold a port.", requests.Hold, requests.AcceptReply, _OPERATOR),
-        ("release", "End a hold.", requests.Release, requests.AcceptReply, _OPERATOR),
-        ("break", "End a lease against its holder.", requests.Break, requests.AcceptReply, _OPERATOR),
-        ("repair", "End what no lease explains.", requests.Repair, requests.AcceptReply, _OPERATOR),
-        ("lift", "End a quarantine.", requests.Lift, requests.AcceptReply, lifters),
+        ("release", "Release a hold.", requests.Release, requests.AcceptReply, _OPERATOR),
+        ("break", "Break a lease.", requests.Break, requests.AcceptReply, _OPERATOR),
+        ("repair", "Clear masks and resets that have no lease.", requests.Repair, requests.AcceptReply, _OPERATOR),
+        ("lift", "Release a port from quarantine.", requests.Lift, requests.AcceptReply, lifters),
     ):
         yield _to(User.COORDINATOR, subjects.coordinator(_HOST, name), about, message, reply, senders)
 
 
 def _to_slots() -> Iterator[Route]:
     takers = frozenset({User.HOTPLUG, User.KERNEL})
-    status = f"The slot's state; at `{subjects.EVERY}`, that of every slot of this service."
+    status = f"Read the state of a slot, or of `{subjects.EVERY}`."
     for name, about, reply, senders in (
-        ("power_on", "Power on.", requests.SlotReply, _OPERATOR),
-        ("power_off", "Power off.", requests.SlotReply, _OPERATOR),
+        ("power_on", "Power a slot on.", requests.SlotReply, _OPERATOR),
+        ("power_off", "Power a slot off.", requests.SlotReply, _OPERATOR),
         ("status", status, requests.SlotStatusReply, PEOPLE),
     ):
         yield _to(takers, subjects.slot(_HOST, _PORT, name), about, requests.SlotRequest, reply, senders)
@@ -216,10 +216,10 @@ def _to_slots() -> Iterator[Route]:
 
 def _to_drivers() -> Iterator[Route]:
     inject, call = subjects.inject(_HOST), subjects.driver(_HOST, _FUNCTION)
-    lab = "Do to the machine what a lab would do."
+    lab = "Inject a fault or hotplug event into the simulator."
     callers, takers = frozenset({User.COORDINATOR, User.HOTPLUG}), frozenset({User.MACHINE, User.KERNEL})
     yield _to(User.MACHINE, inject, lab, requests.Inject, requests.InjectReply, _OPERATOR)
-    yield _to(takers, call, "Call a driver.", requests.DriverCall, requests.DriverReply, callers)
+    yield _to(takers, call, "Run a driver callback.", requests.DriverCall, requests.DriverReply, callers)
 
 
 _LOG_LEVEL: Final = Route(

@@ -111,7 +111,7 @@ async def test_p2_a_store_that_is_full_in_the_middle_of_a_recovery(fleet: OneHos
         async with operator(fleet) as client:
             stream = client.jetstream()
             await fill(stream)
-            await fleet.part.said("fabric", "fact not stored, retrying", spoken)
+            await fleet.part.said("fabric", "event not stored, retrying", spoken)
             await bench.answer("03:00.0")
             await fleet.part.said("fabric", "lease.closed", spoken, about=lease)
             await stream.delete_stream("OTHER")

@@ -182,10 +182,10 @@ async def test_a_key_at_a_server_that_proves_nothing_is_warned_of(
     there = {"HOLDFAST_NATS_URL": nats_server.url}
     service = await connect(Settings.from_env("dpc", there), "dpc", timeout_s=10.0)
     _, _, err = await Cli(environment=server.settings("viewer") | there).run("history")
-    assert "proves nothing" in err
+    assert "is not authenticated" in err
     for quiet in ({"HOLDFAST_NATS_CREDENTIAL": ""}, {"HOLDFAST_TLS": "off"}):
         _, _, err = await Cli(environment=server.settings("viewer") | there | quiet).run("history")
-        assert "proves nothing" not in err
+        assert "is not authenticated" not in err
     await service.close()
 
 

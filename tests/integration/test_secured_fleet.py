@@ -199,7 +199,7 @@ async def is_denied(secured: Bench, *command: str) -> None:
     options = ("--timeout", str(FOREVER_S))
     code, _, err = await Cli(secured, user="viewer").run(*command[:end], *options, *command[end:])
     assert code == DENIED, err
-    assert "permits this credential no" in err
+    assert "permission denied by NATS" in err
 
 
 # --- What hotplug's key opens, and what it does not ---

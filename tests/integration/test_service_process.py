@@ -119,7 +119,7 @@ async def test_a_second_signal_ends_the_process_at_once(start: Start) -> None:
 
 async def test_a_service_without_a_bus_says_so_and_can_be_stopped(start: Start) -> None:
     service = await start(HOLDFAST_NATS_URL=ABSENT)
-    assert (await service.said("bus unreachable, retrying"))["url"] == ABSENT
+    assert (await service.said("cannot connect to NATS, retrying"))["url"] == ABSENT
     service.process.terminate()
     assert await service.ended() == 0
 

@@ -1,5 +1,6 @@
 """`inject`: what a lab would do to a real slot, from the command line or from a file."""
 
+import textwrap
 import tomllib
 from collections.abc import Iterable
 from pathlib import Path
@@ -8,48 +9,83 @@ from typing import Annotated, Any, Final
 import typer
 
 from services.console.session import BusTarget, ask, with_target
-from services.console.terminal import Json, UsageError, check_seconds, print_json, read_file, tell
+from services.console.terminal import Json, UsageError, duration_option, print_json, read_file, tell
 from shared.client import HostClient, injection_of
-from shared.protocol.requests import Inject, Injection
+from shared.protocol.requests import INJECTION_HELP, Inject
 
 _HEADER_WORDS: Final = 4
+_REASONS: Final = "uncorrectable (default), err_nonfatal, err_fatal, rp_pio or software."
 _WORD_MAX: Final = 0xFFFF_FFFF
+
+
+_OPTIONS: Final = {field: f"--{field}" for field in Inject.__struct_fields__} | {
+    "names": "--name",
+    "for_s": "--for",
+    "state": "--open or --closed",
+}
+_HELP: Final = """Inject a fault or hotplug event into the simulator.
+
+\b
+Events:
+{events}
+
+\b
+Examples:
+  holdfast inject dpc slot:41
+  holdfast inject error 3b:00.0 --name MalfTLP
+  holdfast inject link_down 5e:00.0 --for 500ms
+"""
+
+
+def _event_list() -> str:
+    lines = (f"{event:<16} {text.format_map(_OPTIONS)}" for event, text in INJECTION_HELP.items())
+    return "\n".join(textwrap.fill(line, 76, initial_indent="  ", subsequent_indent=" " * 19) for line in lines)
 
 
 @with_target
 def inject(
     target: BusTarget,
-    what: Annotated[Injection | None, typer.Argument(help="What happens.")] = None,
-    where: Annotated[str | None, typer.Argument(metavar="TARGET", help="Where: a port or a function.")] = None,
+    what: Annotated[str | None, typer.Argument(metavar="EVENT", help="One of the events above.")] = None,
+    where: Annotated[str | None, typer.Argument(metavar="TARGET", help="A port, device or slot.")] = None,
     file: Annotated[
-        Path | None, typer.Option(help="TOML file with `inject` tables, instead of WHAT and TARGET.")
+        Path | None, typer.Option(metavar="FILE", help="TOML file with `inject` tables, instead of EVENT and TARGET.")
     ] = None,
-    after: Annotated[float, typer.Option(min=0, help="Seconds from now.")] = 0.0,
-    for_s: Annotated[float | None, typer.Option("--for", min=0, help="How many seconds it lasts.")] = None,
-    name: Annotated[list[str] | None, typer.Option(help="error, dpc: its name, as MalfTLP. Repeat.")] = None,
-    header: Annotated[str | None, typer.Option(help="error: TLP header, four doublewords in hex.")] = None,
-    severity: Annotated[str | None, typer.Option(help="error: fatal or nonfatal.")] = None,
-    reason: Annotated[str | None, typer.Option(help="dpc: uncorrectable, err_nonfatal, err_fatal, rp_pio …")] = None,
-    source: Annotated[str | None, typer.Option(help="dpc: the function that sent the error message.")] = None,
-    service: Annotated[str | None, typer.Option(help="interrupts: hotplug, aer or dpc.")] = None,
-    state: Annotated[bool | None, typer.Option("--open/--closed", help="mrl: the latch.")] = None,
-    speed: Annotated[int | None, typer.Option(min=1, help="degraded_link: 1 is 2.5 GT/s, 2 is 5, 3 is 8 …")] = None,
-    width: Annotated[int | None, typer.Option(min=1, help="degraded_link: lanes.")] = None,
-    card: Annotated[list[str] | None, typer.Option(help="insert, swap: FUNCTION.FIELD=VALUE. Repeat.")] = None,
-    driver: Annotated[list[str] | None, typer.Option(help="driver: FIELD=VALUE. Repeat.")] = None,
-    count: Annotated[int, typer.Option(min=0, help="How many errors, lost interrupts or drops (0: no end).")] = 1,
+    after: Annotated[float, duration_option("--after", help="Delay before the event.")] = 0.0,
+    for_s: Annotated[float | None, duration_option("--for", help="Duration of the event.")] = None,
+    name: Annotated[
+        list[str] | None, typer.Option("--name", metavar="ERROR", help="AER error as the kernel names it. Repeatable.")
+    ] = None,
+    header: Annotated[str | None, typer.Option(metavar="HEX", help="TLP header: four dwords.")] = None,
+    severity: Annotated[
+        str | None, typer.Option(metavar="fatal|nonfatal", help="Overrides the AER severity register.")
+    ] = None,
+    reason: Annotated[str | None, typer.Option("--reason", metavar="REASON", help=_REASONS)] = None,
+    source: Annotated[
+        str | None, typer.Option(metavar="DEVICE", help="The function that sent the error message.")
+    ] = None,
+    service: Annotated[str | None, typer.Option(metavar="hotplug|aer|dpc", help="The port service.")] = None,
+    state: Annotated[bool | None, typer.Option("--open/--closed", help="State of the retention latch.")] = None,
+    speed: Annotated[int | None, typer.Option(min=1, metavar="GEN", help="PCIe generation: 1 is 2.5 GT/s.")] = None,
+    width: Annotated[int | None, typer.Option(min=1, metavar="LANES", help="Link width.")] = None,
+    card: Annotated[
+        list[str] | None, typer.Option(metavar="FUNCTION.FIELD=VALUE", help="A field of the new card. Repeatable.")
+    ] = None,
+    driver: Annotated[
+        list[str] | None, typer.Option(metavar="FIELD=VALUE", help="A field of the driver. Repeatable.")
+    ] = None,
+    count: Annotated[int, typer.Option(min=0, metavar="N", help="Number of errors, interrupts or link drops.")] = 1,
     as_json: Json = False,
 ) -> None:
-    """Do to the simulated machine what a lab does to real hardware."""
+    """Inject an event. The help text is _HELP."""
     if (file is None) == (what is None or where is None):
-        raise UsageError("inject needs either WHAT and TARGET, or --file")
-    check_seconds("--after", after)
-    check_seconds("--for", for_s)
+        raise UsageError("inject needs either EVENT and TARGET, or --file")
     fields = {
         "after_s": after, "for_s": for_s, "names": name or [], "header": header_words(header),
         "severity": severity, "reason": reason, "source": source, "service": service, "state": state, "speed": speed, "width": width,
         "card": card_fields(card or []), "driver": driver_fields(driver or []), "count": count,
     }  # fmt: skip
+    if what is not None:  # report a mistyped event without waiting for NATS
+        injection_of({"what": what, "target": "00:00.0"}, "inject")
     listed = () if file is None else from_file(file)
 
     async def run(session: HostClient) -> None:
@@ -58,9 +94,14 @@ def inject(
             if as_json:
                 print_json(done)
             else:
-                tell(f"{done.what} at {done.target}" + (f" in {each.after_s:g} s" if each.after_s else ""))
+                tell(
+                    f"injected {done.what} at {done.target}" + (f", due in {each.after_s:g} s" if each.after_s else "")
+                )
 
     ask(target, run)
+
+
+inject.__doc__ = _HELP.format(events=_event_list())
 
 
 def from_file(path: Path) -> tuple[Inject, ...]:
@@ -72,7 +113,7 @@ def from_file(path: Path) -> tuple[Inject, ...]:
         raise UsageError(f"{name}: {error}") from error
     tables = document.get("inject")
     if not isinstance(tables, list) or not tables or set(document) != {"inject"}:
-        raise UsageError(f"{name} must hold [[inject]] tables and nothing else")
+        raise UsageError(f"{name} must contain only [[inject]] tables")
     return tuple(injection_of(table, f"{name}, table {number}") for number, table in enumerate(tables, start=1))
 
 
@@ -85,7 +126,7 @@ def header_words(text: str | None) -> tuple[int, ...]:
     except ValueError:
         words = ()
     if len(words) != _HEADER_WORDS or any(word > _WORD_MAX for word in words):
-        raise UsageError(f"--header {text!r}: write four doublewords, as '04000001 0000000f 01000000 00000000'")
+        raise UsageError(f"--header {text!r}: write four dwords, for example '04000001 0000000f 01000000 00000000'")
     return words
 
 

@@ -36,7 +36,7 @@ def configure(roots: Iterable[SimulatedFunction]) -> None:
                 _configure(function)
     if cursor > _MEMORY_END:
         raise MachineError(
-            f"the functions' bars need {cursor - _MEMORY_START:#x} bytes; there is room for {_MEMORY_END - _MEMORY_START:#x}"
+            f"the BARs need {cursor - _MEMORY_START:#x} bytes; the memory window has {_MEMORY_END - _MEMORY_START:#x}"
         )
 
 

@@ -19,10 +19,10 @@ _BELONGS: Final[tuple[tuple[str, Callable[[FunctionSpec], object], frozenset[Kin
     ("collects", lambda spec: spec.collects, frozenset({"event_collector"}), "event collectors"),
     ("ari", lambda spec: spec.ari, frozenset({"endpoint"}), "endpoints"),
     ("sriov", lambda spec: spec.sriov, frozenset({"endpoint"}), "endpoints"),
-    ("acs", lambda spec: spec.acs, _EXPRESS, "functions that speak PCI Express"),
-    ("ltr", lambda spec: spec.ltr, _EXPRESS, "functions that speak PCI Express"),
-    ("flr", lambda spec: spec.flr, _EXPRESS, "functions that speak PCI Express"),
-    ("serial", lambda spec: spec.serial is not None, _EXPRESS, "functions that speak PCI Express"),
+    ("acs", lambda spec: spec.acs, _EXPRESS, "PCI Express functions"),
+    ("ltr", lambda spec: spec.ltr, _EXPRESS, "PCI Express functions"),
+    ("flr", lambda spec: spec.flr, _EXPRESS, "PCI Express functions"),
+    ("serial", lambda spec: spec.serial is not None, _EXPRESS, "PCI Express functions"),
 )
 _LAST_BUS: Final = 0xFF
 _NUMBER: Final = 0xFF  # of a requester id: the function's number on its device, with ARI
@@ -49,14 +49,14 @@ def _wrong_alone(spec: FunctionSpec) -> Iterator[str]:
     if spec.is_bridge and (spec.bus is None or not spec.address.bus < spec.bus[0] <= spec.bus[1] <= _LAST_BUS):
         yield f"a {spec.kind} needs bus = [secondary, subordinate], above its own and at most 0xff"
     if not spec.is_bridge and spec.bus is not None:
-        yield f"bus belongs to bridges, this is an {spec.kind}"
+        yield f"bus is valid only for bridges; kind is {spec.kind}"
     for name, is_given, kinds, owners in _BELONGS:
         if is_given(spec) and spec.kind not in kinds:
-            yield f"{name} belongs to {owners}, this is an {spec.kind}"
+            yield f"{name} is valid only for {owners}; kind is {spec.kind}"
     if not spec.link_active_reporting and spec.slot is not None and spec.slot.hotplug:
         yield "a hotplug slot needs link_active_reporting (§7.5.3.6)"
     if not spec.present and KINDS[spec.kind].under != PORTS:
-        yield f"only what is seated in a port can be absent, not a {spec.kind}"
+        yield f"only a function below a port can be absent, not a {spec.kind}"
     if spec.sriov is not None:
         yield from _wrong_virtual(spec, spec.sriov)
     yield from _wrong_config(spec)
@@ -81,23 +81,23 @@ def _wrong_config(spec: FunctionSpec) -> Iterator[str]:
 
 def _wrong_virtual(spec: FunctionSpec, sriov: SriovSpec) -> Iterator[str]:
     if not 0 <= sriov.enabled <= sriov.total or sriov.total < 1 or sriov.offset < 1 or sriov.stride < 1:
-        yield "sriov needs total, offset and stride from 1 on, and enabled at most total"
+        yield "sriov needs total, offset and stride of at least 1, and enabled at most total"
     last = (spec.address.requester_id & _NUMBER) + sriov.offset + sriov.stride * (sriov.total - 1)
     if last > (_LAST_FUNCTION_ARI if spec.ari else _LAST_FUNCTION):
-        hint = "the bus ends at 255" if spec.ari else "without ari there are 7"
+        hint = "the highest is 255" if spec.ari else "without ari the highest is 7"
         yield f"the last of its virtual functions would be number {last}; {hint}"
 
 
 def _wrong_bars(spec: FunctionSpec) -> Iterator[str]:
     if spec.bars and spec.is_bridge:
-        yield f"bars belong to endpoints, this is a {spec.kind}"
+        yield f"bars is valid only for endpoints; kind is {spec.kind}"
     if spec.msi_x and not (spec.bars and 0 < spec.msi_x <= r.MSI_X_ENTRIES_MAX):
         yield f"msi_x is a number of vectors up to {r.MSI_X_ENTRIES_MAX}, and needs a bar"
     if len(spec.bars) > _BARS_MAX:
-        yield f"{len(spec.bars)} bars, a function has {_BARS_MAX}"
+        yield f"{len(spec.bars)} bars; a function has at most {_BARS_MAX}"
     for size in spec.bars:
         if not _BAR_SMALLEST <= size <= _BAR_LARGEST or size & (size - 1):
-            yield f"bar size {size:#x} is no power of two from {_BAR_SMALLEST:#x} to {_BAR_LARGEST:#x}"
+            yield f"bar size {size:#x} is not a power of two from {_BAR_SMALLEST:#x} to {_BAR_LARGEST:#x}"
 
 
 def _wrong_errors(spec: FunctionSpec) -> Iterator[str]:
@@ -126,7 +126,7 @@ def _places(functions: tuple[FunctionSpec, ...]) -> Iterator[tuple[FunctionSpec,
             continue
         parent = known.get(spec.under)
         if parent is None:
-            yield spec, f"there is no function {spec.under}, which it is under"
+            yield spec, f"its parent {spec.under} is not in the file"
         elif parent.kind not in KINDS[spec.kind].under:
             yield spec, f"a {spec.kind} cannot be under {parent.address}, an {parent.kind}"
         elif parent.bus is not None:
@@ -157,7 +157,7 @@ def _collectors(functions: tuple[FunctionSpec, ...]) -> Iterator[tuple[FunctionS
         for address in collector.collects:
             spec, other = known.get(address), collected.setdefault(address, collector.address)
             if spec is None or spec.kind != "integrated_endpoint":
-                yield collector, f"collects {address}, which is no integrated_endpoint of this file"
+                yield collector, f"collects {address}, which is not an integrated_endpoint in this file"
             if (address.domain, address.bus) != (collector.address.domain, collector.address.bus):
                 yield collector, f"collects {address}, which is on another bus"
             if other != collector.address:
@@ -171,4 +171,4 @@ def _virtual_places(functions: tuple[FunctionSpec, ...]) -> Iterator[tuple[Funct
         for virtual in spec.sriov.addresses(spec.address) if spec.sriov is not None else ():
             other = taken.setdefault(virtual, spec.address)
             if other != spec.address:
-                yield spec, f"its virtual function {virtual} is in the place of {other}"
+                yield spec, f"its virtual function {virtual} has the same address as {other}"

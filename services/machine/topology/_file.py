@@ -67,7 +67,7 @@ def _with_parent(spec: FunctionSpec, bridges: dict[tuple[int, int], FunctionSpec
     if not KINDS[spec.kind].under:
         if spec.under is not None:
             raise MachineError(
-                f"function {spec.address}: a {spec.kind} stands on a root bus, under {spec.under} it cannot"
+                f"function {spec.address}: kind {spec.kind} must be on a root bus, not under {spec.under}"
             )
         return spec
     if spec.under is not None:

@@ -8,6 +8,7 @@ import msgspec
 from shared.pcie import Address, from_rows
 from shared.pcie.registers import Correctable, DeviceType, Uncorrectable
 from shared.protocol.requests import DriverStep, Vote
+from shared.spelling import unknown_name
 
 Kind = Literal[
     "root_port", "upstream_port", "downstream_port", "endpoint", "pci_bridge", "conventional", "integrated_endpoint",
@@ -204,11 +205,12 @@ class TopologyFile(_Spec, frozen=True):
 def status_bits(names: Iterable[str]) -> tuple[int, int]:
     """Return the bits of uncorrectable and of correctable status. Raises MachineError for a name that the kernel does not print."""
     uncorrectable = correctable = 0
-    for name in names:
+    spellings = {name.lower(): name for name in (*_UNCORRECTABLE, *_CORRECTABLE)}
+    for name in (spellings.get(given.lower(), given) for given in names):
         if name in _UNCORRECTABLE:
             uncorrectable |= _UNCORRECTABLE[name]
         elif name in _CORRECTABLE:
             correctable |= _CORRECTABLE[name]
         else:
-            raise MachineError(f"no error is called {name!r}; there are {', '.join([*_UNCORRECTABLE, *_CORRECTABLE])}")
+            raise MachineError(unknown_name("AER error", name, spellings.values()))
     return uncorrectable, correctable

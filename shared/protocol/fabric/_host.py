@@ -70,10 +70,10 @@ class Delay(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def says(self) -> str:
         """What an operator is told."""
-        end = "end that program"
+        end = "stop that program"
         if self.first:
-            end = f"do not end that program before you have run `{'; '.join(self.first)}`, which waits for its end"
-        for_what = f"{self.program}: {end}" if self.program else "its driver has not let go of a device"
+            end = f"first run `{'; '.join(self.first)}`, which blocks, and only then stop that program"
+        for_what = f"{self.program}: {end}" if self.program else "a driver has not finished unbinding"
         return f"the kernel has been busy with {self.port} for {self.seconds:.0f} s: {for_what}"
 
 

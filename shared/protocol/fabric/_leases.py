@@ -234,7 +234,9 @@ class Quarantine(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def refusal(self) -> Refused:
         """What is answered to a request for a lease on the port or below."""
-        return refuse(Reason.QUARANTINED, f"{self.port} is in quarantine ({self.why}): {self.release}")
+        return refuse(
+            Reason.QUARANTINED, f"{self.port} is quarantined ({self.why}); to release it, run: {self.release}"
+        )
 
 
 def quarantine_over(path: Sequence[Address], quarantines: Iterable[Quarantine]) -> Quarantine | None:

@@ -110,7 +110,7 @@ class Entry(msgspec.Struct, frozen=True):
         try:
             record: M = decode(self.value, kind)
         except ProtocolError as error:
-            _log.warning("malformed record, passed over", key=self.key, revision=self.revision, error=str(error))
+            _log.warning("malformed record skipped", key=self.key, revision=self.revision, error=str(error))
             return None
         return record
 

@@ -95,7 +95,7 @@ class NatsBus:
         self._storing = asyncio.create_task(self._outbox.run(), name="outbox")
         self._parts = Parts()
         self._malformed = 0
-        self._missing = "JetStream did not answer there (start it with -js)"  # while the streams are waited for
+        self._missing = "JetStream does not respond (start nats-server with -js)"  # while the streams are waited for
 
     async def open(self, within_s: float | None = None) -> None:
         """Connect and see to the streams. Raises BusUnreachable, saying where it looked and what to do, and BusRefused."""
@@ -114,9 +114,9 @@ class NatsBus:
         """Say what `open` has waited for, and what to do."""
         url = self._settings.nats_url_shown
         if self._client.is_connected:
-            return f"the bus at {url} cannot be used: {self._missing}"
-        why = describe(self._client.last_error) if self._client.last_error else "no answer"
-        return f"the bus is unreachable at {url}: {why}. Start it (`holdfast up`), or set HOLDFAST_NATS_URL"
+            return f"cannot use NATS at {url}: {self._missing}"
+        why = describe(self._client.last_error) if self._client.last_error else "no response"
+        return f"cannot connect to NATS at {url}: {why}. Start it (`holdfast up`), or set HOLDFAST_NATS_URL"
 
     async def _prepare(self) -> None:
         attempts = 0
@@ -268,7 +268,7 @@ class NatsBus:
             async with asyncio.timeout(timeouts.FACTS_STORED_S if self._client.ready else 0):
                 await self._outbox.flushed()
         if self._outbox.pending:
-            _log.warning("facts not stored at the end", pending=self._outbox.pending)
+            _log.warning("events not stored at shutdown", pending=self._outbox.pending)
         await cancel_and_wait(self._storing)
         await self._streams.close()
         await asyncio.gather(*(client.shut(timeouts.CONNECTION_CLOSED_S) for client in (self._client, self._visitors)))
@@ -293,12 +293,15 @@ class NatsBus:
                 return
             try:
                 if for_all and len(arrived.data) > QUESTION_BYTES_MAX:
-                    raise ProtocolError(f"a question has at most {QUESTION_BYTES_MAX} bytes; ask in parts")  # noqa: TRY301
-                request.message = decode(arrived.data, kind)
+                    raise ProtocolError(f"a read request may have at most {QUESTION_BYTES_MAX} bytes; split it")  # noqa: TRY301
+                # Holdfast's own clients always state their timeout, and only they may be of a later release.
+                request.message = decode(arrived.data, kind, strict=PATIENCE not in (arrived.headers or {}))
             except ProtocolError as error:
                 self._count_malformed(arrived.subject, error)
                 await request.answer(refusal(error))
                 return
+            if not arrived._msg.reply:  # noqa: SLF001 - nats-py's micro request does not expose it
+                _log.warning("request has no reply subject; running it without a reply", subject=arrived.subject)
             handler(request)
             if for_all:
                 await request.over()
@@ -342,14 +345,14 @@ class _Request:
         if self._part is None or self._part == FIRST_PART:
             return False
         found = self._parts.next(self._part, self._client.max_payload)
-        await self._send(*(found or (b"", {_SERVICE_ERROR: "the rest of the answer is not kept any more"})))
+        await self._send(*(found or (b"", {_SERVICE_ERROR: "the rest of the reply has expired"})))
         return True
 
     async def _send(self, data: bytes, headers: dict[str, str]) -> None:
         try:
             await self._arrived.respond(data, headers or None)
         except (nats.errors.Error, ValueError) as error:  # ValueError: the asker left no address
-            _log.info("answer not sent", subject=self.subject, error=describe(error))
+            _log.info("reply not sent", subject=self.subject, error=describe(error))
         self._answered.set()
 
     async def over(self) -> None:

@@ -292,7 +292,7 @@ class HoldfastClient(Client):
         now = asyncio.get_running_loop().time()
         if self._complained_at is None or now - self._complained_at >= _COMPLAIN_EVERY_S:
             self._complained_at = now
-            trouble = "bus error" if self.is_connected else "bus unreachable, retrying"
+            trouble = "bus error" if self.is_connected else "cannot connect to NATS, retrying"
             _log.warning(trouble, url=self._shown, error=describe(error))
 
     async def _on_disconnected(self) -> None:
@@ -314,7 +314,7 @@ def _give_up(answer: asyncio.Future[Msg]) -> None:
 
 
 def _not_permitted(verb: str, subject: str) -> str:
-    return f"the bus permits this credential no {verb} to {subject}"
+    return f"permission denied by NATS: {verb} to {subject}"
 
 
 def describe(error: BaseException | None) -> str:

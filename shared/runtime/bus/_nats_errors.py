@@ -44,7 +44,7 @@ def translated(client: HoldfastClient, subject: str) -> Iterator[None]:
     awaited for ever.
     """
     if not client.ready:
-        raise client.refused or BusUnreachable(f"{subject}: there is no connection to the bus; nothing was sent")
+        raise client.refused or BusUnreachable(f"{subject}: not connected to NATS; nothing was sent")
     before = _cancellations()
     try:
         with _as_bus_error(subject):
@@ -64,10 +64,10 @@ def _as_bus_error(subject: str) -> Iterator[None]:
     except _NOT_SENT as error:
         raise BusUnreachable(f"{subject}: {describe(error)}; nothing was sent") from error
     except _NOT_EXECUTED as error:
-        raise NoResponders(f"{subject}: no service answers there") from error
+        raise NoResponders(f"{subject}: no service is listening") from error
     except NotPermittedError as error:
         raise NotPermitted(f"{subject}: {error}") from error
     except nats.errors.TimeoutError as error:
-        raise Unanswered(f"{subject}: no answer in time; it may have been executed") from error
+        raise Unanswered(f"{subject}: timed out; the request may have been executed") from error
     except nats.errors.Error as error:
         raise BusError(f"{subject}: {describe(error)}") from error

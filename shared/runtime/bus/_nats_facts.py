@@ -199,7 +199,7 @@ class FactReader:
             fact: Fact = decode(message.data, Fact)
         except ProtocolError as error:
             self.malformed += 1
-            _log.warning("malformed fact in the stream", subject=subject, error=str(error))
+            _log.warning("malformed event in the stream", subject=subject, error=str(error))
             return None
         return fact
 
@@ -245,7 +245,7 @@ class _Questions:
                 async with asyncio.timeout(_BATCH_TIMEOUT_S):
                     status = await ended
             except TimeoutError as late:
-                raise Unanswered(f"{_DIRECT_GET}: no answer in time") from late
+                raise Unanswered(f"{_DIRECT_GET}: timed out") from late
             finally:
                 del self._awaited[name]
         if status in (_END_OF_BATCH, _NOTHING_THERE):

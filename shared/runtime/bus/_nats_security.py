@@ -29,10 +29,10 @@ _THIS_MACHINE: Final = "localhost"
 _NO_TLS: Final = "the server offers no TLS"
 _DENIALS: Final = ("authorization violation", "user authentication expired", "user authentication revoked")
 UNPROVEN: Final = (
-    "a key is used, and the NATS server proves nothing: while it is down, any local user can stand in its place. "
-    "Give it the certificate that `holdfast keys init` makes, and set HOLDFAST_TLS=on"
+    "the NATS server is not authenticated, so any local user can impersonate it while it is down. "
+    "Configure it with the certificate from `holdfast keys init`, and set HOLDFAST_TLS=on"
 )
-_MAKE_KEYS: Final = "`holdfast keys init` makes credentials"
+_MAKE_KEYS: Final = "`holdfast keys init` creates credentials"
 
 
 class Security(msgspec.Struct, frozen=True, dict=True):
@@ -81,26 +81,26 @@ def refusal(error: Exception, shown: str, settings: Settings) -> BusRefused | No
     """Return what a failed attempt to connect means where a retry would not help, else None."""
     if isinstance(error, ssl.SSLCertVerificationError):
         expired = "renew it with `holdfast keys init DIR --if-missing`, and restart the server"
-        authority = settings.nats_ca or "the system's authorities"
+        authority = settings.nats_ca or "the system's CA certificates"
         return BusRefused(
             f"the certificate of the NATS server at {shown} is not trusted: {error.verify_message} (checked against "
-            f"{authority}); set HOLDFAST_NATS_CA to the authority that issued it, or {expired}",
+            f"{authority}); set HOLDFAST_NATS_CA to the CA that issued it, or {expired}",
             EXIT_UNTRUSTED,
         )
     if isinstance(error, (TlsMissingError, SecureConnWantedError)):
         return BusRefused(
-            f"{_NO_TLS} at {shown}, and HOLDFAST_TLS={settings.tls} demands it: configure tls there, or set "
-            "HOLDFAST_TLS=off on a network of your own",
+            f"{_NO_TLS} at {shown}, and HOLDFAST_TLS={settings.tls} requires it: enable TLS on the server, or set "
+            "HOLDFAST_TLS=off on a trusted network",
             EXIT_UNTRUSTED,
         )
     if not any(denial in str(error).lower() for denial in _DENIALS):
         return None
     if settings.nats_credential is None:
-        told = f"the NATS server at {shown} demands a credential; set HOLDFAST_NATS_CREDENTIAL ({_MAKE_KEYS})"
+        told = f"the NATS server at {shown} requires a credential; set HOLDFAST_NATS_CREDENTIAL ({_MAKE_KEYS})"
     else:
         told = (
             f"the NATS server at {shown} does not know the credential {settings.nats_credential}: "
-            "is it in the server's users.conf, and was the server reloaded since?"
+            "is it in the server's users.conf, and has the server been restarted since?"
         )
     return BusRefused(told, EXIT_CREDENTIAL)
 
@@ -119,9 +119,7 @@ def _credential(file: Path) -> tuple[str, str]:
     try:
         public = public_key(held)
     except ValueError as error:
-        raise BusRefused(
-            f"the credential {file} is not the seed of a user's nkey; {_MAKE_KEYS}", EXIT_CREDENTIAL
-        ) from error
+        raise BusRefused(f"the credential {file} is not an NKey user seed; {_MAKE_KEYS}", EXIT_CREDENTIAL) from error
     return held.decode("ascii"), permissions.inbox(public)
 
 
@@ -129,10 +127,10 @@ def _context(authority: Path | None) -> ssl.SSLContext:
     try:
         context = ssl.create_default_context(cafile=authority)
     except ssl.SSLError as error:
-        told = f"the authority {authority} (HOLDFAST_NATS_CA) is not a certificate in PEM form"
+        told = f"the CA file {authority} (HOLDFAST_NATS_CA) is not a PEM certificate"
         raise BusRefused(told, EXIT_UNTRUSTED) from error
     except OSError as error:
-        told = f"the authority {authority} (HOLDFAST_NATS_CA) cannot be read: {error.strerror}"
+        told = f"the CA file {authority} (HOLDFAST_NATS_CA) cannot be read: {error.strerror}"
         raise BusRefused(told, EXIT_UNTRUSTED) from error
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     return context

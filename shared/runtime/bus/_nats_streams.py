@@ -167,12 +167,12 @@ class Streams:
                 return _ALL
         if self._is_news(subjects.FACT_STREAM, "subjects"):
             fix = f"nats stream edit {subjects.FACT_STREAM} --subjects '{','.join((*kept, *missing))}'"
-            _log.warning("stream does not keep all facts", stream=subjects.FACT_STREAM, missing=missing, fix=fix)
+            _log.warning("stream does not store all event types", stream=subjects.FACT_STREAM, missing=missing, fix=fix)
         return kept
 
     async def _create(self, stream: str) -> api.StreamInfo:
         if not self._creates:
-            raise BusError(f"there is no stream {stream} there: no service of Holdfast has met this bus yet")
+            raise BusError(f"stream {stream} does not exist: no Holdfast service has connected to this server yet")
         try:
             config = _CONFIGS[stream].evolve(name=stream, num_replicas=self._replicas)
             if stream == subjects.FACT_STREAM:
@@ -183,7 +183,7 @@ class Streams:
                 return await self.jetstream.stream_info(stream)
             if error.err_code == NOT_CLUSTERED:
                 raise BusError(
-                    f"stream {stream} cannot have {self._replicas} replicas: this NATS server is in no cluster. "
+                    f"stream {stream} cannot have {self._replicas} replicas: this NATS server is not in a cluster. "
                     "Set HOLDFAST_REPLICAS=1, or name a cluster in HOLDFAST_NATS_URL"
                 ) from error
             raise
@@ -193,11 +193,17 @@ class Streams:
         replicas = found.num_replicas or 1
         if replicas != self._replicas and self._is_news(stream, "num_replicas"):
             fix = f"nats stream edit {stream} --replicas {self._replicas}, or set HOLDFAST_REPLICAS={replicas}"
-            _log.warning("stream has other replicas", stream=stream, replicas=replicas, wanted=self._replicas, fix=fix)
+            _log.warning(
+                "stream has a different number of replicas",
+                stream=stream,
+                replicas=replicas,
+                wanted=self._replicas,
+                fix=fix,
+            )
         unbound = max(found.max_bytes or 0, found.max_msgs or 0) <= 0  # earlier releases bound the number of facts
         if stream == subjects.FACT_STREAM and unbound and self._is_news(stream, "max_bytes"):
             fix = f"nats stream edit {stream} --max-bytes {self._bounds['max_bytes']:.0f}"
-            _log.warning("stream has no bound and may fill the disk", stream=stream, fix=fix)
+            _log.warning("stream has no size limit and may fill the disk", stream=stream, fix=fix)
         for setting, option in _PROTECTION.items():
             value, wanted = getattr(found, setting) or None, getattr(_CONFIGS[stream], setting) or None
             if value != wanted and self._is_news(stream, setting):

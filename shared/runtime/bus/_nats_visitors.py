@@ -112,7 +112,7 @@ class VisitorsClient(HoldfastClient):
     async def _on_disconnected(self) -> None:
         if self._main.is_connected and not self._leaving:
             self.dropped += 1
-            _log.warning("more is asked than can be answered: what waited is dropped", dropped=self.dropped)
+            _log.warning("too many read-only requests; dropped the queued ones", dropped=self.dropped)
 
     async def _on_reconnected(self) -> None:
         self._violations.clear()

@@ -62,7 +62,7 @@ class Outbox:
         data = encode(fact)
         if len(data) > FACT_BYTES_MAX:
             # It could never be stored, and everything after it would wait for it.
-            _log.error("fact too large, stored without its data", what=fact.what, bytes=len(data))
+            _log.error("event too large, stored without its data", what=fact.what, bytes=len(data))
             data = encode(msgspec.structs.replace(fact, data={"left_out_bytes": len(data)}))
         self._waiting.append(StoredFact(subjects.fact(fact.host, fact.port, fact.what), identity, data))
         self._empty.clear()
@@ -81,7 +81,7 @@ class Outbox:
                 await self._store(tuple(islice(self._waiting, at_once)), self._waiting.remove)
             except BusError as error:
                 if not isinstance(error, BusUnreachable):
-                    _log.warning("fact not stored, retrying", pending=self.pending, error=str(error))
+                    _log.warning("event not stored, retrying", pending=self.pending, error=str(error))
                 at_once = 1  # no more are to overtake one that is refused
                 await asyncio.sleep(pauses.next())
                 continue

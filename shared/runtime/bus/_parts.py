@@ -34,7 +34,7 @@ class Parts:
                 del self._kept[next(iter(self._kept))]
             return self._part(name, 0, min(room, _PART_BYTES))
         if len(data) > room:
-            why = f"the answer has {len(data)} bytes, and a message on this bus at most {limit}: ask with the header {PART}"
+            why = f"the reply has {len(data)} bytes, but the NATS limit is {limit}: repeat the request with the header {PART}"
             data = encode(refuse(Reason.POLICY, why), as_json=as_json)
         return data, {}
 

@@ -82,7 +82,7 @@ async def test_replicas_that_a_single_server_cannot_keep_are_refused_with_what_t
 
 async def test_a_command_makes_no_streams_and_says_that_they_are_missing(own_nats_server: NatsServer) -> None:
     settings = Settings(nats_url=own_nats_server.url, instance="console-1")
-    await refused(settings, "no service of Holdfast has met this bus yet", creates=False)
+    await refused(settings, "no Holdfast service has connected", creates=False)
     client = await nats.connect(own_nats_server.url)
     assert not await client.jetstream().streams_info()
     await client.close()

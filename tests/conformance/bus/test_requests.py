@@ -250,4 +250,4 @@ async def test_an_answer_that_no_message_can_hold_arrives_whole(bus: Bus, person
         data, headers = data + part.data, dict(part.headers or {})
     assert json.loads(data)["message"] == words.message
     late = await person.request(subject, b"{}", timeout=PATIENCE_S, headers={"Holdfast-Part": "gone:5"})
-    assert "not kept" in (late.headers or {})["Nats-Service-Error"]
+    assert "has expired" in (late.headers or {})["Nats-Service-Error"]

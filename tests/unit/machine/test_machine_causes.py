@@ -99,7 +99,7 @@ async def test_scenario_31_stale_status_is_latched_and_nothing_was_sent() -> Non
 @pytest.mark.parametrize(
     ("fields", "match"),
     [
-        ({"stale": ["Nonsense"]}, "01:00.0: stale: no error is called 'Nonsense'"),
+        ({"stale": ["Nonsense"]}, "01:00.0: stale: unknown AER error .Nonsense"),
         ({"stale": ["MalfTLP"], "aer": False}, "01:00.0: stale names AER errors, and the function has no aer"),
         ({"quirks": ["reports_both"]}, "01:00.0: reports_both is a quirk of ports with dpc"),
         ({"quirks": ["sleeps"]}, "Invalid enum value 'sleeps'"),
@@ -188,11 +188,11 @@ async def test_an_unstable_link_is_a_surprise_and_contains(bench: Bench) -> None
         (Injection.INTERRUPT_LOST, {}, "interrupt_lost needs a service: hotplug, aer, dpc"),
         (Injection.INTERRUPT_LOST, {"service": "dpc", "count": 0}, "a count of at least 1"),
         (Injection.UNSTABLE_LINK, {"count": -1}, "a count of at least 1"),
-        (Injection.UNSTABLE_LINK, {"for_s": -0.5}, "for_s is a time in seconds, not -0.5"),
-        (Injection.LINK_FLAP, {"for_s": math.nan}, "for_s is a time"),
-        (Injection.BUTTON, {"after_s": math.inf}, "after_s is a time"),
-        (Injection.DPC, {"reason": "rp_pio", "names": ("tape_timeout",)}, "rp_pio knows the names config_unsupported"),
-        (Injection.ERROR, {"names": ("NoSuch",)}, "no error is called 'NoSuch'"),
+        (Injection.UNSTABLE_LINK, {"for_s": -0.5}, "for_s must be .* not -0.5"),
+        (Injection.LINK_FLAP, {"for_s": math.nan}, "for_s must be"),
+        (Injection.BUTTON, {"after_s": math.inf}, "after_s must be"),
+        (Injection.DPC, {"reason": "rp_pio", "names": ("tape_timeout",)}, "unknown rp_pio error"),
+        (Injection.ERROR, {"names": ("NoSuch",)}, "unknown AER error .NoSuch"),
     ],
 )
 async def test_what_no_lab_could_do_is_refused(

@@ -78,7 +78,7 @@ async def test_edr_needs_a_firmware_first_host(bench: Bench) -> None:
 @pytest.mark.virtual_time
 async def test_edr_needs_containment() -> None:
     bench = Bench(dpc=False, firmware_first=True)
-    with pytest.raises(MachineError, match="edr needs containment"):
+    with pytest.raises(MachineError, match="edr needs a port with the DPC"):
         bench.inject(Injection.EDR, PORT)
 
 
@@ -163,7 +163,7 @@ async def test_a_machine_whose_firmware_keeps_nothing_says_so_and_takes_no_answe
     hardware, _ = await socket.connect()
     assert (about := await hardware.host()) is not None
     assert not about.firmware_first
-    with pytest.raises(Exception, match="keeps nothing"):
+    with pytest.raises(Exception, match="not firmware-first"):
         await hardware.answer_firmware(PORT, SUCCESS)
     await socket.disconnect()
     await socket.server.close()

@@ -161,5 +161,5 @@ async def test_presence_out_of_band_outlasts_a_reset_and_in_band_does_not(bench:
 
 
 async def test_a_function_number_that_no_card_has_is_refused(bench: Everything) -> None:
-    with pytest.raises(MachineError, match="'256' is no function number"):
+    with pytest.raises(MachineError, match="'256' is not a function number"):
         bench.inject(Injection.SWAP, NIC_PORT, card={"256": {"vendor": 1, "device": 2}})

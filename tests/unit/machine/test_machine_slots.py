@@ -127,9 +127,9 @@ async def test_p9_a_clear_of_one_bit_leaves_the_others(bench: Bench) -> None:
 
 
 async def test_injections_that_no_slot_could_have_are_refused(bench: Bench) -> None:
-    with pytest.raises(MachineError, match="swap it"):
+    with pytest.raises(MachineError, match="use swap"):
         bench.inject(Injection.INSERT, PORT)
-    with pytest.raises(MachineError, match="no error is called 'Oops'"):
+    with pytest.raises(MachineError, match="unknown AER error `Oops`"):
         bench.inject(Injection.ERROR, DISK, names=("Oops",))
     with pytest.raises(MachineError, match="unknown field `serail`"):
         bench.inject(Injection.SWAP, PORT, card={"0": {"serail": 7}})

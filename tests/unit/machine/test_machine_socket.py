@@ -10,8 +10,18 @@ import pytest
 
 from services.machine import Machine, MachineEndpoints, MachineError, MachineServer
 from shared.pcie import Address
-from shared.protocol import Message, Reason, Refused, subjects
-from shared.protocol.requests import Channel, DriverAnswer, DriverCall, DriverStep, Inject, Injected, Injection, Vote
+from shared.protocol import Message, Reason, Refused, decode, encode, subjects
+from shared.protocol.requests import (
+    Channel,
+    DriverAnswer,
+    DriverCall,
+    DriverStep,
+    Inject,
+    Injected,
+    Injection,
+    InjectRequest,
+    Vote,
+)
 from shared.runtime.bus import Asker, Bus
 from shared.runtime.pci._driver_calls import LEASES_MAX
 from tests.unit.machine.machine_bench import CARD, DISK, PORT, Bench
@@ -94,7 +104,7 @@ async def test_interrupts_are_pushed(served: tuple[Machine, Client]) -> None:
 
 async def test_a_second_machine_does_not_take_the_socket(served: tuple[Machine, Client], tmp_path: Path) -> None:
     machine, _ = served
-    with pytest.raises(MachineError, match="another machine"):
+    with pytest.raises(MachineError, match="another simulator"):
         await MachineServer(machine, tmp_path / "run" / "machine.sock").start()
 
 
@@ -151,7 +161,8 @@ def call(
     return bus.ask(subjects.driver("lab", "*"), subjects.driver("lab", of or function), message)
 
 
-def inject(bus: FakeBus, message: Inject) -> asyncio.Future[Message]:
+def inject(bus: FakeBus, injection: Inject) -> asyncio.Future[Message]:
+    message = decode(encode(injection), InjectRequest)
     return bus.ask(subjects.inject("lab"), subjects.inject("lab"), message)
 
 

@@ -56,7 +56,7 @@ async def test_a_virtual_function_that_is_enabled_again_remembers_nothing(bench:
 
 
 async def test_nothing_happens_to_a_virtual_function_that_is_not_enabled(bench: Everything) -> None:
-    with pytest.raises(MachineError, match=r"there is no function 0000:10:02\.7"):
+    with pytest.raises(MachineError, match=r"has no function 0000:10:02\.7"):
         bench.inject(Injection.ERROR, VIRTUAL[7], names=("BadTLP",))
 
 

@@ -80,7 +80,7 @@ def test_a_reason_of_a_later_release_is_still_a_refusal() -> None:
 
 def test_a_person_who_mistypes_an_option_gets_no_reset() -> None:
     mistyped = {"function": "3b:00.0", "domian": True}
-    message = "unknown field `domian`; Reset takes function, method, lease, domain"
+    message = "unknown field `domian`; did you mean `domain`"
     with pytest.raises(ProtocolError, match=message):
         decode(json.dumps(mistyped).encode(), requests.Reset)
     with pytest.raises(ProtocolError, match=message):
@@ -88,7 +88,7 @@ def test_a_person_who_mistypes_an_option_gets_no_reset() -> None:
 
 
 def test_an_unknown_version_says_which_one_is_spoken() -> None:
-    with pytest.raises(VersionError, match="version 2 is not spoken here; send version 1"):
+    with pytest.raises(VersionError, match="version 2 is not supported; send version 1"):
         decode(json.dumps({"what": "remove", "target": "3b:00.0", "v": 2}).encode(), requests.Inject)
 
 

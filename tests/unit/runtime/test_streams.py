@@ -175,7 +175,7 @@ async def test_a_stream_that_somebody_else_makes_in_between_with_other_replicas_
 
 async def test_who_only_looks_makes_nothing_and_is_told_so() -> None:
     jetstream = JetStream()
-    with pytest.raises(BusError, match="no service of Holdfast has met this bus yet"):
+    with pytest.raises(BusError, match="no Holdfast service has connected"):
         await streams(jetstream, creates=False).ensure()
     assert not jetstream.created
 

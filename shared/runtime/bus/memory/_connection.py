@@ -89,7 +89,7 @@ class MemoryBus:
         """Ask and await the reply."""
         answer = await self._answered(subject, partial(self._ask, subject, message, timeout_s), timeout_s)
         if answer is None:
-            raise NoResponders(f"{subject}: no service listens")
+            raise NoResponders(f"{subject}: no service is listening")
         return decode(answer, reply)
 
     async def request_all(
@@ -226,7 +226,7 @@ class MemoryBus:
             async with asyncio.timeout(timeout_s):
                 return await answer
         except TimeoutError as late:
-            raise Unanswered(f"{what}: no answer in time") from late
+            raise Unanswered(f"{what}: timed out") from late
 
     def _receive(self, kind: type[Message], handler: Callable[[Request], object], sent: Delivered) -> None:
         request = _Asked(sent)

@@ -15,7 +15,7 @@ def test_a_tlp_header_is_four_doublewords_in_hexadecimal() -> None:
 
 @pytest.mark.parametrize("text", ["", "1 2 3", "1 2 3 100000000", "1 2 3 x", "1 2 3 4 5"])
 def test_a_malformed_tlp_header_is_a_usage_error(text: str) -> None:
-    with pytest.raises(Failure, match="write four doublewords") as failed:
+    with pytest.raises(Failure, match="write four dwords") as failed:
         header_words(text)
     assert failed.value.code is ExitCode.USAGE
 
@@ -52,7 +52,7 @@ def test_a_file_of_injections_is_read_in_order(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("content", "named"),
     [
-        ("inject = 1", r"must hold \[\[inject\]\] tables"),
+        ("inject = 1", r"must contain only \[\[inject\]\] tables"),
         ('[[inject]]\nwhat = "remove"\ntarget = "nowhere"', "table 1: .*nowhere"),
         ('[[inject]]\nwhat = "explode"\ntarget = "0:0.0"', r"table 1: .*explode"),
         ('[[inject]]\nwhat = "remove"\ntarget = "00:02.0"\nwhen = 1', "table 1: .*when"),
@@ -74,6 +74,6 @@ def test_an_unknown_field_is_named_together_with_the_injection() -> None:
 
 @pytest.mark.parametrize("seconds", [float("inf"), float("nan")], ids=["inf", "nan"])
 def test_a_time_that_is_no_number_is_a_usage_error(seconds: float) -> None:
-    with pytest.raises(Failure, match=f"--after {seconds:g}: give a number of seconds") as failed:
+    with pytest.raises(Failure, match=f"--after {seconds:g}: expected a finite number") as failed:
         check_seconds("--after", seconds)
     assert failed.value.code is ExitCode.USAGE

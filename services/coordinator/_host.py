@@ -17,7 +17,7 @@ from shared.protocol.fabric import LeaseList, Role
 from shared.protocol.facts import Fact, What
 from shared.protocol.records import RecoveryRecord, RecoveryState
 from shared.protocol.requests import Break, Cause, Hold, Lift, Plan, Recover, Release, Repair, Reset, SecondStage
-from shared.runtime import Actor, BusError, Request, Subscription, cancel_and_wait, first_of
+from shared.runtime import Actor, BusError, Request, StartupWait, Subscription, cancel_and_wait, first_of
 from shared.runtime.metrics import Reading
 from shared.runtime.pci import FabricClient, RefusedError
 from shared.runtime.service import Context, actor_gauges
@@ -49,11 +49,12 @@ _FIRST_ANSWER_S: Final = 0.2  # until the fabric is asked again at the start
 async def host(context: Context) -> None:
     """Coordinate one host until told to stop."""
     fabric = FabricClient(context.bus, context.host, Role.COORDINATOR, context.settings.instance)
+    startup = StartupWait("the fabric service")
     while not context.stopping.is_set():
         try:
             sessions = SessionRegistry(context, fabric, await fabric.topology(timeout_s=_TOPOLOGY_S))
         except (BusError, RefusedError) as error:
-            context.log.info("waiting for the fabric service", error=str(error) or repr(error))
+            startup.log(host=context.host, error=str(error) or repr(error))
             await _pause(context)
             continue
         await HostCoordinator(sessions).run_host()

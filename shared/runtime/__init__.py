@@ -12,6 +12,7 @@ from ._exit_codes import EXIT_BUS_UNREACHABLE, EXIT_FAILED, EXIT_OK, EXIT_PORT, 
 from ._failpoints import FailpointReached, declare, failpoints, reached, witnessed
 from ._outside import random_id, simulated, wall_clock
 from ._settings import HardwareKind, LogFormat, RecoveryPolicy, Settings, SettingsError, Switch, Tls
+from ._startup import StartupWait
 from ._tasks import cancel_and_wait, first_of, start_among, uncut, unless
 from .bus import (
     UNPROVEN,

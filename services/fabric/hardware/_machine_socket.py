@@ -17,7 +17,7 @@ import structlog
 
 from shared.backoff import Backoff
 from shared.pcie import Address
-from shared.runtime import timeouts
+from shared.runtime import StartupWait, timeouts
 
 from ._hardware import (
     FirmwareNotified,
@@ -82,17 +82,20 @@ class MachineClient:
 
     async def run(self, tell: Listener) -> None:
         """Keep connected until cancelled."""
+        startup: StartupWait | None = StartupWait("the simulator")
         told, pauses = False, Backoff()
         while True:
             try:
                 reader, self._writer = await asyncio.open_unix_connection(self._path)
             except OSError as error:
-                if not told:
+                if startup is not None:
+                    startup.log(path=self._path, error=str(error))
+                elif not told:
                     _log.warning("cannot connect to the simulator", path=self._path, error=str(error))
                     told = True
                 await asyncio.sleep(pauses.next())
                 continue
-            told = False
+            startup, told = None, False
             pauses.reset()
             _log.info("connected to the simulator", path=self._path)
             tell(HardwareReturned())

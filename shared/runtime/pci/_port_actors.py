@@ -19,6 +19,7 @@ from shared.protocol.facts import DeviceAdded, Fact, Interrupt, What
 from shared.protocol.requests import Cause
 from shared.runtime import timeouts
 from shared.runtime._actor import Actor
+from shared.runtime._startup import StartupWait
 from shared.runtime._tasks import cancel_and_wait, first_of
 from shared.runtime.bus import BusError, Subscription
 from shared.runtime.metrics import Reading
@@ -186,6 +187,7 @@ class PortActors:
         # Where either a lease or its recovery has told its end: by the lease, and whether actors were woken for it.
         self._ends: dict[tuple[str | None, bool], asyncio.TimerHandle] = {}
         self._pauses = Backoff(longest_s=_TOPOLOGY_PAUSE_S)
+        self._startup = StartupWait("the fabric service")
         self._unread: set[Address] | None = None  # of the ports found first, those not read yet; None: none found yet
 
     async def run(self) -> None:
@@ -250,7 +252,11 @@ class PortActors:
             if self._on_new_ports is not None and not {*(self.topology.own or ())} <= {*(self._looked_at.own or ())}:
                 await self._on_new_ports()
         except (BusError, RefusedError) as trouble:
-            self.context.log.warning("cannot read topology, will retry", why=str(trouble) or repr(trouble))
+            why = str(trouble) or repr(trouble)
+            if self._unread is None:
+                self._startup.log(host=self.context.host, why=why)
+            else:
+                self.context.log.warning("cannot read the topology; will retry", why=why)
             self.tell_ready()
             self._refresh_later()
             return

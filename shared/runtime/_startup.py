@@ -1,0 +1,32 @@
+"""Log the wait for another service at startup.
+
+Services start in any order, so a dependency that is not up yet is no fault. It becomes a warning only if it lasts.
+"""
+
+import asyncio
+from typing import Any, Final
+
+import structlog
+
+STARTUP_GRACE_S: Final = 30.0
+
+_log = structlog.get_logger()
+
+
+class StartupWait:
+    """Logs `waiting for <dependency>` once at level info, and once more as a warning after `STARTUP_GRACE_S`."""
+
+    def __init__(self, dependency: str) -> None:
+        self._dependency = dependency
+        self._since: float | None = None
+        self._warned = False
+
+    def log(self, **fields: Any) -> None:
+        """Record one failed attempt to reach the dependency."""
+        now = asyncio.get_running_loop().time()
+        if self._since is None:
+            self._since = now
+            _log.info(f"waiting for {self._dependency}", **fields)
+        elif not self._warned and now - self._since >= STARTUP_GRACE_S:
+            self._warned = True
+            _log.warning(f"still waiting for {self._dependency}; check that it is running", **fields)

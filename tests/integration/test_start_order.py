@@ -1,0 +1,35 @@
+"""Services that start before their dependencies log no warning."""
+
+import asyncio
+import json
+from collections import defaultdict
+
+from services.console.readings import DATA
+from services.laboratory.fleet._fleet import BUS, STOP_ORDER, Fleet
+
+TIMEOUT_S = 60.0
+
+
+async def test_the_worst_start_order_logs_no_warning() -> None:
+    lines = []
+    waiting = defaultdict(asyncio.Event)
+
+    def on_line(name: str, line: str) -> None:
+        if name != BUS:
+            lines.append(json.loads(line))
+            if lines[-1]["event"].startswith(("waiting for", "ready")):
+                waiting[name].set()
+
+    fleet = Fleet(DATA / "lab.toml", on_line=on_line)
+    try:
+        await fleet.start_bus()
+        for phase in STOP_ORDER:
+            services = [service for service in phase if service in fleet.services]
+            for service in services:
+                await fleet.spawn(service)
+            await asyncio.wait_for(asyncio.gather(*(waiting[service].wait() for service in services)), TIMEOUT_S)
+        for service in fleet.services:
+            await fleet.processes[service].ready(TIMEOUT_S)
+        assert [line for line in lines if line["level"] not in {"debug", "info"}] == []
+    finally:
+        await fleet.stop()

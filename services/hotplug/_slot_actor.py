@@ -20,6 +20,7 @@ from shared.runtime.pci import Fenced, RefusedError, Wake
 
 from ._devices import TrackingActor
 from ._host_resources import HostResources
+from ._link_events import LinkEvents
 from ._slot_operations import InUse, NotOpened, SlotLease, SlotOperations, slot_lease
 from .decisions import (
     DEFERRED_LOOK_S,
@@ -47,6 +48,7 @@ class SlotActor(TrackingActor):
         self.slot = Slot(known=bool(host.registry.at(port)))
         self.requests: deque[Request] = deque()  # to switch it, not answered yet, the oldest first
         self._operations = SlotOperations(self)
+        self._link_events = LinkEvents(host.context)
         self._number = host.topology.get(port).slot_number
         self._lease: SlotLease | None = None
         settings = host.context.settings
@@ -108,6 +110,7 @@ class SlotActor(TrackingActor):
         now = asyncio.get_running_loop().time()
         requests = tuple(PowerRequest(request.subject.rpartition(".")[2]) for request in self.requests)
         decision = decide(self.slot, seen, requests, now, self._graces)
+        self._link_events.update(seen, decision, occupied=self.slot.occupied)
         asker = self.requests[0].asker if self.requests else None
         if asker is None or decision.answers != (None,) or not decision.why:  # it does not follow from the request
             return decision

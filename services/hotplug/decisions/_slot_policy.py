@@ -12,7 +12,7 @@ from shared.pcie import SLOT_CHANGES, timing
 from shared.pcie import registers as r
 from shared.protocol import Reason, refuse
 from shared.protocol.fabric import Condition, Quarantine
-from shared.protocol.facts import Ignored, LinkDown, SlotDeferred, SlotIgnored
+from shared.protocol.facts import Ignored, SlotDeferred, SlotIgnored
 
 from ._kernel_recovery import (
     has_responding_function,
@@ -311,9 +311,7 @@ def _remove(case: Case) -> SlotDecision:
     decision = _clear(case, slot.after(SlotEvent.DISABLE))
     if case.seen.protected:  # the change stays latched, as evidence for a successor, until the slot is empty or enabled
         decision = SlotDecision(decision.slot.but(change_cleared=False), case.why)
-    link_down = LinkDown(slot=case.seen.port.slot_number, presence=case.seen.presence)
-    facts = () if case.seen.slot.link_up else (link_down,)
-    return msgspec.structs.replace(decision, facts=facts, work=SlotWork.REMOVE)
+    return msgspec.structs.replace(decision, work=SlotWork.REMOVE)
 
 
 def _rest(case: Case) -> SlotDecision:

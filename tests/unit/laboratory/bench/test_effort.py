@@ -21,7 +21,7 @@ from .effort import effort_of
 MESSAGES: Final = 27  # requests, hints, and accesses to records; one or two beats of owners may fall into the time
 SYNCS: Final = 4
 STORM_TRIPS: Final = 32  # for each of 64 ports at once: looks and reads go together
-FACTS: Final = 29
+FACTS: Final = 31
 TRIPS: Final = 47  # to the hardware, each with the registers of one step
 
 

@@ -1,0 +1,45 @@
+"""Publish `link.down` and `link.up` for the link state changes that hotplug observes at an occupied slot.
+
+Only Link Status counts. A link that drops and retrains between two reads is not reported here: it leaves DLLSC set, which
+is published as `slot.ignored`. The link of a newly enabled card is reported by `bring_up`.
+"""
+
+from shared.protocol import LeaseRef
+from shared.protocol.facts import FactData, LinkDown, LinkUp
+from shared.runtime.service import Context
+
+from .decisions import Observation, SlotDecision, SlotWork
+
+
+class LinkEvents:
+    """Tracks the last published link state of one slot, so that each change is published once."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._down = False
+        self._lease: LeaseRef | None = None  # the last lease that covered the slot while its link was down
+
+    def update(self, seen: Observation, decision: SlotDecision, *, occupied: bool) -> None:
+        """Publish the change that `seen` shows, if any. `occupied` is the slot's state before `decision`."""
+        if not occupied:
+            self._down, self._lease = False, None
+        elif seen.silent:
+            return  # all ones says nothing about the link (P9)
+        elif not seen.slot.link_up:
+            self._lease = decision.slot.covered_by or self._lease
+            if not self._down:
+                self._down = True
+                self._publish(LinkDown(slot=seen.port.slot_number, presence=seen.presence), seen)
+        elif self._down and not _may_replace(decision):
+            self._lease = decision.slot.covered_by or self._lease
+            self._publish(LinkUp(why="the link is active again"), seen)
+            self._down, self._lease = False, None
+
+    def _publish(self, event: FactData, seen: Observation) -> None:
+        lease, cause = (None, None) if self._lease is None else (self._lease.id, self._lease.cause)
+        self._context.facts.record(event, seen.port.address, lease=lease, cause=cause)
+
+
+def _may_replace(decision: SlotDecision) -> bool:
+    """Return whether the card may be removed and enabled again, in which case `bring_up` publishes `link.up`."""
+    return decision.work is SlotWork.REMOVE or decision.slot.suspicion is not None

@@ -3,6 +3,7 @@
 from collections.abc import Collection
 from typing import Any, Final
 
+import msgspec
 import pytest
 
 from services.fabric._protection import SlotProtection
@@ -117,8 +118,13 @@ def test_p7_a_command_queued_at_a_frozen_fabric_is_refused_after_the_watchdog_ha
     plan = draw_protect_plan(221)  # the fabric freezes while hotplug removes a swapped card
     assert not broken_guarantees(plan)
 
-    monkeypatch.setattr("services.fabric.leases._execute._watchdog_has_fired", never)
-    assert "P4" in broken_guarantees(plan)
+    # About one schedule in 25 hits the race, and any new message changes which ones do.
+    schedules = (msgspec.structs.replace(plan, seed=seed) for seed in range(19, 250))
+    with monkeypatch.context() as patch:
+        patch.setattr("services.fabric.leases._execute._watchdog_has_fired", never)
+        racing = next((schedule for schedule in schedules if "P4" in broken_guarantees(schedule)), None)
+    assert racing is not None
+    assert not broken_guarantees(racing)
 
 
 def test_run_is_reproducible_from_its_file() -> None:

@@ -158,11 +158,13 @@ async def test_up_whose_lines_nobody_reads_any_more_ends_and_leaves_nothing() ->
 async def test_up_that_is_killed_leaves_neither_a_process_nor_its_folder(bench: Bench) -> None:
     process = await Cli().start("up", "--port", "0")
     assert process.stderr is not None
-    said = [(await asyncio.wait_for(process.stderr.readline(), COMMAND_S)).decode() for _ in range(4)]
-    (folder,) = (Path(line.split()[-1]).parent for line in said if "log of each service" in line)
+    said = [(await asyncio.wait_for(process.stderr.readline(), COMMAND_S)).decode() for _ in range(5)]
+    (folder,) = (Path(line.split()[-1]).parent for line in said if "per-service logs" in line)
     assert (folder / "logs" / "fabric.log").exists()
-    assert "see the ports at http://127.0.0.1:" in said[0]
-    assert said[3].endswith("holdfast status\n")
+    assert "web UI at http://127.0.0.1:" in said[0]
+    assert "deleted at exit" in said[3]
+    assert "--log-dir" in said[3]
+    assert said[4].endswith("holdfast status\n")
     children = psutil.Process(process.pid).children()
     process.kill()
     await process.wait()

@@ -130,7 +130,7 @@ async def test_a_replay_leaves_nothing_running(replays: dict[str, Ran], name: st
 async def test_p3_scenario_38_log_03_is_kept_where_that_kernel_gave_up_after_4_s(replays: dict[str, Ran]) -> None:
     result = replays["03.txt"].result
     assert replays["03.txt"].fates == {"0004:01:00.0": ("lost", "kept"), "0004:01:00.1": ("lost", "kept")}
-    assert all("generation 1 before and after" in one["why"] for one in result["devices"])
+    assert all("generation 1 unchanged" in one["why"] for one in result["devices"])
     (lease,) = result["leases"]
     assert (lease["port"], lease["rank"], lease["cause"]) == ("0004:00:00.0", "recovery", "dpc")
     assert set(lease["outcomes"].values()) == {"recovered"}
@@ -176,23 +176,23 @@ async def test_p3_scenario_5_log_07_four_drives_are_kept_and_what_never_came_bac
     inferred, assumed = ran.facts("inferred"), ran.facts("assumed")
     assert "0000:6e:00.0 is below 0000:68:14.0" in inferred
     assert inferred["mpt3sas_cm0 is 0000:79:00.0"] == 11
-    assert assumed["no line tells which request failed: memory_timeout"] == 2
+    assert assumed["the log does not name the failed request; using memory_timeout"] == 2
 
 
 async def test_p8_scenario_18_log_08_is_removed_and_that_its_card_is_out_is_assumed(replays: dict[str, Ran]) -> None:
     ran = replays["08.txt"]
     assert ran.fates == {"0000:04:00.0": ("removed", "removed")}
-    said = "the card below 0000:00:01.4 is out: no line tells of presence, PDS = 0 is taken"
+    said = "the card below 0000:00:01.4 is removed: the log does not show the presence state, so PDS = 0 is assumed"
     assert ran.facts("assumed")[said] == 7
 
 
 async def test_p2_log_15_a_link_that_falls_after_each_training_ends_in_quarantine(replays: dict[str, Ran]) -> None:
     ran = replays["15.txt"]
     assert ran.fates == {"0000:01:00.0": ("failed", "quarantined")}
-    assert "0000:00:00.0 is held down" in ran.result["devices"][0]["why"]
+    assert "0000:00:00.0 is quarantined" in ran.result["devices"][0]["why"]
     assumed = ran.facts("assumed")
     assert assumed["the gap of 33.1 s before line 11 is compressed to 1 s"] == 11
-    assert assumed["the link below 0000:00:00.0 falls 6 ms after it trained, every time from here on"] == 14
+    assert assumed["the link below 0000:00:00.0 drops 6 ms after it trains, every time from now on"] == 14
     first, *_, last = ran.result["leases"]
     assert first["outcomes"]["0000:01:00.0"] == "recovered"
     assert last["outcomes"]["0000:01:00.0"] == "quarantined"
@@ -221,6 +221,6 @@ async def test_a_log_cut_in_the_middle_of_a_line_is_replayed_as_far_as_it_goes_a
     ran = replays[CUT]
     assert ran.code == 0, ran.err
     assert "Traceback" not in ran.err
-    assert f"{ran.log}: line 7 is skipped: it ends within its timestamp" in ran.err
-    assert f"{ran.log}: line 8 is skipped: it ends within an address" in ran.err
+    assert f"{ran.log}: skipped line 7: it ends within its timestamp" in ran.err
+    assert f"{ran.log}: skipped line 8: it ends within an address" in ran.err
     assert {device["holdfast"] for device in ran.result["devices"]} == {"kept"}

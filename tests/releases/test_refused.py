@@ -46,6 +46,6 @@ async def test_two_releases_do_not_open_the_same_state(tmp_path: Path, locked: s
     held = os.open(tmp_path / locked, os.O_RDONLY)
     fcntl.flock(held, fcntl.LOCK_EX)
     try:
-        assert "Stop that one first" in await refused(tmp_path)
+        assert "Stop it first" in await refused(tmp_path)
     finally:
         os.close(held)

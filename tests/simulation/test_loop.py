@@ -63,7 +63,7 @@ def test_what_can_never_end_is_named() -> None:
 
     with pytest.raises(Stuck, match="the one that waits"):
         simulate(waits_for_ever)
-    with pytest.raises(Stuck, match="nothing waits any more"):
+    with pytest.raises(Stuck, match="livelock"):
         simulate(asks_for_ever)
 
 

@@ -7,7 +7,7 @@ from typing import Final
 from services.laboratory.simulation.rivals import HOLDFAST, Score, compare
 
 WORLDS: Final = 30
-PATCH: Final = "the mask patch of the thread (V5)"
+PATCH: Final = "2018 patch (v5): mask during reset"
 QUEUE: Final = "one work queue for all port services"
 
 

@@ -2,6 +2,7 @@
 
 import heapq
 import itertools
+import sys
 from collections.abc import AsyncIterator, Callable
 from datetime import datetime, timedelta
 from functools import partial
@@ -116,9 +117,9 @@ def _show(fact: Fact, stamp: Callable[[datetime], str], *, explain: bool, verbos
             print_line("\n".join(wrap(text, _WIDTH, initial_indent=_INDENT, subsequent_indent=_INDENT + "  ")))
 
 
-def print_fact(when: str, fact: Fact, told: str | Text) -> None:
+def print_fact(when: str, fact: Fact, told: str | Text, width: int = sys.maxsize) -> None:
     """Print what a fact says, with its time and who says it."""
-    print_told((f"{when}  ", "dim"), (f"{fact.service:<12}", "cyan"), told=told)
+    print_told((f"{when}  ", "dim"), (f"{fact.service:<12}", "cyan"), told=told, width=width)
 
 
 def in_full(fact: Fact, stamp: Callable[[datetime], str] = clock) -> Text:
@@ -184,14 +185,15 @@ async def _by_time(facts: AsyncIterator[Fact]) -> AsyncIterator[Fact]:
 class FactPrinter:
     """Tells people of an experiment while it runs: a line for each fact, with the seconds since the first."""
 
-    def __init__(self, *, quiet: bool) -> None:
+    def __init__(self, *, quiet: bool, width: int = sys.maxsize) -> None:
+        self._width = width
         self._quiet = quiet
         self._first: Fact | None = None
 
     def say(self, text: str) -> None:
         """Say what is done to the machine."""
         if not self._quiet:
-            print_line((text, "dim"))
+            print_told(told=(text, "dim"), width=self._width)
 
     def fact(self, fact: Fact) -> None:
         """Say what a service says."""
@@ -199,4 +201,4 @@ class FactPrinter:
         if not self._quiet and text is not None:
             self._first = self._first or fact
             since_s = (fact.at - self._first.at).total_seconds()
-            print_fact(f"{since_s:+z8.2f} s", fact, text)
+            print_fact(f"{since_s:+z8.2f} s", fact, text, self._width)

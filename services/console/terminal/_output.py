@@ -69,10 +69,10 @@ def print_line(*parts: Part, stderr: bool = False) -> None:
         console(stderr=stderr).print(Text.assemble(*parts), soft_wrap=True)
 
 
-def print_told(*head: Part, told: Part) -> None:
+def print_told(*head: Part, told: Part, width: int = _UNWRAPPED) -> None:
     """Print a line whose last part, where a terminal is too narrow for it, goes on below itself. No word is folded."""
     out, before = console(), Text.assemble(*head)
-    lines = Text.assemble(told).wrap(out, max(out.width - before.cell_len, _SENTENCE))
+    lines = Text.assemble(told).wrap(out, max(min(out.width, width) - before.cell_len, _SENTENCE))
     out.print(before + Text(f"\n{' ' * before.cell_len}").join(lines), soft_wrap=True)
 
 

@@ -18,6 +18,7 @@ class Goal(msgspec.Struct, frozen=True):
     reach: float
     percentile: int = 50
     unit: str = "s"
+    title: str = ""  # shown in place of `figure`, which must stay stable: `--against` matches saved results by it
 
 
 class Comparison(msgspec.Struct, frozen=True):

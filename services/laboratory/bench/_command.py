@@ -23,21 +23,42 @@ from ._rig import rig
 from ._table import BENCHMARKS
 
 R = TypeVar("R")
-_COLUMNS: Final = ("SCENARIO", "MEASURED", "MEDIAN", "P99", "FLOOR", "ITS MEDIAN", "RATIO", "SPREAD", "REACH", "")
+_COLUMNS: Final = (
+    "BENCHMARK",
+    "MEASUREMENT",
+    "MEDIAN",
+    "P99",
+    "BASELINE",
+    "BASELINE MEDIAN",
+    "RATIO",
+    "SPREAD",
+    "TARGET",
+    "",
+)
 _MILLI: Final = 1e3
 
 
 def bench(
     names: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[SCENARIO]...", help=f"What to measure; default: all of {', '.join(BENCHMARKS)}."),
+        typer.Argument(metavar="[BENCHMARK]...", help=f"Benchmarks to run (default: all): {', '.join(BENCHMARKS)}."),
     ] = None,
-    runs: Annotated[int, typer.Option("--runs", "-n", min=1, help="How often each is measured, beside its floor.")] = 3,
+    runs: Annotated[
+        int, typer.Option("--runs", "-n", min=1, help="Number of runs of each benchmark and its baseline.")
+    ] = 3,
     as_json: Json = False,
-    plot: Annotated[Path | None, typer.Option(help="Draw how costs grow, as .svg or .png.")] = None,
-    against: Annotated[Path | None, typer.Option(help="Compare with what --json has printed before.")] = None,
+    plot: Annotated[
+        Path | None, typer.Option(help="Plot the scaling of `storm` and `fleet` to an .svg or .png file.")
+    ] = None,
+    against: Annotated[
+        Path | None, typer.Option(help="Compare with a file written by `holdfast bench --json`.")
+    ] = None,
 ) -> None:
-    """Measure what coordination costs, beside the floor that nothing can be faster than."""
+    """Run the benchmarks.
+
+    Each result is compared with a baseline measured in the same run, such as the same requests without Holdfast. RATIO
+    is the result divided by its baseline, SPREAD its range over the runs, and TARGET the highest acceptable ratio.
+    """
     run_benchmarks(_chosen(names or list(BENCHMARKS)), runs, as_json=as_json, plot=plot, against=against)
 
 
@@ -81,7 +102,7 @@ class _AsServices(Way):
 def _chosen(names: Iterable[str]) -> tuple[Benchmark, ...]:
     unknown = [name for name in names if name not in BENCHMARKS]
     if unknown:
-        raise UsageError(f"no scenario {unknown[0]!r}; there are {', '.join(BENCHMARKS)}")
+        raise UsageError(f"unknown benchmark {unknown[0]!r}; choose from {', '.join(BENCHMARKS)}")
     return tuple(BENCHMARKS[name] for name in dict.fromkeys(names))
 
 
@@ -91,7 +112,7 @@ def _read(path: Path) -> dict[tuple[str, str], float]:
     try:
         results = msgspec.json.decode(text, type=BenchmarkResults)
     except msgspec.MsgspecError as error:
-        raise UsageError(f"{name} is not what `holdfast bench --json` prints: {error}") from error
+        raise UsageError(f"{name} is not output of `holdfast bench --json`: {error}") from error
     return {(result.name, figure.figure): figure.ratio for result in results.scenarios for figure in result.figures}
 
 
@@ -109,10 +130,11 @@ async def _measure(chosen: Sequence[Benchmark], runs: int, trials: dict[str, lis
 def _show(results: Sequence[BenchmarkResult], before: dict[tuple[str, str], float] | None) -> None:
     rows = []
     for result in results:
+        titles = {goal.figure: goal.title for goal in BENCHMARKS[result.name].goals}
         for figure in result.figures:
             earlier = (before or {}).get((result.name, figure.figure))
             change = () if before is None else ("-" if earlier is None else f"{earlier:.2f} x",)
-            rows.append((result.name, *_row(figure), *change))
+            rows.append((result.name, titles.get(figure.figure) or figure.figure, *_row(figure), *change))
     print_table((*_COLUMNS, *(() if before is None else ("BEFORE",))), rows)
     for result in results:
         if result.steps is not None:
@@ -121,7 +143,6 @@ def _show(results: Sequence[BenchmarkResult], before: dict[tuple[str, str], floa
 
 def _row(figure: Figure) -> tuple[object, ...]:
     return (
-        figure.figure,
         _amount(figure.median, figure.unit),
         _amount(figure.p99, figure.unit),
         figure.floor,
@@ -129,7 +150,7 @@ def _row(figure: Figure) -> tuple[object, ...]:
         f"{figure.ratio:.2f} x",
         f"{figure.lowest:.2f} to {figure.highest:.2f}",
         f"{figure.reach:g} x",
-        "" if figure.within_reach else Text("beyond", style="yellow"),
+        "" if figure.within_reach else Text("missed", style="yellow"),
     )
 
 

@@ -63,9 +63,9 @@ async def _fleet(loop: SimulatedLoop, hosts: int) -> dict[str, float]:
     await asyncio.sleep(_RECOVERED_S)
     return {
         "started": (started - began) / hosts,
-        "at rest": (rested - started) / hosts * _REST_LEAST_S / rest_s,
-        "a recovery": (time.process_time() - rested) / hosts / _CONTAINED,
-        "memory of a port": (_memory() - before) / hosts / _PORTS / 1000,
+        "idle CPU time": (rested - started) / hosts * _REST_LEAST_S / rest_s,
+        "CPU time per recovery": (time.process_time() - rested) / hosts / _CONTAINED,
+        "memory per port": (_memory() - before) / hosts / _PORTS / 1000,
     }
 
 

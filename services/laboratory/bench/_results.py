@@ -135,7 +135,7 @@ def draw_growth(results: Sequence[BenchmarkResult], path: Path) -> None:
     """Draw a panel for each benchmark that has sizes. Raises Failure where there is none, or nothing can be drawn."""
     grown = [result for result in results if result.growth]
     if not grown:
-        raise UsageError("--plot draws growth, and none of these has sizes to grow by: add `storm` or `fleet`")
+        raise UsageError("--plot needs a benchmark that measures scaling: add `storm` or `fleet`")
     figure = new_figure(width=4.5 * len(grown) + 1)
     for axes, result in zip(figure.subplots(1, len(grown), squeeze=False)[0], grown, strict=True):
         curves: dict[str, list[tuple[int, float]]] = {}

@@ -108,7 +108,7 @@ class Rig:
                 await asyncio.gather(*(self.inject(Injection.DPC, target, reason="uncorrectable") for target in ports))
                 await over.wait()
         except TimeoutError as late:
-            left = f"{len(waiting)} of {len(ports)} ports, {min(waiting, default='none')} the first"
+            left = f"{len(waiting)} of {len(ports)} ports (first: {min(waiting, default='none')})"
             raise Failure(ExitCode.INTERNAL, f"not recovered within {_ANSWER_S:g} s: {left}") from late
         finally:
             await hearing.close()

@@ -30,8 +30,8 @@ async def storm(host: Rig) -> Trial:
     storms = {size: await host.recover([port(number) for number in range(size)]) for size in SIZES}
     measured, largest = storms[_MEASURED], max(SIZES)
     curves = {
-        "until the last has resumed": {size: each.resumed[-1] / one_s for size, each in storms.items()},
-        "processor time of each": {size: each.processor_s / size / one_processor_s for size, each in storms.items()},
+        "time until all ports resume": {size: each.resumed[-1] / one_s for size, each in storms.items()},
+        "CPU time per port": {size: each.processor_s / size / one_processor_s for size, each in storms.items()},
     }
     return Trial(
         comparisons=(

@@ -55,26 +55,33 @@ class ExploredSeeds(msgspec.Struct, kw_only=True):
 
 
 def explore(
-    files: Annotated[list[Path] | None, typer.Argument(help="Worlds that failed once, to run again.")] = None,
-    seeds: Annotated[int, typer.Option("--seeds", "-n", min=1, help="How many worlds.")] = 100,
-    first_seed: Annotated[int, typer.Option("--first-seed", min=0, help="The seed of the first.")] = 0,
-    jobs: Annotated[int, typer.Option("--jobs", "-j", min=0, help="Worlds at once; 0: one for each processor.")] = 0,
-    no_faults: Annotated[bool, typer.Option("--no-faults", help="Only a workload: nothing is killed or lost.")] = False,
+    files: Annotated[list[Path] | None, typer.Argument(help="Saved simulation runs to repeat (see --keep).")] = None,
+    seeds: Annotated[int, typer.Option("--seeds", "-n", min=1, help="Number of simulation runs, one per seed.")] = 100,
+    first_seed: Annotated[int, typer.Option("--first-seed", min=0, help="Seed of the first run.")] = 0,
+    jobs: Annotated[int, typer.Option("--jobs", "-j", min=0, help="Number of parallel runs; 0 means one per CPU.")] = 0,
+    no_faults: Annotated[
+        bool, typer.Option("--no-faults", help="Run only the workload, without crashes or lost messages.")
+    ] = False,
     mode: Annotated[
-        SimulatedMode, typer.Option(help="own: Holdfast recovers errors. protect: a simulated kernel does.")
+        SimulatedMode,
+        typer.Option(help="own: Holdfast recovers errors. protect: a model of the Linux kernel recovers them."),
     ] = SimulatedMode.OWN,
     compare: Annotated[
-        bool, typer.Option("--compare", help="Compare with what else was proposed, and with what Linux did.")
+        bool, typer.Option("--compare", help="Compare Holdfast with models of Linux releases and proposed patches.")
     ] = False,
-    plot: Annotated[Path | None, typer.Option(help="With --compare: draw it, as .svg or .png.")] = None,
-    keep: Annotated[Path, typer.Option(help="Where worlds that fail are kept.")] = Path("failed-worlds"),
+    plot: Annotated[Path | None, typer.Option(help="With --compare: plot the result to an .svg or .png file.")] = None,
+    keep: Annotated[Path, typer.Option(help="Directory in which failing runs are saved.")] = Path("failed-worlds"),
     as_json: Json = False,
 ) -> None:
-    """Look for an order of events in which a promise is broken."""
+    """Search for event orders that violate a guarantee.
+
+    Runs all services in a deterministic simulation. Each seed generates a machine, a workload, and faults such as
+    crashes and lost messages. A failing run is minimized and saved, so that it can be repeated.
+    """
     if plot is not None and not compare:
-        raise UsageError("--plot draws a comparison: add --compare")
+        raise UsageError("--plot requires --compare")
     if compare and mode is SimulatedMode.PROTECT:
-        raise UsageError("--compare runs mode own only: leave out --mode protect")
+        raise UsageError("--compare supports only mode own: remove --mode protect")
     if files:
         raise typer.Exit(_again(files))
     jobs = jobs or os.cpu_count() or 1
@@ -88,7 +95,7 @@ def explore(
     protect = mode is SimulatedMode.PROTECT
     outcomes = explore_seeds(range(first_seed, first_seed + seeds), jobs=jobs, faults=not no_faults, protect=protect)
     try:
-        for outcome in track(outcomes, "worlds", seeds, console=console(stderr=True), transient=True):
+        for outcome in track(outcomes, "runs", seeds, console=console(stderr=True), transient=True):
             found.seeds += 1
             found.resets += outcome.resets
             found.simulated_hours += outcome.seconds / _HOUR_S
@@ -98,35 +105,39 @@ def explore(
                 _keep(outcome, keep, as_json=as_json)
     except KeyboardInterrupt:
         rest = f"--first-seed {first_seed + found.seeds} --seeds {seeds - found.seeds}" + " --mode protect" * protect
-        tell(f"interrupted; to go on: holdfast explore {rest}")
+        tell(f"interrupted; to continue, run: holdfast explore {rest}")
     found.seconds = round(time.monotonic() - began, 1)
     found.seeds_per_second = round(found.seeds / max(found.seconds, 0.1), 1)
     found.simulated_hours = round(found.simulated_hours, 2)
     found.digest = f"{zlib.crc32(repr(digests).encode()):08x}"
-    if as_json:
-        print_json(found)
-    else:
-        print_line(
-            f"{found.seeds} worlds, {len(found.failures)} with a broken promise; {found.resets} resets in"
-            f" {found.simulated_hours} simulated hours; {found.seeds_per_second} worlds per second; digest {found.digest}"
-        )
+    _print_summary(found, as_json=as_json)
     if found.failures:
         raise typer.Exit(ExitCode.FAILED)
 
 
+def _print_summary(found: ExploredSeeds, *, as_json: bool) -> None:
+    if as_json:
+        print_json(found)
+    else:
+        print_line(
+            f"{found.seeds} runs, {len(found.failures)} violated a guarantee; {found.resets} resets in "
+            f"{found.simulated_hours} simulated hours; {found.seeds_per_second} runs per second; digest {found.digest}"
+        )
+
+
 def _keep(outcome: WorldOutcome, directory: Path, *, as_json: bool) -> None:
     """Make a failure smaller, write it down, and show it."""
-    tell(f"seed {outcome.plan.seed}: {outcome.broken[0]}; looking for the smallest world in which something is broken")
+    tell(f"seed {outcome.plan.seed}: {outcome.broken[0]}; minimizing the failing run")
     smallest = shrink(outcome, tell=tell)
     path = directory / f"seed-{outcome.plan.seed}.json"
     try:
         directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise UsageError(f"--keep {directory} cannot be made: {error.strerror}") from error
+        raise UsageError(f"cannot create the --keep directory {directory}: {error.strerror}") from error
     write_file(path, write_plan(smallest.plan))
     if not as_json:
         _show(smallest)
-        print_line((f"  again: holdfast explore {quote(str(path))}", "bold"))
+        print_line((f"  to reproduce: holdfast explore {quote(str(path))}", "bold"))
 
 
 def _show(outcome: WorldOutcome) -> None:
@@ -152,5 +163,5 @@ def _again(files: list[Path]) -> ExitCode:
             failed = True
             _show(outcome)
         else:
-            print_line(f"{name}: every promise was kept")
+            print_line(f"{name}: all guarantees held")
     return ExitCode.FAILED if failed else ExitCode.OK

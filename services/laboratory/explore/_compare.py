@@ -7,14 +7,22 @@ from typing import Final
 import msgspec
 from rich.progress import track
 
-from services.console.terminal import check_figure, console, new_figure, print_json, print_table, save_figure
+from services.console.terminal import (
+    check_figure,
+    console,
+    new_figure,
+    print_json,
+    print_line,
+    print_table,
+    save_figure,
+)
 from services.laboratory.simulation.explore import in_parallel
 from services.laboratory.simulation.rivals import Score, compare
 
 _PERCENTILES: Final = 100
 _COLUMNS: Final = {
     "policy": "POLICY", "lost": "LOST", "missed": "MISSED", "masks_left": "MASKS LEFT", "overlapping_resets": "OVERLAPPING",
-    "lock_out_max": "LOCKED OUT", "recovery_median": "MEDIAN", "recovery_p99": "P99",
+    "lock_out_max": "MAX BLOCKED", "recovery_median": "MEDIAN", "recovery_p99": "P99",
 }  # fmt: skip
 
 
@@ -38,7 +46,7 @@ def compare_policies(seeds: range, *, jobs: int, plot: Path | None, as_json: boo
     check_figure(plot)
     totals: dict[str, Score] = {}
     compared = in_parallel(compare, seeds, jobs=jobs)
-    for scores in track(compared, "worlds", len(seeds), console=console(stderr=True), transient=True):
+    for scores in track(compared, "runs", len(seeds), console=console(stderr=True), transient=True):
         for policy, score in scores.items():
             totals[policy] = totals[policy] + score if policy in totals else score
     rows = [_summary(policy, score) for policy, score in totals.items()]
@@ -49,7 +57,8 @@ def compare_policies(seeds: range, *, jobs: int, plot: Path | None, as_json: boo
         return
     cells = ([getattr(row, field) for field in _COLUMNS] for row in rows)
     table = [[f"{cell:.2f}" if isinstance(cell, float) else cell for cell in row] for row in cells]
-    print_table(tuple(_COLUMNS.values()), table, title=f"{len(seeds)} worlds; devices, resets, seconds")
+    print_table(tuple(_COLUMNS.values()), table, title=f"Totals of {len(seeds)} simulation runs; times in seconds")
+    print_line("Every row except Holdfast is a model of that policy, not a measurement of a real kernel.")
 
 
 def _summary(policy: str, score: Score) -> ComparedPolicy:
@@ -74,15 +83,15 @@ def _draw(rows: list[ComparedPolicy], path: Path) -> None:
     axes = figure.subplots()
     begin = [0] * len(rows)
     for field, label in (
-        ("lost", "devices lost, though the reset worked"),
-        ("missed", "changes missed, or acted on twice"),
-        ("masks_left", "masks left behind"),
+        ("lost", "devices removed despite a successful reset"),
+        ("missed", "card changes missed or handled twice"),
+        ("masks_left", "slots left masked"),
         ("overlapping_resets", "overlapping resets"),
     ):
         values = [getattr(row, field) for row in rows]
         axes.barh([row.policy for row in rows], values, left=begin, label=label)
         begin = [left + value for left, value in zip(begin, values, strict=True)]
     axes.invert_yaxis()
-    axes.set_xlabel(f"in the same {rows[0].worlds} worlds")
+    axes.set_xlabel(f"total in {rows[0].worlds} simulation runs (all but Holdfast are models)")
     figure.legend(loc="outside lower center", ncols=2, fontsize="small")
     save_figure(figure, path)

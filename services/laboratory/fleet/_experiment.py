@@ -111,7 +111,7 @@ class Experiment:
                 if process.exit_code is not None and name not in self.expected_ends:
                     self.expected_ends.add(name)
                     said = "".join(f"\n  {line}" for line in process.last_lines)
-                    self.ended.append(f"{name} ended with code {process.exit_code}{said}")
+                    self.ended.append(f"{name} exited with code {process.exit_code}{said}")
             await asyncio.sleep(POLL_S)
 
 

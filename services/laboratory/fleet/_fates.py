@@ -48,21 +48,21 @@ class DeviceCase(msgspec.Struct, frozen=True):
 
 
 _VOTES_TOLD: Final = frozenset({DriverStep.ERROR_DETECTED, DriverStep.SLOT_RESET})
-_SAME: Final = "the same identity, and generation {after} before and after"
+_SAME: Final = "same device, generation {after} unchanged"
 _AS_SAID: Final = None  # the verdict is the fate
 
 FATES: Final = Table[DeviceCase, Fate | None](
     DeviceCase,
-    Row("added", "0 1 - -", Fate.ADDED, "it was not registered before, and is now"),
-    Row("unregistered", "0 0 - -", _AS_SAID, "hotplug does not register it"),
-    Row("lost", "1 0 - kept|rebound", Fate.LOST, "the recovery worked, and yet it is gone"),
-    Row("failed", "1 0 - failed", Fate.FAILED, "it is gone"),
-    Row("removed", "1 0 - unknown|removed|replaced|quarantined|added|lost", Fate.REMOVED, "it is gone"),
-    Row("replaced", "1 1 other -", Fate.REPLACED, "another device answers: {differs} differ"),
-    Row("rebound", "1 1 rebound -", Fate.REBOUND, "its driver was bound again, and nothing else changed"),
+    Row("added", "0 1 - -", Fate.ADDED, "newly registered"),
+    Row("unregistered", "0 0 - -", _AS_SAID, "not registered by hotplug"),
+    Row("lost", "1 0 - kept|rebound", Fate.LOST, "removed although the recovery succeeded"),
+    Row("failed", "1 0 - failed", Fate.FAILED, "no longer registered"),
+    Row("removed", "1 0 - unknown|removed|replaced|quarantined|added|lost", Fate.REMOVED, "no longer registered"),
+    Row("replaced", "1 1 other -", Fate.REPLACED, "a different device responds (changed: {differs})"),
+    Row("rebound", "1 1 rebound -", Fate.REBOUND, "its driver was rebound; the device is unchanged"),
     Row("added again", "1 1 again -", Fate.LOST, "removed and added again: generation {before}, now {after}"),
     Row("untouched", "1 1 same unknown", Fate.KEPT, _SAME),
-    Row("out of order", "1 1 same failed|quarantined", _AS_SAID, "it is still registered"),
+    Row("out of order", "1 1 same failed|quarantined", _AS_SAID, "still registered"),
     Row("as said", "1 1 same kept|rebound|replaced|removed|added|lost", _AS_SAID, _SAME),
 )
 
@@ -106,12 +106,12 @@ def _told(function: Address, story: Sequence[Fact], verdict: Fate) -> Iterator[s
         if (gone := fact.read(facts.DeviceRemoved)) is not None and gone.function == function:
             yield f"removed by hotplug: {gone.why}"
         if verdict is Fate.QUARANTINED and (entered := fact.read(facts.QuarantineEntered)) is not None:
-            yield f"{fact.port} is held down: {entered.why}"
+            yield f"{fact.port} is quarantined: {entered.why}"
         vote = fact.read(facts.RecoveryVote)
         if vote is not None and vote.function == function and vote.driver is not None and vote.step in _VOTES_TOLD:
             votes.append(f"{vote.step} {vote.vote}{took(vote)}")
     if votes:
-        yield f"its driver: {', '.join(votes)}"
+        yield f"driver callbacks: {', '.join(votes)}"
     masked = [fact.at for fact in story if fact.what is What.LEASE_MASKED]
     unmasked = [fact.at for fact in story if fact.what is What.LEASE_UNMASKED]
     if masked and unmasked:

@@ -47,11 +47,11 @@ async def shown(fleet: Fleet) -> str:
         line = await process.ready(_PATIENCE_S)
     except ProcessError as error:
         await fleet.processes.pop(PAGE).stop(0)
-        tell(f"there is no page: {str(error).splitlines()[0]}")  # why was told with its log
+        tell(f"the web UI did not start: {str(error).splitlines()[0]}")  # why was told with its log
         return ""
     password = fleet.extra[PAGE].get(_PASSWORD)
-    asks = f", which asks for the password in {password}" if password else ""
-    return f"see the ports at {msgspec.json.decode(line, type=_Ready).url}{asks}"
+    asks = f" (password in {password})" if password else ""
+    return f"web UI at {msgspec.json.decode(line, type=_Ready).url}{asks}"
 
 
 def _free(*, anywhere: bool) -> str:

@@ -22,13 +22,13 @@ def claim(directory: Path) -> int:
         directory.mkdir(parents=True, exist_ok=True)
         claimed = os.open(directory, os.O_RDONLY)
     except OSError as error:
-        raise UsageError(f"--state {directory} cannot be made: {error.strerror}") from error
+        raise UsageError(f"cannot create the --state directory {directory}: {error.strerror}") from error
     if _lock(claimed) and _is_free(directory / f"{LEDGER}.lock"):
         return claimed
     os.close(claimed)
     raise UsageError(
-        f"--state {directory} is in use: another `holdfast up` runs there, perhaps of another release. Nothing was changed."
-        f" Stop that one first, or name another directory"
+        f"--state {directory} is in use by another `holdfast up`, possibly of a different release. Nothing was "
+        "changed. Stop it first, or choose another directory"
     )
 
 

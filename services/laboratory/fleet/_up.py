@@ -58,7 +58,9 @@ _LEVEL_STYLES: Final = {"warning": "yellow", "error": "red", "critical": "bold r
 
 def up(
     topology: Annotated[Path, typer.Option(help="Topology file of the simulated machine.")] = DATA / "lab.toml",
-    real: Annotated[bool, typer.Option("--real", help="Drive this very host instead of a simulated machine.")] = False,
+    real: Annotated[
+        bool, typer.Option("--real", help="Use this host's PCIe hardware instead of the simulator.")
+    ] = False,
     mode: Annotated[
         Mode,
         typer.Option(
@@ -68,30 +70,45 @@ def up(
     own: Annotated[
         list[str] | None,
         typer.Option(
-            help="With --real: a port that Holdfast drives with all below it. Limits --mode protect; otherwise implies --mode own. Repeatable."
+            help=(
+                "With --real: let Holdfast control this port and everything below it. Limits --mode protect to "
+                "these ports; otherwise implies --mode own. Repeatable."
+            )
         ),
     ] = None,
-    port: Annotated[int, typer.Option(min=0, max=65535, help="Port of the bus on 127.0.0.1; 0 takes a free one.")] = (
+    port: Annotated[int, typer.Option(min=0, max=65535, help="NATS port on 127.0.0.1; 0 picks a free port.")] = (
         _DEFAULT_PORT
     ),
-    state: Annotated[Path | None, typer.Option(help="Directory that keeps ledger and records; else temporary.")] = None,
+    state: Annotated[
+        Path | None,
+        typer.Option(
+            help=(
+                "Directory for the ledger, NATS data and logs. Default: a temporary directory that is deleted at exit; "
+                "with --real, /var/lib/holdfast."
+            )
+        ),
+    ] = None,
     log_dir: Annotated[
         Path | None,
         typer.Option(
             envvar="HOLDFAST_LOG_DIR",
             resolve_path=True,
-            help="Directory that keeps a log per service, rotated; else beside the state.",
+            help="Directory for the rotated per-service log files. Default: logs/ in the state directory.",
         ),
     ] = None,
     host: HostName = DEFAULT_HOST,
     verbose: Annotated[
-        bool, typer.Option("--verbose", help="Show all that the services log, not only trouble.")
+        bool, typer.Option("--verbose", help="Print all log lines, not only warnings and errors.")
     ] = False,
     as_json: Json = False,
 ) -> None:
-    """Run everything on this machine: an embedded NATS server and all services."""
+    """Start NATS and all services on this machine.
+
+    Runs in the foreground until Ctrl-C, on simulated hardware unless --real is given. Each service writes a log file.
+    The logs are deleted at exit unless --log-dir, --state or --real is given.
+    """
     if not real and not topology.is_file():
-        raise UsageError(f"no topology file {topology}; name one with --topology")
+        raise UsageError(f"topology file {topology} not found; check --topology")
     mode = _checked_mode(mode, own, real=real)
     environment = {"HOLDFAST_MODE": mode, "HOLDFAST_OWN": ",".join(own or ())} if real else {}
     state = state or (_STATE_OF_A_HOST if real else None)
@@ -104,11 +121,11 @@ def up(
 def _checked_mode(mode: Mode, own: list[str] | None, *, real: bool) -> Mode:
     """Return the mode that the options select. Raises UsageError."""
     if not real and mode is not Mode.OBSERVE:
-        raise UsageError(f"--mode {mode} says how a real host is driven: add --real")
+        raise UsageError(f"--mode {mode} applies only to a real host: add --real")
     if own and not real:
-        raise UsageError("--own takes a port off the kernel of a real host: add --real")
+        raise UsageError("--own applies only to a real host: add --real")
     if mode is Mode.OWN and not own:
-        raise UsageError("--mode own takes ports off the kernel: name their root ports with --own")
+        raise UsageError("--mode own needs the root ports to control: list them with --own")
     return Mode.OWN if own and mode is not Mode.PROTECT else mode
 
 
@@ -150,10 +167,15 @@ async def _up(
             with kept_for_root(fleet.url, keys):
                 seen = await page.shown(fleet)
                 tell(f"ready after {loop.time() - since:.1f} s{seen and f': {seen}'}")
-                where = "this host" if topology is None else f"a simulated machine, {topology}"
-                tell(f"Holdfast {__version__} runs on {where}; NATS at {fleet.url}, host {host}; Ctrl-C ends it")
-                tell(f"a log of each service is in {logs}")
-                tell(f"in another terminal, type: {_address(fleet)}holdfast status")
+                where = "this host" if topology is None else f"the simulator ({topology})"
+                tell(
+                    f"Holdfast {__version__} is running on {where}; NATS at {fleet.url}, host {host}; press "
+                    "Ctrl-C to stop"
+                )
+                tell(f"per-service logs are in {logs}")
+                if log_dir is None and state is None:
+                    tell("the logs are deleted at exit; to keep them, start with --log-dir DIR")
+                tell(f"next, in another terminal: {_address(fleet)}holdfast status")
                 keepers = [asyncio.create_task(_keep(fleet, name)) for name in tuple(fleet.processes)]
                 try:
                     await asyncio.gather(unread, *keepers)  # none of them ends but by failing
@@ -173,7 +195,7 @@ async def _keep(fleet: Fleet, name: str) -> None:
     """Start a process again whenever it ends, as a supervisor would."""
     while True:
         code = await fleet.ended(name)
-        tell(f"{name} ended with code {code}; starting it again in {_RESTART_PAUSE_S:g} s")
+        tell(f"{name} exited with code {code}; restarting in {_RESTART_PAUSE_S:g} s")
         await asyncio.sleep(_RESTART_PAUSE_S)
         try:
             await fleet.restart(name)

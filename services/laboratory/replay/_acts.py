@@ -137,7 +137,7 @@ def _slot_changes(said: list[logged.OfFunction]) -> Iterator[SlotChange]:
         for_s = None
         match word:
             case "button" if after == "here":
-                what, why = Injection.INSERT, "the button switched the slot on"
+                what, why = Injection.INSERT, "the attention button powers the slot on"
                 runs.pop(0)
             case "button":
                 what, why = Injection.BUTTON, "the attention button is pressed"
@@ -151,10 +151,10 @@ def _slot_changes(said: list[logged.OfFunction]) -> Iterator[SlotChange]:
             case "gone" if any(select((first, *more), Decision, what=Decided.CARD_NOT_PRESENT)):
                 what, why = Injection.REMOVE, "the card is pulled"
             case "gone":
-                what, why = Injection.LINK_DOWN, "the link goes down; no line tells of presence"
+                what, why = Injection.LINK_DOWN, "the link goes down; the log does not show the presence state"
             case _ if is_down:
                 what, why = Injection.LINK_UP, "the link comes back"
             case _:
-                what, why = Injection.INSERT, "a card is put in"
+                what, why = Injection.INSERT, "a card is inserted"
         is_down = what is Injection.LINK_DOWN
         yield SlotChange(line=first.line, at=first.at, function=first.function, what=what, why=why, for_s=for_s)

@@ -1,16 +1,18 @@
 """`replay` and `demo`: a failure of the past run again, drawn, and judged beside what that kernel made of it."""
 
+import shutil
 import signal
+import sysconfig
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from io import BytesIO
 from pathlib import Path
+from shlex import quote
 from typing import Annotated, Final
 
 import msgspec
 import typer
-from rich.text import Text
 
 from services.console.forensics.explain import show_diagnosis
 from services.console.processes import run_to_the_end
@@ -25,27 +27,27 @@ from services.console.terminal import (
     UsageError,
     print_json,
     print_line,
-    print_table,
     read_file,
 )
-from services.laboratory.fleet import Fate, in_simulation
+from services.laboratory.fleet import in_simulation
 from shared.diagnosis import diagnose, vocabulary
 from shared.kernel_log import EXPECTED, KernelLog, LogError, read_logs
 
 from ._kernel_fate import kernel_marks
 from ._plan import ReplayPlan, plans
-from ._premises import Basis
+from ._report import VARIANTS, WIDTH, paragraph, show_devices, show_premises, show_real_host
 from ._run import Replayed, as_document, run_replay
-from ._steps import Ending
 
 _TIMEOUT_S: Final = 180.0
 _DEMO: Final = "03.txt"
-_NOTHING: Final = "no line tells what hardware did: neither an error that was not corrected, nor a change of a slot"
-_GOOD: Final = frozenset({Fate.KEPT, Fate.ADDED, Fate.REBOUND})
-_BASIS_TITLES: Final = {Basis.LOG: "in the log", Basis.INFERRED: "inferred from it", Basis.ASSUMED: "assumed"}
-_VARIANTS: Final = {Ending.RETURNS: "returns", Ending.GONE: "stays down"}
+_NOTHING: Final = "it contains no uncorrectable error and no hotplug event"
+_DEMO_INTRODUCTION: Final = (
+    "This demo replays a real kernel log (03.txt, posted to a Linux kernel mailing list in 2025). An error triggered DPC "
+    "on the port above an mlx5 network card. The driver needed almost 5 s to handle it, but pciehp waits only 4 s, so "
+    "Linux removed the card. Below, Holdfast handles the same error on simulated hardware, with the same driver delays."
+)
 
-Trace = Annotated[Path | None, typer.Option(help="Write the recovery as a Chrome trace.")]
+Trace = Annotated[Path | None, typer.Option(help="Write the recovery to this file in Chrome trace format.")]
 
 
 class _Wanted(msgspec.Struct, frozen=True):
@@ -59,28 +61,49 @@ class _Wanted(msgspec.Struct, frozen=True):
 
 
 def replay(
-    log: Annotated[Path, typer.Argument(help="A kernel log: the output of dmesg or journalctl -k; - for stdin.")],
+    log: Annotated[Path, typer.Argument(help="Kernel log file (output of dmesg or journalctl -k), or - for stdin.")],
     as_json: Json = False,
     timeout: Timeout = _TIMEOUT_S,
     trace: Trace = None,
     simulate: Simulate = False,
 ) -> None:
-    """Run the failure of a kernel log again, with Holdfast. What that kernel did is shown beside it."""
+    """Replay the failure in a kernel log on the simulator.
+
+    Builds a simulated machine from the devices in the log, injects the logged errors and hotplug events, and compares
+    Holdfast's result with the outcome in the log. No real hardware is accessed.
+    """
     _replay(*read_file(log), _Wanted(as_json, timeout, trace, simulate))
 
 
 def demo(as_json: Json = False, timeout: Timeout = _TIMEOUT_S, trace: Trace = None, simulate: Simulate = False) -> None:
-    """Replay a real failure, and compare with what the kernel did.
+    """Replay a recorded Linux failure with Holdfast.
 
-    It gave up on a card after 4 s, while its driver was still at work.
+    In the bundled kernel log, pciehp removes a network card 4 s into a DPC recovery, while its driver is still handling
+    the error. The demo injects the same error into the simulator. No real hardware is accessed.
     """
+    if not as_json:
+        paragraph(_DEMO_INTRODUCTION)
+        print_line()
     _replay(_DEMO, (DATA / _DEMO).read_bytes(), _Wanted(as_json, timeout, trace, simulate, brief=True))
+    if not as_json:
+        _show_next_steps()
+
+
+def _show_next_steps() -> None:
+    # After `make run` the command is in the checkout's virtual environment, which is not on PATH.
+    installed = Path(sysconfig.get_path("scripts")) / "holdfast"
+    here = installed.is_relative_to(Path.cwd()) and not shutil.which("holdfast")
+    command = quote(str(installed.relative_to(Path.cwd()))) if here else "holdfast"
+    print_line()
+    print_line(("Next: start the services, then inject an error from a second terminal.", "bold"))
+    print_line(f"  {command} up")
+    print_line(f"  {command} inject dpc slot:41")
 
 
 def _replay(name: str, content: bytes, wanted: _Wanted) -> None:
     log, planned = _planned(name, content)
     for broken in log.broken:  # said to programs, too: on stderr then
-        print_line((f"{log.name}: line {broken.line} is skipped: {broken.why}", "dim"), stderr=wanted.as_json)
+        print_line((f"{log.name}: skipped line {broken.line}: {broken.why}", "dim"), stderr=wanted.as_json)
     if not planned:
         _tell(log, as_json=wanted.as_json)
         return
@@ -107,23 +130,23 @@ def _tell(log: KernelLog, *, as_json: bool) -> None:
         nothing: dict[str, list[object]] = {"devices": [], "real_host": [], "facts": [], "leases": []}
         print_json({"log": log.name, **nothing, "why": _NOTHING, "diagnosis": found})
         return
-    print_line((f"{log.name} is told, not run again: {_NOTHING}", "bold"))
+    print_line((f"{log.name} cannot be replayed: {_NOTHING}. Diagnosis:", "bold"))
     print_line()
     show_diagnosis(found)
 
 
 def _run_one(plan: ReplayPlan, wanted: _Wanted) -> Replayed:
-    show, log = FactPrinter(quiet=wanted.as_json), plan.log
+    show, log = FactPrinter(quiet=wanted.as_json, width=WIDTH), plan.log
     if plan.variant is not None:
-        open_ended = f"{log.name} does not tell whether the link returned, so each possibility is run by itself"
-        show.say(f"{open_ended}; now: it {_VARIANTS[plan.variant]}")
+        open_ended = f"{log.name} does not show whether the link came back, so both cases are replayed"
+        show.say(f"{open_ended}; in this run it {VARIANTS[plan.variant]}")
     run = partial(run_replay, plan, timeout_s=wanted.timeout_s, tell=show.say, on_fact=show.fact)
     with _at_most(wanted.timeout_s):
         result = in_simulation(lambda lab: run(on=lab)) if wanted.simulate else run_to_the_end(run())
     lease = last_recovery(result.facts)
     if lease is not None:
         # What that kernel did at the same time is drawn, too.
-        drawn = beside(build(result.facts, lease), "that kernel", tuple(kernel_marks(plan)))
+        drawn = beside(build(result.facts, lease), "Linux (log)", tuple(kernel_marks(plan)))
         if wanted.trace is not None:
             variant = "" if plan.variant is None else f"-{plan.variant}"
             write_trace(drawn, wanted.trace.with_stem(f"{wanted.trace.stem}{variant}"))
@@ -132,9 +155,9 @@ def _run_one(plan: ReplayPlan, wanted: _Wanted) -> Replayed:
             show_timeline(drawn)
     if not wanted.as_json:
         if not wanted.brief:
-            _show_premises(result)
-        _show_devices(result)
-        _show_real_host(result)
+            show_premises(result)
+        show_devices(result)
+        show_real_host(result)
     return result
 
 
@@ -155,42 +178,8 @@ def _at_most(seconds: float) -> Iterator[None]:
         yield
     except _TimeIsUpError:
         raise Failure(
-            ExitCode.UNREACHABLE, f"the replay was not over within {seconds:g} s; --timeout gives it more"
+            ExitCode.UNREACHABLE, f"the replay did not finish within {seconds:g} s; increase --timeout"
         ) from None
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, before)
-
-
-def _show_devices(result: Replayed) -> None:
-    condition = "" if result.variant is None else f", if the link {_VARIANTS[result.variant]}"
-    rows = [
-        (fate.function, _fate(fate.kernel), _fate(fate.holdfast), f"{fate.why}\nthat kernel: {fate.kernel_why}")
-        for fate in result.devices
-    ]
-    print_line()
-    print_table(("DEVICE", "THAT KERNEL", "HOLDFAST", "WHY"), rows, title=f"What became of the devices{condition}")
-
-
-def _show_real_host(result: Replayed) -> None:
-    functions_by_why: dict[str, list[str]] = {}
-    for device in result.real_host:
-        functions_by_why.setdefault(device.why, []).append(str(device.function))
-    print_line()
-    print_line(("This was a simulation. On a real host:", "bold"))
-    for why, functions in functions_by_why.items():
-        print_line(f"  {', '.join(functions)}: {why}")
-
-
-def _fate(fate: Fate) -> Text:
-    return Text(fate, style="dim" if fate is Fate.UNKNOWN else "bold green" if fate in _GOOD else "bold red")
-
-
-def _show_premises(result: Replayed) -> None:
-    rows, last = [], None
-    for premise in result.premises:
-        title = _BASIS_TITLES[premise.basis] if premise.basis is not last else ""
-        rows.append((title, premise.line or "", premise.what))
-        last = premise.basis
-    print_line()
-    print_table(("KNOWN", "LINE", "WHAT"), rows, title="What was injected, and how it is known", numbers="LINE")

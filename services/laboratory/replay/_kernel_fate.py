@@ -43,7 +43,7 @@ KERNEL_FATES: Final = Table[KernelCase, Fate](
     Row("lost", "1 0 -", Fate.LOST),
     Row("failed", "0 - failed", Fate.FAILED),
     Row("kept", "0 - successful", Fate.KEPT),
-    Row("unknown", "0 - nothing", Fate.UNKNOWN, "the log does not say"),
+    Row("unknown", "0 - nothing", Fate.UNKNOWN, "the log does not show the outcome"),
 )
 
 
@@ -55,7 +55,7 @@ def kernel_fate(plan: ReplayPlan, function: Address) -> tuple[Fate, str]:
         (act for act in plan.acts if {*plan.above.get(act.function, ())[:1], act.function} & {function, *ports}), None
     )
     if struck is None:
-        return Fate.UNKNOWN, "the log does not say"
+        return Fate.UNKNOWN, "the log does not show the outcome"
 
     def first(what: Decided | frozenset[Decided]) -> Decision | None:
         return find(log.events, Decision, after=struck.line, what=what, function=ports)
@@ -70,7 +70,7 @@ def kernel_fate(plan: ReplayPlan, function: Address) -> tuple[Fate, str]:
     recovery = Said.FAILED if failed or dead else Said.SUCCESSFUL if recovered else Said.NOTHING
     row = KERNEL_FATES.judge(KernelCase(gone is not None, no_link is not None, recovery))
     said = (
-        (gave_up, f"hotplug gave up ({gave_up.what}){_after(struck, gave_up)}" if gave_up else ""),
+        (gave_up, f"pciehp began removal ({gave_up.what}){_after(struck, gave_up)}" if gave_up else ""),
         (removed, "removed"),
         (no_link, "the link did not come back"),
         (recovered, "device recovery successful"),

@@ -142,7 +142,9 @@ class ReplayMachine:
         self._kinds[port] = _ROOT if beside is None else self._kinds[beside]
         if beside in self._under:
             self._under[port] = self._under[beside]
-        self.premises.append(Premise(f"the port above bus {bus:02x} is {port}: no line names it", Basis.ASSUMED))
+        self.premises.append(
+            Premise(f"the port above bus {bus:02x} is {port}: the log does not name it", Basis.ASSUMED)
+        )
         return port
 
     def _seat(self, port: Address, *, at_stake: bool) -> None:
@@ -155,7 +157,7 @@ class ReplayMachine:
             if self._kinds[last] == _UPSTREAM:
                 last = self._added(_DOWNSTREAM, last)
             card = self._added(_ENDPOINT, last)
-            self.premises.append(Premise(f"a card at {card} below {port}: the log names none", Basis.ASSUMED))
+            self.premises.append(Premise(f"a card is at {card} below {port}: the log does not name one", Basis.ASSUMED))
 
     def _added(self, kind: str, under: Address) -> Address:
         taken = {address.bus for address in self._kinds if address.domain == under.domain}

@@ -22,7 +22,7 @@ _BASES: Final = tuple(Basis)
 _DOMAIN_MAX: Final = 0xFFFF  # no machine has those that Linux invents for what is behind Intel VMD
 _ALWAYS: Final = (
     Premise(f"a link trains within {TRAINING_S:g} s once it is released", Basis.ASSUMED),
-    Premise("every card has a serial number, and is the same one all the time", Basis.ASSUMED),
+    Premise("every card has a serial number and is never swapped", Basis.ASSUMED),
 )
 
 

@@ -20,9 +20,9 @@ _RECOVERIES: Final = _RESETS | {Cause.AER_NONFATAL}
 _FAILURES: Final = frozenset({Verdict.FAILED, Verdict.QUARANTINED})
 _WITHOUT_CALLBACKS: Final = frozenset({Vote.NO_HANDLER, Vote.UNBOUND})
 _KEPT_BY_PROTECT: Final = (
-    "mode protect gives this result: the kernel calls the driver's error callbacks, and Holdfast defers hotplug."
-    " Mode own would unbind the driver, and mode guard would not prevent a removal by pciehp."
-    " `make demo-guest` shows it on a real kernel."
+    "mode protect gives this result: the kernel calls the driver's error callbacks, and Holdfast defers hotplug. "
+    "Mode own would unbind the driver, and mode guard would not prevent a removal by pciehp. `make demo-guest` shows "
+    "this on a real kernel in QEMU."
 )
 _SIMULATOR_ONLY: Final = "only the simulator gives this result"
 
@@ -55,7 +55,10 @@ def _classify(function: Address, fate: Fate, events: Sequence[Fact]) -> tuple[tu
 def _classify_survivor(function: Address, events: Sequence[Fact]) -> tuple[tuple[Mode, ...], str]:
     recoveries = _recoveries_of(function, events)
     if not recoveries:
-        return (Mode.PROTECT, Mode.OWN), "modes protect and own give this result, in which Holdfast drives hotplug."
+        return (
+            Mode.PROTECT,
+            Mode.OWN,
+        ), "modes protect and own give this result, because Holdfast handles hotplug in both."
     votes = [vote for event in events if event.lease in recoveries and (vote := event.read(RecoveryVote))]
     without_callbacks = {vote.function for vote in votes if vote.driver is None or vote.vote in _WITHOUT_CALLBACKS}
     if function in without_callbacks:

@@ -102,7 +102,7 @@ async def run_replay(
 
     `on`: what it is run on, processes unless it is said otherwise.
     """
-    tell(f"starting the services on a machine with the devices of {plan.log.name}")
+    tell(f"starting the services on a simulator with the devices in {plan.log.name}")
     async with on(LabOrder(plan.topology, timeout_s, on_fact)) as (running, _):
         return await act_out(running, plan, tell)
 
@@ -116,7 +116,7 @@ async def act_out(running: Experiment, plan: ReplayPlan, tell: Tell) -> Replayed
         await asyncio.sleep(step.after_s)
         if step.settled:
             await _settled(running, tell)
-        tell(f"line {step.line}: {step.what}")
+        tell(f"injecting (log line {step.line}): {step.what}")
         await running.inject(step.inject)
     await _settled(running, tell)
     after, leases, facts = await session.devices(), await session.leases(), running.facts
@@ -143,7 +143,7 @@ async def _settled(running: Experiment, tell: Tell) -> None:
         async with asyncio.timeout(timeout_s):
             while True:
                 if running.ended:
-                    raise Failure(ExitCode.INTERNAL, f"during the replay {running.ended[0]}")
+                    raise Failure(ExitCode.INTERNAL, f"during the replay, {running.ended[0]}")
                 verdicts = await running.verdicts()
                 pause = _RETRY_QUIET_S if verdicts and Verdict.FAILED in verdicts else _QUIET_S
                 if verdicts is not None and running.silent_s >= pause:
@@ -151,4 +151,4 @@ async def _settled(running: Experiment, tell: Tell) -> None:
                 await asyncio.sleep(_POLL_S)
     except TimeoutError:
         # A recovery that does not end is a result, too: the devices are judged as they are.
-        tell(f"not settled within {timeout_s:g} s")
+        tell(f"a recovery was still running after {timeout_s:g} s")

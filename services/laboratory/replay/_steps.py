@@ -97,7 +97,11 @@ class ReplaySteps:
     def _gap(self, last: Act, act: Act) -> tuple[float, bool]:
         line, gap = act.line, logged.seconds_between(last, act)
         if gap is None:
-            self._note(f"{_UNTIMED_GAP_S:g} s before line {line}: its timestamp does not tell", Basis.ASSUMED, line)
+            self._note(
+                f"a gap of {_UNTIMED_GAP_S:g} s before line {line}: the log has no usable timestamp",
+                Basis.ASSUMED,
+                line,
+            )
             return _UNTIMED_GAP_S, False
         if gap <= _GAP_MAX_S:
             return gap, False
@@ -109,13 +113,13 @@ class ReplaySteps:
         report, where = _report(self._view, act), act.function
         if isinstance(act, SlotChange):
             said = f"{where}: {act.why}"
-            self._note(f"{said}; no error and no reset explains what hotplug says", Basis.INFERRED, act.line)
+            self._note(f"{said}; no error or reset explains the pciehp message", Basis.INFERRED, act.line)
             yield Inject(what=act.what, target=where, for_s=act.for_s), said
         elif isinstance(act, UnnamedError):
             name = _ASSUMED_ERRORS[act.severity]
             said = f"{act.severity} error at {where}"
             self._note(f"a {said}", Basis.LOG, act.line)
-            self._note(f"no line tells which error it was: {name}", Basis.ASSUMED, act.line)
+            self._note(f"the log does not name the error; using {name}", Basis.ASSUMED, act.line)
             yield Inject(what=Injection.ERROR, target=where, names=(name,), severity=str(act.severity)), said
         elif isinstance(act, logged.LinkLost):
             self._note(f"the link below {where} goes down", Basis.LOG, act.line)
@@ -140,7 +144,7 @@ class ReplaySteps:
 
     def _containment(self, act: logged.ContainmentEvent) -> tuple[Inject, str]:
         port, reason = act.function, act.reason or DpcReason.UNCORRECTABLE
-        said = f"containment of {port}: {reason.name.lower()}"
+        said = f"DPC triggered on {port}: {reason.name.lower()}"
         self._note(said, Basis.LOG, act.line)
         names: tuple[str, ...] = ()
         if reason is DpcReason.RP_PIO:
@@ -148,7 +152,9 @@ class ReplaySteps:
             names = tuple(bit.name.lower() for bit in RpPio if status and status.status & bit and bit.name)
             if not names:
                 names = (_ASSUMED_REQUEST,)
-                self._note(f"no line tells which request failed: {_ASSUMED_REQUEST}", Basis.ASSUMED, act.line)
+                self._note(
+                    f"the log does not name the failed request; using {_ASSUMED_REQUEST}", Basis.ASSUMED, act.line
+                )
         header = find(self._view.events, logged.ContainmentHeader, function=port)
         inject = Inject(
             what=Injection.DPC,
@@ -168,19 +174,19 @@ class ReplaySteps:
         ending = self._ending if told is None else _TOLD_ENDINGS[told.what]
         line, known = (report.line, Basis.ASSUMED) if told is None else (told.line, Basis.INFERRED)
         doubt = "; the log does not say" if told is None else ""
-        self._note(f"the link below {port} goes down, and reports Surprise Down by itself", Basis.LOG, report.line)
+        self._note(f"the link below {port} goes down, and the port reports Surprise Down", Basis.LOG, report.line)
         if ending is Ending.RETURNS:
             self._note(f"the link below {port} comes back{doubt}", known, line)
             return self._flap(port, report.line)
         self._note(f"the link below {port} stays down{doubt}", known, line)
         if not self._machine.has_slot(port):
             return Inject(what=Injection.LINK_DOWN, target=port), f"the link below {port} goes down"
-        said = f"the card below {port} is out: no line tells of presence, PDS = 0 is taken"
+        said = f"the card below {port} is removed: the log does not show the presence state, so PDS = 0 is assumed"
         self._note(said, Basis.ASSUMED, line)
         return Inject(what=Injection.REMOVE, target=port), f"the card below {port} is pulled"
 
     def _flap(self, port: Address, line: int) -> tuple[Inject, str]:
-        said = f"the link is down for {FLAP_S:g} s, and for as long as it is held down after that"
+        said = f"the link is down for {FLAP_S:g} s, or longer if the port holds it down"
         self._note(said, Basis.ASSUMED, line)
         return Inject(what=Injection.LINK_FLAP, target=port, for_s=FLAP_S), f"the link below {port} goes down"
 
@@ -191,12 +197,12 @@ class ReplaySteps:
         for up, down in logged.unstable_links(select(self._view.events, logged.HostLink, after=act.line)):
             if later is None or down.line < later.line:
                 drops_s = round(logged.seconds_between(up, down) or 0.0, 3)
-                said = f"the link below {port} falls {drops_s * 1000:.0f} ms after it trained"
-                self._note(f"{said}, every time from here on", Basis.ASSUMED, down.line)
-                yield Inject(what=Injection.UNSTABLE_LINK, target=port, for_s=drops_s, count=0), f"from here on {said}"
+                said = f"the link below {port} drops {drops_s * 1000:.0f} ms after it trains"
+                self._note(f"{said}, every time from now on", Basis.ASSUMED, down.line)
+                yield Inject(what=Injection.UNSTABLE_LINK, target=port, for_s=drops_s, count=0), f"from now on, {said}"
             return
 
     def _never_back(self, port: Address, line: int) -> tuple[Inject, str]:
         said = f"the link below {port} does not train again once it is down"
-        self._note(f"{port} did not answer after the reset and before any slot spoke: {said}", Basis.INFERRED, line)
+        self._note(f"{port} did not respond after the reset, before any hotplug event: {said}", Basis.INFERRED, line)
         return Inject(what=Injection.STUCK_TRAINING, target=port), said

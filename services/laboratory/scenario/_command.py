@@ -23,15 +23,22 @@ _TOLD_MAX: Final = 80  # facts of a failed scenario that are shown, the last one
 
 
 def scenario(
-    files: Annotated[list[Path], typer.Argument(help="Scenario files.")],
-    as_json: Annotated[bool, typer.Option("--json", help="JSON for programs; one document per scenario.")] = False,
+    files: Annotated[list[Path], typer.Argument(help="Scenario files (TOML).")],
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document per scenario.")] = False,
     timeout: Annotated[
-        float | None, typer.Option("--timeout", min=0.1, help="Seconds for each scenario, instead of its own limit.")
+        float | None,
+        typer.Option(
+            "--timeout", min=0.1, help="Time limit for each scenario in seconds; overrides timeout_s in the file."
+        ),
     ] = None,
-    jobs: Annotated[int, typer.Option("--jobs", "-j", min=1, help="Scenarios that run at once.")] = 1,
+    jobs: Annotated[int, typer.Option("--jobs", "-j", min=1, help="Number of scenarios to run in parallel.")] = 1,
     simulate: Simulate = False,
 ) -> None:
-    """Run scenarios: what happens to a machine, and what must follow."""
+    """Run scenario files and check their expectations.
+
+    A scenario is a TOML file that describes a simulated machine, the faults to inject, and the expected events,
+    register values and device results. Exits with a non-zero code if any scenario fails.
+    """
     scenarios = _load(files)
     # What happens inside is shown where one runs alone.
     run = partial(_run, timeout_s=timeout, as_json=as_json, quiet=as_json or (jobs > 1 and not simulate))
@@ -65,7 +72,9 @@ def _simulated(wanted: Scenario, run: Callable[..., Coroutine[Any, Any, Scenario
     try:
         return in_simulation(partial(run, wanted))
     except NotImplementedError as error:
-        raise Failure(ExitCode.USAGE, f"{wanted.path}: starts processes, which a simulation has not") from error
+        raise Failure(
+            ExitCode.USAGE, f"{wanted.path}: this scenario starts processes; run it without --simulate"
+        ) from error
 
 
 async def _run(
@@ -112,7 +121,7 @@ def _show(result: ScenarioResult, *, as_json: bool) -> None:
         return
     told = sorted(result.facts, key=lambda fact: fact.at)
     if len(told) > _TOLD_MAX:
-        print_line((f"  … {len(told) - _TOLD_MAX} facts before these", "dim"))
+        print_line((f"  … {len(told) - _TOLD_MAX} earlier events omitted", "dim"))
     for fact in told[-_TOLD_MAX:]:
         since = (fact.at - told[0].at).total_seconds()
         head = ((f"  {since:+z8.3f} s  ", "dim"), (f"{fact.service:<12}", "cyan"))

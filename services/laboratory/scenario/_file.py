@@ -38,9 +38,9 @@ def load(path: Path) -> Scenario:
     try:
         return parse(path.read_text(encoding="utf-8"), path)
     except OSError as error:
-        raise ScenarioError(f"{path} cannot be read: {error.strerror}") from error
+        raise ScenarioError(f"cannot read {path}: {error.strerror}") from error
     except UnicodeDecodeError as error:
-        raise ScenarioError(f"{path} is not text: {error}") from error
+        raise ScenarioError(f"{path} is not a UTF-8 text file: {error}") from error
 
 
 def parse(text: str, path: Path) -> Scenario:
@@ -76,26 +76,28 @@ def _timed(name: str, tables: Any, kind: Any) -> Iterator[Timed]:
         except ProtocolError as error:
             raise ScenarioError(f"[[{name}]] {number}: {error}") from error
         if isinstance(action, Kill | Restart) and action.service not in {*SERVICES, BUS}:
-            raise ScenarioError(f"no service {action.service!r}; there are {', '.join(SERVICES)}, {BUS}")
+            raise ScenarioError(f"unknown service {action.service!r}; choose from {', '.join(SERVICES)}, {BUS}")
         yield Timed(when, action)
 
 
 def _machine(file: ScenarioFile, path: Path) -> str:
     """Return the topology file's text: packaged, beside the scenario's file, or within it."""
     if bool(file.topology) is bool(file.function):
-        raise ScenarioError(f"choose one machine: a topology ({', '.join(PACKAGED)}, a file), or [[function]] tables")
+        raise ScenarioError(
+            f"specify exactly one of `topology` ({', '.join(PACKAGED)} or a file) and [[function]] tables"
+        )
     if file.function:
         return topology_text(file.function, firmware_first=file.firmware_first)
     try:
         named = DATA / f"{file.topology}.toml" if file.topology in PACKAGED else path.parent / file.topology
         return named.read_text(encoding="utf-8")
     except (OSError, UnicodeDecodeError) as error:
-        raise ScenarioError(f"topology {file.topology!r} cannot be read: {error}") from error
+        raise ScenarioError(f"cannot read topology {file.topology!r}: {error}") from error
 
 
 def _settings(file: ScenarioFile) -> dict[str, str]:
     if unknown := sorted(file.settings.keys() - set(SETTINGS)):
-        raise ScenarioError(f"[settings]: {unknown[0]!r} is none of {', '.join(SETTINGS)}")
+        raise ScenarioError(f"[settings]: unknown setting {unknown[0]!r}; choose from {', '.join(SETTINGS)}")
     environment = {f"HOLDFAST_{name.upper()}": str(value) for name, value in file.settings.items()}
     Settings.from_env("scenario", environment)
     return environment
@@ -109,7 +111,7 @@ def _mistakes(scenario: Scenario, functions: frozenset[Address]) -> Iterator[str
     file = scenario.file
     runs = [timed.action for timed in scenario.timed if isinstance(timed.action, RunCommand)]
     if not (file.expect or file.outcome or file.register or runs):
-        yield "it expects nothing: write [[expect]], [outcome], [[register]] or [[run]] tables"
+        yield "the scenario has no expectations: add an [[expect]], [outcome], [[register]] or [[run]] table"
     awaited = [timed.when.upon for timed in scenario.timed if timed.when.upon is not None]
     patterns = (*file.expect, *file.never, *awaited)
     for pattern in patterns:
@@ -130,7 +132,7 @@ def _unknown_names(scenario: Scenario, runs: list[RunCommand]) -> Iterator[str]:
 
 
 def _unnamed(kind: str, meant: set[str | None], names: set[str]) -> Iterator[str]:
-    yield from (f"no {kind} table is called {name!r}" for name in meant - names - {None})
+    yield from (f"no {kind} table is named {name!r}" for name in meant - names - {None})
 
 
 def _impossible(pattern: Pattern) -> Iterator[str]:
@@ -138,12 +140,12 @@ def _impossible(pattern: Pattern) -> Iterator[str]:
     for name, wanted in pattern.data.items():
         field = fields.get(name)
         if field is None:
-            yield f"a fact {pattern.what} has no {name!r}; it has {', '.join(fields)}"
+            yield f"event {pattern.what} has no field {name!r}; its fields are {', '.join(fields)}"
         elif not _nested(wanted):
             try:
                 from_builtins(wanted, field.type)
             except ProtocolError as error:
-                yield f"{name} of a fact {pattern.what} cannot be {wanted!r}: {error}"
+                yield f"field {name} of event {pattern.what} cannot be {wanted!r}: {error}"
 
 
 def _nested(wanted: Any) -> bool:
@@ -153,11 +155,11 @@ def _nested(wanted: Any) -> bool:
 
 def _unreadable(held: ExpectedRegister) -> Iterator[str]:
     if held.register not in REGISTERS:
-        yield f"no register is called {held.register!r}"
+        yield f"unknown register {held.register!r}"
         return
     known = bits(held.register)
     for name in (*held.set, *held.clear):
         if name not in known:
-            yield f"{held.register} has no bit {name!r}; it has {', '.join(known) or 'none with a name'}"
+            yield f"{held.register} has no bit {name!r}; its named bits: {', '.join(known) or 'none'}"
     if not held.set and not held.clear and held.value is None:
-        yield f"{held.register} of {held.function}: say what it holds: set, clear or value"
+        yield f"{held.register} of {held.function}: specify `set`, `clear` or `value`"

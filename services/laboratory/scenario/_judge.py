@@ -83,12 +83,12 @@ def pending(scenario: Scenario, facts: Sequence[Fact]) -> bool:
 def _expected(expect: Expect, told: Sequence[Fact], first: Mapping[str, Fact | None]) -> Iterator[str]:
     found = [fact for fact in told if expect.fits(fact)]
     if expect.exactly is not None and len(found) != expect.exactly:
-        yield f"expected exactly {expect.exactly}, told {len(found)} times: {expect}"
+        yield f"expected exactly {expect.exactly}, got {len(found)}: {expect}"
     elif len(found) < expect.at_least:
-        yield f"expected{f' at least {expect.at_least}' if expect.at_least > 1 else ''}, told {len(found)} times: {expect}"
+        yield f"expected at least {expect.at_least}, got {len(found)}: {expect}"
     earlier = first.get(expect.after) if expect.after else None
     if found and earlier is not None and found[0].at <= earlier.at:
-        yield f"expected after {expect.after!r}, told before it: {expect}"
+        yield f"expected after {expect.after!r}, but published before it: {expect}"
 
 
 def _forbidden(never: Never, told: Sequence[Fact], first: Mapping[str, Fact | None]) -> Iterator[str]:
@@ -99,7 +99,7 @@ def _forbidden(never: Never, told: Sequence[Fact], first: Mapping[str, Fact | No
         early_enough = end is None or fact.at < end.at
         if never.fits(fact) and late_enough and early_enough:
             bounds = f" before {never.before!r}" * bool(never.before) + f" after {never.after!r}" * bool(never.after)
-            yield f"never{bounds}, and yet told: {never}: {fact.data}"
+            yield f"forbidden event{bounds}: {never}: {fact.data}"
             return
 
 
@@ -111,7 +111,7 @@ def _premature(scenario: Scenario, ran: ScenarioRun) -> Iterator[str]:
             continue
         fact = _first(bounds[command.ends_after], told)
         if fact is None or fact.at > at:
-            yield f"holdfast {' '.join(command.argv)} ended before {command.ends_after!r} was told"
+            yield f"holdfast {' '.join(command.argv)} exited before {command.ends_after!r} was published"
 
 
 def _first(pattern: Pattern, told: Sequence[Fact]) -> Fact | None:
@@ -130,9 +130,9 @@ def _outcomes(scenario: Scenario, ran: ScenarioRun) -> Iterator[str]:
         got, why = holdfast_fate(function, was, after.get(function), ran.facts)
         if wanted is None:
             if got is Fate.ADDED:
-                yield f"{function}: it was not expected, and is {got} ({why})"
+                yield f"{function}: unexpectedly {got} ({why})"
         elif got is not wanted:
-            yield f"{function}: expected {wanted}, is {got} ({why})"
+            yield f"{function}: expected {wanted}, got {got} ({why})"
         elif got in _KEPT:
             yield from _config(function, ran)
 
@@ -147,7 +147,7 @@ def _config(function: Address, ran: ScenarioRun) -> Iterator[str]:
 def _register(expected: ExpectedRegister, value: Value | None) -> Iterator[str]:
     where = f"{expected.register} of {expected.function}"
     if value is None or not answered(value):
-        yield f"{where}: nothing answers"
+        yield f"{where}: the function does not respond"
         return
     known = bits(expected.register)
     yield from (f"{where} is {value:#x}: {name} is not set" for name in expected.set if not value & known[name])
@@ -173,4 +173,4 @@ def _promises(ran: ScenarioRun) -> Iterator[str]:
     for port, found in ran.before.enables.items():
         now = ran.after.enables.get(port, found)
         if now != found and port not in held_down:
-            yield f"P2: slot {port} has the enables {now:#06x}, found were {found:#06x}; no lease covers it"
+            yield f"P2: slot {port} has enable bits {now:#06x} instead of {found:#06x}, and no lease covers it"

@@ -107,7 +107,7 @@ class _Director:
         try:
             while not await self._is_over(done=all(task.done() for task in doing)):
                 if loop.time() >= until:
-                    self._problems.append(f"not over within {self._limit_s:g} s")
+                    self._problems.append(f"timed out after {self._limit_s:g} s")
                     break
                 await asyncio.sleep(_POLL_S)
         finally:
@@ -116,7 +116,7 @@ class _Director:
             ended = await asyncio.gather(*doing, return_exceptions=True)
         for timed, error in zip(self._scenario.timed, ended, strict=True):
             if isinstance(error, asyncio.CancelledError):
-                self._problems.append(f"did not come to pass, or to an end: {timed}")
+                self._problems.append(f"step did not start or did not finish: {timed}")
             elif isinstance(error, BaseException):
                 raise error
 
@@ -178,8 +178,8 @@ class _Director:
         self._ended.append((command, wall_clock()))
         said, name = ended.said, f"holdfast {' '.join(command.argv)}"
         if ended.code != command.exit:
-            self._problems.append(f"{name} ended with {ended.code}, not {command.exit}: {said}")
-        self._problems += [f"{name} did not say {text!r}: {said}" for text in command.says if text not in said]
+            self._problems.append(f"{name} exited with code {ended.code}, expected {command.exit}: {said}")
+        self._problems += [f"{name} did not print {text!r}: {said}" for text in command.says if text not in said]
 
     # --- What is left ---
 

@@ -48,7 +48,7 @@ class Pattern(FileTable, frozen=True):
 
     def __str__(self) -> str:
         about = [f" at {self.port}" if self.port else "", f" by {self.service}" if self.service else ""]
-        about += [f" because of {self.cause}" if self.cause else "", f" with {self.data}" if self.data else ""]
+        about += [f" (cause {self.cause})" if self.cause else "", f" with {self.data}" if self.data else ""]
         return f"{self.what}{''.join(about)}"
 
 

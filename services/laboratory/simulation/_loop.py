@@ -168,7 +168,9 @@ class SimulatedLoop(asyncio.BaseEventLoop):
                 if self._timers and self._timers[0][0] <= self.now:
                     self._due()
                 if self.steps - since > _WITHOUT_PAUSE_MAX:
-                    raise Stuck(f"nothing waits any more since {self.now:.6f} s; running: {self._waiting}")
+                    raise Stuck(
+                        f"livelock: virtual time has not advanced since {self.now:.6f} s; running: {self._waiting}"
+                    )
                 self._step()
         finally:
             self._stopping = False
@@ -194,7 +196,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             heapq.heappop(self._timers)
         if not self._timers:
             shown = ", ".join(self.pending()[:_PENDING_SHOWN])
-            raise Stuck(f"nothing can happen any more at {self.now:.6f} s; pending: {shown}")
+            raise Stuck(f"deadlock: no task can run at {self.now:.6f} s; pending: {shown}")
         self.now = max(self.now, self._timers[0][0])
         self._due()
 

@@ -96,7 +96,9 @@ async def test_what_waits_too_long_is_dropped_and_the_next_question_is_answered(
     assert len(service.asked) < MANY / 2
 
 
-@pytest.mark.parametrize(("above", "told"), [(0, "no"), (1, f"a read request may have at most {QUESTION_BYTES_MAX} bytes")])
+@pytest.mark.parametrize(
+    ("above", "told"), [(0, "no"), (1, f"a read request may have at most {QUESTION_BYTES_MAX} bytes")]
+)
 async def test_a_question_above_the_limit_is_refused_by_its_size(
     service: Service, person: Client, host: str, above: int, told: str
 ) -> None:

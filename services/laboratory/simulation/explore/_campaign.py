@@ -55,7 +55,7 @@ def shrink(outcome: WorldOutcome, *, tell: Callable[[str], None] = lambda _: Non
             rest = tuple(happening for happening in outcome.plan.happenings if happening is not left_out)
             tried = explore(msgspec.structs.replace(outcome.plan, happenings=rest))
             if tried.broken:
-                tell(f"{len(rest)} things are enough")
+                tell(f"still fails with {len(rest)} events")
                 outcome, smaller = tried, True
                 break
     return outcome

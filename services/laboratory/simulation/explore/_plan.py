@@ -146,10 +146,12 @@ def read_plan(text: bytes) -> WorldPlan:
     try:
         found = msgspec.json.decode(text, type=_OfAnyVersion)
         if found.version != VERSION:
-            raise PlanError(f"it is of version {found.version}, and this is {VERSION}: draw it again from its seed")
+            raise PlanError(
+                f"unsupported file version {found.version} (expected {VERSION}): regenerate the run from its seed"
+            )
         plan: WorldPlan = from_builtins(msgspec.json.decode(text), WorldPlan)
     except (msgspec.MsgspecError, ProtocolError) as error:
-        raise PlanError(f"it is no world: {error}") from error
+        raise PlanError(f"not a saved simulation run: {error}") from error
     return plan
 
 

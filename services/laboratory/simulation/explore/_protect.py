@@ -91,7 +91,7 @@ class ProtectWorld(World):
     async def _unsettled(self) -> list[str]:
         listed, topology = await self._leases(), await self._topology()
         if listed is None:
-            return ["progress: the fabric does not reply"]
+            return ["progress: the fabric service does not respond"]
         return [
             *promises.disagreements(self._kernel, topology),
             *(f"P2: lease {lease.id} is still open" for lease in listed.leases),

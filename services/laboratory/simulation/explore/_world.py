@@ -95,7 +95,7 @@ class World:
         await self._run_happenings()
         after = await self._rest(before)
         if isinstance(after, str):
-            return [*self.watch.broken, f"progress: after {_PROGRESS_MAX_S:g} s without a fault: {after}"]
+            return [*self.watch.broken, f"progress: not settled {_PROGRESS_MAX_S:g} s after the last fault: {after}"]
         story = sorted(self.facts(), key=lambda fact: fact.at)
         forgotten = before.answering.keys() - after.answering.keys() if self._server.life else frozenset[Address]()
         return [
@@ -237,7 +237,11 @@ class World:
         until = self.loop.now + _WITHOUT_HOLDER_MAX_S
         while (found := await self._leases()) is None or found.leases:
             if self.loop.now > until:
-                self._lasting += [f"P2: {lease.id} outlives its holder" for lease in found.leases] if found else []
+                self._lasting += (
+                    [f"P2: lease {lease.id} did not expire after its holder died" for lease in found.leases]
+                    if found
+                    else []
+                )
                 return
             await asyncio.sleep(_LOOK_S)
 
@@ -245,7 +249,7 @@ class World:
 
     async def _rest(self, before: WorldState | None) -> WorldState | str:
         """Wait until nothing is pending; return how things are then, or what is still pending when the time is over."""
-        calm, until, waits = 0.0, self.loop.now + _PROGRESS_MAX_S, "nothing was seen"
+        calm, until, waits = 0.0, self.loop.now + _PROGRESS_MAX_S, "no state was read"
         while self.loop.now < until:
             await asyncio.sleep(_LOOK_S)
             now = self.after = await self._look()

@@ -25,7 +25,7 @@ _SETUP: Final = (
 )
 # What is set only while something is under way.
 _UNDER_WAY: Final = (
-    (reg.DPC_STATUS, int(reg.DpcStatus.TRIGGER), "is contained"),
+    (reg.DPC_STATUS, int(reg.DpcStatus.TRIGGER), "has DPC triggered"),
     (reg.LINK_CONTROL, int(reg.LinkControl.LINK_DISABLE), "has its link disabled"),
 )
 _SAME_PLACE: Final = 0x001F  # events whose enables stand at the same place in Slot Control: all but that of the link
@@ -66,9 +66,9 @@ def _under_way(function: SimulatedFunction) -> Iterator[str]:
     if spec.slot is None:
         return
     if _interrupts(get(reg.SLOT_CONTROL), get(reg.SLOT_STATUS)):
-        yield "has an event latched that is enabled: no other one could interrupt"
+        yield "has an enabled hotplug event pending, which blocks further interrupts"
     if (get(reg.SLOT_CONTROL) & reg.POWER_INDICATOR) >> reg.POWER_INDICATOR_SHIFT == reg.Indicator.BLINK:
-        yield "has a power indicator that blinks"
+        yield "has a blinking power indicator"
 
 
 def _interrupts(control: int, status: int) -> bool:
@@ -90,16 +90,18 @@ class WorldState(msgspec.Struct, frozen=True, kw_only=True):
 def pending(before: WorldState, now: WorldState) -> Iterator[str]:
     """Name what is not over yet."""
     if now.leases is None:
-        yield "the fabric does not answer"
+        yield "the fabric service does not respond"
         return
     held_down = {quarantine.port for quarantine in now.leases.quarantines}
     yield from (f"lease {lease.id} of {lease.holder} on {lease.port}" for lease in now.leases.leases)
     open_journals = (journal for journal in now.journals if journal.state is RecoveryState.OPEN)
-    yield from (f"P3: what {left.lease} began with drivers on {left.port} has not ended" for left in open_journals)
-    yield from (f"P3: nobody has paid what the driver of {owed} awaits" for owed in sorted(now.leases.unpaid.functions))
+    yield from (f"P3: the driver callbacks of {left.lease} on {left.port} have not finished" for left in open_journals)
+    yield from (
+        f"P3: a callback for the driver of {owed} is still pending" for owed in sorted(now.leases.unpaid.functions)
+    )
     for slot, enables in now.enables.items():
         if slot in before.enables and enables != before.enables[slot] and slot not in held_down:
-            yield f"P2: slot {slot} has enables {enables:#06x}, not {before.enables[slot]:#06x}"
+            yield f"P2: slot {slot} has enable bits {enables:#06x} instead of {before.enables[slot]:#06x}"
     yield from _registry_pending(now, held_down=bool(held_down))
 
 
@@ -107,16 +109,16 @@ def _registry_pending(now: WorldState, *, held_down: bool) -> Iterator[str]:
     """Name functions that are not registered as they are."""
     there = {address for address, device in now.registry.items() if device.present}
     answering = {address for address in now.answering if address.bus}  # root ports are no devices
-    yield from (f"P4: {function} answers and is not registered" for function in sorted(answering - there))
+    yield from (f"P4: {function} responds but is not registered" for function in sorted(answering - there))
     if not held_down:
-        yield from (f"P4: {function} is registered and does not answer" for function in sorted(there - answering))
+        yield from (f"P4: {function} is registered but does not respond" for function in sorted(there - answering))
         yield from (f"{function} {what}" for function, state in now.answering.items() for what in state.under_way)
     for address in sorted(there & answering):
         if now.registry[address].identity.serial != now.answering[address].serial:
-            yield f"P4: {address} is another card than the one that is registered"
+            yield f"P4: the card at {address} is not the registered one"
     for address in sorted(there):
         if now.registry[address].channel is not Channel.NORMAL:
-            yield f"P3: the driver of {address} may not talk to it: {now.registry[address].channel}"
+            yield f"P3: the I/O channel of {address} is still {now.registry[address].channel}"
 
 
 def broken_at_the_end(
@@ -140,6 +142,9 @@ def broken_at_the_end(
     for function in sorted(untouched & before.registry.keys()):
         was, device = before.registry[function], now.registry.get(function)
         if device is None or not device.present:
-            yield f"P3: {function} was not touched, and is not registered any more"
+            yield f"P3: {function} was not touched, but is no longer registered"
         elif not lost and not told[function] <= device.generation - was.generation <= most[function]:
-            yield f"P3: {function} was not touched, and was registered again: {was.generation} -> {device.generation}"
+            yield (
+                f"P3: {function} was not touched, but was registered again: generation {was.generation} -> "
+                f"{device.generation}"
+            )

@@ -73,10 +73,12 @@ def _leases(story: Iterable[Fact]) -> Iterator[str]:
             case facts.LeaseClosed() | facts.LeaseAbsorbed():
                 open_leases.pop(fact.lease, None)
             case facts.LeaseAdopted(holder=holder, expired=False, silent_s=silent_s) if holder == _FABRIC:
-                yield f"P7: the fabric took {fact.lease} from a holder that it had heard {silent_s} s ago"
+                yield (
+                    f"P7: the fabric service took over {fact.lease} only {silent_s} s after its holder's last heartbeat"
+                )
             case facts.RecoveryWaiting(behind=behind) if ranks.get(behind) == "slot_operation":
                 yield f"P5: {fact.lease} waited for the slot operation {behind}"
-    yield from (f"P10: nothing tells of the end of {lease} on {port}" for lease, port in open_leases.items())
+    yield from (f"P10: no event reports the end of {lease} on {port}" for lease, port in open_leases.items())
 
 
 def _drivers(
@@ -108,7 +110,7 @@ def _drivers(
                 awaits.pop(function, None)
                 let_go[function] = fact.at
     yield from (
-        f"P3: the driver of {waiting} heard {step}, and no end"
+        f"P3: the driver of {waiting} received {step}, but not the callback that completes it"
         for waiting, heard in awaits.items()
         for step, lease in heard.items()
         if waiting not in forgotten and (lease, waiting, step) not in ended
@@ -168,7 +170,7 @@ def _errors(story: Iterable[Fact], topology: Topology) -> Iterator[str]:
             case facts.ErrorIgnored(functions=gone, reason=facts.Ignored.GONE):
                 # It was the loss of a card that has left since.
                 pending = {address: what for address, what in pending.items() if address not in gone}
-    yield from (f"P3: {address} reported {what}, and was not recovered" for address, what in pending.items())
+    yield from (f"P3: {address} reported {what}, but was not recovered" for address, what in pending.items())
 
 
 def repeated_registrations(story: Iterable[Fact]) -> Iterator[str]:
@@ -181,7 +183,7 @@ def repeated_registrations(story: Iterable[Fact]) -> Iterator[str]:
         match fact.read(DATA[fact.what]):
             case facts.DeviceAdded(function=function, generation=generation):
                 if there.get(function, generation) < generation:
-                    yield f"P3: {function} was registered, and is so again: generation {generation}"
+                    yield f"P3: {function} was registered again without a removal: generation {generation}"
                 there[function] = generation
             case facts.DeviceRemoved(function=function):
                 there.pop(function, None)
@@ -200,7 +202,7 @@ def needless_recoveries(story: Iterable[Fact]) -> Iterator[str]:
             case facts.RecoveryStarted() if fact.cause == Cause.DPC:
                 contained[fact.port] -= 1
                 if contained[fact.port] < 0:
-                    yield f"P9: {fact.port} was recovered once more than it was contained"
+                    yield f"P9: {fact.port} had more DPC recoveries than DPC triggers"
 
 
 def _strangers(story: Iterable[Fact], swapped: datetime, swapped_function: Address) -> Iterator[str]:
@@ -217,4 +219,4 @@ def _strangers(story: Iterable[Fact], swapped: datetime, swapped_function: Addre
                 function == swapped_function and fact.lease in opened and fact.lease in verified
             ):
                 if opened[fact.lease] < swapped < verified[fact.lease]:
-                    yield f"P4: the driver of {function} goes on with another card"
+                    yield f"P4: the driver of {function} was resumed on a different card"

@@ -32,9 +32,9 @@ class RegisterWatch:
             return
         self.resets += 1
         if function.address not in self.pulled and self._is_empty(function, offset):
-            self.broken.append(f"P8: {function.address} is reset, and has no card")
+            self.broken.append(f"P8: {function.address} was reset although its slot is empty")
         for slot in self._listening(function):
-            self.broken.append(f"P1: {function.address} is reset while slot {slot} listens for changes")
+            self.broken.append(f"P1: {function.address} was reset while slot {slot} was not masked")
 
     def _resets(self, function: Function, offset: int, value: int) -> bool:
         """Tell whether the write takes the link down, or lets a contained one up."""

@@ -26,9 +26,7 @@ _OF_PORTS: Final = (
 
 def well_formed(story: Iterable[Fact]) -> list[str]:
     """Check that every fact carries what its kind says (P10): the checks below pass over what they cannot read."""
-    return [
-        f"P10: a fact {fact.what} is malformed: {fact.data}" for fact in story if fact.read(DATA[fact.what]) is None
-    ]
+    return [f"P10: malformed {fact.what} event: {fact.data}" for fact in story if fact.read(DATA[fact.what]) is None]
 
 
 def reset_writes(story: Iterable[Fact], topology: Topology) -> tuple[Address, ...]:
@@ -79,7 +77,7 @@ def _unprotected(
     if port is None:
         yield f"P1: {function.address} was reset without a live lease: {lease or 'none'}"
     elif function not in topology.domain(port):
-        yield f"P1: {function.address} is outside of {lease}"
+        yield f"P1: {function.address} is outside the subtree of {lease}"
     elif function.hotplug_capable and function.address not in masked:
         yield f"P1: {function.address} was not masked when it was reset under {lease}"
 
@@ -106,7 +104,7 @@ def p2_closed_in_order(story: Iterable[Fact], topology: Topology) -> list[str]:
             case facts.LeaseUnmasked(verdict=verdict, latched=latched, enables=enables):
                 unmasked.setdefault(lease, {})[fact.port] = enables
                 if verdict == "restore" and latched:
-                    wrong.append(f"P2: an enable was restored over a latch at {fact.port}: {latched:#06x}")
+                    wrong.append(f"P2: {fact.port} was unmasked with hotplug events pending: {latched:#06x}")
             case facts.LeaseClosed() if lease in saved:
                 gone = handed_over.get(lease, set())
                 wrong += _not_as_found(lease, saved[lease], unmasked.get(lease, {}), gone)
@@ -120,11 +118,11 @@ def _not_as_found(
 ) -> Iterator[str]:
     due, done = saved.keys() - handed_over, restored.keys() - handed_over
     if due != done:
-        yield f"P2: {lease} unmasked {sorted(map(str, done))}, and had masked {sorted(map(str, due))}"
+        yield f"P2: {lease} unmasked {sorted(map(str, done))}, but had masked {sorted(map(str, due))}"
     for port in sorted(due & done):
         enables = restored[port]
         if enables not in {saved[port], None}:
-            yield f"P2: {port} got enables {enables:#06x}, found were {saved[port]:#06x}"
+            yield f"P2: {port} was restored to enable bits {enables:#06x} instead of {saved[port]:#06x}"
 
 
 def p6_one_owner(story: Iterable[Fact], topology: Topology) -> list[str]:
@@ -138,7 +136,7 @@ def p6_one_owner(story: Iterable[Fact], topology: Topology) -> list[str]:
         match fact.read(DATA[fact.what]):
             case facts.LeaseOpened(rank="recovery"):
                 wrong += [
-                    f"P6: {lease} on {fact.port} beside {other} on {port}"
+                    f"P6: {lease} on {fact.port} overlaps {other} on {port}"
                     for other, port in live.items()
                     if other != lease and _overlap(port, fact.port, topology) and (other, lease) not in absorbed
                 ]
@@ -172,7 +170,7 @@ def firmware_is_left_alone(story: Iterable[Fact], topology: Topology) -> list[st
             case facts.LeaseAcknowledged() as acknowledged:
                 writes = (acknowledged,)
         wrong += [
-            f"{write.function} {write.offset:#x} is the firmware's, and was written: {fact.what}"
+            f"firmware-owned register {write.offset:#x} of {write.function} was written: {fact.what}"
             for write in writes
             if write.verb in _WRITES and _is_firmwares(write, topology)
         ]
@@ -210,7 +208,7 @@ def p7_ended_is_ended(story: Iterable[Fact]) -> list[str]:
     for fact in story:
         match fact.read(DATA[fact.what]):
             case facts.LeaseExecuted() | facts.LeaseMasked() if fact.lease in ended:
-                wrong.append(f"P7: {fact.what} under {fact.lease}, which had ended")
+                wrong.append(f"P7: {fact.what} under the closed lease {fact.lease}")
             case facts.LeaseClosed() | facts.LeaseAbsorbed():
                 ended.add(fact.lease)
     return wrong
@@ -223,7 +221,7 @@ def p7_done_once(story: Iterable[Fact]) -> list[str]:
         for fact in story
         if fact.cause == Cause.SLOT and (executed := fact.read(facts.LeaseExecuted)) is not None
     )
-    return [f"P7: command {n} of {lease} was done {times} times" for (lease, n), times in done.items() if times > 1]
+    return [f"P7: command {n} of {lease} was executed {times} times" for (lease, n), times in done.items() if times > 1]
 
 
 def broken_in_story(story: Iterable[Fact], topology: Topology) -> list[str]:

@@ -28,16 +28,16 @@ class KernelPolicy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 POLICIES: Final = (
-    KernelPolicy(name="Linux 4.17: nobody coordinates"),
-    KernelPolicy(name="the mask patch of the thread (V5)", masks=True),
+    KernelPolicy(name="Linux 4.17: no coordination"),
+    KernelPolicy(name="2018 patch (v5): mask during reset", masks=True),
     KernelPolicy(name="one work queue for all port services", masks=True, one_queue=True),
     KernelPolicy(name="pci_channel_offline in the poll loops", masks=True, one_queue=True, yields=True),
-    KernelPolicy(name="Linux 4.18: remove and enumerate again", reenumerates=True),
+    KernelPolicy(name="Linux 4.18: remove and re-enumerate", reenumerates=True),
     KernelPolicy(
         name="Linux 5.14: hotplug waits 4 s for DPC", resets_slots=True, abandons=True, waits_for_dpc_s=4.0
     ),  # a97396c6eb13
     KernelPolicy(
-        name="Linux 6.16: an ignore window",
+        name="Linux 6.16: ignore link changes",
         abandons=True,
         waits_for_dpc_s=4.0,
         ignores_window=True,
@@ -45,7 +45,7 @@ POLICIES: Final = (
         compares=True,
     ),  # 2af781a9edc4
     KernelPolicy(
-        name="a script: mask, reset, sleep, unmask",
+        name="script: mask, reset, sleep, unmask",
         abandons=True,
         waits_for_dpc_s=4.0,
         leaves_surprises=True,

@@ -106,7 +106,7 @@ asyncio.run(main())
 def test_a_port_in_use_is_named_before_the_server_is_started(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-        with pytest.raises(Failure, match=f"port {port} cannot be used") as failed:
+        with pytest.raises(Failure, match=f"cannot listen on port {port}") as failed:
             _nats_server.command(tmp_path, port)
     assert failed.value.code is ExitCode.USAGE
 

@@ -89,8 +89,8 @@ def test_the_reason_names_generation_votes_and_how_long_hotplug_was_masked() -> 
     _, why = holdfast_fate(FUNCTION, device(), device(), story)
 
     assert why == (
-        "the same identity, and generation 1 before and after; "
-        "its driver: error_detected need_reset after 2.36 s, slot_reset recovered; hotplug was masked for 5.0 s"
+        "same device, generation 1 unchanged; "
+        "driver callbacks: error_detected need_reset after 2.36 s, slot_reset recovered; hotplug was masked for 5.0 s"
     )
 
 
@@ -99,7 +99,7 @@ def test_a_device_that_hotplug_removed_after_a_failed_recovery_says_both() -> No
 
     fate, why = holdfast_fate(FUNCTION, device(), device(present=False), story)
 
-    assert (fate, why) == (Fate.FAILED, "it is gone; removed by hotplug: the link is down")
+    assert (fate, why) == (Fate.FAILED, "no longer registered; removed by hotplug: the link is down")
 
 
 def test_a_quarantined_device_says_which_port_is_held_down_and_why_and_passes_over_functions_without_a_driver() -> None:
@@ -111,5 +111,5 @@ def test_a_quarantined_device_says_which_port_is_held_down_and_why_and_passes_ov
 
     fate, why = holdfast_fate(FUNCTION, device(), device(), story)
 
-    held_down = f"{PORT} is held down: its link does not stay up: 3 times"
-    assert (fate, why) == (Fate.QUARANTINED, f"it is still registered; {held_down}")
+    held_down = f"{PORT} is quarantined: its link does not stay up: 3 times"
+    assert (fate, why) == (Fate.QUARANTINED, f"still registered; {held_down}")

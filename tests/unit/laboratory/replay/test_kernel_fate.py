@@ -29,11 +29,11 @@ def test_scenario_38_the_kernel_of_log_03_lost_both_functions_after_its_four_sec
 
     assert verdicts["0004:01:00.0"] == (
         Fate.LOST,
-        "hotplug gave up (Link Down) 4.2 s after the error (line 21); removed (line 30); device recovery failed (line 32)",
+        "pciehp began removal (Link Down) 4.2 s after the error (line 21); removed (line 30); device recovery failed (line 32)",
     )
     assert verdicts["0004:01:00.1"] == (
         Fate.LOST,
-        "hotplug gave up (Link Down) 4.2 s after the error (line 21); removed (line 29); device recovery failed (line 32)",
+        "pciehp began removal (Link Down) 4.2 s after the error (line 21); removed (line 29); device recovery failed (line 32)",
     )
 
 
@@ -41,7 +41,7 @@ def test_scenario_2_the_kernel_of_log_01_removed_what_it_had_recovered_and_added
     fate, why = kernel(DATA / "01.txt")["0000:ab:00.0"]
 
     assert fate is Fate.LOST
-    assert why.startswith("hotplug gave up (Card not present) 0.4 s after the error (line 19); removed (line 20)")
+    assert why.startswith("pciehp began removal (Card not present) 0.4 s after the error (line 19); removed (line 20)")
     assert why.endswith("device recovery successful (line 29); added again as nvme10 (line 43)")
 
 
@@ -57,7 +57,7 @@ def test_scenario_5_the_nested_slots_of_log_07_were_all_lost_and_what_never_came
 
 
 def test_where_the_log_ends_before_the_kernel_decides_its_verdict_is_unknown() -> None:
-    assert kernel(DMESG / "18.txt")["0000:02:00.0"] == (Fate.UNKNOWN, "the log does not say")
+    assert kernel(DMESG / "18.txt")["0000:02:00.0"] == (Fate.UNKNOWN, "the log does not show the outcome")
 
 
 def test_a_recovery_without_a_removal_was_kept_or_failed_as_the_kernel_says() -> None:

@@ -20,10 +20,22 @@ def test_demo_names_mode_protect_after_the_device_table(capsys: pytest.CaptureFi
     command.demo(simulate=True)
 
     output = " ".join(capsys.readouterr().out.split())
-    _, after_table = output.split("What became of the devices")
+    _, after_table = output.split("HOLDFAST (SIMULATED)")
     assert "This was a simulation" in after_table
     assert "mode protect gives this result" in after_table
     assert "make demo-guest" in after_table
+
+
+def test_demo_introduces_its_log_fits_100_columns_and_ends_with_a_next_step(capsys) -> None:
+    command.demo(simulate=True)
+
+    output = capsys.readouterr().out
+    lines = output.splitlines()
+    assert "real kernel log" in lines[0]
+    assert "skipped line" not in output
+    assert "LINUX (RECORDED LOG)" in output
+    assert [line for line in lines if len(line) > 100] == []
+    assert lines[-2].endswith("holdfast up")
 
 
 def test_demo_json_names_mode_protect(capsys: pytest.CaptureFixture[str]) -> None:

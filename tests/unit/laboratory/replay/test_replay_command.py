@@ -32,7 +32,7 @@ def test_a_log_with_nothing_to_run_again_is_told_with_the_line_that_stops_it(
     command.replay(path)
 
     said = capsys.readouterr().out
-    assert "conclusions.txt is told, not run again: no line tells what hardware did" in said
+    assert "conclusions.txt cannot be replayed: it contains no uncorrectable error" in said
     assert "0000:00:01.0" in said
 
 

@@ -157,8 +157,8 @@ def test_log_07_the_drives_hang_beside_the_dead_port_and_mpt3sas_below_it() -> N
     assert "11: mpt3sas_cm0 is 0000:79:00.0" in inferred
     assert "None: 0000:6e:00.0 is below 0000:68:14.0" in inferred
     assumed = told(replay, Basis.ASSUMED)
-    assert "None: the port above bus 67 is 0000:66:01.0: no line names it" in assumed
-    assert "None: a card at 0000:79:00.0 below 0000:66:08.0: the log names none" in assumed
+    assert "None: the port above bus 67 is 0000:66:01.0: the log does not name it" in assumed
+    assert "None: a card is at 0000:79:00.0 below 0000:66:08.0: the log does not name one" in assumed
 
 
 SWITCH = (
@@ -190,7 +190,7 @@ def test_log_07_the_kind_of_rp_pio_error_is_assumed_since_its_status_is_0() -> N
     replay = planned(DMESG / "07.txt")
 
     assert replay.steps[1].inject.names == ("memory_timeout",)
-    assert "2: no line tells which request failed: memory_timeout" in told(replay, Basis.ASSUMED)
+    assert "2: the log does not name the failed request; using memory_timeout" in told(replay, Basis.ASSUMED)
 
 
 def test_an_rp_pio_status_names_what_failed() -> None:
@@ -208,7 +208,7 @@ def test_scenario_18_surprise_down_without_return_is_a_card_that_is_pulled_and_i
 
     assert happens(replay) == [(Injection.REMOVE, "0000:00:01.4")]
     assert "7: the link below 0000:00:01.4 stays down" in told(replay, Basis.INFERRED)
-    said = "7: the card below 0000:00:01.4 is out: no line tells of presence, PDS = 0 is taken"
+    said = "7: the card below 0000:00:01.4 is removed: the log does not show the presence state, so PDS = 0 is assumed"
     assert said in told(replay, Basis.ASSUMED)
 
 
@@ -232,7 +232,7 @@ def test_log_15_says_what_of_it_is_assumed() -> None:
 
     assumed = told(replay, Basis.ASSUMED)
     assert "11: the gap of 33.1 s before line 11 is compressed to 1 s" in assumed
-    assert "14: the link below 0000:00:00.0 falls 6 ms after it trained, every time from here on" in assumed
+    assert "14: the link below 0000:00:00.0 drops 6 ms after it trains, every time from now on" in assumed
 
 
 def variants(name: str) -> dict[Ending | None, ReplayPlan]:

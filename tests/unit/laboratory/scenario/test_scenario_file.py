@@ -66,36 +66,36 @@ def test_inline_functions_are_a_machine_and_virtual_ones_stand_on_it() -> None:
 
 def test_every_name_that_nothing_has_is_said_at_once() -> None:
     said = problems(f'{HEAD}{EXPECT}after = "nothing"\n[[never]]\nwhat = "slot.state"\ndata = {{state = "off"}}\n')
-    for part in ("called 'nothing'", "has no 'state'"):
+    for part in ("named 'nothing'", "has no field 'state'"):
         assert part in said
 
 
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("", "it expects nothing"),
+        ("", "has no expectations"),
         ("surprise = 1\n", "unknown field `surprise`"),
         ("number = 39\n", "number"),
-        ("[settings]\nready = 1\n", "'ready' is none of"),
-        ('[[kill]]\nservice = "hotplugs"\n', "no service 'hotplugs'"),
+        ("[settings]\nready = 1\n", "unknown setting 'ready'"),
+        ('[[kill]]\nservice = "hotplugs"\n', "unknown service 'hotplugs'"),
         ("[[run]]\nargv = []\n", "[[run]] 1"),
         ('[[expect]]\nwhat = "device.vanished"\n', "Invalid enum value 'device.vanished'"),
         ('[[expect]]\nwhat = "device.removed"\nport = "00:09.0"\n', "there is no 0000:00:09.0 in the topology"),
-        ('[[expect]]\nwhat = "slot.state"\ndata = {state = "off"}\n', "a fact slot.state has no 'state'"),
-        ('[[expect]]\nwhat = "slot.state"\ndata = {to = "gone"}\n', "to of a fact slot.state cannot be 'gone'"),
-        (EXPECT + 'after = "nothing"\n', "no [[expect]] table is called 'nothing'"),
+        ('[[expect]]\nwhat = "slot.state"\ndata = {state = "off"}\n', "event slot.state has no field 'state'"),
+        ('[[expect]]\nwhat = "slot.state"\ndata = {to = "gone"}\n', "field to of event slot.state cannot be 'gone'"),
+        (EXPECT + 'after = "nothing"\n', "no [[expect]] table is named 'nothing'"),
         (EXPECT + "at_least = 0\n", "at_least"),
         (EXPECT + "unknown = 0\n", "unknown field `unknown`"),
         ('[outcome]\n"00:09.0" = "kept"\n', "there is no 0000:00:09.0 in the topology"),
         ('[outcome]\n"3b:00.0" = "fine"\n', "'fine'"),
         ('[outcome]\n"nonsense" = "kept"\n', "nonsense"),
-        (EXPECT + '[[inject]]\nwhat = "explode"\ntarget = "00:02.0"\n', "Invalid enum value 'explode'"),
+        (EXPECT + '[[inject]]\nwhat = "explode"\ntarget = "00:02.0"\n', "unknown value `explode`"),
         (EXPECT + '[[inject]]\nat = nan\nwhat = "remove"\ntarget = "00:02.0"\n', "[[inject]] 1"),
-        (EXPECT + '[[restart]]\nservice = "hotplug"\ndone = "x"\n', "no timed table is called 'x'"),
-        (EXPECT + '[[run]]\nargv = ["status"]\nends_after = "x"\n', "no [[expect]] table is called 'x'"),
+        (EXPECT + '[[restart]]\nservice = "hotplug"\ndone = "x"\n', "no timed table is named 'x'"),
+        (EXPECT + '[[run]]\nargv = ["status"]\nends_after = "x"\n', "no [[expect]] table is named 'x'"),
         (
             EXPECT + '[[register]]\nfunction = "00:02.0"\nregister = "slot_controls"\nvalue = 0\n',
-            "no register is called 'slot_controls'",
+            "unknown register 'slot_controls'",
         ),
         (
             EXPECT + '[[register]]\nfunction = "00:02.0"\nregister = "slot_control"\nset = ["pdce"]\n',
@@ -103,10 +103,10 @@ def test_every_name_that_nothing_has_is_said_at_once() -> None:
         ),
         (
             EXPECT + '[[register]]\nfunction = "00:02.0"\nregister = "slot_control"\n',
-            "say what it holds",
+            "specify `set`, `clear` or `value`",
         ),
         (EXPECT + "[settings]\ndriver_s = -1\n", "HOLDFAST_DRIVER_S=-1.0 must be positive"),
-        (EXPECT + "[[function]]\naddress = '00:00.0'\n", "choose one machine"),
+        (EXPECT + "[[function]]\naddress = '00:00.0'\n", "specify exactly one of"),
     ],
     ids=lambda value: value[:40] if isinstance(value, str) else None,
 )
@@ -115,11 +115,11 @@ def test_what_can_never_be_is_refused(text: str, reason: str) -> None:
 
 
 def test_a_file_that_is_none_is_refused_by_name(tmp_path: Path) -> None:
-    with pytest.raises(ScenarioError, match=r"none\.toml cannot be read: No such file"):
+    with pytest.raises(ScenarioError, match=r"cannot read .*none\.toml: No such file"):
         load(tmp_path / "none.toml")
     (tmp_path / "bytes.toml").write_bytes(b"\xff\xfe")
-    with pytest.raises(ScenarioError, match="is not text"):
+    with pytest.raises(ScenarioError, match="is not a UTF-8 text file"):
         load(tmp_path / "bytes.toml")
     assert "not valid TOML" in problems("title = ")
-    assert "cannot be read" in problems('title = "t"\ntopology = "elsewhere.toml"\n' + EXPECT)
-    assert "choose" in problems(HEAD + "[[function]]\naddress = '00:00.0'\n" + EXPECT)
+    assert "cannot read topology" in problems('title = "t"\ntopology = "elsewhere.toml"\n' + EXPECT)
+    assert "exactly one of" in problems(HEAD + "[[function]]\naddress = '00:00.0'\n" + EXPECT)

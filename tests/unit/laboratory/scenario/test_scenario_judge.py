@@ -66,11 +66,11 @@ def test_data_is_compared_in_parts(wanted: dict[str, Any], told: dict[str, Any],
 
 def test_a_fact_may_be_missing_told_too_often_or_too_early() -> None:
     assert not failures(REMOVED, fact(facts.DeviceRemoved))
-    assert "told 0 times" in failures(REMOVED)[0]
-    assert "exactly 1, told 2 times" in failures(REMOVED + "exactly = 1\n", *[fact(facts.DeviceRemoved)] * 2)[0]
+    assert "got 0" in failures(REMOVED)[0]
+    assert "exactly 1, got 2" in failures(REMOVED + "exactly = 1\n", *[fact(facts.DeviceRemoved)] * 2)[0]
     ordered = f'{REMOVED}after = "closed"\n[[expect]]\nname = "closed"\nwhat = "lease.closed"\n'
     assert not failures(ordered, fact(facts.LeaseClosed, 1), fact(facts.DeviceRemoved, 2))
-    assert "told before it" in failures(ordered, fact(facts.DeviceRemoved, 1), fact(facts.LeaseClosed, 2))[0]
+    assert "published before it" in failures(ordered, fact(facts.DeviceRemoved, 1), fact(facts.LeaseClosed, 2))[0]
 
 
 def test_a_fact_may_be_forbidden_at_all_or_on_one_side_of_another() -> None:
@@ -126,9 +126,9 @@ def test_p1_is_broken_by_a_reset_bit_without_lease_mask_or_domain(bit: tuple[int
 def test_p2_is_broken_by_other_enables_a_latch_or_an_early_unmask() -> None:
     closed = fact(facts.LeaseClosed, 9, lease="a")
     assert not p2_closed_in_order([masked("a"), unmasked("a", 0x1008, 1), closed], TOPOLOGY)
-    assert "found were" in p2_closed_in_order([masked("a"), unmasked("a", 0, 1), closed], TOPOLOGY)[0]
+    assert "instead of 0x1008" in p2_closed_in_order([masked("a"), unmasked("a", 0, 1), closed], TOPOLOGY)[0]
     assert "had masked" in p2_closed_in_order([masked("a"), closed], TOPOLOGY)[0]
-    assert "over a latch" in p2_closed_in_order([unmasked("a", 0x1008, latched=8)], TOPOLOGY)[0]
+    assert "with hotplug events pending" in p2_closed_in_order([unmasked("a", 0x1008, latched=8)], TOPOLOGY)[0]
     resume = fact(facts.RecoveryStep, 2, lease="a", step="resume")
     assert "before its drivers resumed" in p2_closed_in_order([unmasked("a", 0, 1), resume], TOPOLOGY)[0]
     entered = fact(facts.QuarantineEntered, 1, lease="a", port=PORT, held_by="dpc")
@@ -145,9 +145,7 @@ def test_p6_is_broken_by_two_recoveries_that_meet() -> None:
 def test_the_firmware_is_left_alone_outside_of_its_events() -> None:
     ours = Topology(TOPOLOGY.functions, firmware_first=True)
     status = AER + reg.UNCORRECTABLE_STATUS.offset
-    assert (
-        "is the firmware's" in firmware_is_left_alone([opened("a", cause="aer_fatal"), wrote("a", status, 1)], ours)[0]
-    )
+    assert "firmware-owned" in firmware_is_left_alone([opened("a", cause="aer_fatal"), wrote("a", status, 1)], ours)[0]
     assert not firmware_is_left_alone([opened("a", cause="edr"), wrote("a", status, 1)], ours)
     assert not firmware_is_left_alone([opened("a", cause="dpc"), wrote("a", *RESET)], ours)
     assert not firmware_is_left_alone([wrote("a", status, 1)], TOPOLOGY)

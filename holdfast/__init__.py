@@ -1,7 +1,16 @@
-"""Holdfast for programs of your own: `holdfast.hold(…)` in a script, `holdfast.connect()` with asyncio.
+"""Holdfast stops PCIe hotplug from removing a device during a reset or AER/DPC recovery.
 
-In a wheel, `services` and `shared` stand in here (deploy/wheel.py). Names are looked up when they are used: each service and
-command imports this package, and most need no client.
+In a script, mask hotplug while a tool takes the link down:
+
+    with holdfast.hold("5e:00.0", check=True):
+        subprocess.run(["./load-bitstream.sh"], check=True)
+
+With asyncio, `connect` returns a HostClient with `status`, `reset`, `hold`, `events` and `inject`:
+
+    async with holdfast.connect() as host:
+        outcome = await host.reset("3b:00.0")
+
+Expected errors raise Failure, whose `code` is an ExitCode.
 """
 
 from typing import TYPE_CHECKING
@@ -9,27 +18,59 @@ from typing import TYPE_CHECKING
 from shared.version import __version__
 
 if TYPE_CHECKING:
-    from shared.client import HoldClient, HostClient, LeaseLost, Outcome, hold
+    from shared.client import (
+        HoldClient,
+        HoldTerms,
+        HostClient,
+        HostStatus,
+        LeaseLost,
+        Outcome,
+        PortRow,
+        ResetMethodName,
+        ServiceState,
+        hold,
+    )
     from shared.client import connected as connect
-    from shared.failures import ExitCode, Failure
+    from shared.failures import ExitCode, Failure, UsageError
+    from shared.pcie import Address
+    from shared.protocol.facts import Fact as Event
+    from shared.protocol.records import Device, Verdict
+    from shared.protocol.requests import Injected, ResetMethod
 else:
-
+    # Import on first use: every service and command imports this package, and most need no client.
     def __getattr__(name: str) -> object:
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from shared import client, failures  # noqa: PLC0415 - see above
+        from shared import client, failures, pcie  # noqa: PLC0415 - see above
+        from shared.protocol import facts, records, requests  # noqa: PLC0415
 
-        found = "connected" if name == "connect" else name
-        return getattr(client, found, None) or getattr(failures, found)
+        found = {"connect": "connected", "Event": "Fact"}.get(name, name)
+        modules = (client, failures, pcie, records, requests, facts)
+        return next(getattr(module, found) for module in modules if hasattr(module, found))
+
+    def __dir__() -> list[str]:
+        return sorted({*__all__, *(name for name in globals() if name.startswith("__"))} - {"__dir__", "__getattr__"})
 
 
 __all__ = [
+    "Address",
+    "Device",
+    "Event",
     "ExitCode",
     "Failure",
     "HoldClient",
+    "HoldTerms",
     "HostClient",
+    "HostStatus",
+    "Injected",
     "LeaseLost",
     "Outcome",
+    "PortRow",
+    "ResetMethod",
+    "ResetMethodName",
+    "ServiceState",
+    "UsageError",
+    "Verdict",
     "__version__",
     "connect",
     "hold",

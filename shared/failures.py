@@ -11,24 +11,24 @@ SIGNAL_BASE: Final = 128  # a process that signal n has ended is reported as 128
 
 
 class ExitCode(IntEnum):
-    """What a script learns from `$?`. `hold` passes its command's own code through, 128 + n for signal n."""
+    """The exit codes of the `holdfast` command, and the `code` of a Failure."""
 
-    OK = 0  # done
-    INTERNAL = 1  # a bug of ours, or a service that died without a reason
-    USAGE = 2  # the command line, a file or a topology is wrong
-    POLICY = 3  # refused by a rule or an interlock
-    HELD = 4  # another lease covers the port, or ours was lost to one
+    OK = 0  # success
+    INTERNAL = 1  # internal error, or a service exited unexpectedly
+    USAGE = 2  # invalid command line, input file or topology
+    POLICY = 3  # refused by policy or an interlock
+    HELD = 4  # another lease covers the port, or the command lost its own lease
     ABSENT = 5  # no such port or device, or the device was removed
-    REPLACED = 6  # another device answers than before
-    FAILED = 7  # the recovery failed; or `doctor`, `audit` or `check` found something
-    UNREACHABLE = 8  # the bus, or the service asked, did not answer; or the outcome was not known in time
-    OVERDUE = 124  # `hold --max`: what ran under the hold was killed at its limit; as timeout(1) has it
-    UNTRUSTED = os.EX_PROTOCOL  # 76: the bus has no certificate, or one that is not to be trusted
-    DENIED = os.EX_NOPERM  # 77: the credential is missing or wrong, or does not permit that
+    REPLACED = 6  # the device's identity changed
+    FAILED = 7  # the recovery failed, or `doctor`, `audit` or `check` found a problem
+    UNREACHABLE = 8  # NATS or a service did not respond, or `--timeout` expired before the outcome was known
+    OVERDUE = 124  # the command was killed by `hold --max`; as timeout(1) has it
+    UNTRUSTED = os.EX_PROTOCOL  # 76: the NATS server's certificate is missing or untrusted
+    DENIED = os.EX_NOPERM  # 77: the credential is missing or invalid, or lacks the permission
 
 
 class Failure(Exception):
-    """An expected failure: one line for people that names the thing and what to do, and an exit code."""
+    """An expected error. `str(error)` is a one-line message, and `code` is the matching ExitCode."""
 
     def __init__(self, code: ExitCode, message: str) -> None:
         super().__init__(message)
@@ -36,7 +36,7 @@ class Failure(Exception):
 
 
 class UsageError(Failure):
-    """The command line, or a file that it names, is wrong."""
+    """An invalid argument or input file."""
 
     def __init__(self, message: str) -> None:
         super().__init__(ExitCode.USAGE, message)

@@ -24,7 +24,7 @@ def unmet_requirements() -> str | None:
         return None
     told = ", ".join(f"{name} ({found})" for name, found in unmet.items())
     wishes = " ".join(f"'{name}'" for name in unmet)
-    return f"Holdfast {__version__} needs {told}; install what it needs: pip install {wishes}"
+    return f"Holdfast {__version__} needs {told}; run: pip install {wishes}"
 
 
 def _found(wanted: Requirement) -> str | None:

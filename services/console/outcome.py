@@ -46,9 +46,9 @@ def show(outcome: Outcome, *, as_json: bool) -> None:
         print_json(outcome)
         return
     for function, verdict in sorted(outcome.verdicts.items()):
-        slower = ", but its link is degraded: `holdfast status` shows it" if function in outcome.degraded else ""
+        slower = ", but its link is degraded; see `holdfast status`" if function in outcome.degraded else ""
         fields = outcome.differs.get(function, ()) if verdict is Verdict.REPLACED else ()
         other = f": {', '.join(fields)} changed; `hold --accept {','.join(fields)}` would keep it" if fields else ""
         tell(f"{function} {verdict}{slower}{other}")
     if Verdict.FAILED in outcome.verdicts.values():
-        tell(f"`holdfast logs {outcome.lease}` tells why")
+        tell(f"for the cause, run `holdfast logs {outcome.lease}`")

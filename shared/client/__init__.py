@@ -4,10 +4,11 @@ It never touches a register and never writes a record: it asks the services that
 `_session` has every question, `_holds` what keeps a port for a program.
 """
 
-from ._client import HostClient, injection_of
+from ._client import HostClient, ResetMethodName, injection_of
 from ._connection import connected, connection, reach, silence_logs
-from ._holds import HoldClient, HoldTerms, LeaseLost, ports_to_hold
-from ._names import dashed, device_of, lease_named, literal, port_of, resolve
+from ._hold_terms import HoldTerms, identity_fields
+from ._holds import HoldClient, LeaseLost, ports_to_hold
+from ._names import dashed, device_of, is_name, lease_named, literal, port_of, resolve
 from ._outcome import Outcome, Steps, closed, ending, recovered
 from ._own_bus import kept_for_root
 from ._refusals import describe_lease, of_verdicts, refusal

@@ -1,6 +1,7 @@
 """To the bus and back: connect, and turn what the bus says into one line."""
 
 import logging
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -30,9 +31,11 @@ async def connected(
     ca: Path | str | None = None,
     timeout_s: float | None = None,
 ) -> AsyncIterator[HostClient]:
-    """Connect as the command does: what is not given, the same variables say (HOLDFAST_NATS_URL …). Raises Failure.
+    """Connect to a host's services and yield a HostClient. Raises Failure.
 
-    `credential` is the key file of a user, `ca` the certificate of the bus's authority.
+    `url` is the NATS server, `host` the host's name in NATS subjects, `credential` a user's key file and `ca` the CA
+    certificate. They default to HOLDFAST_NATS_URL, HOLDFAST_HOST, HOLDFAST_NATS_CREDENTIAL and HOLDFAST_NATS_CA.
+    `timeout_s` limits the wait for the outcome of a reset or hold (default: 120).
     """
     if not structlog.is_configured():
         silence_logs()
@@ -79,17 +82,27 @@ async def connection(
             client.complain(UNPROVEN)
         yield client
     except BusUnreachable as error:
-        raise Failure(ExitCode.UNREACHABLE, f"the bus at {settings.nats_url_shown} went away: {error}") from error
+        raise Failure(
+            ExitCode.UNREACHABLE, f"lost the connection to NATS at {settings.nats_url_shown}: {error}"
+        ) from error
     except BusRefused as error:
         raise Failure(ExitCode(error.code), str(error)) from error
     except NotPermitted as error:
         raise Failure(ExitCode.DENIED, f"{error}; {OTHER_CREDENTIAL}") from error
     except BusError as error:
-        raise Failure(ExitCode.UNREACHABLE, f"the bus at {settings.nats_url_shown} did not answer: {error}") from error
+        raise Failure(ExitCode.UNREACHABLE, f"NATS at {settings.nats_url_shown} did not respond: {error}") from error
     except ProtocolError as error:
-        raise Failure(ExitCode.INTERNAL, f"not understood; are all parts of one version? {error}") from error
+        raise Failure(
+            ExitCode.INTERNAL,
+            f"cannot decode a reply: {error}; check that the client and the services run the same release",
+        ) from error
     finally:
         await bus.close()
+
+
+def _instance() -> str:
+    """Return the holder as a valid NATS subject token: login names may contain dots, @ or backslashes."""
+    return re.sub(r"[^A-Za-z0-9_-]", "_", holder()).lstrip("_-")
 
 
 def _settings(target: BusTarget) -> Settings:
@@ -101,7 +114,7 @@ def _settings(target: BusTarget) -> Settings:
     settings = Settings(
         nats_url=target.url,
         hosts=(target.host,),
-        instance=holder(),
+        instance=_instance(),
         nats_credential=credentials.seed,
         nats_ca=credentials.authority,
         tls=Tls(credentials.tls),

@@ -17,7 +17,7 @@ import secrets
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager
 from itertools import combinations
-from typing import Any, Final, Literal, TypedDict
+from typing import Any, Final
 
 from shared.failures import ExitCode, Failure, UsageError
 from shared.pcie import Address, Topology, timing
@@ -29,7 +29,7 @@ from shared.runtime import BusError, cancel_and_wait, first_of, uncut
 
 from ._names import port_of
 from ._outcome import KEY_VARIABLE, LEASE_VARIABLE, Outcome, Steps, closed, outer_leases
-from ._refusals import refusal
+from ._refusals import describe_losses, refusal
 from ._session import Session, holder, left_s
 
 _AGAIN_S: Final = 0.05  # until a beat that was not heard is sent again
@@ -39,17 +39,7 @@ _BEFORE_HELD: Final = frozenset({Step.OPENED, DriverStep.UNBIND})  # steps of a 
 
 
 class LeaseLost(Failure):
-    """A lease is another's, or has ended."""
-
-
-class HoldTerms(TypedDict, total=False):
-    """How devices are held: as the options of `holdfast hold` say."""
-
-    wait_s: float
-    accept: Sequence[str]
-    quiet_errors: bool
-    drivers: Literal["unbind", "keep"] | None
-    despite: Sequence[str]
+    """The lease of a hold was revoked, preempted or not renewed in time. Stop accessing the device."""
 
 
 def ports_to_hold(named: Sequence[str], found: Sequence[Address], topology: Topology) -> tuple[Address, ...]:
@@ -58,26 +48,31 @@ def ports_to_hold(named: Sequence[str], found: Sequence[Address], topology: Topo
     `named`: what each was called.
     """
     if not named:
-        raise UsageError("name a device to hold")
+        raise UsageError("specify at least one device to hold")
     ports = {name: port_of(address, topology).address for name, address in zip(named, found, strict=True)}
     if len(ports) < len(named):
         raise UsageError(f"{next(name for name in named if named.count(name) > 1)} is named twice")
     for one, other in combinations(ports, 2):
         if ports[one] == ports[other]:
-            raise UsageError(f"{one} and {other} are both held at port {ports[one]}: name one of them")
+            raise UsageError(f"{one} and {other} are below the same port, {ports[one]}; specify only one of them")
         for upper, lower in ((one, other), (other, one)):
             if ports[upper] in topology.path(ports[lower]):
-                raise UsageError(f"a hold of {upper} covers {lower}, which is below it: leave {lower} out")
+                raise UsageError(f"a hold of {upper} already covers {lower}; omit {lower}")
     return tuple(sorted(ports.values(), key=lambda port: topology.path(port)[::-1]))
 
 
 class HoldClient:
-    """Has the leases of one program, and a key that proves it."""
+    """An open hold, as returned by `hold`.
+
+    `leases` maps each lease ID to its port. After the block, `outcomes` maps each function to its verdict, such as
+    "kept" or "removed", and `exit_code` is the ExitCode of the worst verdict.
+    """
 
     def __init__(self, session: Session, steps: Steps) -> None:
         self.key = secrets.token_hex()
         self.leases: dict[str, Address] = {}  # by id, the port of each
         self.outcomes: dict[str, str] = {}  # when the hold has ended: what became of each function, such as "kept"
+        self.exit_code = ExitCode.OK
         self._inside = False  # the leases are an outer hold's
         self._allowed_s = math.inf
         self._session = session
@@ -85,12 +80,12 @@ class HoldClient:
 
     @property
     def variables(self) -> dict[str, str]:
-        """What a program needs in its environment so that its `holdfast reset` runs inside these leases."""
+        """Environment variables that make `holdfast reset` in a child process run inside this hold."""
         return {LEASE_VARIABLE: ",".join(self.leases), KEY_VARIABLE: self.key}
 
     @property
     def silence_s(self) -> float:
-        """For how long a program may go on while no beat is heard."""
+        """Seconds that the program may continue without an acknowledged heartbeat."""
         return self._allowed_s * _GUARD_SHARE
 
     @property
@@ -112,8 +107,8 @@ class HoldClient:
             await self.take(ports, wait_s=left_s(until), holder=f"hold {holder()}", **terms)
             return
         if any(terms.values()):
-            told = "--accept, --quiet-errors, --drivers and --despite belong to the outer hold"
-            raise UsageError(f"inside lease {', '.join(outer)}, {told}")
+            told = "pass --accept, --disable-error-reporting, --drivers and --override to the outer hold"
+            raise UsageError(f"already inside lease {', '.join(outer)}; {told}")
         self.key, self._inside = os.environ.get(KEY_VARIABLE, ""), True
         for port in ports:
             await self.join(port, *outer)
@@ -153,9 +148,7 @@ class HoldClient:
             (lease for lease in (await self._session.leases(port, wait_s=wait_s)).leases if lease.id in leases), None
         )
         if opened is None:
-            told = (
-                f"lease {', '.join(leases)} does not cover {port}, or has ended; `holdfast leases` shows what covers it"
-            )
+            told = f"lease {', '.join(leases)} is closed or does not cover {port}; see `holdfast lease list`"
             raise Failure(ExitCode.HELD, told)
         self.add(opened)
 
@@ -185,7 +178,16 @@ class HoldClient:
         verdicts = {function: verdict for outcome in ended for function, verdict in outcome.verdicts.items()}
         ports = {str(port) for port in leases.values()}
         self.outcomes = {function: str(verdict) for function, verdict in verdicts.items() if function not in ports}
+        self.exit_code = max((outcome.exit_code for outcome in ended), default=ExitCode.OK)
         return ended
+
+    def report(self, *, check: bool) -> None:
+        """If a device did not come back from the hold, raise Failure with `check`, or else log a warning."""
+        if self.exit_code is not ExitCode.OK:
+            message = f"after the hold: {describe_losses(self.outcomes)}"
+            if check:
+                raise Failure(self.exit_code, message)
+            self._session.complain(message)
 
     async def _release(self, lease: str) -> None:
         try:
@@ -249,7 +251,7 @@ class HoldClient:
             async with asyncio.timeout(self.silence_s) as patience:
                 yield patience
         except TimeoutError as error:
-            told = f"lease {self}: no beat was heard for {self.silence_s:g} s; see `holdfast doctor`"
+            told = f"lease {self}: no heartbeat was acknowledged for {self.silence_s:g} s; see `holdfast doctor`"
             raise LeaseLost(ExitCode.UNREACHABLE, told) from error
 
     async def _beat(self) -> float | None:
@@ -269,7 +271,7 @@ class HoldClient:
             return True
         if reply.reason is Reason.STOPPING:
             return False
-        failure = refusal(reply, f"lease {lease} is lost, its command does not go on")
+        failure = refusal(reply, f"lease {lease} was lost")
         raise LeaseLost(failure.code, str(failure))
 
     def __str__(self) -> str:

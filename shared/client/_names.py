@@ -8,13 +8,15 @@ from shared.failures import ExitCode, Failure, UsageError
 from shared.pcie import Address, AddressError, Function, Topology
 from shared.protocol.records import Device
 
-_SLOT: Final = re.compile(r"slot(?:\((?P<dmesg>\d{1,4})\)|:(?P<short>\d{1,4}))", re.IGNORECASE)  # 13 bits (§7.5.3.9)
-_SERIAL: Final = re.compile(r"(?:[0-9a-f]{2}-){7}[0-9a-f]{2}", re.IGNORECASE)
+_SLOT: Final = re.compile(r"slot(?:\((?P<dmesg>\d{1,4})\)|[: ](?P<short>\d{1,4}))", re.IGNORECASE)  # 13 bits (§7.5.3.9)
+# As lspci prints it, or as `topology` does. Interface names have at most 15 characters, so none can match.
+_SERIAL: Final = re.compile(r"(?:[0-9a-f]{2}[-:]){7}[0-9a-f]{2}|(?:serial |0x)?[0-9a-f]{16}", re.IGNORECASE)
 _NAME: Final = re.compile(r"(?:/dev/)?[a-z][\w.@!-]*", re.IGNORECASE)  # eth2, nvme3n1, GPU-5e2c…
+_TOKEN: Final = re.compile(r"\*|[0-9a-f]{4,8}-[0-9a-f]{2}-[0-9a-f]{2}-[0-9a-f]{1,2}")
 _NAMED_MAX: Final = 5  # leases that an error names
 _FORMS: Final = (
     "an address (0000:3b:00.0, 3b:00.0), a slot (Slot(4), slot:4), a serial number (00-11-22-33-44-55-66-77), "
-    "an interface (eth2), a disk (nvme3n1) or the UUID of a GPU"
+    "an interface (eth2), a disk (nvme3n1) or a GPU UUID"
 )
 
 
@@ -33,12 +35,17 @@ def literal(text: str) -> Address | None:
     except AddressError as error:
         if _SLOT.fullmatch(text) or _SERIAL.fullmatch(text) or _NAME.fullmatch(text):
             return None
-        raise UsageError(f"{text!r} names no port or device; write {_FORMS}") from error
+        raise UsageError(f"{text!r} is not a valid port or device; use {_FORMS}") from error
 
 
 def is_name(text: str) -> bool:
     """Tell whether it may be what only the operating system of the host calls a device."""
     return _NAME.fullmatch(text) is not None and not (_SLOT.fullmatch(text) or _SERIAL.fullmatch(text))
+
+
+def is_subject_token(text: str) -> bool:
+    """Return whether `text` is the port token of a NATS subject: `0000-3b-00-0` or `*`."""
+    return _TOKEN.fullmatch(text) is not None
 
 
 def resolve(
@@ -59,7 +66,7 @@ def resolve(
         return _by_serial(text, topology, devices)
     found = set((names or {}).get(text.removeprefix("/dev/"), ()))
     if not found:
-        told = "no interface, disk or GPU of this host has this name; `holdfast topology` shows addresses"
+        told = "no interface, disk or GPU of this name on this host; see `holdfast status`"
         raise Failure(ExitCode.ABSENT, f"{text}: {told}")
     return _only(found, text)
 
@@ -73,17 +80,17 @@ def lease_named(text: str, known: Iterable[str], *, unknown: str) -> str:
     if len(found) > 1:
         named = ", ".join(found[-_NAMED_MAX:])  # the last ones: the user has just seen one of them
         more = f" and {len(found) - _NAMED_MAX} older ones" if len(found) > _NAMED_MAX else ""
-        raise UsageError(f"{text!r} is ambiguous: {named}{more}; name more of it")
+        raise UsageError(f"{text!r} is ambiguous: {named}{more}; give more of the ID")
     return found[0]
 
 
 def port_of(address: Address, topology: Topology) -> Function:
     """Return the port that a lease for `address` is taken on. Raises Failure where there is none."""
     if topology.find(address) is None:
-        raise Failure(ExitCode.ABSENT, f"{address} is gone; name the port or the slot that it was in")
+        raise Failure(ExitCode.ABSENT, f"{address} has been removed; specify its port or slot instead")
     port = topology.lease_port(address)
     if port is None:
-        raise Failure(ExitCode.POLICY, f"{address} has no port above it: it can be neither held nor powered")
+        raise Failure(ExitCode.POLICY, f"{address} has no port above it, so it cannot be held or powered on or off")
     return port
 
 
@@ -95,7 +102,7 @@ def device_of(address: Address, topology: Topology) -> Address:
 
 
 def _by_serial(text: str, topology: Topology, devices: Iterable[Device]) -> Address:
-    serial = int(text.replace("-", ""), 16)
+    serial = int(re.sub(r"[-:]", "", text.rpartition(" ")[2]), 16)
     found = {f.address for f in topology if f.identity.serial == serial}
     found = found or {device.function for device in devices if device.identity.serial == serial}
     # The functions of one device share its serial number: the first stands for all.
@@ -108,5 +115,5 @@ def _only(found: set[Address], text: str) -> Address:
         raise Failure(ExitCode.ABSENT, f"{text}: not found on this host; see `holdfast topology`")
     if len(found) > 1:
         named = ", ".join(str(address) for address in sorted(found))
-        raise UsageError(f"{text} is ambiguous: {named}; name it by its address")
+        raise UsageError(f"{text} is ambiguous: {named}; use the address")
     return found.pop()

@@ -30,7 +30,11 @@ _JOURNAL_S: Final = 3.0  # after a hold has ended, for a coordinator to journal 
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """What became of one recovery, as commands print it with `--json`."""
+    """The result of a reset, hold or recovery, as `--json` prints it.
+
+    `verdicts` maps each function to its Verdict. `degraded` lists the functions whose link came back slower or narrower.
+    `differs` maps a function to the identity fields that changed.
+    """
 
     lease: str
     port: str
@@ -40,7 +44,7 @@ class Outcome(msgspec.Struct, frozen=True):
 
     @property
     def exit_code(self) -> ExitCode:
-        """The code of the worst verdict."""
+        """The ExitCode of the worst verdict."""
         return of_verdicts(self.verdicts.values())
 
 
@@ -105,7 +109,7 @@ async def recovered(
     async with steps:
         accepted = await session.ask(name, request, Accepted, what=what, wait_s=wait_s)
         if accepted.joined:
-            session.tell(f"{port} is already being recovered, under lease {accepted.lease}")
+            session.tell(f"{port} is already being recovered under lease {accepted.lease}")
         steps.show(accepted.lease)
         return await closed(session, port, accepted.lease, steps)
 
@@ -127,7 +131,7 @@ async def closed(session: Session, port: Address, lease: str, steps: Steps) -> O
                     if isinstance(found, Outcome):
                         return found
                     if found is not None:
-                        session.tell(f"lease {lease} was absorbed by {found}")
+                        session.tell(f"lease {lease} was preempted by {found}")
                         port, lease = _port_of(found, listed, port), found
                     answered = loop.time()
                 except (Failure, BusError):
@@ -135,13 +139,13 @@ async def closed(session: Session, port: Address, lease: str, steps: Steps) -> O
                         raise
                 await steps.until_end(lease)
     except asyncio.CancelledError:
-        session.tell(f"lease {lease} on {port} goes on: `holdfast logs -f {lease}` follows it, `lease break` ends it")
+        session.tell(f"lease {lease} on {port} is still open; follow it with `holdfast logs -f {lease}`")
         raise
     except TimeoutError as error:
         raise Failure(
             ExitCode.UNREACHABLE,
-            f"lease {lease} on {port} is still open after {session.timeout_s:g} s, and nothing has failed: "
-            f"`holdfast logs -f {lease}` follows it, `holdfast lease break {lease}` ends it",
+            f"lease {lease} on {port} is still open after {session.timeout_s:g} s; "
+            f"follow it with `holdfast logs -f {lease}`, or revoke it with `holdfast lease break {lease}`",
         ) from error
 
 

@@ -58,7 +58,7 @@ def advice(url: str, said: Credentials) -> str | None:
     except OSError:
         return None
     add = f"holdfast keys add {quote(str(keys))} NAME"
-    return f"the bus at {url} is for root alone: ask as root, or have root make a key for you (`{add}`)"
+    return f"NATS at {url} requires a key; run as root, or have root create a key for you with `{add}`"
 
 
 def _link(url: str) -> Path:

@@ -1,6 +1,6 @@
 """What a refusal and a verdict mean to the shell."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from shared.failures import ExitCode, Failure
@@ -41,6 +41,12 @@ def refusal(refused: Refused, what: str) -> Failure:
     if refused.lease is not None and refused.lease.id not in refused.message:
         message += f"; lease {describe_lease(refused.lease)}"
     return Failure(_OF_REASON[refused.reason], message)
+
+
+def describe_losses(verdicts: Mapping[str, str]) -> str:
+    """List the functions that did not come back, with their verdicts."""
+    lost = (f"{function} {verdict}" for function, verdict in verdicts.items() if _OF_VERDICT[Verdict(verdict)])
+    return ", ".join(lost) or "the port did not recover"
 
 
 def of_verdicts(verdicts: Iterable[Verdict]) -> ExitCode:

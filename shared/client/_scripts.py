@@ -7,37 +7,47 @@ import threading
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import contextmanager
-from typing import Final, Unpack
+from typing import Any, Final, Unpack
 
 from shared.failures import UsageError
 
 from ._connection import connected
-from ._holds import HoldClient, HoldTerms
+from ._hold_terms import DeviceNames, HoldTerms, names_of, request_fields
+from ._holds import HoldClient
 
 _only: Final = threading.Lock()  # what the program starts is told of one hold
 
 
 @contextmanager
 def hold(
-    *devices: str, url: str | None = None, host: str | None = None, **terms: Unpack[HoldTerms]
+    *devices: DeviceNames,
+    url: str | None = None,
+    host: str | None = None,
+    check: bool = False,
+    **terms: Unpack[HoldTerms],
 ) -> Iterator[HoldClient]:
-    """Hold these devices while a block runs, which begins when their ports are masked. Raises Failure.
+    """Mask hotplug for the devices while a `with` block runs. Raises Failure if they cannot all be held.
 
-    When a lease is lost, the block is interrupted as by Ctrl-C, and LeaseLost raised; in another thread than the main one,
-    it is raised only at the end of the block. `url` and `host`: as in `connected`. What the block starts, such as
-    `holdfast reset`, runs inside the hold. A program has one at a time.
+    If a lease is lost, the block is interrupted as by Ctrl-C and LeaseLost is raised. Outside the main thread, it is
+    raised only when the block ends. If a device is removed, replaced or failed afterwards, `check=True` raises Failure;
+    the default logs a warning. Child processes such as `holdfast reset` run inside the hold. A process can have one
+    such hold at a time.
+
+    See `connect` for `url` and `host`, and HoldTerms for the other arguments.
     """
+    names, fields = names_of(*devices), request_fields(terms)
     if not _only.acquire(blocking=False):
-        raise UsageError("this program has or awaits another hold: name all devices in one")
+        raise UsageError("this process already has another hold; pass all devices to one hold()")
     try:
-        with _held(devices, url, host, terms) as held:
+        with _held(names, url, host, fields) as held:
             yield held
+        held.report(check=check)
     finally:
         _only.release()
 
 
 @contextmanager
-def _held(devices: tuple[str, ...], url: str | None, host: str | None, terms: HoldTerms) -> Iterator[HoldClient]:
+def _held(devices: tuple[str, ...], url: str | None, host: str | None, terms: dict[str, Any]) -> Iterator[HoldClient]:
     begun: Future[HoldClient | None] = Future()  # None: it failed
     block = threading.current_thread()
     leaving, told = threading.Event(), threading.Lock()

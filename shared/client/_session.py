@@ -28,7 +28,7 @@ from . import _names
 from ._refusals import refusal
 
 ANSWER_S: Final = 10.0  # for a question; what takes long is answered at once and followed by its record
-OTHER_CREDENTIAL: Final = "ask with another credential: holdfast --credential FILE …"
+OTHER_CREDENTIAL: Final = "use another credential: holdfast --credential FILE COMMAND"
 _FREE_LOOK_S, _FREE_LOOK_MAX_S = 0.5, 5.0  # between two questions whether a port is free: each refusal is a fact
 _PASSING: Final = (Reason.STOPPING, Reason.NOT_OWNER)  # nothing was done, and another instance will answer, or this one
 _OPERATIONS_AT_ONCE: Final = 512  # a question has to fit the bus, and the fabric answers nobody else meanwhile
@@ -111,7 +111,7 @@ class Session:
                 raise failure
             if obstacle != told:
                 told = obstacle
-                self.tell(f"{what}: waits: {told}")
+                self.tell(f"{what}: waiting: {told}")
             await asyncio.sleep(min(pauses.next(), last - loop.time()))
 
     async def request(
@@ -144,11 +144,11 @@ class Session:
         except NotPermitted as error:
             raise Failure(ExitCode.DENIED, f"{what}: {error}; {OTHER_CREDENTIAL}") from error
         except NoResponders as error:
-            who = f"no {asked} answers for host {self.host!r}"
-            raise Absent(what, who, "check --host, and `holdfast doctor`") from error
+            who = f"no response from {asked} on host {self.host!r}"
+            raise Absent(what, who, "check --host, or run `holdfast doctor`") from error
         except Unanswered as error:
-            who = f"the {asked} of host {self.host!r} did not answer within {timeout_s:g} s"
-            advice = "`holdfast doctor` tells whether it lives, `holdfast history` whether it acted"
+            who = f"{asked} on host {self.host!r} did not respond within {timeout_s:g} s"
+            advice = "run `holdfast doctor` to check the service, and `holdfast history` to see whether it acted"
             if User.VIEWER in route.senders:  # what he may ask changes nothing
                 raise Absent(what, who, advice) from error
             raise Failure(ExitCode.UNREACHABLE, f"{what}: {who}; {advice}") from error
@@ -166,6 +166,16 @@ class Session:
             with contextlib.suppress(Failure):  # the first releases refuse a field that they do not know
                 reply = await self.ask("fabric.topology", fabric.AskTopology(support=True), fabric.Enumerated)
         return reply
+
+    async def device_names(self) -> dict[Address, list[str]]:
+        """Return the interface, disk and GPU names that Linux has for each function."""
+        found: dict[Address, list[str]] = {}
+        with contextlib.suppress(Failure):  # the first releases refuse a field that they do not know
+            reply = await self.ask("fabric.topology", fabric.AskTopology(names=True), fabric.Enumerated)
+            for name, functions in (reply.names or {}).items():
+                for function in functions:
+                    found.setdefault(function, []).append(name)
+        return found
 
     async def driven(self, ports: Sequence[Function]) -> dict[Address, PortService]:
         """Return which services of each port the host's kernel drives."""
@@ -279,9 +289,7 @@ class Session:
         for entry in entries:
             record = entry.read(kind)
             if record is None:
-                self.complain(
-                    f"the record {entry.key} is malformed and passed over: its service writes it anew when it changes"
-                )
+                self.complain(f"skipping malformed record {entry.key}; its service rewrites it at the next change")
             else:
                 yield record
 
@@ -297,4 +305,5 @@ def holder() -> str:
         user = getpass.getuser()
     except (KeyError, OSError):  # a container's user need not have a name
         user = f"uid{os.getuid()}"
-    return f"{user}-{os.getpid()}"
+    # A login name need not be valid UTF-8, but a message must be.
+    return f"{user.encode(errors='replace').decode()}-{os.getpid()}"

@@ -25,10 +25,10 @@ _LOOKS: Final = 5  # at a host whose cards go meanwhile
 
 
 class PortRow(msgspec.Struct, frozen=True):
-    """One port as `status --json` prints it. None: it has none, or did not answer.
+    """One port, as `status --json` prints it. A field is None if it does not apply or the port did not respond.
 
-    `link_could` is what both ends of the link can do, where it runs slower or narrower; `quarantine` says why the port
-    is held down.
+    `link_could` is the best speed and width of both link ends, and is set only if the link is degraded. `quarantine` is
+    the reason for the port's quarantine.
     """
 
     port: str
@@ -43,7 +43,7 @@ class PortRow(msgspec.Struct, frozen=True):
 
 
 class HostStatus(msgspec.Struct, frozen=True):
-    """Everything that `status` shows. `version` is that of the client; each service says its own."""
+    """The ports and services of a host. `version` is the client's version."""
 
     host: str
     services: tuple[ServiceState, ...]
@@ -57,8 +57,11 @@ async def host_status(session: Session) -> HostStatus:
     ports = await _ports(session)
     slots = await _slots(session, [port.function for port in ports if port.function.hotplug_capable])
     below: dict[Address, list[Device]] = {port.function.address: [] for port in ports}
+    off = () if all(device.present for device in devices.values()) else (await session.leases()).switched_off
     for device in devices.values():
-        below.get(device.port, []).append(device)
+        # The fabric tracks this now, but `devices[].switched_off` is part of the released JSON output.
+        switched_off = not device.present and device.port in off
+        below.get(device.port, []).append(msgspec.structs.replace(device, switched_off=switched_off))
     rows = tuple(_row(port, slots.get(port.function.address), below[port.function.address]) for port in ports)
     return HostStatus(session.host, services, rows)
 
@@ -193,7 +196,7 @@ class _Pong(Message, frozen=True, tag_field="type", tag="io.nats.micro.v1.ping_r
 
 
 class ServiceState(msgspec.Struct, frozen=True):
-    """One service: whether an instance answers, which one owns the host, and which ones would take it over."""
+    """One service: whether it responds (`alive`), its active instance (`owner`) and its standby instances."""
 
     service: str
     alive: bool

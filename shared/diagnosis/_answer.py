@@ -1,7 +1,7 @@
 """What a diagnosis answers: the document that `holdfast explain --json` prints."""
 
 from enum import StrEnum
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -83,6 +83,25 @@ class Incident(msgspec.Struct, frozen=True):
     missing: Annotated[tuple[str, ...], _about("Commands whose output would tell more.")]
 
 
+class Match(msgspec.Struct, frozen=True):
+    """One kind of failure, in the format of the first release. New programs should read `findings`."""
+
+    kind: Annotated[
+        Literal["scenario", "open", "hardware"],
+        _about("scenario: a known kernel bug; open: an unsolved kernel weakness; hardware: not caused by the kernel."),
+    ]
+    scenario: int | None
+    title: str
+    fit: Fit
+    wrong: Annotated[str, _about("The cause.")]
+    fixed: Annotated[str | None, _about("The Linux release that fixed it.")]
+    fixed_checked: bool
+    commit: str | None
+    evidence: tuple[Quote, ...]
+    advice: str
+    holdfast: str
+
+
 class Diagnosis(msgspec.Struct, frozen=True):
     """What a log tells of PCIe."""
 
@@ -94,3 +113,7 @@ class Diagnosis(msgspec.Struct, frozen=True):
     findings: Annotated[tuple[LogFinding, ...], _about("Those of all incidents.")]
     missing: Annotated[tuple[str, ...], _about("Those of all incidents, or where to look if there is none.")]
     skipped: Annotated[tuple[logged.BrokenLine, ...], _about("Lines that are cut or not understood.")]
+    known: Annotated[bool, _about("Whether `matches` has any entry.")] = False
+    matches: Annotated[
+        tuple[Match, ...], _about("The findings that are failures, one per kind, most certain first.")
+    ] = ()

@@ -13,6 +13,7 @@ from shared.pcie import Address
 from ._answer import Damage, Diagnosis, Incident, LogDevice, LogFinding, Quote
 from ._episodes import episodes
 from ._failures import Evidence, Fit, LogView, releases, version
+from ._matches import matches_of
 from ._story import devices
 from ._tree import LoggedTree
 from .kinds import KINDS, Kind, Word, denied, shown, shown_by
@@ -34,6 +35,7 @@ def diagnose(log: KernelLog) -> Diagnosis:
     )
     findings = tuple(finding for incident in incidents for finding in incident.findings)
     told = devices(LogView(log, tree))
+    matches = matches_of(findings)
     return Diagnosis(
         log=log.name,
         lines=log.count,
@@ -43,6 +45,8 @@ def diagnose(log: KernelLog) -> Diagnosis:
         findings=findings,
         missing=tuple(_missing(log, incidents, told))[:_MISSING_MAX],
         skipped=log.broken,
+        known=bool(matches),
+        matches=matches,
     )
 
 

@@ -16,11 +16,11 @@ pytestmark = [pytest.mark.guest, pytest.mark.campaign, pytest.mark.timeout(3600)
 PARAMETERS: Final = "boot=systemd"
 _REPOSITORY: Final = Path(__file__).parents[2]
 _SERVICES: Final = ("nats", *(f"@{name}" for name in ("fabric", "kernel", "coordinator")))
-_NO_KEY: Final = "is for root alone"
+_NO_KEY: Final = "requires a key; run as root"
 _DENIED: Final = "Permission denied"
 # What he types: the exit code, and what he reads.
 MAY: Final = {
-    "holdfast check": (ExitCode.USAGE, "run it as root"),
+    "holdfast check": (ExitCode.USAGE, "`lspci -xxxx` as root"),
     "holdfast status": (ExitCode.UNTRUSTED, _NO_KEY),
     f"holdfast reset {CARD_1} --yes": (ExitCode.UNTRUSTED, _NO_KEY),
     f"holdfast hold {CARD_1} -- true": (ExitCode.UNTRUSTED, _NO_KEY),

@@ -227,7 +227,7 @@ async def test_a_dump_made_during_a_lease_shows_the_mask_and_the_audit_says_that
     code, out, err = await Cli(None).run("audit", "--lspci", str(file))
     assert code == ExitCode.FAILED
     assert PORT in out
-    assert "registers do not show leases" in err
+    assert "leases are not visible offline" in err
 
 
 @on_processes("session")

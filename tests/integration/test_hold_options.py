@@ -53,7 +53,7 @@ async def test_a_lease_is_shown_by_a_part_of_its_id_without_its_token_and_after_
         (tmp_path / "finish").touch()
         assert (await ended(process))[0] == 0
     code, out, err = await Cli(bench).run("lease", "show", part)
-    assert (code, "has ended" in err) == (ExitCode.OK, True)
+    assert (code, "is closed" in err) == (ExitCode.OK, True)
     assert CARD in out
     assert "recovered" in out
     shown = await Cli(bench).json("lease", "show", lease.id)
@@ -176,7 +176,7 @@ async def test_p2_errors_are_quiet_while_a_hold_asks_for_that_and_reported_again
         process = await holding(bench, tmp_path, "--quiet-errors")
         assert await heard() == (False, False, False)
         _, out, _ = await Cli(bench).run("lease", "show", (await bench.leases()).leases[0].id)
-        assert "SERR# of Command" in out
+        assert "SERR# (Command)" in out
         assert (await Cli(bench).run("audit"))[0] == ExitCode.OK
         (tmp_path / "finish").touch()
         assert (await ended(process))[0] == 0

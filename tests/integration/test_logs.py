@@ -164,4 +164,4 @@ async def test_a_part_of_several_leases_is_a_usage_error_that_names_them(bench: 
     code, out, err = await Cli(bench).run("logs", "0000-00-")
     assert (code, out) == (2, "")
     assert "ambiguous" in err
-    assert "name more of it" in err
+    assert "give more of the ID" in err

@@ -72,7 +72,7 @@ async def test_a_device_whose_record_is_malformed_is_found_again_when_hotplug_st
     await overwrite(bench, subjects.device_key(bench.host, TOKENS[CARD]))
     code, _, err = await Cli(bench).run("status")
     assert code == 0
-    assert "is malformed" in err
+    assert "malformed record" in err
     since = bench.mark()
     await bench.restart("hotplug")
     await bench.eventually(lambda: registered(bench), "the card is registered")

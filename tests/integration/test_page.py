@@ -188,7 +188,7 @@ async def test_a_recovery_is_watched_from_the_error_until_the_card_has_stayed(si
 @needs_chromium
 async def test_each_host_port_and_lease_has_an_address_of_its_own(site: Site, tab: Tab) -> None:
     await tab.open(f"{site.url}/#real/")
-    await tab.sees("document.querySelector('#now').textContent.includes('no fabric answers')")
+    await tab.sees("document.querySelector('#now').textContent.includes('no response from fabric')")
     await site.bench.inject("dpc", PORTS[1], reason="uncorrectable")
     journal = await site.bench.closed(PORTS[1])
     await tab.open(f"{site.url}/#lab/{journal.lease}")

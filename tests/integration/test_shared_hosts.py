@@ -63,7 +63,7 @@ async def test_status_and_doctor_say_who_owns_a_host_and_who_stands_by(cluster: 
         assert states["hotplug"]["standby"] == states["machine"]["standby"] == []
         code, out, _ = await Cli(bench).run("doctor", "--json")
         assert code == ExitCode.OK
-        assert f"standing by: {other(owner)}" in out
+        assert f"standby: {other(owner)}" in out
 
 
 async def test_p7_a_coordinator_that_was_frozen_in_mid_recovery_does_nothing_when_it_is_thawed(

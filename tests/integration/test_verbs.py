@@ -72,7 +72,7 @@ async def test_p2_a_recovery_that_waits_for_a_driver_that_hangs_is_broken_and_th
 
 
 async def test_a_quarantine_is_listed_with_why_and_what_holds_it_down_and_released_by_its_port(bench: Bench) -> None:
-    assert (await Cli(bench).run("quarantine", "list"))[1].startswith("no port is in quarantine")
+    assert (await Cli(bench).run("quarantine", "list"))[1].startswith("no port is quarantined")
     await bench.inject(
         "slow_ready", STORMY, for_s=3600.0
     )  # not a link that drops: one that is up at each look recovers
@@ -143,13 +143,13 @@ async def test_a_dry_run_shows_every_function_and_driver_that_would_be_hit_and_c
 async def test_a_dry_run_that_would_reach_too_far_is_refused_and_still_shows_how_far(bench: Bench) -> None:
     code, told, err = await plan(bench, BUS[1])
     assert code == ExitCode.POLICY
-    assert "--domain" in told["refused"]
-    assert "--domain" in err
+    assert "--subtree" in told["refused"]
+    assert "--subtree" in err
     assert {hit["function"]: hit["beyond"] for hit in told["hits"]} == {one: one != BUS[1] for one in BUS}
     code, out, _ = await Cli(bench).run("reset", BUS[1], "--dry-run")
     assert code == ExitCode.POLICY
     assert all(one in out for one in BUS)
-    assert "needs --domain" in out
+    assert "needs --subtree" in out
 
 
 @pytest.mark.parametrize(
@@ -194,4 +194,4 @@ async def test_a_link_that_comes_back_narrower_is_kept_and_told_to_be_degraded(b
     assert json.loads(out)["degraded"] == list(NIC)
     code, out, _ = await Cli(bench).run("doctor")
     assert code == ExitCode.OK
-    assert "both ends can do 8 GT/s x4" in " ".join(out.split())
+    assert "capable of 8 GT/s x4" in " ".join(out.split())

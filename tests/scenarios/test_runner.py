@@ -107,7 +107,7 @@ async def test_a_terminated_runner_leaves_no_process_behind(tmp_path: Path) -> N
     process.send_signal(signal.SIGTERM)
     code, _, err = await ended(process)
     assert code == 128 + signal.SIGTERM
-    assert "stopped by a signal" in err
+    assert "received a signal" in err
     assert len(started) > 6  # nats-server, six services, and the command
     assert not [child for child in started if child.is_running()]
 

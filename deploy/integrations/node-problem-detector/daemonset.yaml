@@ -1,4 +1,4 @@
-# A node-problem-detector for this one condition, PCIeProblem. Where one runs already, give it the same rule and mounts.
+# A node-problem-detector for the PCIeProblem condition. If you already run one, add this rule and these mounts to it.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -20,7 +20,7 @@ spec:
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-          # No limit for the processor: the check has 5 s, and takes one for 3,000 functions.
+          # No CPU limit: the check times out after 5 s, and needs 1 s for 3,000 functions.
           resources:
             requests: {cpu: 20m, memory: 64Mi}
             limits: {memory: 256Mi}

@@ -1,4 +1,4 @@
-# NVSentinel: its GPU resets run while Holdfast holds the ports above these GPUs. Values for the chart:
+# Helm values that run NVSentinel's GPU resets under `holdfast hold`:
 # helm upgrade … --values values.yaml
 janitor:
   config:
@@ -9,7 +9,7 @@ janitor:
             spec:
               template:
                 spec:
-                  hostNetwork: true # the bus of the host listens on its own 127.0.0.1
+                  hostNetwork: true # NATS listens on the host's 127.0.0.1
                   volumes:
                     - name: holdfast-host
                       hostPath: {path: /}

@@ -39,13 +39,13 @@ class CheckUp(msgspec.Struct, frozen=True):
 
 
 _RESETS: Final = {
-    Mode.OBSERVE: "no device is written to; HOLDFAST_MODE=guard allows holds and resets",
+    Mode.OBSERVE: "read-only; set HOLDFAST_MODE=guard or protect to allow holds and resets",
     Mode.GUARD: (
-        "pciehp is taken off a port while it is held or reset, and bound again after it; removals that would hang the host are"
-        " disentangled (HOLDFAST_RESCUE=off ends that)"
+        "pciehp is unbound from a port during a hold or reset and rebound afterwards; removals that would deadlock the"
+        " host are resolved (disable with HOLDFAST_RESCUE=off)"
     ),
     Mode.PROTECT: "Holdfast drives hotplug; the kernel keeps AER, DPC and EDR, so drivers stay bound in a recovery",
-    Mode.OWN: "Holdfast drives the ports that HOLDFAST_OWN names, and the kernel the others",
+    Mode.OWN: "Holdfast drives the ports listed in HOLDFAST_OWN; the kernel drives the others",
 }
 _DPC_WAIT: Final = {
     True: "this kernel's pciehp waits up to 4 s for a DPC recovery, and removes the device if it takes longer",
@@ -54,13 +54,14 @@ _DPC_WAIT: Final = {
 }
 _KEEPS_RESETS_OFF: Final = (5, 15)  # the release that brought `reset_method`
 _ANY_RESET: Final = (
-    "before Linux 5.15 nobody can be kept from resetting a card while a hold or a reset begins or ends, and the kernel can"
-    " crash by it: write nothing to a card's `reset` then"
+    "before Linux 5.15, Holdfast cannot block other resets while a hold or reset starts or ends, and a concurrent reset"
+    " can crash the kernel; do not write to the device's sysfs `reset` file at those times"
 )
 _WHO_RESETS: Final = (
-    "a function that can be reset alone is reset by the kernel, which restores the most and tells the driver; several at"
-    " once by Holdfast, in the same way on every kernel"
+    "the kernel resets single functions, because it restores the most state and notifies the driver; Holdfast performs"
+    " resets that affect several functions, the same way on every kernel"
 )
+_LABELS: Final = {"bus": "NATS"}  # for the table only: scripts match the names in the JSON output
 _AGAIN_S: Final = 1.0  # until the second look at masks that no lease explains
 _LATELY: Final = timedelta(days=1)
 _STYLES: Final = {Grade.OK: "green", Grade.WARNING: "yellow", Grade.BAD: "bold red", Grade.UNKNOWN: "yellow"}
@@ -68,9 +69,13 @@ _STYLES: Final = {Grade.OK: "green", Grade.WARNING: "yellow", Grade.BAD: "bold r
 
 @on_bus
 async def doctor(session: Session, *, as_json: Json = False) -> ExitCode:
-    """Check the bus, the services, the leases and the links. Masks that no lease explains are found, too."""
+    """Check NATS, the services, leases and links.
+
+    Also reports quarantined ports, slots that are masked without a lease, and the findings of the last 24 hours.
+    Exits with 7 if a check fails, and with 8 if a service does not respond.
+    """
     services = await ask_services(session)
-    checks = [CheckUp("bus", Grade.OK, "connected, JetStream answers"), *map(_service, services)]
+    checks = [CheckUp("bus", Grade.OK, "connected, JetStream available"), *map(_service, services)]
     try:
         listed, host = await session.leases(), await session.enumerated(support=True)
         ports = await look_at_ports(session, host.topology, listed)
@@ -90,8 +95,11 @@ async def doctor(session: Session, *, as_json: Json = False) -> ExitCode:
     if as_json:
         print_json(*checks)
     else:
-        rows = [(check.name, Text(check.grade, style=_STYLES[check.grade]), check.says) for check in checks]
-        print_table(("CHECK", "RESULT", "FINDING"), rows)
+        rows = [
+            (_LABELS.get(check.name, check.name), Text(check.grade, style=_STYLES[check.grade]), check.says)
+            for check in checks
+        ]
+        print_table(("CHECK", "RESULT", "DETAILS"), rows)
     return max(check.code for check in checks)
 
 
@@ -106,10 +114,10 @@ def _service(state: ServiceState) -> CheckUp:
     """Say who acts for the host, and who would if that one died."""
     name = f"service {state.service}"
     if not state.alive:
-        says = f"does not answer; start it: python -m services.{state.service}, or its container"
+        says = f"not responding; start its container, or run python -m services.{state.service}"
         return CheckUp(name, Grade.BAD, says, ExitCode.UNREACHABLE)
-    standby = f"; standing by: {', '.join(state.standby)}" if state.standby else ""
-    return CheckUp(name, Grade.OK, f"answers{standby}")
+    standby = f"; standby: {', '.join(state.standby)}" if state.standby else ""
+    return CheckUp(name, Grade.OK, f"running{standby}")
 
 
 def _host(host: Enumerated, ports: Sequence[HostPort]) -> Iterator[CheckUp]:
@@ -118,7 +126,7 @@ def _host(host: Enumerated, ports: Sequence[HostPort]) -> Iterator[CheckUp]:
         return
     yield CheckUp("host", Grade.OK, f"Linux {host.kernel}, mode {host.mode}: {_RESETS[host.mode]}")
     if host.locked_down:
-        yield CheckUp("lockdown", Grade.WARNING, "the kernel lets nobody write config space: holds are refused")
+        yield CheckUp("lockdown", Grade.WARNING, "kernel lockdown blocks config space writes, so holds are refused")
     if host.mode is not Mode.OBSERVE:
         is_old = _release(host.kernel) < _KEEPS_RESETS_OFF
         yield CheckUp("resets", *((Grade.WARNING, _ANY_RESET) if is_old else (Grade.OK, _WHO_RESETS)))
@@ -173,19 +181,19 @@ def _masks(ports: Sequence[HostPort], orphans: Collection[Address]) -> Iterator[
     """Tell of slots whose removals would go unnoticed, although no lease and no quarantine covers them."""
     slots = [port.function for port in ports if port.function.hotplug_capable]
     if not orphans:
-        yield CheckUp("masks", Grade.OK, f"no orphan among {len(slots)} slots")
+        yield CheckUp("masks", Grade.OK, f"no slot is masked without a lease ({len(slots)} checked)")
     for slot in (port for port in slots if port.address in orphans):
-        says = "is masked and no lease covers it: a removal would go unnoticed; `holdfast audit --fix` ends that"
+        says = "is masked without a lease, so a removal would go unnoticed; run `holdfast audit --fix`"
         yield CheckUp(f"mask of {slot.address}", Grade.BAD, f"slot {slot.slot_number} {says}", ExitCode.FAILED)
 
 
 def _leases(listed: LeaseList) -> Iterator[CheckUp]:
     silent = [lease for lease in listed.leases if lease.silent_s > lease.allowed_s]
     if not silent:
-        yield CheckUp("leases", Grade.OK, f"{len(listed.leases)} open, none silent")
+        yield CheckUp("leases", Grade.OK, f"{len(listed.leases)} open, none expired")
     for lease in silent:
-        since = f"{lease.holder} has been silent for {lease.silent_s:.1f} s on {lease.port}"
-        says = f"{since}; its mask lasts until a coordinator adopts it: is one running?"
+        since = f"no heartbeat from {lease.holder} for {lease.silent_s:.1f} s"
+        says = f"{since}; {lease.port} stays masked until a coordinator takes over; check that one is running"
         yield CheckUp(f"lease {lease.id}", Grade.BAD, says, ExitCode.FAILED)
 
 
@@ -198,9 +206,9 @@ def _delays(listed: LeaseList) -> Iterator[CheckUp]:
 def _quarantines(listed: LeaseList) -> Iterator[CheckUp]:
     """Tell of ports whose devices are out of service until an operator releases them."""
     if not listed.quarantines:
-        yield CheckUp("quarantines", Grade.OK, "no port is in quarantine")
+        yield CheckUp("quarantines", Grade.OK, "no port is quarantined")
     for quarantine in listed.quarantines:
-        says = f"held down for {quarantine.age_s:.0f} s: {quarantine.why}; `{quarantine.release}` brings it back"
+        says = f"quarantined {quarantine.age_s:.0f} s ago: {quarantine.why}; to release it, run `{quarantine.release}`"
         yield CheckUp(f"quarantine of {quarantine.port}", Grade.BAD, says, ExitCode.FAILED)
 
 
@@ -208,9 +216,9 @@ def _links(ports: Sequence[HostPort]) -> Iterator[CheckUp]:
     """Tell of links that run slower or narrower than both of their ends can."""
     slow = [(port.function.address, port.link) for port in ports if port.link is not None and port.link.could]
     if not slow:
-        yield CheckUp("links", Grade.OK, f"none of {len(ports)} is degraded")
+        yield CheckUp("links", Grade.OK, f"no link is degraded ({len(ports)} checked)")
     for port, link in slow:
-        says = f"degraded: it runs at {link.text}, both ends can do {link.could}; reseat the card, or look at its cable"
+        says = f"degraded: running at {link.text}, capable of {link.could}; reseat the card or check its cable"
         yield CheckUp(f"link of {port}", Grade.WARNING, says)
 
 
@@ -227,9 +235,7 @@ async def _made_lately(session: Session) -> dict[tuple[str, str], FindingMade]:
 
 def _findings(found: dict[tuple[str, str], FindingMade]) -> Iterator[CheckUp]:
     if not found:
-        yield CheckUp("findings", Grade.OK, "nothing was found in the last day")
+        yield CheckUp("findings", Grade.OK, "none in the last 24 hours")
     for (_, device), finding in found.items():
-        says = (
-            f"{finding.title} ({finding.certainty}), in the last day; `holdfast history {device} --explain` says more"
-        )
+        says = f"{finding.title} ({finding.certainty}) in the last 24 hours; see `holdfast history {device} --explain`"
         yield CheckUp(f"finding at {device}", Grade.WARNING, says)

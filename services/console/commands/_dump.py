@@ -19,9 +19,9 @@ _UNANSWERED: Final = b"\xff"
 @on_bus
 async def dump(
     session: Session,
-    function: Annotated[list[str] | None, typer.Argument(help="Functions; all if none is named.")] = None,
+    function: Annotated[list[str] | None, typer.Argument(help="The functions to dump. Default: all.")] = None,
 ) -> None:
-    """Write config spaces as `lspci -xxxx` does. `holdfast dump | lspci -F /dev/stdin -vvv` decodes them."""
+    """Dump config space in the format of `lspci -xxxx`, which `lspci -F` can decode."""
     names, topology = function or [], await session.topology()
     devices = (await session.devices()).values() if names else ()
     chosen = [resolve(name, topology, devices) for name in names] or [function.address for function in topology]
@@ -30,9 +30,9 @@ async def dump(
         if config.strip(_UNANSWERED):
             texts.append(as_lspci(address, topology.find(address), config))
         else:
-            tell(f"{address} does not answer, and is left out")
+            tell(f"{address} does not respond; skipped")
     if chosen and not texts:
-        raise Failure(ExitCode.ABSENT, "nothing to dump: gone, or in reset; `holdfast status` shows which")
+        raise Failure(ExitCode.ABSENT, "nothing to dump: the device is removed or in reset; see `holdfast status`")
     sys.stdout.write("\n".join(texts))
 
 

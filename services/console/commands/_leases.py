@@ -17,41 +17,46 @@ from shared.protocol.requests import Break
 
 _ENABLES: Final = {SlotControl.PRESENCE_CHANGED_ENABLE: "PDCE", SlotControl.LINK_STATE_CHANGED_ENABLE: "DLLSCE"}
 
-LeaseName = Annotated[str, typer.Argument(help="The id of the lease, or a unique part of it.")]
+LeaseName = Annotated[str, typer.Argument(help="The lease ID, or a unique part of it.")]
 
 
 @on_bus
 async def leases(session: Session, *, as_json: Json = False) -> None:
-    """Show the open leases."""
+    """List open leases.
+
+    A lease gives one recovery, reset, hold or slot operation exclusive use of a port and everything below it.
+    """
     listed = await session.leases()
     if as_json:
         print_json(*listed.leases)
         return
     rows = []
     for lease in listed.leases:
-        silent = Text(f"{lease.silent_s:.1f} s", style="red" if lease.silent_s > lease.allowed_s else "")
+        silent = Text(f"{lease.silent_s:.1f} s ago", style="red" if lease.silent_s > lease.allowed_s else "")
         rank, age, slots = lease.rank.name.lower(), f"{lease.age_s:.1f} s", tuple(slot.port for slot in lease.slots)
         rows.append((lease.id, lease.port, rank, lease.cause, lease.holder, age, silent, slots))
-    columns = ("LEASE", "PORT", "RANK", "CAUSE", "HOLDER", "AGE", "SILENT", "MASKED SLOTS")
-    print_table(columns, rows, empty="no open leases", spare=("RANK", "MASKED SLOTS", "SILENT", "HOLDER"))
+    columns = ("LEASE", "PORT", "PRIORITY", "CAUSE", "HOLDER", "AGE", "LAST HEARTBEAT", "MASKED SLOTS")
+    print_table(columns, rows, empty="no open leases", spare=("PRIORITY", "MASKED SLOTS", "LAST HEARTBEAT", "HOLDER"))
     for quarantine in listed.quarantines:
-        tell(f"{quarantine.port} is in quarantine: {quarantine.why}; `holdfast quarantine list` tells more")
+        tell(f"{quarantine.port} is quarantined: {quarantine.why}; see `holdfast quarantine list`")
     for delay in listed.delays or ():
         tell(delay.says)
     for port in listed.edr:
-        tell(f"{port}: the firmware awaits the answer to its EDR notification")
+        tell(f"{port}: firmware is waiting for the response to its EDR notification")
 
 
 @on_bus
 async def show(
     session: Session,
-    lease: Annotated[str | None, typer.Argument(help="Its id, or a unique part of it; default: the last.")] = None,
+    lease: Annotated[
+        str | None, typer.Argument(help="The lease ID, or a unique part of it. Default: the most recent.")
+    ] = None,
     *,
     as_json: Json = False,
 ) -> None:
-    """Show who holds a lease, and what its close will restore.
+    """Show a lease's holder and the state that is restored when it closes.
 
-    Of a lease that has ended: what became of the functions.
+    For a closed lease, show the outcome for each function.
     """
     listed = await session.leases()
     found = last(listed, session.host) if lease is None else named(listed, lease, session.host)
@@ -60,10 +65,10 @@ async def show(
     elif isinstance(found, Lease):
         print_table(("LEASE", found.id), tuple(described(found)))
     else:
-        heir = f", absorbed by {found.absorbed_by}" if found.absorbed_by is not None else ""
-        tell(f"{describe_lease(found.lease)} has ended{heir}")
+        heir = f", preempted by {found.absorbed_by}" if found.absorbed_by is not None else ""
+        tell(f"{describe_lease(found.lease)} is closed{heir}")
         rows = [(fate.function, fate.result + ", degraded" * fate.degraded, fate.differs) for fate in found.outcomes]
-        print_table(("FUNCTION", "OUTCOME", "DIFFERS"), rows, empty="no function was in its domain")
+        print_table(("FUNCTION", "OUTCOME", "CHANGED"), rows, empty="the lease covered no functions")
 
 
 def last(listed: LeaseList, host: str) -> Lease | RetiredLease:
@@ -72,30 +77,30 @@ def last(listed: LeaseList, host: str) -> Lease | RetiredLease:
         return min(listed.leases, key=lambda lease: lease.age_s)
     ended = next((retired for retired in listed.retired if retired.outcomes), None)
     if ended is None:
-        raise Failure(ExitCode.ABSENT, f"host {host!r} had no recovery, reset or hold lately; see `holdfast history`")
+        raise Failure(ExitCode.ABSENT, f"host {host!r} has no recent recovery, reset or hold; see `holdfast history`")
     return ended
 
 
 def named(listed: LeaseList, text: str, host: str) -> Lease | RetiredLease:
     """Return the lease that `text` names, open or ended. Raises Failure where none is, or more than one."""
     if not text.strip():
-        raise UsageError("name the lease, or a part of its id; `holdfast leases` shows those that are open")
+        raise UsageError("specify a lease ID or part of one; see `holdfast lease list`")
     ended = {retired.lease.id: retired for retired in reversed(listed.retired)}  # the oldest first
     known: dict[str, Lease | RetiredLease] = {**ended, **{lease.id: lease for lease in listed.leases}}
-    unknown = f"host {host!r} has no lease {text!r}, and none that ended lately; see `holdfast leases`, `holdfast logs`"
+    unknown = f"host {host!r} has no open or recently closed lease {text!r}; see `holdfast history`"
     return known[lease_named(text, known, unknown=unknown)]
 
 
 def described(lease: Lease) -> Iterator[tuple[str, str]]:
     """Yield every field with its value, a line for each where there are many."""
     yield "port", str(lease.port)
-    yield "rank", lease.rank.name.lower().replace("_", " ")
-    yield "reach", str(lease.reach)
+    yield "priority", lease.rank.name.lower().replace("_", " ")
+    yield "scope", str(lease.reach)
     yield "cause", lease.cause.replace("_", " ")
-    yield "holder", f"{lease.holder}, by {lease.role}"
-    yield "token", "redacted"  # the fabric tells it to the holder alone
+    yield "holder", f"{lease.holder} (role {lease.role})"
+    yield "fencing token", "redacted"  # the fabric tells it to the holder alone
     yield "age", f"{lease.age_s:.1f} s, {lease.last_n} commands under this token"
-    yield "silent", f"{lease.silent_s:.1f} s of {lease.allowed_s:g} s allowed"
+    yield "last heartbeat", f"{lease.silent_s:.1f} s ago (TTL {lease.allowed_s:g} s)"
     yield from _lines("saved slot", (f"{slot.port}  {enables(slot)}" for slot in lease.slots))
     yield from _lines("function", (f"{saved.address}  {saved.identity}" for saved in lease.functions))
     yield from _lines("link", (f"{link.port}  {Rate(link.speed, link.width)}" for link in lease.links))
@@ -103,10 +108,10 @@ def described(lease: Lease) -> Iterator[tuple[str, str]]:
     yield from _lines("link disabled", map(str, lease.debts.link_disabled))
     yield from _lines("contained", map(str, lease.debts.contained))
     yield from _lines("quarantined", map(str, lease.quarantined), always=False)
-    yield from _lines("may differ", map(str, lease.accept), always=False)
-    yield from _lines("silenced", map(_silenced, lease.quiet), always=False)
+    yield from _lines("may change", map(str, lease.accept), always=False)
+    yield from _lines("reporting disabled", map(_silenced, lease.quiet), always=False)
     if lease.firmware_owned:
-        yield "firmware", "owns AER and DPC: no register of theirs is touched"
+        yield "firmware", "owns AER and DPC; Holdfast does not write their registers"
 
 
 def _lines(name: str, values: Iterable[str], *, always: bool = True) -> Iterator[tuple[str, str]]:
@@ -125,8 +130,8 @@ def enables(slot: SavedSlot) -> str:
 
 def _silenced(saved: SavedReporting) -> str:
     rows = (
-        (saved.command, "SERR# of Command"),
-        (saved.bridge_control, "SERR# of Bridge Control"),
+        (saved.command, "SERR# (Command)"),
+        (saved.bridge_control, "SERR# (Bridge Control)"),
         (saved.device_control & DeviceControl.NONFATAL_REPORTING, "Non-Fatal Error Reporting"),
         (saved.device_control & DeviceControl.FATAL_REPORTING, "Fatal Error Reporting"),
     )
@@ -135,9 +140,10 @@ def _silenced(saved: SavedReporting) -> str:
 
 @with_target
 def break_lease(target: BusTarget, lease: LeaseName, yes: Yes = False, as_json: Json = False) -> None:
-    """End a lease against its holder's will.
+    """Revoke a lease and restore its port.
 
-    No driver is waited for: the port is rolled forward, verified and unmasked.
+    The command of a hold is killed. Holdfast completes any reset in progress, verifies the devices and unmasks hotplug,
+    without waiting for drivers.
     """
 
     async def find(session: Session) -> Lease:
@@ -155,5 +161,5 @@ def open_lease(listed: LeaseList, text: str, host: str) -> Lease:
         listed = LeaseList(leases=listed.leases)
     found = named(listed, text, host)
     if isinstance(found, RetiredLease):
-        raise Failure(ExitCode.ABSENT, f"lease {found.lease.id} has ended; `holdfast lease show {text}` tells how")
+        raise Failure(ExitCode.ABSENT, f"lease {found.lease.id} is already closed; see `holdfast lease show {text}`")
     return found

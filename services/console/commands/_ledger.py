@@ -11,10 +11,16 @@ from services.console.terminal import Json
 
 
 def ledger(
-    action: Annotated[Literal["show", "check", "rebuild"], typer.Argument(help="rebuild keeps what can be read.")],
-    file: Annotated[Path, typer.Argument(help="The ledger, as HOLDFAST_LEDGER names it.")],
+    action: Annotated[
+        Literal["show", "check", "rebuild"],
+        typer.Argument(case_sensitive=False, help="rebuild keeps every readable entry."),
+    ],
+    file: Annotated[Path, typer.Argument(help="The ledger file (HOLDFAST_LEDGER).")],
     as_json: Json = False,
 ) -> None:
-    """Show, check or rebuild the ledger of a fabric that does not run."""
+    """Show, check or rebuild the fabric's ledger file.
+
+    The ledger is the on-disk record of leases and quarantines. Stop the fabric service before a rebuild. Does not need NATS.
+    """
     program = (sys.executable, "-P", "-m", "services.fabric.ledger", action, str(file.absolute()))
     raise typer.Exit(subprocess.run((*program, *["--json"] * as_json), check=False).returncode)  # noqa: S603 - our own

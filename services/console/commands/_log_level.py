@@ -16,19 +16,22 @@ from shared.protocol.routes import SERVICES
 @with_target
 def log_level(
     target: BusTarget,
-    service: Annotated[str, typer.Argument(help="machine, fabric, hotplug, aer, dpc or coordinator.")],
-    level: Annotated[Level, typer.Argument(help="The lowest level that is written from now on.")],
-    instance: Annotated[str | None, typer.Option(help="Only this instance; by default all, standby ones too.")] = None,
+    service: Annotated[str, typer.Argument(help=f"One of: {', '.join(sorted(SERVICES))}.")],
+    level: Annotated[Level, typer.Argument(case_sensitive=False, help="The lowest level to log.")],
+    instance: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Change only this instance. Default: all, including standbys.")
+    ] = None,
     as_json: Json = False,
 ) -> None:
-    """Change what a service writes to its log, while it runs."""
+    """Change the log level of a running service. The change lasts until the service restarts."""
+    service = service.lower()
     if service not in SERVICES:
-        raise UsageError(f"{service!r} is no service; there are {', '.join(sorted(SERVICES))}")
+        raise UsageError(f"unknown service {service!r}; choose from {', '.join(sorted(SERVICES))}")
     if instance is not None:
         try:
             subjects.host_name(instance)
         except ValueError as error:
-            raise UsageError(str(error).replace("a host name", "the name of an instance")) from error
+            raise UsageError(str(error).replace("a host name", "an instance name")) from error
     ask(target, lambda session: _log_level(session, service, level, instance=instance, as_json=as_json))
 
 
@@ -36,7 +39,9 @@ async def _log_level(session: Session, service: str, level: Level, *, instance: 
     """Ask the instances, and show what each wrote before. Those that did it are shown also if one did not."""
     names = await instances(session, service) if instance is None else (instance,)
     if not names:
-        raise Failure(ExitCode.UNREACHABLE, f"no {service} answers for host {session.host!r}; see `holdfast doctor`")
+        raise Failure(
+            ExitCode.UNREACHABLE, f"no response from {service} on host {session.host!r}; see `holdfast doctor`"
+        )
     wanted = SetLogLevel(level=level)
     asked = (session.ask("log_level", wanted, LogLevel, instance=(service, name)) for name in names)
     answers = await asyncio.gather(*asked, return_exceptions=True)
@@ -49,7 +54,7 @@ async def _log_level(session: Session, service: str, level: Level, *, instance: 
         print_json(*changed)
     else:
         rows = [tuple(change.values()) for change in changed]
-        print_table(("SERVICE", "INSTANCE", "LEVEL", "WAS"), rows, empty="nothing was changed")
+        print_table(("SERVICE", "INSTANCE", "LEVEL", "PREVIOUS"), rows, empty="nothing was changed")
     failures = [answer for answer in answers if isinstance(answer, BaseException)]
     if failures:
         raise failures[0]

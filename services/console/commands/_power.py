@@ -23,14 +23,19 @@ _LASTING: Final = frozenset({SlotState.ON, SlotState.OFF})
 @with_target
 def power(
     target: BusTarget,
-    which: Annotated[Literal["on", "off"], typer.Argument(help="on or off")],
+    which: Annotated[
+        Literal["on", "off"], typer.Argument(metavar="STATE", case_sensitive=False, help="The requested power state.")
+    ],
     port: Port,
     yes: Yes = False,
     as_json: Json = False,
 ) -> None:
-    """Power a slot on or off."""
+    """Power a slot on or off, and wait until it reaches that state.
+
+    Powering off removes the devices in the slot, and asks for confirmation on a terminal.
+    """
     if which == "off":
-        confirm(f"Power off the slot of {port}?", yes=yes)
+        confirm(f"Power off {port}?", yes=yes)
     ask(target, lambda session: _power(session, which, port, as_json=as_json))
 
 
@@ -38,7 +43,7 @@ async def _power(session: Session, which: str, name: str, *, as_json: bool) -> E
     address, topology = await session.resolve(name)
     port = port_of(address, topology)
     if not port.hotplug_capable:
-        raise Failure(ExitCode.POLICY, f"{port.address} has no hotplug slot: its power cannot be switched")
+        raise Failure(ExitCode.POLICY, f"{port.address} has no hotplug slot, so it cannot be powered on or off")
     why: list[str] = []
 
     def show(fact: Fact) -> None:
@@ -55,8 +60,8 @@ async def _power(session: Session, which: str, name: str, *, as_json: bool) -> E
     if as_json:
         print_json(report)
     if report.state is not SlotState(which):
-        reason = why[-1] if why else f"it is {report.state}"
-        raise Failure(ExitCode.FAILED, f"slot {report.slot_number} ({port.address}) did not switch {which}: {reason}")
+        reason = why[-1] if why else f"its state is {report.state}"
+        raise Failure(ExitCode.FAILED, f"slot {report.slot_number} ({port.address}) did not power {which}: {reason}")
     tell(f"slot {report.slot_number} ({port.address}) is {report.state}")
     return ExitCode.OK
 
@@ -79,6 +84,6 @@ async def settled(session: Session, port: Address) -> SlotReport:
         waits = (delay.says for delay in (await session.leases()).delays or () if delay.port == port)
         raise Failure(
             ExitCode.UNREACHABLE,
-            f"the slot of {port} has not settled within {session.timeout_s:g} s, and nothing has failed: "
-            f"{next(waits, '`holdfast status` shows where it is')}",
+            f"the slot at {port} is still changing state after {session.timeout_s:g} s: "
+            f"{next(waits, 'see `holdfast status`')}",
         ) from error

@@ -25,7 +25,10 @@ class QuarantinedPort(msgspec.Struct, frozen=True):
 
 @on_bus
 async def list_quarantines(session: Session, *, as_json: Json = False) -> None:
-    """Show the ports in quarantine, and what keeps them there. Also since when, why, and what is behind them."""
+    """List quarantined ports, with the reason and the affected devices.
+
+    Holdfast quarantines a port that keeps failing: its link stays down until you release it.
+    """
     listed, topology = (await session.leases()).quarantines, await session.topology()
     views = await session.ports(port for quarantine in listed if (port := topology.find(quarantine.port)) is not None)
     found = [_described(quarantine, views.get(quarantine.port)) for quarantine in listed]
@@ -36,12 +39,12 @@ async def list_quarantines(session: Session, *, as_json: Json = False) -> None:
         (
             held.port, held.slot, f"{held.age_s:.0f} s ago", held.why,
             "\n".join(f"{function} {identity}" for function, identity in held.behind.items()) or "-",
-            " and ".join(held.held_down_by) or "nothing!", held.lease,
+            " and ".join(held.held_down_by) or "nothing (link is not disabled)", held.lease,
         )
         for held in found
     ]  # fmt: skip
-    columns = ("PORT", "SLOT", "SINCE", "WHY", "BEHIND IT", "HELD DOWN BY", "LEASE")
-    print_table(columns, rows, empty="no port is in quarantine", spare=("LEASE", "HELD DOWN BY", "BEHIND IT"))
+    columns = ("PORT", "SLOT", "SINCE", "REASON", "DEVICES", "LINK DISABLED BY", "LEASE")
+    print_table(columns, rows, empty="no port is quarantined", spare=("LEASE", "LINK DISABLED BY", "DEVICES"))
 
 
 def _described(quarantine: Quarantine, port: PortView | None) -> QuarantinedPort:
@@ -64,14 +67,17 @@ def _described(quarantine: Quarantine, port: PortView | None) -> QuarantinedPort
 
 @with_target
 def release(target: BusTarget, port: Port, yes: Yes = False, as_json: Json = False) -> None:
-    """Bring back what is behind a port in quarantine. It is reset, verified and unmasked; then its drivers go on."""
+    """Return a quarantined port to service.
+
+    Holdfast resets the port, verifies its devices, unmasks hotplug and resumes the drivers.
+    """
     confirm(f"Release {port} from quarantine?", yes=yes)
 
     async def run(session: Session) -> ExitCode:
         address, topology = await session.resolve(port)
         held = quarantined((await session.leases()).quarantines, address, topology)
         if held is None:
-            raise Failure(ExitCode.ABSENT, f"{address} is in no quarantine; `holdfast quarantine list` shows what is")
+            raise Failure(ExitCode.ABSENT, f"{address} is not quarantined; see `holdfast quarantine list`")
         request = Lift(port=held, by=holder())
         return await recover(session, "lift", request, held, what=f"release {held}", as_json=as_json)
 

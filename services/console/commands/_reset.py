@@ -49,18 +49,33 @@ class ResetPlan(msgspec.Struct, frozen=True):
 @with_target
 def reset(
     target: BusTarget,
-    function: Annotated[str, typer.Argument(help="The function: 0000:3b:00.0, 3b:00.0, or a serial number.")],
+    function: Annotated[
+        str,
+        typer.Argument(
+            metavar="DEVICE", help="The function to reset: 3b:00.0, slot:4, a serial number, eth2 or nvme3n1."
+        ),
+    ],
     method: Annotated[
-        ResetMethod | None, typer.Option(help="How to reset; by default the first method that works.")
+        ResetMethod | None,
+        typer.Option(case_sensitive=False, help="Reset method. Default: the first one that the device supports."),
     ] = None,
-    domain: Annotated[bool, typer.Option("--domain", help="Allow it to reach beyond the named device.")] = False,
+    domain: Annotated[
+        bool,
+        typer.Option("--subtree", "--domain", help="Allow a reset that also affects other devices below the port."),
+    ] = False,
     despite: Despite = None,
     wait: Wait = 0.0,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show every function and driver it hits.")] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="List the affected functions and drivers; do not reset.")
+    ] = False,
     yes: Yes = False,
     as_json: Json = False,
 ) -> None:
-    """Reset a function under a lease, and say what became of it."""
+    """Reset a device without hotplug removing it.
+
+    Holdfast takes a lease, masks hotplug, resets the function, verifies its identity and unmasks hotplug. It prints the
+    outcome for each affected function.
+    """
     if not dry_run:
         confirm(f"Reset {function}?", yes=yes)
 
@@ -89,7 +104,7 @@ async def _plan(session: Session, question: Plan, topology: Topology, *, as_json
     if as_json:
         print_json(plan)
     elif plan.method is not None:
-        _print(plan, "yes" if question.domain else "yes: it needs --domain")
+        _print(plan, "yes" if question.domain else "yes (needs --subtree)")
     if failure is not None:
         raise Failure(failure.code, f"{failure}; nothing was changed")
     return ExitCode.OK
@@ -132,7 +147,7 @@ def _print(plan: ResetPlan, beyond: str) -> None:
     """Show a plan; `beyond` is what is said of a function on another device than the one named."""
     assert plan.method is not None
     where = "" if plan.port == plan.function else f" at {plan.port}"
-    tell(f"reset of {plan.function} by {plan.method.value.replace('_', ' ').upper()}{where}; nothing is changed")
+    tell(f"reset of {plan.function} by {plan.method.value.replace('_', ' ').upper()}{where} (dry run)")
     rows = [(hit.function, hit.driver, hit.device, beyond if hit.beyond else None) for hit in plan.hits]
-    print_table(("FUNCTION", "DRIVER", "DEVICE", "BEYOND THE DEVICE"), rows, empty="no function would be hit")
-    tell(f"masked: {', '.join(plan.masked) or 'nothing'}")
+    print_table(("FUNCTION", "DRIVER", "DEVICE", "OTHER DEVICE"), rows, empty="no function would be affected")
+    tell(f"hotplug would be masked on: {', '.join(plan.masked) or 'no port'}")

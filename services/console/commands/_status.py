@@ -1,49 +1,100 @@
-"""`status`: what the services and the registers say right now, port by port."""
+"""`status`: the current state of every port, device and service."""
 
-from collections.abc import Iterator
-from typing import Final
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Annotated
 
+import typer
 from rich.text import Text
 
 from services.console.session import on_bus
-from services.console.terminal import Json, console, print_json, print_table, tell
+from services.console.terminal import Json, console, print_json, print_line, print_table, tell
 from shared.client import HostClient, PortRow, dashed
+from shared.pcie import Address
+from shared.protocol.records import Device
+from shared.protocol.requests import Channel
 
-_SPARE: Final = ("SERIAL", "GEN", "LEASE", "CHANNEL", "MASK")  # on a narrow terminal; the least needed first
+from ._device_classes import class_name
 
 
 @on_bus
-async def status(session: HostClient, *, as_json: Json = False) -> None:
-    """Show every port, its slot and devices, and every service."""
-    host = await session.status()
+async def status(
+    session: HostClient,
+    device: Annotated[
+        str | None, typer.Argument(help="Show only this port or device, with its IDs. Default: all.")
+    ] = None,
+    *,
+    verbose: Annotated[
+        bool, typer.Option("--verbose", help="Also list each device's IDs, serial number and generation.")
+    ] = False,
+    as_json: Json = False,
+) -> None:
+    """Show ports, slots, devices and services.
+
+    Masked, leased, degraded and quarantined ports are listed below the table.
+    """
+    host = await session.status(device)
     if as_json:
         print_json(host)
         return
-    columns = ("PORT", "SLOT", "STATE", "LINK", "MASK", "LEASE", "DEVICE", "SERIAL", "DRIVER", "GEN", "CHANNEL")
+    names = await session.device_names()
     print_table(
-        columns,
-        [cells for row in host.ports for cells in _cells(row)],
-        empty=f"host {session.host} has no ports",
-        spare=_SPARE,
+        ("PORT", "SLOT", "STATE", "LINK", "DEVICE", "NAME", "DRIVER"),
+        [cells for row in host.ports for cells in _cells(row, names)],
+        empty=f"host {session.host} has no ports" if device is None else f"{device} is not below a port",
     )
+    for row in host.ports:
+        for note, style in _notes(row):
+            print_line((note, style))
     for delay in (await session.leases()).delays or ():
         tell(delay.says)
-    console().print()
-    alive = {True: Text("answers", style="green"), False: Text("silent", style="red")}
-    cells = [(asked.service, alive[asked.alive], asked.owner, asked.standby) for asked in host.services]
-    print_table(("SERVICE", "STATE", "OWNER", "STANDBY"), cells)
+    if verbose or device is not None:
+        console().print()
+        details = [_details(card) for row in host.ports for card in row.devices]
+        print_table(("DEVICE", "ID", "SERIAL", "GENERATION", "CHANNEL"), details, empty="no devices")
+    if device is None:
+        console().print()
+        alive = {True: Text("running", style="green"), False: Text("not responding", style="red")}
+        cells = [(state.service, alive[state.alive], state.owner, state.standby) for state in host.services]
+        print_table(("SERVICE", "STATE", "ACTIVE INSTANCE", "STANDBY"), cells)
 
 
-def _cells(row: PortRow) -> Iterator[tuple[object, ...]]:
-    """Yield a line for each device of the port; the port's own columns stand in the first."""
-    slower = f"{row.link} (degraded: could be {row.link_could})"
-    link = row.link or "no answer" if row.link_could is None else Text(slower, style="yellow")
-    mask = Text("masked", style="yellow") if row.masked else None
-    mask = mask if row.quarantine is None else Text("quarantine", style="bold red")
-    own: tuple[object, ...] = (row.port, row.slot, row.state, link, mask, row.lease)
+def _cells(row: PortRow, names: Mapping[Address, Sequence[str]]) -> Iterator[tuple[object, ...]]:
+    """Yield one line for each device of the port. Only the first line has the port's own columns."""
+    link = Text(row.link or "no response", style="" if row.link_could is None else "yellow")
+    own: tuple[object, ...] = (row.port, row.slot, row.state, link)
     if not row.devices:
-        yield (*own, *(None,) * 5)
+        yield (*own, None, None, None)
     for card in row.devices:
-        device = card.function if card.present else Text(f"{card.function} (gone)", style="red")
-        yield (*own, device, dashed(card.identity.serial), card.driver, card.generation, card.channel)
+        name = Text(_name(card, names.get(card.function, ())))
+        yield (*own, card.function, name if card.present else Text(f"{name} (removed)", style="red"), card.driver)
         own = ("",) * len(own)
+
+
+def _name(card: Device, names: Sequence[str]) -> str:
+    """Return the device class, and the shortest of the names that Linux has for the device."""
+    kind = class_name(card.identity.class_code)
+    if not names:
+        return kind
+    # Eight digits identify a GPU; its whole UUID would take 40 columns.
+    shortest = min(sorted(names), key=len)
+    return f"{kind} ({shortest[:12] if shortest.startswith('GPU-') else shortest})"
+
+
+def _notes(row: PortRow) -> Iterator[tuple[str, str]]:
+    """Yield a line and its style for each abnormal condition of the port."""
+    if row.quarantine is not None:
+        yield f"{row.port}: quarantined: {row.quarantine}", "bold red"
+    elif row.masked:
+        yield f"{row.port}: hotplug masked" + (f" by lease {row.lease}" if row.lease else ""), "yellow"
+    elif row.lease is not None:
+        yield f"{row.port}: covered by lease {row.lease}", "yellow"
+    if row.link_could is not None:
+        yield f"{row.port}: link degraded: running at {row.link}, capable of {row.link_could}", "yellow"
+    for card in row.devices:
+        if card.present and card.channel is not Channel.NORMAL:
+            yield f"{card.function}: I/O channel state is {card.channel}", "yellow"
+
+
+def _details(card: Device) -> tuple[object, ...]:
+    ids = f"{card.identity.vendor:04x}:{card.identity.device:04x}"
+    return card.function, ids, dashed(card.identity.serial), card.generation, card.channel

@@ -29,20 +29,20 @@ _KINDS: Final = {
 def topology(
     target: BusTarget,
     as_toml: Annotated[
-        bool, typer.Option("--toml", help="Write a topology file: `holdfast up --topology FILE` simulates this host.")
+        bool, typer.Option("--toml", help="Print a topology file for `holdfast up --topology FILE`.")
     ] = False,
     lspci: Lspci = None,
     sysfs: Sysfs = None,
     as_json: Json = False,
 ) -> None:
-    """Show the tree of functions."""
+    """Show the PCIe hierarchy as a tree."""
     if as_toml and as_json:
-        raise UsageError("--toml and --json exclude each other: give one of them")
+        raise UsageError("--toml and --json are mutually exclusive")
     if given := read_source(lspci, sysfs):
         source, read = given
         found = describe_all({image.address: image.whole for image in read.images})
         for name, why in read.unread.items():
-            tell(f"{name} is left out: {why}")
+            tell(f"{name} skipped: {why}")
         if as_toml:
             _write(source, found, read.images)
         else:
@@ -70,7 +70,7 @@ async def _images(session: Session, found: Topology) -> tuple[Image, ...]:
 def _write(source: str, found: Topology, images: tuple[Image, ...]) -> None:
     """Write a topology file. Raises Failure where the registers behind the headers were not read."""
     if Readings(images).is_headers or any(image.told is not None for image in images):
-        raise UsageError(f"{source}: all bytes of the registers are needed; make it as root, with: lspci -vxxxx")
+        raise UsageError(f"{source}: --toml needs a full config space dump; run `lspci -vxxxx` as root")
     written = write_down(found, images)
     for line in written.left_out:
         tell(line)
@@ -96,7 +96,7 @@ def _show(
     def grow(above: Tree, function: Function) -> None:
         text = Text(describe_function(function, names.get(function.address)))
         if function.address in quarantined:
-            text.append("  in quarantine", style="bold red")
+            text.append("  quarantined", style="bold red")
         branch = above.add(text)
         for child in found.children(function.address):
             grow(branch, child)
@@ -111,7 +111,7 @@ def describe_function(function: Function, name: str | None = None) -> str:
     """Name a function for people: where, what kind, which slot, which endpoints report to it, its identity or else `name`."""
     slot = "" if function.slot is None else f"  Slot({function.slot_number})"
     identity = function.identity if name is None else name
-    collects = f"  for {' '.join(map(str, function.associated))}" if function.associated else ""
+    collects = f"  collects errors of {' '.join(map(str, function.associated))}" if function.associated else ""
     return f"{function.address}  {_kind(function)}{slot}{collects}  {identity}".rstrip()
 
 

@@ -97,7 +97,7 @@ class Process:
         if self.exit_code is None:
             raise ProcessError(f"{self.name} was not ready within {timeout_s:g} s{self._said()}")
         code = self.exit_code
-        raise ProcessError(f"{self.name} ended with code {code} before it was ready{self._said()}", code)
+        raise ProcessError(f"{self.name} exited with code {code} before it was ready{self._said()}", code)
 
     async def ended(self) -> int:
         """Wait until it has ended and all it wrote has been read. Return the exit code."""

@@ -57,7 +57,7 @@ def run_to_the_end(work: Coroutine[Any, Any, R]) -> R:
         with Signals(*_TOLD_TO_STOP) as signals:
             await first_of(task, signals.next)
         if not task.done():
-            tell("stopped by a signal; ending the processes that were started")
+            tell("received a signal; stopping child processes")
             stopped_by.append(signals.next.result())
             task.cancel()
         return await task

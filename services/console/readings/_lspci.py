@@ -30,7 +30,7 @@ _BYTES: Final = re.compile(r"[0-9a-f]{2}(?: [0-9a-f]{2}){0,15}", re.IGNORECASE)
 LINE_MAX: Final = 4096
 UNPACKED_MAX: Final = 1 << 28  # bytes: ten times a host with as many functions as there can be
 _GZIP: Final = b"\x1f\x8b"
-_HOW: Final = "make it as root, with: lspci -vvv, or lspci -xxxx"
+_HOW: Final = "run `lspci -vvv` or `lspci -xxxx` as root"
 
 
 class _Reading(msgspec.Struct):
@@ -51,9 +51,9 @@ def read(content: bytes) -> Readings:
         try:
             content = gzip.GzipFile(fileobj=io.BytesIO(content)).read(UNPACKED_MAX + 1)
         except (EOFError, OSError, zlib.error) as error:
-            raise ReadingsError(f"it is compressed, and damaged: {error}") from error
+            raise ReadingsError(f"corrupt compressed file: {error}") from error
         if len(content) > UNPACKED_MAX:
-            raise ReadingsError(f"it unpacks to more than {UNPACKED_MAX >> 20} MiB, as no dump does")
+            raise ReadingsError(f"larger than {UNPACKED_MAX >> 20} MiB when decompressed; this is not an lspci dump")
     wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     return parse(content.decode("utf-16" if wide else "utf-8-sig", errors="replace"))
 
@@ -63,7 +63,7 @@ def parse(text: str) -> Readings:
     found: list[_Reading] = []
     for number, raw in enumerate(text.splitlines(), start=1):
         if len(raw) > LINE_MAX:
-            raise ReadingsError(f"line {number} has more than {LINE_MAX} characters, as no line of lspci has")
+            raise ReadingsError(f"line {number} has more than {LINE_MAX} characters; this is not lspci output")
         line = _QUOTE.sub("", raw)
         if heading := _FUNCTION.fullmatch(line):
             _check_whole(found)
@@ -72,16 +72,16 @@ def parse(text: str) -> Readings:
             found[-1].driver = bound[1]
         elif row := _ROW.fullmatch(line):
             if not found:
-                raise ReadingsError(f"line {number}: bytes of no function: the line that names it is missing")
+                raise ReadingsError(f"line {number}: hex data without a preceding function header")
             _take(found[-1], int(row[1], 16), row[2], number)
         elif found:
             found[-1].words.append(line)
     _check_whole(found)
     if not found:
-        raise ReadingsError(f"there is no function in it; {_HOW}")
+        raise ReadingsError(f"no PCI functions found; {_HOW}")
     read = _readings(found)
     if not read.images and not read.unread:
-        raise ReadingsError(f"it names functions, and tells nothing of their registers; {_HOW}")
+        raise ReadingsError(f"the dump lists functions but no registers; {_HOW}")
     return read
 
 
@@ -99,7 +99,7 @@ def _readings(found: Iterable[_Reading]) -> Readings:
         if image is None:
             continue
         if address in images:
-            unread[str(address)] = f"it is there twice: the dump in line {images[address][1]} is not judged"
+            unread[str(address)] = f"listed twice; ignoring the dump at line {images[address][1]}"
         images[address] = image, reading.line
     return Readings(tuple(image for image, _ in images.values()), unread)
 
@@ -119,16 +119,16 @@ def _check_whole(found: list[_Reading]) -> None:
     if found and len(found[-1].config) not in _SIZES:
         last = found[-1]
         told = f"line {last.end}: {last.address} ends after {len(last.config)} bytes"
-        raise ReadingsError(f"{told}: the dump is cut off; make it again, with: lspci -xxxx")
+        raise ReadingsError(f"{told}: the dump is truncated; run `lspci -xxxx` again")
 
 
 def _take(reading: _Reading, offset: int, text: str, number: int) -> None:
     """Add one row of bytes, which must follow the one before."""
     if not _BYTES.fullmatch(text):
-        raise ReadingsError(f"line {number}: {text[:60]!r} is not up to sixteen bytes in hexadecimal")
+        raise ReadingsError(f"line {number}: {text[:60]!r} is not a row of at most 16 hex bytes")
     if offset != len(reading.config):
-        lacking = f"{reading.address} goes on at {offset:#x} after {len(reading.config):#x} bytes"
-        raise ReadingsError(f"line {number}: {lacking}: lines are missing or twice there")
+        lacking = f"{reading.address} continues at {offset:#x} after {len(reading.config):#x} bytes"
+        raise ReadingsError(f"line {number}: {lacking}: lines are missing or duplicated")
     reading.config += bytes.fromhex(text)
     reading.end = number
     if len(reading.config) > CONFIG_SPACE_SIZE:

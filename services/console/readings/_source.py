@@ -14,9 +14,18 @@ from . import _lspci, _sysfs
 from ._image import Readings, ReadingsError
 
 Lspci = Annotated[
-    Path | None, typer.Option("--lspci", readable=False, help="Output of `lspci -vvv` or `-xxxx`; - is stdin. No bus.")
+    Path | None,
+    typer.Option(
+        "--lspci",
+        readable=False,
+        metavar="FILE",
+        help="Read the output of `lspci -vvv` or `lspci -xxxx` (- for stdin). Does not need NATS.",
+    ),
 ]
-Sysfs = Annotated[Path | None, typer.Option("--sysfs", help="A tree like /sys/bus/pci/devices, only read: no bus.")]
+Sysfs = Annotated[
+    Path | None,
+    typer.Option("--sysfs", metavar="DIR", help="Read /sys/bus/pci/devices or a copy of it. Does not need NATS."),
+]
 
 
 def read_source(lspci: Path | None, sysfs: Path | None, *, sparing: bool = False) -> tuple[str, Readings] | None:
@@ -25,7 +34,7 @@ def read_source(lspci: Path | None, sysfs: Path | None, *, sparing: bool = False
     `sparing`: see what reads sysfs.
     """
     if lspci is not None and sysfs is not None:
-        raise UsageError("--lspci and --sysfs exclude each other: give one of them")
+        raise UsageError("--lspci and --sysfs are mutually exclusive")
     try:
         if lspci is not None:
             source, content = read_file(lspci)
@@ -59,9 +68,9 @@ def host_logs() -> Iterator[tuple[str, bytes]]:
         try:
             done = subprocess.run(command, capture_output=True, check=False)  # noqa: S603 - our own words
         except OSError as error:
-            raise UsageError(f"{command[0]}: {error.strerror}; name a file with a kernel log") from error
+            raise UsageError(f"{command[0]}: {error.strerror}; pass a kernel log file instead") from error
         if done.returncode == 0 and done.stdout.strip():
             yield name, done.stdout
         elif name == "this boot":
-            why = done.stderr.decode(errors="replace").strip() or "there is nothing"
-            raise UsageError(f"`{' '.join(command)}`: {why}; root may read it, or name a file with a kernel log")
+            why = done.stderr.decode(errors="replace").strip() or "no output"
+            raise UsageError(f"`{' '.join(command)}`: {why}; run as root, or pass a kernel log file")

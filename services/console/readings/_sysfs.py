@@ -25,13 +25,13 @@ def read(root: Path, *, sparing: bool = False) -> Readings:
     virtual function, which has no port and no errors of its own, is passed over.
     """
     if not root.is_dir():
-        raise ReadingsError("it is no directory" if root.exists() else "there is no such directory")
+        raise ReadingsError("not a directory" if root.exists() else "no such directory")
     try:
         directories = sorted(entry for entry in root.iterdir() if _NAME.fullmatch(entry.name))
     except OSError as error:
-        raise ReadingsError(f"it cannot be listed: {error.strerror}") from error
+        raise ReadingsError(f"cannot list the directory: {error.strerror}") from error
     if not directories:
-        raise ReadingsError("it has no functions: name a directory like /sys/bus/pci/devices")
+        raise ReadingsError("no PCI functions found; expected a directory like /sys/bus/pci/devices")
     images: list[Image] = []
     unread: dict[str, str] = {}
     spared = []
@@ -45,7 +45,7 @@ def read(root: Path, *, sparing: bool = False) -> Readings:
             unread[directory.name] = str(error)
     if not images and unread:
         first = next(iter(unread))
-        raise ReadingsError(f"not one of {len(unread)} functions can be read; {first}: {unread[first]}")
+        raise ReadingsError(f"none of the {len(unread)} functions can be read; {first}: {unread[first]}")
     return Readings(tuple(images), unread, tuple(spared))
 
 
@@ -62,7 +62,7 @@ def _function(directory: Path) -> Image:
     address = Address.parse(directory.name)
     file = directory / "config"
     if not file.is_file():  # a pipe would be waited for
-        raise ReadingsError("it has no file `config`")
+        raise ReadingsError("no `config` file")
     try:
         with file.open("rb") as opened:
             config = opened.read(CONFIG_SPACE_SIZE + 1)

@@ -59,7 +59,7 @@ def write_down(topology: Topology, images: Iterable[Image]) -> WrittenDown:
         if function.physical is not None:
             continue  # its physical function tells of it
         if why := _obstacle(function, topology, read[function.address].config, frozenset(tables)):
-            left_out.append(f"{function.address} is left out: {why}")
+            left_out.append(f"{function.address} skipped: {why}")
             continue
         host = _Found(function, topology, read)
         tables[function.address] = host.table(frozenset(tables))
@@ -71,11 +71,13 @@ def write_down(topology: Topology, images: Iterable[Image]) -> WrittenDown:
 def _obstacle(function: Function, topology: Topology, config: bytes, held: frozenset[Address]) -> str | None:
     """Tell why the bench cannot have the function."""
     if not config.strip(_UNANSWERED):
-        return "it does not answer"
+        return "it does not respond"
     if function.parent is not None and function.parent not in held:
-        return f"{function.parent} above it is"
+        return f"its parent {function.parent} was skipped"
     if _kind(function, topology) is None:
-        return f"the bench has no such function in that place ({function.kind.name.lower().replace('_', ' ')})"
+        return (
+            f"the simulator does not support this function type here ({function.kind.name.lower().replace('_', ' ')})"
+        )
     if function.kind.is_bridge and not function.address.bus < function.secondary <= function.subordinate:
         return "it has no bus numbers"
     return None
@@ -137,7 +139,7 @@ class _Found:
     def lacks(self) -> Iterator[str]:
         """Yield what the function has and the bench's will not have."""
         if self._holds(r.SRIOV_CONTROL) & r.SriovControl.VF_ENABLE and not self._sriov():
-            yield f"{self._function.address} is without its virtual functions: they are on another bus"
+            yield f"{self._function.address} is simulated without its virtual functions, which are on another bus"
 
     def _abilities(self) -> Iterator[tuple[str, object]]:
         function = self._function

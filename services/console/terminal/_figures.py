@@ -13,7 +13,7 @@ def check_figure(path: Path | None) -> None:
     if path is None:
         return
     if path.suffix not in _FORMATS:
-        raise UsageError(f"--plot {path}: name a file that ends with .svg or .png")
+        raise UsageError(f"--plot {path}: the file name must end in .svg or .png")
     new_figure()
 
 

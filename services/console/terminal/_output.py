@@ -184,10 +184,16 @@ def write_file(path: Path, text: str) -> None:
 
 
 def confirm(question: str, *, yes: bool) -> None:
-    """Ask on a terminal before something is changed; a script is not asked. On stderr: stdout stays the result's."""
-    if yes or not sys.stdin.isatty():
+    """Prompt on stderr before a change. Raises UsageError if the user declines.
+
+    Without a terminal the command proceeds and prints a notice, because released scripts rely on that.
+    """
+    if yes:
+        return
+    if sys.stdin is None or not sys.stdin.isatty():
+        tell("stdin is not a terminal: proceeding without confirmation (--yes hides this notice)")
         return
     sys.stderr.write(f"{printable(question)} [y/N]: ")
     sys.stderr.flush()
     if sys.stdin.readline().strip().lower() not in _AGREED:
-        raise UsageError("nothing was changed")
+        raise UsageError("cancelled; nothing was changed")

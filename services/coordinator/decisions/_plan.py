@@ -116,7 +116,7 @@ def _too_far(function: Function, chosen: ChosenReset) -> Refused:
     names = ", ".join(str(other.address) for other in chosen.beyond)
     return refuse(
         Reason.POLICY,
-        f"a {chosen.method.value} reset of {function.address} would also reset other devices ({names}); use --domain "
+        f"a {chosen.method.value} reset of {function.address} would also reset other devices ({names}); use --subtree "
         "to reset them all",
     )
 

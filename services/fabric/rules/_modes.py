@@ -107,7 +107,7 @@ async def is_in_use(book: Book, asked: Open, port: Address) -> Refused | None:
     if not left:
         return None
     named = "; ".join(f"{use.function}: {use.detail or use.name}" for use in left)
-    how = " ".join(f"--despite {quote(use.name)}" for use in left if use.kind is not UseKind.DRIVER)
+    how = " ".join(f"--override {quote(use.name)}" for use in left if use.kind is not UseKind.DRIVER)
     drivers = "--drivers unbind|keep" if any(use.kind is UseKind.DRIVER for use in left) else ""
     message = (
         f"in use below {port}: {named}. Stop using it first, or override with {' '.join(filter(None, (drivers, how)))}"

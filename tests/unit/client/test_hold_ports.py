@@ -41,10 +41,10 @@ def test_all_that_is_below_a_port_comes_before_the_next_port_however_buses_are_n
     ("named", "said"),
     [
         (("05:00.0", "03:00.0", "05:00.0"), "05:00.0 is named twice"),
-        (("03:00.0", "03:00.1"), "03:00.0 and 03:00.1 are both held at port 0000:02:00.0: name one of them"),
-        (("05:00.0", "00:02.0"), "05:00.0 and 00:02.0 are both held at port 0000:00:02.0"),
-        (("03:00.0", "00:01.0"), "a hold of 00:01.0 covers 03:00.0, which is below it: leave 03:00.0 out"),
-        (("01:00.0", "02:01.0"), "a hold of 01:00.0 covers 02:01.0"),
+        (("03:00.0", "03:00.1"), "03:00.0 and 03:00.1 are below the same port, 0000:02:00.0; specify only one of them"),
+        (("05:00.0", "00:02.0"), "05:00.0 and 00:02.0 are below the same port, 0000:00:02.0"),
+        (("03:00.0", "00:01.0"), "a hold of 00:01.0 already covers 03:00.0; omit 03:00.0"),
+        (("01:00.0", "02:01.0"), "a hold of 01:00.0 already covers 02:01.0"),
     ],
 )
 def test_what_one_hold_covers_is_not_taken_twice(named: tuple[str, ...], said: str) -> None:

@@ -38,7 +38,12 @@ LAB = Topology(
         ("Slot(4)", PORT),
         ("slot(4)", PORT),
         ("slot:4", PORT),
+        ("slot 4", PORT),
         ("00-11-22-33-44-55-66-77", NIC),
+        ("00:11:22:33:44:55:66:77", NIC),
+        ("0x0011223344556677", NIC),
+        (str(LAB.find(NIC).identity).split()[-1], NIC),  # as `topology` prints it
+        ("serial 0011223344556677", NIC),
     ],
 )
 def test_a_port_is_named_by_address_by_slot_or_by_serial_number(text: str, meant: Address) -> None:
@@ -49,7 +54,7 @@ def test_a_port_is_named_by_address_by_slot_or_by_serial_number(text: str, meant
     "text", ["", "1", "0000:01:00", "01:00.8", "a/b", "Slot()", "0000:01:00.0 ", "zz:00.0", "slot:" + "9" * 5000]
 )
 def test_what_names_nothing_is_a_usage_error_that_shows_the_forms(text: str) -> None:
-    with pytest.raises(Failure, match=r"names no port or device; write an address") as failed:
+    with pytest.raises(Failure, match=r"is not a valid port or device; use an address") as failed:
         resolve(text, LAB)
     assert failed.value.code is ExitCode.USAGE
 
@@ -76,7 +81,7 @@ def test_a_device_is_named_as_the_hosts_own_tools_name_it(text: str) -> None:
 
 @pytest.mark.parametrize("text", ["eth3", "slot4", "GPU-5e2c1f00-0000-4000-8000-000000000002"])
 def test_a_name_that_the_host_does_not_know_is_absent(text: str) -> None:
-    with pytest.raises(Failure, match=f"{text}: no interface, disk or GPU of this host has this name") as failed:
+    with pytest.raises(Failure, match=f"{text}: no interface, disk or GPU of this name on this host") as failed:
         resolve(text, LAB, names=NAMES)
     assert failed.value.code is ExitCode.ABSENT
 
@@ -102,7 +107,7 @@ def test_two_cards_with_one_serial_number_are_not_guessed_between() -> None:
 def test_an_endpoint_is_held_by_the_port_above_and_an_integrated_one_by_none() -> None:
     assert port_of(NIC, LAB).address == PORT
     assert port_of(PORT, LAB).address == PORT
-    with pytest.raises(Failure, match="is gone; name the port") as failed:
+    with pytest.raises(Failure, match="has been removed; specify its port") as failed:
         port_of(Address.parse("0000:09:00.0"), LAB)
     assert failed.value.code is ExitCode.ABSENT
     with pytest.raises(Failure, match="has no port above it") as failed:

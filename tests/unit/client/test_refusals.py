@@ -26,7 +26,7 @@ def test_a_refusal_names_the_lease_that_stands_in_the_way_once() -> None:
 
 def test_a_program_is_told_to_hold_all_its_devices_at_once() -> None:
     """What it starts under a hold finds one lease in its environment."""
-    with _scripts._only, pytest.raises(Failure, match="name all devices in one"), hold("5e:00.0"):
+    with _scripts._only, pytest.raises(Failure, match="pass all devices to one"), hold("5e:00.0"):
         pass
 
 

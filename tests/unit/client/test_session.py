@@ -62,7 +62,7 @@ async def test_a_service_that_restarts_is_waited_for_as_long_as_the_user_says(
         if found:
             assert await asking == NONE
         else:
-            with pytest.raises(Failure, match="no fabric answers"):
+            with pytest.raises(Failure, match="no response from fabric"):
                 await asking
     finally:
         await serving.close()
@@ -83,7 +83,7 @@ async def test_a_question_that_died_with_its_service_is_asked_again_by_whoever_w
     try:
         assert await session.leases(wait_s=30.0) == NONE
         asked.clear()
-        with pytest.raises(Failure, match="did not answer within 10 s"):
+        with pytest.raises(Failure, match="did not respond within 10 s"):
             await session.leases()
     finally:
         await serving.close()

@@ -104,12 +104,12 @@ async def test_a_user_who_interrupts_the_wait_is_told_that_the_lease_goes_on() -
     with pytest.raises(asyncio.CancelledError):
         await waiting
     (told,) = silent.told
-    assert f"lease u-7 on {PORT} goes on" in told
+    assert f"lease u-7 on {PORT} is still open" in told
 
 
 async def test_a_lease_that_is_still_open_when_the_time_is_over_has_not_failed_and_is_told_how_to_follow() -> None:
     session = cast("Session", Silent(timeout_s=0.0))
-    with pytest.raises(Failure, match="is still open after 0 s, and nothing has failed") as told:
+    with pytest.raises(Failure, match="is still open after 0 s; follow it") as told:
         await closed(session, PORT, "u-7", Steps(session))
     assert told.value.code is ExitCode.UNREACHABLE
     for command in ("`holdfast logs -f u-7`", "`holdfast lease break u-7`"):
@@ -118,11 +118,11 @@ async def test_a_lease_that_is_still_open_when_the_time_is_over_has_not_failed_a
 
 @pytest.mark.parametrize(
     ("delays", "why"),
-    [((), "`holdfast status`"), ((Delay(port=PORT, seconds=9.0, program="python (312)"),), r".*python \(312\)")],
+    [((), "see `holdfast status`"), ((Delay(port=PORT, seconds=9.0, program="python (312)"),), r".*python \(312\)")],
 )
 async def test_a_slot_that_has_not_settled_when_the_time_is_over_has_not_failed(
     delays: tuple[Delay, ...], why: str
 ) -> None:
-    with pytest.raises(Failure, match=f"has not settled within 0 s, and nothing has failed: {why}") as told:
+    with pytest.raises(Failure, match=f"is still changing state after 0 s: {why}") as told:
         await _power.settled(cast("Session", Silent(0.0, *delays)), PORT)
     assert told.value.code is ExitCode.UNREACHABLE

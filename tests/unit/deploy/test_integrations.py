@@ -49,9 +49,9 @@ def test_a_rule_of_node_problem_detector_sees_a_device_die_and_come_back(tmp_pat
     put(tmp_path / "bus", port(), driver="pcieport")
     config = put(tmp_path / "bus", drive(), driver="nvme") / "config"
     rule_here = (script, *rule["args"], "--sysfs", str(tmp_path / "bus"))
-    assert run(*rule_here) == (0, "2 functions, none in trouble")
+    assert run(*rule_here) == (0, "2 functions, no problems")
     config.write_bytes(b"\xff" * 256)
-    assert run(*rule_here) == (1, f"{DRIVE}: it does not answer")
+    assert run(*rule_here) == (1, f"{DRIVE}: does not respond")
     config.write_bytes(drive().config)
     assert run(*rule_here)[0] == 0
 

@@ -36,8 +36,8 @@ def test_every_command_has_a_page(share: Path) -> None:
 
 def test_a_page_says_what_the_help_says(share: Path) -> None:
     page = shown(share / "man/man1/holdfast-reset.1")
-    assert "holdfast reset [OPTIONS] FUNCTION" in page
-    assert "--dry-run Only show every function and driver it hits." in page
+    assert "holdfast reset [OPTIONS] DEVICE" in page
+    assert "--dry-run List the affected functions and drivers; do not reset." in page
     assert "EXAMPLES # Show the functions" in page
     assert "6 device replaced" in page
 

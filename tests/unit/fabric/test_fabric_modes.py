@@ -158,7 +158,7 @@ async def test_a_reset_of_what_is_in_use_is_refused_unless_the_use_is_named(tmp_
     refused = await rig.ask(hold())
     assert refused.reason is Reason.IN_USE
     assert "/data (ext4 on nvme0n1)" in refused.message
-    assert "--drivers unbind|keep --despite /data" in refused.message
+    assert "--drivers unbind|keep --override /data" in refused.message
     assert isinstance(await rig.ask(hold(OTHER)), Opened), "another port is free"
     assert isinstance(await rig.ask(hold(despite=("driver", "/data"), id="x-2")), Opened)
 
@@ -169,7 +169,7 @@ async def test_the_name_of_a_use_is_an_argument_and_no_command_when_it_is_pasted
     kernel.used = (Use(function=CARD, kind=UseKind.MOUNTED, name=label),)
     rig = await Rig(tmp_path / "ledger", bench).start()
     refused = await rig.ask(hold())
-    assert split(refused.message.partition(" override with ")[2]) == ["--despite", label]
+    assert split(refused.message.partition(" override with ")[2]) == ["--override", label]
 
 
 async def test_a_reset_within_a_function_is_refused_where_that_one_is_in_use(tmp_path: Path) -> None:

@@ -95,7 +95,9 @@ class HeldCommand:
         except ProcessLookupError:
             pass
         except PermissionError:
-            complain("the command runs as another user and cannot be ended: use sudo for `holdfast hold`, not inside")
+            complain(
+                "cannot kill the command because it runs as another user; run `sudo holdfast hold` instead of sudo inside the hold"
+            )
 
 
 def _tell(guard: subprocess.Popen[bytes], word: bytes, value: object = "") -> bool:

@@ -14,13 +14,16 @@ from services.console.terminal import (
     SIGNAL_BASE,
     WORDS_AFTER_DASHES,
     Despite,
+    ExitCode,
+    Failure,
     Json,
     UsageError,
     Wait,
     check_seconds,
+    duration_option,
     tell,
 )
-from shared.client import HoldClient
+from shared.client import HoldClient, identity_fields, is_name
 from shared.pcie import IdentityField
 from shared.protocol.requests import HeldDrivers
 from shared.runtime import unless
@@ -31,45 +34,61 @@ _FIELDS: Final = ", ".join(IdentityField)
 _HANDLED: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)  # the lease must be released whatever happens
 
 
+Devices = Annotated[
+    str,
+    typer.Argument(
+        metavar="DEVICE...",
+        help="One or more ports or devices: 3b:00.0, slot:4, a serial number, eth2, nvme3n1 or a GPU UUID.",
+    ),
+]
+Accept = Annotated[
+    list[str] | None,
+    typer.Option(metavar="FIELDS", help=f"Identity fields that may change, separated by commas: {_FIELDS}."),
+]
+QuietErrors = Annotated[
+    bool,
+    typer.Option(
+        "--disable-error-reporting",
+        "--quiet-errors",
+        help="Disable SERR# and error reporting on the port during the hold.",
+    ),
+]
+Before = Annotated[
+    str | None, typer.Option(metavar="CMD", help="Shell command to run first. If it fails, COMMAND does not run.")
+]
+After = Annotated[str | None, typer.Option(metavar="CMD", help="Shell command to run last, even if COMMAND fails.")]
+Drivers = Annotated[
+    HeldDrivers | None,
+    typer.Option(
+        metavar="ACTION", case_sensitive=False, help="Unbind the drivers during the hold, or leave them to COMMAND."
+    ),
+]
+
+
 @with_target
 def hold(
     target: BusTarget,
     context: typer.Context,
-    port: Annotated[
-        str,
-        typer.Argument(
-            metavar="DEVICE...",
-            help="A port or a device, or several: 3b:00.0, Slot(4), a serial number, eth2, nvme3n1, a GPU's UUID.",
-        ),
-    ],
-    command: Annotated[list[str], typer.Argument(metavar="COMMAND", help="After `--`: the command and its arguments.")],
-    accept: Annotated[list[str] | None, typer.Option(help=f"What may differ afterwards, by commas: {_FIELDS}.")] = None,
-    quiet_errors: Annotated[
-        bool, typer.Option("--quiet-errors", help="Silence SERR# and error reporting of the port meanwhile.")
-    ] = False,
+    port: Devices,
+    command: Annotated[list[str], typer.Argument(metavar="-- COMMAND", help="The command and its arguments.")],
+    accept: Accept = None,
+    quiet_errors: QuietErrors = False,
     max_s: Annotated[
-        float | None, typer.Option("--max", help="Kill the command after so many seconds; --before and --after, too.")
+        float | None, duration_option("--max", help="Kill COMMAND, --before or --after if it runs longer than this.")
     ] = None,
-    before: Annotated[
-        str | None, typer.Option(help="Run by sh under the lease before the command, which is not run if this fails.")
-    ] = None,
-    after: Annotated[str | None, typer.Option(help="Run by sh under the lease after the command, in any case.")] = None,
-    drivers: Annotated[
-        HeldDrivers | None, typer.Option(help="Take the drivers below off meanwhile, or leave them to the command.")
-    ] = None,
+    before: Before = None,
+    after: After = None,
+    drivers: Drivers = None,
     despite: Despite = None,
     wait: Wait = 0.0,
     as_json: Json = False,
 ) -> None:
-    """Hold a port while a command takes its link down. For a firmware tool or an FPGA reload.
+    """Run a command with hotplug masked for a device.
 
-    holdfast hold DEVICE [DEVICE ...] -- COMMAND [ARGUMENT ...]: the command runs when all devices are held.
+    Use it for tools that take the link down, such as a firmware update or an FPGA reload. COMMAND starts once all
+    devices are held, and is killed if the lease is lost. Afterwards Holdfast verifies the devices and unmasks hotplug.
     """
-    told = context.meta[WORDS_AFTER_DASHES] or len(command)  # without `--`, the first word is the only device
-    more = max(0, len(command) - told)
-    if command[more:][:1] and command[more].startswith("-"):
-        more = 0  # `hold DEVICE tool -- --flag`: what follows is no command, so the tool stands before it
-    devices, words = (port, *command[:more]), command[more:]
+    more = _extra_devices(command, context.meta[WORDS_AFTER_DASHES])
     terms = {
         "wait_s": wait,
         "accept": accepted_fields(accept or ()),
@@ -77,12 +96,41 @@ def hold(
         "drivers": drivers,
         "despite": tuple(despite or ()),
     }
-    check(words, before=before, after=after, max_s=max_s)
+    # `hold DEVICE echo -- file` runs `echo file`, unless the host has a device named echo.
+    ambiguous = more > 0 and is_name(command[0]) and shutil.which(command[0]) is not None
+    check(command if ambiguous else command[more:], before=before, after=after, max_s=max_s)
 
-    def run(client: HoldClient, signals: Signals) -> Awaitable[int]:
-        return HoldRunner(client, signals, max_s).run_all(words, before=before, after=after)
+    async def work(session: Session) -> int:
+        count = 0 if ambiguous and not await _is_device(session, command[0], wait) else more
+        devices, words = (port, *command[:count]), command[count:]
+        check(words)
 
-    ask(target, lambda session: _hold(session, devices, terms, run, as_json=as_json))
+        def run(client: HoldClient, signals: Signals) -> Awaitable[int]:
+            return HoldRunner(client, signals, max_s).run_all(words, before=before, after=after)
+
+        return await _hold(session, devices, terms, run, as_json=as_json)
+
+    ask(target, work)
+
+
+def _extra_devices(words: Sequence[str], after_dashes: int) -> int:
+    """Return how many of the words after the first device may name further devices. Without `--`, none do."""
+    if not 0 < after_dashes < len(words):
+        return 0
+    is_path = not is_name(words[0]) and shutil.which(words[0]) is not None  # `hold DEVICE ./tool -- file`
+    is_option = words[-after_dashes].startswith("-")  # `hold DEVICE tool -- --flag`
+    return 0 if is_path or is_option else len(words) - after_dashes
+
+
+async def _is_device(session: Session, name: str, wait_s: float) -> bool:
+    """Return whether the host has an interface, disk or GPU of this name."""
+    try:
+        await session.resolve(name, wait_s=wait_s)
+    except Failure as failure:
+        if failure.code not in {ExitCode.ABSENT, ExitCode.USAGE}:  # USAGE: an early fabric rejects name lookups
+            raise
+        return False
+    return True
 
 
 def check(
@@ -90,24 +138,20 @@ def check(
 ) -> None:
     """Check what was typed, before a service is asked. Raises Failure, naming what is wrong and what would be right."""
     if not command or not command[0].strip():
-        raise UsageError("the command is empty: holdfast hold DEVICE … -- COMMAND [ARGUMENT …]")
+        raise UsageError("the command is empty; usage: holdfast hold DEVICE... -- COMMAND [ARGUMENT...]")
     if shutil.which(command[0]) is None:
-        raise UsageError(f"{command[0]} cannot be started: not found, or not executable; no lease was taken")
+        raise UsageError(f"{command[0]} cannot be started: not found or not executable; no lease was taken")
     for option, text in (("--before", before), ("--after", after)):
         if text is not None and not text.strip():
-            raise UsageError(f"{option} is empty: leave it out, or name a command")
+            raise UsageError(f"{option} is empty; give a command or omit the option")
     check_seconds("--max", max_s)
     if max_s is not None and max_s <= 0:
-        raise UsageError(f"--max {max_s:g}: give a number of seconds above 0")
+        raise UsageError(f"--max {max_s:g}: the duration must be greater than 0")
 
 
 def accepted_fields(texts: Sequence[str]) -> tuple[IdentityField, ...]:
     """Read `revision,device`: what may differ afterwards, each once. Raises Failure, naming what is no field."""
-    names = [part.strip() for text in texts for part in text.split(",")]
-    for name in names:
-        if name not in set(IdentityField):
-            raise UsageError(f"--accept {name!r} is no field of an identity; there are {_FIELDS}")
-    return tuple(dict.fromkeys(map(IdentityField, names)))
+    return identity_fields(texts, "--accept")
 
 
 async def _hold(

@@ -33,12 +33,12 @@ class HoldRunner:
         try:
             code = 0 if before is None else await self._run("--before", _shell(before))
             if code:
-                complain(f"--before ended with {code}: the command was not run")
+                complain(f"--before exited with {code}; the command was not run")
             else:
                 code = await self._run(command[0], command)
         except LeaseLost:
             if after is not None:
-                complain(f"--after was not run: lease {self._client} is lost")
+                complain(f"--after was not run: lease {self._client} was lost")
             raise
         except Failure:
             await self._finish(after)
@@ -51,7 +51,7 @@ class HoldRunner:
             return 0
         self._signals.forget()
         if code := await self._run("--after", _shell(after)):
-            complain(f"--after ended with {code}")
+            complain(f"--after exited with {code}")
         return code
 
     async def _run(self, name: str, command: Sequence[str]) -> int:
@@ -66,7 +66,7 @@ class HoldRunner:
             killed = await running.clear()
         if killed:
             told = (
-                f"{name} was killed before lease {self._client} could end: the fabric had not been heard for too long"
+                f"{name} was killed before lease {self._client} could expire: the fabric did not acknowledge heartbeats"
             )
             raise LeaseLost(ExitCode.HELD, told)
         return code
@@ -83,7 +83,7 @@ class HoldRunner:
                 await running.terminate()
                 return SIGNAL_BASE + signalled.result()
             if not beating.done():
-                raise Failure(ExitCode.OVERDUE, f"{name} was killed: it ran for longer than --max {self._max_s:g} s")
+                raise Failure(ExitCode.OVERDUE, f"{name} was killed: it ran longer than --max {self._max_s:g} s")
             raise beating.exception() or AssertionError("beating ends only by failing")
         finally:
             running.kill()
@@ -95,9 +95,7 @@ class HoldRunner:
         """Keep the lease for a killed command that is still in the kernel: what it does there may end yet (P7)."""
         await first_of(work, beating, timeout_s=_DEATH_S)
         if not work.done() and not beating.done():
-            complain(
-                f"{name} was killed, and a call of it to the kernel has not ended: lease {self._client} is kept until then"
-            )
+            complain(f"{name} was killed but is blocked in a system call; keeping lease {self._client} until it exits")
             await first_of(work, beating)
 
 

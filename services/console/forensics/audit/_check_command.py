@@ -21,25 +21,41 @@ def check(
     sysfs: Sysfs = None,
     log: Annotated[
         Path | None,
-        typer.Option(readable=False, help="A kernel log. Without it: what this host's kernel has in memory."),
+        typer.Option(
+            readable=False, metavar="FILE", help="Kernel log to read. Default: this host's kernel ring buffer."
+        ),
     ] = None,
     ledger: Annotated[
         Path,
         typer.Option(
             envvar="HOLDFAST_LEDGER",
             readable=False,  # only root may: others are told without it
-            help="The fabric's ledger, whose leases explain masks.",
+            metavar="FILE",
+            help="The fabric's ledger. Ports under an open lease are not reported.",
         ),
     ] = LEDGER,
     caller: Annotated[
-        Caller | None, typer.Option("--for", help="Speak as this caller wants it: his exit codes, his form.")
+        Caller | None,
+        typer.Option(
+            "--for",
+            metavar="SYSTEM",
+            case_sensitive=False,
+            help="Use the output format and exit codes of this monitoring system.",
+        ),
     ] = None,
     textfile: Annotated[
-        Path | None, typer.Option(help="Also write holdfast.prom into this folder, for Prometheus' node_exporter.")
+        Path | None,
+        typer.Option(
+            metavar="DIR", help="Also write holdfast.prom to this directory, for the Prometheus node_exporter."
+        ),
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Say the worst thing of this host's PCIe in one line, for monitoring. Exit code 7 if there is any."""
+    """Print a one-line PCIe health summary for monitoring.
+
+    Reports the most severe problem in config space or the kernel log, and exits with 7 if there is one. Run it as root.
+    It is read-only and needs neither NATS nor the services.
+    """
     try:
         sources = Sources(lspci, sysfs, log, ledger)
         seen = glance(sources, with_leases=textfile is not None)
@@ -113,7 +129,7 @@ def report(caller: Caller | None, seen: Glance) -> tuple[str, int]:
     figures = f" | functions={len(seen.functions)} errors={len(errors)} warnings={len(troubled - errors)}"
     figures = figures if caller is Caller.NAGIOS else ""
     if not troubled:
-        return answer(caller, HostGrade.OK, f"{len(seen.functions)} functions, none in trouble", figures)
+        return answer(caller, HostGrade.OK, f"{len(seen.functions)} functions, no problems", figures)
     worst = seen.troubles[0]
     others = f"; {len(troubled) - 1} more" if len(troubled) > 1 else ""
     says = f"{worst.function}: {worst.why.partition(': ')[0]}"

@@ -22,17 +22,24 @@ def audit(
     lspci: Lspci = None,
     sysfs: Sysfs = None,
     fix: Annotated[
-        bool, typer.Option("--fix", help="End masks, resets, disabled links and containments, each by a lease.")
+        bool,
+        typer.Option("--fix", help="Clear leftover masks, bus resets, Link Disable and DPC triggers, under a lease."),
     ] = False,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="With --fix: only say what it would end.")] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="With --fix: list the repairs without making them.")
+    ] = False,
     as_json: Json = False,
 ) -> None:
-    """Look for masks, resets and silenced errors that no lease explains. Exit code 7 if there are any (left)."""
+    """Find leftover masks, resets and disabled error reporting.
+
+    Reads the config space of every function and reports state that no open lease accounts for. Exits with 7 if any error
+    or warning remains. With --lspci or --sysfs it needs neither NATS nor the services.
+    """
     if dry_run and not fix:
-        raise UsageError("--dry-run belongs to --fix: without that, an audit changes nothing")
+        raise UsageError("--dry-run requires --fix; an audit without --fix is already read-only")
     if given := read_source(lspci, sysfs):
         if fix:
-            raise UsageError("--fix needs a running host: what was read from a file can only be judged")
+            raise UsageError("--fix needs the running services; it cannot be combined with --lspci or --sysfs")
         raise typer.Exit(_offline(*given, as_json=as_json))
 
     async def live(session: Session) -> ExitCode:
@@ -49,7 +56,7 @@ def _offline(source: str, read: Readings, *, as_json: bool) -> ExitCode:
     functions = {str(image.address) for image in read.images} | read.unread.keys()
     report = AuditReport(source, len(functions), judge_readings(source, read, views_of(read.images)))
     if not as_json and any(finding.check in FIXABLE for finding in report.findings):
-        tell("registers do not show leases: what an open lease masks is reported here, too")
+        tell("leases are not visible offline, so ports masked by an open lease are also reported")
     return _show(report, as_json=as_json)
 
 
@@ -62,9 +69,7 @@ def _show(report: AuditReport, *, as_json: bool) -> ExitCode:
     clean = f"{report.source}: {report.functions} functions, no findings"
     print_table(columns, [_row(alike) for alike in _grouped(report.findings)], empty=clean, spare=("REGISTER",))
     for case in report.explained:
-        tell(
-            f"{case.finding.function} {case.finding.check.replace('_', ' ')}: no finding, it is explained by {case.by}"
-        )
+        tell(f"{case.finding.function} {case.finding.check.replace('_', ' ')}: expected during {case.by}")
     return code
 
 

@@ -188,7 +188,7 @@ def _with_leases(found: Iterable[AuditFinding], listed: LeaseList | None, views:
         yield from found
         return
     for down in listed.quarantines:
-        yield AuditFinding(str(down.port), "quarantine", Gravity.ERROR, f"in quarantine ({down.why})", down.release)
+        yield AuditFinding(str(down.port), "quarantine", Gravity.ERROR, f"quarantined ({down.why})", down.release)
     covered = (*(lease.port for lease in listed.leases), *(down.port for down in listed.quarantines), *listed.edr)
     ports = [views[port].function for port in covered if port in views]
     for finding in found:

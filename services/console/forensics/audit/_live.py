@@ -100,7 +100,7 @@ def _covers(before: LeaseList, after: LeaseList) -> Iterator[tuple[Address, str]
     for listed in (before, after):
         yield from ((lease.port, f"lease {describe_lease(lease.ref)}") for lease in listed.leases)
         yield from ((down.port, f"quarantine of {down.port}: {down.why}") for down in listed.quarantines)
-        yield from ((port, f"EDR event of {port}: the firmware awaits its answer") for port in listed.edr)
+        yield from ((port, f"EDR event on {port}: firmware is waiting for the response") for port in listed.edr)
     for retired in after.retired:
         if retired.lease.id not in known:
             yield Address.parse(retired.lease.port), f"lease {describe_lease(retired.lease)}"
@@ -114,7 +114,7 @@ async def fix_host(session: Session, report: AuditReport, *, dry_run: bool, quie
     wrong = to_repair(report.findings, await session.topology())
     if dry_run or not wrong:
         for port, checks in wrong.items():
-            tell(f"would take a lease on {port} and end: {', '.join(checks)}")
+            tell(f"would take a lease on {port} and clear: {', '.join(checks)}")
         return report
     fixed = []
     for port in wrong:

@@ -60,9 +60,9 @@ class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 _FILE: Final = files("services.console") / "data" / "audit_findings.toml"
 RULES: Final = msgspec.toml.decode(_FILE.read_bytes(), type=dict[str, tuple[Rule, ...]])["finding"]
-_DEAD: Final = "it does not answer: gone, without power, in reset, or hung"
+_DEAD: Final = "does not respond: removed, powered off, in reset or hung"
 _DEAD_TODO: Final = (
-    "look at the port above it: presence, link, DPC; a graphics card that is switched off to save power reads the same"
+    "check presence, link and DPC status on the port above it; a GPU that is powered down to save energy looks the same"
 )
 _MASKS: Final = frozenset({reg.UNCORRECTABLE_MASK, reg.CORRECTABLE_MASK})
 
@@ -77,8 +77,8 @@ def judge_readings(source: str, read: Readings, views: Views) -> tuple[AuditFind
     """Judge what was read without a bus. Raises Failure where that would find nothing whatever there is."""
     found = _judge(read.images, views, live=False)
     if read.is_headers and all(finding.severity is Gravity.NOTE for finding in found):
-        told = "only headers of 64 bytes are there, from which slots, links and errors cannot be judged"
-        raise UsageError(f"{source}: {told}; run it as root: lspci -vvv, or lspci -xxxx")
+        told = "only the 64-byte headers are present, so slots, links and errors cannot be checked"
+        raise UsageError(f"{source}: {told}; run `lspci -vvv` or `lspci -xxxx` as root")
     return (*found, *(_note(function, "unread", why) for function, why in read.unread.items()))
 
 
@@ -122,7 +122,7 @@ def _of_rules(view: ImageView) -> Iterator[AuditFinding]:
             )
     if unanswered:
         names = ", ".join(dict.fromkeys(unanswered))
-        yield _note(view.function.address, "unanswered", f"reads all ones, which is no answer: {names}")
+        yield _note(view.function.address, "unanswered", f"reads all ones (no response): {names}")
 
 
 def _of_length(view: ImageView) -> Iterator[AuditFinding]:
@@ -132,10 +132,10 @@ def _of_length(view: ImageView) -> Iterator[AuditFinding]:
     if length < _PLAIN_BYTES and listed:
         lacking = "slot, link, AER and DPC"
     elif length < reg.CONFIG_SPACE_SIZE and view.function.capabilities.express:
-        lacking = "AER and DPC" if length == _PLAIN_BYTES else f"what is behind byte {length:#x}"
+        lacking = "AER and DPC" if length == _PLAIN_BYTES else f"registers beyond offset {length:#x}"
     else:
         return
-    told = f"{length} bytes are not enough bytes to judge {lacking}; read all 4096 as root: lspci -xxxx"
+    told = f"{length} bytes are not enough to check {lacking}; run `lspci -xxxx` as root"
     yield _note(view.function.address, "cut", told)
 
 
@@ -149,7 +149,7 @@ def _of_words(view: ImageView) -> Iterator[AuditFinding]:
         yield _note(
             view.function.address,
             "cut",
-            f"this lspci names {names} and does not decode it; all is in: lspci -xxxx, as root",
+            f"this lspci lists {names} without decoding it; run `lspci -xxxx` as root",
         )
 
 

@@ -56,19 +56,22 @@ def _of_host(seen: Glance) -> Iterator[GaugeMetricFamily]:
     labels = ("function", "check", "severity")
     troubles = {(finding.function, finding.check, finding.severity): 1 for finding in seen.troubles}
     leases = [((lease.port, lease.holder), 1) for lease in (seen.leases.leases if seen.leases else ())]
-    yield _gauge("holdfast_pcie_functions", "Functions of this host.", (), [((), len(seen.functions))])
-    yield _gauge("holdfast_pcie_trouble", "1 for what `check` finds.", labels, troubles.items())
-    yield _gauge("holdfast_pcie_lease", "1 for an open lease.", ("port", "holder"), leases)
+    yield _gauge("holdfast_pcie_functions", "Number of PCI functions on this host.", (), [((), len(seen.functions))])
+    yield _gauge("holdfast_pcie_trouble", "1 for each problem that `holdfast check` reports.", labels, troubles.items())
+    yield _gauge("holdfast_pcie_lease", "1 for each open lease.", ("port", "holder"), leases)
 
 
 def _of_links(seen: Glance) -> Iterator[GaugeMetricFamily]:
     links = [((at, view.link.port), view.link) for at, view in seen.views.items() if view.link and view.link.port]
-    rates = (("", "The link above a function", "now"), ("_best", "What both ends of that link can do", "best"))
+    rates = (
+        ("", "Current state of the upstream link", "now"),
+        ("_best", "Maximum that both link ends support", "best"),
+    )
     for suffix, about, which in rates:
         found = [(at, getattr(link, which)) for at, link in links]
         speeds = ((at, float(GIGATRANSFERS.get(speed, "nan")) * _GIGA) for at, (speed, _) in found)
         name, labels = f"holdfast_pcie_link{suffix}", ("function", "port")
-        yield _gauge(f"{name}_transfers_per_second", f"{about}: transfers per second and lane.", labels, speeds)
+        yield _gauge(f"{name}_transfers_per_second", f"{about}: transfers per second per lane.", labels, speeds)
         yield _gauge(f"{name}_lanes", f"{about}: lanes.", labels, ((at, width) for at, (_, width) in found))
 
 
@@ -79,15 +82,17 @@ def _of_ports(seen: Glance) -> Iterator[GaugeMetricFamily]:
     ]
     cards = [(at, view.has(reg.SLOT_STATUS, reg.SlotStatus.PRESENCE)) for at, view in slots]
     power = [(at, not view.slot_off) for at, view in slots]
-    yield _gauge("holdfast_pcie_contained", "1 while DPC holds a port's link down, else 0.", ("port",), dpc)
+    yield _gauge("holdfast_pcie_contained", "1 while DPC is triggered on the port, else 0.", ("port",), dpc)
     yield _gauge("holdfast_pcie_slot_card", "1 while a card is in the slot, else 0.", ("port", "slot"), cards)
-    yield _gauge("holdfast_pcie_slot_power", "0 while the slot is switched off, else 1.", ("port", "slot"), power)
+    yield _gauge("holdfast_pcie_slot_power", "1 while the slot is powered, else 0.", ("port", "slot"), power)
 
 
 def _of_errors(seen: Glance, tree: Path | None) -> CounterMetricFamily:
     """Return the errors that the kernel has counted since it knows the function."""
     family = CounterMetricFamily(
-        "holdfast_pcie_errors_total", "Errors of a function, by AER.", labels=("function", "severity")
+        "holdfast_pcie_errors_total",
+        "AER errors that the kernel has counted for the function.",
+        labels=("function", "severity"),
     )
     for folder in () if tree is None else (tree / str(address) for address in seen.views):
         for severity in _SEVERITIES:

@@ -69,17 +69,17 @@ def retired(name: str) -> RetiredLease:
 def test_p7_everything_of_a_lease_is_told_but_its_token() -> None:
     told = dict(row for row in described(LEASE) if row[0])
     assert told["port"] == str(PORT)
-    assert (told["rank"], told["reach"], told["cause"]) == ("recovery", "reset", "aer fatal")
-    assert told["holder"] == "coordinator-1:abc, by coordinator"
-    assert told["token"] == "redacted"  # noqa: S105 - that is what is told instead
+    assert (told["priority"], told["scope"], told["cause"]) == ("recovery", "reset", "aer fatal")
+    assert told["holder"] == "coordinator-1:abc (role coordinator)"
+    assert told["fencing token"] == "redacted"
     assert told["age"].startswith("3.0 s")
-    assert told["silent"] == "0.2 s of 5 s allowed"
+    assert told["last heartbeat"] == "0.2 s ago (TTL 5 s)"
     assert told["saved slot"] == f"{PORT}  PDCE DLLSCE Surprise Down"
     assert str(NIC) in told["function"]
     assert told["link"] == f"{PORT}  8 GT/s x8"
     assert told["in reset"] == str(PORT)
     assert told["contained"] == "-"
-    assert {"quarantined", "may differ", "silenced", "firmware"}.isdisjoint(told)
+    assert {"quarantined", "may change", "reporting disabled", "firmware"}.isdisjoint(told)
 
 
 def test_what_few_leases_have_is_told_of_those() -> None:
@@ -89,11 +89,11 @@ def test_what_few_leases_have_is_told_of_those() -> None:
     rows = tuple(described(rare))
     told = dict(rows)
     assert told["quarantined"] == str(OTHER)
-    assert told["may differ"] == "revision"
+    assert told["may change"] == "revision"
     assert ("", "serial") in rows
     assert (
-        told["silenced"]
-        == f"{PORT}  SERR# of Command, SERR# of Bridge Control, Non-Fatal Error Reporting, Fatal Error Reporting"
+        told["reporting disabled"]
+        == f"{PORT}  SERR# (Command), SERR# (Bridge Control), Non-Fatal Error Reporting, Fatal Error Reporting"
     )
     assert "AER and DPC" in told["firmware"]
 
@@ -118,7 +118,7 @@ def test_a_part_of_several_or_of_none_is_refused(text: str, code: ExitCode) -> N
 def test_only_an_open_lease_can_be_broken_and_ended_ones_are_not_in_the_way() -> None:
     listed = LeaseList(leases=(LEASE,), retired=(retired("r-0000-00-01-0-abc-6"),))
     assert open_lease(listed, "abc", "lab") == LEASE
-    with pytest.raises(Failure, match="has ended; `holdfast lease show abc-6` tells how") as failed:
+    with pytest.raises(Failure, match="is already closed; see `holdfast lease show abc-6`") as failed:
         open_lease(listed, "abc-6", "lab")
     assert failed.value.code is ExitCode.ABSENT
 
@@ -170,14 +170,14 @@ def test_the_kinds_of_functions_have_names() -> None:
     bridge = Function(PORT, DeviceType.PCIE_TO_PCI_BRIDGE, IDENTITY, EXPRESS)
     conventional = Function(NIC, DeviceType.LEGACY_ENDPOINT, IDENTITY, Capabilities())
     assert f"{NIC}  virtual function of {OTHER}" in describe_function(vf)
-    assert f"event collector  for {NIC} {OTHER}" in describe_function(collector)
+    assert f"event collector  collects errors of {NIC} {OTHER}" in describe_function(collector)
     assert "pci bridge" in describe_function(bridge)
     assert "conventional device" in describe_function(conventional)
     assert "root port  Slot(4)" in describe_function(ROOT)
 
 
 def test_a_lease_must_be_named() -> None:
-    with pytest.raises(Failure, match="name the lease, or a part of its id") as failed:
+    with pytest.raises(Failure, match="specify a lease ID") as failed:
         named(LeaseList(leases=()), " ", "lab")
     assert failed.value.code is ExitCode.USAGE
 

@@ -51,7 +51,7 @@ async def test_a_child_is_ready_when_its_line_says_so_and_ends_when_asked() -> N
 
 async def test_a_child_that_ends_before_it_is_ready_is_reported_with_its_last_words() -> None:
     child = await start("import sys; print('no such bench', file=sys.stderr); sys.exit(2)")
-    with pytest.raises(ProcessError, match="ended with code 2 before it was ready\n  no such bench") as failed:
+    with pytest.raises(ProcessError, match="exited with code 2 before it was ready\n  no such bench") as failed:
         await child.ready(READY_S)
     assert failed.value.code == ExitCode.USAGE
 

@@ -28,4 +28,4 @@ def test_what_was_started_is_stopped_in_order_and_the_exit_code_names_the_signal
         run_to_the_end(work())
     assert ended.value.code == 128 + number
     (told,) = told_when_stopping  # before what takes a while, not after it
-    assert "stopped by a signal" in told
+    assert "received a signal" in told

@@ -78,19 +78,19 @@ def test_a_domain_that_only_vmd_has_is_told_and_the_rest_is_read() -> None:
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        pytest.param("", "there is no function in it", id="empty"),
-        pytest.param("hello\nworld\n", "there is no function in it", id="garbage"),
-        pytest.param("\x00\x01\ufffd\ufffd" * 100, "there is no function in it", id="binary"),
-        pytest.param("00:01.0 PCI bridge: Intel\n01:00.0 NVMe\n", "tells nothing of their registers", id="a list"),
-        pytest.param("00: 86 80\n", "line 1: bytes of no function", id="rows alone"),
+        pytest.param("", "no PCI functions found", id="empty"),
+        pytest.param("hello\nworld\n", "no PCI functions found", id="garbage"),
+        pytest.param("\x00\x01\ufffd\ufffd" * 100, "no PCI functions found", id="binary"),
+        pytest.param("00:01.0 PCI bridge: Intel\n01:00.0 NVMe\n", "but no registers", id="a list"),
+        pytest.param("00: 86 80\n", "line 1: hex data without", id="rows alone"),
         pytest.param("00:01.0 x\n00: 86 8\n", "line 2: '86 8' is not", id="cut in a byte"),
         pytest.param("00:01.0 x\n00: 86 zz\n", "line 2: '86 zz' is not", id="no hexadecimal"),
-        pytest.param("00:01.0 x\n00: " + "00 " * 17, "is not up to sixteen bytes", id="too many in a row"),
+        pytest.param("00:01.0 x\n00: " + "00 " * 17, "at most 16 hex bytes", id="too many in a row"),
         pytest.param(
-            "00:01.0 x\n00: 86 80\n20: 00\n", "line 3: 00:01.0 goes on at 0x20 after 0x2 bytes", id="a row is missing"
+            "00:01.0 x\n00: 86 80\n20: 00\n", "line 3: 00:01.0 continues at 0x20 after 0x2 bytes", id="a row is missing"
         ),
         pytest.param(
-            dumped(cut(port(), 592), drive()), "line 38: 00:01.0 ends after 592 bytes: the dump is cut off", id="cut"
+            dumped(cut(port(), 592), drive()), "line 38: 00:01.0 ends after 592 bytes: the dump is truncated", id="cut"
         ),
         pytest.param(dumped(port(), cut(drive(), 2048)), "01:00.0 ends after 2048 bytes", id="cut at the end"),
     ],
@@ -117,7 +117,7 @@ def test_of_two_dumps_the_last_is_judged_and_the_first_is_said_not_to_be() -> No
     """People post one before, and one after."""
     read = parse(dumped(port({(reg.SLOT_CONTROL, EXPRESS): 0x20})) + "\n" + dumped(port()))
     assert judge_all(read.images) == ()
-    assert read.unread == {str(PORT): "it is there twice: the dump in line 1 is not judged"}
+    assert read.unread == {str(PORT): "listed twice; ignoring the dump at line 1"}
 
 
 @pytest.mark.parametrize("mark", ["> ", "    ", "\t", "> > ", "| "])
@@ -143,7 +143,7 @@ def test_a_file_is_read_as_people_attach_it(content: bytes) -> None:
 def test_what_is_larger_than_any_dump_is_refused_by_its_size(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_lspci, "UNPACKED_MAX", 1 << 20)
     assert read(gzip.compress(DUMP.encode())) == parse(DUMP)
-    with pytest.raises(ReadingsError, match="unpacks to more than 1 MiB"):
+    with pytest.raises(ReadingsError, match="larger than 1 MiB"):
         read(gzip.compress(b" " * ((1 << 20) + 1)))
     assert parse(f"{DUMP}\n{' ' * _lspci.LINE_MAX}") == parse(DUMP)
     with pytest.raises(ReadingsError, match=f"line 1 has more than {_lspci.LINE_MAX} characters"):
@@ -151,7 +151,7 @@ def test_what_is_larger_than_any_dump_is_refused_by_its_size(monkeypatch: pytest
 
 
 def test_a_compressed_file_that_is_cut_off_is_refused() -> None:
-    with pytest.raises(ReadingsError, match="damaged"):
+    with pytest.raises(ReadingsError, match="corrupt"):
         read(gzip.compress(DUMP.encode())[:-20])
 
 

@@ -69,7 +69,7 @@ def test_what_who_is_not_root_can_read_is_said_to_be_too_little(tmp_path: Path) 
     put(tmp_path / "bus", cut(port(), 64), driver="pcieport")
     (image,) = read(tmp_path / "bus").images
     (note,) = judge_all([image])
-    assert "64 bytes are not enough bytes to judge slot, link, AER" in note.why
+    assert "64 bytes are not enough to check slot, link, AER" in note.why
 
 
 def test_functions_that_cannot_be_read_are_told_and_the_others_are_judged(tmp_path: Path) -> None:
@@ -86,10 +86,10 @@ def test_functions_that_cannot_be_read_are_told_and_the_others_are_judged(tmp_pa
     (root / "10000:e1:00.0" / "config").write_bytes(bytes(4096))
     found = read(root)
     assert [image.address for image in found.images] == [PORT]
-    assert found.unread["0000:02:00.0"] == found.unread["0000:03:00.0"] == "it has no file `config`"
+    assert found.unread["0000:02:00.0"] == found.unread["0000:03:00.0"] == "no `config` file"
     assert found.unread["0000:04:00.0"] == "`config` is empty"
     assert found.unread["0000:05:00.0"] == "`config` has more than 4096 bytes"
-    assert found.unread["0000:06:00.0"] == "it has no file `config`"
+    assert found.unread["0000:06:00.0"] == "no `config` file"
     assert "Intel VMD" in found.unread["10000:e1:00.0"]
 
 
@@ -103,17 +103,17 @@ def test_a_config_that_is_forbidden_is_told(tmp_path: Path, monkeypatch: pytest.
         return before(self, *arguments, **options)  # type: ignore[call-overload]
 
     monkeypatch.setattr(Path, "open", forbidden)
-    with pytest.raises(ReadingsError, match=r"not one of 1 functions can be read.*Permission denied"):
+    with pytest.raises(ReadingsError, match=r"none of the 1 functions can be read.*Permission denied"):
         read(tmp_path / "bus")
 
 
 def test_what_is_no_tree_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ReadingsError, match="there is no such directory"):
+    with pytest.raises(ReadingsError, match="no such directory"):
         read(tmp_path / "nowhere")
-    with pytest.raises(ReadingsError, match="it has no functions: name a directory like /sys/bus/pci/devices"):
+    with pytest.raises(ReadingsError, match="no PCI functions found; expected a directory like /sys/bus/pci/devices"):
         read(tmp_path)
     (tmp_path / "file").write_text("x")
-    with pytest.raises(ReadingsError, match="no directory"):
+    with pytest.raises(ReadingsError, match="not a directory"):
         read(tmp_path / "file")
 
 

@@ -50,7 +50,7 @@ def test_an_id_that_is_the_beginning_of_another_is_no_ambiguity() -> None:
 
 @pytest.mark.parametrize("text", ["7d6ce8cb", "", "-"])
 def test_a_part_of_several_is_a_usage_error_that_names_them(text: str) -> None:
-    with pytest.raises(Failure, match=f"ambiguous: .*{LEASE}, {LATER}; name more of it") as failed:
+    with pytest.raises(Failure, match=f"ambiguous: .*{LEASE}, {LATER}; give more of the ID") as failed:
         chosen(STORY, text, "lab")
     assert failed.value.code is ExitCode.USAGE
 

@@ -111,7 +111,7 @@ async def test_the_first_code_counts_a_failing_before_prevents_the_command_and_a
 async def test_what_runs_for_longer_than_max_is_killed_and_after_runs_all_the_same(tmp_path: Path) -> None:
     with Signals(signal.SIGTERM, signal.SIGINT) as signals:
         overdue = runner(FabricStub(), signals, 0.3).run_all(SLEEP, before=None, after=says("after", tmp_path))
-        with pytest.raises(Failure, match=r"sleep was killed: it ran for longer than --max 0\.3 s") as failed:
+        with pytest.raises(Failure, match=r"sleep was killed: it ran longer than --max 0\.3 s") as failed:
             await overdue
     assert failed.value.code is ExitCode.OVERDUE
     assert story(tmp_path) == ["after x-1 0f"]
@@ -135,10 +135,10 @@ async def test_p7_a_killed_command_that_is_stuck_in_the_kernel_keeps_its_lease_u
         work = asyncio.create_task(runner(bus, signals, 0.1, brief).run_all(SLEEP, before=None, after=None))
         await stuck.wait()
         beats = bus.beats
-        with pytest.raises(Failure, match="was killed: it ran for longer"):
+        with pytest.raises(Failure, match="was killed: it ran longer"):
             await work
     assert bus.beats >= beats + 3
-    assert "a call of it to the kernel has not ended" in " ".join(capsys.readouterr().err.split())
+    assert "blocked in a system call" in " ".join(capsys.readouterr().err.split())
 
 
 async def test_max_bounds_before_and_after_too() -> None:
@@ -160,7 +160,7 @@ async def test_p7_a_command_whose_lease_is_lost_is_killed_and_after_does_not_run
         )
         await begun(tmp_path)
         bus.lost = True
-        with pytest.raises(LeaseLost, match="x-1 is lost") as failed:
+        with pytest.raises(LeaseLost, match="x-1 was lost") as failed:
             await work
     assert failed.value.code is ExitCode.HELD
     assert story(tmp_path) == ["command x-1 0f"]
@@ -181,7 +181,7 @@ async def test_p7_nothing_is_started_while_no_beat_is_heard(tmp_path: Path) -> N
     brief = msgspec.structs.replace(LEASE, allowed_s=0.3)
     with (
         Signals(signal.SIGTERM, signal.SIGINT) as signals,
-        pytest.raises(LeaseLost, match="no beat was heard") as failed,
+        pytest.raises(LeaseLost, match="no heartbeat was acknowledged") as failed,
     ):
         await runner(bus, signals, lease=brief).run_all(
             ("sh", "-c", says("command", tmp_path)), before=None, after=None
@@ -229,10 +229,10 @@ def test_what_may_differ_is_listed_by_commas_or_by_repeating_the_option() -> Non
         pytest.param(("no-such-tool",), {}, "no-such-tool cannot be started", id="no such tool"),
         pytest.param(("/etc/passwd",), {}, "/etc/passwd cannot be started", id="not executable"),
         pytest.param(("/tmp",), {}, "/tmp cannot be started", id="a directory"),  # noqa: S108 - it is not written
-        pytest.param(("true",), {"accept": ("revsion",)}, "'revsion' is no field of an identity", id="a field"),
-        pytest.param(("true",), {"accept": ("",)}, "'' is no field of an identity", id="no field"),
-        pytest.param(("true",), {"accept": ("serial,",)}, "there are vendor, device, class, revision", id="a comma"),
-        pytest.param(("true",), {"max_s": -1.0}, "--max -1: give a number of seconds above 0", id="negative"),
+        pytest.param(("true",), {"accept": ("revsion",)}, "unknown identity field 'revsion'", id="a field"),
+        pytest.param(("true",), {"accept": ("",)}, "unknown identity field ''", id="no field"),
+        pytest.param(("true",), {"accept": ("serial,",)}, "choose from vendor, device, class, revision", id="a comma"),
+        pytest.param(("true",), {"max_s": -1.0}, "--max -1: the duration must be greater than 0", id="negative"),
         pytest.param(("true",), {"max_s": 0.0}, "--max 0:", id="zero"),
         pytest.param(("true",), {"max_s": float("nan")}, "--max nan:", id="nan"),
         pytest.param(("true",), {"max_s": float("inf")}, "--max inf:", id="inf"),

@@ -164,7 +164,7 @@ def test_of_256_bytes_slot_and_link_are_judged_and_aer_is_said_not_to_be() -> No
     tampered = cut(port({SLOT: 0x0030, (reg.UNCORRECTABLE_MASK, AER): EVERYTHING}), 256)
     masked, note = judge(tampered)
     assert (masked.check, note.check, note.severity) == ("masked", "cut", Gravity.NOTE)
-    assert "not enough bytes to judge AER" in note.why
+    assert "not enough to check AER" in note.why
     assert "lspci -xxxx" in note.why
 
 
@@ -226,4 +226,4 @@ def test_a_link_is_judged_by_what_both_of_its_ends_can(
     })  # fmt: skip
     judged = judge_all([above, device])
     assert {one.check: one.severity for one in judged} == found
-    assert all(one.function == str(DRIVE) and "can do 8 GT/s x4" in one.why for one in judged)
+    assert all(one.function == str(DRIVE) and "support 8 GT/s x4" in one.why for one in judged)

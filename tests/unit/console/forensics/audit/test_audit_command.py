@@ -47,7 +47,7 @@ def test_a_healthy_dump_is_clean_and_a_tampered_one_is_not(tmp_path: Path) -> No
     assert ran.returncode == ExitCode.FAILED
     assert f"{PORT}  error" in ran.stdout
     assert "Slot Control 0x0030" in ran.stdout
-    assert "do not show leases" in ran.stderr
+    assert "leases are not visible" in ran.stderr
 
 
 def test_a_dump_comes_from_stdin_too_and_json_has_all_of_it() -> None:
@@ -86,16 +86,16 @@ def test_what_is_noted_of_many_functions_is_said_once_and_json_names_each(tmp_pa
 def test_notes_alone_leave_it_clean(tmp_path: Path) -> None:
     ran = audit("--lspci", write(tmp_path, dumped(cut(port(), 256))))
     assert ran.returncode == ExitCode.OK
-    assert "not enough bytes to judge AER" in " ".join(ran.stdout.split())
+    assert "not enough to check AER" in " ".join(ran.stdout.split())
 
 
 @pytest.mark.parametrize(
     ("text", "said"),
     [
         pytest.param(dumped(port())[:-2], "line 257: ", id="cut in a byte"),
-        pytest.param(dumped(MASKED, cut(drive(), 592)), "the dump is cut off", id="cut between rows"),
-        pytest.param("garbage", "there is no function in it", id="garbage"),
-        pytest.param(dumped(cut(port(), 64)), "only headers of 64 bytes", id="not as root"),
+        pytest.param(dumped(MASKED, cut(drive(), 592)), "the dump is truncated", id="cut between rows"),
+        pytest.param("garbage", "no PCI functions found", id="garbage"),
+        pytest.param(dumped(cut(port(), 64)), "only the 64-byte headers", id="not as root"),
     ],
 )
 def test_a_dump_of_which_nothing_can_be_said_is_bad_input(tmp_path: Path, text: str, said: str) -> None:
@@ -129,7 +129,7 @@ def test_without_a_source_the_bus_is_asked() -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "told"), [(["--dry-run"], "--dry-run belongs to --fix"), (["--fix"], "--fix needs a running host")]
+    ("options", "told"), [(["--dry-run"], "--dry-run requires --fix"), (["--fix"], "--fix needs the running services")]
 )
 def test_a_file_cannot_be_fixed_and_a_dry_run_needs_something_to_be_dry(
     tmp_path: Path, options: list[str], told: str

@@ -75,14 +75,14 @@ def test_each_caller_gets_his_own_exit_codes(
     config.write_bytes(DEAD.config)
     code, line = check(*caller, "--sysfs", tree())
     assert code == dead
-    assert f"{DRIVE}: it does not answer" in line
+    assert f"{DRIVE}: does not respond" in line
 
 
 @pytest.mark.parametrize("dump", HEALTHY, ids=lambda dump: dump.stem)
 def test_of_a_healthy_machine_there_is_nothing_to_say(dump: Path) -> None:
     """HOLDFAST_TEST_DUMPS names a folder with more: outputs of `lspci -xxxx`."""
     code, line = check("--lspci", str(dump))
-    assert (code, line.endswith("none in trouble")) == (0, True), line
+    assert (code, line.endswith("no problems")) == (0, True), line
 
 
 def test_a_line_for_node_problem_detector_has_80_characters_and_still_says_how_many_there_are(
@@ -99,14 +99,14 @@ def test_what_is_over_at_the_second_look_is_no_trouble(
 ) -> None:
     root = tree(port(), DEAD)
     monkeypatch.setattr(_glance.time, "sleep", lambda _: Path(root, str(DRIVE), "config").write_bytes(drive().config))
-    assert check("--sysfs", root) == (0, "2 functions, none in trouble")
+    assert check("--sysfs", root) == (0, "2 functions, no problems")
 
 
 def test_a_device_that_sleeps_is_not_read(tree: Callable[..., str], tmp_path: Path) -> None:
     power = put(tmp_path / "bus", DEAD) / "power"
     power.mkdir()
     (power / "runtime_status").write_text("suspended\n")
-    assert check("--sysfs", tree(port())) == (0, "2 functions, none in trouble")
+    assert check("--sysfs", tree(port())) == (0, "2 functions, no problems")
 
 
 def test_a_card_that_the_log_calls_lost_is_no_trouble_once_it_is_back(tree: Callable[..., str], tmp_path: Path) -> None:
@@ -124,9 +124,9 @@ def test_what_a_lease_masks_is_no_trouble_and_a_quarantine_is(tree: Callable[...
         state.extract("fabric.ledger", tmp_path)
     held = msgspec.structs.replace(port({(reg.BRIDGE_CONTROL, 0): 0x42}), address=HELD)
     root = tree(held, DEAD)  # behind it
-    assert check("--sysfs", root)[1] == f"{DRIVE}: it does not answer; 1 more"
+    assert check("--sysfs", root)[1] == f"{DRIVE}: does not respond; 1 more"
     seen = check("--sysfs", root, "--ledger", str(tmp_path / "fabric.ledger"))
-    assert seen == (7, "0000:00:03.0: in quarantine (2 recoveries within 7 s)")
+    assert seen == (7, "0000:00:03.0: quarantined (2 recoveries within 7 s)")
 
 
 def test_metrics_tell_of_errors_links_slots_containment_and_trouble(tree: Callable[..., str], tmp_path: Path) -> None:

@@ -123,3 +123,19 @@ def test_a_file_that_is_not_there_is_a_usage_error(tmp_path: Path) -> None:
         run(tmp_path / "absent.txt")
 
     assert failed.value.code is ExitCode.USAGE
+
+
+def test_json_keeps_the_keys_of_the_first_release():
+    document = msgspec.json.decode(run("--json", DMESG / "08.txt"))
+    match = next(match for match in document["matches"] if match["scenario"] == 18)
+    assert document["known"] is True
+    assert list(match) == [
+        "kind", "scenario", "title", "fit", "wrong", "fixed", "fixed_checked", "commit", "evidence", "advice", "holdfast"
+    ]  # fmt: skip
+    assert (match["kind"], match["fixed"], match["commit"]) == ("scenario", "6.9", "2ae8fbbe1cd4")
+    assert set(match["evidence"][0]) == {"line", "text"}
+
+
+def test_json_of_a_healthy_log_has_no_matches():
+    document = msgspec.json.decode(run("--json", "-", typed="usb 1-1: new high-speed USB device\n"))
+    assert (document["known"], document["matches"]) == (False, [])

@@ -1,0 +1,72 @@
+"""Validate the arguments of a hold, so that a mistake raises UsageError before any request is sent."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from difflib import get_close_matches
+from typing import Any, Literal, TypeAlias, TypedDict
+
+from shared.failures import UsageError
+from shared.pcie import Address, IdentityField
+from shared.protocol.requests import HeldDrivers
+
+DeviceNames: TypeAlias = str | Address | Iterable[str | Address]
+
+
+class HoldTerms(TypedDict, total=False):
+    """The keyword arguments of `hold`. They match the options of `holdfast hold`.
+
+    wait_s: seconds to wait if a port is leased or a service is restarting.
+    accept: identity fields that may change: vendor, device, class, revision, subsystem, serial.
+    disable_error_reporting: disable SERR# and error reporting on the port (alias: quiet_errors).
+    drivers: "unbind" unbinds the drivers during the hold; "keep" leaves them to the caller.
+    override: mount points, volumes or interfaces that may be in use (alias: despite).
+    """
+
+    wait_s: float
+    accept: str | Sequence[str]
+    disable_error_reporting: bool
+    quiet_errors: bool
+    drivers: Literal["unbind", "keep"] | None
+    override: str | Sequence[str]
+    despite: str | Sequence[str]
+
+
+def names_of(*values: DeviceNames) -> tuple[str, ...]:
+    """Flatten names and lists of names. Raises UsageError for any other type."""
+    names = []
+    for value in values:
+        for name in value if isinstance(value, Iterable) and not isinstance(value, str | Address) else (value,):
+            if not isinstance(name, str | Address):
+                raise UsageError(f"expected a string or a list of strings, got {value!r}")
+            names.append(str(name))
+    return tuple(names)
+
+
+def identity_fields(texts: Iterable[str], option: str) -> tuple[IdentityField, ...]:
+    """Parse comma-separated field names and drop duplicates. Raises UsageError, naming `option`."""
+    names = [part.strip().lower() for text in texts for part in text.split(",")]
+    for name in names:
+        if name not in set(IdentityField):
+            raise UsageError(f"{option}: unknown identity field {name!r}; choose from {', '.join(IdentityField)}")
+    return tuple(dict.fromkeys(map(IdentityField, names)))
+
+
+def request_fields(terms: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert HoldTerms to the arguments of `HoldClient.begin`. Raises UsageError."""
+    known = list(HoldTerms.__annotations__)
+    for name in terms:
+        if name not in known:
+            raise UsageError(
+                f"hold: unknown argument {name!r}; use {' or '.join(get_close_matches(name, known, 1) or known)}"
+            )
+    drivers, wait_s = terms.get("drivers"), terms.get("wait_s", 0.0)
+    if drivers is not None and drivers not in tuple(HeldDrivers):
+        raise UsageError(f"drivers: unknown value {drivers!r}; choose from {', '.join(HeldDrivers)}")
+    if not isinstance(wait_s, int | float):
+        raise UsageError(f"wait_s: expected a number of seconds, got {wait_s!r}")
+    return {
+        "wait_s": wait_s,
+        "accept": identity_fields(names_of(terms.get("accept") or ()), "accept"),
+        "quiet_errors": bool(terms.get("disable_error_reporting") or terms.get("quiet_errors")),
+        "drivers": None if drivers is None else HeldDrivers(drivers),
+        "despite": names_of(terms.get("override") or (), terms.get("despite") or ()),
+    }

@@ -88,7 +88,7 @@ class Match(msgspec.Struct, frozen=True):
 
     kind: Annotated[
         Literal["scenario", "open", "hardware"],
-        _about("scenario: a known kernel bug; open: an unsolved kernel weakness; hardware: not caused by the kernel."),
+        _about("scenario: a known kernel bug; open: an unsolved kernel weakness; hardware: any other failure."),
     ]
     scenario: int | None
     title: str
@@ -115,5 +115,5 @@ class Diagnosis(msgspec.Struct, frozen=True):
     skipped: Annotated[tuple[logged.BrokenLine, ...], _about("Lines that are cut or not understood.")]
     known: Annotated[bool, _about("Whether `matches` has any entry.")] = False
     matches: Annotated[
-        tuple[Match, ...], _about("The findings that are failures, one per kind, most certain first.")
+        tuple[Match, ...], _about("The findings that are failures, one per kind; kernel faults come first.")
     ] = ()

@@ -8,12 +8,13 @@ from .kinds import KINDS
 
 
 def matches_of(findings: Iterable[LogFinding]) -> tuple[Match, ...]:
-    """Return one match for each kind of failure, most certain first. Harmless findings are omitted."""
+    """Return one match for each kind of failure: kernel faults first, then by certainty. Harmless findings are omitted."""
     by_kind: dict[str, list[LogFinding]] = {}
     for finding in sorted(findings, key=lambda finding: list(Fit).index(finding.certainty)):
         if KINDS[finding.kind].outcome is not Damage.NOTHING:
             by_kind.setdefault(finding.kind, []).append(finding)
-    return tuple(map(_match, by_kind.values()))
+    # The first release knew one hardware failure and listed it last; scripts may read only `matches[0]`.
+    return tuple(sorted(map(_match, by_kind.values()), key=lambda match: match.kind == "hardware"))
 
 
 def _match(findings: list[LogFinding]) -> Match:

@@ -96,7 +96,7 @@ async def test_a_malformed_request_names_the_field_at_fault(bench: Bench) -> Non
             ("inject", {"what": "remove", "target": "yonder"}, "'yonder' is not a PCI address"),
             ("inject", {"what": "remove"}, "`target`"),
             ("fabric.dump", {"function": 7}, "7 is not a PCI address"),
-            ("reset", {"function": str(DRIVE), "colour": "red"}, "`colour`"),
+            ("reset", {"function": str(DRIVE), "colour": "red"}, "'colour'"),
         ):
             answer = await person.ask(f"pcie.{bench.host}.{subject}", asked)
             assert answer is not None
@@ -118,7 +118,7 @@ async def test_a_malformed_request_names_the_field_at_fault(bench: Bench) -> Non
         ("lift", {"port": str(DRIVE)}, "unknown_port", f"use its port, {PORT}"),
         ("lift", {"port": str(PORT)}, "policy", "not quarantined"),
         ("hold", {"port": str(PORT), "accept": "revision"}, "malformed", "$.accept"),
-        ("hold", {"port": str(PORT), "accept": ["colour"]}, "malformed", "`colour`"),
+        ("hold", {"port": str(PORT), "accept": ["colour"]}, "malformed", "'colour'"),
         ("hold", {"port": str(PORT), "quiet_errors": "yes"}, "malformed", "$.quiet_errors"),
         ("hold", {"port": str(PORT), "max_s": -1}, "malformed", "`max_s`"),
         ("hold", {"port": str(PORT)}, "malformed", "`client`"),
@@ -216,11 +216,11 @@ async def test_an_unknown_port_is_refused_by_name_and_changes_nothing(
             (("inject", "remove", "00:1f.9"), ExitCode.USAGE, "'00:1f.9'"),
             (("lease", "show", ""), ExitCode.USAGE, "specify a lease ID"),
             (("lease", "break", "no-such-lease"), ExitCode.ABSENT, "no-such-lease"),
-            (("quarantine", "release", str(PORT)), ExitCode.ABSENT, "quarantine list"),
-            (("quarantine", "release", ""), ExitCode.USAGE, "not a valid port"),
+            (("quarantine", "release", str(PORT), "--yes"), ExitCode.ABSENT, "quarantine list"),
+            (("quarantine", "release", "", "--yes"), ExitCode.USAGE, "not a valid port"),
             (("reset", str(PORT), "--dry-run"), ExitCode.POLICY, "is a bridge"),
             (("reset", ABSENT, "--dry-run"), ExitCode.ABSENT, ABSENT),
-            (("hold", str(PORT), "--accept", "colour", "--", "true"), ExitCode.USAGE, "`colour`"),
+            (("hold", str(PORT), "--accept", "colour", "--", "true"), ExitCode.USAGE, "'colour'"),
             (("hold", str(PORT), "--max", "nan", "--", "true"), ExitCode.USAGE, "--max nan"),
             (("hold", str(PORT), "--max", "-1", "--", "true"), ExitCode.USAGE, "--max -1"),
             (("hold", str(PORT), "--before", " ", "--", "true"), ExitCode.USAGE, "--before is empty"),

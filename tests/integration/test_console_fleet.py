@@ -97,9 +97,9 @@ async def test_who_waits_for_a_port_gets_it_when_its_holder_has_gone(bench: Benc
     await bench.wait_fact(What.LEASE_OPENED, PORT, since=since)
     code, _, err = await Cli(bench).run("reset", DRIVE)
     assert code == ExitCode.HELD, err
-    waiting = await Cli(bench).start("reset", DRIVE, "--wait", "60")
+    waiting = await Cli(bench).start("reset", DRIVE, "--wait", "60", "--yes")
     assert waiting.stderr is not None
-    assert b"waits" in await waiting.stderr.readline()
+    assert b"waiting" in await waiting.stderr.readline()
     assert holding.stdin is not None
     holding.stdin.close()  # which ends its program
     code, _, err = await ended(holding)

@@ -23,7 +23,6 @@ from ._options import (
     Verbose,
     Wait,
     Yes,
-    check_seconds,
     credentials,
 )
 from ._output import (

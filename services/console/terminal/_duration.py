@@ -6,6 +6,8 @@ from typing import Any, Final
 
 import typer
 
+from shared.failures import UsageError
+
 _UNIT_S: Final = {"ms": 0.001, "s": 1.0, "sec": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
 # Longer units first, so that `ms` and `min` are not read as `m`.
 _TERM: Final = re.compile(rf"\s*(\d+(?:\.\d*)?|\.\d+)\s*({'|'.join(sorted(_UNIT_S, key=len, reverse=True))})")
@@ -22,20 +24,20 @@ def parse_duration(text: str) -> float:
         except ValueError:
             seconds = math.nan
     if not math.isfinite(seconds) or seconds < 0:
-        raise ValueError(f"{text!r} is not a duration; use seconds or a unit, such as 90, 500ms, 30s, 5m or 1h")
+        raise ValueError("not a duration; use seconds or a unit, such as 90, 500ms, 30s, 5m or 1h")
     return seconds
 
 
-def duration_option(*names: str, help: str, minimum_s: float = 0.0) -> Any:  # noqa: A002 - as in typer.Option
+def duration_option(name: str, *, help: str, minimum_s: float = 0.0) -> Any:  # noqa: A002 - as in typer.Option
     """Return an option, for use in `Annotated[float, ...]`, that parses a duration to seconds."""
 
     def parse(value: str | float) -> float:
         try:
             seconds = parse_duration(str(value))  # the default arrives as a number
         except ValueError as error:
-            raise typer.BadParameter(str(error)) from error
+            raise UsageError(f"{name} {value}: {error}") from error
         if seconds < minimum_s:
-            raise typer.BadParameter(f"{value} is too short; the minimum is {minimum_s:g}s")
+            raise UsageError(f"{name} {value}: too short; the minimum is {minimum_s:g}s")
         return seconds
 
-    return typer.Option(*names, parser=parse, metavar="DURATION", help=help)
+    return typer.Option(name, parser=parse, metavar="DURATION", help=help)

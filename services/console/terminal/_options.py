@@ -1,12 +1,11 @@
 """The options that many commands have: said once, so that they are called and explained the same everywhere."""
 
-import math
 from contextvars import ContextVar
 from typing import Annotated, Final
 
 import typer
 
-from services.console.terminal import Credentials, UsageError
+from services.console.terminal import Credentials
 
 from ._duration import duration_option
 
@@ -51,9 +50,3 @@ Yes = Annotated[
 
 # What the options before the command say.
 credentials: Final[ContextVar[Credentials]] = ContextVar("credentials", default=Credentials())  # noqa: B039 - it is frozen
-
-
-def check_seconds(option: str, seconds: float | None) -> None:
-    """Refuse a time that is no number. Raises Failure, naming the option."""
-    if seconds is not None and not math.isfinite(seconds):
-        raise UsageError(f"{option} {seconds:g}: expected a finite number of seconds")

@@ -1,5 +1,6 @@
 """`hold`: open the lease, run the command under it, release it, and say what became of the devices."""
 
+import math
 import shutil
 import signal
 from collections.abc import Awaitable, Callable, Sequence
@@ -19,7 +20,6 @@ from services.console.terminal import (
     Json,
     UsageError,
     Wait,
-    check_seconds,
     duration_option,
     tell,
 )
@@ -144,8 +144,7 @@ def check(
     for option, text in (("--before", before), ("--after", after)):
         if text is not None and not text.strip():
             raise UsageError(f"{option} is empty; give a command or omit the option")
-    check_seconds("--max", max_s)
-    if max_s is not None and max_s <= 0:
+    if max_s is not None and not 0 < max_s < math.inf:
         raise UsageError(f"--max {max_s:g}: the duration must be greater than 0")
 
 

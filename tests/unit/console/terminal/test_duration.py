@@ -6,7 +6,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from services.console.terminal import duration_option, parse_duration
+from services.console.terminal import UsageError, duration_option, parse_duration
 
 
 @pytest.mark.parametrize(
@@ -20,21 +20,12 @@ def test_duration_is_parsed_to_seconds(text, seconds):
 
 @pytest.mark.parametrize("text", ["", "s", "soon", "-1", "-1s", "nan", "inf", "5x", "1h30", "9" * 400 + "s"])
 def test_malformed_duration_is_rejected(text):
-    with pytest.raises(ValueError, match="is not a duration"):
+    with pytest.raises(ValueError, match="not a duration"):
         parse_duration(text)
 
 
-@pytest.mark.parametrize(
-    ("arguments", "code", "output"),
-    [
-        ((), 0, "2.0 None"),
-        (("--wait", "1m", "--max", "30s"), 0, "60.0 30.0"),
-        (("--wait", "soon"), 2, "'soon' is not a duration"),
-        (("--wait", "10ms"), 2, "the minimum is 0.1s"),
-    ],
-)
-def test_duration_option(arguments, code, output):
-    app = typer.Typer(rich_markup_mode=None)
+def run(*arguments):
+    app = typer.Typer()
 
     @app.command()
     def command(
@@ -43,6 +34,17 @@ def test_duration_option(arguments, code, output):
     ):
         typer.echo(f"{wait} {max_s}")
 
-    result = CliRunner().invoke(app, arguments)
-    assert result.exit_code == code
-    assert output in result.output
+    return CliRunner().invoke(app, arguments, catch_exceptions=False).output.strip()
+
+
+def test_option_parses_its_value_and_keeps_its_default():
+    assert run() == "2.0 None"
+    assert run("--wait", "1m", "--max", "30s") == "60.0 30.0"
+
+
+@pytest.mark.parametrize(
+    ("value", "message"), [("inf", "not a duration"), ("nan", "not a duration"), ("10ms", "too short")]
+)
+def test_invalid_value_is_a_usage_error_that_names_the_option(value, message):
+    with pytest.raises(UsageError, match=f"--wait {value}: {message}"):
+        run("--wait", value)

@@ -140,7 +140,7 @@ async def test_the_credential_of_another_service_or_host_ends_the_process(
         "HOLDFAST_LEDGER": str(tmp_path / "ledger"),
     }
     told = await ends(service, environment, DENIED)
-    assert f"{key}.nk is not valid for service {service} for {host}" in told
+    assert f"{key}.nk is not valid for service {service} on {host}" in told
 
 
 # --- Certificates ---

@@ -68,7 +68,7 @@ async def test_a_fact_of_a_later_release_is_missed_aloud(bench: Bench) -> None:
         await later.publish("pcie.lab.0000-01-00-0.device.added", msgpack.packb(told))
     code, out, err = await Cli(bench).run("history")
     assert (code, len(out.splitlines())) == (0, len(bench.facts()))
-    assert "a later release" in err
+    assert "a newer release" in err
 
 
 @pytest.mark.parametrize("release", RELEASES)

@@ -94,7 +94,7 @@ async def test_a_simulation_says_which_scenario_needs_processes(tmp_path: Path) 
     hold = '\n[[run]]\nargv = ["hold", "00:03.0", "--", "true"]\n'
     code, _, err = await Cli().run("scenario", file := written(tmp_path, TEMPLATE + hold), "--simulate")
     assert code == ExitCode.USAGE
-    assert f"{file}: starts processes, which a simulation has not" in err
+    assert f"{file}: this scenario starts processes" in err
 
 
 async def test_a_terminated_runner_leaves_no_process_behind(tmp_path: Path) -> None:

@@ -1,13 +1,13 @@
-# Holdfast beyond one machine: three NATS servers that keep every record three times, two hosts (each with its machine
-# and its fabric), and two coordinators that share the hosts and stand in for each other. From the project's root:
+# A cluster: three NATS servers that replicate every record, two simulated hosts (each a machine and a fabric), and two
+# coordinators that share the hosts and are each other's standby. From the project's root:
 #
-#   holdfast keys init deploy/keys --hosts host-a,host-b     with --if-missing where there are keys
+#   holdfast keys init deploy/keys --hosts host-a,host-b --if-missing
 #   docker-compose -f deploy/compose.cluster.yaml up
 #   docker-compose -f deploy/compose.cluster.yaml run --rm holdfast status --host host-a
 #
-# Here all of it runs on one machine, to be looked at. On several, each gets the containers that belong on it: those of
-# a host with the devices, one NATS server and one coordinator on each of three, whose power does not fail together.
-# The settings are those of compose.yaml; HOLDFAST_TOPOLOGY is the machine of both hosts.
+# This file runs everything on one machine. In production, each fabric runs on its own host, and the NATS servers and
+# coordinators on three machines with independent power. The variables are those of compose.yaml; HOLDFAST_TOPOLOGY
+# applies to both hosts.
 x-cluster: &cluster
   HOLDFAST_NATS_URL: nats://nats-1:4222,nats://nats-2:4222,nats://nats-3:4222
   HOLDFAST_REPLICAS: 3
@@ -161,8 +161,7 @@ services:
       HOLDFAST_HOSTS: host-b,host-a
       HOLDFAST_HEALTH: 0.0.0.0:9465
 
-  # The page that shows the ports: http://127.0.0.1:9480. It asks for the password in page.password, beside the keys; the name
-  # does not matter.
+  # The web UI, at http://127.0.0.1:9480. Log in with any user name and the password in keys/page.password.
   page:
     extends: {file: common.yaml, service: service}
     command: [python, -m, holdfast.services.page]
@@ -177,7 +176,7 @@ services:
     secrets: [ca, {source: viewer, target: credential}, {source: page-password, target: password}]
     depends_on: *the-fabrics
 
-  # The command, as operator: docker-compose run --rm holdfast status --host host-a
+  # The CLI, with the operator's key: docker-compose run --rm holdfast status --host host-a
   holdfast:
     extends: {file: common.yaml, service: holdfast}
     profiles: [command]

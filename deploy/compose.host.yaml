@@ -1,4 +1,4 @@
-# Holdfast on this very host, in containers. Its own kernel keeps the ports, but for those that are taken off it.
+# Holdfast for the real PCIe devices of this host, in containers.
 #
 #   holdfast keys init deploy/keys --hosts "$(hostname -s)"      once; the name may have letters, digits, - and _
 #   export HOLDFAST_HOST="$(hostname -s)"
@@ -21,8 +21,8 @@ services:
       - "127.0.0.1:${HOLDFAST_PORT:-4222}:4222"
       - "127.0.0.1:${HOLDFAST_MONITOR_PORT:-8222}:8222"
 
-  # It reads and writes config space (SYS_ADMIN), and looks who uses a device before it is reset: that is why it sees all
-  # processes of the host, and may open its disks for reading. Uevents are told in the host's network alone, where the bus has its published port.
+  # Needs SYS_ADMIN for config space. It checks that a device is unused before a reset, so it sees the host's processes and
+  # can open its disks read-only. Uevents arrive only in the host's network namespace.
   fabric:
     extends: {file: common.yaml, service: service}
     command: [python, -m, holdfast.services.fabric]
@@ -30,15 +30,15 @@ services:
     network_mode: host
     pid: host
     cap_add: [SYS_ADMIN, SYS_PTRACE, DAC_READ_SEARCH]
-    security_opt: ["apparmor:unconfined"] # Docker's profile lets nobody write below /sys
+    security_opt: ["apparmor:unconfined"] # Docker's profile forbids writes to /sys
     environment: &on-the-host
       HOLDFAST_NATS_URL: nats://127.0.0.1:${HOLDFAST_PORT:-4222}
       HOLDFAST_HARDWARE: linux
-      HOLDFAST_HOSTS: ${HOLDFAST_HOST:?the name that the keys were made for}
+      HOLDFAST_HOSTS: ${HOLDFAST_HOST:?set it to the host name that the keys were created for}
       HOLDFAST_MODE: ${HOLDFAST_MODE:-observe}
       HOLDFAST_OWN: ${HOLDFAST_OWN:-}
       HOLDFAST_SECOND_STAGE: ${HOLDFAST_SECOND_STAGE:-on}
-      HOLDFAST_LEDGER: /state/ledger # root's own: without further capabilities it may not write what is another's
+      HOLDFAST_LEDGER: /state/ledger # owned by root, which has no DAC_OVERRIDE here
       HOLDFAST_INSTANCE: fabric
       HOLDFAST_HEALTH: 127.0.0.1:9461
     device_cgroup_rules: ["b *:* r"]
@@ -51,8 +51,8 @@ services:
     depends_on: &after-the-bus
       nats: {condition: service_healthy}
 
-  # It reads the kernel's log (SYSLOG), and binds and unbinds drivers. What a removal waits for stands in /proc: in the
-  # stack of a thread of the kernel, and in the open files of all programs.
+  # Reads the kernel log (SYSLOG), and binds and unbinds drivers. It reads kernel stacks and open files in /proc to find
+  # what a removal is waiting for.
   kernel:
     extends: {file: common.yaml, service: service}
     command: [python, -m, holdfast.services.kernel]
@@ -77,7 +77,7 @@ services:
     extends: {file: common.yaml, service: service}
     command: [python, -m, holdfast.services.coordinator]
     environment: &of-the-host
-      HOLDFAST_HOSTS: ${HOLDFAST_HOST:?the name that the keys were made for}
+      HOLDFAST_HOSTS: ${HOLDFAST_HOST:?set it to the host name that the keys were created for}
       HOLDFAST_INSTANCE: coordinator
       HOLDFAST_HEALTH: 0.0.0.0:9465
     secrets: [ca, {source: coordinator-host, target: credential}]
@@ -116,14 +116,13 @@ services:
     secrets: [ca, {source: dpc-host, target: credential}]
     depends_on: *above-the-fabric
 
-  # The page that shows the ports: http://127.0.0.1:9480. It asks for the password in page.password, beside the keys; the name
-  # does not matter.
+  # The web UI, at http://127.0.0.1:9480. Log in with any user name and the password in keys/page.password.
   page:
     extends: {file: common.yaml, service: service}
     command: [python, -m, holdfast.services.page]
     environment:
       HOLDFAST_INSTANCE: page
-      HOLDFAST_HOSTS: ${HOLDFAST_HOST:?the name that the keys were made for}
+      HOLDFAST_HOSTS: ${HOLDFAST_HOST:?set it to the host name that the keys were created for}
       HOLDFAST_HEALTH: 0.0.0.0:9467
       HOLDFAST_PAGE: 0.0.0.0:9480
       HOLDFAST_PAGE_PASSWORD: /run/secrets/password
@@ -131,14 +130,14 @@ services:
     secrets: [ca, {source: viewer, target: credential}, {source: page-password, target: password}]
     depends_on: *above-the-fabric
 
-  # The command, as operator: docker-compose run --rm holdfast status
+  # The CLI, with the operator's key: docker-compose run --rm holdfast status
   holdfast:
     extends: {file: common.yaml, service: holdfast}
     profiles: [command]
     entrypoint: [holdfast]
     command: [--help]
     environment:
-      HOLDFAST_HOST: ${HOLDFAST_HOST:?the name that the keys were made for}
+      HOLDFAST_HOST: ${HOLDFAST_HOST:?set it to the host name that the keys were created for}
     secrets: [ca, {source: operator, target: credential}]
 
 volumes:

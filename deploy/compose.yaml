@@ -1,19 +1,9 @@
-# Holdfast on one machine, with a simulated PCIe machine. From the project's root:
+# Holdfast with the simulator. From the project's root:
 #
-#   holdfast keys init deploy/keys                     once: a credential for each service, and certificates
-#   docker-compose -f deploy/compose.yaml up           or: docker compose …
-#   docker-compose -f deploy/compose.yaml run --rm holdfast status
+#   deploy/compose up      creates the keys, builds the image and starts the services
+#   deploy/compose down
 #
-# Or, with `holdfast` on this machine:
-#
-#   export HOLDFAST_NATS_CREDENTIAL=deploy/keys/operator.nk HOLDFAST_NATS_CA=deploy/keys/ca.pem
-#   holdfast status
-#
-# What may be set (in the environment, or in deploy/.env): HOLDFAST_TOPOLOGY, the machine's description (a path with a
-# slash); HOLDFAST_KEYS, the directory with the keys; HOLDFAST_TLS=off, for a bus without TLS; HOLDFAST_LOG_LEVEL;
-# HOLDFAST_PORT and HOLDFAST_PAGE_PORT, where the bus and the page are published on this machine; HOLDFAST_IMAGE,
-# PYTHON_IMAGE, BUILDER_IMAGE and NATS_IMAGE, for a registry of your own.
-# With --profile observability come Prometheus and Grafana.
+# To call Compose directly, first run `holdfast keys init deploy/keys`. docs/deploy.md lists the variables.
 services:
   nats:
     extends: {file: common.yaml, service: nats}
@@ -83,7 +73,7 @@ services:
     secrets: [ca, {source: dpc, target: credential}]
     depends_on: *above-the-fabric
 
-  # Started last, and so stopped first: whoever asks goes before whoever answers.
+  # Started last, so that it stops before the services that it sends requests to.
   coordinator:
     extends: {file: common.yaml, service: service}
     command: [python, -m, holdfast.services.coordinator]
@@ -97,8 +87,7 @@ services:
       aer: {condition: service_started}
       dpc: {condition: service_started}
 
-  # The page that shows the ports: http://127.0.0.1:9480. It asks for the password in page.password, beside the keys; the name
-  # does not matter.
+  # The web UI, at http://127.0.0.1:9480. Log in with any user name and the password in keys/page.password.
   page:
     extends: {file: common.yaml, service: service}
     command: [python, -m, holdfast.services.page]
@@ -111,7 +100,7 @@ services:
     secrets: [ca, {source: viewer, target: credential}, {source: page-password, target: password}]
     depends_on: *above-the-fabric
 
-  # The command, as operator: docker-compose run --rm holdfast status
+  # The CLI, with the operator's key: docker-compose run --rm holdfast status
   holdfast:
     extends: {file: common.yaml, service: holdfast}
     profiles: [command]

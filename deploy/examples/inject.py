@@ -6,6 +6,7 @@ python deploy/examples/inject.py '{"what": "dpc", "target": "slot:41"}' deploy/k
 
 import asyncio
 import json
+import logging
 import os
 import ssl
 import sys
@@ -15,7 +16,7 @@ import msgpack
 import nats
 
 KINDS = ("error", "containment", "link", "slot", "device", "recovery", "lease", "quarantine")
-QUIET_S = 3  # exit when no event has arrived for this long
+QUIET_S = 3  # exit when no lease is open and no event has arrived for this long
 
 
 async def main(request: str, keys: str = "") -> None:
@@ -32,14 +33,20 @@ async def main(request: str, keys: str = "") -> None:
         if json.loads(reply.data)["type"] == "refused":
             sys.exit(reply.data.decode())
         print(reply.data.decode())
+        leases: set[str] = set()
         while True:
             try:
-                message = await asyncio.wait_for(messages.get(), QUIET_S)
+                message = await asyncio.wait_for(messages.get(), None if leases else QUIET_S)
             except TimeoutError:
                 return
             if "Nats-Msg-Id" in (message.headers or {}):  # requests such as slot.status lack this header
                 event = msgpack.unpackb(message.data)
                 print(event["service"], event["what"], event["port"], event.get("lease") or "")
+                if event["what"] == "lease.opened":
+                    leases.add(event["lease"])
+                elif event["what"] in {"lease.closed", "lease.absorbed"}:
+                    leases.discard(event["lease"])
 
 
+logging.getLogger("asyncio").setLevel(logging.ERROR)  # it logs a harmless warning when a TLS connection closes
 asyncio.run(main(*sys.argv[1:]))

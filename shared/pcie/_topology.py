@@ -265,7 +265,7 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
         return next((bridge for bridge in self.ancestors(address) if bridge.is_port), None)
 
     def lease_port(self, address: Address) -> Function | None:
-        """Return the port or bridge that a lease for `address` is taken on (docs/leases.md#domains).
+        """Return the port or bridge that a lease for `address` is taken on (docs/leases.md#subtrees).
 
         A downstream port stands for itself; an endpoint, an upstream port or a bridge for the port above; what is on a
         conventional bus for the bridge to it. Its Secondary Bus Reset is the nearest that reaches `address`. None where

@@ -34,7 +34,7 @@ POWER_OFF_SETTLE_S: Final = 1.0  # §6.7.1.8: at least 1 s after power off
 REMOVAL_GRACE_S: Final = 0.1  # ours: time for AER or DPC to speak before a link change is believed
 RECONCILE_INTERVAL_S: Final = 30.0  # ours: every service reads its registers again (docs/architecture.md)
 
-# --- Leases (docs/failure-modes.md#silence) ---
+# --- Leases (docs/failure-modes.md#heartbeats) ---
 LEASE_ALLOWED_S: Final = 5.0  # silence after which a holder counts as dead
 LEASE_GRACE_S: Final = 5.0  # more silence after which the fabric ends a lease itself: a coordinator may adopt it before
 LEASE_ALLOWED_REPLICATED_S: Final = 15.0  # on a replicated bus: a change of leader takes 4.5 to 7.5 s

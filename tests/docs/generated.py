@@ -89,7 +89,7 @@ def requests() -> str:
             askers, takers = rows.setdefault((subject, route.about.rstrip(".")), (set(), set()))
             askers |= route.senders
             takers |= route.takers
-    return table("subject | what for | who asks | who answers", (
+    return table("subject | purpose | sent by | handled by", (
         (f"`{subject}`", about, ", ".join(sorted(askers)), ", ".join(sorted(takers)))
         for (subject, about), (askers, takers) in rows.items()
     ))  # fmt: skip
@@ -101,7 +101,7 @@ def facts() -> str:
         if route.name.startswith("fact."):
             kind, _, what = route.name.removeprefix("fact.").partition(".")
             told.setdefault((kind, tuple(sorted(route.senders))), []).append(f"`{what}`")
-    return table("kind | facts | who says it", (
+    return table("KIND | NAME | published by", (
         (f"`{kind}`", ", ".join(whats), ", ".join(senders)) for (kind, senders), whats in sorted(told.items())
     ))  # fmt: skip
 

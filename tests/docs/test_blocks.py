@@ -15,10 +15,10 @@ from tests.conftest import _free_port
 from tests.docs.blocks import PAGES, ROOT, Block, blocks, of_holdfast
 from tests.docs.reader import PAGE_S, Reader
 
-# What some machines have, and how to see it. Blocks that need anything else are only checked for their options.
+# What some machines have, and how to see it. tests/deploy runs the blocks that need Docker; others are only checked for their options.
 # A stand-in for `nats` is beside this file.
 TOOLS: Final = {"dmesg": "dmesg | grep -q .", "lspci": "lspci", "nats": "true"}
-SOON: Final = frozenset({"README.md", "nats.md"})  # the others run in `make campaign`
+SOON: Final = frozenset({"commands.md", "nats.md", "python.md"})  # the others run in `make campaign`
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
@@ -39,6 +39,8 @@ class Bench(Reader):
     def __init__(self, folder: Path) -> None:
         for name in ("services", "tests"):
             (folder / name).symlink_to(ROOT / name)
+        (folder / "deploy").mkdir()  # the examples create keys in it
+        (folder / "deploy/examples").symlink_to(ROOT / "deploy/examples")
         self._port = _free_port()
         self._machine: subprocess.Popen[bytes] | None = None
         super().__init__(folder, HOLDFAST_NATS_URL=f"nats://127.0.0.1:{self._port}")

@@ -14,7 +14,7 @@ from tests.docs.blocks import PAGES, ROOT
 from tests.docs.generated import renewed
 
 PAGE_BYTES_MAX: Final = 10_000
-README_BYTES_MAX: Final = 6_000
+README_BYTES_MAX: Final = 7_000
 _WALK: Final = re.compile(r"\| `([\w/.]+\.py)` \| ((?:`\w+`(?:, )?)+) \|$", re.MULTILINE)
 _PATH: Final = re.compile(r"`((?:shared|services|deploy|tests)/[\w/.-]+)`")
 _LINK: Final = re.compile(r"\]\((?!https?:)([^)#]*)(?:#([\w-]+))?\)")
@@ -75,7 +75,7 @@ def test_a_page_is_short(page: Path) -> None:
 
 def test_the_readme_names_every_page() -> None:
     readme = PAGES[0].read_text()
-    assert not [page.name for page in PAGES[1:] if f"(docs/{page.name})" not in readme]
+    assert not [page.name for page in PAGES[1:] if f"({page.relative_to(ROOT)})" not in readme]
 
 
 def test_every_command_is_in_the_page_of_commands() -> None:

@@ -1,6 +1,6 @@
 """Who may open a lease, whose leases it absorbs, and who stands in its way: rank by ancestry, as one table. Pure.
 
-Rank first, then ancestry (docs/leases.md#who-comes-first). Two leases touch if one's port is, or is above, the other's.
+Rank first, then ancestry (docs/leases.md#priority). Two leases touch if one's port is, or is above, the other's.
 Leases that do not touch never meet here.
 """
 

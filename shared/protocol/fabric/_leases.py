@@ -24,7 +24,7 @@ class Role(StrEnum):
 
 
 class Rank(IntEnum):
-    """Which lease waits for which (docs/leases.md#who-comes-first)."""
+    """Which lease waits for which (docs/leases.md#priority)."""
 
     SLOT_OPERATION = 0
     USER = 1

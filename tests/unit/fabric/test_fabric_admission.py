@@ -33,7 +33,7 @@ def lease(port: Address, rank: Rank, name: str = "other") -> Lease:
 
 
 def _dumb(rank: Rank, reach: Reach, other: Rank, where: Address) -> str:
-    """docs/leases.md#who-comes-first, sentence by sentence."""
+    """docs/leases.md#priority, sentence by sentence."""
     if where == ASIDE:
         return "nothing"
     if rank is Rank.SLOT_OPERATION:

@@ -57,7 +57,7 @@ TREE = Topology(
     ids=str,
 )
 def test_what_a_lease_is_taken_on(asked: Address, port: Address | None) -> None:
-    """docs/leases.md#domains."""
+    """docs/leases.md#subtrees."""
     found = TREE.lease_port(asked)
     assert (None if found is None else found.address) == port
 

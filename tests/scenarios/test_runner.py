@@ -80,10 +80,10 @@ async def test_wrong_expectations_fail_each_with_its_reason(tmp_path: Path) -> N
     assert result["passed"] is False
     failures = "\n".join(result["failures"])
     for reason in (
-        "expected, told 0 times: error.correctable with {'names': ['BadDLLP']}",
-        "never, and yet told: error.correctable at 0000:00:03.0",
-        "holdfast power off 00:1c.0 --yes ended with 3, not 0",
-        "0000:5e:00.0: expected removed, is kept",
+        "expected at least 1, got 0: error.correctable with {'names': ['BadDLLP']}",
+        "forbidden event: error.correctable at 0000:00:03.0",
+        "holdfast power off 00:1c.0 --yes exited with code 3, expected 0",
+        "0000:5e:00.0: expected removed, got kept",
         "hotplug_interrupt_enable is set",
     ):
         assert reason in failures
@@ -118,7 +118,7 @@ async def test_several_files_are_refused_with_what_is_wrong_in_each(tmp_path: Pa
     unknown.write_text("surprise = 1\n")
     code, out, err = await Cli().run("scenario", str(tmp_path / "none.toml"), bad, str(unknown))
     assert (code, out) == (ExitCode.USAGE, "")
-    for reason in ("none.toml cannot be read", "[[inject]] 1", "surprise"):
+    for reason in ("none.toml: No such file", "[[inject]] 1", "surprise"):
         assert reason in err
 
 

@@ -66,7 +66,7 @@ def resolve(
         return _by_serial(text, topology, devices)
     found = set((names or {}).get(text.removeprefix("/dev/"), ()))
     if not found:
-        told = "no interface, disk or GPU of this name on this host; see `holdfast status`"
+        told = "no interface, disk or GPU of this name on this host; see `holdfast status --verbose`"
         raise Failure(ExitCode.ABSENT, f"{text}: {told}")
     return _only(found, text)
 

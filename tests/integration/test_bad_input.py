@@ -96,7 +96,7 @@ async def test_a_malformed_request_names_the_field_at_fault(bench: Bench) -> Non
             ("inject", {"what": "remove", "target": "yonder"}, "'yonder' is not a PCI address"),
             ("inject", {"what": "remove"}, "`target`"),
             ("fabric.dump", {"function": 7}, "7 is not a PCI address"),
-            ("reset", {"function": str(DRIVE), "colour": "red"}, "'colour'"),
+            ("reset", {"function": str(DRIVE), "colour": "red"}, "`colour`"),
         ):
             answer = await person.ask(f"pcie.{bench.host}.{subject}", asked)
             assert answer is not None
@@ -118,7 +118,7 @@ async def test_a_malformed_request_names_the_field_at_fault(bench: Bench) -> Non
         ("lift", {"port": str(DRIVE)}, "unknown_port", f"use its port, {PORT}"),
         ("lift", {"port": str(PORT)}, "policy", "not quarantined"),
         ("hold", {"port": str(PORT), "accept": "revision"}, "malformed", "$.accept"),
-        ("hold", {"port": str(PORT), "accept": ["colour"]}, "malformed", "'colour'"),
+        ("hold", {"port": str(PORT), "accept": ["colour"]}, "malformed", "`colour`"),
         ("hold", {"port": str(PORT), "quiet_errors": "yes"}, "malformed", "$.quiet_errors"),
         ("hold", {"port": str(PORT), "max_s": -1}, "malformed", "`max_s`"),
         ("hold", {"port": str(PORT)}, "malformed", "`client`"),

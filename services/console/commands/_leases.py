@@ -63,7 +63,7 @@ async def show(
     if as_json:
         print_json(found)
     elif isinstance(found, Lease):
-        print_table(("LEASE", found.id), tuple(described(found)))
+        print_table(("LEASE", found.id), [(Text(name), value) for name, value in described(found)])
     else:
         heir = f", preempted by {found.absorbed_by}" if found.absorbed_by is not None else ""
         tell(f"{describe_lease(found.lease)} is closed{heir}")

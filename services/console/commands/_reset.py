@@ -150,4 +150,4 @@ def _print(plan: ResetPlan, beyond: str) -> None:
     tell(f"reset of {plan.function} by {plan.method.value.replace('_', ' ').upper()}{where} (dry run)")
     rows = [(hit.function, hit.driver, hit.device, beyond if hit.beyond else None) for hit in plan.hits]
     print_table(("FUNCTION", "DRIVER", "DEVICE", "OTHER DEVICE"), rows, empty="no function would be affected")
-    tell(f"hotplug would be masked on: {', '.join(plan.masked) or 'no port'}")
+    tell(f"hotplug would be masked on {', '.join(plan.masked)}" if plan.masked else "hotplug would not be masked")

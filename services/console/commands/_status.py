@@ -20,11 +20,11 @@ from ._device_classes import class_name
 async def status(
     session: HostClient,
     device: Annotated[
-        str | None, typer.Argument(help="Show only this port or device, with its IDs. Default: all.")
+        str | None, typer.Argument(help="Show only this port or device, in detail. Default: all.")
     ] = None,
     *,
     verbose: Annotated[
-        bool, typer.Option("--verbose", help="Also list each device's IDs, serial number and generation.")
+        bool, typer.Option("--verbose", help="Add each device's IDs, serial number and Linux name (eth2, nvme3n1).")
     ] = False,
     as_json: Json = False,
 ) -> None:
@@ -36,7 +36,9 @@ async def status(
     if as_json:
         print_json(host)
         return
-    names = await session.device_names()
+    detailed = verbose or device is not None
+    # Only on request: for GPU names the fabric calls into the driver, which may block if the GPU has failed.
+    names = await session.device_names() if detailed else {}
     print_table(
         ("PORT", "SLOT", "STATE", "LINK", "DEVICE", "NAME", "DRIVER"),
         [cells for row in host.ports for cells in _cells(row, names)],
@@ -47,7 +49,7 @@ async def status(
             print_line((note, style))
     for delay in (await session.leases()).delays or ():
         tell(delay.says)
-    if verbose or device is not None:
+    if detailed:
         console().print()
         details = [_details(card) for row in host.ports for card in row.devices]
         print_table(("DEVICE", "ID", "SERIAL", "GENERATION", "CHANNEL"), details, empty="no devices")
@@ -67,7 +69,7 @@ def _cells(row: PortRow, names: Mapping[Address, Sequence[str]]) -> Iterator[tup
     for card in row.devices:
         name = Text(_name(card, names.get(card.function, ())))
         yield (*own, card.function, name if card.present else Text(f"{name} (removed)", style="red"), card.driver)
-        own = ("",) * len(own)
+        own = (Text(),) * len(own)
 
 
 def _name(card: Device, names: Sequence[str]) -> str:

@@ -146,7 +146,10 @@ async def test_p2_p3_what_never_answers_is_tried_three_times_then_held_down_and_
     await bench.inject("slow_ready", port_of(number), for_s=3600.0)
     since = await fails(bench, number)
     assert (await recovered(bench, number, since))[1] == "quarantined"
-    assert [why.split(";")[0] for why in tries(bench, number, since)] == ["failure 1 of 3", "failure 2 of 3"]
+    assert [why.split(";")[0] for why in tries(bench, number, since)] == [
+        "attempt 1 of 3 failed",
+        "attempt 2 of 3 failed",
+    ]
     assert len(opened(bench, since, port_of(number))) == 1, "all tries are under one mask"
     await held_down(bench, number, since)
 

@@ -22,10 +22,10 @@ class IdentityField(StrEnum):
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """What a function says of itself.
+    """The identifying registers of a function.
 
-    The kernel compares the same fields, of function 0 only (pciehp_device_replaced); Holdfast asks every function.
-    `serial` is the Device Serial Number (§7.9.3), None where the function has none.
+    The kernel compares the same fields, but for function 0 only (pciehp_device_replaced). `serial` is the Device Serial
+    Number (§7.9.3), or None if the function has none.
     """
 
     vendor: int

@@ -21,9 +21,9 @@ from .registers import (
 
 
 class Capabilities(msgspec.Struct, frozen=True):
-    """Offsets of the capabilities that Holdfast uses, by the names of their ids; 0 where the function has none.
+    """Offsets of the capabilities that Holdfast uses; 0 if the function lacks one.
 
-    Those that few functions have take no room in a message where they are missing: a host's whole topology is one.
+    Rare capabilities are omitted when absent, because a host's whole topology is sent in one message.
     """
 
     express: int = 0
@@ -66,7 +66,7 @@ class Vectors(msgspec.Struct, frozen=True):
 
 
 class Function(msgspec.Struct, frozen=True):
-    """One function as enumeration found it."""
+    """One enumerated PCI function."""
 
     address: Address
     kind: DeviceType

@@ -35,7 +35,7 @@ _DATA_LINK_UNCOR: Final = int(r.Uncorrectable.DATA_LINK_PROTOCOL)  # the kernel 
 
 
 class Severity(StrEnum):
-    """What an error message says (PCIe r6.2 §6.2.2)."""
+    """The severity of an error message (PCIe r6.2 §6.2.2)."""
 
     CORRECTABLE = "correctable"
     NONFATAL = "nonfatal"
@@ -43,9 +43,9 @@ class Severity(StrEnum):
 
 
 class ErrorReport(msgspec.Struct, frozen=True, kw_only=True):
-    """One function's errors, decoded: `status` holds the unmasked bits, `first` the name the first-error pointer says.
+    """The decoded errors of one function. `status` has the unmasked bits; `first` is named by the First Error Pointer.
 
-    `header` is the logged TLP header, four doublewords, where the first error logs one.
+    `header` is the logged TLP header (four dwords), if the first error logs one.
     """
 
     severity: Severity

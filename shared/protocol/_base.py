@@ -32,7 +32,7 @@ class Message(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Reason(StrEnum):
-    """Why a request was refused. The console turns each into an exit code of its own."""
+    """Why a request was refused. The CLI maps each reason to an exit code."""
 
     MALFORMED = "malformed"  # not msgpack, not JSON, or not of the request's type
     VERSION = "version"  # a version that this side does not speak
@@ -62,7 +62,7 @@ class Reason(StrEnum):
 
 
 class LeaseRef(msgspec.Struct, frozen=True, kw_only=True):
-    """The lease that covers a port, or stands in the way: enough to name it, not enough to act for it (no token)."""
+    """A reference to a lease that covers a port or conflicts with a request. It has no fencing token."""
 
     id: str
     port: str

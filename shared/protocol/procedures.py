@@ -17,9 +17,9 @@ from .requests import ResetMethod
 
 
 class ApplyReset(Message, frozen=True):
-    """Reset `targets`: ports by Secondary Bus Reset, which rolling forward ends, or functions by themselves.
+    """Reset `targets`: ports by Secondary Bus Reset, which rolling forward clears, or individual functions.
 
-    `after_s`: how long to wait before, in seconds; the wait ends when no card is there any more (P8).
+    `after_s`: delay in seconds; it is cut short if the card is removed (P8).
     """
 
     token: int
@@ -30,16 +30,16 @@ class ApplyReset(Message, frozen=True):
 
 
 class ResetApplied(Message, frozen=True, tag="reset_applied"):
-    """Which targets were spared, and why; the others have been reset."""
+    """The targets that were skipped, and why. The others have been reset."""
 
     spared: dict[Address, str] = msgspec.field(default_factory=dict)
 
 
 class RollForward(Message, frozen=True):
-    """Take the lease's domain from wherever it is to restored and verified. May be asked any number of times.
+    """Bring the lease's subtree from any state to restored and verified. Idempotent.
 
-    `link_s` and `ready_s` bound the waits for a link and for a function, in seconds. `hold_down`: ports whose link is to
-    stay down. `errors_only`: nothing was reset, so only error status is settled and identities are compared.
+    `link_s` and `ready_s` are the timeouts in seconds for a link and for a function. `hold_down`: ports whose link must
+    stay down. `errors_only`: nothing was reset, so only clear error status and compare identities.
     """
 
     token: int
@@ -51,7 +51,7 @@ class RollForward(Message, frozen=True):
 
 
 class PortState(StrEnum):
-    """What became of a port."""
+    """The state of a port after rolling forward."""
 
     UP = "up"  # its link is active, or it has none to report
     EMPTY = "empty"  # no function was behind it, so none is awaited
@@ -66,14 +66,14 @@ class PortState(StrEnum):
 
 
 class PortOutcome(msgspec.Struct, frozen=True):
-    """What became of one port of the domain."""
+    """The outcome for one port of the subtree."""
 
     port: Address
     state: PortState
 
 
 class Verified(Message, frozen=True, tag="verified"):
-    """What rolling forward came to: one outcome per function that the lease knows, and one per port walked."""
+    """The result of rolling forward: one outcome for each function of the lease, and one for each port."""
 
     outcomes: tuple[FunctionOutcome, ...]
     ports: tuple[PortOutcome, ...] = ()

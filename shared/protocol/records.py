@@ -52,7 +52,7 @@ class Step(StrEnum):
 
 
 class Verdict(StrEnum):
-    """What became of a device, as an operator reads it; the best first."""
+    """The final state of a device, including its driver, from best to worst."""
 
     KEPT = "kept"
     REBOUND = "rebound"

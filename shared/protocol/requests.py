@@ -42,9 +42,9 @@ class ResetMethod(StrEnum):
 
 
 class Recover(Message, frozen=True):
-    """Ask for the recovery of `port` and all below. Answered at once; the outcome is a fact and a record.
+    """Request the recovery of `port` and its subtree. The reply comes at once; the outcome is published as an event.
 
-    `functions` are those that reported the error, for the story and for the votes; `evidence` is what was read.
+    `functions` are those that reported the error. `evidence` has the register values that were read.
     """
 
     port: Address
@@ -65,10 +65,10 @@ class SecondStage(Message, frozen=True):
 
 
 class Reset(Message, frozen=True):
-    """Reset one function. `lease` names an open hold to run inside of, and `key` proves that its client asks.
+    """Reset one function. `lease` names an open hold to run inside, and `key` authenticates that hold's client.
 
-    Without `domain` it is refused where it would reach beyond the function's device. `despite`: as in `fabric.Open`.
-    `dry_run`: answered as `Plan` is, which programs of early releases do not know.
+    Without `domain`, a reset that would affect other devices is refused. `despite`: uses to override, as in
+    `fabric.Open`. `dry_run`: the same as `Plan`, which early releases lack.
     """
 
     function: Address
@@ -81,7 +81,7 @@ class Reset(Message, frozen=True):
 
 
 class Plan(Message, frozen=True):
-    """Ask what this reset would hit (Planned), or why it would be refused. Nothing is opened or written; open to viewers."""
+    """List what a reset would affect, or why it would be refused. Nothing is changed; viewers may send it."""
 
     function: Address
     method: ResetMethod | None = None
@@ -89,18 +89,18 @@ class Plan(Message, frozen=True):
 
 
 class HeldDrivers(StrEnum):
-    """What becomes of the drivers below a port while a program resets it."""
+    """How the drivers below a port are treated during a hold."""
 
     UNBIND = "unbind"  # taken off before the program starts, bound again after it
     KEEP = "keep"  # the program deals with them
 
 
 class Hold(Message, frozen=True):
-    """Take a lease on `port`, for a client that beats at the fabric while its program runs (ClientBeat).
+    """Take a lease on `port` for a client that sends heartbeats to the fabric (ClientBeat) while its tool runs.
 
-    `client` is the digest of the key that the client has made for this hold. `accept` names what may differ afterwards, because the reload intends it: such a device counts as the same.
-    `quiet_errors` also silences SERR and the fatal and non-fatal reporting of the port, until close. `drivers`: None
-    leaves them alone, and is refused where a kernel has a driver bound there. `despite`: as in `fabric.Open`.
+    `client` is the digest of the client's key. `accept` lists the identity fields that may change. `quiet_errors` also
+    disables SERR# and fatal and non-fatal error reporting on the port. `drivers`: None leaves them bound, and is
+    refused if a kernel driver is bound. `despite`: uses to override, as in `fabric.Open`.
     """
 
     port: Address
@@ -113,42 +113,42 @@ class Hold(Message, frozen=True):
 
 
 class Release(Message, frozen=True):
-    """End a hold: verify and unmask. The key proves that its client asks, whose program has ended."""
+    """Release a hold: verify and unmask. `key` authenticates the client, whose tool has exited."""
 
     lease: str
     key: str
 
 
 class Break(Message, frozen=True):
-    """End a lease of the coordinator against its holder's will: it rolls forward and closes without waiting for drivers."""
+    """Break a coordinator's lease: it rolls forward and closes without waiting for drivers."""
 
     lease: str
     by: str = "operator"
 
 
 class Lift(Message, frozen=True):
-    """End the quarantine of `port`: bring back what is behind it, verify and unmask. `by`: who asks for it, and why."""
+    """Release `port` from quarantine: recover its devices, verify and unmask. `by`: the requester and the reason."""
 
     port: Address
     by: str = "operator"
 
 
 class Repair(Message, frozen=True):
-    """End what no lease explains at `port`: its mask, its reset, its disabled link. `by`: who asks for it."""
+    """Clear a mask, reset or Link Disable at `port` that has no lease. `by`: the requester."""
 
     port: Address
     by: str = "operator"
 
 
 class Accepted(Message, frozen=True, tag="accepted"):
-    """The request is under way under this lease. `joined`: it was under way before."""
+    """The operation has started under this lease. `joined`: it was already running."""
 
     lease: str
     joined: bool = False
 
 
 class Planned(Message, frozen=True, tag="planned"):
-    """What a reset would do: `method` at `port` hits `hits` and masks `masked`. `beyond`: hits on other devices."""
+    """The plan for a reset: `method` at `port` affects `hits` and masks `masked`. `beyond`: affected functions of other devices."""
 
     function: Address
     method: ResetMethod
@@ -176,7 +176,7 @@ class SlotState(StrEnum):
 
 
 class SlotRequest(Message, frozen=True):
-    """Power a slot on or off, or ask for its status: the subject says which, and which port."""
+    """Power a slot on or off, or read its status. The subject selects the operation and the port."""
 
 
 class SlotReport(Message, frozen=True, tag="slot"):
@@ -190,7 +190,7 @@ class SlotReport(Message, frozen=True, tag="slot"):
 
 
 class SlotReports(Message, frozen=True, tag="slots"):
-    """Every slot that the answering service knows."""
+    """All slots of the replying service."""
 
     slots: tuple[SlotReport, ...]
 
@@ -202,7 +202,7 @@ SlotStatusReply = SlotReport | SlotReports | Refused
 
 
 class Channel(StrEnum):
-    """State of the way to a device (kernel: pci_channel_state_t)."""
+    """I/O channel state of a device (kernel: pci_channel_state_t)."""
 
     NORMAL = "normal"
     FROZEN = "frozen"
@@ -210,7 +210,7 @@ class Channel(StrEnum):
 
 
 class DriverStep(StrEnum):
-    """What a driver is told or asked (kernel: struct pci_error_handlers; bind and unbind: struct pci_driver)."""
+    """A driver callback (kernel: struct pci_error_handlers; bind and unbind: struct pci_driver)."""
 
     BIND = "bind"
     UNBIND = "unbind"
@@ -224,9 +224,10 @@ class DriverStep(StrEnum):
 
 
 class Vote(StrEnum):
-    """A driver's answer (kernel: pci_ers_result_t). NO_HANDLER: a bound driver without the callback asked for.
+    """A driver's result (kernel: pci_ers_result_t). NO_HANDLER: the bound driver lacks this callback.
 
-    UNBOUND: nobody can call the callback, so the driver was taken off its device, and is bound again after the reset.
+    UNBOUND: the callback cannot be called from user space, so the driver was unbound and is bound again after the
+    reset.
     """
 
     NONE = "none"
@@ -239,10 +240,10 @@ class Vote(StrEnum):
 
 
 class DriverCall(Message, frozen=True):
-    """Call one callback of the function's driver, in the recovery that `lease` and `token` name.
+    """Run one callback of a function's driver, in the recovery that `lease` and `token` identify.
 
-    It may arrive more than once. Calls with the same lease, step and channel are one call: run once, answered each
-    time. `nonce` tells apart those without a lease. A driver refuses a token below the highest that the lease has sent.
+    Calls with the same lease, step and channel are duplicates: they run once, and each gets the reply. `nonce`
+    distinguishes calls without a lease. A token below the highest one seen for the lease is refused.
     """
 
     function: Address
@@ -254,7 +255,7 @@ class DriverCall(Message, frozen=True):
 
 
 class DriverAnswer(Message, frozen=True, tag="answer"):
-    """What the driver says. `driver` is None where no driver is bound: such a function votes NONE."""
+    """The result of a driver callback. `driver` is None if no driver is bound; the vote is then NONE."""
 
     vote: Vote
     driver: str | None = None
@@ -267,7 +268,7 @@ DriverReply = DriverAnswer | Refused
 
 
 class Injection(StrEnum):
-    """A fault or hotplug event that the simulator can inject. INJECTION_HELP describes each."""
+    """A fault or hotplug event that the simulator can inject. `holdfast inject --help` describes each."""
 
     REMOVE = "remove"
     INSERT = "insert"
@@ -364,7 +365,7 @@ class InjectRequest(Inject, frozen=True):
 
 
 class Injected(Message, frozen=True, tag="injected"):
-    """The injection is planned, or done if it had no delay."""
+    """The event has been injected, or scheduled if it has a delay."""
 
     what: Injection
     target: Address
@@ -376,7 +377,7 @@ InjectReply = Injected | Refused
 
 
 class Level(StrEnum):
-    """From which severity on log lines are written; facts are logged as `info`."""
+    """The lowest severity that is logged."""
 
     DEBUG = "debug"
     INFO = "info"
@@ -385,13 +386,13 @@ class Level(StrEnum):
 
 
 class SetLogLevel(Message, frozen=True):
-    """Write log lines from `level` on, at once, until the process ends or is told otherwise."""
+    """Set the log level until the process exits or gets another such request."""
 
     level: Level
 
 
 class LogLevel(Message, frozen=True, tag="log_level"):
-    """The level from now on, and what it was before."""
+    """The new and the previous log level."""
 
     level: Level
     was: Level

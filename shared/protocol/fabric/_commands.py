@@ -16,7 +16,7 @@ from ._operations import Condition, Operation
 
 
 class Open(Message, frozen=True):
-    """Take a lease. With the id of the sender's open lease: widen its reach (escalate), or ask again after a timeout."""
+    """Acquire a lease. With the id of the sender's own open lease, extend its scope or retry after a timeout."""
 
     id: str
     port: Address
@@ -38,16 +38,17 @@ class Open(Message, frozen=True):
 
 
 class Opened(Message, frozen=True, tag="opened"):
-    """The lease, masked as far as it reaches, and the ids of the leases that it absorbed."""
+    """The granted lease, and the ids of the leases that it preempted."""
 
     lease: Lease
     absorbed: tuple[str, ...] = ()
 
 
 class Execute(Message, frozen=True):
-    """Do these operations in order, as one step. `n` counts up from 1 for each token.
+    """Run these operations in order, atomically. `n` counts up from 1 for each token.
 
-    `switched_off`: whether the lease's slot is off on purpose from now on. The fabric keeps it: the bus may forget.
+    `switched_off`: whether the slot is deliberately powered off from now on. The fabric stores it, because NATS may
+    lose data.
     """
 
     token: int
@@ -58,23 +59,23 @@ class Execute(Message, frozen=True):
 
 
 class Executed(Message, frozen=True, tag="executed"):
-    """One value per operation: what was read, what was written, None where nothing answered."""
+    """One value per operation: the value read or written, or None if the function did not respond."""
 
     values: tuple[int | None, ...]
 
 
 class Beat(Message, frozen=True):
-    """The holder lives."""
+    """Heartbeat of a lease holder."""
 
     token: int
 
 
 class Alive(Message, frozen=True, tag="alive"):
-    """The beat was accepted."""
+    """The heartbeat was accepted."""
 
 
 class ClientBeat(Message, frozen=True):
-    """The client of hold `lease` lives, and so may its program. Role operator alone; good for nothing else."""
+    """Heartbeat of the client of hold `lease`, which allows its tool to keep running. It grants nothing else."""
 
     lease: str
     key: str
@@ -85,36 +86,36 @@ class HotplugHeartbeat(Message, frozen=True):
 
 
 class Revoke(Message, frozen=True):
-    """Refuse the client of a hold from now on: it ends its program. Asked by the holder before the lease can end."""
+    """Fence the client of a hold, which then stops its tool. The holder sends this before it closes the lease."""
 
     token: int
 
 
 class Owe(Message, frozen=True):
-    """Keep what drivers await from now on, in place of what they did: before they hear it. Close pays what is left."""
+    """Replace the record of pending driver callbacks, before the drivers are called. Closing the lease clears it."""
 
     token: int
     drivers: DriverDebts
 
 
 class Adopt(Message, frozen=True):
-    """Take over the lease of a holder that fell silent or died: its token dies first, durably."""
+    """Take over the lease of a dead or unresponsive holder. The old token is durably fenced first."""
 
     id: str
     holder: str
 
 
 class Adopted(Message, frozen=True, tag="adopted"):
-    """The lease under its new token, with its debts."""
+    """The lease with its new fencing token and its pending cleanup."""
 
     lease: Lease
 
 
 class Close(Message, frozen=True):
-    """Verify, drain, unmask and retire. `quarantine`: ports of the domain that stay held down, and `why`.
+    """Verify, clear latched events, unmask and close. `quarantine`: ports of the subtree that stay down, for the reason `why`.
 
-    Their containment (or Link Disable) is written before, under the lease; close is refused for a port without it.
-    `rebound`: functions whose driver was bound again, which the fabric of releases before does not ask for.
+    Each such port must already be contained or have Link Disable set, or the request is refused. `rebound`: functions
+    whose driver was bound again; older fabrics ignore it.
     """
 
     token: int
@@ -124,18 +125,17 @@ class Close(Message, frozen=True):
 
 
 class Closed(Message, frozen=True, tag="closed"):
-    """The lease is retired; one outcome per function of its domain."""
+    """The lease is closed, with one outcome for each function in its subtree."""
 
     lease: LeaseRef
     outcomes: tuple[FunctionOutcome, ...]
 
 
 class Acknowledge(Message, frozen=True):
-    """Clear error status bits that the sender has read and published (RW1C, exactly these bits). Role aer alone.
+    """Clear exactly these error status bits (RW1C), which aer has read and published.
 
-    Correctable status, device status and root error status at any time; uncorrectable status only while a lease of
-    the function's domain is open (no evidence is cleared before its lease), or, if `stale`, while no latched message
-    and no containment could be about it. Everything else is refused.
+    Correctable, device and root error status can be cleared at any time. Uncorrectable status can be cleared only while
+    a lease covers the function, or, with `stale`, if no latched message or containment could refer to it.
     """
 
     operations: tuple[Operation, ...]

@@ -8,7 +8,7 @@ from shared.pcie import Address
 
 
 class Mode(StrEnum):
-    """Who drives the ports of a host."""
+    """How Holdfast and the kernel share the ports of a host."""
 
     OBSERVE = "observe"  # the kernel; Holdfast writes to no device
     GUARD = "guard"  # the kernel, but for the ports of a reset or a hold, for as long as that lasts
@@ -60,7 +60,7 @@ class UseKind(StrEnum):
 
 
 class Delay(msgspec.Struct, frozen=True, kw_only=True):
-    """A change of the host's kernel that it has not finished: it waits for a driver, or for a program that uses a device."""
+    """An unfinished kernel operation that waits for a driver, or for a process that has a device open."""
 
     port: Address
     seconds: float
@@ -78,7 +78,7 @@ class Delay(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Use(msgspec.Struct, frozen=True, kw_only=True):
-    """Something that a reset below a port would break. `name` is what an operator says to go on all the same."""
+    """A use of a device that a reset would break. `name` is the value that overrides it."""
 
     function: Address
     kind: UseKind

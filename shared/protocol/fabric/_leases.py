@@ -14,7 +14,7 @@ from shared.protocol._base import LeaseRef, Reason, Refused, refuse
 
 
 class Role(StrEnum):
-    """Who asks, as the bus itself can tell from the subject."""
+    """The sender of a command. It is part of the subject, so NATS can enforce it."""
 
     COORDINATOR = "coordinator"  # opens recoveries, holds and user resets
     HOTPLUG = "hotplug"  # opens slot operations
@@ -24,7 +24,7 @@ class Role(StrEnum):
 
 
 class Rank(IntEnum):
-    """Which lease waits for which (docs/leases.md#priority)."""
+    """The priority of a lease (docs/leases.md#priority)."""
 
     SLOT_OPERATION = 0
     USER = 1
@@ -33,7 +33,7 @@ class Rank(IntEnum):
 
 
 class Reach(StrEnum):
-    """How far the holder will go, which decides what open masks and absorbs."""
+    """The scope of a lease, which determines what it masks and preempts."""
 
     NOTHING = "nothing"  # the link stays up (slot operations, FLR, PM reset): masks nothing
     CALLBACKS = "callbacks"  # driver callbacks only: masks, but waits for leases below
@@ -46,7 +46,7 @@ def digest(key: str) -> str:
 
 
 class SavedSlot(msgspec.Struct, frozen=True, kw_only=True):
-    """A slot's enables as they were found: what close restores, and no other bits."""
+    """The original enables of a slot. Closing the lease restores only these bits."""
 
     port: Address
     enables: int  # PDCE and DLLSCE of Slot Control, those that were set
@@ -74,7 +74,7 @@ class SavedFunction(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SavedReporting(msgspec.Struct, frozen=True, kw_only=True):
-    """What `quiet_errors` silenced at a function: the bits that were set, and are set again at close."""
+    """The error reporting bits that `quiet_errors` cleared on a function. They are restored at close."""
 
     function: Address
     command: int  # SERR# Enable of Command
@@ -83,7 +83,7 @@ class SavedReporting(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SavedLink(msgspec.Struct, frozen=True, kw_only=True):
-    """What a port's link had negotiated when the lease was opened: Link Status fields. Less afterwards is `degraded`."""
+    """The negotiated speed and width of a link when the lease was opened. Lower values afterwards mean `degraded`."""
 
     port: Address
     speed: int
@@ -91,7 +91,7 @@ class SavedLink(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Debts(msgspec.Struct, frozen=True, kw_only=True):
-    """What a lease still owes the hardware: rolled forward before close."""
+    """Pending hardware cleanup, which must be rolled forward before the lease closes."""
 
     in_reset: tuple[Address, ...] = ()  # bridges with Secondary Bus Reset set
     link_disabled: tuple[Address, ...] = ()
@@ -99,7 +99,7 @@ class Debts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DriverDebts(msgspec.Struct, frozen=True, kw_only=True):
-    """What is owed to drivers: the end of each callback that they have heard, or may have. By callback, the functions."""
+    """Pending driver callbacks: the functions that have received, or may have received, each opening callback."""
 
     unbind: tuple[Address, ...] = ()  # they await `bind`
     reset_prepare: tuple[Address, ...] = ()  # ... `reset_done`
@@ -122,7 +122,7 @@ class DriverDebts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Lease(msgspec.Struct, frozen=True, kw_only=True):
-    """An open lease as its holder sees it, token included."""
+    """An open lease, including its fencing token."""
 
     id: str
     token: int
@@ -176,7 +176,7 @@ class Lease(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Result(StrEnum):
-    """What became of one function, as the fabric judges it at close; the best first."""
+    """The outcome for one function when the fabric closes a lease, from best to worst."""
 
     RECOVERED = "recovered"  # the same identity answers
     REPLACED = "replaced"  # another identity answers
@@ -198,10 +198,10 @@ class FunctionOutcome(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RetiredLease(msgspec.Struct, frozen=True, kw_only=True):
-    """A lease that has ended, and what became of its functions. `absorbed_by` names its heir, if there is one.
+    """A closed lease, and the outcomes for its functions. `absorbed_by` names the lease that preempted it, if any.
 
-    `accepted`: in these fields a recovered function may differ from what it was before (Lease.accept).
-    `rebound`: recovered functions whose driver was bound again, as the holder has said.
+    `accepted`: identity fields that were allowed to change (Lease.accept). `rebound`: recovered functions whose driver
+    the holder bound again.
     """
 
     lease: LeaseRef
@@ -212,10 +212,10 @@ class RetiredLease(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Quarantine(msgspec.Struct, frozen=True, kw_only=True):
-    """A port that is held down until an operator releases it, and what the release will restore.
+    """A port that is kept down until an operator releases it, with the state to restore then.
 
-    Containment holds it down where it has DPC, else Link Disable; of its slot only Presence Detect Changed interrupts.
-    No lease is opened on the port or below, except the coordinator's own that ends the quarantine (`Open.lifts`).
+    It is held down by DPC if it has that capability, and otherwise by Link Disable. Only Presence Detect Changed raises
+    an interrupt. No lease is granted on or below it, except the one that releases it (`Open.lifts`).
     """
 
     port: Address

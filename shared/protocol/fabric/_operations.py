@@ -43,7 +43,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Condition(msgspec.Struct, frozen=True, kw_only=True):
-    """What must be true of a port in the step that executes. None: either is accepted."""
+    """Preconditions on a port, checked atomically with the command. None accepts either value."""
 
     port: Address
     present: bool | None = None

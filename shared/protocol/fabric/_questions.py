@@ -11,25 +11,25 @@ from ._operations import Operation
 
 
 class Read(Message, frozen=True):
-    """Read registers, or ask what the host's kernel drives: only QUESTIONS."""
+    """Read registers, or query the kernel's port service drivers. Only read-only operations are allowed."""
 
     operations: tuple[Operation, ...]
 
 
 class Values(Message, frozen=True, tag="values"):
-    """One value per operation, None where nothing answered."""
+    """One value per operation; None if the function did not respond."""
 
     values: tuple[int | None, ...]
 
 
 class Leases(Message, frozen=True):
-    """Ask for the open leases, all or those that cover `port` (its own, and those on its ancestors)."""
+    """List the open leases: all, or those on `port` and its ancestors."""
 
     port: Address | None = None
 
 
 class LeaseList(Message, frozen=True, tag="leases"):
-    """Open leases (tokens redacted: 0), and those that ended last, newest first."""
+    """Open leases, with their tokens set to 0, and recently closed leases, newest first."""
 
     leases: tuple[Lease, ...]
     retired: tuple[RetiredLease, ...] = ()
@@ -49,16 +49,16 @@ class LeaseList(Message, frozen=True, tag="leases"):
 
 
 class Look(Message, frozen=True):
-    """Ask what registers hold and what concerns `port`, at one instant, so that the answers agree. Only READ operations."""
+    """Read registers together with the leases and quarantines of `port`, atomically. Only READ operations are allowed."""
 
     port: Address
     operations: tuple[Operation, ...]
 
 
 class Observed(Message, frozen=True, tag="observed"):
-    """One value per operation, None where nothing answered; and what concerns the port, an ancestor or what is below.
+    """One value per operation (None: no response), and the leases and quarantines on, above or below the port.
 
-    Leases and quarantines come without what they have saved.
+    Their saved state is omitted.
     """
 
     values: tuple[int | None, ...]
@@ -72,21 +72,21 @@ class Dump(Message, frozen=True):
 
 
 class Dumped(Message, frozen=True, tag="dumped"):
-    """4096 bytes, all ones where nothing answered."""
+    """4096 bytes of config space; all ones where the function did not respond."""
 
     function: Address
     config: bytes
 
 
 class AskTopology(Message, frozen=True):
-    """Ask for the host's functions. `names`: and for what else people call them, which releases before do not know."""
+    """List the host's functions. `names`: include interface, disk and GPU names; unknown to earlier releases."""
 
     names: bool | msgspec.UnsetType = msgspec.UNSET
     support: bool | msgspec.UnsetType = msgspec.UNSET  # also report what each mode can do on this host
 
 
 class Enumerated(Message, frozen=True, tag="topology"):
-    """The host's functions as last enumerated, who drives its ports, and the release of its kernel ("" on a bench)."""
+    """The host's functions as last enumerated, the owners of its ports, and its kernel release (empty on the simulator)."""
 
     topology: Topology
     mode: Mode = Mode.OWN

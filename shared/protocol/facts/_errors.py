@@ -41,7 +41,7 @@ class ErrorNonfatal(ErrorData, frozen=True):
 
 
 class ErrorFatal(ErrorData, frozen=True):
-    """Errors after which the link is not to be trusted."""
+    """Uncorrectable errors that make the link unreliable."""
 
 
 _BY_SEVERITY: Final[Mapping[Severity, type[ErrorData]]] = {
@@ -74,7 +74,7 @@ def unreadable_error_fact(function: Address, severity: Severity, *, received: tu
 
 
 class ErrorIgnored(FactData, frozen=True):
-    """Errors for which no recovery was begun."""
+    """Errors for which no recovery was started."""
 
     reason: Ignored
     why: str
@@ -94,7 +94,7 @@ class OwnError(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ContainmentEntered(FactData, frozen=True):
-    """DPC took the link down: DPC Status, the reason in it, and the sender of the message, if a message was the reason."""
+    """DPC has triggered: DPC Status, the trigger reason, and the source of the error message, if any."""
 
     text: tuple[str, ...]
     status: int
@@ -106,7 +106,7 @@ class ContainmentEntered(FactData, frozen=True):
 
 
 class ContainmentIgnored(FactData, frozen=True):
-    """Containment for which no recovery was begun; DPC Status."""
+    """DPC has triggered, but no recovery was started."""
 
     reason: Ignored
     why: str
@@ -114,15 +114,15 @@ class ContainmentIgnored(FactData, frozen=True):
 
 
 class ContainmentReleased(FactData, frozen=True):
-    """What was released: `dpc`."""
+    """The DPC trigger was cleared. `released` is `dpc`."""
 
     released: str
 
 
 class FindingMade(FactData, frozen=True):
-    """A kind of trouble, named as in `shared/diagnosis/findings.toml`, and the lines that show it.
+    """A diagnosis, named as in `shared/diagnosis/findings.toml`, with its supporting log lines.
 
-    `certainty`: certain, likely or possible. `advice` is in the order to try.
+    `certainty`: certain, likely or possible. `advice` is in the order in which to try it.
     """
 
     kind: str

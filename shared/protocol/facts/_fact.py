@@ -15,7 +15,7 @@ from shared.protocol._codec import ProtocolError, from_builtins
 
 
 class What(StrEnum):
-    """Every kind of fact; the value is the end of its subject."""
+    """The name of an event, which is also the end of its subject."""
 
     # link.*, slot.* and device.*: hotplug
     LINK_DOWN = "link.down"
@@ -73,7 +73,7 @@ class What(StrEnum):
 
 
 class Ignored(StrEnum):
-    """Why nothing was done about an event: `reason` of slot.ignored, error.ignored and containment.ignored."""
+    """Why an event was ignored: the `reason` of slot.ignored, error.ignored and containment.ignored."""
 
     SAME_DEVICE = "same_device"  # hotplug: the link came back, and the same device answers
     NOTHING_LEFT = "nothing_left"  # hotplug: a change that left an empty slot as it was
@@ -118,7 +118,7 @@ D = TypeVar("D", bound=FactData)
 
 
 class Fact(Message, frozen=True):
-    """One thing that happened, and the service that says so. `seq` counts up per publisher; `at` is for people, never decides."""
+    """An event, and the service that published it. `seq` counts up per publisher. `at` is informational and never used for decisions."""
 
     what: What
     host: str
@@ -141,7 +141,7 @@ class Fact(Message, frozen=True):
 
 
 class Interrupt(Message, frozen=True):
-    """Fabric → services: an interrupt of this port. A hint: read before you act (P9)."""
+    """Interrupt notification from the fabric. The receiver reads the registers before it acts (P9)."""
 
     port: Address
     services: tuple[str, ...] = ()  # that it may concern; all, where none is named

@@ -9,7 +9,7 @@ from ._fact import FactData
 
 
 class LeaseOpened(FactData, frozen=True):
-    """A lease was taken: its holder, how far it reaches, and how long (seconds) the holder may be silent."""
+    """A lease was granted: its holder, its scope and its heartbeat timeout in seconds."""
 
     rank: str
     reach: Reach
@@ -18,7 +18,7 @@ class LeaseOpened(FactData, frozen=True):
 
 
 class MaskedSlot(msgspec.Struct, frozen=True, kw_only=True):
-    """One slot of a mask: the Slot Control enables as they were found, and whether the port could be reached."""
+    """One masked slot: its original Slot Control enables, and whether the port responded."""
 
     port: Address
     saved_enables: int
@@ -27,14 +27,14 @@ class MaskedSlot(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LeaseMasked(FactData, frozen=True):
-    """The slots that were masked, and the functions that were also kept from reporting errors."""
+    """The slots that were masked, and the functions whose error reporting was disabled."""
 
     slots: tuple[MaskedSlot, ...]
     quiet: tuple[Address, ...] = ()
 
 
 class Written(FactData, frozen=True):
-    """One register access that was done; `value` is what was written, None where nothing answered."""
+    """One completed register access. `value` is the value written, or None if the function did not respond."""
 
     verb: Verb
     function: Address
@@ -66,13 +66,13 @@ class LeaseRefused(FactData, frozen=True):
 
 
 class LeaseAbsorbed(FactData, frozen=True):
-    """The lease that took this one over."""
+    """The lease was preempted; `heir` is its successor."""
 
     heir: str
 
 
 class LeaseAdopted(FactData, frozen=True):
-    """The holder, the one before, how long that one had been silent (seconds), and whether it was longer than allowed."""
+    """The lease was taken over: new and old holder, seconds since the last heartbeat, and whether it had timed out."""
 
     holder: str
     before: str
@@ -81,7 +81,7 @@ class LeaseAdopted(FactData, frozen=True):
 
 
 class LeaseUnmasked(FactData, frozen=True):
-    """One slot was unmasked: by which row of the closing table, what was cleared, left latched and restored."""
+    """A slot was unmasked: the row of the closing table, and the bits that were cleared, left latched and restored."""
 
     row: str
     verdict: str
@@ -94,19 +94,19 @@ class LeaseUnmasked(FactData, frozen=True):
 
 
 class LeaseOrphaned(FactData, frozen=True):
-    """The slot is masked, and no lease covers it: another tool died before it unmasked it."""
+    """A slot is masked without a lease, for example because another tool died before it unmasked the slot."""
 
     todo: str = "holdfast audit --fix"
 
 
 class LeaseFirmwareAnswered(FactData, frozen=True):
-    """The status that `_OST` told the firmware of an EDR event: 0x80 recovered, 0x81 not (PCI Firmware 3.3, 4.6.12)."""
+    """The `_OST` status for an EDR notification: 0x80 recovered, 0x81 not recovered (PCI Firmware 3.3, 4.6.12)."""
 
     status: int
 
 
 class QuarantineEntered(FactData, frozen=True):
-    """Why, and what holds the port down: `dpc` or `link_disable`."""
+    """A port was quarantined: the reason, and how it is held down (`dpc` or `link_disable`)."""
 
     why: str
     held_by: str

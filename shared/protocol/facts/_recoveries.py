@@ -14,7 +14,7 @@ from ._fact import FactData
 
 
 class RecoveryStarted(FactData, frozen=True):
-    """For which functions, how far it reaches; of a reset its method, of a hold its holder; `inside` which other lease."""
+    """The functions and scope of a recovery; the method of a reset; the holder of a hold. `inside`: an enclosing lease."""
 
     functions: tuple[Address, ...]
     reach: Reach | None = None
@@ -25,7 +25,7 @@ class RecoveryStarted(FactData, frozen=True):
 
 
 class RecoveryJoined(FactData, frozen=True):
-    """A second cause was taken into a recovery under way."""
+    """A second error joined a running recovery."""
 
     second: Cause
     functions: tuple[Address, ...]
@@ -33,26 +33,26 @@ class RecoveryJoined(FactData, frozen=True):
 
 
 class RecoveryWaiting(FactData, frozen=True):
-    """The lease that it waits for."""
+    """The recovery is waiting for another lease."""
 
     behind: str | None
     why: str | None = None
 
 
 class RecoveryEscalated(FactData, frozen=True):
-    """The cause or the vote that asks for a reset."""
+    """The cause or driver vote that escalated the recovery to a reset."""
 
     because: str
 
 
 class RecoveryStep(FactData, frozen=True):
-    """The step that was written down and now begins."""
+    """A step was recorded and now begins."""
 
     step: str
 
 
 class RecoveryVote(FactData, frozen=True):
-    """A driver's answer to a step; `driver` is None where none is bound, `answered` false where it gave none."""
+    """The result of a driver callback. `driver` is None if none is bound; `answered` is false after a timeout."""
 
     function: Address
     step: str
@@ -63,7 +63,7 @@ class RecoveryVote(FactData, frozen=True):
 
 
 class RecoveryProgress(FactData, frozen=True):
-    """A step goes on: which functions it waits for and since when, what was left out, what was found."""
+    """Progress of a step: the functions that it waits for, what it skipped, and what it found."""
 
     step: str
     waiting: tuple[Address, ...] = ()
@@ -95,16 +95,16 @@ class RecoveryErrors(FactData, frozen=True):
 
 
 class RecoveryBroken(FactData, frozen=True):
-    """The user that ended it, and the step that it was in."""
+    """The user who broke the lease, and the step that was running."""
 
     by: str
     step: str
 
 
 class RecoveryClosed(FactData, frozen=True):
-    """What became of each function; `absorbed_by` names the lease that goes on with it, `why` a recovery not begun.
+    """The verdict for each function. `absorbed_by`: the lease that continues the recovery. `why`: why it did not start.
 
-    `degraded`: the functions that recovered over a slower or narrower link than before.
+    `degraded`: the functions that recovered with a slower or narrower link.
     """
 
     verdicts: dict[str, Verdict]

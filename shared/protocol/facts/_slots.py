@@ -13,13 +13,13 @@ class SlotData(FactData, frozen=True):
 
 
 class LinkDown(SlotData, frozen=True):
-    """The link of a slot went down for good. `presence`: present, absent, or unknown where it means nothing."""
+    """Hotplug observed the link of an occupied slot down. The card may still be kept. `presence`: present, absent or unknown."""
 
     presence: str
 
 
 class LinkUp(FactData, frozen=True):
-    """The link of a slot came up, and why it was brought up."""
+    """Hotplug observed the link of a slot up."""
 
     why: str
 
@@ -71,7 +71,7 @@ class SlotLatch(SlotData, frozen=True):
 
 
 class SlotNotReady(FactData, frozen=True):
-    """A bring-up failed."""
+    """A card failed to come up."""
 
     why: str
 
@@ -99,13 +99,13 @@ class DeviceAdded(DeviceData, frozen=True):
 
 
 class DeviceRemoved(DeviceData, frozen=True):
-    """A function was found gone, or was switched off."""
+    """A function was removed, or its slot was powered off."""
 
     why: str
 
 
 class DeviceKept(DeviceData, frozen=True):
-    """A function was judged after a lease or a flap: the same device answers."""
+    """After a lease or a link flap, the same device still responds."""
 
     why: str
 
@@ -117,7 +117,7 @@ class DeviceRebound(DeviceData, frozen=True):
 
 
 class DeviceChannel(DeviceData, frozen=True, rename={"before": "from"}):
-    """The state of the way to a device changed."""
+    """The I/O channel state of a device changed."""
 
     why: str
     before: Channel

@@ -67,7 +67,7 @@ def test_up_twice_keeps_the_keys_and_renews_outdated_permissions(shell):
     shell.follow(
         [
             Command("echo '# of an older release' >> deploy/keys/users.conf", ""),
-            up._replace(shown="nats … is up"),
+            up._replace(shown="Restart…nats… is up"),
             status,
         ]
     )

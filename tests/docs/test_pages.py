@@ -17,6 +17,7 @@ PAGE_BYTES_MAX: Final = 10_000
 README_BYTES_MAX: Final = 7_000
 _WALK: Final = re.compile(r"\| `([\w/.]+\.py)` \| ((?:`\w+`(?:, )?)+) \|$", re.MULTILINE)
 _PATH: Final = re.compile(r"`((?:shared|services|deploy|tests)/[\w/.-]+)`")
+_GENERATED: Final = "deploy/keys"
 _LINK: Final = re.compile(r"\]\((?!https?:)([^)#]*)(?:#([\w-]+))?\)")
 _REFERENCE: Final = re.compile(r"\b(docs/[\w-]+\.md)(?:#([\w-]+))?")
 
@@ -51,7 +52,7 @@ def test_every_function_of_the_walk_is_where_it_is_said_to_be() -> None:
 @every_page
 def test_every_path_and_every_link_leads_somewhere(page: Path) -> None:
     text = page.read_text()
-    assert not [path for path in _PATH.findall(text) if not (ROOT / path).exists()]
+    assert not [path for path in _PATH.findall(text) if not (ROOT / path).exists() and path != _GENERATED]
     links = [(page.parent / file if file else page, heading) for file, heading in _LINK.findall(text)]
     assert not [link for link in links if leads_nowhere(*link)]
 

@@ -158,7 +158,7 @@ async def test_an_authority_that_does_not_vouch_for_the_server_is_named(
         file = make_keys(tmp_path / "other") / "ca.pem"
     if authority == "the system's":
         del environment["HOLDFAST_NATS_CA"]
-        assert "the system's authorities" in await ends("dpc", environment, UNTRUSTED)
+        assert "the system's CA certificates" in await ends("dpc", environment, UNTRUSTED)
     else:
         assert str(file) in await ends("dpc", {**environment, "HOLDFAST_NATS_CA": str(file)}, UNTRUSTED)
 

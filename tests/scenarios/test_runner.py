@@ -129,7 +129,7 @@ def test_every_scenario_of_linux_has_a_file_or_a_reason_why_not(number: int) -> 
     named = set(re.findall(r"`([\w-]+\.toml)`", rows[0]))
     files = set(numbered().get(number, ()))
     assert named == files
-    assert files or "no meaning here" in rows[0] or "shown by" in rows[0]
+    assert files or "not applicable" in rows[0] or "`tests/unit/" in rows[0]
 
 
 @pytest.fixture(scope="module")

@@ -13,7 +13,7 @@ import structlog
 
 from shared.runtime import Fatal
 
-EXIT_IN_USE: Final = 75  # sysexits EX_TEMPFAIL: another fabric of this host is alive
+EXIT_IN_USE: Final = 75  # sysexits EX_TEMPFAIL: another fabric is already running on this host
 _MODE: Final = 0o600  # the ledger holds tokens
 
 _log = structlog.get_logger()

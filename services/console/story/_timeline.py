@@ -124,11 +124,17 @@ def _paired(timed: _Timed, length: float) -> Iterator[tuple[str, TimeBar]]:
             slots = () if masked is None else masked.slots
             for port in [slot.port for slot in slots] or [fact.port]:
                 running.setdefault((_OPENS[fact.what][0], port), (at, fact))
-        elif (fact.what, fact.port) in running:
-            begun_at, begun = running.pop((fact.what, fact.port))
+        elif (key := (_as_end(fact), fact.port)) in running:
+            begun_at, begun = running.pop(key)
             yield f"{_OPENS[begun.what][1]} {fact.port}", TimeBar(begun_at, at, _reason(begun) or _still_masked(fact))
     for (_, port), (begun_at, begun) in running.items():
         yield f"{_OPENS[begun.what][1]} {port}", TimeBar(begun_at, length, _reason(begun), open=True)
+
+
+def _as_end(fact: Fact) -> What:
+    """Return the event type, with the step `ready` as `link.up`: hotplug may publish that only after the lease has closed."""
+    begun = fact.read(RecoveryStep)
+    return What.LINK_UP if begun is not None and begun.step == Step.READY else fact.what
 
 
 def _reason(fact: Fact) -> str:

@@ -163,3 +163,16 @@ def test_what_another_kernel_did_stands_beside_at_the_same_scale() -> None:
     assert drawn.length_s == 9.0
     assert [lane.name for lane in drawn.lanes[-2:]] == ["that kernel: Link Down", "that kernel: recovery failed"]
     assert draw(drawn, 100)[-1].endswith("at 9.00 s")
+
+
+@pytest.mark.parametrize(("steps", "end"), [(("link", "ready"), 0.5), (("link",), 3.0)])
+def test_link_down_bar_ends_when_the_recovery_finds_the_link_up(steps: tuple[str, ...], end: float) -> None:
+    events = [
+        fact(facts.LinkDown, 0.0, lease=None),
+        fact(facts.LeaseOpened, 0.1),
+        *(fact(facts.RecoveryStep, at, step=step) for at, step in zip((0.2, 0.5), steps, strict=False)),
+        fact(facts.LeaseClosed, 2.9),
+        fact(facts.LinkUp, 3.0),
+    ]
+    (down,) = [lane for lane in build(events, "L1").lanes if lane.name == f"link down {PORT}"]
+    assert [(bar.start, bar.end, bar.open) for bar in down.bars] == [(0.0, end, False)]

@@ -28,12 +28,6 @@ _HELP: Final = """Inject a fault or hotplug event into the simulator.
 \b
 Events:
 {events}
-
-\b
-Examples:
-  holdfast inject dpc slot:41
-  holdfast inject error 3b:00.0 --name MalfTLP
-  holdfast inject link_down 5e:00.0 --for 500ms
 """
 
 

@@ -99,7 +99,7 @@ def test_help_has_a_description_and_examples_and_no_type_names(name):
     usage, description, *_ = result.stdout.split("\n\n")
     assert usage.startswith(f"Usage: holdfast {name} [OPTIONS]")
     assert description.startswith("  ")
-    assert "\nExamples:\n" in result.stdout
+    assert result.stdout.count("Examples:\n") == 1
     assert not re.search(r"<(str|int|float|path|list)|list\[", result.stdout)
 
 

@@ -95,7 +95,7 @@ def disagreements(kernel: SimulatedKernel, topology: Topology) -> Iterator[str]:
 
 def _compare(kernel: SimulatedKernel, card: SimulatedFunction, device: KernelDevice | None) -> Iterator[str]:
     if device is None:
-        yield f"P4: {card.address} is seated, but the kernel has no device for it"
+        yield f"P4: {card.address} is present, but the kernel has no device for it"
     elif device.missed_by_pciehp:
         return
     elif device.function.spec.serial_number != card.spec.serial_number:

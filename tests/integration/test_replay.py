@@ -130,7 +130,7 @@ async def test_a_replay_leaves_nothing_running(replays: dict[str, Ran], name: st
 async def test_p3_scenario_38_log_03_is_kept_where_that_kernel_gave_up_after_4_s(replays: dict[str, Ran]) -> None:
     result = replays["03.txt"].result
     assert replays["03.txt"].fates == {"0004:01:00.0": ("lost", "kept"), "0004:01:00.1": ("lost", "kept")}
-    assert all("generation 1 unchanged" in one["why"] for one in result["devices"])
+    assert all("never re-enumerated" in one["why"] for one in result["devices"])
     (lease,) = result["leases"]
     assert (lease["port"], lease["rank"], lease["cause"]) == ("0004:00:00.0", "recovery", "dpc")
     assert set(lease["outcomes"].values()) == {"recovered"}

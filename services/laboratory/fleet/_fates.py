@@ -48,7 +48,7 @@ class DeviceCase(msgspec.Struct, frozen=True):
 
 
 _VOTES_TOLD: Final = frozenset({DriverStep.ERROR_DETECTED, DriverStep.SLOT_RESET})
-_SAME: Final = "same device, generation {after} unchanged"
+_SAME: Final = "same device, never re-enumerated"
 _AS_SAID: Final = None  # the verdict is the fate
 
 FATES: Final = Table[DeviceCase, Fate | None](

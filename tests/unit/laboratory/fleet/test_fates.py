@@ -89,7 +89,7 @@ def test_the_reason_names_generation_votes_and_how_long_hotplug_was_masked() -> 
     _, why = holdfast_fate(FUNCTION, device(), device(), story)
 
     assert why == (
-        "same device, generation 1 unchanged; "
+        "same device, never re-enumerated; "
         "driver callbacks: error_detected need_reset after 2.36 s, slot_reset recovered; hotplug was masked for 5.0 s"
     )
 

@@ -86,7 +86,7 @@ def run_benchmarks(
             print_json(BenchmarkResults(system=system, scenarios=results))
         elif results:
             tell(f"measured on {system}")
-            _show(results, before)
+            _show(results, chosen, before)
     if plot is not None:
         draw_growth(results, plot)
 
@@ -127,14 +127,18 @@ async def _measure(chosen: Sequence[Benchmark], runs: int, trials: dict[str, lis
                     trials.setdefault(benchmark.name, []).append(trial)
 
 
-def _show(results: Sequence[BenchmarkResult], before: dict[tuple[str, str], float] | None) -> None:
+def _show(
+    results: Sequence[BenchmarkResult], chosen: Sequence[Benchmark], before: dict[tuple[str, str], float] | None
+) -> None:
     rows = []
+    titles = {(benchmark.name, goal.figure): goal.title for benchmark in chosen for goal in benchmark.goals}
     for result in results:
-        titles = {goal.figure: goal.title for goal in BENCHMARKS[result.name].goals}
         for figure in result.figures:
             earlier = (before or {}).get((result.name, figure.figure))
             change = () if before is None else ("-" if earlier is None else f"{earlier:.2f} x",)
-            rows.append((result.name, titles.get(figure.figure) or figure.figure, *_row(figure), *change))
+            rows.append(
+                (result.name, titles.get((result.name, figure.figure)) or figure.figure, *_row(figure), *change)
+            )
     print_table((*_COLUMNS, *(() if before is None else ("BEFORE",))), rows)
     for result in results:
         if result.steps is not None:

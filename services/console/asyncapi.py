@@ -191,7 +191,7 @@ def _kinds_of(base: type[enum.ReprEnum]) -> Iterator[type[enum.ReprEnum]]:
 def _foreign(kind: type) -> dict[str, Any]:
     if kind is Address:
         return {"type": "string", "description": "A PCI function as lspci writes it.", "examples": ["0000:3b:00.0"]}
-    raise NotImplementedError(f"{kind.__name__} does not travel on the bus")
+    raise NotImplementedError(f"{kind.__name__} cannot be sent over NATS")
 
 
 def _draft_7(schema: Any) -> Any:

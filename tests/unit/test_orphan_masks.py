@@ -74,7 +74,7 @@ async def page(rig: Rig) -> bool:
         row = rows(host, ports, {}, {}, before)[str(OTHER)]
         before = orphan_masks(ports)
         await asyncio.sleep(LOOKS_S)
-    return row.mood is Mood.TROUBLE and "no lease says why" in row.says
+    return row.mood is Mood.TROUBLE and "without a lease" in row.says
 
 
 async def audit(rig: Rig) -> bool:

@@ -26,7 +26,10 @@ async def run(code: str, directory: Path, silence_s: float = LONG_S) -> HeldComm
 
 def gone(pid: int) -> bool:
     for _ in range(1000):
-        if not psutil.pid_exists(pid) or psutil.Process(pid).status() == psutil.STATUS_ZOMBIE:
+        try:
+            if psutil.Process(pid).status() == psutil.STATUS_ZOMBIE:
+                return True
+        except psutil.NoSuchProcess:
             return True
         time.sleep(0.01)
     return False

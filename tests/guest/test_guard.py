@@ -160,4 +160,4 @@ def test_p6_a_slot_that_the_kernel_is_working_on_is_not_held(guest: Guest, holdf
 
     assert code == ExitCode.HELD, said
     assert "slot_operation" in said
-    assert "of kernel" in said
+    assert "held by kernel" in said

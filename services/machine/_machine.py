@@ -1,6 +1,5 @@
 """One host's simulated hardware as its processor sees it: config access and interrupts. No bus and no socket in here."""
 
-import re
 from collections.abc import Callable, Iterable
 from itertools import groupby
 from operator import itemgetter
@@ -8,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from shared.pcie import Address
+from shared.pcie import Address, parse_slot_number
 from shared.pcie import registers as r
 from shared.protocol.requests import DriverAnswer, DriverCall, Inject, InjectRequest
 
@@ -18,7 +17,6 @@ from .functions import Routes, SimulatedFunction, reachable
 from .topology import MachineError, TopologyFile
 
 OnInterrupt = Callable[[Address, int], None]
-_SLOT: Final = re.compile(r"slot(?:\((?P<dmesg>\d{1,4})\)|:(?P<short>\d{1,4}))", re.IGNORECASE)
 _ONES: Final = b"\xff"
 _BUSES: Final = (r.SECONDARY_BUS, r.SUBORDINATE_BUS)
 
@@ -82,10 +80,8 @@ class Machine:
     def resolve(self, request: InjectRequest) -> Inject:
         """Return the injection with its target as an address. Raises AddressError, or MachineError for an unknown slot."""
         fields = msgspec.structs.asdict(request)
-        slot = _SLOT.fullmatch(request.target)
-        fields["target"] = (
-            self._slot_port(int(slot["short"] or slot["dmesg"])) if slot else Address.parse(request.target)
-        )
+        slot = parse_slot_number(request.target)
+        fields["target"] = Address.parse(request.target) if slot is None else self._slot_port(slot)
         return Inject(**fields)
 
     def _slot_port(self, number: int) -> Address:

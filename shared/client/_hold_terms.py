@@ -1,12 +1,12 @@
 """Validate the arguments of a hold, so that a mistake raises UsageError before any request is sent."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from difflib import get_close_matches
 from typing import Any, Literal, TypeAlias, TypedDict
 
 from shared.failures import UsageError
 from shared.pcie import Address, IdentityField
 from shared.protocol.requests import HeldDrivers
+from shared.spelling import unknown_name
 
 DeviceNames: TypeAlias = str | Address | Iterable[str | Address]
 
@@ -55,9 +55,7 @@ def request_fields(terms: Mapping[str, Any]) -> dict[str, Any]:
     known = list(HoldTerms.__annotations__)
     for name in terms:
         if name not in known:
-            raise UsageError(
-                f"hold: unknown argument {name!r}; use {' or '.join(get_close_matches(name, known, 1) or known)}"
-            )
+            raise UsageError(f"hold: {unknown_name('argument', name, known)}")
     drivers, wait_s = terms.get("drivers"), terms.get("wait_s", 0.0)
     if drivers is not None and drivers not in tuple(HeldDrivers):
         raise UsageError(f"drivers: unknown value {drivers!r}; choose from {', '.join(HeldDrivers)}")

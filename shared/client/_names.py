@@ -5,10 +5,9 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from shared.failures import ExitCode, Failure, UsageError
-from shared.pcie import Address, AddressError, Function, Topology
+from shared.pcie import Address, AddressError, Function, Topology, parse_slot_number
 from shared.protocol.records import Device
 
-_SLOT: Final = re.compile(r"slot(?:\((?P<dmesg>\d{1,4})\)|[: ](?P<short>\d{1,4}))", re.IGNORECASE)  # 13 bits (§7.5.3.9)
 # As lspci prints it, or as `topology` does. Interface names have at most 15 characters, so none can match.
 _SERIAL: Final = re.compile(r"(?:[0-9a-f]{2}[-:]){7}[0-9a-f]{2}|(?:serial |0x)?[0-9a-f]{16}", re.IGNORECASE)
 _NAME: Final = re.compile(r"(?:/dev/)?[a-z][\w.@!-]*", re.IGNORECASE)  # eth2, nvme3n1, GPU-5e2c…
@@ -33,14 +32,14 @@ def literal(text: str) -> Address | None:
     try:
         return Address.parse(text)
     except AddressError as error:
-        if _SLOT.fullmatch(text) or _SERIAL.fullmatch(text) or _NAME.fullmatch(text):
+        if parse_slot_number(text) is not None or _SERIAL.fullmatch(text) or _NAME.fullmatch(text):
             return None
         raise UsageError(f"{text!r} is not a valid port or device; use {_FORMS}") from error
 
 
 def is_name(text: str) -> bool:
     """Tell whether it may be what only the operating system of the host calls a device."""
-    return _NAME.fullmatch(text) is not None and not (_SLOT.fullmatch(text) or _SERIAL.fullmatch(text))
+    return _NAME.fullmatch(text) is not None and not _SERIAL.fullmatch(text)
 
 
 def is_subject_token(text: str) -> bool:
@@ -59,8 +58,7 @@ def resolve(
     if address is not None:
         known = {function.address for function in topology} | {device.function for device in devices}
         return _only({address} & known, text)
-    if slot := _SLOT.fullmatch(text):
-        number = int(slot["dmesg"] or slot["short"])
+    if (number := parse_slot_number(text)) is not None:
         return _only({f.address for f in topology if f.slot is not None and f.slot_number == number}, text)
     if _SERIAL.fullmatch(text):
         return _by_serial(text, topology, devices)

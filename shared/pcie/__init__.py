@@ -39,5 +39,6 @@ from ._port_view import (
     port_registers,
     slot_enables,
 )
+from ._slot_name import parse_slot_number
 from ._topology import Capabilities, Function, Topology, Vectors, same_device
 from .errors import ErrorRegisters, aer_registers, decode_aer

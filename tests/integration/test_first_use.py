@@ -110,7 +110,7 @@ async def test_hold_takes_strings_and_lists(bench, host, terms):
     ("devices", "terms", "message"),
     [
         ((CARD,), {"accept": "devise"}, "unknown identity field 'devise'"),
-        ((CARD,), {"wait": 3}, "unknown argument 'wait'; use wait_s"),
+        ((CARD,), {"wait": 3}, "did you mean `wait_s`"),
         ((CARD,), {"wait_s": "3s"}, "expected a number of seconds"),
         ((CARD,), {"drivers": "off"}, "choose from unbind, keep"),
         ((5,), {}, "expected a string"),

@@ -21,7 +21,7 @@ class Message(msgspec.Struct, frozen=True, kw_only=True):
     an error: see `decode`.
     """
 
-    always_strict: ClassVar[bool] = False  # unknown fields are errors, whoever sends them
+    always_strict: ClassVar[bool] = False  # unknown fields are errors for every sender
 
     v: int = VERSION
 

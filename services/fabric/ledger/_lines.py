@@ -18,7 +18,7 @@ from ._entries import LEDGER_VERSION, Checkpoint, Entry
 from ._medium import LedgerError
 from ._migrations import STEPS, migrated
 
-EXIT_CORRUPT: Final = 65  # sysexits EX_DATAERR: the ledger is damaged; run `holdfast ledger rebuild`, or remove it
+EXIT_CORRUPT: Final = 65  # sysexits EX_DATAERR: the ledger is damaged; run `holdfast ledger rebuild`
 _CRC_DIGITS: Final = 8
 
 

@@ -21,7 +21,7 @@ _FAILURES: Final = frozenset({Verdict.FAILED, Verdict.QUARANTINED})
 _WITHOUT_CALLBACKS: Final = frozenset({Vote.NO_HANDLER, Vote.UNBOUND})
 _KEPT_BY_PROTECT: Final = (
     "mode protect gives this result: the kernel calls the driver's error callbacks, and Holdfast defers hotplug. "
-    "The other modes do not (docs/real-host.md). `make demo-guest` shows this on a real kernel in QEMU."
+    "Without it, pciehp may remove the card. `make demo-guest` shows this on a real kernel in QEMU."
 )
 _SIMULATOR_ONLY: Final = "only the simulator gives this result"
 

@@ -171,7 +171,7 @@ class _Hosts:
             if running.done():
                 running.result()
                 return
-            context.log.warning("cancelling", why="shutdown timed out" if self._stopping.is_set() else "deposed")
+            context.log.warning("cancelling", why="shutdown timed out" if self._stopping.is_set() else "ownership lost")
         finally:
             self._served[host].leave()
             running.cancel()

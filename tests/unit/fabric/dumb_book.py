@@ -1,4 +1,4 @@
-"""What the fabric remembers, once more: lists that are searched from the front, and the sentences of docs/leases.md. Nothing is kept to be quick."""
+"""A reference model of the fabric's state: the rules of docs/leases.md on plain lists, without caches or indexes."""
 
 from dataclasses import dataclass, field
 

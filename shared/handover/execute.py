@@ -1,0 +1,175 @@
+"""Perform a hand-over. Every function blocks, and may do so for as long as a driver takes to release its device."""
+
+import contextlib
+import os
+import subprocess
+import time
+from collections.abc import Collection, Iterator, Sequence
+from pathlib import Path
+from typing import Final, TypeAlias
+
+from .plan import HandOverAction, HandOverStep, plan_hand_over
+from .slot import PORT_DRIVER, Identities, SysfsSlot, driver_name, read_attribute, walk_functions
+
+SysfsWrite: TypeAlias = tuple[Path, str]  # a file, and the line to write to it
+
+POWER_FILE: Final = Path("power")  # stands for the slot's power file, which exists only while pciehp is bound
+_BIND_FILE: Final = "sys/bus/pci_express/drivers/pciehp/bind"
+_ENUMERATION_TIMEOUT_S: Final = 70.0  # the kernel waits up to 60 s for a device to become ready
+_ENUMERATION_POLL_S: Final = 0.05
+# The subshell runs to completion even if its caller is killed, so that no card is left removed or powered off. Only one
+# bind of a slot can succeed, and only the process that made it continues. Any other write may fail because the card has
+# gone or pciehp was faster, which the following writes allow for.
+HAND_OVER_SCRIPT: Final = """
+bind=$2 slots=$3 address=$4
+shift 4
+(while [ $# -gt 1 ]; do
+    file=$1
+    [ "$file" = power ] && for slot in "$slots"/*; do
+        read -r found < "$slot/address" && [ "$found" = "$address" ] && file=$slot/power
+    done
+    [ "$file" != power ] && [ -e "$file" ] && printf '%s\\n' "$2" > "$file" || [ "$file" != "$bind" ] || exit 1
+    shift 2
+done) & wait $!
+"""
+
+
+class HandOverError(OSError):
+    """A slot could not be handed over, or its card could not be enumerated. The message gives the reason."""
+
+
+def hand_over(slot: SysfsSlot, action: HandOverAction, identities: Identities) -> tuple[HandOverStep, ...]:
+    """Bind pciehp to a slot, have it act on the card, and return the steps that were taken. Raises OSError.
+
+    `identities`: those that the card is expected to have.
+    """
+    facts = slot.read_facts(identities)
+    if facts is None:
+        raise HandOverError(f"{slot.directory.name} does not respond")
+    devices = _list_inodes(slot)
+    steps = plan_hand_over(facts, action)
+    _perform_steps(slot, steps)
+    if steps != (HandOverStep.BIND,) or not facts.has_card:
+        return steps
+    # pciehp has cleared any event that was latched since the slot was read, without acting on it.
+    facts = slot.read_facts(identities)
+    if facts is None or not devices or _list_inodes(slot) != devices:
+        return steps
+    further_steps = plan_hand_over(facts, HandOverAction.KEEP)
+    _perform_steps(slot, further_steps)
+    return (*steps, *further_steps)
+
+
+def enumerate_again(slot: SysfsSlot, functions: Collection[Path]) -> None:
+    """Remove functions below a port and have them enumerated again, without a power cycle. Raises OSError.
+
+    pciehp does so if they are the whole card of its slot. Without `functions`, this completes an interrupted call.
+    """
+    facts = slot.read_facts({}) if slot.service is not None else None
+    is_whole_card = {function.name for function in slot.list_functions()} <= {function.name for function in functions}
+    if facts is not None and is_whole_card and not (facts.has_pciehp or facts.has_power_controller):
+        write_in_order(slot, [*_removal_writes(functions), *_bind_writes(slot)])
+        _wait_for_pciehp(slot)
+        return
+    if functions and not slot.can_match_payload_size():
+        raise HandOverError(f"a rescan would leave the card below {slot.directory.name} with the wrong payload size")
+    with _prepared_for_rescan(slot) as (before, after):
+        write_in_order(slot, [*before, *_removal_writes(functions), *_rescan_writes(slot), *after])
+
+
+def _wait_for_pciehp(slot: SysfsSlot) -> None:
+    """Wait until pciehp has added the card's functions and probed their drivers, or the card is gone."""
+    deadline = time.monotonic() + _ENUMERATION_TIMEOUT_S
+    while not slot.list_functions() and not slot.is_empty() and time.monotonic() < deadline:
+        time.sleep(_ENUMERATION_POLL_S)
+    if slot.list_functions():
+        write_in_order(slot, list(_rescan_writes(slot)))  # it finds nothing new, but waits for the lock of pciehp
+
+
+def _list_inodes(slot: SysfsSlot) -> list[int]:
+    """Return numbers that change when a function of the card is enumerated again."""
+    try:
+        return [function.stat().st_ino for function in slot.list_functions()]
+    except FileNotFoundError:
+        return []
+
+
+def _perform_steps(slot: SysfsSlot, steps: tuple[HandOverStep, ...]) -> None:
+    if HandOverStep.RESCAN in steps:
+        with _prepared_for_rescan(slot) as (before, after):
+            write_in_order(
+                slot, [*_writes_for_steps(slot, steps[:1]), *before, *_writes_for_steps(slot, steps[1:]), *after]
+            )
+    elif steps:
+        write_in_order(slot, list(_writes_for_steps(slot, steps)))
+
+
+def _writes_for_steps(slot: SysfsSlot, steps: tuple[HandOverStep, ...]) -> Iterator[SysfsWrite]:
+    for step in steps:
+        match step:
+            case HandOverStep.BIND:
+                yield from _bind_writes(slot)
+            case HandOverStep.POWER_OFF:
+                yield from (*_driver_unbind_writes(slot.list_functions()), (POWER_FILE, "0"))
+            case HandOverStep.POWER_ON:
+                yield POWER_FILE, "1"
+            case HandOverStep.REMOVE:
+                yield from _removal_writes(slot.list_functions())
+            case HandOverStep.RESCAN:
+                yield from _rescan_writes(slot)
+
+
+def _bind_writes(slot: SysfsSlot) -> Iterator[SysfsWrite]:
+    if (service := slot.service) is not None:
+        yield slot.root / _BIND_FILE, service.name
+
+
+def _rescan_writes(slot: SysfsSlot) -> Iterator[SysfsWrite]:
+    if (bus := slot.bus) is not None:
+        yield bus / "rescan", "1"
+
+
+def _removal_writes(functions: Collection[Path]) -> Iterator[SysfsWrite]:
+    yield from _driver_unbind_writes(functions)
+    yield from ((function / "remove", "1") for function in functions)
+
+
+def _driver_unbind_writes(functions: Collection[Path]) -> Iterator[SysfsWrite]:
+    """Unbind drivers first: a removal would wait for them with the lock that every other removal on the host needs."""
+    for function in (below for top in functions for below in walk_functions(top)):
+        if driver_name(function) not in {"", PORT_DRIVER}:
+            yield function / "driver/unbind", function.name
+
+
+@contextlib.contextmanager
+def _prepared_for_rescan(slot: SysfsSlot) -> Iterator[tuple[list[SysfsWrite], list[SysfsWrite]]]:
+    """Do for a rescan what pciehp would do. Yield the writes that must precede the removal and follow the rescan.
+
+    The card keeps its payload size while it is removed, so its drivers start with the right one. A port without devices
+    may be suspended, and a rescan does not resume it.
+    """
+    control = slot.directory / "power/control"
+    may_suspend = read_attribute(control) == "auto"
+    slot.match_payload_size()
+    yield ([(control, "on")], [(control, "auto")]) if may_suspend else ([], [])
+    slot.match_payload_size()  # of any function that the card did not have before
+
+
+def write_in_order(slot: SysfsSlot, writes: Sequence[SysfsWrite]) -> None:
+    """Perform the writes in a process that can outlive this one. Raises OSError if pciehp cannot be bound."""
+    bind_file, bus = slot.root / _BIND_FILE, slot.bus
+    if [file for file, _ in writes] == [bind_file]:
+        # This is the removal of a pulled card. Starting a process could wait for the disk that has just been pulled.
+        descriptor = os.open(bind_file, os.O_WRONLY | os.O_CLOEXEC)
+        try:
+            os.write(descriptor, writes[0][1].encode())
+        finally:
+            os.close(descriptor)
+        return
+    slot_address = "" if bus is None else f"{bus.name}:00"
+    arguments = (slot.directory.name, bind_file, slot.root / "sys/bus/pci/slots", slot_address)
+    command = ["/bin/sh", "-c", HAND_OVER_SCRIPT, "sh", *arguments, *(part for write in writes for part in write)]
+    quiet = subprocess.DEVNULL
+    # The arguments are sysfs paths and device names.
+    if subprocess.call(command, stdin=quiet, stdout=quiet, stderr=quiet, start_new_session=True):  # noqa: S603
+        raise HandOverError(f"cannot bind pciehp to {slot.directory.name}; another process may have done so")

@@ -1,0 +1,83 @@
+"""Choose the steps that hand a slot over to pciehp. No I/O.
+
+Theory of operation
+-------------------
+When pciehp is bound to a slot, it discards the latched events and compares only two things: whether the slot has a card,
+and whether the kernel has devices for it (drivers/pci/hotplug/pciehp_core.c, pciehp_check_presence). So a bind is enough
+to remove a pulled card, or to enumerate a new one. For a card that was swapped or reset, the slot's `power` file makes
+pciehp do both, with or without a power controller.
+
+A power controller adds two exceptions (pciehp_hpc.c, pcie_init; pciehp_ctrl.c, __pciehp_enable_slot):
+
+- pciehp powers an empty slot off as it binds, and then takes it for disabled. It would leave the devices behind, and
+  would never enumerate another card there. They are removed through sysfs.
+- pciehp takes a powered slot for enabled, and enumerates its card only after a power cycle. That would erase a bitstream
+  that a tool has just loaded, so such a card is rescanned through sysfs.
+"""
+
+from enum import StrEnum
+from typing import NamedTuple
+
+
+class HandOverAction(StrEnum):
+    """What is to become of a slot's card when pciehp gets the slot."""
+
+    KEEP = "keep"  # keep it, unless it turns out to be gone, swapped or reset
+    REPLACE = "replace"  # remove its devices, and enumerate whatever is in the slot
+    REPLACE_POWERED = "replace_powered"  # the same, without a power cycle if possible
+    POWER_OFF = "power_off"
+    POWER_ON = "power_on"
+
+
+class HandOverStep(StrEnum):
+    """One step of a hand-over."""
+
+    BIND = "bind"  # bind pciehp
+    POWER_OFF = "power_off"  # have pciehp remove the card and power the slot off
+    POWER_ON = "power_on"  # have pciehp power the slot on and enumerate the card
+    REMOVE = "remove"  # remove the card's functions through sysfs
+    RESCAN = "rescan"  # rescan the slot's bus through sysfs
+
+
+class SlotFacts(NamedTuple):
+    """The state of a slot, as far as it determines the steps."""
+
+    has_pciehp: bool
+    has_devices: bool  # in the kernel
+    has_card: bool  # presence is detected, or the link is active
+    has_power_controller: bool = False
+    is_powered: bool = True
+    is_stale: bool = (
+        False  # the kernel's devices do not describe the card: it was swapped or reset, or does not respond
+    )
+    is_button_pressed: bool = False  # while pciehp was unbound, and nothing else has happened
+    can_rescan: bool = True  # a rescan would leave the card with the payload size of its port
+
+
+def plan_hand_over(slot: SlotFacts, action: HandOverAction) -> tuple[HandOverStep, ...]:
+    """Return the steps in order; none if pciehp has the slot and nothing is left to do."""
+    bind = () if slot.has_pciehp else (HandOverStep.BIND,)
+    is_about_to_lose_power = not slot.has_card and not slot.has_pciehp
+    if slot.has_power_controller and slot.has_devices and (not slot.is_powered or is_about_to_lose_power):
+        return (HandOverStep.REMOVE, *bind)
+    if action is HandOverAction.POWER_ON:
+        is_taken_for_enabled = slot.has_power_controller and slot.is_powered and not slot.has_devices
+        return (*bind, *((HandOverStep.POWER_OFF,) if is_taken_for_enabled else ()), HandOverStep.POWER_ON)
+    return (*bind, *_plan_for_card(slot, action)) if slot.has_card else bind
+
+
+def _plan_for_card(slot: SlotFacts, action: HandOverAction) -> tuple[HandOverStep, ...]:
+    """Return the steps after the bind, for a slot that has a card."""
+    power_cycle = (HandOverStep.POWER_OFF, HandOverStep.POWER_ON)
+    if action is HandOverAction.POWER_OFF:
+        return (HandOverStep.POWER_OFF,)
+    if not slot.has_devices:
+        is_taken_for_enabled = slot.has_power_controller and slot.is_powered and not slot.has_pciehp
+        if not is_taken_for_enabled:
+            return ()
+        return (HandOverStep.RESCAN,) if slot.can_rescan else power_cycle
+    if action is HandOverAction.KEEP and not slot.is_stale:
+        return (HandOverStep.POWER_OFF,) if slot.is_button_pressed else ()
+    if action is not HandOverAction.REPLACE and slot.has_power_controller and slot.can_rescan:
+        return (HandOverStep.REMOVE, HandOverStep.RESCAN)
+    return power_cycle

@@ -1,0 +1,323 @@
+"""Read a port and its card from sysfs. A read of config space blocks while the kernel resets the function."""
+
+import contextlib
+import os
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Final, NamedTuple, TypeAlias
+
+from .plan import SlotFacts
+
+# By function: the expected dwords of its config space, by offset.
+Identities: TypeAlias = Mapping[str, Mapping[int, int]]
+
+PORT_DRIVER: Final = "pcieport"
+_FUNCTION_GLOB: Final = "????:??:??.?"
+_NO_RESPONSE: Final = 0xFFFF_FFFF
+_RRS_VENDOR_ID: Final = 0xFFFF_0001  # PCIe r6.2 §2.3.2: Request Retry Status
+# §7.5.1: the header
+_HEADER_TYPE: Final = 0x0E
+_HEADER_LAYOUT: Final = 0x7F  # zero for an endpoint
+_BAR0: Final = 0x10
+_BAR_COUNT: Final = 6
+_BAR_FLAG_BITS: Final = 0xF
+_SECONDARY_BUS: Final = 0x19
+_CAPABILITY_POINTER: Final = 0x34
+_BRIDGE_CONTROL: Final = 0x3E
+_SECONDARY_BUS_RESET: Final = 0x40
+_MAX_CAPABILITIES: Final = 64
+# §7.5.3: the PCI Express capability
+_EXPRESS_ID: Final = 0x10
+_DEVICE_CAPABILITIES: Final = 0x04
+_DEVICE_CONTROL: Final = 0x08
+_SIZE_CODE: Final = 0x7  # 128 bytes << code
+_PAYLOAD_SHIFT: Final = 5
+_READ_REQUEST_SHIFT: Final = 12
+_LINK_CONTROL: Final = 0x10
+_LINK_DISABLE: Final = 0x10
+_LINK_STATUS: Final = 0x12
+_LINK_ACTIVE: Final = 0x2000
+_SLOT_CAPABILITIES: Final = 0x14
+_POWER_CONTROLLER: Final = 0x2
+_SLOT_CONTROL: Final = 0x18
+_POWER_OFF: Final = 0x400
+_IN_BAND_PRESENCE_DISABLE: Final = 0x4000
+_SLOT_STATUS: Final = 0x1A
+_BUTTON_PRESSED: Final = 0x1
+_PRESENCE_CHANGED: Final = 0x8
+_PRESENCE: Final = 0x40
+_LINK_CHANGED: Final = 0x100
+# §7.9.14: the DPC capability
+_EXTENDED_START: Final = 0x100
+_DPC_ID: Final = 0x1D
+_DPC_STATUS: Final = 0x08
+_DPC_TRIGGER: Final = 0x1
+# include/linux/ioport.h
+_IORESOURCE_MEM: Final = 0x200
+_IORESOURCE_MEM_64: Final = 0x10_0000
+_IORESOURCE_UNSET: Final = 0x2000_0000
+# With these values of `pci=`, only a hotplug driver sets the payload size (drivers/pci/probe.c, pci_configure_mps).
+_PERFORMANCE_TUNING: Final = "pcie_bus_perf"
+_PAYLOAD_TUNINGS: Final = (_PERFORMANCE_TUNING, "pcie_bus_safe")
+
+
+class ConfigSpace:
+    """The config space of one function. A function that is gone reads as all ones."""
+
+    def __init__(self, directory: Path) -> None:
+        self._file = str(directory / "config")
+        self._express = 0
+
+    def read(self, offset: int, size: int = 2) -> int:
+        """Read a register. Raises OSError if this process lacks the permission or the resources."""
+        data = b""
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+            descriptor = os.open(self._file, os.O_RDONLY | os.O_CLOEXEC)
+            with contextlib.suppress(OSError):
+                data = os.pread(descriptor, size, offset)
+            os.close(descriptor)
+        return int.from_bytes(data.ljust(size, b"\xff"), "little")
+
+    def write(self, offset: int, value: int) -> None:
+        """Write a 16-bit register. Raises OSError, also under kernel lockdown."""
+        descriptor = os.open(self._file, os.O_WRONLY | os.O_CLOEXEC)
+        try:
+            os.pwrite(descriptor, value.to_bytes(2, "little"), offset)
+        finally:
+            os.close(descriptor)
+
+    @property
+    def responds(self) -> bool:
+        """Whether the function is ready. A virtual function never appears so."""
+        return self.read(0, 4) not in {_NO_RESPONSE, _RRS_VENDOR_ID}
+
+    @property
+    def express(self) -> int:
+        """The offset of the PCI Express capability; 0 if the function has none or does not respond."""
+        offset = 0 if self._express else self.read(_CAPABILITY_POINTER, 1)
+        for _ in range(_MAX_CAPABILITIES):
+            if not offset or offset % 4:
+                break
+            following, identifier = divmod(self.read(offset), 1 << 8)
+            self._express, offset = (offset, 0) if identifier == _EXPRESS_ID else (0, following)
+        return self._express
+
+    def find_extended_capability(self, identifier: int) -> int:
+        """Return the offset of an extended capability; 0 if the function has none."""
+        offset = _EXTENDED_START
+        for _ in range(_MAX_CAPABILITIES):
+            header = self.read(offset, 4)
+            if header & 0xFFFF == identifier:
+                return offset
+            if header == _NO_RESPONSE or (offset := header >> 20) < _EXTENDED_START:
+                break
+        return 0
+
+
+class _SlotRegisters(NamedTuple):
+    status: int
+    control: int
+    capabilities: int
+    is_link_active: bool
+
+    @property
+    def has_card(self) -> bool:
+        return bool(self.status & _PRESENCE) or self.is_link_active
+
+    @property
+    def has_presence_pins(self) -> bool:
+        return bool(self.control & _IN_BAND_PRESENCE_DISABLE)
+
+
+class SysfsSlot:
+    """A port and the card below it. Methods raise OSError only if this process lacks permission or resources."""
+
+    def __init__(self, root: Path, port: str) -> None:
+        """`root` is `/` except in tests, and `port` an address."""
+        self.root = root
+        self.directory = root / "sys/bus/pci/devices" / port
+        self.config = ConfigSpace(self.directory)
+
+    @property
+    def service(self) -> Path | None:
+        """The device to which pciehp binds; None if the port is no slot of pciehp."""
+        return next(self.directory.glob("*:pcie?04"), None)
+
+    @property
+    def has_pciehp(self) -> bool:
+        """Whether pciehp is bound."""
+        service = self.service
+        return service is not None and (service / "driver").is_symlink()
+
+    @property
+    def bus(self) -> Path | None:
+        """The directory of the port's secondary bus; None if the port is gone."""
+        return next(self.directory.glob("pci_bus/*"), None)
+
+    def list_functions(self) -> list[Path]:
+        """Return the card's functions, last one first, as pciehp removes them. Virtual functions are left out."""
+        functions = sorted(self.directory.glob(_FUNCTION_GLOB), reverse=True)
+        return [function for function in functions if not (function / "physfn").is_symlink()]
+
+    def is_presence_detected(self) -> bool:
+        """Return Presence Detect State, with one read. It is True for a port that does not respond."""
+        express = self.config.express
+        return not express or bool(self.config.read(express + _SLOT_STATUS) & _PRESENCE)
+
+    def is_empty(self) -> bool:
+        """Return whether neither a card nor a link is detected, and no reset or containment accounts for that."""
+        registers = self._read_registers()
+        if registers is None or registers.has_card:
+            return False
+        return registers.has_presence_pins or not self._is_link_held_down()
+
+    def has_presence_pins(self) -> bool:
+        """Return whether presence detect is known not to follow the link."""
+        registers = self._read_registers()
+        return registers is not None and registers.has_presence_pins
+
+    def wait_for_resets(self) -> None:
+        """Wait until the kernel is not resetting the card, for any thread of any process."""
+        for function in self.list_functions():
+            ConfigSpace(function).read(0)
+
+    def read_facts(self, identities: Identities) -> SlotFacts | None:
+        """Return the inputs of a hand-over; None if the port does not respond, so that pciehp could not set it up."""
+        registers = self._read_registers()
+        if registers is None:
+            return None
+        has_pciehp, functions = self.has_pciehp, self.list_functions()
+        has_power_controller = bool(registers.capabilities & _POWER_CONTROLLER)
+        events = 0 if has_pciehp else registers.status & (_BUTTON_PRESSED | _PRESENCE_CHANGED | _LINK_CHANGED)
+        was_reseated = registers.has_presence_pins and bool(events & _PRESENCE_CHANGED)
+        is_stale = registers.has_card and (was_reseated or self._is_card_stale(functions, identities))
+        return SlotFacts(
+            has_pciehp=has_pciehp,
+            has_devices=bool(functions),
+            has_card=registers.has_card,
+            has_power_controller=has_power_controller,
+            is_powered=not (has_power_controller and registers.control & _POWER_OFF),
+            is_stale=is_stale,
+            is_button_pressed=events == _BUTTON_PRESSED,
+            can_rescan=not (registers.has_card and has_power_controller) or self.can_match_payload_size(),
+        )
+
+    def _read_registers(self) -> _SlotRegisters | None:
+        read, express = self.config.read, self.config.express
+        if not express:
+            return None
+        registers = _SlotRegisters(
+            status=read(express + _SLOT_STATUS),
+            control=read(express + _SLOT_CONTROL),
+            capabilities=read(express + _SLOT_CAPABILITIES, 4),
+            is_link_active=bool(read(express + _LINK_STATUS) & _LINK_ACTIVE),
+        )
+        return registers if self.config.responds else None
+
+    def _is_link_held_down(self) -> bool:
+        read, dpc = self.config.read, self.config.find_extended_capability(_DPC_ID)
+        return bool(
+            read(_BRIDGE_CONTROL) & _SECONDARY_BUS_RESET
+            or read(self.config.express + _LINK_CONTROL) & _LINK_DISABLE
+            or (dpc and read(dpc + _DPC_STATUS) & _DPC_TRIGGER)
+        )
+
+    def _is_card_stale(self, functions: list[Path], identities: Identities) -> bool:
+        """Return whether the card was swapped or reset, or has stopped responding for no known reason."""
+        responding = [function for function in functions if ConfigSpace(function).responds]
+        if not responding:
+            return bool(functions) and not self._is_link_held_down()
+        # The old driver configures a card that was swapped during a recovery, so its BARs do not show the swap.
+        if any(_has_other_identity(function, identities.get(function.name, {})) for function in responding):
+            return True
+        is_passed_through = any("vfio" in driver_name(function) for function in functions)  # the VM restores its BARs
+        return not is_passed_through and is_unconfigured(*responding)
+
+    # --- Max Payload Size ---
+
+    def can_match_payload_size(self) -> bool:
+        """Return whether the card would have the port's payload size after `match_payload_size` and a rescan."""
+        size = self._payload_size_to_match()
+        if not size:
+            return True
+        spaces = [ConfigSpace(function) for function in self.list_functions()]
+        # The functions behind a bridge that was reset cannot be reached before the rescan.
+        return (
+            bool(spaces)
+            and not is_locked_down(self.root)
+            and all(not space.read(_HEADER_TYPE, 1) & _HEADER_LAYOUT for space in spaces)
+            and all(space.read(space.express + _DEVICE_CAPABILITIES) & _SIZE_CODE >= size for space in spaces)
+        )
+
+    def match_payload_size(self) -> None:
+        """Give the card the port's Max Payload Size, as pciehp would. With another size, every large TLP is fatal."""
+        size = self._payload_size_to_match()
+        shifts = (_PAYLOAD_SHIFT, *((_READ_REQUEST_SHIFT,) if self._payload_tuning() == _PERFORMANCE_TUNING else ()))
+        for space in map(ConfigSpace, self.list_functions() if size else ()):
+            offset = space.express + _DEVICE_CONTROL
+            if space.express and (control := space.read(offset)) >> _PAYLOAD_SHIFT & _SIZE_CODE != size:
+                for shift in shifts:
+                    control = control & ~(_SIZE_CODE << shift) | size << shift
+                space.write(offset, control)
+
+    def _payload_size_to_match(self) -> int:
+        """Return the code of the port's payload size, or 0 if a rescan needs no help to arrive at it."""
+        if not self._payload_tuning() or not self.config.express:
+            return 0
+        return self.config.read(self.config.express + _DEVICE_CONTROL) >> _PAYLOAD_SHIFT & _SIZE_CODE
+
+    def _payload_tuning(self) -> str:
+        parameters = read_attribute(self.root / "proc/cmdline")
+        return next((tuning for tuning in _PAYLOAD_TUNINGS if tuning in parameters), "")
+
+
+def read_attribute(file: Path) -> str:
+    """Return the content of a file in sysfs or procfs; an empty string if it cannot be read."""
+    try:
+        return file.read_text().strip()
+    except OSError:
+        return ""
+
+
+def is_locked_down(root: Path) -> bool:
+    """Return whether kernel lockdown is known to forbid writes to config space (kernel_lockdown(7))."""
+    return "[none]" not in (read_attribute(root / "sys/kernel/security/lockdown") or "[none]")
+
+
+def driver_name(function: Path) -> str:
+    """Return the name of a function's driver; an empty string if it has none."""
+    try:
+        return (function / "driver").readlink().name
+    except OSError:
+        return ""
+
+
+def walk_functions(function: Path) -> Iterator[Path]:
+    """Yield the functions below a function, and then the function itself."""
+    for below in sorted(function.glob(_FUNCTION_GLOB), reverse=True):
+        yield from walk_functions(below)
+    yield function
+
+
+def is_unconfigured(*functions: Path) -> bool:
+    """Return whether the functions have lost all memory addresses and bus numbers that the kernel assigned to them."""
+    values = [value for function in functions for value in _read_assigned_registers(function)]
+    return bool(values) and not any(values)
+
+
+def _read_assigned_registers(function: Path) -> Iterator[int]:
+    """Yield the Secondary Bus Number of a bridge, and each memory BAR to which the kernel has assigned an address."""
+    config = ConfigSpace(function)
+    if (function / "pci_bus").is_dir():
+        yield config.read(_SECONDARY_BUS, 1)
+    for index, line in enumerate(read_attribute(function / "resource").splitlines()[:_BAR_COUNT]):
+        start, _, flags = (int(field, 16) for field in line.split())
+        if start and flags & _IORESOURCE_MEM and not flags & _IORESOURCE_UNSET:
+            yield config.read(_BAR0 + 4 * index, 8 if flags & _IORESOURCE_MEM_64 else 4) & ~_BAR_FLAG_BITS
+
+
+def _has_other_identity(function: Path, expected: Mapping[int, int]) -> bool:
+    config = ConfigSpace(function)
+    return any(
+        config.read(offset, 4) not in {value, _NO_RESPONSE, _RRS_VENDOR_ID} for offset, value in expected.items()
+    )

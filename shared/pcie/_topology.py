@@ -181,11 +181,12 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
     owned_ports: tuple[Address, ...] | None = msgspec.field(default=None, name="own")
     # Functions for which the kernel disables bus reset, because it may break them.
     no_bus_reset: tuple[Address, ...] = ()
-    # Mode protect: the kernel handles all error recovery, and `owned_ports` lists the topmost slots whose hotplug
-    # Holdfast drives.
+    # Mode protect: the kernel handles all error recovery, and `owned_ports` lists the topmost slots at which Holdfast
+    # decides when pciehp may act. pciehp is bound to such a slot only while it is empty or its card is changing.
     kernel_recovers: bool = False
     acpiphp: tuple[Address, ...] = ()  # bridges whose slots acpiphp controls on behalf of the firmware
     boot_id: str = ""  # changes when the host reboots; empty if the fabric does not report it
+    locked_down: bool = False  # kernel lockdown forbids writes to config space
 
     def __iter__(self) -> Iterator[Function]:
         return iter(self.functions)
@@ -204,7 +205,7 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
         return self.is_driven_by_holdfast(address) and not self.kernel_recovers
 
     def is_protected(self, address: Address) -> bool:
-        """Return whether Holdfast drives hotplug at or above a function while the kernel recovers its errors."""
+        """Return whether Holdfast controls hotplug at or above a function while the kernel recovers its errors."""
         return self.kernel_recovers and self.is_taken_from_kernel(address)
 
     def is_taken_from_kernel(self, address: Address) -> bool:

@@ -172,14 +172,18 @@ def _fabric_routes() -> Iterator[Route]:
         fabric.AcknowledgeReply,
     )
     execute = ("execute", "Access registers under a slot operation.", fabric.Execute, fabric.ExecuteReply)
-    heartbeat = ("heartbeat", "Heartbeat of the hotplug service.", fabric.HotplugHeartbeat, fabric.HeartbeatReply)
+    protection = (
+        ("heartbeat", "Heartbeat of a hotplug service of 0.3.0.", fabric.HotplugHeartbeat, fabric.HeartbeatReply),
+        ("progress", "Keep the protected slots.", fabric.HotplugProgress, fabric.HeartbeatReply),
+        ("hand_over", "Hand a protected slot to pciehp.", fabric.HandOver, fabric.HeartbeatReply),
+    )
     procedures = (
         ("reset", "Reset ports or functions of a lease.", ApplyReset, ResetReply),
         ("roll", "Roll a lease's subtree forward.", RollForward, RollForwardReply),
     )
     for role, role_commands in (
         (Role.COORDINATOR, (*commands, *procedures, set_callbacks, revoke)),
-        (Role.HOTPLUG, (*commands, execute, heartbeat)),
+        (Role.HOTPLUG, (*commands, execute, *protection)),
         (Role.KERNEL, commands),
         (Role.AER, (acknowledge,)),
         (Role.OPERATOR, (client_heartbeat,)),

@@ -11,6 +11,7 @@ from typing import Annotated
 
 import msgspec
 
+from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.pcie import Address, IdentityField, timing
 from holdfast.shared.protocol._base import LeaseRef, Message, Refused
 
@@ -94,7 +95,23 @@ class ClientHeartbeat(Message, frozen=True):
 
 
 class HotplugHeartbeat(Message, frozen=True):
-    """The hotplug service is running. In mode protect the fabric returns the slots to pciehp when these stop."""
+    """The heartbeat of a hotplug service of release 0.3.0. It cannot hand slots over, so it is given none."""
+
+
+class HotplugProgress(Message, frozen=True):
+    """The hotplug service is keeping up with all of its slots. The fabric returns them to pciehp when these stop."""
+
+
+class HandOver(Message, frozen=True):
+    """Hand a slot to pciehp in mode protect. This needs no lease and waits for no disk; the reply means "started".
+
+    `takeover_id`: as in the port state on which the decision rests. A request that is late or repeated is refused,
+    because pciehp has had the slot since, and the card may be a new one.
+    """
+
+    port: Address
+    action: HandOverAction
+    takeover_id: str | None = None
 
 
 class RevokeClient(Message, frozen=True):

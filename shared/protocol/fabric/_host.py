@@ -12,7 +12,7 @@ class Mode(StrEnum):
 
     OBSERVE = "observe"  # the kernel drives all ports; Holdfast writes to no device
     GUARD = "guard"  # the kernel drives all ports, except during a reset or a hold
-    PROTECT = "protect"  # Holdfast drives hotplug slots; the kernel keeps AER, DPC and EDR, and so calls the drivers
+    PROTECT = "protect"  # Holdfast decides when pciehp may act; the kernel keeps AER, DPC and EDR
     OWN = "own"  # Holdfast drives hotplug, AER and DPC
 
 
@@ -23,7 +23,7 @@ class KernelActivity(StrEnum):
     POSSIBLY_RECOVERING = (
         "possible"  # a recovery runs that cannot be attributed to a port, or the kernel cannot be inspected
     )
-    RECOVERING = "recovering"  # an AER or DPC thread of this port is running, or a function reset is in progress
+    RECOVERING = "recovering"  # the kernel is recovering this port, or resetting a function at or below it
 
 
 class PortSupport(msgspec.Struct, frozen=True, kw_only=True):
@@ -35,6 +35,7 @@ class PortSupport(msgspec.Struct, frozen=True, kw_only=True):
     own: str = ""
     unprotected_reason: str = msgspec.field(default="", name="unprotected")  # mode protect: why pciehp has it now
     selected: bool = True  # false where HOLDFAST_OWN leaves the slot out
+    awaits_card: bool = False  # mode protect: pciehp has the slot only until a card is up in it
 
 
 class PortService(IntFlag):
@@ -97,5 +98,7 @@ class HostSupport(msgspec.Struct, frozen=True, kw_only=True):
 
     ports: tuple[PortSupport, ...] = ()
     pciehp_waits_for_dpc: bool | None = None  # None: the kernel's build configuration is not available
+    # Mode protect: why recoveries are inferred from kernel threads; empty if kprobes report them. None in other modes.
+    probe_obstacle: str | None = None
     # Mode own: the uses that the driver unbind after a fatal error would break.
     uses_at_risk: tuple[Use, ...] = msgspec.field(default=(), name="at_risk")

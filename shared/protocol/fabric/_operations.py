@@ -23,6 +23,7 @@ class Verb(StrEnum):
     UNBOUND_SERVICES = "undriven"  # list the port services that could have a driver, but have none
     UNBIND = "unbind"  # unbind the kernel's drivers from these services
     BIND = "bind"  # rebind them
+    BIND_AND_REPLACE = "replace"  # rebind pciehp, and have it enumerate the slot's card again
     # Remove a function that is gone or was replaced. No answer: a driver has not finished unbinding.
     REMOVE = "forget"
     RESCAN = "rescan"  # rescan the bus below the port; 0 while the scan is running
@@ -31,7 +32,15 @@ class Verb(StrEnum):
 READ_ONLY_VERBS: Final = frozenset({Verb.READ, Verb.BOUND_SERVICES, Verb.UNBOUND_SERVICES})  # need no lease
 WRITE_VERBS: Final = frozenset({Verb.WRITE, Verb.READ_MODIFY_WRITE})
 KERNEL_VERBS: Final = frozenset(
-    {Verb.BOUND_SERVICES, Verb.UNBOUND_SERVICES, Verb.UNBIND, Verb.BIND, Verb.REMOVE, Verb.RESCAN}
+    {
+        Verb.BOUND_SERVICES,
+        Verb.UNBOUND_SERVICES,
+        Verb.UNBIND,
+        Verb.BIND,
+        Verb.BIND_AND_REPLACE,
+        Verb.REMOVE,
+        Verb.RESCAN,
+    }
 )
 
 

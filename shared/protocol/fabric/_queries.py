@@ -44,9 +44,13 @@ class LeaseList(Message, frozen=True, tag="leases"):
     unassigned_callbacks: PendingCallbacks | msgspec.UnsetType = msgspec.field(default=msgspec.UNSET, name="owed")
     # Slow operations of the host's kernel, if there are any.
     delays: tuple[KernelDelay, ...] | msgspec.UnsetType = msgspec.UNSET
-    # These two appear only in the reply to `ReadPortState` in mode protect. `passthrough`: functions bound to VFIO.
+    # These appear only in the reply to `ReadPortState` in mode protect. `passthrough`: functions bound to VFIO.
     kernel_activity: KernelActivity | msgspec.UnsetType = msgspec.UNSET
     passthrough: tuple[Address, ...] | msgspec.UnsetType = msgspec.UNSET
+    # Set while the slot is protected, and different each time it has been taken from pciehp.
+    takeover_id: str | msgspec.UnsetType = msgspec.UNSET
+    # Seconds since a kernel recovery of the port may last have failed.
+    failed_recovery_age_s: float | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def pending_callbacks(self) -> PendingCallbacks:

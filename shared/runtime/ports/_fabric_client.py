@@ -91,13 +91,18 @@ class FabricClient(FabricReader):
         reply = await self._send_command("acknowledge", command, fabric.AcknowledgeReply, timeout_s)
         return values_from_wire(raise_if_refused(reply).values)
 
-    async def send_hotplug_heartbeat(self) -> None:
-        """Report that the hotplug service is running. Raises BusError, RefusedError."""
-        raise_if_refused(
-            await self._send_command(
-                "heartbeat", fabric.HotplugHeartbeat(), fabric.HeartbeatReply, timeouts.FABRIC_ATTEMPT_TIMEOUT_S
-            )
-        )
+    async def report_hotplug_progress(self) -> None:
+        """Report that the hotplug service is keeping up with its slots. Raises BusError, RefusedError."""
+        command, timeout_s = fabric.HotplugProgress(), timeouts.FABRIC_ATTEMPT_TIMEOUT_S
+        raise_if_refused(await self._send_command("progress", command, fabric.HeartbeatReply, timeout_s))
+
+    async def hand_over(self, command: fabric.HandOver) -> None:
+        """Have a slot handed to pciehp. Raises RefusedError, or BusError (outcome unknown).
+
+        It is sent once: a repetition would be refused, and the caller has to read the slot again anyway.
+        """
+        subject, timeout_s = subjects.command(self._host, self._role, "hand_over"), timeouts.FABRIC_REPLY_TIMEOUT_S
+        raise_if_refused(await self._bus.request(subject, command, fabric.HeartbeatReply, timeout_s=timeout_s))
 
     # --- Leases ---
 

@@ -39,7 +39,7 @@ from holdfast.shared.protocol.requests import (
     ResetPlan,
     SecondStage,
 )
-from holdfast.shared.recovery import is_bus_reset_blocked_by_cxl, supported_function_resets
+from holdfast.shared.recovery import find_lockdown_hold_refusal, is_bus_reset_blocked_by_cxl, supported_function_resets
 from holdfast.shared.runtime import Requester
 
 from .decisions.plan import ChosenReset, choose_reset, choose_reset_without_sbr, is_function_removed
@@ -209,6 +209,8 @@ async def start_hold(
     sessions: SessionTable, port: Address, request: Hold, requester: Requester | None = None
 ) -> Message:
     """Open a lease for an external tool and start its hold session."""
+    if (refusal := find_lockdown_hold_refusal(port, request.drivers, sessions.topology)) is not None:
+        return refusal
     lease_id = sessions.new_lease_id("x", port)
     requested_by = _describe_requester_identity(requester, request.holder)
     command = sessions.make_open_command(

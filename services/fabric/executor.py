@@ -152,8 +152,8 @@ class EffectExecutor:
         )
 
     async def clear_command_completed(self, port: Function) -> None:
-        """Clear Command Completed without a lease, unless the kernel drives the slot."""
-        if self.state.topology.is_driven_by_holdfast(port.address):
+        """Clear Command Completed without a lease, unless pciehp may be waiting for it."""
+        if self.state.topology.handles_errors(port.address):
             await self.registers.clear_command_completed(port)
 
     async def enumerate_functions(self, behind: Address | None = None) -> EnumerationResult:

@@ -16,6 +16,7 @@ from .hardware.interface import HardwareEvent
 _MAX_BATCH_SIZE: Final = 32  # ReadPortState requests
 _SLOW_BATCH_THRESHOLD_S: Final = timeouts.FABRIC_ATTEMPT_TIMEOUT_S / 4
 _BATCHING_PAUSE_S: Final = 60.0
+_URGENT_MESSAGES: Final = (fabric.Heartbeat, fabric.ClientHeartbeat, fabric.HotplugProgress, fabric.HandOver)
 _SUBJECT_PREFIX: Final = "pcie.{host}.fabric."
 _COMMAND_SUBJECT_TOKENS: Final = 2  # after the prefix: the sender's role, then the command
 
@@ -33,10 +34,10 @@ class RequestWithRole(msgspec.Struct, frozen=True):
 
     @property
     def is_urgent(self) -> bool:
-        """Whether it goes ahead of other messages: a heartbeat, or the lease that masks a failed port."""
+        """Whether it goes ahead of other messages: a heartbeat, a hand-over, or the lease that masks a failed port."""
         if isinstance(self.request.message, fabric.Open):
             return self.request.message.priority is fabric.Priority.RECOVERY
-        return isinstance(self.request.message, fabric.Heartbeat | fabric.ClientHeartbeat | fabric.HotplugHeartbeat)
+        return isinstance(self.request.message, _URGENT_MESSAGES)
 
 
 class PortReadBatch(msgspec.Struct, frozen=True):

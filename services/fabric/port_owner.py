@@ -6,6 +6,8 @@ started only for that (`--put-back`).
 
 A port is returned under an ordinary lease. The lease closes on verified devices, so the kernel detects real changes and
 no false ones (P3, P4). A port that another lease covers is returned after that lease has closed.
+
+In mode protect only pciehp is taken, and `protection` chooses and returns the slots.
 """
 
 import asyncio
@@ -21,7 +23,6 @@ from holdfast.shared.protocol import Refused
 from holdfast.shared.protocol.fabric import (
     Close,
     Closed,
-    KernelActivity,
     Mode,
     Open,
     Opened,
@@ -33,6 +34,7 @@ from holdfast.shared.protocol.fabric import (
     Verb,
 )
 from holdfast.shared.protocol.requests import Cause
+from holdfast.shared.runtime import cancel_and_wait
 
 from .executor import EffectExecutor
 from .hardware.interface import ResetMechanisms
@@ -43,7 +45,7 @@ from .ledger.entries import PortTakenFromKernel, ResetsDisabled
 from .ledger.ledger import Ledger
 from .ledger.state import FABRIC_HOLDER_NAME, FabricState
 from .locks import SubtreeKey
-from .protection import RETURN_LEASE_PREFIX, SlotProtection
+from .protection import SlotProtection
 from .rules.masking import is_slot_power_changing
 
 # Bandwidth control is unbound too: since Linux 6.13 it clears the bit that shows that a link was up between two polls.
@@ -55,9 +57,6 @@ _REPORTING_FIELDS: Final = (
     *((reg.DEVICE_CONTROL, int(bit), int(bit)) for bit in reg.ERROR_REPORTING),
     (reg.DPC_CONTROL, int(_DPC_TRIGGER_FIELD), int(reg.DpcControl.TRIGGER_ON_FATAL)),
 )
-# A recovery that may be at another port, or threads that cannot be inspected, leave a slot without hotplug only this
-# long.
-_MAX_UNATTRIBUTED_WAIT_S: Final = 120.0
 _RETURN_LEASE_TIMEOUT_S: Final = 10.0  # the lease is closed immediately
 
 _log = structlog.get_logger()
@@ -99,7 +98,8 @@ class PortOwnershipReconciler:
     def __init__(self, executor: EffectExecutor, protection: SlotProtection) -> None:
         self._executor = executor
         self.protection = protection
-        self._refused_since_by_port: dict[Address, float] = {}  # loop time; ports that are to be returned
+        self._refused_ports: set[Address] = set()  # to be returned; the refusal has been logged
+        self._protection_work_due = asyncio.Event()
 
     async def reconcile_locked(self) -> None:
         """Take the configured ports from the kernel, and return the others. The caller must hold the host lock."""
@@ -120,12 +120,11 @@ class PortOwnershipReconciler:
             )
             self.protection.warn_at_risk()
         await self._executor.run_command(_record_returned_ports(self._executor.state, ports_to_own))
-        ports_to_return = await self._executor.run_command(_find_ports_to_return(self._executor.state, ports_to_own))
-        self._refused_since_by_port = {
-            top: since for top, since in self._refused_since_by_port.items() if top in ports_to_return
-        }
-        for top, ports in ports_to_return.items():
-            await self._return_to_kernel(top, ports, ports_to_own)
+        if state.mode is not Mode.PROTECT:
+            to_return = await self._executor.run_command(_find_ports_to_return(self._executor.state, ports_to_own))
+            self._refused_ports &= to_return.keys()
+            for top, ports in to_return.items():
+                await self._return_to_kernel(top, ports, ports_to_own)
         self._executor.sync_and_publish()
         self.protection.renew_watchdog()
 
@@ -172,13 +171,30 @@ class PortOwnershipReconciler:
         return True
 
     async def run(self, hardware_available: asyncio.Event) -> None:
-        """In mode protect, follow the hotplug service's heartbeats and renew the watchdog until cancelled."""
+        """In mode protect, follow the hotplug service, take slots and renew the watchdog until cancelled."""
+        # The renewals do not wait for the other work, which may include a slow walk of /proc.
+        renewals = asyncio.create_task(self._renew_watchdog_periodically(hardware_available), name="watchdog")
+        renewals.add_done_callback(lambda _: self._protection_work_due.set())
+        try:
+            while not renewals.done():
+                await self._protection_work_due.wait()
+                if self.protection.needs_reconcile():
+                    await self.reconcile()
+                if self.protection.has_settled_slots():
+                    await self.protection.take_settled_slots()
+                self._protection_work_due.clear()
+            renewals.result()
+        finally:
+            await cancel_and_wait(renewals)
+
+    async def _renew_watchdog_periodically(self, hardware_available: asyncio.Event) -> None:
         while True:
             await hardware_available.wait()
-            if self.protection.needs_reconcile():
-                await self.reconcile()
-            if not self._executor.locks.is_lock_stuck():  # otherwise the watchdog has to return the slots to pciehp
-                self.protection.renew_watchdog()
+            if self._executor.state.mode is Mode.PROTECT:
+                if not self._executor.locks.is_lock_stuck():  # otherwise the watchdog has to return the slots
+                    self.protection.renew_watchdog()
+                if self.protection.needs_reconcile() or self.protection.has_settled_slots():
+                    self._protection_work_due.set()
             await self.protection.wait_for_renewal()
 
     async def return_all_ports(self) -> None:
@@ -188,22 +204,21 @@ class PortOwnershipReconciler:
                 self.protection.give_up_all_slots()
                 await self._executor.refresh_host_info(owned_ports=())
                 await self.reconcile_locked()
+                self.protection.renew_watchdog(is_last=True)
 
     async def _return_to_kernel(
         self, top: Address, ports: tuple[Address, ...], ports_to_own: frozenset[Address]
     ) -> None:
         """Rebind the kernel's services to a port and to the ports below it. Idempotent."""
-        state, now = self._executor.state, asyncio.get_running_loop().time()
-        overdue = now - self._refused_since_by_port.get(top, now) > _MAX_UNATTRIBUTED_WAIT_S
+        state = self._executor.state
         request = Open(
-            id=f"{RETURN_LEASE_PREFIX}{top.token}-{state.last_token}",
+            id=f"return-{top.token}-{state.last_token}",
             port=top,
             priority=Priority.USER,
             scope=Scope.DRIVER_CALLBACKS,
             cause=Cause.ORPHAN_REPAIR,
             holder=FABRIC_HOLDER_NAME,
             heartbeat_timeout_s=_RETURN_LEASE_TIMEOUT_S,
-            overrides=(KernelActivity.POSSIBLY_RECOVERING,) if overdue else (),
         )
         reply: Opened | Closed | Refused = await self._executor.run_command(
             open_lease(state, request, Role.COORDINATOR)
@@ -212,8 +227,8 @@ class PortOwnershipReconciler:
             closing = close_lease(self._executor.state, Close(token=reply.lease.token), Role.COORDINATOR)
             reply = await self._executor.run_command(closing)
         if isinstance(reply, Refused):
-            if top not in self._refused_since_by_port:
-                self._refused_since_by_port[top] = now
+            if top not in self._refused_ports:
+                self._refused_ports.add(top)
                 _log.warning("cannot return the port to the kernel yet; will retry", port=str(top), why=reply.message)
             return
         await self._executor.run_command(_bind_other_services(self._executor.state, ports, ports_to_own))

@@ -1,62 +1,67 @@
-"""Mode protect: choose the slots that the hotplug service drives, and take them from pciehp.
+"""Mode protect: choose the slots at which the hotplug service decides, and keep them only while it makes progress.
 
-Theory of operation ------------------- A slot without pciehp is safe only while the hotplug service is running. So
-slots are taken after its first heartbeat, and `PortOwnershipReconciler` returns them when heartbeats stop, for whatever
-reason: hotplug, NATS or its storage. If the fabric itself stops, a watchdog process returns them.
+Theory of operation
+-------------------
+A slot without pciehp is safe only while something will bind pciehp again. So slots are chosen only while the hotplug
+service reports progress, and are returned when it stops doing so, for whatever reason: hotplug, NATS or its storage. If
+the fabric itself stops, or a pulled card is not handed over in time, a watchdog process binds pciehp.
 
-Slots are taken as whole subtrees. A slot that must stay with the kernel keeps the slots above it there too, because
-pciehp and the hotplug service must never remove the same devices. A subtree enters `Topology.own`, and so gets its
-hotplug actors, only after pciehp has released every slot in it.
+A chosen slot is written to the ledger and enters `Topology.owned_ports`, whether or not it has a card. Its hotplug
+actor and its device records then stay where they are while `takeovers` binds and unbinds pciehp. Slots are chosen as
+whole subtrees: a slot that must stay with the kernel keeps the slots above it there too.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 import structlog
 
-from holdfast.shared.config_access import RunOperations, read_port_view, run_operations
+from holdfast.shared.config_access import run_operations
 from holdfast.shared.pcie import Address, Function, Topology, is_answered
+from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.fabric import (
+    HandOver,
+    HeartbeatAck,
     HostTopology,
-    KernelActivity,
-    Lease,
+    HotplugHeartbeat,
+    HotplugProgress,
     Mode,
     Operation,
     PortService,
-    Scope,
+    PortSupport,
     Use,
     UseKind,
     Verb,
 )
-from holdfast.shared.runtime import Settings, wait_for_first
+from holdfast.shared.recovery import LOCKDOWN_REASON
+from holdfast.shared.runtime import Settings, timeouts, wait_for_first
 
 from .executor import EffectExecutor
 from .hardware.interface import Kernel
-from .ledger.effects import PersistEntry, QueryDeviceUses, QueryKernelActivity, QueryPendingChanges
+from .ledger.effects import PersistEntry, QueryDeviceUses
 from .ledger.entries import PortTakenFromKernel
 from .ledger.state import FabricState
-from .rules.masking import is_slot_power_changing
+from .takeovers import SlotTakeovers
 
-RETURN_LEASE_PREFIX: Final = "return-"  # of the id of a lease under which a port is returned to the kernel
 _WATCHDOG_RENEW_INTERVAL_S: Final = 1.0
-_REASON_NO_HOTPLUG: Final = "the hotplug service is not running"
-_LOCKDOWN_REASON: Final = "kernel lockdown forbids writes to config space"
+_TAKEOVER_POLL_S: Final = 0.2  # while a card is about to be protected
+_REASON_NO_HOTPLUG: Final = "the hotplug service is not running, or is making no progress"
+_REASON_OLD_HOTPLUG: Final = "the hotplug service is older than the fabric service; upgrade it"
 _REASON_NOT_SELECTED: Final = "not below a port in HOLDFAST_OWN"
-_UNBOUND_BY_OTHER_REASON: Final = "another program unbound pciehp from this slot"
-_REASON_NO_DEVICE: Final = (
-    "a card is present, but the kernel has no device for it (powered off, removed or still starting)"
-)
-_SLOT_BUSY_REASON: Final = "the slot is busy with a kernel operation or a lease; Holdfast will retry"
+_REASON_UNBOUND_BY_OTHER: Final = "another program unbound pciehp from this slot"
+_REASON_LEASED: Final = "a lease covers the slot; Holdfast will retry"
+_REASON_IGNORED: Final = "its driver switches the card off, and has told pciehp to ignore the slot"
+_REASON_NO_DEVICE: Final = "it has no device; it is protected once pciehp has enumerated a card"
 # These are intended, pass by themselves, or are reported by another component.
-_EXPECTED_REASONS: Final = frozenset({_REASON_NOT_SELECTED, _REASON_NO_HOTPLUG, _REASON_NO_DEVICE, _SLOT_BUSY_REASON})
+_EXPECTED_REASONS: Final = frozenset({_REASON_NOT_SELECTED, _REASON_NO_HOTPLUG, _REASON_LEASED})
 
 _log = structlog.get_logger()
 
 
 class SlotProtection:
-    """Tracks the hotplug service, and takes slots from pciehp. Callers of `reconcile` hold the fabric lock."""
+    """Tracks the hotplug service, and chooses the slots to protect. Callers of `reconcile` hold the host lock."""
 
     def __init__(
         self,
@@ -65,72 +70,95 @@ class SlotProtection:
         settings: Settings,
         notify: Callable[[Function], Awaitable[None]],
     ) -> None:
-        """`notify` is awaited with each topmost slot that has changed owner."""
+        """`notify` is awaited with each slot that has changed hands."""
         self._executor = executor
         self._kernel = kernel
+        self._takeovers = None if kernel is None else SlotTakeovers(executor, kernel)
         self._notify = notify
         self._selected_ports = frozenset(settings.own_ports)
         self._timeout_s = settings.allowed_s + settings.grace_s
         # After a restart the slots stay taken for one timeout, in which hotplug reconnects.
-        self._heartbeat_age_s = 0.0 if executor.state.taken_ports else self._timeout_s
-        self._received_heartbeat = False
+        self._progress_age_s = 0.0 if executor.state.taken_ports else self._timeout_s
+        self._has_reported_progress = False
+        self._no_hotplug_reason = _REASON_NO_HOTPLUG
         self._alive_at_last_reconcile = False
         self._stopped = False
         self._wake = asyncio.Event()
         self._obstacle_by_slot: dict[Address, str] = {}
         self._inspected_slots_and_obstacles: tuple[list[Address], Mapping[Address, str]] | None = None
         self._wanted_slots: frozenset[Address] = frozenset()
-        self._pciehp_remains = False  # on a wanted slot
+        self._is_reconcile_requested = False
+        self._watchdog_failure = ""  # of the last renewal
         self._at_risk_warning: asyncio.Task[None] | None = None
+
+    # --- The hotplug service ---
 
     @property
     def _is_hotplug_alive(self) -> bool:
-        return not self._stopped and self._heartbeat_age_s < self._timeout_s
+        return not self._stopped and self._progress_age_s < self._timeout_s
 
-    def on_heartbeat(self) -> None:
-        """Record a heartbeat of the hotplug service."""
-        if not self._is_hotplug_alive:
+    def on_progress(self) -> None:
+        """Record that the hotplug service is keeping up with its slots."""
+        if not (self._is_hotplug_alive and self._has_reported_progress):
             self._wake.set()
-        self._heartbeat_age_s, self._received_heartbeat = 0.0, True
+        self._progress_age_s, self._has_reported_progress, self._no_hotplug_reason = 0.0, True, _REASON_NO_HOTPLUG
+
+    async def handle_command(self, request: HandOver | HotplugProgress | HotplugHeartbeat) -> HeartbeatAck | Refused:
+        """Execute a command of the hotplug service. For a hand-over, the caller holds the slot's lock."""
+        if isinstance(request, HandOver):
+            return await self._hand_over(request)
+        if isinstance(request, HotplugProgress):
+            self.on_progress()
+        else:  # that release would do the work of pciehp itself
+            self._no_hotplug_reason = _REASON_OLD_HOTPLUG
+        return HeartbeatAck()
+
+    async def _hand_over(self, request: HandOver) -> HeartbeatAck | Refused:
+        if self._takeovers is None or self._executor.state.mode is not Mode.PROTECT:
+            return make_refusal(Reason.POLICY, "slots are handed to pciehp only in mode protect")
+        self._wake.set()  # a card that stays is taken again at once
+        return await self._takeovers.hand_over(request)
+
+    async def describe_port(self, port: Address) -> dict[str, Any]:
+        """Return the fields that mode protect adds to the leases in a port's state. Call this before reading it."""
+        if self._takeovers is None or self._executor.state.mode is not Mode.PROTECT:
+            return {}
+        return await self._takeovers.describe_port(port)
+
+    # --- Choosing the slots ---
 
     def give_up_all_slots(self) -> None:
         """Give up all slots, because the fabric is stopping."""
         self._stopped = True
 
-    async def wait_for_renewal(self) -> None:
-        """Wait for the next renewal. Time in which the fabric itself was frozen does not count against hotplug."""
-        await wait_for_first(self._wake.wait(), timeout_s=_WATCHDOG_RENEW_INTERVAL_S)
-        self._heartbeat_age_s += 0.0 if self._wake.is_set() else _WATCHDOG_RENEW_INTERVAL_S
-        self._wake.clear()
+    def on_functions_changed(self, functions: Collection[Address]) -> None:
+        """Record that the kernel has added or removed these functions."""
+        if self._takeovers is not None:
+            self._takeovers.on_functions_changed(functions)
+
+    def on_hotplug_ignored(self) -> None:
+        """Keep the watchdog away from a card that its driver is about to switch off, and give up its slot."""
+        self.renew_watchdog()
+        self._is_reconcile_requested = True
 
     def needs_reconcile(self) -> bool:
-        """Return whether hotplug has started or stopped, or a slot has yet to change owner."""
+        """Return whether hotplug has started or stopped, or a slot has yet to be chosen or returned."""
         state = self._executor.state
-        if state.mode is not Mode.PROTECT:
-            return False
-        settled = {taken.port for taken in state.taken_ports} == self._wanted_slots and not self._pciehp_remains
-        return (
-            not settled
+        return state.mode is Mode.PROTECT and (
+            self._is_reconcile_requested
+            or {taken.port for taken in state.taken_ports} != self._wanted_slots
             or self._is_hotplug_alive is not self._alive_at_last_reconcile
-            or _SLOT_BUSY_REASON in self._obstacle_by_slot.values()
+            or _REASON_LEASED in self._obstacle_by_slot.values()
         )
 
-    def describe_missing_protection(self) -> str:
-        """Return why the configured mode protects nothing on this host; an empty string if there is no lasting reason."""
-        state = self._executor.state
-        if state.locked_down and state.mode is not Mode.OBSERVE:
-            return f"mode {state.mode} has no effect: {_LOCKDOWN_REASON}"
-        lasting = (why for why in self._obstacle_by_slot.values() if why not in _EXPECTED_REASONS)
-        why = "" if self._wanted_slots else next(lasting, "")
-        return why and f"no slot is protected: {why}"
-
     async def is_subtree_settled(self, root: Address, taken: set[Address]) -> bool:
-        """Return whether each slot below a root port is protected or not selected. `taken`: its slots in the ledger."""
+        """Return whether each slot below a root port is chosen or not selected. `taken`: its slots in the ledger."""
+        assert self._takeovers is not None
         slots = (slot.address for slot in self._executor.state.topology.hotplug_slots(root))
         selected = {slot for slot in slots if self._obstacle_by_slot.get(slot) != _REASON_NOT_SELECTED}
-        if selected != taken or not selected <= self._wanted_slots:
-            return False
-        return not any(await self._executor.run_command(_query_pciehp_bound(sorted(selected))))
+        for slot in sorted(selected):
+            await self._takeovers.check_protection(slot)
+        return selected == taken and selected <= self._wanted_slots
 
     async def inspect_slots(self) -> None:
         """Prepare the next `reconcile`, without a lock: finding the users of a VFIO card takes a walk of /proc.
@@ -138,7 +166,7 @@ class SlotProtection:
         A process that opens a card after this is found when pciehp is about to be unbound.
         """
         state = self._executor.state
-        if self._kernel is not None and state.mode is Mode.PROTECT and self._is_hotplug_alive and not state.locked_down:
+        if self._kernel is not None and state.mode is Mode.PROTECT and self._is_hotplug_alive:
             slots = self._selected_slots(state.topology)
             self._inspected_slots_and_obstacles = (
                 slots,
@@ -154,9 +182,10 @@ class SlotProtection:
         ]
 
     async def reconcile(self) -> frozenset[Address]:
-        """Take every slot that can be protected from pciehp, and return these slots."""
-        executor, previously_owned = self._executor, self._executor.state.owned_ports or ()
-        self._alive_at_last_reconcile = self._is_hotplug_alive
+        """Choose the slots that can be protected, return the others to pciehp, and return the chosen ones."""
+        assert self._takeovers is not None, "mode protect runs on real hosts only"
+        executor = self._executor
+        self._alive_at_last_reconcile, self._is_reconcile_requested = self._is_hotplug_alive, False
         obstacles = await self._find_protection_obstacles()
         for slot, why in obstacles.items():
             if self._obstacle_by_slot.get(slot) != why and why not in {_REASON_NOT_SELECTED, _REASON_NO_HOTPLUG}:
@@ -164,59 +193,119 @@ class SlotProtection:
         self._obstacle_by_slot = obstacles
         slots = (slot.address for slot in executor.state.topology if slot.hotplug_capable)
         self._wanted_slots = frozenset(slot for slot in slots if slot not in obstacles)
-        if executor.ledger.failure is None and self._received_heartbeat:
-            await self._take_slots_from_pciehp(self._wanted_slots)
-        self._pciehp_remains = any(await executor.run_command(_query_pciehp_bound(sorted(self._wanted_slots))))
-        owned = await executor.run_command(_find_released_subtrees(executor.state.topology, self._wanted_slots))
-        if owned != previously_owned:
-            await executor.refresh_host_info(owned_ports=owned)
-            executor.sync_and_publish()
-            _log.info("protected slots changed", protected=[str(slot) for slot in owned])
-            for slot in sorted({*owned} ^ {*previously_owned}):
-                if (function := executor.state.topology.find(slot)) is not None:
-                    await self._notify(function)
+        if executor.ledger.failure is None and self._has_reported_progress:
+            await executor.run_command(_persist_slots_taken(executor.state, self._wanted_slots))
+        recorded = {taken.port for taken in executor.state.taken_ports if taken.services & PortService.HOTPLUG}
+        self._takeovers.slots = self._wanted_slots & recorded
+        self.renew_watchdog()
+        await self._publish_chosen_slots(self._takeovers.slots)
+        for slot in sorted(self._takeovers.slots):
+            await self._takeovers.check_protection(slot)
+        await self._takeovers.return_slots(recorded - self._wanted_slots)
         return self._wanted_slots
 
     async def _find_protection_obstacles(self) -> dict[Address, str]:
-        assert self._kernel is not None, "mode protect runs on real hosts only"
+        assert self._kernel is not None
         state = self._executor.state
         topology = state.topology
         slots = [slot.address for slot in topology if slot.hotplug_capable]
         inspected, self._inspected_slots_and_obstacles = self._inspected_slots_and_obstacles, None
-        if state.locked_down or not self._is_hotplug_alive:
-            return dict.fromkeys(slots, _LOCKDOWN_REASON if state.locked_down else _REASON_NO_HOTPLUG)
+        if self._watchdog_failure or not self._is_hotplug_alive:
+            return dict.fromkeys(slots, self._watchdog_failure or self._no_hotplug_reason)
         selected = self._selected_slots(topology)
         obstacles = {slot: _REASON_NOT_SELECTED for slot in slots if slot not in selected}
         if inspected is None or inspected[0] != selected:  # slots have been added or removed since
             inspected = selected, await self._kernel.find_protect_obstacles(selected, topology)
-        obstacles |= inspected[1]
-        for slot in slots:
-            # A slot that is protected already stays so while it is busy; only its takeover has to wait.
-            if slot in obstacles or topology.is_taken_from_kernel(slot):
-                continue
-            if why := await self._executor.run_command(_find_takeover_obstacle(state, slot)):
-                obstacles[slot] = why
+        obstacles |= dict(inspected[1]) | dict.fromkeys(self._kernel.ignored_ports() & {*selected}, _REASON_IGNORED)
+        recorded = {taken.port for taken in state.taken_ports}
+        for slot in selected:
+            # A new slot in a chosen one must not make that one lose its protection.
+            if slot not in obstacles and slot not in recorded and not topology.is_taken_from_kernel(slot):
+                obstacles |= await self._executor.run_command(_find_obstacle_to_choosing(state, slot))
         return _propagate_to_slots_above(obstacles, topology)
 
-    async def _take_slots_from_pciehp(self, slots: Collection[Address]) -> None:
+    async def _publish_chosen_slots(self, slots: frozenset[Address]) -> None:
         executor = self._executor
-        bound = await executor.run_command(_persist_slots_taken(executor.state, slots))
-        if bound:
-            self.renew_watchdog()
-            await executor.run_command(_unbind_pciehp(bound))
+        topology, previous = executor.state.topology, executor.state.owned_ports or ()
+        topmost = tuple(slot for slot in sorted(slots) if slots.isdisjoint(topology.path_to_root(slot)[1:]))
+        if topmost != previous:
+            await executor.refresh_host_info(owned_ports=topmost)
+            executor.sync_and_publish()
+            _log.info("protected slots changed", protected=[str(slot) for slot in topmost])
+            for function in filter(None, map(topology.find, sorted({*topmost} ^ {*previous}))):
+                await self._notify(function)
 
-    def renew_watchdog(self) -> None:
-        """Renew the watchdog for all taken slots, except those whose link a lease may take down."""
+    # --- Taking them ---
+
+    def has_settled_slots(self) -> bool:
+        """Return whether `take_settled_slots` has work to do."""
+        return (
+            self._takeovers is not None and self._has_reported_progress and bool(self._takeovers.list_settled_slots())
+        )
+
+    async def take_settled_slots(self) -> None:
+        """Take the chosen slots whose cards have their drivers and names. The caller must hold no lock."""
+        assert self._kernel is not None
+        assert self._takeovers is not None
+        slots = self._takeovers.list_settled_slots()
+        obstacles = await self._kernel.find_protect_obstacles(slots, self._executor.state.topology)
+        self._is_reconcile_requested |= bool(obstacles)
+        for slot in (slot for slot in slots if slot not in obstacles):
+            async with self._executor.locks.lock_subtree_of(slot):
+                may_take = self._is_hotplug_alive and not self._watchdog_failure
+                if may_take and await self._takeovers.take_slot(slot):
+                    await self._notify(self._executor.state.topology.get(slot))
+
+    # --- The watchdog ---
+
+    async def wait_for_renewal(self) -> None:
+        """Wait for the next renewal. Time in which the fabric itself was frozen does not count against hotplug."""
+        is_takeover_due = self._takeovers is not None and self._takeovers.has_new_delay()
+        interval_s = _TAKEOVER_POLL_S if is_takeover_due else _WATCHDOG_RENEW_INTERVAL_S
+        await wait_for_first(self._wake.wait(), timeout_s=interval_s)
+        self._progress_age_s += 0.0 if self._wake.is_set() else interval_s
+        self._wake.clear()
+
+    def renew_watchdog(self, *, is_last: bool = False) -> None:
+        """Renew the watchdog for all taken slots, except those whose link a lease or a driver may take down.
+
+        `is_last`: the fabric has returned all slots that it could, and the watchdog need not wait for it.
+        """
         state = self._executor.state
         if self._kernel is None:
             return
-        taken = (record.port for record in state.taken_ports if state.mode is Mode.PROTECT)
-        covered = (port for port in taken if not any(map(_may_take_link_down, state.leases_covering(port))))
-        slots = {port: state.topology.children(port) if state.topology.find(port) else () for port in covered}
+        taken = {record.port for record in state.taken_ports if state.mode is Mode.PROTECT}
+        slots = {
+            port: state.topology.children(port)
+            for port in taken - self._kernel.ignored_ports()
+            if all(lease.is_passive for lease in state.leases_covering(port))
+        }
+        # The fabric gets one more timeout in which to return the slots of a failed hotplug service by itself.
+        timeout_s = min(self._timeout_s, 2 * self._timeout_s - self._progress_age_s)
+        if self._stopped:
+            timeout_s = 0.0 if is_last else timeouts.SERVICE_SHUTDOWN_S
+        failure = ""
         try:
-            self._kernel.arm_pciehp_watchdog(slots, 0.0 if self._stopped else self._timeout_s)
+            self._kernel.arm_pciehp_watchdog(slots, timeout_s)
         except OSError as error:
-            _log.error("cannot renew the watchdog that returns slots to pciehp", why=str(error))
+            failure = f"the watchdog cannot be armed ({error.filename}: {error.strerror})"
+        if state.mode is Mode.PROTECT and failure != self._watchdog_failure:
+            self._watchdog_failure, self._is_reconcile_requested = failure, True
+
+    # --- Reports ---
+
+    def describe_missing_protection(self) -> str:
+        """Return why no card is protected although one should be; an empty string if there is no lasting reason."""
+        takeovers, topology = self._takeovers, self._executor.state.topology
+        if takeovers is None or any(map(takeovers.is_protected, takeovers.slots)):
+            return ""
+        delays = list(filter(None, map(takeovers.find_delay, sorted(takeovers.slots))))
+        lasting = [delay.reason for delay in delays] + [
+            why
+            for slot, why in self._obstacle_by_slot.items()
+            if why not in _EXPECTED_REASONS and (topology.children(slot) or not self._wanted_slots)
+        ]
+        return f"no slot is protected: {lasting[0]}" if lasting and all(delay.is_overdue for delay in delays) else ""
 
     async def find_uses_at_risk(self) -> tuple[Use, ...]:
         """Return the uses that a fatal error would end in mode own, which unbinds drivers. Raises UseCheckPendingError."""
@@ -245,25 +334,27 @@ class SlotProtection:
         if self._kernel is None:
             return reply
         support = await self._kernel.get_mode_support(reply.topology)
-        ports = []
-        for port in support.ports:
-            if reply.locked_down:
-                reasons = dict.fromkeys(("guard", "protect", "own"), _LOCKDOWN_REASON)
-            else:
-                reasons = {"unprotected_reason": self._obstacle_by_slot.get(port.port, "")}
-            selected = self._obstacle_by_slot.get(port.port) != _REASON_NOT_SELECTED
-            ports.append(msgspec.structs.replace(port, selected=selected, **reasons))
-        support = msgspec.structs.replace(support, ports=tuple(ports), uses_at_risk=await self.find_uses_at_risk())
+        support = msgspec.structs.replace(
+            support,
+            ports=tuple([await self._add_protection_status(port) for port in support.ports]),
+            probe_obstacle=support.probe_obstacle if reply.mode is Mode.PROTECT else None,
+            uses_at_risk=await self.find_uses_at_risk(),
+        )
         return msgspec.structs.replace(reply, support=support)
 
-
-def _may_take_link_down(lease: Lease) -> bool:
-    """Return whether pciehp must stay unbound while a lease is open.
-
-    Returning a slot resets nothing. If the fabric exits meanwhile, only the watchdog is left to bind pciehp.
-    """
-    is_return = lease.id.startswith(RETURN_LEASE_PREFIX) and lease.scope is Scope.DRIVER_CALLBACKS
-    return not (lease.is_passive or is_return)
+    async def _add_protection_status(self, port: PortSupport) -> PortSupport:
+        assert self._takeovers is not None
+        why, awaits_card = self._obstacle_by_slot.get(port.port, ""), False
+        if port.port in self._takeovers.slots and await self._takeovers.check_protection(port.port) is None:
+            delay = self._takeovers.find_delay(port.port)
+            why, awaits_card = (_REASON_NO_DEVICE, True) if delay is None else (delay.reason, not delay.is_overdue)
+        return msgspec.structs.replace(
+            port,
+            selected=why != _REASON_NOT_SELECTED,
+            unprotected_reason=why,
+            awaits_card=awaits_card,
+            own=LOCKDOWN_REASON if self._executor.state.locked_down else port.own,
+        )
 
 
 async def _query_uses(functions: tuple[Address, ...]) -> tuple[Use, ...]:
@@ -280,59 +371,17 @@ def _propagate_to_slots_above(obstacles: Mapping[Address, str], topology: Topolo
     return above | dict(obstacles)
 
 
-async def _query_pciehp_bound(slots: Collection[Address]) -> list[bool]:
-    values = await run_operations(Operation(verb=Verb.BOUND_SERVICES, function=slot) for slot in slots)
-    return [is_answered(services) and bool(services & PortService.HOTPLUG) for services in values]
+async def _find_obstacle_to_choosing(state: FabricState, slot: Address) -> dict[Address, str]:
+    """Return why a slot that is not in the ledger cannot be chosen now, if it cannot."""
+    if state.leases_covering(slot):  # the lease binds pciehp when it closes
+        return {slot: _REASON_LEASED}
+    (services,) = await run_operations((Operation(verb=Verb.BOUND_SERVICES, function=slot),))
+    return {} if is_answered(services) and services & PortService.HOTPLUG else {slot: _REASON_UNBOUND_BY_OTHER}
 
 
-async def _find_takeover_obstacle(state: FabricState, slot: Address) -> str:
-    """Return why a slot that hotplug does not drive yet cannot be taken now; an empty string if it can."""
-    port, recorded = state.topology.get(slot), any(taken.port == slot for taken in state.taken_ports)
-    if state.leases_covering(slot) or await is_slot_power_changing(port):
-        return _SLOT_BUSY_REASON
-    if await _query_pciehp_bound((slot,)) == [False]:
-        return "" if recorded else _UNBOUND_BY_OTHER_REASON
-    view = await read_port_view(port)
-    if view is None or (await QueryKernelActivity((slot,))).get(slot) is not KernelActivity.IDLE:
-        return _SLOT_BUSY_REASON
-    # Hotplug would bring such a card up, against the wish of the operator who switched it off.
-    return _REASON_NO_DEVICE if (view.presence_detected or view.link_up) and not state.topology.children(slot) else ""
-
-
-async def _persist_slots_taken(state: FabricState, slots: Collection[Address]) -> tuple[Address, ...]:
-    """Record in the ledger that pciehp is about to lose these slots; return those to which it is bound."""
-    busy, recorded = await QueryPendingChanges(), {taken.port: taken.services for taken in state.taken_ports}
-    # A slot that the watchdog has returned keeps pciehp until its leases end: that fences their queued commands.
-    fenced = {slot for slot in slots if slot in recorded and state.leases_covering(slot)}
-    idle = sorted(slot for slot in slots if slot not in busy and slot not in fenced)
-    bound = tuple(slot for slot, is_bound in zip(idle, await _query_pciehp_bound(idle), strict=True) if is_bound)
-    # Below a protected slot, and after the watchdog has fired, no obstacle was checked for these.
-    activity = await QueryKernelActivity(bound)
-    inactive = (slot for slot in bound if activity[slot] is KernelActivity.IDLE)
-    # On a slot that Holdfast owned before, the indicator may still blink for the hotplug service, and only that service
-    # stops it.
-    bound = tuple(
-        [slot for slot in inactive if slot in recorded or not await is_slot_power_changing(state.topology.get(slot))]
-    )
-    for slot in bound:
+async def _persist_slots_taken(state: FabricState, slots: Collection[Address]) -> None:
+    """Record in the ledger that pciehp may lose these slots."""
+    recorded = {taken.port: taken.services for taken in state.taken_ports}
+    for slot in sorted(slots):
         if not recorded.get(slot, 0) & PortService.HOTPLUG:
             await PersistEntry(PortTakenFromKernel(port=slot, services=recorded.get(slot, 0) | PortService.HOTPLUG))
-    return bound
-
-
-async def _unbind_pciehp(slots: Collection[Address]) -> None:
-    await RunOperations(tuple(Operation(verb=Verb.UNBIND, function=slot, value=PortService.HOTPLUG) for slot in slots))
-
-
-async def _find_released_subtrees(topology: Topology, protected_slots: frozenset[Address]) -> tuple[Address, ...]:
-    """Return the topmost wanted slots at and below which pciehp is bound nowhere."""
-    ordered = sorted(protected_slots)
-    free = {slot for slot, is_bound in zip(ordered, await _query_pciehp_bound(ordered), strict=True) if not is_bound}
-    # A switch card that arrives in a protected slot gets pciehp on its ports. The slot stays protected while they are
-    # taken too.
-    complete = {
-        slot
-        for slot in free
-        if topology.is_taken_from_kernel(slot) or all(below.address in free for below in topology.hotplug_slots(slot))
-    }
-    return tuple(slot for slot in ordered if slot in complete and complete.isdisjoint(topology.path_to_root(slot)[1:]))

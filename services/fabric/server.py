@@ -36,6 +36,7 @@ from .hardware.interface import (
     HardwareAvailable,
     HardwareEvent,
     HardwareLost,
+    HotplugIgnored,
     InterruptRaised,
     PortServiceBound,
 )
@@ -53,7 +54,14 @@ from .leases.commands import (
 )
 from .leases.execute import execute_command
 from .leases.opening import open_lease, preview_lease
-from .leases.queries import build_topology_reply, covering_ports_filter, list_leases, read_port_states, read_registers
+from .leases.queries import (
+    build_topology_reply,
+    covering_ports_filter,
+    list_leases,
+    read_port_states,
+    read_registers,
+    with_lease_list_fields,
+)
 from .leases.refresh import rescan_functions
 from .ledger.effects import make_event
 from .ledger.entries import EdrOpened
@@ -67,6 +75,7 @@ from .polling import InterruptPoller
 from .port_owner import PortOwnershipReconciler
 from .procedure_runner import ProcedureRunner
 from .protection import SlotProtection
+from .rescan_retries import RescanRetries
 from .rules.heartbeats import HeartbeatTracker, client_activity_key, heartbeat_age, quarantine_activity_key
 from .subtree_mailboxes import SubtreeMailboxes, functions_in_request
 from .topology_replies import TopologyReplyFilter
@@ -111,6 +120,7 @@ class FabricServer(Actor[FabricMessage]):
             self.receive, self.refuse_message, partial(self.enqueue, HardwareAvailable())
         )
         self._query_tasks: set[asyncio.Task[None]] = set()
+        self._rescan_retries = RescanRetries(self.on_hardware_event)
         self._topology_replies = TopologyReplyFilter()
         self._open_refusal_by_lease: dict[str, Refused] = {}  # leases closed at once because masking failed
 
@@ -134,8 +144,8 @@ class FabricServer(Actor[FabricMessage]):
                 if is_port_read
                 else mailbox.enqueue(role_request, urgent=role_request.is_urgent)
             )
-        # A hotplug heartbeat gets here only if a lock is stuck. Reject it, so that the slots return to pciehp.
-        if isinstance(role_request.request.message, fabric.HotplugHeartbeat):
+        # A progress report gets here only if a lock is stuck. Reject it, so that the slots return to pciehp.
+        if isinstance(role_request.request.message, fabric.HotplugProgress):
             return False
         if len(self._query_tasks) >= _MAX_CONCURRENT_QUERIES:
             return False
@@ -145,8 +155,8 @@ class FabricServer(Actor[FabricMessage]):
     def _accept_heartbeat(self, role_request: RequestWithRole) -> bool:
         """Accept a valid heartbeat without a lock. If its lock is stuck it has to queue, so that its sender notices."""
         message = role_request.request.message
-        if isinstance(message, fabric.HotplugHeartbeat) and not self._locks.is_lock_stuck():
-            self._protection.on_heartbeat()
+        if isinstance(message, fabric.HotplugProgress) and not self._locks.is_lock_stuck():
+            self._protection.on_progress()
             return True
         if not isinstance(message, fabric.Heartbeat | fabric.ClientHeartbeat) or role_request.role is None:
             return False
@@ -240,6 +250,7 @@ class FabricServer(Actor[FabricMessage]):
                     task.result()
         finally:
             await cancel_and_wait(*tasks, *self._deferred_replies, *self._query_tasks)
+            self._rescan_retries.stop()
             await self._mailboxes.stop()
             await self._polling.stop()
             if self._executor.use_checks is not None:
@@ -353,13 +364,14 @@ class FabricServer(Actor[FabricMessage]):
         state = self._executor.state
         now = asyncio.get_running_loop().time()
         queries = [cast("fabric.ReadPortState", request.message) for request in requests]
+        protection = {query.port: await self._protection.describe_port(query.port) for query in queries}
         replies = await self._executor.run_command(read_port_states(state, queries, self._activity, now))
         batcher.record_duration(started=now)
         self._executor.sync_and_publish()
-        for request, reply in zip(requests, replies, strict=True):
+        for request, query, reply in zip(requests, queries, replies, strict=True):
             if isinstance(reply, Refused):
                 self._record_refusal(RequestWithRole(request, None), reply)
-            await request.respond(reply)
+            await request.respond(with_lease_list_fields(reply, protection[query.port]))
 
     async def _dispatch_request(self, role_request: RequestWithRole) -> Message | None:
         """Execute a request on the current state. Return its reply, or None if a procedure will reply later."""
@@ -417,16 +429,17 @@ class FabricServer(Actor[FabricMessage]):
                     take_over_lease(state, message, role, heartbeat_age_s=heartbeat_age_s)
                 )
             case fabric.Close():
-                return await self._executor.run_command(close_lease(state, message, role))
+                closed = await self._executor.run_command(close_lease(state, message, role))
+                self._protection.renew_watchdog()
+                return closed
             case fabric.SetPendingCallbacks():
                 return await self._executor.run_command(set_pending_callbacks(state, message, role))
             case fabric.RevokeClient():
                 if not isinstance(revoked := validate_fencing_token(state, message.token, role), Refused):
                     self._hold_clients.stop_tool(revoked.lease)  # first: the revocation erases the secret
                 return await self._executor.run_command(handle_revoke(state, message, role))
-            case fabric.HotplugHeartbeat():
-                self._protection.on_heartbeat()
-                return fabric.HeartbeatAck()
+            case fabric.HandOver() | fabric.HotplugProgress() | fabric.HotplugHeartbeat():
+                return await self._protection.handle_command(message)
             case fabric.Heartbeat():
                 lease_state = validate_fencing_token(state, message.token, role)
                 return lease_state if isinstance(lease_state, Refused) else fabric.HeartbeatAck()
@@ -467,7 +480,7 @@ class FabricServer(Actor[FabricMessage]):
         self._activity.retain_only(_heartbeat_keys_in_use(state))
 
     def _record_refusal(self, role_request: RequestWithRole, refused: Refused) -> None:
-        """Publish an event for a refused command. A refused query is only logged.
+        """Publish an event for a refused command. A refused query or hand-over is only logged.
 
         A heartbeat that was in flight while its own holder closed the lease is harmless, and is not reported.
         """
@@ -483,7 +496,7 @@ class FabricServer(Actor[FabricMessage]):
         if refused.lease is not None:
             port = Address.parse(refused.lease.port)
         command = released_name(type(message)).lower()
-        if port is None or role_request.role is None:
+        if port is None or role_request.role is None or isinstance(message, fabric.HandOver):
             self._context.log.info("refused", command=command, reason=str(refused.reason), why=refused.message)
             return
         event = LeaseRefused(command=command, reason=str(refused.reason), why=refused.message, role=role_request.role)
@@ -501,7 +514,7 @@ class FabricServer(Actor[FabricMessage]):
     async def _on_hardware_available(self) -> None:
         """Enumerate, refresh the snapshots that no lease covers, then finish interrupted closes and masks."""
         await self._executor.refresh_host_info()
-        if await self._executor.run_command(rescan_functions(self._executor.state)) is not None:
+        if await self._rescan(None, frozenset()):
             for slot in (port for port in self._executor.state.topology if port.slot_capabilities is not None):
                 await self._executor.clear_command_completed(slot)
             await self._executor.run_command(resume_interrupted_work(self._executor.state))
@@ -520,15 +533,23 @@ class FabricServer(Actor[FabricMessage]):
         for subtree, function in subtrees.items():
             # Without a root port above it, a function may be a new root port itself.
             async with self._locks.lock_host() if subtree is None else self._locks.lock_subtree(subtree):
-                await self._executor.run_command(
-                    rescan_functions(self._executor.state, None if subtree is None else function)
-                )
+                changed = frozenset(other for other in functions if self._locks.subtree_of(other) == subtree)
+                await self._rescan(None if subtree is None else function, changed)
                 await self._resume_subtree(subtree)
+            self._protection.on_functions_changed(functions)
             await self.port_owner.reconcile_subtree(subtree)
         for subtree in subtrees:
             if subtree is not None and (root := self._executor.state.topology.find(subtree)) is not None:
                 async with self._locks.lock_subtree(subtree):
                     await self._interrupts.notify_topology_change(root)
+
+    async def _rescan(self, below: Address | None, changed: frozenset[Address]) -> bool:
+        """Enumerate the subtree of a function, or the host. Return False if no function responds at all."""
+        unread: set[Address] = set()
+        state = await self._executor.run_command(rescan_functions(self._executor.state, below, unread))
+        find = self._executor.state.topology.find
+        self._rescan_retries.update(changed, {address for address in unread if address in changed or not find(address)})
+        return state is not None
 
     async def _on_service_bound(self, port: Address) -> None:
         """Mask the port again if a lease covers it, and record its return to the kernel otherwise."""
@@ -548,6 +569,9 @@ class FabricServer(Actor[FabricMessage]):
         match event:
             case InterruptRaised():
                 self._interrupts.on_interrupt(event)
+                return True
+            case HotplugIgnored():
+                self._protection.on_hotplug_ignored()
                 return True
             case FunctionsChanged() if self._locks.is_split and self.enumerated.is_set():
                 by_subtree: dict[SubtreeKey, set[Address]] = {}

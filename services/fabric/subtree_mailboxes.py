@@ -24,7 +24,7 @@ def functions_in_request(request: Message, state: FabricState) -> tuple[Address,
                 return (request.port,)
         case fabric.ClientHeartbeat():
             lease_state = state.lease_by_id(request.lease)
-        case fabric.ReadPortState() | fabric.PreviewLease():
+        case fabric.ReadPortState() | fabric.PreviewLease() | fabric.HandOver():
             return (request.port,)
         case fabric.DumpConfigSpace():
             return (request.function,)

@@ -41,12 +41,15 @@ class HostPort(msgspec.Struct, frozen=True):
     device_responds: bool | None = None  # the function at the other end of its link; None if there is none
     is_switched_off: bool = False  # Holdfast has powered its slot, or one above it, off on request
     boot_id: str = ""  # of the host
+    is_protected: bool = False  # in mode protect: the fabric polls its slot, whose interrupts are disabled
 
     @property
     def masked(self) -> bool | None:
         """Whether a removal from its slot would go unnoticed. None: it has no hotplug slot, or does not respond."""
         if not self.function.hotplug_capable:
             return None
+        if self.is_protected:
+            return self.lease is not None and not self.lease.is_passive
         if self.bound_services is not None and not self.is_owned:
             return PortService.HOTPLUG not in self.bound_services
         if self.view is None:
@@ -85,13 +88,25 @@ async def read_ports(session: Session, topology: Topology, lease_list: LeaseList
         link = None if view is None else describe_link(view, capabilities.get(port.address), leads_to_gpu=display)
         lease = next((leases[above] for above in path if above in leases), None)
         quarantine = find_highest_quarantine(path, lease_list.quarantines)
-        is_owned = topology.is_driven_by_holdfast(port.address)
         services, is_unbound = bound.get(port.address), port.address in unbound_slots
+        is_protected = topology.is_protected(port.address) and not (services or 0) & PortService.HOTPLUG
+        is_owned = is_protected or topology.handles_errors(port.address)
         responds = is_answered(capabilities[port.address]) if port.address in capabilities else None
         is_off = any(above in lease_list.switched_off for above in path)
         results.append(
             HostPort(
-                port, view, link, lease, quarantine, services, is_owned, is_unbound, responds, is_off, topology.boot_id
+                port,
+                view,
+                link,
+                lease,
+                quarantine,
+                services,
+                is_owned,
+                is_unbound,
+                responds,
+                is_off,
+                topology.boot_id,
+                is_protected,
             )
         )
     return tuple(results)

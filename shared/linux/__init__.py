@@ -13,6 +13,7 @@ from ._sysfs import (
     HostUnreadableError,
     PciSysfs,
     SysfsError,
+    configure_trace_buffer,
     is_runtime_suspended,
     link_target_name,
     list_directory,
@@ -26,7 +27,6 @@ from ._sysfs import (
 if TYPE_CHECKING:
     from ._calls import BlockingCallRunner, CallTimeoutError, retry_while_unreadable
     from ._device_users import describe_vfio_users, describe_vfio_users_by_slot, find_open_nodes, vfio_nodes
-    from ._recoveries import RecoveryThreadInspector
     from ._removals import RemovalBlocker, RemovalInspector
     from ._subprocess import run_in_subprocess, run_with_confirmation, write_in_subprocess
     from ._uevents import ACTION_EVENTS_LOST, Uevent, parse_uevent_datagram, receive_uevents
@@ -36,7 +36,6 @@ else:  # `holdfast check` needs only the sysfs readers, and must start without i
         {
             "._calls": ("BlockingCallRunner", "CallTimeoutError", "retry_while_unreadable"),
             "._device_users": ("describe_vfio_users", "describe_vfio_users_by_slot", "find_open_nodes", "vfio_nodes"),
-            "._recoveries": ("RecoveryThreadInspector",),
             "._removals": ("RemovalBlocker", "RemovalInspector"),
             "._subprocess": ("run_in_subprocess", "run_with_confirmation", "write_in_subprocess"),
             "._uevents": ("ACTION_EVENTS_LOST", "Uevent", "parse_uevent_datagram", "receive_uevents"),
@@ -50,11 +49,11 @@ __all__ = [
     "CallTimeoutError",
     "HostUnreadableError",
     "PciSysfs",
-    "RecoveryThreadInspector",
     "RemovalBlocker",
     "RemovalInspector",
     "SysfsError",
     "Uevent",
+    "configure_trace_buffer",
     "describe_vfio_users",
     "describe_vfio_users_by_slot",
     "find_open_nodes",

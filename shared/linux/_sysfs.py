@@ -21,6 +21,7 @@ _LOCAL_RESOURCE_ERRNOS: Final = _NO_DESCRIPTOR_ERRNOS | {errno.ENOMEM, errno.EAC
 
 # `0000:00:08.0:pcie004`: one digit for the port type, and two for the service.
 _PORT_SERVICE_SUFFIX: Final = re.compile(r":pcie[0-9a-f](?P<service>[0-9a-f]{2})$")
+_TRACE_BUFFER_KIB_PER_CPU: Final = 32  # about 400 events; the default of 1.4 MiB is 528 MiB on 384 CPUs
 _SUSPENDED_STATES: Final = frozenset({"suspended", "suspending"})
 
 
@@ -67,6 +68,10 @@ class PciSysfs:
         except OSError as error:
             raise_if_local_error(error, self.function_directory(function))
             return None
+
+    def parent_bridge(self, function: Address) -> Address | None:
+        """Return the bridge above a function; None if it is on a root bus or gone."""
+        return parse_address_or_none(self.function_directory(function).resolve().parent.name)
 
     def driver_name(self, function: Address) -> str | None:
         """Return the name of the driver that is bound to a function."""
@@ -163,3 +168,9 @@ def write_text(file: Path, text: str) -> bool:
             raise_if_local_error(error, file)
         raise SysfsError(f"{file}: {error.strerror}") from error
     return True
+
+
+def configure_trace_buffer(instance: Path) -> None:
+    """Shrink the buffer of a trace instance, and have each event wake its reader. Raises SysfsError."""
+    write_text(instance / "buffer_size_kb", str(_TRACE_BUFFER_KIB_PER_CPU))
+    write_text(instance / "buffer_percent", "0")

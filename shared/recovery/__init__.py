@@ -19,10 +19,12 @@ from ._identity import (
 from ._link import LinkAndReadyTimeouts, hold_down_again, hold_link_down
 from ._reactions import (
     DPC_TRIGGER_ENABLES,
+    LOCKDOWN_REASON,
     PortControlOwners,
     armed_link_down_reactions,
     describe_error_owner,
     describe_hotplug_owner,
+    find_lockdown_hold_refusal,
     find_unmaskable_reaction_refusal,
     has_native_hotplug,
     is_bus_reset_blocked_by_cxl,
@@ -41,6 +43,7 @@ from ._roll_forward import clear_errors_and_verify, roll_forward
 __all__ = [
     "DPC_TRIGGER_ENABLES",
     "FUNCTION_RESET_METHODS",
+    "LOCKDOWN_REASON",
     "IdentityCheckResult",
     "LeaseCloseOutcome",
     "LinkAndReadyTimeouts",
@@ -56,6 +59,7 @@ __all__ = [
     "disable_reporting_ops",
     "disabled_reporting_bits",
     "error_reporting_registers",
+    "find_lockdown_hold_refusal",
     "find_unmaskable_reaction_refusal",
     "has_native_hotplug",
     "hold_down_again",

@@ -201,7 +201,7 @@ async def _close_quarantined_slot(slot: SavedSlot, topology: Topology) -> LeaseU
     masked = slot.surprise_down_masked if topology.firmware_first else None
     await RunOperations(
         _unmask_operations(
-            port, msgspec.structs.replace(slot, enables=enables, surprise_down_masked=masked, services=0)
+            port, msgspec.structs.replace(slot, enables=enables, surprise_down_masked=masked, services=0), topology
         )
     )
     return msgspec.structs.replace(
@@ -219,7 +219,7 @@ async def _restore_non_hotplug_port(slot: SavedSlot, topology: Topology) -> Leas
         return _make_unmasked_event(_UNREACHABLE_ROW)
     was_reported = slot.surprise_down_masked is False and port.capabilities.aer
     clear = (write_op(port, reg.UNCORRECTABLE_STATUS, _SURPRISE_DOWN),) if was_reported else ()
-    if operations := (*clear, *_unmask_operations(port, slot)):
+    if operations := (*clear, *_unmask_operations(port, slot, topology)):
         await RunOperations(operations)
     return msgspec.structs.replace(
         _make_unmasked_event(_NO_HOTPLUG_ROW), surprise_down_masked=slot.surprise_down_masked
@@ -257,7 +257,8 @@ async def verify_and_unmask_slot(
                 is_unchanged=view is not None and _is_slot_intact(view, findings),
                 out_of_band=view is not None and view.in_band_presence_disabled,
                 presence_latched=bool(latched & reg.SlotStatus.PRESENCE_CHANGED),
-                has_events=bool(latched) or surprise_down,
+                # Under lockdown only pciehp can clear the events, as it does when it is bound.
+                has_events=(bool(latched) or surprise_down) and not topology.locked_down,
                 clear_rounds_exhausted=rounds >= MAX_CLEAR_ROUNDS,
             )
         )
@@ -275,7 +276,7 @@ async def verify_and_unmask_slot(
         because = f"the attention button was pressed during the lease: slot {port.slot_number} will be powered off"
         row = msgspec.structs.replace(row, explanation=because)
         latched |= _BUTTON_PRESSED
-    await RunOperations((*_kernel_remove_operations(slot, changed), *_unmask_operations(port, slot)))
+    await RunOperations(_unmask_operations(port, slot, topology, changed))
     return msgspec.structs.replace(
         _make_unmasked_event(row, rounds, cleared),
         latched=latched,
@@ -321,20 +322,26 @@ async def _clear_events(port: Function, latched: int, errors_of: tuple[Address, 
     await RunOperations(tuple(operations))
 
 
-def _kernel_remove_operations(slot: SavedSlot, findings: tuple[IdentityCheckResult, ...]) -> tuple[Operation, ...]:
-    """Return the operations that remove missing or replaced functions from the kernel, if pciehp drives the slot.
+def _hand_over_operations(slot: SavedSlot, findings: tuple[IdentityCheckResult, ...]) -> tuple[Operation, ...]:
+    """Return the operations that give a slot back to pciehp. `findings`: those of a slot that has changed.
 
-    pciehp would not notice the change: it assumes that a card that it knows is still there, and does not find a new
-    card in its place.
+    pciehp assumes that a card that it knows is still the same, so it has to be told about a new one. It can only remove
+    the whole card, so a single function that has stopped responding is removed separately.
     """
-    stale = (finding.function for finding in findings if not finding.is_same_device) if slot.services else ()
-    return tuple(Operation(verb=Verb.REMOVE, function=function) for function in stale)
+    is_replaced = any(finding.changed_fields for finding in findings)
+    silent = [finding.function for finding in findings if not finding.responds]
+    if is_replaced or (silent and len(silent) == len(findings)):
+        return (Operation(verb=Verb.BIND_AND_REPLACE, function=slot.port, value=slot.services),)
+    removals = (Operation(verb=Verb.REMOVE, function=function) for function in silent)
+    return (*removals, Operation(verb=Verb.BIND, function=slot.port, value=slot.services))
 
 
-def _unmask_operations(port: Function, slot: SavedSlot) -> tuple[Operation, ...]:
+def _unmask_operations(
+    port: Function, slot: SavedSlot, topology: Topology, findings: tuple[IdentityCheckResult, ...] = ()
+) -> tuple[Operation, ...]:
     """Return the writes that restore exactly the masked bits. Slot Control is last, because it raises the interrupt.
 
-    pciehp sets its enables itself when it is rebound, and checks the latched events.
+    pciehp sets its enables itself when it is rebound. A protected slot has none: the fabric polls it.
     """
     operations = []
     if slot.surprise_down_masked is not None and port.capabilities.aer:
@@ -343,8 +350,8 @@ def _unmask_operations(port: Function, slot: SavedSlot) -> tuple[Operation, ...]
     if slot.dpc_triggers and port.capabilities.dpc:
         operations.append(modify_op(port, reg.DPC_CONTROL, mask=DPC_TRIGGER_ENABLES, value=slot.dpc_triggers))
     if slot.services:
-        operations.append(Operation(verb=Verb.BIND, function=port.address, value=slot.services))
-    elif slot.native_hotplug:
+        operations += _hand_over_operations(slot, findings)
+    elif slot.native_hotplug and not topology.kernel_recovers:
         operations.append(modify_op(port, reg.SLOT_CONTROL, mask=int(reg.MASKED_SLOT_ENABLES), value=slot.enables))
     return tuple(operations)
 

@@ -9,6 +9,8 @@
 Secondary Bus Reset and Link Disable are never a Surprise Down (§3.2.1), so a reset by Holdfast concerns hotplug only.
 The tool of a hold can take the link down from the device's side, so a hold concerns all three.
 
+Under kernel lockdown only hotplug can be masked, because unbinding pciehp takes no write to config space.
+
 A register that cannot be read counts as armed.
 """
 
@@ -18,12 +20,14 @@ from typing import Final, TypeAlias
 import msgspec
 
 from holdfast.shared.config_access import read_op, run_operation_groups, run_operations
-from holdfast.shared.pcie import CXL_PORT_CONTROL_OFFSET, CXL_UNMASK_SBR, Function, Topology, is_answered
+from holdfast.shared.pcie import CXL_PORT_CONTROL_OFFSET, CXL_UNMASK_SBR, Address, Function, Topology, is_answered
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.fabric import Operation, PortService, Reaction, ReactionKind, Verb
+from holdfast.shared.protocol.requests import HoldDriverPolicy
 
 DPC_TRIGGER_ENABLES: Final = int(reg.DpcControl.TRIGGER_ON_FATAL | reg.DpcControl.TRIGGER_ON_NONFATAL)
+LOCKDOWN_REASON: Final = "kernel lockdown (Secure Boot) forbids writes to config space"
 _REACTION_REGISTERS: Final = (reg.LINK_CAPABILITIES, reg.SLOT_CONTROL, reg.UNCORRECTABLE_MASK, reg.DPC_CONTROL)
 # The loss of the link is enough to provoke these. DPC also needs an unmasked error, which most tools never cause.
 _HOLD_BLOCKING_REACTIONS: Final = frozenset({ReactionKind.HOTPLUG, ReactionKind.SURPRISE_DOWN})
@@ -41,6 +45,7 @@ class PortControlOwners(msgspec.Struct, frozen=True, kw_only=True):
     native_hotplug: bool = True  # pciehp or Holdfast owns Slot Control
     acpiphp: bool = False
     firmware_first: bool = False
+    locked_down: bool = False
     parameter: str = ""
 
 
@@ -73,7 +78,7 @@ def armed_link_down_reactions(port: Function, lookup: RegisterLookup, owners: Po
         yield Reaction(port.address, ReactionKind.HOTPLUG, describe_hotplug_owner(owners.parameter))
     if not port.is_port:
         return
-    obstacle = describe_error_owner(owners.parameter) if owners.firmware_first else ""
+    obstacle = describe_error_owner(owners.parameter) if owners.firmware_first else LOCKDOWN_REASON * owners.locked_down
     is_masked = port.capabilities.aer and (lookup(reg.UNCORRECTABLE_MASK) or 0) & reg.Uncorrectable.SURPRISE_DOWN
     is_expected = port.hotplug_capable and reg.SlotCapabilities.HOTPLUG_SURPRISE & (port.slot_capabilities or 0)
     can_report = may_be_set(reg.LINK_CAPABILITIES, reg.LinkCapabilities.SURPRISE_DOWN_REPORTING)
@@ -114,11 +119,29 @@ async def read_link_down_reactions(
         owners = PortControlOwners(
             native_hotplug=await has_native_hotplug(topology, bridge),
             acpiphp=bridge.address in topology.acpiphp,
-            firmware_first=firmware_owned,
+            firmware_first=firmware_owned and (topology.firmware_first or not topology.locked_down),
+            locked_down=topology.locked_down,
             parameter=parameter,
         )
         reactions += armed_link_down_reactions(bridge, known.get, owners)
     return tuple(reactions)
+
+
+def find_lockdown_hold_refusal(port: Address, drivers: HoldDriverPolicy | None, topology: Topology) -> Refused | None:
+    """Refuse a hold after which config space would have to be restored, where lockdown forbids that.
+
+    A card without drivers is enumerated again instead.
+    """
+    if not topology.locked_down:
+        return None
+    bridge = next((function for function in topology.descendants(port) if function.kind.is_bridge), None)
+    if bridge is not None:
+        why = f"the bridge {bridge.address} could not be restored after a reset; hold a port below it"
+    elif drivers is not HoldDriverPolicy.UNBIND:
+        why = "a card cannot be restored under its driver after a reset; use --drivers unbind"
+    else:
+        return None
+    return make_refusal(Reason.POLICY, f"{LOCKDOWN_REASON}, so {why}")
 
 
 def find_unmaskable_reaction_refusal(reactions: Iterable[Reaction], overrides: Collection[str]) -> Refused | None:
@@ -132,8 +155,10 @@ def find_unmaskable_reaction_refusal(reactions: Iterable[Reaction], overrides: C
         return None
     options = " ".join(f"--override {kind}" for kind in dict.fromkeys(reaction.kind for reaction in blocking))
     risk = "the device may be removed"
-    if any(reaction.kind == ReactionKind.SURPRISE_DOWN for reaction in blocking):
+    if reasons := {reaction.why for reaction in blocking if reaction.kind == ReactionKind.SURPRISE_DOWN}:
         risk = "the firmware may treat that as a fatal error and restart the host"
+        if reasons == {LOCKDOWN_REASON}:
+            risk = "the kernel may treat that as a fatal error, and reset the device under the tool"
     problems = "; ".join(reaction.description for reaction in blocking)
     return make_refusal(Reason.POLICY, f"{problems}. If the link goes down, {risk}. To hold anyway, add {options}")
 

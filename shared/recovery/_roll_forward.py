@@ -217,7 +217,7 @@ class _RollForwardWalk:
         state = await await_link(port, self._limits)
         if state is PortResult.UP:
             await Pause(timing.RESET_TO_FIRST_CONFIG_S)
-            if port.address in self._links:
+            if port.address in self._links and not self._topology.locked_down:
                 state = await retrain_if_degraded(port, self._links[port.address], self._limits)
         if state is PortResult.UP:
             state = await self._restore_bus(port, port)

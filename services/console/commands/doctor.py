@@ -49,13 +49,17 @@ class CheckResult(msgspec.Struct, frozen=True):
     exit_code: ExitCode = msgspec.field(default=ExitCode.OK, name="code")
 
 
+_LOCKDOWN_NOTE: Final = (
+    "kernel lockdown blocks config space writes: a reset needs --method kernel, and a hold --drivers unbind. A hold "
+    "cannot mask Surprise Down or DPC, and a card that its tool resets is enumerated again"
+)
 _MODE_DESCRIPTIONS: Final = {
     Mode.OBSERVE: "read-only; set HOLDFAST_MODE=guard or protect to allow holds and resets",
     Mode.GUARD: (
         "pciehp is unbound from a port during a hold or reset and rebound afterwards; removals that would deadlock the"
         " host are resolved (disable with HOLDFAST_RESCUE=off)"
     ),
-    Mode.PROTECT: "Holdfast drives hotplug; the kernel keeps AER, DPC and EDR, so drivers stay bound in a recovery",
+    Mode.PROTECT: "Holdfast decides when pciehp may act; the kernel keeps AER, DPC and EDR, so drivers stay bound",
     Mode.OWN: "Holdfast drives the ports listed in HOLDFAST_OWN; the kernel drives the others",
 }
 _DPC_WAIT_DESCRIPTIONS: Final = {
@@ -206,9 +210,7 @@ def _report_host_mode(host: HostTopology, ports: Sequence[HostPort]) -> Iterator
         "host", CheckStatus.OK, f"Linux {host.kernel_release}, mode {host.mode}: {_MODE_DESCRIPTIONS[host.mode]}"
     )
     if host.locked_down:
-        yield CheckResult(
-            "lockdown", CheckStatus.WARNING, "kernel lockdown blocks config space writes, so holds are refused"
-        )
+        yield CheckResult("lockdown", CheckStatus.WARNING, _LOCKDOWN_NOTE)
     if host.mode is not Mode.OBSERVE:
         is_old = _parse_kernel_version(host.kernel_release) < _RESET_METHOD_MIN_KERNEL
         yield CheckResult(
@@ -230,6 +232,9 @@ def _check_mode_support(host: HostTopology) -> Iterator[CheckResult]:
     if host.support is msgspec.UNSET:
         return
     yield CheckResult("pciehp and DPC", CheckStatus.OK, _DPC_WAIT_DESCRIPTIONS[host.support.pciehp_waits_for_dpc])
+    if (why := host.support.probe_obstacle) is not None:
+        source = f"inferred from kernel threads, which may delay a removal: {why}" if why else "reported by kprobes"
+        yield CheckResult("kernel recoveries", CheckStatus.WARNING if why else CheckStatus.OK, source)
     for port in host.support.ports:
         yield _check_port_modes(host, port)
     for use in host.support.uses_at_risk:
@@ -245,10 +250,10 @@ def _check_port_modes(host: HostTopology, port: PortSupport) -> CheckResult:
     parts = [f"modes: {available}", *(f"not {mode}: {why}" for mode, why in obstacles.items() if why)]
     function, status = host.topology.find(port.port), CheckStatus.OK
     if host.mode is Mode.PROTECT and function is not None and function.hotplug_capable:
-        protected = host.topology.is_protected(port.port)
+        protected = host.topology.is_protected(port.port) and not port.unprotected_reason
         why = f": {port.unprotected_reason}" if port.unprotected_reason not in {"", port.protect} else ""
         parts.insert(0, "protected" if protected else f"stays with the kernel{why}")
-        status = CheckStatus.OK if protected or not port.selected else CheckStatus.WARNING
+        status = CheckStatus.OK if protected or port.awaits_card or not port.selected else CheckStatus.WARNING
     return CheckResult(f"port {port.port}", status, "; ".join(parts))
 
 

@@ -29,6 +29,7 @@ from holdfast.shared.protocol.fabric import (
 )
 from holdfast.shared.protocol.records import Device
 from holdfast.shared.protocol.requests import PlanReset, ResetMethod, ResetPlan
+from holdfast.shared.recovery import find_lockdown_hold_refusal
 
 
 class HoldDryRun(msgspec.Struct, frozen=True):
@@ -49,10 +50,13 @@ async def dry_run_hold(
     """
     overrides = (*hold_options["overrides"], *(() if hold_options["drivers"] is None else (UseKind.DRIVER_BOUND,)))
     failures = []
-    for port in ports_to_hold(devices, *await session.resolve_all(devices, nearby=True)):
+    resolved, topology = await session.resolve_all(devices, nearby=True)
+    for port in ports_to_hold(devices, resolved, topology):
         request = PreviewLease(port=port, quiet_errors=hold_options["quiet_errors"], overrides=overrides)
         reply = await session.call("fabric.preview", request, LeasePreview, what=f"hold {port}")
-        refused = _refusal_unless_inside_hold(reply)
+        refused = find_lockdown_hold_refusal(port, hold_options["drivers"], topology) or _refusal_unless_inside_hold(
+            reply
+        )
         failure = None if refused is None else refusal_to_failure(refused, f"hold {port}")
         if failure is not None:
             failures.append(failure)

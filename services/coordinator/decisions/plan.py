@@ -19,7 +19,7 @@ from holdfast.shared.pcie.registers import VENDOR_ID, DeviceType
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.fabric import Scope
 from holdfast.shared.protocol.requests import Cause, ChannelState, ResetMethod, ResetPlan
-from holdfast.shared.recovery import is_ready_response
+from holdfast.shared.recovery import LOCKDOWN_REASON, is_ready_response
 
 
 class InitialRecoveryPlan(msgspec.Struct, frozen=True):
@@ -103,6 +103,8 @@ def choose_reset(
     refused = _find_unresettable_refusal(function)
     if refused is not None:
         return refused
+    if topology.locked_down:
+        return _choose_reset_under_lockdown(function, topology, requested, supported)
     best_refusal: Refused | None = None
     for method in _DEFAULT_METHODS_BY_HAS_KERNEL[topology.has_kernel] if requested is None else (requested,):
         try_method = _try_default_method if requested is None else _choose_method_if_supported
@@ -114,6 +116,14 @@ def choose_reset(
             best_refusal = refusal  # a policy refusal is more useful than "not supported"
     assert best_refusal is not None
     return best_refusal
+
+
+def _choose_reset_under_lockdown(
+    function: Function, topology: Topology, requested: ResetMethod | None, supported: frozenset[ResetMethod]
+) -> ChosenReset | Refused:
+    if requested not in {None, ResetMethod.KERNEL}:
+        return make_refusal(Reason.POLICY, f"{LOCKDOWN_REASON}, so only --method kernel can reset {function.address}")
+    return _try_kernel_reset(function, topology, supported)
 
 
 def choose_reset_without_sbr(

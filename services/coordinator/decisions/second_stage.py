@@ -21,10 +21,11 @@ async def find_unconfigured_functions(
 
 
 def is_bus_reset_safe(port: Address, topology: Topology, failed: Collection[Address]) -> bool:
-    """Return whether a bus reset would hit only failed functions, all of which survive one."""
+    """Return whether a bus reset would hit only failed functions, all of which survive one, and is allowed."""
     affected = {function.address for function in _physical_children(port, topology)}
     below = {function.address for function in topology.descendants(port)}
-    return bool(affected) and affected <= {*failed} and below.isdisjoint(topology.no_bus_reset)
+    is_allowed = not topology.locked_down and below.isdisjoint(topology.no_bus_reset)
+    return is_allowed and bool(affected) and affected <= {*failed}
 
 
 def _physical_children(port: Address, topology: Topology) -> list[Function]:

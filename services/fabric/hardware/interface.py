@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import msgspec
 
+from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.pcie import Address, Function, Topology
 from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, Mode, PortService, Use
 
@@ -52,12 +53,22 @@ class PortServiceBound(msgspec.Struct, frozen=True):
     port: Address
 
 
+class HotplugIgnored(msgspec.Struct, frozen=True):
+    """A driver is about to switch its own card off: see `Kernel.ignored_ports`."""
+
+
 class HardwareLost(msgspec.Struct, frozen=True):
     """The hardware no longer responds."""
 
 
 HardwareEvent: TypeAlias = (
-    InterruptRaised | EdrNotified | HardwareAvailable | FunctionsChanged | PortServiceBound | HardwareLost
+    InterruptRaised
+    | EdrNotified
+    | HardwareAvailable
+    | FunctionsChanged
+    | PortServiceBound
+    | HotplugIgnored
+    | HardwareLost
 )
 # Receives hardware events, and may only enqueue them. It returns False if it could not accept the event.
 HardwareEventListener: TypeAlias = Callable[[HardwareEvent], Any]
@@ -128,7 +139,15 @@ class Kernel(Protocol):
         """Unbind the kernel's drivers from these port services. Devices below the port are not affected."""
 
     async def bind_services(self, port: Address, services: PortService) -> None:
-        """Rebind the kernel's drivers to these port services. They detect changes from the latched status bits."""
+        """Rebind the kernel's drivers to these port services. pciehp acts on a card that is gone, new or reset."""
+
+    async def hand_over(
+        self, port: Address, action: HandOverAction, card: Collection[Function], *, wait: bool = True
+    ) -> None:
+        """Bind pciehp to a slot, and have it act. `card`: the functions that are expected there.
+
+        With `wait`, wait briefly for the result. Unless the card is to be kept, this waits for no disk.
+        """
 
     async def remove_function(self, function: Address) -> bool:
         """Remove a function and its subtree from the kernel. Return False if a driver has not finished unbinding."""
@@ -140,6 +159,15 @@ class Kernel(Protocol):
         self, ports: Collection[Address], topology: Topology
     ) -> Mapping[Address, KernelActivity]:
         """Return for each port whether the kernel is recovering or resetting it, or a port above it."""
+
+    def get_failed_recovery_age(self, port: Address, topology: Topology) -> float | None:
+        """Return the seconds since a recovery of the port may last have failed; None if none is known to have."""
+
+    def ignored_ports(self) -> frozenset[Address]:
+        """Return the ports whose events pciehp ignores, because a driver switches its own card off there."""
+
+    def is_naming_devices(self) -> bool:
+        """Return whether new devices may still be waiting for their drivers or names."""
 
     def filter_passthrough(self, functions: Iterable[Address]) -> tuple[Address, ...]:
         """Return those of the functions that have a VFIO driver, which leaves their configuration to its user."""
@@ -153,7 +181,7 @@ class Kernel(Protocol):
     def arm_pciehp_watchdog(self, slots: Mapping[Address, Collection[Function]], timeout_s: float) -> None:
         """Have pciehp bound to these slots unless this is called again within `timeout_s`, even if the caller dies.
 
-        Each slot maps to the functions of its card. A card that has been replaced by then is removed first.
+        pciehp is also bound to a slot that stays empty. Each slot maps to the functions of its card. Raises OSError.
         """
 
     def blocked_functions(self) -> frozenset[Address]:

@@ -13,6 +13,7 @@ from typing import Final
 import structlog
 
 from holdfast.shared.backoff import Backoff
+from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.pcie import (
     NO_ANSWER,
     Address,
@@ -36,7 +37,7 @@ _MAX_COMPLETION_POLL_S: Final = 0.01  # as Linux pcie_poll_cmd; most commands fi
 _SINGLE_BYTE: Final = 1
 _ALL_ONES: Final = b"\xff"
 _DWORD_BYTES: Final = 4  # no access crosses a dword boundary (§2.2.7)
-_PORT_SERVICE_VERBS: Final = frozenset({Verb.BOUND_SERVICES, Verb.UNBOUND_SERVICES, Verb.BIND, Verb.UNBIND})
+_PORT_SERVICE_VERBS: Final = KERNEL_VERBS - {Verb.REMOVE, Verb.RESCAN}
 
 _log = structlog.get_logger()
 
@@ -66,6 +67,8 @@ class RegisterAccessor:
                 )
             elif first.verb in KERNEL_VERBS:
                 values += await asyncio.gather(*map(self._execute_kernel_operation, batch))
+            elif topology.locked_down:  # the kernel would refuse each write, and log that
+                values += [NO_ANSWER] * len(batch)
             else:
                 values += await self._write_batch([(topology.get(access.function), access) for access in batch])
         return tuple(values)
@@ -124,6 +127,8 @@ class RegisterAccessor:
                 self._tracked_slots.discard(port)  # the kernel issued its last command
             case Verb.BIND:
                 await kernel.bind_services(port, services)
+            case Verb.BIND_AND_REPLACE:
+                await kernel.hand_over(port, HandOverAction.REPLACE_POWERED, ())
             case Verb.REMOVE:
                 return 0 if await kernel.remove_function(port) else NO_ANSWER
             case Verb.RESCAN:

@@ -63,7 +63,7 @@ async def execute_command(state: FabricState, request: Execute, role: Role) -> E
         )
     )
     # Checked after the sync, because a stalled disk can stop the fabric for that long.
-    if await _watchdog_has_fired(state, lease):
+    if request.operations and await _watchdog_has_fired(state, lease):
         return make_refusal(
             Reason.PRECONDITION_FAILED, f"pciehp took control of {lease.port} after this operation began", lease.ref
         )
@@ -76,7 +76,7 @@ async def execute_command(state: FabricState, request: Execute, role: Role) -> E
 async def _watchdog_has_fired(state: FabricState, lease: Lease) -> bool:
     """Return whether pciehp drives a leased slot in mode protect: the watchdog binds it while the fabric is frozen.
 
-    A command that was queued before that could remove or power off the card that pciehp has enumerated since.
+    A command that was queued before that could clear an event that is now meant for pciehp.
     """
     if state.mode is not Mode.PROTECT:
         return False

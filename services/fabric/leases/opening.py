@@ -104,7 +104,8 @@ async def open_lease(state: FabricState, request: Open, role: Role) -> OpenReply
     if isinstance(reply, Refused):
         return reply
     if reply.lease.priority is Priority.HOLD:
-        for slot in (state.topology.find(saved.port) for saved in reply.lease.slots if saved.services):
+        shared = (saved for saved in reply.lease.slots if saved.services or state.topology.kernel_recovers)
+        for slot in (state.topology.find(saved.port) for saved in shared):
             if slot is not None and await is_unmasked(state, slot):
                 busy = "pciehp is busy with the slot, or a process has its card open through VFIO"
                 why = f"pciehp is still bound to {slot.address}: {busy}"
@@ -380,8 +381,8 @@ async def _build_lease(
         _save_function_states(state, subtree, inherited_state, masked=masked),
         _save_link_rates(state, subtree, inherited_state.links),
     )
-    if request.cause == Cause.SECOND_STAGE:
-        # The kernel configures these functions. A restore after a crash would overwrite its values.
+    if request.cause == Cause.SECOND_STAGE or (topology.locked_down and request.priority is Priority.HOLD):
+        # The kernel configures these functions. A restore would overwrite its values, or is forbidden.
         functions = tuple(msgspec.structs.replace(saved, registers=()) for saved in functions)
     lease = Lease(
         id=request.id,

@@ -28,6 +28,7 @@ from holdfast.shared.protocol.procedures import (
     RollForwardResult,
 )
 from holdfast.shared.recovery import (
+    LOCKDOWN_REASON,
     LinkAndReadyTimeouts,
     apply_reset,
     clear_errors_and_verify,
@@ -61,6 +62,8 @@ def check_procedure_may_run(state: FabricState, procedure: Procedure, role: Role
         return make_refusal(Reason.POLICY, "the lease is being closed; repeat the close command", lease.ref)
     if lease.priority is Priority.SLOT_OPERATION:
         return make_refusal(Reason.POLICY, "a slot operation cannot reset or roll forward", lease.ref)
+    if state.locked_down and isinstance(procedure, ApplyReset):
+        return make_refusal(Reason.POLICY, f"{LOCKDOWN_REASON}, so only the kernel can reset a device", lease.ref)
     if procedure.sequence < lease.last_sequence:
         return make_refusal(
             Reason.STALE_COMMAND,

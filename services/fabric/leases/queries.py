@@ -1,6 +1,6 @@
 """Answer the queries that any role may send. They change nothing, and no lease blocks them."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -65,17 +65,16 @@ async def read_port_states(
     )
     sampled = {**before, **after}
     return tuple(
-        _with_kernel_activity(reply, sampled.get(request.port))
+        with_lease_list_fields(reply, {"kernel_activity": sampled[request.port]} if request.port in sampled else {})
         for request, reply in zip(requests, replies, strict=True)
     )
 
 
-def _with_kernel_activity(reply: PortStateReply, kernel_activity: KernelActivity | None) -> PortStateReply:
-    if kernel_activity is None or isinstance(reply, Refused):
+def with_lease_list_fields(reply: PortStateReply, fields: Mapping[str, Any]) -> PortStateReply:
+    """Return the reply with these fields of its lease list set. A refusal is returned as it is."""
+    if not fields or isinstance(reply, Refused):
         return reply
-    return msgspec.structs.replace(
-        reply, related_leases=msgspec.structs.replace(reply.related_leases, kernel_activity=kernel_activity)
-    )
+    return msgspec.structs.replace(reply, related_leases=msgspec.structs.replace(reply.related_leases, **fields))
 
 
 async def read_port_state(

@@ -87,10 +87,13 @@ async def _persist_snapshots(
     return state if change is None else await PersistEntry(change)
 
 
-async def rescan_functions(state: FabricState, changed: Address | None = None) -> FabricState | None:
+async def rescan_functions(
+    state: FabricState, changed: Address | None = None, unread: set[Address] | None = None
+) -> FabricState | None:
     """Enumerate again, and update the snapshots. Return the new state, or None if no function responds at all.
 
-    With `changed`, only the subtree of that function is read, unless it is neither known nor below a root port.
+    With `changed`, only the subtree of that function is read, unless it is neither known nor below a root port. In mode
+    protect, `unread` receives the functions that the kernel lists, but whose snapshots could not be taken.
     """
     root = (
         None
@@ -107,13 +110,23 @@ async def rescan_functions(state: FabricState, changed: Address | None = None) -
         # A function that the kernel still lists may be unresponsive only because the kernel is resetting its link.
         unsettled = await _behind_latched_slots(state, scanned)
         discovered = tuple(snapshot for snapshot in enumeration.snapshots if snapshot.function.address not in unsettled)
-        hidden |= enumeration.unresponsive_functions | (
-            unsettled & {snapshot.function.address for snapshot in enumeration.snapshots}
-        )
+        responding = {snapshot.function.address for snapshot in enumeration.snapshots}
+        listed = responding | enumeration.unresponsive_functions | enumeration.not_ready_functions
+        hidden |= enumeration.unresponsive_functions | (unsettled & responding)
+        if unread is not None:
+            unread |= listed - (responding - unsettled)
+        # One that pciehp has removed is gone, also below a contained port or during the kernel's recovery.
+        hidden = frozenset(address for address in hidden if address in listed or _is_masked(state, address))
     snapshots = merge_enumeration(state, discovered, hidden, scanned)
     if root is not None:
         return await _persist_snapshots(state, scanned, snapshots)
     return state if snapshots == state.snapshots else await PersistEntry(FunctionsEnumerated(snapshots=snapshots))
+
+
+def _is_masked(state: FabricState, function: Address) -> bool:
+    """Return whether a quarantine, or a lease that saves and restores the function, covers it."""
+    leases = state.leases_covering(function)
+    return state.find_quarantine(function) is not None or not all(lease.is_passive for lease in leases)
 
 
 async def _behind_latched_slots(state: FabricState, functions: Sequence[Function]) -> frozenset[Address]:

@@ -144,6 +144,7 @@ class FabricState(msgspec.Struct, frozen=True, dict=True):
             "no_bus_reset": self.no_bus_reset,
             "acpiphp": self.acpiphp,
             "boot_id": self.boot_id,
+            "locked_down": self.locked_down,
             "kernel_recovers": self.mode is Mode.PROTECT,
         }
 

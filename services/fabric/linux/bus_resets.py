@@ -9,7 +9,7 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
-from holdfast.shared.linux import PciSysfs, parse_address_or_none, read_text
+from holdfast.shared.linux import PciSysfs, read_text
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.fabric import PortService
 
@@ -55,7 +55,7 @@ class BusResetQuirks:
         return tuple(sorted(quirked))
 
     def _is_hotplug_unbound(self, function: Address) -> bool:
-        port = parse_address_or_none(self._files.function_directory(function).resolve().parent.name)
+        port = self._files.parent_bridge(function)
         return port is not None and PortService.HOTPLUG in read_services(self._files, port, bound=False)
 
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-from collections import defaultdict
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -10,10 +9,12 @@ from typing import Any, Final
 import msgspec
 import structlog
 
+from holdfast.shared.handover.execute import hand_over
+from holdfast.shared.handover.plan import HandOverAction
+from holdfast.shared.handover.slot import SysfsSlot
 from holdfast.shared.linux import (
     HostUnreadableError,
     PciSysfs,
-    RecoveryThreadInspector,
     RemovalBlocker,
     RemovalInspector,
     describe_vfio_users,
@@ -26,30 +27,28 @@ from holdfast.shared.runtime import timeouts
 
 from .device_nodes import find_open_uses, read_device_nodes
 from .disk_claims import DiskClaimProbe
+from .interface_names import is_udev_busy, preserve_interface_names
 from .open_files import OpenFileScanner
 from .port_services import (
     bind_services,
     find_slot_port,
-    handle_button_press,
-    has_pending_button_press,
     read_services,
-    rescan_if_needed,
     rescan_port,
     slot_of_sysfs_device,
     unbind_services,
     wait_for_parent_removal,
 )
-from .protect.activity import find_unconfigured_functions, may_be_passed_through, sample_kernel_activity
-from .protect.support import find_protect_obstacles, read_host_support
+from .protect.activity import RecoveryMonitor
+from .protect.support import find_protect_obstacles, may_be_passed_through, read_host_support
 from .protect.watchdog import WatchdogController
 from .reset_inhibit import DisabledResetMap, allow_resets, inhibit_resets
 from .sysfs_changes import (
     SlotChangeQueue,
     driver_file,
     find_orphaned_writers,
+    run_in_own_thread,
     unbind_and_remove,
     wait_for_writer,
-    write_in_order,
 )
 from .use_readers import read_device_names, read_host_uses
 from .uses import DeviceInUse, list_uses
@@ -81,14 +80,12 @@ class LinuxKernel:
         the kernel is resetting.
         """
         self._get_blocked = get_blocked
-        self._threads = RecoveryThreadInspector(files)
+        self.recoveries: Final = RecoveryMonitor(files)
         self._watchdog = None if run_dir is None else WatchdogController(run_dir, files.root)
         self._files = files
         self._claims = DiskClaimProbe(files.root)
         self._open_files = OpenFileScanner(files.root)
         self._disabled_resets = disabled_resets
-        # The functions removed since each slot was last returned to pciehp.
-        self._removed_by_slot: defaultdict[Address, set[Address]] = defaultdict(set)
         self._changes: Final = SlotChangeQueue()
         self._removals = RemovalInspector(files)
         self._kernel_delay_by_slot: dict[Address, KernelDelay] = {}  # the result of the last search for programs
@@ -122,8 +119,21 @@ class LinuxKernel:
         await self._run_sysfs_change(port, self._unbind_with_resets_inhibited(port, services))
 
     async def bind_services(self, port: Address, services: PortService) -> None:
-        """Bind the drivers of these services. pciehp then checks the slot and its latched events."""
-        await self._run_sysfs_change(port, self._bind_and_rescan(port, services))
+        """Bind the drivers of these services. pciehp acts on a card that is gone, new or reset."""
+        if others := services & ~PortService.HOTPLUG:
+            await self._run_sysfs_change(port, bind_services(self._files, port, others))
+        if PortService.HOTPLUG in services:
+            await self.hand_over(port, HandOverAction.KEEP, ())
+
+    async def hand_over(
+        self, port: Address, action: HandOverAction, card: Collection[Function], *, wait: bool = True
+    ) -> None:
+        """Bind pciehp to a slot, and have it act. `card`: the functions that are expected there."""
+        change = self._hand_over(port, action, card)
+        if wait:
+            await self._run_sysfs_change(port, change)
+        else:
+            self._changes.enqueue_change(port, change)
 
     @retry_while_unreadable
     async def remove_function(self, function: Address) -> bool:
@@ -131,7 +141,7 @@ class LinuxKernel:
         device = self._files.device_inode(function)
         if device is not None:
             slot = find_slot_port(self._files, function)
-            await self._run_sysfs_change(slot, self._unbind_and_remove(slot, function, device))
+            await self._run_sysfs_change(slot, self._unbind_and_remove(function, device))
         return not self._files.function_directory(function).exists()
 
     async def rescan(self, port: Address) -> bool:
@@ -150,7 +160,19 @@ class LinuxKernel:
         """Return for each port whether the kernel is recovering or resetting it, or a port above it."""
         if not ports:
             return {}
-        return await asyncio.to_thread(sample_kernel_activity, self._threads, ports, topology, self._get_blocked())
+        return await self.recoveries.sample(ports, topology, self._get_blocked())
+
+    def get_failed_recovery_age(self, port: Address, topology: Topology) -> float | None:
+        """Return the seconds since a recovery of the port may last have failed; None if none is known to have."""
+        return self.recoveries.failure_age(port, topology)
+
+    def ignored_ports(self) -> frozenset[Address]:
+        """Return the ports whose events pciehp ignores, because a driver switches its own card off there."""
+        return self.recoveries.ignored_ports()
+
+    def is_naming_devices(self) -> bool:
+        """Return whether udevd may still load drivers for new devices, or name them."""
+        return is_udev_busy(self._files)
 
     def filter_passthrough(self, functions: Iterable[Address]) -> tuple[Address, ...]:
         """Return those of the functions that have a VFIO driver, or whose driver cannot be read."""
@@ -158,14 +180,14 @@ class LinuxKernel:
 
     async def find_protect_obstacles(self, slots: Collection[Address], topology: Topology) -> dict[Address, str]:
         """Return the slots that pciehp must keep in mode protect, each with the reason."""
-        return await asyncio.to_thread(find_protect_obstacles, self._files, self._threads, slots, topology)
+        return await asyncio.to_thread(find_protect_obstacles, self._files, self.recoveries, slots, topology)
 
     async def get_mode_support(self, topology: Topology) -> HostSupport:
         """Return which modes the kernel and the firmware allow on each port."""
-        return await asyncio.to_thread(read_host_support, self._files, self._threads, topology)
+        return await asyncio.to_thread(read_host_support, self._files, self.recoveries, topology)
 
     def arm_pciehp_watchdog(self, slots: Mapping[Address, Collection[Function]], timeout_s: float) -> None:
-        """Have pciehp bound to these slots unless this is called again within `timeout_s`."""
+        """Have pciehp bound to these slots unless this is called again within `timeout_s`. Raises OSError."""
         if self._watchdog is not None:
             identities = {function.address: function.identity_dwords for card in slots.values() for function in card}
             self._watchdog.arm(slots, timeout_s, identities)
@@ -269,7 +291,7 @@ class LinuxKernel:
             _log.warning("cannot read device names", why=str(error))
             return {}
 
-    async def _unbind_and_remove(self, slot: Address, function: Address, registration: int) -> None:
+    async def _unbind_and_remove(self, function: Address, registration: int) -> None:
         """Unbind all drivers at and below a function, then remove it, unless it has been registered again by then.
 
         The kernel's own `remove` would wait for the drivers too, and block every other addition or removal on this host
@@ -278,7 +300,6 @@ class LinuxKernel:
         """
         if self._files.device_inode(function) != registration:
             return
-        self._removed_by_slot[slot].add(function)
 
         async def may_remove() -> bool:
             await wait_for_parent_removal(self._files, function)
@@ -295,35 +316,30 @@ class LinuxKernel:
         # for days. A lease is refused unless the unbind finishes within seconds, so it must not repeat the scan of its
         # use check.
         recent = self._open_files.recent_result()
+        await preserve_interface_names(self._files, port)
         async with inhibit_resets(
             self._files, port, self._disabled_resets, may_be_open=PortService.AER in services, recent_scan=recent
         ):
             await unbind_services(self._files, port, services)
 
-    async def _bind_and_rescan(self, port: Address, services: PortService) -> None:
-        """Bind services, and rescan for a card inserted meanwhile: pciehp assumes that a powered slot is enabled.
-
-        If the attention button was pressed meanwhile, the slot is powered off. That waits for drivers as
-        `_unbind_and_remove` does.
-        """
-        if PortService.HOTPLUG not in services:
-            await bind_services(self._files, port, services)
+    async def _hand_over(self, port: Address, action: HandOverAction, card: Collection[Function]) -> None:
+        if self._files.parent_bridge(port) is not None:
+            await wait_for_parent_removal(self._files, port)
+        slot = SysfsSlot(self._files.root, str(port))
+        if slot.service is None:
             return
-        await wait_for_parent_removal(self._files, port)
-        if PortService.HOTPLUG in read_services(self._files, port, bound=False):
-            # pciehp discards latched events when it binds, so it would keep a card that was reset in the meantime.
-            for function in await asyncio.to_thread(find_unconfigured_functions, self._files, port):
-                if (registration := self._files.device_inode(function)) is not None:
-                    await self._unbind_and_remove(port, function, registration)
-        if await asyncio.to_thread(has_pending_button_press, self._files, port):
-            await write_in_order(*_driver_unbind_writes(self._files, self._files.list_subtree(port)))
-        async with inhibit_resets(self._files, port, self._disabled_resets, may_be_open=True):
-            if pressed := await asyncio.to_thread(has_pending_button_press, self._files, port):
-                await handle_button_press(self._files, port)
-            await bind_services(self._files, port, services)
-        removed = self._removed_by_slot.pop(port, set())
-        if not pressed:
-            await rescan_if_needed(self._files, port, removed)
+        identities = {str(function.address): function.identity_dwords for function in card}
+        async with contextlib.AsyncExitStack() as stack:
+            # Only a card that stays must not be reset during the bind. Preventing that takes a write to the ledger.
+            if action is HandOverAction.KEEP and not slot.has_pciehp and not await asyncio.to_thread(slot.is_empty):
+                await stack.enter_async_context(
+                    inhibit_resets(self._files, port, self._disabled_resets, may_be_open=True)
+                )
+            steps = await run_in_own_thread(lambda: hand_over(slot, action, identities))
+        if steps:
+            _log.info("slot handed to pciehp", port=str(port), action=action, steps=steps)
+        if port in self._disabled_resets:  # some methods cannot be restored without pciehp
+            await allow_resets(self._files, port, self._disabled_resets)
 
     async def _run_sysfs_change(self, slot: Address, change: Coroutine[Any, Any, None]) -> None:
         """Start a change, and wait briefly for it. All pending changes of a slot share one timeout."""

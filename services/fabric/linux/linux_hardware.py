@@ -26,8 +26,10 @@ from holdfast.services.fabric.hardware.interface import (
     HardwareAvailable,
     HardwareEventListener,
     HostInfo,
+    HotplugIgnored,
     PortServiceBound,
 )
+from holdfast.shared.handover.slot import is_locked_down
 from holdfast.shared.linux import (
     ACTION_EVENTS_LOST,
     HostUnreadableError,
@@ -50,7 +52,6 @@ from .native_control import detect_firmware_first, find_acpiphp_bridges, find_bl
 from .reset_inhibit import DisabledResetMap
 
 _UEVENT_SETTLE_S: Final = 0.1  # each function of a card has its own uevent
-_LOCKDOWN_OFF_MARKER: Final = "[none]"  # of "none [integrity] confidentiality", kernel_lockdown(7)
 _DRIVER_UEVENT_ACTIONS: Final = frozenset({"bind", "unbind", "change"})  # they add or remove no function
 _ALL_ONES: Final = b"\xff"
 _RRS_VENDOR_ID_BYTES: Final = RRS_VENDOR_ID.to_bytes(VENDOR_ID.width, "little")
@@ -78,16 +79,9 @@ def find_startup_obstacle(mode: Mode, owned_ports: Collection[Address] = (), roo
     if mode is Mode.PROTECT:  # a slot that cannot be protected stays with the kernel, and is no reason not to start
         unknown = next((port for port in owned_ports if not files.function_directory(port).exists()), None)
         return "" if unknown is None else _reason_not_ownable(files, unknown)
-    if owned_ports and _is_locked_down(root):
+    if owned_ports and is_locked_down(root):
         return "kernel lockdown forbids writes to config space, so Holdfast cannot control the ports in HOLDFAST_OWN"
     return next((why for port in owned_ports if (why := _reason_not_ownable(files, port))), "")
-
-
-def _is_locked_down(root: Path) -> bool:
-    try:
-        return _LOCKDOWN_OFF_MARKER not in (read_text(root / "sys/kernel/security/lockdown") or _LOCKDOWN_OFF_MARKER)
-    except HostUnreadableError:  # as in a container; the first write reveals it
-        return False
 
 
 def _reason_not_ownable(files: PciSysfs, port: Address) -> str:
@@ -203,7 +197,7 @@ class LinuxHardware:
             boot_id=boot_id,
             mode=self._mode,
             kernel_release=read_text(self._files.root / "proc/sys/kernel/osrelease") or "",
-            locked_down=self._write_forbidden or _is_locked_down(self._files.root),
+            locked_down=self._write_forbidden or is_locked_down(self._files.root),
             owned_ports=self._owned_ports,
         )
 
@@ -217,6 +211,8 @@ class LinuxHardware:
         The hardware is never lost, because a running host always has its config space.
         """
         self.kernel.resume_interrupted_changes()
+        if self._mode is Mode.PROTECT:
+            await self.kernel.recoveries.start(on_port_ignored=lambda: listener(HotplugIgnored()))
         uevent_task = asyncio.create_task(self._watch_uevents(listener), name="uevents")
         previous = frozenset[tuple[Address, int]]()
         self._needs_full_rescan = True
@@ -238,6 +234,7 @@ class LinuxHardware:
                 await wait_for_first(self._wake.wait(), timeout_s=timing.RECONCILE_INTERVAL_S)
                 await asyncio.sleep(_UEVENT_SETTLE_S)
         finally:
+            self.kernel.recoveries.stop()
             await cancel_and_wait(uevent_task)
 
     async def _watch_uevents(self, listener: HardwareEventListener) -> None:

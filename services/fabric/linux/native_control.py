@@ -29,6 +29,7 @@ _PARAMETERS_BLOCKING_NATIVE_CONTROL: Final = (
     ("pci", "noaer"),
 )
 _SLOTS_DIR: Final = "sys/bus/pci/slots"
+_HEST_FILE: Final = "sys/firmware/acpi/tables/HEST"
 
 
 def detect_firmware_first(files: PciSysfs) -> tuple[bool, str] | None:
@@ -41,12 +42,15 @@ def detect_firmware_first(files: PciSysfs) -> tuple[bool, str] | None:
     reporting = [
         port for port in functions if (files.function_directory(port) / "aer_rootport_total_err_fatal").exists()
     ]
+    service_drivers = list_directory(files.root / "sys/bus/pci_express/drivers")
+    if not reporting and service_drivers and "aer" not in service_drivers:  # built without CONFIG_PCIEAER, or pci=noaer
+        return (files.root / _HEST_FILE).exists(), find_blocking_parameter(files)
     if not reporting:
         return None
     if any(PortService.AER in available_services(files, port) for port in reporting):
         return False, ""
     parameter = find_blocking_parameter(files)
-    return not parameter or (files.root / "sys/firmware/acpi/tables/HEST").exists(), parameter
+    return not parameter or (files.root / _HEST_FILE).exists(), parameter
 
 
 def find_blocking_parameter(files: PciSysfs) -> str:

@@ -5,7 +5,7 @@ exists if the firmware has granted the service to the kernel. Its `driver` link 
 """
 
 import asyncio
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from functools import lru_cache, reduce
 from operator import or_
 from pathlib import Path
@@ -20,20 +20,15 @@ from holdfast.shared.linux import (
     list_directory,
     list_port_services,
     parse_address_or_none,
-    read_text,
     write_in_subprocess,
 )
-from holdfast.shared.pcie import SLOT_CHANGE_BITS, Address, parse_capabilities, read_from_image
-from holdfast.shared.pcie.registers import SLOT_STATUS, SlotStatus
+from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.fabric import PortService
 
-from .config_space import read_config
-from .sysfs_changes import bind_and_power_off, write_in_order
+from .sysfs_changes import write_in_order
 
 _REMOVAL_POLL_INTERVAL_S: Final = 0.5
 _SERVICE_DRIVERS_DIR: Final = "sys/bus/pci_express/drivers"
-_SLOTS_DIR: Final = "sys/bus/pci/slots"
-_LEGACY_CONFIG_BYTES: Final = 256  # contains the PCI Express capability
 _DRIVER_BY_SERVICE: Final = {
     PortService.PME: "pcie_pme",
     PortService.AER: "aer",
@@ -90,48 +85,6 @@ async def bind_services(files: PciSysfs, port: Address, services: PortService) -
     await _bind_or_unbind_services(files, port, services, bound=False)
     if still_unbound := read_services(files, port, bound=False) & services:
         raise SysfsError(f"{port}: the kernel did not rebind the port service {still_unbound.name}")
-
-
-def has_pending_button_press(files: PciSysfs, port: Address) -> bool:
-    """Return whether pciehp is unbound from a slot whose only latched event is a press of the attention button.
-
-    May block during a reset. Raises ConfigAccessError.
-    """
-    if PortService.HOTPLUG not in read_services(files, port, bound=False):
-        return False
-    image = read_config(files.function_directory(port) / "config", 0, _LEGACY_CONFIG_BYTES)
-    status = read_from_image(image, parse_capabilities(image), SLOT_STATUS) or 0
-    pressed = SlotStatus.ATTENTION_BUTTON_PRESSED
-    return status & (SLOT_CHANGE_BITS | pressed) == pressed
-
-
-async def handle_button_press(files: PciSysfs, port: Address) -> None:
-    """Bind pciehp to a slot and power the slot off, as the button press requests. Raises SysfsError."""
-    for device in tuple(_list_service_devices(files, port)):
-        if device.service is PortService.HOTPLUG and not device.bound:
-            for bus in list_directory(files.function_directory(port) / "pci_bus"):
-                driver = _driver_dir(files, device.service) / "bind"
-                await bind_and_power_off(driver, device.name, files.root / _SLOTS_DIR, f"{bus}:00")
-
-
-async def rescan_if_needed(files: PciSysfs, port: Address, removed: Collection[Address]) -> None:
-    """Rescan a slot that has a card, if the kernel knows none of its functions or the fabric removed one.
-
-    Otherwise do not rescan, because that would also bring back functions that an operator has removed. Raises
-    SysfsError.
-    """
-    port_dir, slots = files.function_directory(port), files.root / _SLOTS_DIR
-    cards = {
-        read_text(slots / name / "address")
-        for name in list_directory(slots)
-        if read_text(slots / name / "adapter") == "1"
-    }
-    has_functions = any(parse_address_or_none(name) is not None for name in list_directory(port_dir))
-    for bus in list_directory(port_dir / "pci_bus"):
-        if f"{bus}:00" in cards and (
-            not has_functions or any(str(address).startswith(f"{bus}:") for address in removed)
-        ):
-            await rescan_port(files, port)
 
 
 async def rescan_port(files: PciSysfs, port: Address) -> None:

@@ -5,7 +5,7 @@ memory that the reset still uses, and crashes. If it is bound meanwhile, it mist
 everything that could start a reset is disabled first, and then any reset in flight is waited for:
 
 - A VFIO driver resets its card when the last program closes it. Unbinding the driver prevents that.
-- An empty line in `reset_method` disables the resets that sysfs offers (since Linux 5.15).
+- `reset_method` lists the resets that sysfs offers (since Linux 5.15). Those that leave the link up stay enabled.
 - The kernel blocks a read of a function's config space until its reset has finished.
 
 Nothing can stop a program that has a card open through VFIO: it can reset the card, and the kernel does so when it
@@ -33,7 +33,7 @@ from .port_services import read_services
 from .sysfs_changes import bind_or_unbind_driver, wait_for_resets
 from .use_readers import read_vfio_users
 
-_NO_RESET_METHODS_TEXT: Final = "\n"  # an empty write would not reach the kernel
+_METHODS_WITHOUT_LINK_RESET: Final = frozenset({"flr", "af_flr", "pm"})
 
 # Keyed by port. Each change is durable at once.
 DisabledResetMap: TypeAlias = MutableMapping[Address, tuple[ResetMechanisms, ...]]
@@ -64,7 +64,9 @@ async def inhibit_resets(
             await bind_or_unbind_driver(files, mechanism.vfio_driver, "unbind", mechanism.function)
     for mechanism in mechanisms:
         if mechanism.reset_methods:
-            write_text(files.function_directory(mechanism.function) / "reset_method", _NO_RESET_METHODS_TEXT)
+            harmless = (method for method in mechanism.reset_methods.split() if method in _METHODS_WITHOUT_LINK_RESET)
+            # An empty write would not reach the kernel.
+            write_text(files.function_directory(mechanism.function) / "reset_method", " ".join(harmless) + "\n")
     await wait_for_resets(*(files.function_directory(mechanism.function) for mechanism in mechanisms))
     try:
         yield
@@ -138,13 +140,19 @@ def _read_restorable_reset_methods(function: Path) -> str:
 
 async def _restore_reset_mechanisms(files: PciSysfs, mechanisms: ResetMechanisms) -> bool:
     """Write back the methods that the kernel accepts, and rebind the VFIO driver. Return whether it accepted all."""
-    file, accepted = files.function_directory(mechanisms.function) / "reset_method", []
-    for method in mechanisms.reset_methods.split():
-        with contextlib.suppress(SysfsError):
-            write_text(file, method)
-            accepted.append(method)
-    if accepted:
-        write_text(file, " ".join(accepted))
+    file, methods = files.function_directory(mechanisms.function) / "reset_method", mechanisms.reset_methods.split()
+    accepted = methods
+    if methods and not _try_reset_methods(file, methods):
+        accepted = [method for method in methods if _try_reset_methods(file, [method])]
+        _try_reset_methods(file, accepted)
     if mechanisms.vfio_driver and files.driver_name(mechanisms.function) is None:
         await bind_or_unbind_driver(files, mechanisms.vfio_driver, "bind", mechanisms.function)
-    return accepted == mechanisms.reset_methods.split()
+    return accepted == methods
+
+
+def _try_reset_methods(file: Path, methods: list[str]) -> bool:
+    try:
+        write_text(file, " ".join(methods) + "\n")
+    except SysfsError:
+        return False
+    return True

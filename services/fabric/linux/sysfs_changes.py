@@ -5,13 +5,16 @@ against the next fabric.
 """
 
 import asyncio
+import concurrent.futures
+import threading
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import structlog
 
+from holdfast.shared.handover.execute import HAND_OVER_SCRIPT
 from holdfast.shared.linux import (
     PciSysfs,
     SysfsError,
@@ -48,17 +51,10 @@ done
 echo; read -r _ <&3 || exit 0
 put "$1" "$2") & wait $!
 """
-# Binding pciehp clears a pending button press. Only one bind of a slot can succeed, and only that process acts on the
-# press.
-_BIND_AND_POWER_OFF_SCRIPT = """
-(printf '%s\\n' "$2" | dd status=none conv=notrunc,nocreat of="$1" || exit
-for slot in "$3"/*; do
-    read -r address < "$slot/address" && [ "$address" = "$4" ] && echo 0 > "$slot/power"
-done; true) & wait $!
-"""
 
 _EXIT_POLL_INTERVAL_S: Final = 1.0  # between two checks whether a process has exited
 
+R = TypeVar("R")
 _log = structlog.get_logger()
 
 
@@ -80,12 +76,19 @@ async def unbind_and_remove(
     await run_with_confirmation("sh", "-c", _REMOVE_SCRIPT, "sh", *arguments, confirm=confirm)
 
 
-async def bind_and_power_off(driver: Path, service: str, slots: Path, address: str) -> None:
-    """Bind a hotplug service, and power off the slot at `address`, even if this process exits meanwhile.
+async def run_in_own_thread(call: Callable[[], R]) -> R:
+    """Run a call that may wait for a writer process for hours. This process can exit meanwhile. Raises SysfsError."""
+    result: concurrent.futures.Future[R] = concurrent.futures.Future()
 
-    Raises SysfsError.
-    """
-    await run_in_subprocess("sh", "-c", _BIND_AND_POWER_OFF_SCRIPT, "sh", str(driver), service, str(slots), address)
+    def run() -> None:
+        try:
+            result.set_result(call())
+        except Exception as error:  # noqa: BLE001 - raised again by the caller
+            result.set_exception(SysfsError(str(error)) if isinstance(error, OSError) else error)
+
+    result.set_running_or_notify_cancel()
+    threading.Thread(target=run, name="hand-over", daemon=True).start()
+    return await asyncio.wrap_future(result)
 
 
 def find_orphaned_writers(root: Path) -> Iterator[tuple[Path, str]]:
@@ -108,6 +111,8 @@ def _device_of_writer(process: Path) -> str | None:
     match (read_text(process / "cmdline") or "").split("\0"):
         case ["sh", "-c", script, *_, file, text, ""] if script in {_WRITE_IN_ORDER_SCRIPT, _REMOVE_SCRIPT}:
             return Path(file).parent.name if text == "1" else text
+        case [_, "-c", script, "sh", port, *_] if script == HAND_OVER_SCRIPT:
+            return f"{port}:pcie"
     return None
 
 

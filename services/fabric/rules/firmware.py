@@ -24,7 +24,7 @@ from holdfast.shared.config_access import read_port_view
 from holdfast.shared.pcie import Address, Topology
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.fabric import FunctionOutcome, FunctionResult, Lease, Open, Operation, Priority
-from holdfast.shared.recovery import describe_error_owner, is_error_register
+from holdfast.shared.recovery import LOCKDOWN_REASON, describe_error_owner, is_error_register
 
 OST_SUCCESS: Final = 0x80  # §4.6.13: the _OST status of an EDR notification
 OST_FAILURE: Final = 0x81
@@ -32,8 +32,8 @@ OST_FAILURE: Final = 0x81
 
 def owns_error_registers(topology: Topology, open_edr_ports: tuple[Address, ...], function: Address) -> bool:
     """Return whether Holdfast may write a function's AER and DPC registers: no firmware first, or an open EDR event."""
-    if not topology.firmware_first:
-        return True
+    if topology.locked_down or not topology.firmware_first:
+        return not topology.locked_down
     return any(above in open_edr_ports for above in topology.path_to_root(function))
 
 
@@ -46,9 +46,9 @@ def is_firmware_register(operation: Operation, topology: Topology, open_edr_port
 
 
 def find_error_reporting_refusal(state: FabricState, request: Open) -> Refused | None:
-    """Refuse to disable error reporting where the error registers are not the kernel's."""
-    if request.quiet_errors and state.topology.firmware_first:
-        owner = describe_error_owner(state.blocking_parameter)
+    """Refuse to disable error reporting where the error registers are not the kernel's, or cannot be written."""
+    if request.quiet_errors and (state.firmware_first or state.locked_down):
+        owner = describe_error_owner(state.blocking_parameter) if state.firmware_first else LOCKDOWN_REASON
         return make_refusal(Reason.POLICY, f"{owner}, so error reporting cannot be disabled")
     return None
 

@@ -39,7 +39,10 @@ async def read_slot_states_to_save(
         if slot.address not in taken and not await has_native_hotplug(state.topology, slot):
             errors_only = make_saved_slot(snapshot, 0, mask, firmware_owned=firmware_owned)
             return msgspec.structs.replace(errors_only, native_hotplug=False)
-        if state.topology.is_driven_by_holdfast(slot.address):
+        # In mode protect the ledger must list the slot, or nothing would bind pciehp again after a crash.
+        if state.topology.handles_errors(slot.address) or (
+            state.topology.is_protected(slot.address) and slot.address in taken
+        ):
             services = 0
         elif slot.address in taken:  # closing this lease rebinds only hotplug, and only if it was taken
             services = taken[slot.address] & PortService.HOTPLUG
@@ -117,7 +120,7 @@ async def find_power_transition_refusal(state: FabricState, request: Open, port:
     if request.scope is Scope.NO_MASK or not state.topology.has_kernel:
         return None
     for slot in (below for below in state.topology.subtree(port) if below.hotplug_capable):
-        if not state.topology.is_driven_by_holdfast(slot.address) and await is_slot_power_changing(slot):
+        if not state.topology.handles_errors(slot.address) and await is_slot_power_changing(slot):
             why = (
                 f"the power indicator of {slot.address} is blinking: the kernel is powering the slot on or off, "
                 "or its attention button was pressed"
@@ -129,8 +132,17 @@ async def find_power_transition_refusal(state: FabricState, request: Open, port:
 async def mask_slots(saved: tuple[SavedSlot, ...], topology: Topology) -> tuple[Address, ...]:
     """Mask every slot that responds, and return those slots. Idempotent."""
     present = [(saved_state, slot) for saved_state in saved if (slot := topology.find(saved_state.port)) is not None]
+    if topology.kernel_recovers:
+        # pciehp has a chosen slot while its card changes. The lease leaves it unbound, and hotplug decides afterwards.
+        present = [(await _with_bound_pciehp(saved_state, slot), slot) for saved_state, slot in present]
     responded = await run_in_lockstep(*(mask_slot(slot, saved_state) for saved_state, slot in present))
     return tuple(slot.address for (_, slot), did_respond in zip(present, responded, strict=True) if did_respond)
+
+
+async def _with_bound_pciehp(saved: SavedSlot, slot: Function) -> SavedSlot:
+    if saved.services or not saved.native_hotplug:
+        return saved
+    return msgspec.structs.replace(saved, services=await _read_hotplug_service(slot, include_unbound=False))
 
 
 async def mask_slot(slot: Function, saved: SavedSlot, *, keep_enabled: int = 0) -> bool:

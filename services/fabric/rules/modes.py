@@ -5,16 +5,15 @@ On the simulator Holdfast owns every port. On a real host `Mode` determines each
 
 import msgspec
 
-from holdfast.services.fabric.ledger.effects import QueryKernelActivity
+from holdfast.services.fabric.ledger.effects import QueryKernelActivity, QueryPendingChanges
 from holdfast.services.fabric.ledger.state import FabricState
-from holdfast.shared.config_access import run_operations
-from holdfast.shared.pcie import Address, is_answered
+from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Reason, Refused, make_refusal
-from holdfast.shared.protocol.fabric import KernelActivity, Mode, Open, Operation, PortService, Role, Verb
+from holdfast.shared.protocol.fabric import KernelActivity, Mode, Open, Role
 
 
 def find_mode_refusal(state: FabricState, role: Role, port: Address) -> Refused | None:
-    """Refuse a role that has no task in this mode, and every writing role under kernel lockdown."""
+    """Refuse a role that has no task in this mode."""
     if role is Role.HOTPLUG and not state.topology.is_driven_by_holdfast(port):
         why = (
             f"the kernel controls {port}: restart the fabric service with HOLDFAST_MODE=own and the root port in "
@@ -22,40 +21,23 @@ def find_mode_refusal(state: FabricState, role: Role, port: Address) -> Refused 
         )
     elif role is Role.COORDINATOR and state.mode is Mode.OBSERVE and not state.taken_ports:
         why = "mode observe is read-only: restart the fabric service with HOLDFAST_MODE=guard"
-    elif state.locked_down and role is not Role.KERNEL:
-        why = (
-            "kernel lockdown forbids writes to config space, so a device could not be restored after a reset. Boot "
-            "without lockdown (Secure Boot enables it)"
-        )
     else:
         return None
     return Refused(reason=Reason.POLICY, message=why)
 
 
 async def find_kernel_busy_refusal(state: FabricState, request: Open, role: Role, port: Address) -> Refused | None:
-    """Refuse a coordinator's lease while the kernel may be recovering the port, even if no kernel lease shows that.
-
-    Refuse hotplug's while pciehp is bound to the slot, as it is at first on a switch card that has just arrived.
-    """
-    if role is Role.KERNEL or not state.topology.kernel_recovers:
+    """Refuse a coordinator's lease while the kernel may be recovering the port, or pciehp is about to get its slot."""
+    if role is not Role.COORDINATOR or not state.topology.kernel_recovers:
         return None
-    if role is Role.HOTPLUG:
-        (services,) = await run_operations((Operation(verb=Verb.BOUND_SERVICES, function=port),))
-        has_pciehp = is_answered(services) and services & PortService.HOTPLUG
-        return make_refusal(Reason.LEASE_CONFLICT, f"pciehp is still bound to {port}") if has_pciehp else None
     activity = (await QueryKernelActivity((port,))).get(port, KernelActivity.IDLE)
     # On other ports a hold works as in mode guard, also where the kernel's threads cannot be inspected.
-    strict = (
-        state.topology.is_taken_from_kernel(port)
-        or any(taken.port == port for taken in state.taken_ports)
-        or request.kernel_lease
-    )
-    if activity is KernelActivity.RECOVERING or (
-        activity is KernelActivity.POSSIBLY_RECOVERING and strict and activity not in request.overrides
-    ):
+    strict = state.topology.is_taken_from_kernel(port) or request.kernel_lease
+    if activity is KernelActivity.RECOVERING or (activity is KernelActivity.POSSIBLY_RECOVERING and strict):
         verb = "is" if activity is KernelActivity.RECOVERING else "may be"
         return make_refusal(Reason.LEASE_CONFLICT, f"the kernel {verb} recovering or resetting {port}")
-    return None
+    changing = (await QueryPendingChanges()).keys() & {slot.address for slot in state.topology.hotplug_slots(port)}
+    return make_refusal(Reason.LEASE_CONFLICT, f"{min(changing)} is changing hands") if changing else None
 
 
 def find_second_stage_refusal(state: FabricState, request: Open, port: Address) -> Refused | None:

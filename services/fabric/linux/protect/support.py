@@ -4,28 +4,36 @@ import gzip
 from collections.abc import Collection, Iterator
 from typing import Final
 
+from holdfast.services.fabric.linux.interface_names import find_naming_obstacle
 from holdfast.services.fabric.linux.native_control import find_blocking_parameter, find_own_mode_obstacle
 from holdfast.services.fabric.linux.port_services import available_services, read_services
 from holdfast.services.fabric.linux.use_readers import read_vfio_users
-from holdfast.shared.linux import HostUnreadableError, PciSysfs, RecoveryThreadInspector, list_directory, read_text
+from holdfast.shared.handover.slot import ConfigSpace, is_locked_down
+from holdfast.shared.linux import HostUnreadableError, PciSysfs, link_target_name, list_directory, read_text
 from holdfast.shared.pcie import Address, Function, Topology
+from holdfast.shared.pcie.registers import SlotCapabilities
 from holdfast.shared.protocol.fabric import HostSupport, PortService, PortSupport
 from holdfast.shared.recovery import describe_hotplug_owner
+
+from .activity import RecoveryMonitor
 
 _SLOTS_DIR: Final = "sys/bus/pci/slots"
 _REASON_NO_SLOT: Final = "not a hotplug slot, so pciehp never removes its device"
 _REASON_ACPIPHP: Final = "acpiphp drives this slot, not pciehp"
+_REASON_BUTTON_UNDER_LOCKDOWN: Final = (
+    "under kernel lockdown, a press of the attention button could be neither signalled nor cancelled"
+)
+# These call pci_ignore_hotplug() when they suspend a card, which they may have done before Holdfast started.
+_DRIVERS_THAT_CUT_POWER: Final = frozenset({"amdgpu", "nouveau", "nvidia", "radeon"})
+_ATS_CONTROL_OFFSET: Final = 6  # PCIe r6.2 §10.5.1.3
+_ATS_ENABLE: Final = 0x8000
 
 
 def find_protect_obstacles(
-    files: PciSysfs, threads: RecoveryThreadInspector, slots: Collection[Address], topology: Topology
+    files: PciSysfs, recoveries: RecoveryMonitor, slots: Collection[Address], topology: Topology
 ) -> dict[Address, str]:
     """Return the slots that must stay with the kernel in mode protect, each with the reason."""
-    try:
-        threads.require_visible_stacks()
-    except HostUnreadableError as error:
-        return dict.fromkeys(slots, _describe_detection_failure(error))
-    reasons = {slot: _find_slot_obstacle(files, threads, slot, topology) for slot in slots}
+    reasons = {slot: _find_slot_obstacle(files, recoveries, topology.get(slot), topology) for slot in slots}
     # pciehp cannot be unbound safely while a VM can reset the card. Once it is unbound, a VM may start.
     with_pciehp = [slot for slot, why in reasons.items() if not why and _is_pciehp_bound(files, slot)]
     return {slot: why for slot, why in reasons.items() if why} | dict(
@@ -33,22 +41,48 @@ def find_protect_obstacles(
     )
 
 
-def _describe_detection_failure(error: HostUnreadableError) -> str:
-    return f"kernel recoveries cannot be detected: {error}"
+def may_be_passed_through(files: PciSysfs, function: Address) -> bool:
+    """Return whether a function has a VFIO driver. After a reset its BARs stay zero until the VM restores them."""
+    try:
+        return "vfio" in (files.driver_name(function) or "")
+    except HostUnreadableError:
+        return True
 
 
 def _is_pciehp_bound(files: PciSysfs, slot: Address) -> bool:
     return PortService.HOTPLUG in read_services(files, slot, bound=True)
 
 
-def _find_slot_obstacle(files: PciSysfs, threads: RecoveryThreadInspector, slot: Address, topology: Topology) -> str:
+def _find_slot_obstacle(files: PciSysfs, recoveries: RecoveryMonitor, slot: Function, topology: Topology) -> str:
     try:
-        if PortService.HOTPLUG not in available_services(files, slot):
-            return _explain_missing_pciehp(files, topology.get(slot))
-        for port in topology.path_to_root(slot):
-            threads.require_port_threads(port)
-    except HostUnreadableError as error:
-        return _describe_detection_failure(error)
+        if PortService.HOTPLUG not in available_services(files, slot.address):
+            return _explain_missing_pciehp(files, slot)
+        if SlotCapabilities.ATTENTION_BUTTON & (slot.slot_capabilities or 0) and is_locked_down(files.root):
+            return _REASON_BUTTON_UNDER_LOCKDOWN
+        card_obstacles = (_find_card_obstacle(files, function) for function in topology.descendants(slot.address))
+        return (
+            recoveries.find_detection_obstacle(topology.path_to_root(slot.address))
+            or next(filter(None, card_obstacles), "")
+            or (find_naming_obstacle(files, slot.address) if _is_pciehp_bound(files, slot.address) else "")
+        )
+    except (OSError, HostUnreadableError) as error:
+        return f"cannot inspect the slot: {error}"
+
+
+def _find_card_obstacle(files: PciSysfs, function: Function) -> str:
+    """Return why a function is safe only while pciehp sees the events of its slot; an empty string if it is not."""
+    if function.kind.is_bridge or function.physical_function is not None:
+        return ""
+    address, directory = function.address, files.function_directory(function.address)
+    driver = files.driver_name(address)
+    if driver in _DRIVERS_THAT_CUT_POWER and read_text(directory / "power/control") == "auto":
+        return f"{driver} may switch {address} off while it is idle; write `on` to its power/control to prevent that"
+    ats = function.capabilities.ats or 0
+    # pciehp marks a device as disconnected only if it sees the link go down, or finds an empty slot without a power
+    # controller. Otherwise Intel's IOMMU driver waits forever for the device to flush its translation cache.
+    has_intel_iommu = ats and (link_target_name(directory / "iommu") or "").startswith("dmar")
+    if has_intel_iommu and ConfigSpace(directory).read(ats + _ATS_CONTROL_OFFSET) & _ATS_ENABLE:
+        return f"{address} uses ATS, so removing it after a link loss could lock up the host; `pci=noats` avoids that"
     return ""
 
 
@@ -74,11 +108,11 @@ def _iter_vfio_obstacles(files: PciSysfs, slots: list[Address], topology: Topolo
             yield slot_of[function], f"{user.detail}; the slot is protected once that process has closed the device"
 
 
-def read_host_support(files: PciSysfs, threads: RecoveryThreadInspector, topology: Topology) -> HostSupport:
+def read_host_support(files: PciSysfs, recoveries: RecoveryMonitor, topology: Topology) -> HostSupport:
     """Return, for each port, why each operating mode (guard, protect, own) is unavailable; empty if it is available."""
     ports = [function for function in topology if function.is_port]
     obstacles = find_protect_obstacles(
-        files, threads, [port.address for port in ports if port.hotplug_capable], topology
+        files, recoveries, [port.address for port in ports if port.hotplug_capable], topology
     )
     firmware_reasons = {_REASON_ACPIPHP, describe_hotplug_owner(find_blocking_parameter(files))}
     own_obstacles = {root.address: find_own_mode_obstacle(files, root.address) for root in ports if root.parent is None}
@@ -93,6 +127,7 @@ def read_host_support(files: PciSysfs, threads: RecoveryThreadInspector, topolog
             for port in ports
         ),
         pciehp_waits_for_dpc=_waits_for_dpc(files),
+        probe_obstacle=recoveries.probe_obstacle,
     )
 
 

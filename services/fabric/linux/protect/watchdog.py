@@ -1,44 +1,41 @@
-"""Return protected slots to pciehp when the fabric has died or is frozen.
+"""Hand protected slots to pciehp when the services fail to: because they are dead, frozen, or waiting for a disk.
 
-The fabric keeps a deadline and the list of slots in a file, and renews it every second. A separate process reads that
-file. When the deadline passes, it waits until the kernel runs no recovery and then binds pciehp. pciehp discards
-latched events when it is bound, so a card that was reset or replaced is removed first. It needs neither NATS nor
-another service.
+The fabric keeps a deadline and the list of slots in a file under /run, and renews it every second. A separate process
+reads that file, and hands a slot over in two cases:
 
-This file is also that process's program. It imports only the standard library, so that it starts fast and stays small.
+- The deadline has passed, and the kernel runs no recovery.
+- The slot's card has been pulled, and the hotplug service has not acted on that in time. The card may be the very disk
+  for which the fabric or NATS is waiting, and only its removal lets a mirror continue without it.
+
+The process needs no NATS, no service and no disk. It imports only the standard library and modules that do the same, so
+that it starts fast and stays small.
 """
 
-import contextlib
 import fcntl
 import json
-import os
-import re
 import subprocess
 import sys
 import syslog
+import threading
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+from holdfast.shared.handover.execute import hand_over
+from holdfast.shared.handover.plan import HandOverAction
+from holdfast.shared.handover.slot import Identities, SysfsSlot
+from holdfast.shared.kernel_threads import KernelThreads
+
+POLL_INTERVAL_S: Final = 0.2
+# How long a slot must be empty. The first gives the hotplug service its turn. The second applies if presence may follow
+# the link and a recovery may be running, and is the time that the kernel gives a link after a reset.
+PULLED_AFTER_S: Final = 0.4
+PULLED_DURING_RECOVERY_AFTER_S: Final = 1.0
+OVERDUE_IDLE_S: Final = 0.6  # how long the kernel must be idle: a containment precedes its recovery
+_RETRY_DELAY_S: Final = 5.0
 _STATE_FILE_NAME: Final = "watchdog.json"
 _LOCK_FILE_NAME: Final = "watchdog.lock"
-_FUNCTION_GLOB: Final = "????:??:??.?"
-_POLL_INTERVAL_S: Final = 0.5
-_REQUIRED_IDLE_SAMPLES: Final = 2  # in a row: the stack of a thread that is on a CPU reads as empty
-# PCIe r6.2 §7.5.1.2.1
-_BAR0_OFFSET: Final = 0x10
-_BAR_COUNT: Final = 6
-_BAR_FLAG_BITS: Final = 0xF
-# include/linux/ioport.h
-_IORESOURCE_MEM: Final = 0x200
-_IORESOURCE_MEM_64: Final = 0x10_0000
-_IORESOURCE_UNSET: Final = 0x2000_0000
-_NO_RESPONSE: Final = b"\xff\xff\xff\xff"
-_RRS_VENDOR_ID_BYTES: Final = b"\x01\x00\xff\xff"  # §2.3.2: Request Retry Status
-_RECOVERY_STACK_PATTERN: Final = re.compile(
-    r"\b(pcie_do_recovery|aer_recover_work_func|edr_handle_event|dpc_handler|aer_isr|pci_\w*reset_\w+)\b"
-)
 
 
 class WatchdogController:
@@ -55,16 +52,17 @@ class WatchdogController:
         `identities`: for each function in these slots, the expected config space dwords by offset.
         """
         state = self._run_dir / _STATE_FILE_NAME
-        if not slots:
-            state.unlink(missing_ok=True)  # the process exits
-            return
         draft = state.with_suffix(".new")
         content = {
             "deadline": time.monotonic() + timeout_s,
             "slots": sorted(map(str, slots)),
             "identities": {str(function): dwords for function, dwords in identities.items()},
         }
-        draft.write_text(json.dumps(content))
+        draft.write_text(json.dumps(content))  # also without slots, to show whether the watchdog could be armed
+        if not slots:
+            draft.unlink()
+            state.unlink(missing_ok=True)  # the process exits
+            return
         draft.replace(state)
         if self._process is None or self._process.poll() is not None:
             self._start_process()
@@ -76,8 +74,10 @@ class WatchdogController:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 return
-            self._process = subprocess.Popen(  # noqa: S603 - this very file
-                [sys.executable, "-I", "-S", __file__, str(self._run_dir / _STATE_FILE_NAME), str(self._root)],
+            packages = Path(__file__).parents[__name__.count(".")]
+            program = f"import sys; sys.path.append(sys.argv[1]); from {__name__} import main; main()"
+            self._process = subprocess.Popen(  # noqa: S603 - this very module
+                [sys.executable, "-I", "-S", "-c", program, packages, self._run_dir / _STATE_FILE_NAME, self._root],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
@@ -86,124 +86,125 @@ class WatchdogController:
             )
 
 
-def _overdue_slots(state: Path) -> list[str]:
-    """Return the slots if the deadline has passed. Raises FileNotFoundError once the watchdog is disarmed."""
-    content = json.loads(state.read_text())
-    return list(content["slots"]) if time.monotonic() >= content["deadline"] else []
+class _Orders(NamedTuple):
+    """The content of the fabric's file."""
+
+    deadline: float
+    slots: tuple[str, ...]
+    identities: Identities
 
 
-def _is_kernel_recovering_or_resetting(root: Path) -> bool:
-    """Return whether any process is in a recovery or a reset, whose link change pciehp would take for a removal."""
-    for stack in root.glob("proc/[0-9]*/stack"):
-        with contextlib.suppress(OSError):
-            if _RECOVERY_STACK_PATTERN.search(stack.read_text()):
-                return True
-    return False
+def _parse_orders(data: bytes) -> _Orders:
+    if not data:
+        return _Orders(float("inf"), (), {})
+    content = json.loads(data)
+    identities = {
+        function: {int(offset): value for offset, value in dwords.items()}
+        for function, dwords in content["identities"].items()
+    }
+    return _Orders(content["deadline"], tuple(content["slots"]), identities)
 
 
-def find_unconfigured_card(port: Path) -> list[Path]:
-    """Return a card's function directories, last one first, if they have lost the BARs that the kernel assigned.
+class Watchdog:
+    """The watchdog process. Each hand-over runs in its own thread, because it may wait for a reset or a driver."""
 
-    A VM restores the BARs of a VFIO card.
-    """
-    try:
-        functions = _functions_without_vfio(port)
-        values = [
-            value
-            for device_dir in functions
-            if not (device_dir / "physfn").exists()
-            for value in _assigned_bars(device_dir)
-        ]
-    except OSError:
-        return []
-    return functions if values and not any(values) else []
+    def __init__(self, state: Path, root: Path) -> None:
+        self._state = state
+        self._root = root
+        self._kernel_threads = KernelThreads(root)
+        self._data_and_orders = b"", _parse_orders(b"")
+        self._slots: dict[str, SysfsSlot] = {}
+        self._empty_since: dict[str, float] = {}
+        self._idle_since: float | None = None  # while the deadline has passed
+        self._retry_at: dict[str, float] = {}
+        self._threads: dict[Path, threading.Thread] = {}  # by the port's real directory
 
-
-def _find_replaced_card(port: Path, identities: Mapping[str, Mapping[str, int]]) -> list[Path]:
-    """Return a card's function directories, last one first, if one of them responds with another identity.
-
-    The old driver configures a card that was swapped during a recovery, so its BARs do not show the swap.
-    """
-    try:
-        functions = _functions_without_vfio(port)
-        return (
-            functions
-            if any(_has_other_identity(device_dir, identities.get(device_dir.name, {})) for device_dir in functions)
-            else []
-        )
-    except OSError:
-        return []
-
-
-def _has_other_identity(device_dir: Path, expected: Mapping[str, int]) -> bool:
-    with (device_dir / "config").open("rb", buffering=0) as config:
-        actual = {offset: os.pread(config.fileno(), 4, int(offset)) for offset in expected}
-    return any(
-        len(data) == len(_NO_RESPONSE)
-        and data not in {_NO_RESPONSE, _RRS_VENDOR_ID_BYTES, expected[offset].to_bytes(4, "little")}
-        for offset, data in actual.items()
-    )
-
-
-def _functions_without_vfio(port: Path) -> list[Path]:
-    """Return a card's functions, last one first; none if one has a VFIO driver, whose removal would wait for the VM."""
-    functions = sorted(port.glob(_FUNCTION_GLOB), reverse=True)
-    return [] if any("vfio" in (device_dir / "driver").resolve().name for device_dir in functions) else functions
-
-
-def _assigned_bars(device_dir: Path) -> Iterator[int]:
-    """Yield the address that a function holds in each memory BAR to which the kernel has assigned one."""
-    resources = (device_dir / "resource").read_text().splitlines()[:_BAR_COUNT]
-    with (device_dir / "config").open("rb", buffering=0) as config:
-        for index, (start, _, flags) in enumerate([int(field, 16) for field in line.split()] for line in resources):
-            if start and flags & _IORESOURCE_MEM and not flags & _IORESOURCE_UNSET:
-                size = 8 if flags & _IORESOURCE_MEM_64 else 4
-                yield (
-                    int.from_bytes(os.pread(config.fileno(), size, _BAR0_OFFSET + 4 * index), "little")
-                    & ~_BAR_FLAG_BITS
-                )
-
-
-def _bind_pciehp(root: Path, slot: str, identities: Mapping[str, Mapping[str, int]]) -> None:
-    for service in root.glob(f"sys/bus/pci/devices/{slot}/{slot}:pcie?04"):
-        if not (service / "driver").is_symlink():
+    def run(self) -> None:
+        """Run until the watchdog is disarmed, or pciehp has every slot after the deadline."""
+        while True:
+            time.sleep(POLL_INTERVAL_S)
+            self._threads = {port: thread for port, thread in self._threads.items() if thread.is_alive()}
             try:
-                for function in find_unconfigured_card(service.parent) or _find_replaced_card(
-                    service.parent, identities
-                ):
-                    (function / "remove").write_text("1")
-                (root / "sys/bus/pci_express/drivers/pciehp/bind").write_text(service.name)
-                _scan_if_empty(service.parent)
+                is_needed = self._poll()
             except OSError as error:
-                syslog.syslog(syslog.LOG_ERR, f"holdfast: {slot}: cannot bind pciehp: {error.strerror}")
+                syslog.syslog(syslog.LOG_ERR, f"holdfast: the watchdog cannot read the slots: {error}")
+                time.sleep(_RETRY_DELAY_S)
             else:
-                syslog.syslog(
-                    syslog.LOG_WARNING, f"holdfast: {slot}: the fabric service has stopped; slot returned to pciehp"
-                )
+                if not is_needed and not self._threads:
+                    return
+
+    def _read_orders(self) -> _Orders:
+        try:
+            data = self._state.read_bytes()
+        except FileNotFoundError:
+            data = b""
+        if data != self._data_and_orders[0]:
+            self._data_and_orders = data, _parse_orders(data)
+        return self._data_and_orders[1]
+
+    def _poll(self) -> bool:
+        """Start the hand-overs that are due. Return whether any slot still depends on the watchdog."""
+        orders, now = self._read_orders(), time.monotonic()
+        self._slots = {port: self._slots.get(port) or SysfsSlot(self._root, port) for port in orders.slots}
+        self._empty_since = {
+            port: self._empty_since.get(port, now)
+            for port, slot in self._slots.items()
+            if not slot.is_presence_detected() and _lacks_pciehp(slot) and slot.is_empty()
+        }
+        for port, since in self._empty_since.items():
+            if self._is_pulled(self._slots[port], now - since):
+                self._start_hand_over(port, was_pulled=True)
+        if now < orders.deadline:
+            self._idle_since = None
+            return bool(orders.slots)
+        self._idle_since = None if self._kernel_threads.is_any_recovering() else self._idle_since or now
+        # Bus numbers grow downwards. The deepest go first, because pciehp above them may remove them.
+        remaining = [port for port in reversed(orders.slots) if _lacks_pciehp(self._slots[port])]
+        if self._idle_since is not None and now - self._idle_since >= OVERDUE_IDLE_S:
+            for port in remaining:
+                self._start_hand_over(port, was_pulled=False)
+        return bool(remaining)
+
+    def _is_pulled(self, slot: SysfsSlot, empty_s: float) -> bool:
+        if empty_s < PULLED_AFTER_S:
+            return False
+        return (
+            empty_s >= PULLED_DURING_RECOVERY_AFTER_S
+            or slot.has_presence_pins()
+            or not self._kernel_threads.is_any_recovering()
+        )
+
+    def _start_hand_over(self, port: str, *, was_pulled: bool) -> None:
+        """Start a hand-over, unless one is running above or below: Linux hangs if it removes a port during a bind."""
+        slot = self._slots[port]
+        directory = slot.directory.resolve()
+        is_blocked = any(other.is_relative_to(directory) or directory.is_relative_to(other) for other in self._threads)
+        if not is_blocked and time.monotonic() >= self._retry_at.get(port, 0.0) and slot.config.responds:
+            self._threads[directory] = threading.Thread(target=self._hand_over, args=(port, slot, was_pulled))
+            self._threads[directory].start()
+
+    def _hand_over(self, port: str, slot: SysfsSlot, was_pulled: bool) -> None:
+        try:
+            slot.wait_for_resets()
+            # Meanwhile the link may have come back, or the fabric may have, or a lease may have taken the slot.
+            orders = self._read_orders()
+            is_due = slot.is_empty() if was_pulled else time.monotonic() >= orders.deadline
+            if port not in orders.slots or not is_due or not _lacks_pciehp(slot):
+                return
+            hand_over(slot, HandOverAction.KEEP, orders.identities)
+        except OSError as error:
+            self._retry_at[port] = time.monotonic() + _RETRY_DELAY_S
+            syslog.syslog(syslog.LOG_ERR, f"holdfast: {port}: cannot return the slot to pciehp: {error}")
+        else:
+            why = "its card was pulled" if was_pulled else "the services have stopped making progress"
+            syslog.syslog(syslog.LOG_WARNING, f"holdfast: {port}: the watchdog returned the slot to pciehp: {why}")
 
 
-def _scan_if_empty(port: Path) -> None:
-    """Enumerate the card in a slot without devices. pciehp takes a slot that has power for one that is enabled."""
-    if not any(port.glob(_FUNCTION_GLOB)):
-        for rescan in port.glob("pci_bus/*/rescan"):
-            rescan.write_text("1")
+def _lacks_pciehp(slot: SysfsSlot) -> bool:
+    service = slot.service
+    return service is not None and not (service / "driver").is_symlink()
 
 
-def run_watchdog(state: Path, root: Path) -> None:
-    """Run until the watchdog is disarmed or has bound pciehp."""
-    idle_samples = 0
-    with contextlib.suppress(FileNotFoundError):
-        while idle_samples < _REQUIRED_IDLE_SAMPLES:
-            time.sleep(_POLL_INTERVAL_S)
-            idle_samples = (
-                idle_samples + 1 if _overdue_slots(state) and not _is_kernel_recovering_or_resetting(root) else 0
-            )
-        for slot in _overdue_slots(state):
-            while _is_kernel_recovering_or_resetting(root):
-                time.sleep(_POLL_INTERVAL_S)
-            if slot in _overdue_slots(state):  # binding takes time, and a fabric may have come back
-                _bind_pciehp(root, slot, json.loads(state.read_text())["identities"])
-
-
-if __name__ == "__main__":
-    run_watchdog(Path(sys.argv[1]), Path(sys.argv[2]))
+def main() -> None:
+    """Run the process that `WatchdogController` starts."""
+    Watchdog(Path(sys.argv[2]), Path(sys.argv[3])).run()

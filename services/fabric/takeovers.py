@@ -1,0 +1,218 @@
+"""Mode protect: move single slots between pciehp and Holdfast.
+
+A slot is protected while pciehp is unbound from it. It is taken once its card has settled, and handed back when the
+hotplug service decides that pciehp must act. Neither needs a lease or a ledger entry: the ledger lists every slot that
+may lack pciehp at any time (`protection`), and the kernel shows which ones do.
+
+Each period of protection has its own id. Hotplug gets it with the slot's registers, and names it in its request. A
+decision about one card can therefore never be applied to the next.
+"""
+
+import asyncio
+from collections.abc import Collection
+from itertools import groupby
+from typing import Any, Final, NamedTuple
+
+import structlog
+
+from holdfast.shared.config_access import read_port_view, run_operation_groups
+from holdfast.shared.handover.plan import HandOverAction
+from holdfast.shared.pcie import Address, Function, is_answered
+from holdfast.shared.protocol import Reason, Refused, make_refusal
+from holdfast.shared.protocol.fabric import HandOver, HeartbeatAck, KernelActivity, PortService
+from holdfast.shared.recovery import configuration_read_ops, is_unconfigured
+from holdfast.shared.runtime import random_id
+
+from .executor import EffectExecutor
+from .hardware.interface import Kernel
+from .rules.masking import is_slot_power_changing
+
+_SETTLE_S: Final = 1.0  # without a change of its functions; a card that bounces in its slot stays with pciehp
+_MAX_UDEV_WAIT_S: Final = 30.0  # udev may be busy with other devices for good
+_MAX_BLINK_S: Final = 10.0  # pciehp blinks for 5 s; an indicator that does so for longer was left by a dead service
+_USUAL_DELAY_S: Final = 3.0
+_OVERDUE_AFTER_S: Final = 60.0
+# A recovery that may be at another port, or threads that cannot be inspected, delay a return only this long.
+_MAX_UNATTRIBUTED_WAIT_S: Final = 120.0
+_TAKEOVER_ID_BYTES: Final = 4
+_REASON_SETTLING: Final = "its card has just changed, and is getting its drivers and names"
+_REASON_BLINKING: Final = "pciehp is powering it on or off"
+_REASON_BUSY: Final = "a lease or a kernel operation is using it"
+_REASON_NOT_RELEASED: Final = "pciehp has not released it"
+_REASON_BY_ACTIVITY: Final = {
+    KernelActivity.RECOVERING: "the kernel is recovering or resetting it",
+    KernelActivity.POSSIBLY_RECOVERING: "the kernel may be recovering it",
+}
+
+_log = structlog.get_logger()
+
+
+class TakeoverDelay(NamedTuple):
+    """Why an occupied slot has not been taken yet, and since which loop time."""
+
+    reason: str
+    since: float
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the reason has lasted for longer than it should."""
+        return asyncio.get_running_loop().time() - self.since > _OVERDUE_AFTER_S
+
+
+class SlotTakeovers:
+    """Takes slots from pciehp and hands them back. Callers of the coroutines hold the lock of the slots concerned."""
+
+    def __init__(self, executor: EffectExecutor, kernel: Kernel) -> None:
+        self.slots: frozenset[Address] = frozenset()  # those that may be protected; the ledger lists them all
+        self._executor = executor
+        self._kernel = kernel
+        self._id_by_slot: dict[Address, str] = {}
+        self._delay_by_slot: dict[Address, TakeoverDelay] = {}
+        self._started_at = asyncio.get_running_loop().time()
+        self._changed_at: dict[Address, float] = {}  # by slot, in loop time
+        self._return_delayed_since: dict[Address, float] = {}
+
+    def is_protected(self, slot: Address) -> bool:
+        """Return whether pciehp was unbound from one of `slots` when that was last checked."""
+        return slot in self._id_by_slot and slot in self.slots
+
+    def find_delay(self, slot: Address) -> TakeoverDelay | None:
+        """Return why a slot that has devices is not protected yet; None if it is, or has none."""
+        if slot not in self.slots or self.is_protected(slot) or not self._executor.state.topology.children(slot):
+            return None
+        return self._delay_by_slot.setdefault(slot, TakeoverDelay(_REASON_SETTLING, asyncio.get_running_loop().time()))
+
+    def has_new_delay(self) -> bool:
+        """Return whether a slot has just begun to wait for its takeover."""
+        now = asyncio.get_running_loop().time()
+        return any(now - delay.since < _USUAL_DELAY_S for delay in filter(None, map(self.find_delay, self.slots)))
+
+    def on_functions_changed(self, functions: Collection[Address]) -> None:
+        """Record that the kernel has added or removed these functions."""
+        topology, now = self._executor.state.topology, asyncio.get_running_loop().time()
+        for slot in filter(None, map(topology.find, self.slots)):
+            if any(function == slot.address or slot.routes_to(function) for function in functions):
+                self._changed_at[slot.address] = now
+                self._delay_by_slot.pop(slot.address, None)
+
+    async def check_protection(self, slot: Address) -> str | None:
+        """Check whether a slot is protected, and return the id of its takeover; None if pciehp has it.
+
+        The watchdog binds pciehp without the fabric, and a lease leaves it unbound.
+        """
+        if slot not in self.slots or PortService.HOTPLUG not in await self._kernel.unbound_services(slot):
+            self._id_by_slot.pop(slot, None)
+        elif slot not in self._id_by_slot and slot not in self._kernel.pending_change_ages():
+            self._id_by_slot[slot] = random_id(_TAKEOVER_ID_BYTES)
+            self._delay_by_slot.pop(slot, None)
+            _log.info("slot protected", port=str(slot))
+        return self._id_by_slot.get(slot)
+
+    async def describe_port(self, port: Address) -> dict[str, Any]:
+        """Return the fields that mode protect adds to the leases in a port's state."""
+        fields = {
+            "takeover_id": await self.check_protection(port),
+            "failed_recovery_age_s": self._kernel.get_failed_recovery_age(port, self._executor.state.topology),
+        }
+        return {name: value for name, value in fields.items() if value is not None}
+
+    # --- From pciehp ---
+
+    def list_settled_slots(self) -> list[Address]:
+        """Return the slots that are not protected although their cards have their drivers and names."""
+        now = asyncio.get_running_loop().time()
+        ages = {
+            slot: now - self._changed_at.get(slot, self._started_at - _SETTLE_S)
+            for slot in sorted(self.slots)
+            if self.find_delay(slot) is not None
+        }
+        min_age_s = _MAX_UDEV_WAIT_S if ages and self._kernel.is_naming_devices() else _SETTLE_S
+        return [slot for slot, age_s in ages.items() if age_s >= min_age_s]
+
+    async def take_slot(self, slot: Address) -> bool:
+        """Unbind pciehp unless the slot is busy. Return whether it is protected now."""
+        function = self._executor.state.topology.find(slot)
+        if function is None or slot not in self.slots:
+            return False
+        if await self.check_protection(slot) is not None:
+            return True
+        reason, delay = await self._find_takeover_delay(function), self._delay_by_slot.get(slot)
+        now = asyncio.get_running_loop().time()
+        is_left_blinking = delay is not None and delay.reason == _REASON_BLINKING and now - delay.since > _MAX_BLINK_S
+        if not reason or (reason == _REASON_BLINKING and is_left_blinking):
+            await self._kernel.unbind_services(slot, PortService.HOTPLUG)
+            if await self.check_protection(slot) is not None:
+                return True
+        if delay is None or delay.reason != (reason or _REASON_NOT_RELEASED):
+            self._delay_by_slot[slot] = TakeoverDelay(reason or _REASON_NOT_RELEASED, now)
+        return False
+
+    async def _find_takeover_delay(self, slot: Function) -> str:
+        state, address = self._executor.state, slot.address
+        path = state.topology.path_to_root(address)
+        if state.leases_covering(address) or not self._kernel.pending_change_ages().keys().isdisjoint(path):
+            return _REASON_BUSY
+        activity = (await self._kernel.get_recovery_activity((address,), state.topology))[address]
+        if activity is not KernelActivity.IDLE:
+            return _REASON_BY_ACTIVITY[activity]
+        if await self._executor.run_command(read_port_view(slot)) is None:
+            return "its port does not respond"
+        return _REASON_BLINKING if await self._executor.run_command(is_slot_power_changing(slot)) else ""
+
+    # --- To pciehp ---
+
+    async def hand_over(self, request: HandOver) -> HeartbeatAck | Refused:
+        """Start the hand-over that hotplug has decided on, unless the slot has changed hands since."""
+        state, slot = self._executor.state, request.port
+        if state.topology.find(slot) is None:
+            return make_refusal(Reason.UNKNOWN_PORT, f"no function at {slot}")
+        # The kernel waits for no lease, and a pulled card must be removed while the kernel still waits for it (P8).
+        lease = next((lease for lease in state.leases_covering(slot) if not lease.is_passive), None)
+        if lease is not None:
+            return make_refusal(Reason.LEASE_CONFLICT, f"lease {lease.id} keeps pciehp away from {slot}", lease.ref)
+        if (
+            slot not in self.slots
+            or slot in self._kernel.ignored_ports()
+            or await self.check_protection(slot) != request.takeover_id
+        ):
+            return make_refusal(Reason.PRECONDITION_FAILED, f"{slot} has changed hands since it was read")
+        self._id_by_slot.pop(slot, None)
+        await self._kernel.hand_over(slot, request.action, state.topology.children(slot), wait=False)
+        return HeartbeatAck()
+
+    async def return_slots(self, slots: Collection[Address]) -> None:
+        """Give slots back to pciehp for good, except those on which it would take a recovery for a removal."""
+        topology, now = self._executor.state.topology, asyncio.get_running_loop().time()
+        self._return_delayed_since = {slot: self._return_delayed_since.get(slot, now) for slot in slots}
+
+        def depth(slot: Address) -> int:
+            return len(topology.ancestors(slot))
+
+        # The deepest go first: pciehp above them may remove them, and Linux hangs if pciehp is bound to them meanwhile.
+        for _, level in groupby(sorted(sorted(slots), key=depth, reverse=True), depth):
+            await asyncio.gather(*map(self._return_slot, level))
+
+    async def _return_slot(self, slot: Address) -> None:
+        state = self._executor.state
+        function = state.topology.find(slot)
+        if function is None or PortService.HOTPLUG not in await self._kernel.unbound_services(slot):
+            return
+        if state.leases_covering(slot) or state.find_quarantine(slot) or slot in self._kernel.pending_change_ages():
+            return
+        card = state.topology.children(slot)
+        if slot in self._kernel.ignored_ports() and not await self._executor.run_command(_is_card_switched_on(card)):
+            return
+        view = await self._executor.run_command(read_port_view(function))
+        activity = (await self._kernel.get_recovery_activity((slot,), state.topology))[slot]
+        is_overdue = asyncio.get_running_loop().time() - self._return_delayed_since[slot] > _MAX_UNATTRIBUTED_WAIT_S
+        if view is None or activity is KernelActivity.RECOVERING:
+            return
+        # A containment precedes its recovery.
+        if is_overdue or (activity is KernelActivity.IDLE and not view.contained):
+            await self._kernel.hand_over(slot, HandOverAction.KEEP, card)
+
+
+async def _is_card_switched_on(card: Collection[Function]) -> bool:
+    """Return whether the driver that has switched a card off has switched it on and restored it."""
+    values = await run_operation_groups(map(configuration_read_ops, card))
+    return all(is_answered(registers[-1]) and not is_unconfigured(registers) for registers in values)

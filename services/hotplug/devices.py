@@ -111,7 +111,7 @@ class DeviceTrackingActor(PortActor):
     async def register_configured_functions(self, observation: PortObservation, why: str) -> None:
         """Register functions that are already configured (by firmware, or before a restart) without touching them."""
         for function in observation.unregistered_enabled_functions:
-            driver = None if function.kind.is_bridge else await self.host.bind_driver(function.address, None)
+            driver = None if function.kind.is_bridge else await self.host.find_driver(function.address)
             await self.register_function(function, observation.lease_list, driver=driver, lease=None, why=why)
 
     async def register_function(

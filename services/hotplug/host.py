@@ -19,11 +19,12 @@ from holdfast.shared.runtime.service import ServiceContext
 from .decisions.observation import managing_port
 from .devices import NonHotplugPortActor
 from .host_resources import SharedHostState
+from .protected_slot_actor import ProtectedSlotActor
 from .slot_actor import SlotActor
 
 _SLOT_REQUEST_NAMES: Final = ("power_on", "power_off", "status")
 _SHUTDOWN_REPLY_TIMEOUT_S: Final = 1.0  # for replies still being sent at shutdown
-_HEARTBEAT_INTERVAL_S: Final = 1.0
+_PROGRESS_INTERVAL_S: Final = 1.0
 # These events freeze channels and may preempt a slot operation.
 _LEASE_START_EVENTS: Final = (EventType.LEASE_OPENED, EventType.LEASE_TAKEN_OVER)
 
@@ -63,22 +64,30 @@ class HotplugHost:
             subjects.slot(host, "*", request): (SlotRequest, self._on_request) for request in _SLOT_REQUEST_NAMES
         }
         requests = await self._context.bus.serve(self._context.service, endpoints)
-        heartbeats = asyncio.create_task(self._run_heartbeat_loop(), name="heartbeats")
+        reports = asyncio.create_task(self._report_progress(), name="progress")
         try:
             await self._actors.run()
         finally:
-            await cancel_and_wait(heartbeats)
+            await cancel_and_wait(reports)
             await requests.close()
             if self._reply_tasks:
                 await asyncio.wait(self._reply_tasks, timeout=_SHUTDOWN_REPLY_TIMEOUT_S)
 
-    async def _run_heartbeat_loop(self) -> None:
-        """In mode protect, keep the slots: the fabric returns them to pciehp when heartbeats stop."""
+    async def _report_progress(self) -> None:
+        """In mode protect, keep the slots for as long as every actor keeps up with its own."""
+        late: list[str] = []
         while True:
-            if self._actors.topology.kernel_recovers:
+            was_late, late = bool(late), [str(port) for port in self._by_port if self._is_late(port)]
+            if late and not was_late:
+                self._context.log.warning("hotplug is making no progress; its slots will return to pciehp", ports=late)
+            if self._actors.topology.kernel_recovers and not late:
                 with contextlib.suppress(BusError, RefusedError):
-                    await self._fabric.send_hotplug_heartbeat()
-            await asyncio.sleep(_HEARTBEAT_INTERVAL_S)
+                    await self._fabric.report_hotplug_progress()
+            await asyncio.sleep(_PROGRESS_INTERVAL_S)
+
+    def _is_late(self, port: Address) -> bool:
+        actor = self._by_port[port]
+        return isinstance(actor, ProtectedSlotActor) and self._actors.has_actor(port) and actor.is_late
 
     async def _reload_new_slots(self) -> None:
         """Read the device records of slots that were just taken over from the kernel service."""
@@ -92,7 +101,8 @@ class HotplugHost:
 
     def _make_actor(self, port: Address, actors: PortActorSupervisor) -> PortActor:
         is_native = actors.topology.get(port).hotplug_capable and port not in actors.topology.acpiphp
-        actor_class = SlotActor if is_native else NonHotplugPortActor
+        slot_class = ProtectedSlotActor if actors.topology.kernel_recovers else SlotActor
+        actor_class = slot_class if is_native else NonHotplugPortActor
         self._by_port[port] = actor_class(port, self._resources)
         return self._by_port[port]
 

@@ -1,6 +1,7 @@
 """Resources that a host's hotplug actors share: the fabric client, the registry and driver calls."""
 
 import asyncio
+import contextlib
 from itertools import islice
 from typing import Final
 
@@ -15,6 +16,7 @@ from .decisions.observation import RegistryView
 
 # If all slots of a large host opened a lease at once, their heartbeats could not be sent in time.
 _MAX_CONCURRENT_OPERATION_STARTS: Final = 16
+_DRIVER_QUERY_TIMEOUT_S: Final = 2.0  # a frozen kernel service must not cost the host its protection
 
 
 class SharedHostState:
@@ -89,6 +91,13 @@ class SharedHostState:
     async def bind_driver(self, function: Address, lease: str | None, token: int = 0) -> str | None:
         """Bind a driver and return its name, or None if the function has no driver or the call fails."""
         return await self._call_driver(DriverCall(function=function, step=DriverStep.BIND, lease=lease, token=token))
+
+    async def find_driver(self, function: Address) -> str | None:
+        """Return the driver of a running function. A real host's kernel has bound it, so the wait is short."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_DRIVER_QUERY_TIMEOUT_S if self.topology.kernel_recovers else None):
+                return await self.bind_driver(function, None)
+        return None
 
     async def unbind_driver(self, function: Address, lease: str | None, channel: ChannelState, token: int = 0) -> None:
         """Unbind the driver. The channel state PERM_FAILURE notifies it that the device is gone."""

@@ -6,10 +6,11 @@ which is published as `slot.ignored`. The link of a newly enabled card is report
 
 from holdfast.shared.protocol import LeaseRef
 from holdfast.shared.protocol.events import EventData, LinkDown, LinkUp
+from holdfast.shared.protocol.requests import SlotState
 from holdfast.shared.runtime.service import ServiceContext
 
 from .decisions.observation import PortObservation
-from .decisions.slot import SlotDecision, SlotOperationKind
+from .decisions.slot import SlotDecision
 
 
 class LinkEventPublisher:
@@ -44,5 +45,5 @@ class LinkEventPublisher:
 
 
 def _may_reenable_card(decision: SlotDecision) -> bool:
-    """Return whether the card may be removed and enabled again, in which case `bring_up` publishes `link.up`."""
-    return decision.operation is SlotOperationKind.REMOVE or decision.slot.suspected_removal is not None
+    """Return whether the card may be removed and enabled again, which then publishes `link.up`."""
+    return decision.slot.state is SlotState.POWER_OFF or decision.slot.suspected_removal is not None

@@ -37,6 +37,8 @@ _QUARANTINE_RELEASE_REQUESTER: Final = "hotplug: a new card was inserted"
 class SlotActor(DeviceTrackingActor):
     """Actor that manages one hotplug-capable slot and the functions in it."""
 
+    _decide = staticmethod(decide_slot)
+
     def __init__(self, port: Address, host: SharedHostState) -> None:
         super().__init__(port, host)
         self.slot = RememberedSlotState(registered_at_startup=bool(host.registry.records_of_port(port)))
@@ -50,6 +52,7 @@ class SlotActor(DeviceTrackingActor):
             removal_grace_s=settings.removal_grace_s,
             button_grace_s=settings.button_s,
             retry_delay_s=settings.reconcile_s,
+            second_stage_wait_s=settings.allowed_s,
         )
 
     def status_report(self) -> SlotReport:
@@ -91,34 +94,34 @@ class SlotActor(DeviceTrackingActor):
                 return
             self.take_wake_reasons()
             self.cancel_scheduled_reconcile()  # the decision schedules the next reconcile
-            observation = await self.read_observation()
-            self.mark_first_read_done()
-            decision = self._make_decision(observation)
-            delay_s = await (
-                self._run_slot_operation() if decision.needs_lease else self._apply_decision(decision, observation)
-            )
+            delay_s = await self._run_round()
             if delay_s is None:
                 return
             await asyncio.sleep(delay_s)
         self.schedule_reconcile(_RECONCILE_RETRY_S)
 
+    async def _run_round(self) -> float | None:
+        """Read the slot, and take one action. Return the delay before the next round, or None."""
+        observation = await self.read_observation()
+        self.mark_first_read_done()
+        decision = self._make_decision(observation)
+        return await (
+            self._run_slot_operation() if decision.needs_lease else self._apply_decision(decision, observation)
+        )
+
+    def _sync_with_registry(self, why: str, *, registered: bool) -> None:
+        self._update_slot(self.slot.synced_with_registry(registered=registered), why)
+
     def _make_decision(self, observation: PortObservation) -> SlotDecision:
         why = "updated from the device registry" if self.slot.has_been_evaluated else "found at startup"
-        self._update_slot(
-            self.slot.synced_with_registry(
-                registered=bool(observation.devices), protect_mode=observation.is_protect_mode
-            ),
-            why,
-        )
+        self._sync_with_registry(why, registered=bool(observation.devices))
         now = asyncio.get_running_loop().time()
         requests = tuple(_parse_power_request(request.subject) for request in self.power_requests)
-        decision = decide_slot(self.slot, observation, requests, now, self._delays)
+        decision = self._decide(self.slot, observation, requests, now, self._delays)
         self._link_events.publish_link_change(observation, decision, occupied=self.slot.is_occupied)
         requester = self.power_requests[0].requester if self.power_requests else None
-        if (
-            requester is None or decision.power_replies != (None,) or not decision.reason
-        ):  # the request did not cause it
-            return decision
+        if requester is None or decision.power_replies != (None,) or not decision.reason:
+            return decision  # the request did not cause it
         return msgspec.structs.replace(decision, reason=f"{decision.reason}, by {requester.name}")
 
     async def _run_slot_operation(self) -> float | None:
@@ -147,8 +150,7 @@ class SlotActor(DeviceTrackingActor):
             return 0.0
         finally:
             self._lease = None
-            slot = self.slot.synced_with_registry(registered=bool(self.managed_devices))
-            self._update_slot(slot, why)
+            self._sync_with_registry(why, registered=bool(self.managed_devices))
         return None
 
     async def _decide_and_act(self, lease: SlotOperationLease, start_permit: contextlib.AsyncExitStack) -> float | None:
@@ -165,6 +167,8 @@ class SlotActor(DeviceTrackingActor):
             written = await lease.execute(*decision.writes, preconditions=decision.preconditions)
             if not all(map(is_answered, written)):
                 return 0.0  # the port is gone, so the decision is discarded
+        if decision.record_switched_off is not None:
+            await lease.set_switched_off(off=decision.record_switched_off)
         await start_permit.aclose()  # the rest may wait for a slow driver
         await self._apply_decision(decision, observation, lease.id)
         if decision.operation is not None:
@@ -182,8 +186,10 @@ class SlotActor(DeviceTrackingActor):
             await self._answer_power_request(answer)
         if decision.freeze_channels:
             await self.freeze_channels(decision.reason)
-        for function in decision.functions_to_unregister:
-            await self.host.registry.mark_removed(function, lease=None, why=decision.reason)
+        card = self.devices_below() if decision.unregister_card else ()
+        for function in (*decision.functions_to_unregister, *(device.function for device in card)):
+            boot_id = self.host.working_boot_by_function.get(function) if decision.is_card_lost else None
+            await self.host.registry.mark_removed(function, lease=None, why=decision.reason, lost_in_boot=boot_id)
         if decision.register_enabled_functions:
             await self.register_configured_functions(observation, decision.reason)
         if decision.compare_identities:

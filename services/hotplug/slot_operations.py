@@ -217,7 +217,7 @@ class SlotOperations:
         await self._power_down(lease)
 
     async def _mark_lost(self, lease: SlotOperationLease, device: Device, why: str) -> bool:
-        """Record a surprise removal. In mode protect, no frozen channel has recorded the outage before."""
+        """Record a surprise removal, also if no frozen channel has recorded the outage before."""
         boot_id = self._host.working_boot_by_function.get(device.function)
         return await self._host.registry.mark_removed(device.function, lease=lease.id, why=why, lost_in_boot=boot_id)
 

@@ -1,4 +1,4 @@
-"""Decide about a slot in mode protect, where the kernel recovers errors and Holdfast only drives hotplug.
+"""Decide whether a slot in mode protect has to wait for a recovery by the kernel.
 
 While the kernel may be recovering the port, hotplug defers for as long as that takes. There are two exceptions, in
 which pciehp would remove the card as well: the card was pulled (P8), or the link is held down and no recovery ever
@@ -17,8 +17,8 @@ from holdfast.shared.pcie import Address, timing
 from holdfast.shared.protocol.fabric import KernelActivity, Role
 
 from .observation import PortObservation
-from .slot import LinkDownTimers, RememberedSlotState
-from .slot_tables import SlotAction
+from .slot import LinkDownTimers, RememberedSlotState, SlotDecisionInputs
+from .slot_tables import TRANSITIONAL_STATES, SlotAction
 
 # In-band presence drops within milliseconds of the link, so presence that outlasts this comes from pins.
 _OUT_OF_BAND_PRESENCE_AFTER_S: Final = 0.5
@@ -31,7 +31,7 @@ _MAX_SAMPLE_GAP_S: Final = 0.9  # after a longer gap, a condition is not known t
 class KernelRecoveryConditions(msgspec.Struct, frozen=True, kw_only=True):
     """The inputs of the table, in the order of its columns."""
 
-    has_registered_devices: bool  # the registry shows functions in the slot
+    has_devices: bool  # in the registry, or in the kernel while pciehp is unbound
     is_card_pulled: bool  # the card is certainly gone
     kernel: KernelActivity
     is_link_abandoned: bool  # the link has been held down for seconds, and the kernel runs no recovery
@@ -52,23 +52,27 @@ KERNEL_RECOVERY_TABLE: Final = DecisionTable[KernelRecoveryConditions, SlotActio
 )  # fmt: skip
 
 
-def kernel_recovery_override(
+def apply_kernel_recovery_table(context: SlotDecisionInputs) -> SlotDecisionInputs:
+    """Return the context with one more sample of the link, and with the row that overrides SLOT_ACTION_TABLE."""
+    if context.row.result in {SlotAction.LEAVE_ALONE, SlotAction.READ_AGAIN}:
+        return context
+    timers = _update_link_history(context.slot.link_down_timers, context.observation, context.now)
+    context = context.with_slot_fields(link_down_timers=timers)
+    row = _find_overriding_row(context.slot, context.observation, context.now)
+    return (
+        context if row is None else msgspec.structs.replace(context.with_slot_fields(suspected_removal=None), row=row)
+    )
+
+
+def _find_overriding_row(
     slot: RememberedSlotState, observation: PortObservation, now: float
 ) -> DecisionRow[SlotAction] | None:
-    """Return the row that overrides SLOT_ACTION_TABLE at a protected slot, or None."""
     lease = observation.covering_lease(observation.port.address)
     if lease is not None and lease.role is not Role.KERNEL:
         return None  # a hold or a reset takes the link down on purpose
     kernel = KernelActivity.RECOVERING if lease is not None else _kernel_activity(observation)
-    if (
-        kernel is KernelActivity.POSSIBLY_RECOVERING
-        and not slot.is_occupied
-        and observation.topology.children(observation.port.address)
-    ):
-        # The kernel has a card that the registry lacks, as after NATS lost its data. Enabling the slot would remove it.
-        kernel = KernelActivity.RECOVERING
     conditions = KernelRecoveryConditions(
-        has_registered_devices=slot.is_occupied,
+        has_devices=_has_devices(slot, observation),
         is_card_pulled=_is_card_pulled(slot.link_down_timers, observation, kernel, now),
         kernel=kernel,
         is_link_abandoned=_has_lasted(slot.link_down_timers.abandoned_since, _ABANDONED_AFTER_S, now),
@@ -77,7 +81,7 @@ def kernel_recovery_override(
     return None if row.result is None else DecisionRow(row.name, row.cells, row.result, row.explanation)
 
 
-def update_link_history(history: LinkDownTimers, observation: PortObservation, now: float) -> LinkDownTimers:
+def _update_link_history(history: LinkDownTimers, observation: PortObservation, now: float) -> LinkDownTimers:
     """Return the history with one more sample of the slot."""
     view = observation.slot_view
     continuous = now - history.sampled_at <= _MAX_SAMPLE_GAP_S
@@ -111,15 +115,18 @@ def update_link_history(history: LinkDownTimers, observation: PortObservation, n
 
 def next_sample_delay_s(slot: RememberedSlotState, observation: PortObservation) -> float | None:
     """Return the pause before a deferred slot is sampled again; None if no decision depends on the time."""
-    if not (observation.is_protect_mode and slot.is_occupied):
+    if not _has_devices(slot, observation):
         return None
     learning = slot.link_down_timers.present_since is not None and not slot.link_down_timers.has_presence_pins
     return _SAMPLE_INTERVAL_S if learning or not observation.slot_view.presence_detected else None
 
 
-def has_responding_registered_function(observation: PortObservation) -> bool:
-    """Return whether a registered function in the slot responds to config reads."""
-    return any(finding.responds for finding in observation.identity_checks.values())
+def _has_devices(slot: RememberedSlotState, observation: PortObservation) -> bool:
+    """Return whether the slot has devices. The registry lacks them if NATS has lost its data."""
+    is_in_kernel = bool(observation.topology.children(observation.port.address))
+    return slot.is_occupied or (
+        is_in_kernel and observation.is_taken_from_pciehp and slot.state not in TRANSITIONAL_STATES
+    )
 
 
 def find_outdated_devices(observation: PortObservation) -> tuple[Address, ...]:
@@ -144,7 +151,7 @@ def _kernel_activity(observation: PortObservation) -> KernelActivity:
 
 def _is_card_pulled(history: LinkDownTimers, observation: PortObservation, kernel: KernelActivity, now: float) -> bool:
     view = observation.slot_view
-    if view.presence_detected or view.link_active or has_responding_registered_function(observation):
+    if view.presence_detected or view.link_active or observation.is_link_up:
         return False
     if view.in_band_presence_disabled or history.has_presence_pins:
         return True

@@ -146,11 +146,17 @@ class PortObservation(msgspec.Struct, frozen=True):
     replacement_unfinished: bool = False  # a removed function responds but is not configured
     disabled_vfs: frozenset[Address] = frozenset()  # VF Enable is clear in their physical function
     legacy_switched_off: bool = False  # recorded by an earlier release, see RegistryView
+    causes_since_comparison: frozenset[str] = frozenset()  # of the leases that closed since the card was last compared
 
     @property
     def is_protect_mode(self) -> bool:
         """Whether the host's kernel recovers errors here (mode protect)."""
         return self.topology.kernel_recovers
+
+    @property
+    def is_taken_from_pciehp(self) -> bool:
+        """Whether mode protect has unbound pciehp from the slot."""
+        return self.lease_list.takeover_id is not msgspec.UNSET
 
     # --- Leases ---
 
@@ -308,6 +314,17 @@ class PortObservation(msgspec.Struct, frozen=True):
         )
 
     @property
+    def is_link_up(self) -> bool:
+        """Whether the link is up. A read of a function waits for a reset by the kernel, so it is the newer evidence."""
+        responds = any(finding.responds for finding in self.identity_checks.values())
+        return self.slot_view.link_up or (self.is_protect_mode and responds)
+
+    @property
+    def has_card(self) -> bool:
+        """Whether the link is up, or presence detect shows a card."""
+        return self.slot_view.link_up or bool(self.slot_view.presence_detected)
+
+    @property
     def may_hold_card(self) -> bool:
         """Whether the link is up, or presence detect does not show an empty slot."""
         return self.slot_view.link_up or self.presence is not Presence.ABSENT
@@ -372,6 +389,12 @@ async def observe_port(
             function.address for function in managed if _is_disabled_vf(function, values_by_function[function.address])
         ),
         legacy_switched_off=port.address in known_devices.legacy_switched_off,
+        causes_since_comparison=frozenset(
+            retired.lease.cause
+            for device in devices[:1]
+            for retired in observation.closed_leases(device.function)
+            if retired.lease.id not in compared_leases.get(device.function, ())
+        ),
     )
 
 

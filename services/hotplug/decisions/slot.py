@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from enum import StrEnum
+from math import inf
 from typing import Any, Final
 
 import msgspec
 
 from holdfast.shared.decision import DecisionRow
+from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.pcie import Address, PortView, timing
 from holdfast.shared.pcie.registers import SLOT_STATUS, SlotStatus
 from holdfast.shared.protocol import LeaseRef, Refused
@@ -93,10 +95,15 @@ class RememberedSlotState(msgspec.Struct, frozen=True, kw_only=True):
     is_change_unconfirmed: bool = False  # a change bit was cleared, and not every function has responded since
     presence: OutOfBandPresence = OutOfBandPresence()
     unconfirmed_enables: int = 0  # enable bits that were written but not yet read back as set
-    link_down_timers: LinkDownTimers = LinkDownTimers()  # mode protect
     mrl_change_pending: bool = False  # MRL Sensor Changed was cleared but not yet published
     fault: PowerFaultState = PowerFaultState.NONE
     power_fault_retry_at: float = 0.0  # when to clear a persistent fault again
+
+    # Mode protect
+    link_down_timers: LinkDownTimers = LinkDownTimers()
+    handed_over_at: float = -inf  # when pciehp last began to remove or enumerate the card
+    removal_reason: str = ""  # of the last hand-over
+    returned_at: float = -inf  # when pciehp last got the slot only to look at it
 
     # Quarantine, identified by the lease under which it began
     last_ignored_bits: tuple[str, int] | None = None  # the latched bits last published as ignored
@@ -122,15 +129,14 @@ class RememberedSlotState(msgspec.Struct, frozen=True, kw_only=True):
         """Return the slot after a state machine event, with these fields changed."""
         return self.with_fields(state=SLOT_TRANSITIONS[self.state][event], **fields)
 
-    def synced_with_registry(self, *, registered: bool, protect_mode: bool = False) -> RememberedSlotState:
+    def synced_with_registry(self, *, registered: bool) -> RememberedSlotState:
         """Return the slot with its state matched to the registry.
 
-        The two differ after a slot operation, or when the card came or went with a parent card. In `protect_mode` a
-        change stays latched until the card is removed, so a predecessor cannot have lost one.
+        The two differ after a slot operation, or when the card came or went with a parent card.
         """
         if registered and self.state in {SlotState.OFF, SlotState.BLINKING_ON}:
             # At startup, a predecessor may have cleared a change bit and died before it removed the card.
-            cleared = self.is_change_unconfirmed or not (self.has_been_evaluated or protect_mode)
+            cleared = self.is_change_unconfirmed or not self.has_been_evaluated
             return self.after_event(
                 SlotStateEvent.DEVICES_FOUND,
                 has_been_evaluated=True,
@@ -165,6 +171,7 @@ class SlotDelays(msgspec.Struct, frozen=True, kw_only=True):
     removal_grace_s: float  # before a link change is acted on
     button_grace_s: float  # during which a second press cancels
     retry_delay_s: float  # before retrying an unresponsive card or a persistent power fault
+    second_stage_wait_s: float = 0.0  # mode protect: for the lease that follows a failed recovery
 
 
 class SlotDecisionInputs(msgspec.Struct, frozen=True):
@@ -208,26 +215,27 @@ class SlotOperationKind(StrEnum):
 
 
 class SlotDecision(msgspec.Struct, frozen=True):
-    """The actions to take for a slot, in the order of the fields, except that `slot` is stored after `writes`.
+    """The actions to take for a slot, in the order of the fields, except that `slot` is stored before `events`.
 
-    `writes` and `operation` need the lease of a slot operation. If that lease is lost or `preconditions` no longer
-    hold, the remaining actions are skipped and the slot is evaluated again.
+    `writes`, `record_switched_off` and `operation` need the lease of a slot operation. If that lease is lost,
+    `preconditions` no longer hold or `hand_over` is refused, the remaining actions are skipped and the slot is evaluated
+    again.
     """
 
     slot: RememberedSlotState
     reason: str = ""  # the reason for the state change or action
     writes: tuple[Operation, ...] = ()  # executed atomically
     preconditions: tuple[Precondition, ...] = ()
+    record_switched_off: bool | None = None  # in the fabric's ledger
+    hand_over: HandOverAction | None = None  # mode protect
     events: tuple[EventData, ...] = ()
     lease: str | None = None  # named in the events, if not the slot operation's own lease ...
     cause: str | None = None  # ... and its cause
-    power_replies: tuple[
-        Refused | None, ...
-    ] = ()  # to the power requests, oldest first; None replies with the slot's state
+    power_replies: tuple[Refused | None, ...] = ()  # oldest request first; None replies with the slot's state
     freeze_channels: bool = False  # while it is unknown whether the devices are gone
-    functions_to_unregister: tuple[
-        Address, ...
-    ] = ()  # functions that the host's kernel has removed or replaced by itself
+    functions_to_unregister: tuple[Address, ...] = ()  # the host's kernel has removed or replaced them
+    unregister_card: bool = False  # the same for all functions below the slot
+    is_card_lost: bool = False  # nobody asked for these removals
     register_enabled_functions: bool = False  # the functions that are already running
     compare_identities: bool = False  # publish unchanged devices: after a lease, or all after a change
     operation: SlotOperationKind | None = None
@@ -238,4 +246,4 @@ class SlotDecision(msgspec.Struct, frozen=True):
     @property
     def needs_lease(self) -> bool:
         """Whether the decision must be executed under the lease of a slot operation."""
-        return bool(self.writes) or self.operation is not None
+        return bool(self.writes) or self.operation is not None or self.record_switched_off is not None

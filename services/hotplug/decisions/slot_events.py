@@ -210,10 +210,7 @@ def handle_mrl_change(context: SlotDecisionInputs) -> SlotDecision | None:
 
 
 def handle_power_request(context: SlotDecisionInputs) -> SlotDecision | None:
-    """Handle the oldest power request.
-
-    The request is answered as soon as the operation starts. A power-off that a recovery preempts after that is retried.
-    """
+    """Handle the oldest power request, or finish a power-off that a recovery has preempted."""
     if (
         context.observation.is_switched_off
         and context.slot.state in DISABLEABLE_STATES
@@ -222,8 +219,13 @@ def handle_power_request(context: SlotDecisionInputs) -> SlotDecision | None:
         # A power-off was interrupted after it removed functions. Finish it before any request, even in a successor. The
         # exception is a button press since then, which is about to switch the slot on again.
         return decide_disable(context, context.slot.disable_reason or _REASON_POWER_OFF_REQUEST)
+    return handle_queued_power_request(context) or _resume_pending_disable(context)
+
+
+def handle_queued_power_request(context: SlotDecisionInputs) -> SlotDecision | None:
+    """Handle the oldest power request. It is answered as soon as the operation starts."""
     if not context.power_requests:
-        return _resume_pending_disable(context)
+        return None
     request = context.power_requests[0]
     off_reason = _REASON_POWER_OFF_REQUEST if request is PowerRequest.OFF else context.slot.off_reason
     if request is PowerRequest.ON:

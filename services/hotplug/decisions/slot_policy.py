@@ -14,13 +14,6 @@ from holdfast.shared.protocol import Reason, make_refusal
 from holdfast.shared.protocol.events import IgnoreReason, SlotDeferred, SlotIgnored
 from holdfast.shared.protocol.fabric import Precondition, Quarantine
 
-from .kernel_recovery import (
-    find_outdated_devices,
-    has_responding_registered_function,
-    kernel_recovery_override,
-    next_sample_delay_s,
-    update_link_history,
-)
 from .observation import PortObservation
 from .slot import PowerFaultState, RememberedSlotState, SlotDecision, SlotDecisionInputs, SlotDelays, SlotOperationKind
 from .slot_control import clear_slot_status
@@ -49,9 +42,7 @@ from .slot_tables import (
 )
 
 DEFERRED_RECONCILE_INTERVAL_S: Final = timing.VENDOR_ID_MAX_S  # while under a lease, in case its closing event is lost
-_DEVICE_READY_WAIT_S: Final = timing.LINK_TO_FIRST_CONFIG_S + timing.VENDOR_ID_MAX_S  # once the link is back
-# In addition to the removal grace. In mode protect, firmware may release a port a moment before it notifies the kernel.
-_PROTECT_EXTRA_GRACE_S_BY_ACTION: Final = {SlotAction.WAIT_FOR_DEVICE: _DEVICE_READY_WAIT_S, SlotAction.REPLACE: 0.3}
+DEVICE_READY_WAIT_S: Final = timing.LINK_TO_FIRST_CONFIG_S + timing.VENDOR_ID_MAX_S  # once the link is back
 _EVENTS_CLEARED_AT_STARTUP: Final = SLOT_CHANGE_BITS | r.SlotStatus.ATTENTION_BUTTON_PRESSED  # as in pciehp
 _DEFERRING_ACTIONS: Final = frozenset({SlotAction.READ_AGAIN, SlotAction.DEFER})
 
@@ -67,16 +58,8 @@ def decide_slot(
     if not slot.has_been_evaluated and observation.is_switched_off:
         slot = slot.with_fields(off_reason="powered off before the service restarted")
     context = evaluate_slot(slot, observation, requests, now, delays)
-    quarantine = observation.covering_quarantine(observation.port.address)
-    if quarantine is not None:
-        return _decide_in_quarantine(context, quarantine)
-    if context.row.result is SlotAction.LEAVE_ALONE:
-        replies = (make_refusal(Reason.ABSENT, context.row.explanation),) * len(requests)
-        return SlotDecision(context.slot, power_replies=replies, repeat_after_s=None)
-    if context.row.result in _DEFERRING_ACTIONS:
-        return _defer_slot_events(context)
-    if observation.lease_list.delays:
-        return _wait_for_kernel(context)
+    if (decision := decide_blocked_slot(context)) is not None:
+        return decision
     unconfirmed = slot.unconfirmed_enables & ~observation.slot_view.register_value(r.SLOT_CONTROL)
     context = context.with_slot_fields(
         deferral_published=False,
@@ -85,8 +68,6 @@ def decide_slot(
         release_requested_in_quarantine=None,
         unconfirmed_enables=unconfirmed,
     )
-    if observation.is_protect_mode and (decision := _remove_or_follow_kernel(context)) is not None:
-        return decision
     if observation.legacy_switched_off:
         return SlotDecision(context.slot, operation=SlotOperationKind.MIGRATE_POWER_STATE)
     if not context.slot.has_been_evaluated:
@@ -128,9 +109,7 @@ def evaluate_slot(
         fatal_error_pending=bool(observation.pending_fatal_errors),
         under_lease=lease is not None,
         occupied=slot.is_occupied,
-        # A read of a function blocks while the kernel resets it, so its response is newer than the port's status.
-        link_up=observation.slot_view.link_up
-        or (observation.is_protect_mode and has_responding_registered_function(observation)),
+        link_up=observation.is_link_up,
         stays_off=slot.off_reason is not None,
         card_present=bool(observation.slot_view.presence_detected),
         change_latched=latched,
@@ -139,9 +118,6 @@ def evaluate_slot(
         ),
     )
     row = SLOT_ACTION_TABLE.evaluate(conditions)
-    if observation.is_protect_mode and row.result not in {SlotAction.LEAVE_ALONE, SlotAction.READ_AGAIN}:
-        slot = slot.with_fields(link_down_timers=update_link_history(slot.link_down_timers, observation, now))
-        row = kernel_recovery_override(slot, observation, now) or row
     slot = slot.with_fields(
         covering_lease=None if lease is None else lease.ref,
         presence=presence,
@@ -157,6 +133,20 @@ def _ignored_event(context: SlotDecisionInputs, reason: IgnoreReason, latched: i
 
 
 # --- Slots under a lease, busy in the kernel, or quarantined ---
+
+
+def decide_blocked_slot(context: SlotDecisionInputs) -> SlotDecision | None:
+    """Return the decision for a slot that hotplug must leave alone for now; None for any other."""
+    observation = context.observation
+    quarantine = observation.covering_quarantine(observation.port.address)
+    if quarantine is not None:
+        return _decide_in_quarantine(context, quarantine)
+    if context.row.result is SlotAction.LEAVE_ALONE:
+        replies = (make_refusal(Reason.ABSENT, context.row.explanation),) * len(context.power_requests)
+        return SlotDecision(context.slot, power_replies=replies, repeat_after_s=None)
+    if context.row.result in _DEFERRING_ACTIONS:
+        return _defer_slot_events(context)
+    return _wait_for_kernel(context) if observation.lease_list.delays else None
 
 
 def _defer_slot_events(context: SlotDecisionInputs) -> SlotDecision:
@@ -186,7 +176,7 @@ def _defer_slot_events(context: SlotDecisionInputs) -> SlotDecision:
         cause=None if lease is None else lease.cause,
         power_replies=(refusal,) * len(context.power_requests),
         repeat_after_s=None,
-        reconcile_at=context.now + (next_sample_delay_s(context.slot, observation) or DEFERRED_RECONCILE_INTERVAL_S),
+        reconcile_at=context.now + DEFERRED_RECONCILE_INTERVAL_S,
     )
 
 
@@ -263,25 +253,6 @@ def _handle_card_change_in_quarantine(context: SlotDecisionInputs, lease: str) -
             )
 
 
-def _remove_or_follow_kernel(context: SlotDecisionInputs) -> SlotDecision | None:
-    """Remove a pulled card first. Otherwise, if no event is latched, sync the registry with the kernel.
-
-    An operator may remove and rescan devices through sysfs, and pciehp may have driven the slot in between. Neither is
-    a hotplug event, so no device is touched.
-    """
-    slot, observation = context.slot, context.observation
-    if context.row.result is SlotAction.REMOVE_NOW:
-        return _decide_removal(context.with_slot_fields(has_been_evaluated=True))
-    if observation.slot_view.latched_changes or slot.is_change_unconfirmed or not observation.slot_view.link_up:
-        return None
-    if outdated := find_outdated_devices(observation):
-        slot = slot.with_fields(off_reason="the kernel removed the slot's devices")
-        return SlotDecision(slot, reason="removed by the kernel", functions_to_unregister=outdated)
-    if observation.unregistered_enabled_functions and not slot.is_occupied and not observation.is_switched_off:
-        return SlotDecision(slot, reason="added by the kernel", register_enabled_functions=True)
-    return None
-
-
 # --- At startup ---
 
 
@@ -312,11 +283,11 @@ def _handle_link_and_presence(context: SlotDecisionInputs) -> SlotDecision:
     slot = context.slot
     match context.row.result:
         case SlotAction.KEEP_DEVICE:
-            return _clear_latched_changes(
+            return clear_latched_changes(
                 context, slot.with_fields(is_change_unconfirmed=True), IgnoreReason.SAME_DEVICE
             )
         case SlotAction.CLEAR_EVENTS:
-            return _clear_latched_changes(
+            return clear_latched_changes(
                 context,
                 slot.with_fields(off_reason=None, retry_time=None, retry_count=0),
                 IgnoreReason.SLOT_STILL_EMPTY,
@@ -324,14 +295,14 @@ def _handle_link_and_presence(context: SlotDecisionInputs) -> SlotDecision:
         case SlotAction.WAIT_FOR_DEVICE | SlotAction.REMOVE_AFTER_GRACE:
             return _begin_removal_grace(context)
         case SlotAction.REPLACE:
-            return _begin_removal_grace(context) if context.observation.is_protect_mode else _decide_removal(context)
+            return _decide_removal(context)
         case SlotAction.ENABLE:
             return decide_enable(context, context.explanation)
         case _:
-            return _handle_steady_state(context)
+            return finish_reconcile(context)
 
 
-def _clear_latched_changes(
+def clear_latched_changes(
     context: SlotDecisionInputs, slot: RememberedSlotState, reason: IgnoreReason | None = None
 ) -> SlotDecision:
     """Clear the latched changes, atomically with a check that the link state is still as observed.
@@ -359,7 +330,7 @@ def _begin_removal_grace(context: SlotDecisionInputs) -> SlotDecision:
             if context.now >= slot.confirm_removal_at
             else SlotDecision(slot, repeat_after_s=grace_s)
         )
-    wait_s = _PROTECT_EXTRA_GRACE_S_BY_ACTION.get(context.row.result, 0.0)
+    wait_s = DEVICE_READY_WAIT_S if context.row.result is SlotAction.WAIT_FOR_DEVICE else 0.0
     slot = context.slot.with_fields(
         suspected_removal=context.row.result, confirm_removal_at=context.now + grace_s + wait_s
     )
@@ -372,14 +343,11 @@ def _decide_removal(context: SlotDecisionInputs) -> SlotDecision:
     slot = context.slot.with_fields(
         is_change_unconfirmed=True, off_reason=None, retry_time=None, suspected_removal=None
     )
-    decision = _clear_latched_changes(context, slot.after_event(SlotStateEvent.DISABLE))
-    # In mode protect, keep the change latched for a successor until the slot is empty or enabled.
-    if context.observation.is_protect_mode:
-        decision = SlotDecision(decision.slot.with_fields(is_change_unconfirmed=False), context.explanation)
+    decision = clear_latched_changes(context, slot.after_event(SlotStateEvent.DISABLE))
     return msgspec.structs.replace(decision, operation=SlotOperationKind.REMOVE)
 
 
-def _handle_steady_state(context: SlotDecisionInputs) -> SlotDecision:
+def finish_reconcile(context: SlotDecisionInputs) -> SlotDecision:
     """Handle an unchanged slot: register functions that a lease left unregistered, and retry a slow card."""
     observation, slot = context.observation, context.slot
     all_respond = all(finding.responds for finding in observation.identity_checks.values())

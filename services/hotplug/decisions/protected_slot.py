@@ -1,0 +1,293 @@
+"""Decide about a slot in mode protect, where pciehp does the work and hotplug only decides when. No I/O.
+
+Theory of operation
+-------------------
+While pciehp has the slot, hotplug only follows the kernel. It registers a card once the fabric has taken the slot, which
+is when the card has its drivers. From then on, link and presence changes stay latched until hotplug has judged them with
+the same tables as in mode own. Where those call for a removal, the slot is handed to pciehp.
+
+A hand-over needs no lease, and nothing is stored before it. The card may be the disk on which the ledger and NATS wait.
+"""
+
+from typing import Final
+
+import msgspec
+
+from holdfast.shared.handover.plan import HandOverAction
+from holdfast.shared.pcie import registers as r
+from holdfast.shared.protocol import Reason, make_refusal
+from holdfast.shared.protocol.events import IgnoreReason, LinkUp, SlotDeferred, SlotNotReady
+from holdfast.shared.protocol.requests import Cause, SlotState
+
+from .kernel_recovery import apply_kernel_recovery_table, find_outdated_devices, next_sample_delay_s
+from .observation import PortObservation
+from .slot import RememberedSlotState, SlotDecision, SlotDecisionInputs, SlotDelays, SlotOperationKind
+from .slot_events import (
+    fix_blinking_indicator,
+    handle_attention_button,
+    handle_button_timeout,
+    handle_mrl_change,
+    handle_power_fault,
+    handle_queued_power_request,
+)
+from .slot_policy import (
+    DEFERRED_RECONCILE_INTERVAL_S,
+    DEVICE_READY_WAIT_S,
+    clear_latched_changes,
+    decide_blocked_slot,
+    evaluate_slot,
+    finish_reconcile,
+)
+from .slot_tables import PowerRequest, SlotAction, SlotStateEvent
+
+_PCIEHP_POLL_S: Final = 0.1  # while a hand-over is new; no event marks its end
+_ENUMERATION_TIMEOUT_S: Final = 10.0  # pciehp has added a working card long before this
+_MIN_RETURN_INTERVAL_S: Final = 1.0  # limits the rate of hand-overs that fail to clear an event
+# In addition to the removal grace. Firmware may release a port a moment before it notifies the kernel.
+_EXTRA_GRACE_S_BY_ACTION: Final = {
+    SlotAction.REMOVE_AFTER_GRACE: 0.0,
+    SlotAction.WAIT_FOR_DEVICE: DEVICE_READY_WAIT_S,
+    SlotAction.REPLACE: 0.3,
+}
+_HAND_OVER_BY_OPERATION: Final = {
+    SlotOperationKind.ENABLE: HandOverAction.POWER_ON,
+    SlotOperationKind.DISABLE: HandOverAction.POWER_OFF,
+}
+_REASON_ADDED: Final = "added by the kernel"
+_REASON_REMOVED: Final = "removed by the kernel"
+
+_replace: Final = msgspec.structs.replace
+
+
+def decide_protected_slot(
+    slot: RememberedSlotState,
+    observation: PortObservation,
+    requests: tuple[PowerRequest, ...],
+    now: float,
+    delays: SlotDelays,
+) -> SlotDecision:
+    """Return the next action for a slot that mode protect has chosen."""
+    context = apply_kernel_recovery_table(evaluate_slot(slot, observation, requests, now, delays))
+    decision = (
+        _follow_removal(context)
+        or _remove_pulled_card(context)
+        or _decide_blocked_slot(context)
+        or _decide_free_slot(context)
+    )
+    if decision.operation in _HAND_OVER_BY_OPERATION:
+        slot = decision.slot.with_fields(handed_over_at=now, removal_reason=decision.reason)
+        return _replace(decision, slot=slot, operation=None, hand_over=_HAND_OVER_BY_OPERATION[decision.operation])
+    return _avoid_writes(decision, context) if decision.writes and observation.topology.locked_down else decision
+
+
+def _decide_blocked_slot(context: SlotDecisionInputs) -> SlotDecision | None:
+    if context.slot.state is SlotState.POWER_ON and context.observation.lease_list.delays:
+        return _wait_for_pciehp(context)
+    decision = decide_blocked_slot(context)
+    if decision is None:
+        return None
+    if not context.observation.is_taken_from_pciehp:  # pciehp defers nothing
+        return _replace(decision, events=tuple(e for e in decision.events if not isinstance(e, SlotDeferred)))
+    delay_s = next_sample_delay_s(context.slot, context.observation)
+    return decision if delay_s is None else _replace(decision, reconcile_at=context.now + delay_s)
+
+
+def _decide_free_slot(context: SlotDecisionInputs) -> SlotDecision:
+    """Decide about a slot that no lease, recovery or quarantine affects."""
+    context = context.with_slot_fields(
+        deferral_published=False,
+        last_ignored_bits=None,
+        seen_empty_in_quarantine=None,
+        release_requested_in_quarantine=None,
+    )
+    observation = context.observation
+    if observation.legacy_switched_off:
+        return SlotDecision(context.slot, operation=SlotOperationKind.MIGRATE_POWER_STATE)
+    return (
+        _follow_kernel(context)
+        or _follow_enumeration(context)
+        or _handle_slot_events(context)
+        or handle_button_timeout(context)
+        or handle_queued_power_request(context)
+        or _handle_link_and_presence(context)
+        or _clear_switched_off(context)
+        or finish_reconcile(context)
+    )
+
+
+# --- Following the kernel ---
+
+
+def _follow_removal(context: SlotDecisionInputs) -> SlotDecision | None:
+    """Unregister the card of a slot that was handed over for a removal, as the kernel lets go of it."""
+    slot, observation = context.slot, context.observation
+    if slot.state is not SlotState.POWER_OFF:
+        return None
+    is_pending = any(delay.port == observation.port.address for delay in observation.lease_list.delays or ())
+    is_in_kernel = any(observation.topology.find(device.function) for device in observation.devices)
+    # A process may keep a device in the kernel for long. A card that is gone cannot be used all the same.
+    if observation.devices and not (is_pending and is_in_kernel and observation.has_card):
+        return SlotDecision(slot, slot.removal_reason, unregister_card=True, is_card_lost=slot.disable_reason is None)
+    if is_pending:
+        return _wait_for_pciehp(context)
+    if slot.disable_reason is not None and observation.may_hold_card and not observation.is_switched_off:
+        return SlotDecision(slot, record_switched_off=True)
+    slot = slot.after_event(SlotStateEvent.NO_DEVICES).after_enable_or_disable()
+    return SlotDecision(slot, "slot operation finished")
+
+
+def _wait_for_pciehp(context: SlotDecisionInputs) -> SlotDecision:
+    why = "pciehp has not finished the previous operation on this slot; see `holdfast status`"
+    is_new = context.now - context.slot.handed_over_at < _ENUMERATION_TIMEOUT_S
+    return SlotDecision(
+        context.slot,
+        power_replies=(make_refusal(Reason.LEASE_CONFLICT, why),) * len(context.power_requests),
+        repeat_after_s=None,
+        reconcile_at=context.now + (_PCIEHP_POLL_S if is_new else DEFERRED_RECONCILE_INTERVAL_S),
+    )
+
+
+def _follow_kernel(context: SlotDecisionInputs) -> SlotDecision | None:
+    """Match the registry to the kernel, where pciehp or an operator has removed or added functions."""
+    slot, observation = context.slot, context.observation
+    is_taken = observation.is_taken_from_pciehp
+    if is_taken and (observation.slot_view.latched_changes or not observation.is_link_up):
+        return None  # the kernel does not know about this change yet
+    if outdated := find_outdated_devices(observation):
+        slot = slot.with_fields(off_reason="the kernel removed the slot's devices")
+        return SlotDecision(
+            slot, _REASON_REMOVED, functions_to_unregister=outdated, is_card_lost=not observation.has_card
+        )
+    if not (is_taken and observation.unregistered_enabled_functions):
+        return None
+    is_new_card = slot.state is SlotState.POWER_ON and not observation.devices
+    events = (LinkUp(why="pciehp has brought the card up"),) if is_new_card else ()
+    return SlotDecision(slot, _REASON_ADDED, events=events, register_enabled_functions=True)
+
+
+def _follow_enumeration(context: SlotDecisionInputs) -> SlotDecision | None:
+    """Show that pciehp is bringing a card up, and report a card that does not come up."""
+    slot, observation = context.slot, context.observation
+    view, is_enumerated = observation.slot_view, bool(observation.unregistered_enabled_functions)
+    is_with_pciehp = not observation.is_taken_from_pciehp
+    if slot.state is SlotState.OFF and is_with_pciehp:
+        if slot.off_reason is not None and not observation.may_hold_card:
+            return SlotDecision(slot.with_fields(off_reason=None))
+        stays_off = slot.off_reason is not None or observation.is_switched_off or not view.powered
+        if is_enumerated or (observation.has_card and not stays_off):
+            slot = slot.after_event(SlotStateEvent.ENABLE, handed_over_at=context.now, off_reason=None)
+            return SlotDecision(slot, "pciehp is bringing the card up")
+    if slot.state is not SlotState.POWER_ON:
+        return None
+    if observation.devices:
+        return SlotDecision(slot.after_event(SlotStateEvent.DEVICES_FOUND), _REASON_ADDED)
+    is_overdue = context.now - slot.handed_over_at >= _ENUMERATION_TIMEOUT_S
+    if is_with_pciehp and (is_enumerated or (observation.has_card and not is_overdue)):
+        return _replace(_wait_for_pciehp(context), reconcile_at=context.now + DEFERRED_RECONCILE_INTERVAL_S)
+    slot = slot.after_event(SlotStateEvent.NO_DEVICES)
+    if not (is_with_pciehp and observation.has_card):
+        return SlotDecision(slot, "the slot has changed again")
+    why = f"pciehp has not added the card after {_ENUMERATION_TIMEOUT_S:g} s; see the kernel log"
+    return SlotDecision(slot.with_fields(off_reason=why), why, events=(SlotNotReady(why=why),))
+
+
+def _clear_switched_off(context: SlotDecisionInputs) -> SlotDecision | None:
+    """Stop recording a slot as off once it is empty, or pciehp has powered it on. A running card is never stopped."""
+    observation = context.observation
+    is_outdated = observation.is_switched_off and (observation.devices or not observation.may_hold_card)
+    return SlotDecision(context.slot, record_switched_off=False) if is_outdated else None
+
+
+# --- Deciding for pciehp ---
+
+
+def _remove_pulled_card(context: SlotDecisionInputs) -> SlotDecision | None:
+    """Remove a card that is certainly gone, before anything else and even during a recovery (P8)."""
+    if context.row.result is not SlotAction.REMOVE_NOW:
+        return None
+    if context.observation.is_taken_from_pciehp:
+        return _hand_over_for_removal(context)
+    if context.observation.has_card or not context.slot.is_occupied:
+        return None
+    return _replace(_hand_over_for_removal(context), hand_over=None)  # the watchdog was faster
+
+
+def _hand_over_for_removal(context: SlotDecisionInputs) -> SlotDecision:
+    slot = context.slot if context.slot.is_occupied else context.slot.after_event(SlotStateEvent.NO_DEVICES)
+    slot = slot.after_event(
+        SlotStateEvent.DISABLE,
+        removal_reason=context.explanation,
+        handed_over_at=context.now,
+        is_change_unconfirmed=False,
+        suspected_removal=None,
+        disable_reason=None,
+        button_deadline=None,
+    )
+    # A power cycle would erase what a tool has just loaded into the card.
+    follows_hold = Cause.HOLD in context.observation.causes_since_comparison
+    action = HandOverAction.REPLACE_POWERED if follows_hold else HandOverAction.REPLACE
+    return SlotDecision(slot, context.explanation, hand_over=action)
+
+
+def _handle_slot_events(context: SlotDecisionInputs) -> SlotDecision | None:
+    """Handle the events other than link and presence. As with pciehp, a power fault alone removes no card."""
+    if not context.observation.is_taken_from_pciehp:
+        return None
+    if (fault := handle_power_fault(context)) is not None:
+        return _replace(fault, slot=fault.slot.with_fields(disable_reason=context.slot.disable_reason))
+    indicator = None if context.observation.topology.locked_down else fix_blinking_indicator(context)
+    return indicator or handle_attention_button(context) or handle_mrl_change(context)
+
+
+def _handle_link_and_presence(context: SlotDecisionInputs) -> SlotDecision | None:
+    slot, observation = context.slot, context.observation
+    if not observation.is_taken_from_pciehp:
+        return None
+    if not slot.is_occupied:
+        # A card that was removed through sysfs stays removed until the slot changes, as it would with pciehp.
+        has_changed = observation.slot_view.latched_changes or not observation.slot_view.link_up
+        return _return_to_pciehp(SlotDecision(slot.with_fields(off_reason=None)), context) if has_changed else None
+    if context.row.result is SlotAction.KEEP_DEVICE:
+        return clear_latched_changes(context, slot.with_fields(is_change_unconfirmed=True), IgnoreReason.SAME_DEVICE)
+    return _remove_after_grace(context) if context.row.result in _EXTRA_GRACE_S_BY_ACTION else None
+
+
+def _remove_after_grace(context: SlotDecisionInputs) -> SlotDecision:
+    """Wait before a removal: a recovery or its second stage may be starting, or the device may yet respond."""
+    slot, grace_s = context.slot, context.delays.removal_grace_s
+    if slot.suspected_removal is None:
+        confirm_at = context.now + grace_s + _EXTRA_GRACE_S_BY_ACTION[context.row.result]
+        slot = slot.with_fields(suspected_removal=context.row.result, confirm_removal_at=confirm_at)
+    elif context.now >= slot.confirm_removal_at and not _may_get_second_stage(context):
+        return _hand_over_for_removal(context)
+    return SlotDecision(slot, repeat_after_s=grace_s)
+
+
+def _may_get_second_stage(context: SlotDecisionInputs) -> bool:
+    """Return whether a failed recovery has left the same card unconfigured so recently that its lease may yet come."""
+    age_s, checks = context.observation.lease_list.failed_recovery_age_s, context.observation.identity_checks.values()
+    return (
+        age_s is not msgspec.UNSET
+        and age_s < context.delays.second_stage_wait_s
+        and Cause.SECOND_STAGE not in context.observation.causes_since_comparison
+        and any(check.is_unconfigured for check in checks)
+        and not any(check.changed_fields for check in checks)
+    )
+
+
+def _return_to_pciehp(decision: SlotDecision, context: SlotDecisionInputs) -> SlotDecision:
+    """Add a hand-over that keeps a working card. The bind of pciehp clears all latched events."""
+    allowed_at = context.slot.returned_at + _MIN_RETURN_INTERVAL_S
+    if context.now < allowed_at:
+        return SlotDecision(context.slot, repeat_after_s=None, reconcile_at=allowed_at)
+    return _replace(decision, slot=decision.slot.with_fields(returned_at=context.now), hand_over=HandOverAction.KEEP)
+
+
+def _avoid_writes(decision: SlotDecision, context: SlotDecisionInputs) -> SlotDecision:
+    """Adapt a decision to kernel lockdown, where only pciehp can clear events and nothing can set an indicator."""
+    status_offset = context.observation.port.register_offset(r.SLOT_STATUS)
+    clears_events = any(write.offset == status_offset for write in decision.writes)
+    decision = _replace(decision, writes=(), preconditions=())
+    if clears_events and context.row.result is not SlotAction.LEAVE_ALONE:
+        return _return_to_pciehp(decision, context)
+    return _replace(decision, repeat_after_s=None)

@@ -1,0 +1,67 @@
+"""The actor of a slot in mode protect. It has pciehp do what `SlotActor` would do itself."""
+
+import asyncio
+from typing import Final
+
+from holdfast.shared.pcie import Address
+from holdfast.shared.protocol import Reason
+from holdfast.shared.protocol.fabric import HandOver
+from holdfast.shared.protocol.requests import SlotState
+from holdfast.shared.runtime.ports import RefusedError
+
+from .decisions.observation import PortObservation
+from .decisions.protected_slot import decide_protected_slot
+from .decisions.slot import SlotDecision
+from .decisions.slot_tables import TRANSITIONAL_STATES
+from .host_resources import SharedHostState
+from .slot_actor import SlotActor
+
+_OUTDATED_DECISION_REASONS: Final = frozenset({Reason.LEASE_CONFLICT, Reason.PRECONDITION_FAILED})
+_READ_AGAIN_AFTER_S: Final = 0.05
+
+
+class ProtectedSlotActor(SlotActor):
+    """Actor that decides when pciehp gets one slot, and keeps the registry in step with the kernel."""
+
+    _decide = staticmethod(decide_protected_slot)
+
+    def __init__(self, port: Address, host: SharedHostState) -> None:
+        super().__init__(port, host)
+        # A change stays latched until the card is judged, so a predecessor cannot have lost one.
+        self.slot = self.slot.with_fields(has_been_evaluated=True)
+        self._unfinished_since: float | None = None  # the start of the first round that has not succeeded yet
+
+    @property
+    def is_late(self) -> bool:
+        """Whether the actor has been waiting or failing for longer than a lease holder may be silent."""
+        since = self._unfinished_since
+        return since is not None and asyncio.get_running_loop().time() - since > self.context.settings.allowed_s
+
+    async def _run_round(self) -> float | None:
+        if self._unfinished_since is None:
+            self._unfinished_since = asyncio.get_running_loop().time()
+        delay_s = await super()._run_round()
+        self._unfinished_since = None
+        return delay_s
+
+    def _sync_with_registry(self, why: str, *, registered: bool) -> None:
+        if self.slot.state not in TRANSITIONAL_STATES:  # these last for as long as pciehp is at work
+            super()._sync_with_registry(why, registered=registered)
+
+    async def _apply_decision(
+        self, decision: SlotDecision, observation: PortObservation, lease: str | None = None
+    ) -> float | None:
+        if decision.hand_over is not None:
+            takeover_id = observation.lease_list.takeover_id or None
+            try:
+                await self.host.fabric.hand_over(
+                    HandOver(port=self.port, action=decision.hand_over, takeover_id=takeover_id)
+                )
+            except RefusedError as error:
+                if error.refused.reason not in _OUTDATED_DECISION_REASONS:
+                    raise
+                return _READ_AGAIN_AFTER_S
+        is_new_card = decision.register_enabled_functions and self.slot.state is SlotState.POWER_ON
+        if is_new_card and await self.host.refresh_topology() != observation.topology:
+            return 0.0  # the observation may describe the previous card
+        return await super()._apply_decision(decision, observation, lease)

@@ -56,6 +56,14 @@ class DeadlockGuard:
         """Record whether the port's registers show that its card is gone or is being powered off."""
         (self._ports_with_leaving_card.add if leaving else self._ports_with_leaving_card.discard)(port)
 
+    def has_vfio_driver(self, port: Address) -> bool:
+        """Return whether a function below the port has a VFIO driver, or may have one."""
+        try:
+            drivers = map(self._files.driver_name, self._files.list_subtree(port))
+            return any(_VFIO_NAME_PART in (driver or "") for driver in drivers)
+        except HostUnreadableError:
+            return True
+
     def guard_removal_in_progress(self, port: Address) -> bool:
         """Return whether the kernel is removing a slot's card. If that could deadlock the host, prevent it."""
         try:

@@ -10,6 +10,7 @@ disabled before the reset and enabled again after it, each with its previous dri
 
 import threading
 import time
+from collections import defaultdict
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -17,6 +18,8 @@ from typing import Final
 import msgspec
 import structlog
 
+from holdfast.shared.handover.execute import enumerate_again
+from holdfast.shared.handover.slot import SysfsSlot, is_locked_down, is_unconfigured
 from holdfast.shared.linux import (
     BlockingCallRunner,
     CallTimeoutError,
@@ -50,8 +53,8 @@ class UnboundDriver(msgspec.Struct, frozen=True, omit_defaults=True):
     """The driver that was unbound from a function, and the drivers of its virtual functions ("" for none).
 
     `device_inode`: the inode of the function's sysfs directory, which differs for another card in the same slot.
-    `offline`: a failed recovery has left the kernel's device marked as offline, so it must be enumerated again before a
-    driver is bound.
+    `offline`: the function must be enumerated again before a driver is bound. A failed recovery has left the kernel's
+    device marked as offline, or lockdown has kept a hold from restoring it.
     """
 
     driver: str
@@ -81,6 +84,7 @@ class SysfsDriverBinder:
         self._calls = BlockingCallRunner()
         self._unbound = _load_unbound_drivers(self._file)
         self._file_lock = threading.Lock()
+        self._enumeration_lock_by_bus: defaultdict[str, threading.Lock] = defaultdict(threading.Lock)
 
     @property
     def unbound_functions(self) -> tuple[Address, ...]:
@@ -112,13 +116,7 @@ class SysfsDriverBinder:
         if step is DriverStep.RESET_DONE and driver == _NVME_DRIVER and function not in self._unbound:
             return self._reinitialize_driver(function, driver)  # it stayed bound while its link was down
         if step in _REBIND_STEPS:
-            record = self._unbound.get(function)
-            if record is not None and record.offline:
-                if not record.removing and self._files.device_inode(function) != record.device_inode:
-                    self._store_unbound_record(function, None)  # the card was pulled during its second stage
-                    return DriverResult(vote=Vote.NONE, driver=driver)
-                return self._remove_and_rescan(function, record)
-            return self._rebind_driver(function, driver)
+            return self._restore_function(function)
         if step is DriverStep.UNBIND and channel is ChannelState.FROZEN:
             self._unbind_offline_function(function, driver)
             return DriverResult(vote=Vote.NONE, driver=driver)
@@ -199,49 +197,92 @@ class SysfsDriverBinder:
         device_dir = self._files.function_directory(function)
         previous = self._unbound.get(function)
         if previous is None or not previous.offline or previous.device_inode != self._files.device_inode(function):
-            override = read_text(device_dir / "driver_override")
-            record = UnboundDriver(
-                driver or "",
-                tuple(map(self._current_or_unbound_driver, self._enabled_vfs(function))),
-                device_dir.stat().st_ino,
-                offline=True,
-                bus_dir=str(device_dir.resolve().parent / "pci_bus" / str(function).rpartition(":")[0]),
-                driver_override="" if override is None or override in _NO_DRIVER_OVERRIDE else override,
-            )
-            self._store_unbound_record(function, record)
+            vf_drivers = tuple(map(self._current_or_unbound_driver, self._enabled_vfs(function)))
+            self._record_as_offline(function, UnboundDriver(driver or "", vf_drivers, device_dir.stat().st_ino))
         if driver not in {None, _PCIEPORT_DRIVER}:
             if self._enabled_vfs(function):
                 write_text(device_dir / _NUMVFS_FILE, "0")
             write_text(self._files.root / _DRIVERS_DIR / str(driver) / "unbind", str(function))
 
-    def _remove_and_rescan(self, function: Address, record: UnboundDriver) -> DriverResult:
-        """Remove and rescan a function, then restore its driver binding. Idempotent.
+    def _record_as_offline(self, function: Address, record: UnboundDriver) -> None:
+        override = read_text(self._files.function_directory(function) / "driver_override")
+        record = msgspec.structs.replace(
+            record,
+            offline=True,
+            bus_dir=self._bus_directory(function),
+            driver_override="" if override is None or override in _NO_DRIVER_OVERRIDE else override,
+        )
+        self._store_unbound_record(function, record)
+
+    def _bus_directory(self, function: Address) -> str:
+        bridge = self._files.function_directory(function).resolve().parent
+        return str(bridge / "pci_bus" / str(function).rpartition(":")[0])
+
+    def _restore_function(self, function: Address) -> DriverResult:
+        """Bind the driver that was unbound from a function, after a new enumeration if it needs one. Idempotent."""
+        record = self._unbound.get(function)
+        if record is None:
+            return DriverResult(vote=Vote.NONE, driver=self._files.driver_name(function))
+        with self._enumeration_lock_by_bus[record.bus_dir or self._bus_directory(function)]:
+            if self._is_unrestorable(function):
+                self._record_as_offline(function, self._unbound[function])
+            if self._unbound.get(function, UnboundDriver("")).offline:
+                self._enumerate_offline_function(function)
+        return self._rebind_driver(function, self._files.driver_name(function))
+
+    def _is_unrestorable(self, function: Address) -> bool:
+        """Return whether a function was reset while it had no driver, and lockdown forbids restoring it."""
+        record = self._unbound.get(function)
+        return (
+            record is not None
+            and not record.offline
+            and record.device_inode == self._files.device_inode(function)
+            and is_locked_down(self._files.root)
+            and is_unconfigured(self._files.function_directory(function))
+        )
+
+    def _enumerate_offline_function(self, function: Address) -> None:
+        """Have a function enumerated again, and leave it ready for its driver.
 
         Binding alone is not enough: pci_channel_offline() stays true after a failed recovery, and only the kernel knows
         which addresses the BARs must get.
         """
-        device_dir = self._files.function_directory(function)
-        if self._files.device_inode(function) == record.device_inode:
-            for child in self._files.list_subtree(
-                function
-            ):  # `remove` would wait for drivers under the global rescan lock
-                if (driver := self._files.driver_name(child)) not in {None, _PCIEPORT_DRIVER}:
-                    write_text(self._files.root / _DRIVERS_DIR / str(driver) / "unbind", str(child))
-            self._store_unbound_record(function, msgspec.structs.replace(record, removing=True))
-            write_text(device_dir / "remove", "1")
-        if not device_dir.exists():
-            write_text(Path(record.bus_dir) / "rescan", "1")
-        if (device := self._files.device_inode(function)) is None:
+        record, device_dir = self._unbound[function], self._files.function_directory(function)
+        inode = self._files.device_inode(function)
+        if inode != record.device_inode and not record.removing:
+            self._store_unbound_record(function, None)  # the card was pulled meanwhile
+            return
+        if inode in {record.device_inode, None}:
+            self._enumerate_card(Path(record.bus_dir))
+        if (inode := self._files.device_inode(function)) in {record.device_inode, None}:
             self._store_unbound_record(function, None)
-            raise SysfsError(f"{function} did not reappear after a rescan")
+            raise SysfsError(f"{function} was not enumerated again")
         if record.driver_override:
             write_text(device_dir / "driver_override", record.driver_override)
         if (probed := self._files.driver_name(function)) not in {None, record.driver}:
             write_text(self._files.root / _DRIVERS_DIR / str(probed) / "unbind", str(function))
+        assert inode is not None
         self._store_unbound_record(
-            function, UnboundDriver(record.driver, record.vf_drivers, device) if record.driver else None
+            function, UnboundDriver(record.driver, record.vf_drivers, inode) if record.driver else None
         )
-        return self._rebind_driver(function, self._files.driver_name(function))
+
+    def _enumerate_card(self, bus_dir: Path) -> None:
+        """Enumerate all offline functions of a bus together, because pciehp can only do that for a whole card."""
+        slot = SysfsSlot(self._files.root, bus_dir.parent.parent.name)
+        stale = []
+        for directory in slot.list_functions():
+            function, inode = Address.parse(directory.name), directory.stat().st_ino
+            if (
+                is_locked_down(self._files.root)
+                and not self._files.driver_name(function)
+                and is_unconfigured(directory)
+            ):
+                record = self._unbound.get(function, UnboundDriver("", (), inode))
+                self._record_as_offline(function, record)
+            if (offline := self._unbound.get(function)) and offline.offline and offline.device_inode == inode:
+                self._store_unbound_record(function, msgspec.structs.replace(offline, removing=True))
+                stale.append(directory)
+        enumerate_again(slot, stale)
 
     def _enabled_vfs(self, function: Address) -> tuple[Address, ...]:
         """Return the function's enabled virtual functions, ordered by VF number."""

@@ -21,7 +21,7 @@ from holdfast.shared.protocol.events import (
 )
 from holdfast.shared.protocol.fabric import KernelActivity
 from holdfast.shared.protocol.records import Verdict
-from holdfast.shared.protocol.requests import Cause, SlotReport
+from holdfast.shared.protocol.requests import Cause, SlotReport, SlotState
 from holdfast.shared.runtime import Actor, BusError
 from holdfast.shared.runtime.ports import FabricReader, RefusedError
 from holdfast.shared.runtime.service import ServiceContext
@@ -41,6 +41,7 @@ _RECOVERY_CHECK_INTERVAL_S: Final = 1.0  # mode protect: check that the kernel i
 _IDLE_CHECKS_TO_END_RECOVERY: Final = 2
 _RESCAN_EVENT: Final = KernelEvent(kind=KernelEventType.EVENTS_LOST)
 _RESET_EVENT_TYPES: Final = frozenset({KernelEventType.RESET_STARTED, KernelEventType.RESET_DONE})
+_PCIEHP_EVENT_TYPES: Final = frozenset({KernelEventType.SLOT_CHANGED, KernelEventType.BUTTON_PRESSED})
 _DEVICE_EVENT_TYPES: Final = frozenset({KernelEventType.DEVICES_CHANGED, KernelEventType.DEVICE_REMOVED})
 
 
@@ -140,13 +141,43 @@ class KernelEventActor(Actor[KernelEvent]):
         if address is not None and event.kind in _RESET_EVENT_TYPES:
             await self._publish_kernel_reset(address, event)
         if self._topology.kernel_recovers and event.kind is KernelEventType.PORT_DRIVER_CHANGED:
-            await self._reconcile_devices("found when the slot returned to pciehp")
+            await self._follow_returned_slots()
         if address is not None and self.is_taken_from_kernel(address):
             # The kernel's recoveries of such a port are still tracked here.
             if event.kind in _DEVICE_EVENT_TYPES and self._topology.kernel_recovers:
                 await self._refresh_topology()
+            if event.kind in _PCIEHP_EVENT_TYPES and self._topology.kernel_recovers:
+                await self._follow_pciehp_at_chosen_slot(address, event.kind)
             return
         await self._sync_after_event(event, update)
+
+    async def _follow_returned_slots(self) -> None:
+        """Take over the records of slots that hotplug has given up. At a chosen slot, pciehp comes and goes often."""
+        chosen = {*(self._topology.owned_ports or ())}
+        await self._refresh_topology()
+        if not chosen <= {*(self._topology.owned_ports or ())}:
+            await self._reconcile_devices("found when the slot returned to pciehp")
+
+    async def _follow_pciehp_at_chosen_slot(self, address: Address, kind: KernelEventType) -> None:
+        """Guard the removals that hotplug hands to pciehp, and publish the button presses that only pciehp sees."""
+        slot = self._topology.find(address)
+        if slot is None or not slot.hotplug_capable:
+            self._leases.set_slot_operation(address, in_progress=False)
+            return
+        if kind is KernelEventType.BUTTON_PRESSED:
+            state = SlotState.BLINKING_OFF if self._topology.children(address) else SlotState.BLINKING_ON
+            self._context.events.publish(SlotButton(slot=slot.slot_number, state=state), address)
+            return
+        # Only a VFIO driver can hang a removal. A lease for any other would wait for the disk that was just pulled.
+        if not (self._deadlock_guard.has_vfio_driver(address) or self._leases.slot_lease_id(address)):
+            return
+        view, _ = await self._read_port_and_lease(slot)
+        self._deadlock_guard.set_slot_leaving(address, leaving=view is not None and not view.link_up)
+        is_blocked = self._deadlock_guard.guard_removal_in_progress(address)
+        self._leases.set_slot_operation(address, in_progress=is_blocked)
+        if is_blocked:
+            event = KernelEvent(kind=KernelEventType.SLOT_CHANGED, address=address)
+            self._schedule_delayed_event(address, event, _BUSY_SLOT_POLL_S)
 
     async def _sync_after_event(self, event: KernelEvent, update: TrackerUpdate) -> None:
         """Update devices and slots after an event outside the slots that the hotplug service drives."""

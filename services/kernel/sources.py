@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 import structlog
 
-from holdfast.shared.linux import SysfsError, receive_uevents, write_text
+from holdfast.shared.linux import SysfsError, configure_trace_buffer, receive_uevents, write_text
 from holdfast.shared.pcie import timing
 
 from .events import KernelEvent, KernelEventType, kmsg_record_text, parse_log_line, parse_trace_line, parse_uevent
@@ -97,6 +97,7 @@ async def read_tracepoints(root: Path) -> AsyncGenerator[KernelEvent, None]:
     """Yield AER and link events from a private trace instance. Raises OSError or SysfsError if unavailable."""
     instance = root / _TRACE_INSTANCE_PATH
     instance.mkdir(exist_ok=True)  # it exists if a predecessor was killed
+    configure_trace_buffer(instance)
     if not write_text(instance / _AER_TRACEPOINT_ENABLE, "1"):
         raise SysfsError(
             f"{instance / _AER_TRACEPOINT_ENABLE} does not exist: this kernel was built without the tracepoint"

@@ -30,7 +30,7 @@ class ProtectModeRun(SimulationRun):
         super().__init__(loop, plan)
         self._kernel = self._host.enable_kernel_model()
         self._has_faults = not all(isinstance(action, HardwareInjection | ClockRateFault) for action in plan.actions)
-        self._monitor = SlotMonitor(self._kernel, check_pulls=not self._has_faults)
+        self._monitor = SlotMonitor(self._kernel)
 
     @property
     def reset_count(self) -> int:
@@ -41,7 +41,6 @@ class ProtectModeRun(SimulationRun):
         """Run the plan, and return the violations."""
         await self._host.start()
         unsettled = await self._wait_until_consistent()
-        unsettled += [f"{address} is not protected" for address, slot in self._kernel.slots.items() if slot.is_bound]
         if unsettled:
             return [f"progress: not ready: {'; '.join(unsettled)}", *self._kernel.crashes]
         self.functions = (await self._request_topology()).functions

@@ -9,8 +9,8 @@ from holdfast.services.machine.functions.function import SimulatedFunction
 from holdfast.shared.pcie import Address, Topology, timing
 from holdfast.shared.pcie import registers as r
 
-# One second in which the link may still train, and two for which the fabric may wait for a removal in another slot.
-_REMOVAL_DEADLINE_S: Final = 3.5
+# One second in which the link may still train, and one for the watchdog and this monitor to take their samples.
+_REMOVAL_DEADLINE_S: Final = 2.0
 _UNATTENDED_SLOT_DEADLINE_S: Final = (
     timing.LEASE_HEARTBEAT_TIMEOUT_S + timing.LEASE_EXPIRY_GRACE_S + 5.0
 )  # the heartbeat timeout, and a margin
@@ -19,11 +19,9 @@ _UNATTENDED_SLOT_DEADLINE_S: Final = (
 class SlotMonitor:
     """Samples the slots that pciehp does not drive, and records the deadlines that were missed."""
 
-    def __init__(self, kernel: SimulatedKernel, *, check_pulls: bool) -> None:
-        """`check_pulls`: P8 has a deadline only while all services run and all messages arrive."""
+    def __init__(self, kernel: SimulatedKernel) -> None:
         self.violations: dict[tuple[str, Address], str] = {}
         self._kernel = kernel
-        self._check_pulls = check_pulls
         self._pulled_since: dict[Address, float] = {}
         self._unattended_since: dict[Address, float] = {}
 
@@ -39,7 +37,7 @@ class SlotMonitor:
             for slot in kernel.slots.values()
             if not slot.is_bound and kernel.devices.function_responds(slot.port.address)
         ]
-        pulled = [port.address for port in taken if self._check_pulls and self._is_card_provably_removed(port)]
+        pulled = [port.address for port in taken if self._is_card_provably_removed(port)]
         # pciehp would take the link change of a running recovery for a removal, so a slot may wait for its end.
         unattended = [port.address for port in taken if not services_run and kernel.is_idle]
         self._pulled_since = {slot: self._pulled_since.get(slot, now) for slot in pulled}
@@ -84,16 +82,19 @@ def check_no_needless_removal(kernel: SimulatedKernel, *, faults: bool) -> Itera
 
 
 def check_kernel_matches_hardware(kernel: SimulatedKernel, topology: Topology) -> Iterator[str]:
-    """Yield the differences between the kernel's devices and the cards, and the slots without exactly one driver."""
+    """Yield the differences between the kernel's devices and the cards, and the slots in the wrong hands."""
     devices = kernel.devices
     for address, slot in kernel.slots.items():
         hardware = devices.machine.board.find_function(address)
         if hardware is None or not devices.function_responds(address):
             continue  # reported for the slot above
-        if slot.is_bound == topology.is_taken_from_kernel(address):
+        if not topology.is_taken_from_kernel(address):
+            yield f"P2: {address} is not among the slots that mode protect has chosen"
+        elif slot.is_bound == bool(devices.devices_below(address)):
             yield (
-                f"P2: {address} is driven by "
-                f"{'both pciehp and hotplug' if slot.is_bound else 'neither pciehp nor hotplug'}"
+                f"P2: {address} has devices, but is not protected"
+                if slot.is_bound
+                else f"P2: {address} is empty, but lacks pciehp"
             )
         known = {
             device.address: device

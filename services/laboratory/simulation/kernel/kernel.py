@@ -1,25 +1,24 @@
-"""The simulated kernel behind the fabric's `Kernel` protocol. It stands in for `LinuxKernel` and for the watchdog."""
+"""The simulated kernel behind the fabric's `Kernel` protocol. It stands in for `LinuxKernel`."""
 
 import asyncio
 import contextvars
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from functools import partial
-from math import inf
 from typing import Any, Final
 
 from holdfast.services.machine.machine import Machine
+from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.pcie import Address, Function, Topology
 from holdfast.shared.pcie import registers as r
 from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, PortService, Use
 from holdfast.shared.runtime import timeouts
 
 from .devices import KernelDeviceList, KernelPciDevice, wait_until
+from .hand_over import HandOverModel, WatchdogModel
 from .pciehp import PciehpModel
 from .recovery import ErrorRecoveryModel
 
 _RESCAN_WAIT_S: Final = 0.1  # as in LinuxKernel
-_WATCHDOG_POLL_S: Final = 0.5
-_WATCHDOG_IDLE_SAMPLES: Final = 2
 _UNCORRECTABLE_SOURCE_SHIFT: Final = 16  # of the ERR_FATAL/NONFATAL source in Error Source Identification
 
 
@@ -40,12 +39,12 @@ class SimulatedKernel:
         self._tasks: set[asyncio.Task[None]] = set()
         self._slot_changes: dict[Address, tuple[float, asyncio.Task[None]]] = {}  # start time and last task
         self._rescans: dict[Address, asyncio.Task[None]] = {}
-        self._watchdog_card_by_slot: dict[Address, Collection[Function]] = {}
-        self._watchdog_deadline = inf
+        self._hand_overs = HandOverModel(self.devices, self._spawn_thread)
+        self._watchdog = WatchdogModel(self.slots, self.recovery, self._hand_overs, self._spawn_thread)
         machine.add_interrupt_listener(self._queue_interrupt)
         if machine.firmware is not None:
             machine.firmware.add_edr_listener(lambda port: self._spawn_thread(self._on_edr(port)))
-        self._spawn_thread(self._run_watchdog())
+        self._spawn_thread(self._watchdog.run())
 
     @property
     def is_idle(self) -> bool:
@@ -53,6 +52,7 @@ class SimulatedKernel:
         return (
             self.recovery.is_idle
             and not self.pending_change_ages()
+            and not self._watchdog.is_busy
             and not any(slot.is_busy for slot in self.slots.values())
         )
 
@@ -129,36 +129,20 @@ class SimulatedKernel:
             await self._run_change(port, self.slots[port].unbind)
 
     async def bind_services(self, port: Address, services: PortService) -> None:
-        """Bind pciehp, after removing a card that has lost its BARs, and scan an empty slot, as `LinuxKernel` does."""
-        if PortService.HOTPLUG in services and port in self.slots:
-            await self._run_change(port, partial(self._bind, self.slots[port]))
+        """Bind pciehp, which acts on a card that is gone, new or reset."""
+        if PortService.HOTPLUG in services:
+            await self.hand_over(port, HandOverAction.KEEP, ())
 
-    async def _bind(self, slot: PciehpModel, expected: Collection[Function] = ()) -> None:
-        if slot.is_bound:
-            return
-        below = self.devices.devices_below(slot.port.address)
-        card = [device for device in below if self.devices.path_to_root(device)[1] is slot.port]
-        with_bars = [device for device in card if device.function.spec.bars]
-        unconfigured = with_bars and all(map(self.devices.has_lost_bars, with_bars))
-        if unconfigured or any(map(self._is_replaced, expected)):
-            for device in reversed(card):
-                await self.devices.remove_device(device, by_holdfast=True)
-        self._probe_pciehp(slot)
-        if not self.devices.devices_below(slot.port.address):
-            await self.devices.scan_bus(slot.port)
-
-    def _is_replaced(self, function: Function) -> bool:
-        """Return whether another device responds at the address of a function."""
-        address, read = function.address, self.devices.machine.read
-        return self.devices.function_responds(address) and any(
-            read(address, offset, 4) != value.to_bytes(4, "little")
-            for offset, value in function.identity_dwords.items()
-        )
-
-    def _probe_pciehp(self, slot: PciehpModel) -> None:
-        if not slot.is_bound:
-            slot.is_bound = True
-            self._spawn_thread(slot.probe())
+    async def hand_over(
+        self, port: Address, action: HandOverAction, card: Collection[Function], *, wait: bool = True
+    ) -> None:
+        """Bind pciehp to a slot, and have it act."""
+        if port in self.slots:
+            change = partial(self._hand_overs.run, self.slots[port], action, card)
+            if wait:
+                await self._run_change(port, change)
+            else:
+                self._start_change(port, change)
 
     async def remove_function(self, function: Address) -> bool:
         """Remove a function and all below it. False: a driver's callback is still running."""
@@ -193,6 +177,18 @@ class SimulatedKernel:
             for port in ports
         }
 
+    def get_failed_recovery_age(self, port: Address, topology: Topology) -> float | None:  # noqa: ARG002
+        """Return None: the `kernel` service, which would start a second stage, is not simulated."""
+        return None
+
+    def ignored_ports(self) -> frozenset[Address]:
+        """Return no port: no simulated driver switches its card off."""
+        return frozenset()
+
+    def is_naming_devices(self) -> bool:
+        """Return False: udev is not simulated."""
+        return False
+
     def filter_passthrough(self, functions: Iterable[Address]) -> tuple[Address, ...]:  # noqa: ARG002 - required by the protocol
         """Return no function: VFIO is not simulated."""
         return ()
@@ -207,10 +203,7 @@ class SimulatedKernel:
 
     def arm_pciehp_watchdog(self, slots: Mapping[Address, Collection[Function]], timeout_s: float) -> None:
         """Have pciehp bound to these slots unless this is called again within `timeout_s`."""
-        self._watchdog_card_by_slot, self._watchdog_deadline = (
-            dict(sorted(slots.items())),
-            self._kernel_time() + timeout_s,
-        )
+        self._watchdog.arm(slots, self._kernel_time() + timeout_s)
 
     def blocked_functions(self) -> frozenset[Address]:
         """Return no function: the model never blocks a config access."""
@@ -248,16 +241,3 @@ class SimulatedKernel:
     async def _run_change(self, slot: Address, change: Callable[[], Coroutine[Any, Any, None]]) -> None:
         timeout_s = max(0.0, timeouts.SIMULATOR_REPLY_TIMEOUT_S - self.pending_change_ages().get(slot, 0.0))
         await asyncio.wait({self._start_change(slot, change)}, timeout=timeout_s)
-
-    async def _run_watchdog(self) -> None:
-        idle_samples = 0
-        while True:
-            await asyncio.sleep(_WATCHDOG_POLL_S)
-            idle_samples = (
-                idle_samples + 1 if self._kernel_time() >= self._watchdog_deadline and self.recovery.is_idle else 0
-            )
-            if idle_samples >= _WATCHDOG_IDLE_SAMPLES:
-                self._watchdog_deadline = inf
-                for address, card in self._watchdog_card_by_slot.items():
-                    if address in self.slots:
-                        await self._bind(self.slots[address], card)

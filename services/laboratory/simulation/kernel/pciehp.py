@@ -1,4 +1,4 @@
-"""A minimal pciehp: presence and link changes, slot power, and the wait for DPC. It has no attention button."""
+"""A minimal pciehp: presence and link changes, the `power` file, and the wait for DPC. It has no attention button."""
 
 import asyncio
 from typing import Final
@@ -33,18 +33,28 @@ class PciehpModel:
         self._devices = devices
         self._recovery = recovery
         self._has_pending_event = False
+        self._is_enabled = bool(devices.devices_below(port.address))  # ON_STATE
 
     async def probe(self) -> None:
-        """Bind: discard latched events, then compare presence with the device list (pciehp_check_presence).
-
-        A slot whose power controller is on counts as enabled, so its card is not enumerated (__pciehp_enable_slot).
-        """
+        """Bind: discard latched events, then compare presence with the device list (pciehp_check_presence)."""
         self.is_bound = True
+        self._is_enabled = bool(self._devices.devices_below(self._address))
         self._devices.write_register(self._address, r.SLOT_STATUS, _SLOT_CHANGE_BITS)
+        if not self.has_card:
+            self._set_power(on=False)
         self._devices.modify_register(self._address, r.SLOT_CONTROL, _NOTIFICATION_ENABLES, _NOTIFICATION_ENABLES)
-        has_devices = bool(self._devices.devices_below(self._address))
-        if self._is_occupied() != has_devices and (has_devices or not self._has_controlled_power()):
-            await self._run_thread()
+        if self.has_card != self._is_enabled:
+            await self._run_thread(may_be_dpc=False)
+
+    async def write_power(self, *, on: bool) -> None:
+        """Write the slot's `power` file, which waits for the result."""
+        await wait_until(lambda: not self.is_busy)
+        if self.is_bound and on != self._is_enabled:
+            self.is_busy = True
+            await (self._enable_slot() if on else self._disable_slot(by_holdfast=True))
+            self.is_busy = False
+            if self._has_pending_event:
+                await self._run_thread()
 
     async def unbind(self) -> None:
         """Wait for the thread, then disable notifications."""
@@ -66,14 +76,14 @@ class PciehpModel:
         if latched & _SLOT_CHANGE_BITS:
             await self._run_thread()
 
-    async def _run_thread(self) -> None:
+    async def _run_thread(self, *, may_be_dpc: bool = True) -> None:
         self._has_pending_event = True
         if self.is_busy:
             return
         self.is_busy = True
         while self._has_pending_event and self._devices.is_registered(self.port):
             self._has_pending_event = False
-            if not await self._was_caused_by_dpc():
+            if not (may_be_dpc and await self._was_caused_by_dpc()):
                 await self._handle_presence_or_link_change()
         self.is_busy = False
 
@@ -93,33 +103,62 @@ class PciehpModel:
 
     async def _handle_presence_or_link_change(self) -> None:
         """Remove the devices, and enumerate again if a card is present (pciehp_handle_presence_or_link_change)."""
-        devices = self._devices
-        if below := devices.devices_below(self._address):
-            for device in below:
-                device.was_disturbed = True  # a removal by pciehp explains whatever follows it
-            for device in reversed(below):
-                await devices.remove_device(device, by_holdfast=False)
-            if self._set_power(on=False):
-                await asyncio.sleep(_POWER_OFF_S)
-        if not self._is_occupied():
+        if self._is_enabled:
+            await self._disable_slot(by_holdfast=False)
+        if self.has_card:
+            await self._enable_slot()
+
+    async def _disable_slot(self, *, by_holdfast: bool) -> None:
+        """Remove the card. A slot without power counts as disabled, whatever devices it has (__pciehp_disable_slot)."""
+        devices, self._is_enabled = self._devices, False
+        if not self.is_powered:
+            return
+        below = devices.devices_below(self._address)
+        for device in below:
+            device.was_disturbed |= not by_holdfast  # a removal by pciehp explains whatever follows it
+        for device in reversed(below):
+            await devices.remove_device(device, by_holdfast=by_holdfast)
+        if self._set_power(on=False):
+            await asyncio.sleep(_POWER_OFF_S)
+            self._has_pending_event = False
+
+    async def _enable_slot(self) -> None:
+        """Enumerate the card. A slot whose power controller is on counts as enabled (__pciehp_enable_slot)."""
+        self._is_enabled = True
+        if self.has_power_controller and self.is_powered:
             return
         self._set_power(on=True)
-        if await devices.wait_for_link(self._address):
+        has_link = await self._devices.wait_for_link(self._address)
+        if has_link:
             self._has_pending_event = False
-            await devices.scan_bus(self.port)
+            await self._devices.scan_bus(self.port)
+        if not (has_link and self._devices.devices_below(self._address)):
+            self._is_enabled = False
+            if self._set_power(on=False):
+                await asyncio.sleep(_POWER_OFF_S)
 
-    def _is_occupied(self) -> bool:
+    @property
+    def has_card(self) -> bool:
+        """Whether presence is detected, or the link is active."""
         present = self._devices.read_register(self._address, r.SLOT_STATUS) & r.SlotStatus.PRESENCE
         return bool(present) or self._devices.is_link_active(self._address)
 
-    def _has_controlled_power(self) -> bool:
-        slot, control = self.port.function.spec.slot, self._devices.read_register(self._address, r.SLOT_CONTROL)
-        return slot is not None and slot.power_controller and not control & r.SlotControl.POWER_OFF
+    @property
+    def has_power_controller(self) -> bool:
+        """Whether the slot's power can be switched."""
+        slot = self.port.function.spec.slot
+        return slot is not None and slot.power_controller
+
+    @property
+    def is_powered(self) -> bool:
+        """Whether the slot has power."""
+        control = self._devices.read_register(self._address, r.SLOT_CONTROL)
+        return not (self.has_power_controller and control & r.SlotControl.POWER_OFF)
 
     def _set_power(self, *, on: bool) -> bool:
         """Switch slot power; return False if the slot has no power controller."""
-        slot, off = self.port.function.spec.slot, r.SlotControl.POWER_OFF
-        if slot is None or not slot.power_controller:
+        off = r.SlotControl.POWER_OFF
+        if not self.has_power_controller:
             return False
         self._devices.modify_register(self._address, r.SLOT_CONTROL, off, 0 if on else off)
         return True

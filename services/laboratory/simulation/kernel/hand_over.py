@@ -1,0 +1,150 @@
+"""Hand-overs and the watchdog above the simulated kernel. The steps and the delays are those of a real host."""
+
+import asyncio
+from collections.abc import Callable, Collection, Coroutine, Mapping
+from math import inf
+from typing import Any, TypeAlias
+
+from holdfast.services.fabric.linux.protect import watchdog
+from holdfast.shared.handover.plan import HandOverAction, HandOverStep, SlotFacts, plan_hand_over
+from holdfast.shared.pcie import Address, Function
+from holdfast.shared.pcie import registers as r
+
+from .devices import KernelDeviceList, KernelPciDevice
+from .pciehp import PciehpModel
+from .recovery import ErrorRecoveryModel
+
+SpawnThread: TypeAlias = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
+
+
+class HandOverModel:
+    """Stands in for `handover.slot` and `handover.execute`."""
+
+    def __init__(self, devices: KernelDeviceList, spawn_thread: SpawnThread) -> None:
+        self._devices = devices
+        self._spawn_thread = spawn_thread
+
+    async def run(self, slot: PciehpModel, action: HandOverAction, expected: Collection[Function]) -> None:
+        """Hand a slot over, unless its port does not respond."""
+        if not self.responds(slot):
+            return
+        for step in plan_hand_over(self._read_facts(slot, expected), action):
+            match step:
+                case HandOverStep.BIND:
+                    if slot.is_bound or not self._devices.is_registered(slot.port):
+                        return
+                    slot.is_bound = True
+                    self._spawn_thread(slot.probe())
+                    await asyncio.sleep(0)
+                case HandOverStep.POWER_OFF | HandOverStep.POWER_ON:
+                    await slot.write_power(on=step is HandOverStep.POWER_ON)
+                case HandOverStep.REMOVE:
+                    for device in reversed(self._list_functions(slot)):
+                        await self._devices.remove_device(device, by_holdfast=True)
+                case HandOverStep.RESCAN:
+                    await self._devices.scan_bus(slot.port)
+
+    def responds(self, slot: PciehpModel) -> bool:
+        """Return whether the slot's port can be read."""
+        return self._devices.is_registered(slot.port) and self._devices.function_responds(slot.port.address)
+
+    def is_empty(self, slot: PciehpModel) -> bool:
+        """Return whether neither a card nor a link is detected, and no reset or containment accounts for that."""
+        return self.responds(slot) and not slot.has_card and (self.has_pins(slot) or not self._is_held_down(slot))
+
+    def has_pins(self, slot: PciehpModel) -> bool:
+        """Return whether presence detect is known not to follow the link."""
+        control = self._devices.read_register(slot.port.address, r.SLOT_CONTROL)
+        return bool(control & r.SlotControl.IN_BAND_PRESENCE_DISABLE)
+
+    def _is_held_down(self, slot: PciehpModel) -> bool:
+        control = self._devices.read_register(slot.port.address, r.BRIDGE_CONTROL)
+        return self._devices.is_contained(slot.port.address) or bool(control & r.BridgeControl.SECONDARY_BUS_RESET)
+
+    def _list_functions(self, slot: PciehpModel) -> list[KernelPciDevice]:
+        below = self._devices.devices_below(slot.port.address)
+        return [device for device in below if self._devices.path_to_root(device)[1] is slot.port]
+
+    def _read_facts(self, slot: PciehpModel, expected: Collection[Function]) -> SlotFacts:
+        status = self._devices.read_register(slot.port.address, r.SLOT_STATUS)
+        was_reseated = not slot.is_bound and self.has_pins(slot) and bool(status & r.SlotStatus.PRESENCE_CHANGED)
+        return SlotFacts(
+            has_pciehp=slot.is_bound,
+            has_devices=bool(self._list_functions(slot)),
+            has_card=slot.has_card,
+            has_power_controller=slot.has_power_controller,
+            is_powered=slot.is_powered,
+            is_stale=slot.has_card and (was_reseated or self._is_card_stale(slot, expected)),
+        )
+
+    def _is_card_stale(self, slot: PciehpModel, expected: Collection[Function]) -> bool:
+        card = self._list_functions(slot)
+        responding = [device for device in card if self._devices.function_responds(device.address)]
+        if not responding:
+            return bool(card) and not self._is_held_down(slot)
+        assigned = [device for device in responding if device.function.spec.bars or device.function.spec.is_bridge]
+        return any(map(self._is_replaced, expected)) or (bool(assigned) and all(map(self._is_unconfigured, assigned)))
+
+    def _is_unconfigured(self, device: KernelPciDevice) -> bool:
+        if device.function.spec.is_bridge:
+            return not self._devices.read_register(device.address, r.SECONDARY_BUS)
+        return self._devices.has_lost_bars(device)
+
+    def _is_replaced(self, function: Function) -> bool:
+        """Return whether another device responds at the address of a function."""
+        address, read = function.address, self._devices.machine.read
+        return self._devices.function_responds(address) and any(
+            read(address, offset, 4) != value.to_bytes(4, "little")
+            for offset, value in function.identity_dwords.items()
+        )
+
+
+class WatchdogModel:
+    """Stands in for the watchdog process."""
+
+    def __init__(
+        self,
+        slots: Mapping[Address, PciehpModel],
+        recovery: ErrorRecoveryModel,
+        hand_overs: HandOverModel,
+        spawn_thread: SpawnThread,
+    ) -> None:
+        self._slots = slots
+        self._recovery = recovery
+        self._hand_overs = hand_overs
+        self._spawn_thread = spawn_thread
+        self._card_by_slot: dict[Address, Collection[Function]] = {}
+        self._deadline = inf
+        self._threads: dict[Address, asyncio.Task[None]] = {}
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a hand-over is running."""
+        return not all(thread.done() for thread in self._threads.values())
+
+    def arm(self, slots: Mapping[Address, Collection[Function]], deadline: float) -> None:
+        """Set the slots with their cards, and the deadline in the kernel's time."""
+        self._card_by_slot, self._deadline = dict(sorted(slots.items(), reverse=True)), deadline
+
+    async def run(self) -> None:
+        """Hand over each slot whose card was pulled, and all slots once the deadline has passed."""
+        empty_since: dict[Address, float] = {}
+        idle_since = inf
+        while True:
+            await asyncio.sleep(watchdog.POLL_INTERVAL_S)
+            now = asyncio.get_running_loop().time()
+            taken = {port: slot for port in self._card_by_slot if (slot := self._slots.get(port)) and not slot.is_bound}
+            empty = (port for port, slot in taken.items() if self._hand_overs.is_empty(slot))
+            empty_since = {port: empty_since.get(port, now) for port in empty}
+            idle_since = min(idle_since, now) if now >= self._deadline and self._recovery.is_idle else inf
+            for port, slot in taken.items():
+                is_due = now - idle_since >= watchdog.OVERDUE_IDLE_S or self._is_pulled(
+                    slot, now - empty_since.get(port, inf)
+                )
+                if is_due and (port not in self._threads or self._threads[port].done()):
+                    hand_over = self._hand_overs.run(slot, HandOverAction.KEEP, self._card_by_slot[port])
+                    self._threads[port] = self._spawn_thread(hand_over)
+
+    def _is_pulled(self, slot: PciehpModel, empty_s: float) -> bool:
+        is_certain = self._hand_overs.has_pins(slot) or self._recovery.is_idle
+        return empty_s >= (watchdog.PULLED_AFTER_S if is_certain else watchdog.PULLED_DURING_RECOVERY_AFTER_S)

@@ -21,6 +21,7 @@ T = TypeVar("T")
 
 GUEST_TIMEOUT_S: Final = 120.0  # generous, for an emulated CPU on a busy machine
 _DEVICES: Final = "/sys/bus/pci/devices"
+_PCIEHP: Final = "/sys/bus/pci_express/drivers/pciehp"
 _PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 # Slot Control, by its offset in the PCI Express capability: setpci has no name for it.
 _POWERED_OFF: Final = "CAP_EXP+18.w=0700:0720"  # power controller, power indicator, and no interrupt
@@ -115,6 +116,14 @@ class Guest:
         """Return the driver of a port's service, such as 0000:00:08.0:pcie004 (hotplug)."""
         link = f"/sys/bus/pci_express/devices/{service}/driver"
         return self.run(f"basename $(readlink {link}) 2>/dev/null || true") or None
+
+    def pciehp_ports(self) -> set[str]:
+        """Return the ports to which pciehp is bound."""
+        return {name.rpartition(":")[0] for name in self.run(f"ls {_PCIEHP}").split() if ":" in name}
+
+    def lock_down(self) -> None:
+        """Switch on lockdown=integrity, as Secure Boot does. It lasts until a reboot, and refuses unsigned modules."""
+        self.run("echo integrity > /sys/kernel/security/lockdown")
 
     def config(self, function: str) -> bytes:
         """Return a function's config space."""

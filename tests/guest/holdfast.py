@@ -28,6 +28,7 @@ GUEST_SERVICES: Final = ("fabric", "kernel")
 OUTSIDE_SERVICES: Final = ("coordinator",)
 PORT_SERVICES: Final = ("hotplug", "aer", "dpc")  # for the ports that Holdfast owns
 _HOST_ADDRESS_IN_GUEST: Final = "10.0.2.2"
+_PRESENCE_DETECT_CHANGED_ENABLE: Final = 0x0008  # in Slot Control
 _READY_MARKER: Final = '"event":"ready"'
 
 
@@ -62,7 +63,7 @@ class Holdfast:
         required in mode own, and empty means all slots in mode protect. `settings` are environment variables for the
         services.
         """
-        self.url, self.host = nats.url, host
+        self.url, self.host, self.mode = nats.url, host, mode
         self._guest = guest
         self._directory = directory
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("HOLDFAST_")}
@@ -120,12 +121,27 @@ class Holdfast:
             time.sleep(backoff.next_delay_s())
 
     def wait_for_slots(self, *slots: str) -> None:
-        """Wait until pciehp has released these slots and the hotplug service has set them up."""
-        for slot in slots:
-            bound = f"ls /sys/bus/pci_express/drivers/pciehp | grep -c {slot} || true"
-            self._guest.eventually(lambda: self._guest.run(bound) == "0", f"pciehp to release {slot}")  # noqa: B023
-            enables = f"setpci -s {slot} CAP_EXP+18.w"  # hotplug sets Presence Detect Changed Enable
-            self._guest.eventually(lambda: int(self._guest.run(enables), 16) & 0x8, f"hotplug at {slot}")  # noqa: B023
+        """Wait until pciehp has released these slots, and Holdfast protects them or, in mode own, drives them."""
+        guest = self._guest
+        guest.eventually(lambda: guest.pciehp_ports().isdisjoint(slots), f"pciehp to release {slots}")
+        if self.mode is Mode.OWN:
+            guest.eventually(lambda: all(map(self._is_presence_detect_enabled, slots)), f"hotplug at {slots}")
+        elif slots:
+            guest.eventually(lambda: self.protected_slots().issuperset(slots), f"the protection of {slots}")
+
+    def protected_slots(self) -> set[str]:
+        """Return the slots that `holdfast doctor` lists as protected, and to which pciehp is really not bound."""
+        _, output = self.run("doctor", "--json")  # its exit code also covers checks that do not matter here
+        checks = (json.loads(line) for line in output.splitlines() if line.startswith("{"))
+        listed = {
+            check["name"].removeprefix("port ")
+            for check in checks
+            if check.get("name", "").startswith("port ") and check["says"].startswith("protected")
+        }
+        return listed - self._guest.pciehp_ports()
+
+    def _is_presence_detect_enabled(self, slot: str) -> bool:
+        return bool(int(self._guest.run(f"setpci -s {slot} CAP_EXP+18.w"), 16) & _PRESENCE_DETECT_CHANGED_ENABLE)
 
     def kill(self, service: str, number: signal.Signals = signal.SIGKILL) -> None:
         """Send a signal to a service, and wait for its end. A frozen service is thawed to receive it."""

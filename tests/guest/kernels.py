@@ -14,11 +14,18 @@ from typing import Final
 from .packages import CACHE, Suite, UnavailableError
 
 # Each behaves differently in a reset: 6.1 acts on late link changes, 6.18 ignores the link changes of its own resets,
-# and 7.3 has hotplug tracepoints.
-SUITES: Final = {"6.1": "bookworm", "6.18": "trixie-backports", "7.3": "trixie-backports"}
+# and 7.3 has hotplug tracepoints. 5.10 and 6.12 are the nearest to RHEL 8 and 9, and to RHEL 10.
+SUITES: Final = {
+    "5.10": "bullseye",
+    "6.1": "bookworm",
+    "6.12": "trixie",
+    "6.18": "trixie-backports",
+    "7.3": "trixie-backports",
+}
 # Neither the cloud nor the real-time variant.
 _PACKAGE: Final = r"linux-(image|binary|binary-unsigned|modules)-({version}\.[\d.]+(?:\+deb\d+|-\d+))-amd64"
-# The build tools of a backported kernel are linked against the libraries of the release it was backported to.
+# The build tools of these suites are linked against libraries that are newer than those of Debian 12.
+_BUILD_LIBRARY_SUITES: Final = {"trixie": "trixie", "trixie-backports": "trixie"}
 _BUILD_LIBRARIES: Final = ("libc6", "libelf1t64")
 # These options need gcc 14 and pahole; a module works without them.
 _BUILD_OPTIONS: Final = "CC=gcc CONFIG_CC_HAS_MIN_FUNCTION_ALIGNMENT= CONFIG_DEBUG_INFO_BTF_MODULES="
@@ -109,9 +116,8 @@ class Kernel:
         headers = f"linux-headers-{self._release}-amd64"
         needed = [name for name in self._suite.depends(headers) if name.startswith(("linux-headers", "linux-kbuild"))]
         layers = [self._suite.unpack(name) for name in (headers, *needed)]
-        base, _, backports = SUITES[self.version].partition("-")
-        if backports:
-            layers += [Suite(base).unpack(name) for name in _BUILD_LIBRARIES]
+        if library_suite := _BUILD_LIBRARY_SUITES.get(SUITES[self.version]):
+            layers += [Suite(library_suite).unpack(name) for name in _BUILD_LIBRARIES]
         # The headers refer to each other by absolute path, so overlay them on /usr in a private mount namespace.
         mount = f"mount -t overlay -o lowerdir={':'.join(f'{layer}/usr' for layer in layers)}:/usr overlay /usr"
         if (mounted := _run_unshared(mount)).returncode != 0:

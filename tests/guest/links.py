@@ -7,7 +7,7 @@ from .guest import Guest
 from .kernels import Kernel
 
 MODULES: Final = Path(__file__).parent / "modules"
-_CONTROL: Final = "/sys/kernel/debug/link_ports"
+_CONTROL: Final = "/sys/module/link_ports/parameters/control"
 
 # Described at the top of modules/link_ports.c.
 Action = Literal["pull", "yank", "seat", "drop", "dpc", "edr", "ghes", "unblock", "restore"]

@@ -1,10 +1,13 @@
 """Debian packages of any suite, unpacked into a cache. They come from this machine's mirror and are not installed."""
 
+import fcntl
 import os
 import re
 import shutil
 import subprocess
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -32,8 +35,9 @@ class Suite:
             f"--option=Dir::Cache={self._directory}",
             "--option=APT::Sandbox::User=",  # the test user may be unable to switch users
         ]
-        if not any((self._directory / "lists").glob("*Release")):
-            self._fetch_list(name)
+        with _locked(self._directory / "lists.lock"):
+            if not any((self._directory / "lists").glob("*Release")):
+                self._fetch_list(name)
 
     def names(self, prefix: str) -> list[str]:
         """Return the names of its packages that begin with `prefix`."""
@@ -47,12 +51,13 @@ class Suite:
     def unpack(self, package: str) -> Path:
         """Download and unpack a package unless it is cached, and return its directory. Raises UnavailableError."""
         target = self._directory / "unpacked" / package
-        if not target.exists():
-            with tempfile.TemporaryDirectory(dir=self._directory) as scratch:
-                _run(["apt-get", *self._options, "download", package], cwd=scratch)
-                (archive,) = Path(scratch).glob("*.deb")
-                _run(["dpkg", "--extract", str(archive), f"{scratch}/files"])
-                Path(scratch, "files").rename(target)  # atomic, in case of a concurrent test
+        with _locked(self._directory / "locks" / package):
+            if not target.exists():
+                with tempfile.TemporaryDirectory(dir=self._directory) as scratch:
+                    _run(["apt-get", *self._options, "download", package], cwd=scratch)
+                    (archive,) = Path(scratch).glob("*.deb")
+                    _run(["dpkg", "--extract", str(archive), f"{scratch}/files"])
+                    Path(scratch, "files").rename(target)  # an interrupted test leaves no partial package
         return target
 
     def _fetch_list(self, suite: str) -> None:
@@ -63,6 +68,15 @@ class Suite:
             (self._directory / directory).mkdir(parents=True, exist_ok=True)
         (self._directory / "sources.list").write_text(f"deb {mirrors.split()[0]} {suite} main\n")
         _run(["apt-get", *self._options, "update"])
+
+
+@contextmanager
+def _locked(path: Path) -> Iterator[None]:
+    """Hold a lock file. All checkouts and test workers of a user share the cache."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with path.open("w") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
 
 
 def _run(command: list[str], cwd: str | None = None) -> str:

@@ -48,7 +48,7 @@ def test_version_without_packages_is_missing() -> None:
 
 @pytest.mark.guest
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("version", ["6.1", "7.3"])
+@pytest.mark.parametrize("version", ["5.10", "6.1", "6.12", "7.3"])
 def test_modules_build(version: str) -> None:
     built = build_or_skip(version, MODULES)
     assert {file.stem for file in built.glob("*.ko")} == {file.stem for file in MODULES.glob("*.c")}

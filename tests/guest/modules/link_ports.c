@@ -6,7 +6,8 @@
  * registers. Each port gets a link that goes down and resets the card, Downstream Port Containment, and a slot without
  * attention button or power controller. Load the module, then remove the ports and rescan. It cannot be unloaded.
  *
- * Write "DEVICE ACTION" to /sys/kernel/debug/link_ports, with the port's device number in hex, for example "8 dpc":
+ * Write "DEVICE ACTION" to /sys/module/link_ports/parameters/control, with the port's device number in hex, for example
+ * "8 dpc". Unlike a file in debugfs, a parameter stays accessible under kernel lockdown.
  *
  *   pull     remove the card by surprise
  *   yank     the same, with a Surprise Down error that triggers DPC (and EDR, if firmware-first)
@@ -26,13 +27,11 @@
  */
 #include <linux/acpi.h>
 #include <linux/aer.h>
-#include <linux/debugfs.h>
 #include <linux/interrupt.h>
 #include <linux/irq.h>
 #include <linux/kprobes.h>
 #include <linux/module.h>
 #include <linux/pci.h>
-#include <linux/seq_file.h>
 #include <linux/workqueue.h>
 
 #define MAX_PORTS 8
@@ -52,6 +51,7 @@ struct port {
 	u8 mask[PCI_CFG_SPACE_EXP_SIZE], value[PCI_CFG_SPACE_EXP_SIZE]; /* bits set in mask are read from value */
 	bool pulled, in_reset, disabled, contained; /* each of these holds the link down */
 	bool link_down;
+	bool reset_pending; /* the link went down, and reset_card() has not run yet */
 	ktime_t pulled_at;
 	s64 removal_us;
 	struct pci_dev *disconnected; /* the first device removed by surprise since the last "unblock" */
@@ -120,15 +120,6 @@ static u16 word_at(struct port *p, int offset)
 	return p->value[offset] | p->value[offset + 1] << 8;
 }
 
-static void reset_card(struct port *p)
-{
-	u32 control;
-
-	real_ops->read(root, p->devfn, PCI_BRIDGE_CONTROL, 2, &control);
-	real_ops->write(root, p->devfn, PCI_BRIDGE_CONTROL, 2, control | PCI_BRIDGE_CTL_BUS_RESET);
-	real_ops->write(root, p->devfn, PCI_BRIDGE_CONTROL, 2, control);
-}
-
 static void set_presence(struct port *p, bool present)
 {
 	int status = p->express + PCI_EXP_SLTSTA;
@@ -146,7 +137,7 @@ static void set_link(struct port *p, bool up)
 		return;
 	p->link_down = !up;
 	if (!up)
-		reset_card(p);
+		p->reset_pending = true;
 	if (in_band || up)
 		set_presence(p, up);
 	set_bits_at(p, p->express + PCI_EXP_LNKSTA, 2, PCI_EXP_LNKSTA_DLLLA, up ? PCI_EXP_LNKSTA_DLLLA : 0);
@@ -230,6 +221,22 @@ static void write_byte(struct port *p, int offset, u8 byte)
 	}
 }
 
+/*
+ * Reset the card if its link went down. The caller must not hold the lock: QEMU finishes the card's I/O first, and the
+ * other CPU would spin on the lock meanwhile, with interrupts disabled. Nor may it be preempted: a late reset would hit
+ * a card that has already recovered.
+ */
+static void reset_card(struct port *p)
+{
+	u32 control;
+
+	if (!xchg(&p->reset_pending, false))
+		return;
+	real_ops->read(root, p->devfn, PCI_BRIDGE_CONTROL, 2, &control);
+	real_ops->write(root, p->devfn, PCI_BRIDGE_CONTROL, 2, control | PCI_BRIDGE_CTL_BUS_RESET);
+	real_ops->write(root, p->devfn, PCI_BRIDGE_CONTROL, 2, control);
+}
+
 /* Config space accessors */
 
 static struct port *find_port(struct pci_bus *bus, unsigned int devfn)
@@ -277,11 +284,15 @@ static int overlay_write(struct pci_bus *bus, unsigned int devfn, int where, int
 	unsigned long flags;
 	bool discard;
 
+	preempt_disable();
 	raw_spin_lock_irqsave(&lock, flags);
 	for (int i = 0; p && i < size; i++)
 		write_byte(p, where + i, val >> 8 * i);
 	discard = p ? where >= DPC && where < DPC + DPC_LENGTH : is_unreachable(bus);
 	raw_spin_unlock_irqrestore(&lock, flags);
+	if (p)
+		reset_card(p);
+	preempt_enable();
 	/* The slot claims No Command Completed Support, so QEMU must not raise that interrupt. */
 	if (p && where == p->express + PCI_EXP_SLTCTL)
 		val &= ~PCI_EXP_SLTCTL_CCIE;
@@ -434,7 +445,7 @@ static int on_bus_event(struct notifier_block *block, unsigned long event, void 
 }
 static struct notifier_block bus_notifier = { .notifier_call = on_bus_event };
 
-/* debugfs */
+/* The control file */
 
 /* pci_dev_wait() polls a device that is marked as disconnected until it times out. Let its next read succeed. */
 static void unblock_recovery(struct port *p)
@@ -462,6 +473,7 @@ static int change_port(struct port *p, const char *action, u16 card)
 	unsigned long flags;
 	int error = 0;
 
+	preempt_disable();
 	raw_spin_lock_irqsave(&lock, flags);
 	if (!strcmp(action, "pull")) {
 		set_seated(p, false);
@@ -491,54 +503,47 @@ static int change_port(struct port *p, const char *action, u16 card)
 		error = -EINVAL;
 	}
 	raw_spin_unlock_irqrestore(&lock, flags);
+	reset_card(p);
+	preempt_enable();
 	if (notify && ACPI_FAILURE(acpi_os_execute(OSL_NOTIFY_HANDLER, edr_handle_event, p)))
 		return -EIO;
 	return error;
 }
 
-static ssize_t control_write(struct file *file, const char __user *text, size_t length, loff_t *position)
+static int set_control(const char *text, const struct kernel_param *parameter)
 {
-	char line[16] = {}, action[8];
 	u32 device, secondary;
+	char action[8];
 	struct port *p;
 
-	if (copy_from_user(line, text, min(length, sizeof(line) - 1)))
-		return -EFAULT;
-	if (sscanf(line, "%x %7s", &device, action) != 2 || !(p = find_port(root, PCI_DEVFN(device, 0))))
+	if (!root)
+		return -ENODEV;
+	if (sscanf(text, "%x %7s", &device, action) != 2 || !(p = find_port(root, PCI_DEVFN(device, 0))))
 		return -EINVAL;
 	real_ops->read(root, p->devfn, PCI_SECONDARY_BUS, 1, &secondary);
 	if (!strcmp(action, "ghes")) {
 		aer_recover_queue(0, secondary, 0, AER_FATAL, &ghes_record);
-		return length;
+		return 0;
 	}
 	if (!strcmp(action, "unblock")) {
 		unblock_recovery(p);
-		return length;
+		return 0;
 	}
 	if (!strcmp(action, "restore"))
 		discard_dpc_result(p);
-	return change_port(p, action, PCI_DEVID(secondary, 0)) ?: length;
+	return change_port(p, action, PCI_DEVID(secondary, 0));
 }
 
-static int control_show(struct seq_file *file, void *unused)
+static int get_control(char *text, const struct kernel_param *parameter)
 {
+	int length = 0;
+
 	for (int n = 0; n < port_count; n++)
-		seq_printf(file, "%02x %lld\n", devices[n], READ_ONCE(ports[n].removal_us));
-	return 0;
+		length += sprintf(text + length, "%02x %lld\n", devices[n], READ_ONCE(ports[n].removal_us));
+	return length;
 }
-
-static int control_open(struct inode *inode, struct file *file)
-{
-	return single_open(file, control_show, NULL);
-}
-
-static const struct file_operations control_fops = {
-	.owner = THIS_MODULE,
-	.open = control_open,
-	.read = seq_read,
-	.write = control_write,
-	.release = single_release,
-};
+module_param_call(control, set_control, get_control, NULL, 0600);
+MODULE_PARM_DESC(control, "write an action for a port, or read the removal times");
 
 /* Initialization */
 
@@ -609,7 +614,6 @@ static int __init link_ports_init(void)
 	overlay_ops.read = overlay_read;
 	overlay_ops.write = overlay_write;
 	pci_bus_set_ops(root, &overlay_ops);
-	debugfs_create_file("link_ports", 0600, NULL, NULL, &control_fops);
 	return 0;
 }
 module_init(link_ports_init);

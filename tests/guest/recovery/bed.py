@@ -27,7 +27,6 @@ from .model import NO_HANDLERS_FUNCTION, PORTS, Card, Fault, Outcome, Platform, 
 _AER_STATUS: Final = {Fault.FATAL: 0x40000, Fault.NONFATAL: 0x1000}
 _DPC_TRIGGER_ENABLE: Final = 0x3
 _DEVICES: Final = "/sys/bus/pci/devices"
-_PCIEHP: Final = "/sys/bus/pci_express/drivers/pciehp"
 # An emulated processor can miss heartbeats for many seconds, and a table has more recoveries than a storm.
 _SETTINGS: Final = {"HOLDFAST_ALLOWED_S": "40", "HOLDFAST_OWNER_S": "40", "HOLDFAST_STORM_RECOVERIES": "1000"}
 _REENUMERATION_S: Final = 10.0
@@ -83,10 +82,14 @@ class RecoveryBed:
         assert self.wait_for_drivers(), f"a card has no driver:\n{self.guest.dmesg()[-3000:]}"
 
     def restore(self) -> None:
-        """Make all cards usable again after a fault. If one stays broken, enumerate the ports and restart Holdfast."""
+        """Make all cards usable, and in mode protect protected, again after a fault.
+
+        If a card stays broken, enumerate the ports and restart Holdfast.
+        """
         if not self._broken:
             self._restore_ports()
             if self.wait_for_drivers(timeout_s=_REENUMERATION_S):
+                self._wait_for_protection()
                 return
         started = self._started
         self.stop_holdfast()
@@ -94,6 +97,11 @@ class RecoveryBed:
         if started is not None:
             mode, own, settings = started
             self.start_holdfast(mode, own, **settings)
+
+    def _wait_for_protection(self) -> None:
+        """Wait until Holdfast has taken the slots again: it leaves a new card to pciehp for some seconds."""
+        if self.holdfast is not None and self._started is not None and self.holdfast.mode is Mode.PROTECT:
+            self.holdfast.wait_for_slots(*(self._started[1] or PORTS))
 
     def _restore_ports(self) -> None:
         self.wait_for_recoveries()
@@ -122,8 +130,7 @@ class RecoveryBed:
         owned_ports = own or (PORTS if mode is Mode.OWN else ())
         self.holdfast = Holdfast(self.guest, self._nats, mode, "lab", directory, owned_ports, _SETTINGS | settings)
         self.holdfast.start_together(*services_for_mode(mode))
-        # Under lockdown pciehp keeps the slots.
-        if "hotplug" in services_for_mode(mode) and "[none]" in self.guest.run("cat /sys/kernel/security/lockdown"):
+        if "hotplug" in services_for_mode(mode):
             self.holdfast.wait_for_slots(*(own or PORTS))
         if mode is Mode.OWN:  # DPC is disabled from the unbinding of the kernel's driver until Holdfast enables it
             self.guest.eventually(lambda: all(map(self._is_dpc_enabled, owned_ports)), "DPC to be enabled")
@@ -208,7 +215,7 @@ class RecoveryBed:
 
     def pciehp_ports(self) -> set[str]:
         """Return the ports to which pciehp is bound."""
-        return {name.rpartition(":")[0] for name in self.guest.run(f"ls {_PCIEHP}").split() if ":" in name}
+        return self.guest.pciehp_ports()
 
     def recovery_threads(self) -> dict[int, str]:
         """Return the kernel threads that are inside pcie_do_recovery: their names by process id."""

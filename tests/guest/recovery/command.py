@@ -26,13 +26,19 @@ def argument_parser(description: str | None) -> argparse.ArgumentParser:
     return parser
 
 
+def add_lockdown_option(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--lockdown", action="store_true", help="run under lockdown=integrity, as with Secure Boot")
+
+
 @contextmanager
-def command_bed(version: str, platform: Platform = Platform.NATIVE) -> Iterator[RecoveryBed]:
+def command_bed(version: str, platform: Platform = Platform.NATIVE, *, lockdown: bool = False) -> Iterator[RecoveryBed]:
     """Boot a bed whose logs outlast the command; exit with a message if this machine cannot run one."""
     directory = Path(tempfile.mkdtemp(prefix="holdfast-guest-"))
     report(f"Booting Linux {version} in QEMU; logs are in {directory}")
     try:
         with boot_recovery_bed(Kernel(version), directory, platform) as bed:
+            if lockdown:
+                bed.guest.lock_down()
             yield bed
     except UnavailableError as missing:
         sys.exit(str(missing))

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from tests.guest.links import Action
 
 from .bed import RecoveryBed
-from .command import LINUX, MODES, argument_parser, command_bed, report, report_table, switch_mode
+from .command import LINUX, MODES, add_lockdown_option, argument_parser, command_bed, report, report_table, switch_mode
 from .model import Card, Platform
 
 
@@ -54,6 +54,7 @@ def measure(bed: RecoveryBed, case: Case) -> tuple[float, float]:
 
 def main() -> None:
     parser = argument_parser(__doc__)
+    add_lockdown_option(parser)
     parser.add_argument("--modes", nargs="+", choices=MODES, default=[LINUX, "protect"])
     parser.add_argument("--cases", nargs="+", choices=CASES, default=["pull", "yank", "dpc-pull"])
     parser.add_argument("--platform", type=Platform, choices=list(Platform), default=Platform.NATIVE)
@@ -63,7 +64,7 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=3)
     options = parser.parse_args()
     times: dict[tuple[str, str], list[float]] = {}
-    with command_bed(options.kernel, options.platform) as bed:
+    with command_bed(options.kernel, options.platform, lockdown=options.lockdown) as bed:
         bed.configure(
             pciehp_waits=bool(options.pciehp_wait), in_band=options.in_band, driver_delay_s=options.driver_delay
         )

@@ -13,7 +13,7 @@ from itertools import product
 from typing import NamedTuple
 
 from .bed import RecoveryBed
-from .command import LINUX, MODES, argument_parser, command_bed, report, report_table, switch_mode
+from .command import LINUX, MODES, add_lockdown_option, argument_parser, command_bed, report, report_table, switch_mode
 from .model import Card, Fault, Outcome, Platform
 
 _DEFAULT_FAULTS = (Fault.DPC, Fault.FATAL, Fault.EDR, Fault.GHES)
@@ -32,6 +32,7 @@ class Row(NamedTuple):
 
 def _parse_options() -> argparse.Namespace:
     parser = argument_parser(__doc__)
+    add_lockdown_option(parser)
     add = parser.add_argument
     add("--modes", nargs="+", choices=MODES, default=[LINUX, "protect"])
     add("--platforms", nargs="+", type=Platform, choices=list(Platform), default=[Platform.NATIVE])
@@ -95,7 +96,7 @@ def main() -> None:
     options = _parse_options()
     results: dict[Row, list[dict[Card, Outcome]]] = {}
     try:
-        with command_bed(options.kernel, options.platforms[0]) as bed:
+        with command_bed(options.kernel, options.platforms[0], lockdown=options.lockdown) as bed:
             bed.configure(in_band=options.in_band, driver_delay_s=options.driver_delay)
             if options.modes != [LINUX]:
                 bed.prepare_holdfast()

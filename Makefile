@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 # The tests start hundreds of processes. Cache their bytecode, even if the environment disables that.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test test-deploy test-guest demo-guest campaign chaos nightly mutants soak check format constraints clean setup deb
+.PHONY: run test test-deploy test-guest demo-guest compare-guest campaign chaos nightly mutants soak check format constraints clean setup deb
 
 run: $(VENV)/.run
 	$(BIN)/holdfast demo
@@ -53,6 +53,10 @@ test-guest: setup
 # The same DPC event on a real kernel in QEMU: first with Linux alone, then with Holdfast in mode protect.
 demo-guest: setup
 	$(BIN)/python -m tests.guest.recovery.demo
+
+# One table of Linux alone beside mode protect, on real kernels. COMPARE="--checks same mirror" selects sections.
+compare-guest: setup
+	$(BIN)/python -m tests.guest.server $(COMPARE)
 
 # Builds a package for the Debian release of this machine; see deploy/deb/build.
 deb: setup

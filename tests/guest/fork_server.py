@@ -11,7 +11,7 @@ import runpy
 import shlex
 import signal
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -19,6 +19,8 @@ if TYPE_CHECKING:  # in the guest this file runs standalone
     from .guest import Guest
 
 _REQUEST_FIFO: Final = "/run/nursery"
+_EXIT_FIFO: Final = "/run/nursery.exit"
+_COMMAND_LOG: Final = "/run/nursery.output"
 _SERVICES: Final = ("fabric", "kernel")
 
 
@@ -30,20 +32,36 @@ def prepare(guest: Guest) -> None:
 
 def start(guest: Guest, service: str, log: str, environment: Mapping[str, str]) -> None:
     """Start a service that writes to `log`. Its process ID is written to /run/SERVICE.pid."""
+    _submit(guest, service, log, environment, ())
+
+
+def run(guest: Guest, service: str, environment: Mapping[str, str], *arguments: str) -> tuple[int, str]:
+    """Run a service's program with at least one argument until it exits, and return its exit code and output."""
+    guest.run(f"rm -f {_EXIT_FIFO}; mkfifo {_EXIT_FIFO}; : > {_COMMAND_LOG}")
+    _submit(guest, service, _COMMAND_LOG, environment, arguments)
+    code, _, output = guest.run(f"cat {_EXIT_FIFO} {_COMMAND_LOG}").partition("\n")
+    return int(code), output
+
+
+def _submit(guest: Guest, service: str, log: str, environment: Mapping[str, str], arguments: Sequence[str]) -> None:
     prepare(guest)
-    request = json.dumps([service, log, dict(environment)])
+    request = json.dumps([service, log, dict(environment), arguments])
     guest.start(f"echo {shlex.quote(request)} > {_REQUEST_FIFO}")  # blocks until the server reads
 
 
-def _run_service(service: str, log: str, environment: dict[str, str]) -> None:
+def _run_service(service: str, log: str, environment: dict[str, str], arguments: list[str]) -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     os.setsid()
     output = os.open(log, os.O_WRONLY | os.O_APPEND)
     os.dup2(output, sys.stdout.fileno())
     os.dup2(output, sys.stderr.fileno())
     os.environ.update(environment)
-    sys.argv = [service]
-    Path(f"/run/{service}.pid").write_text(f"{os.getpid()}\n")
+    sys.argv = [service, *arguments]
+    if not arguments:
+        Path(f"/run/{service}.pid").write_text(f"{os.getpid()}\n")
+    elif child := os.fork():  # the server does not wait for its children, so this process reports the exit code
+        Path(_EXIT_FIFO).write_text(f"{os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])}\n")
+        os._exit(0)
     runpy.run_module(f"holdfast.services.{service}", run_name="__main__")
 
 

@@ -1,6 +1,7 @@
 """A guest to test on: run commands in it, inspect its kernel, and operate its slots."""
 
 import base64
+import socket
 import struct
 import sys
 import time
@@ -20,6 +21,7 @@ from .qemu import Qemu
 T = TypeVar("T")
 
 GUEST_TIMEOUT_S: Final = 120.0  # generous, for an emulated CPU on a busy machine
+ADDRESS: Final = "10.0.2.15"  # of the guest in QEMU's user network
 _DEVICES: Final = "/sys/bus/pci/devices"
 _PCIEHP: Final = "/sys/bus/pci_express/drivers/pciehp"
 _PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -179,6 +181,22 @@ class Guest:
     def inject_error(self, function: str, *, correctable: int = 0, uncorrectable: int = 0) -> None:
         """Inject an error through the kernel's aer_inject. The arguments are bits of the AER status registers."""
         self.run(f"{aer_inject_record(function, correctable, uncorrectable)} > /dev/aer_inject")
+
+    def forward_port(self, guest_port: int) -> int:
+        """Forward a free TCP port on 127.0.0.1 to a port at the guest's ADDRESS, and return its number."""
+        with socket.socket() as probe:
+            probe.bind(("127.0.0.1", 0))
+            port: int = probe.getsockname()[1]
+        command = f"hostfwd_add network tcp:127.0.0.1:{port}-{ADDRESS}:{guest_port}"
+        error = self._qemu.monitor.execute("human-monitor-command", **{"command-line": command})
+        assert not error, error
+        return port
+
+    def reboot(self, command: str = "/run/busybox reboot -f") -> None:
+        """Run a command that starts a new kernel, and wait until that has booted. Only the disks keep their data."""
+        with self._qemu.rebooting():
+            self.start(f"sleep 0.5; {command}")  # the agent must reply first
+        self.set_clock()
 
     def wait_for_power_off(self, timeout_s: float) -> None:
         """Wait until the guest has powered itself off."""

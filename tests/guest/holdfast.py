@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from holdfast.services.console.processes.process import set_up_child_process
 from holdfast.shared.backoff import Backoff
@@ -44,24 +44,35 @@ def precompile() -> None:
         compileall.compile_dir(REPOSITORY / package, quiet=1)
 
 
+class NatsEndpoint(Protocol):
+    """A NATS server, inside or outside the guest."""
+
+    @property
+    def url(self) -> str:
+        """Its URL outside the guest."""
+
+
 class Holdfast:
     """The services of one host, and the CLI."""
 
     def __init__(
         self,
         guest: Guest,
-        nats: NatsServer,
+        nats: NatsEndpoint,
         mode: Mode,
         host: str,
         directory: Path,
         own: tuple[str, ...] = (),
         settings: Mapping[str, str] | None = None,
+        *,
+        timeouts: Mapping[str, str] = LONG_TIMEOUTS,
+        guest_settings: Mapping[str, str] | None = None,
     ) -> None:
         """Prepare the services without starting them.
 
         `host` is the guest's host name in NATS subjects. `own` lists the root ports that Holdfast drives; it is
         required in mode own, and empty means all slots in mode protect. `settings` are environment variables for the
-        services.
+        services, and override `timeouts`. `guest_settings` apply only to the services in the guest.
         """
         self.url, self.host, self.mode = nats.url, host, mode
         self._guest = guest
@@ -71,7 +82,7 @@ class Holdfast:
         self._service_environment = {
             "HOLDFAST_HOSTS": host,
             "HOLDFAST_HEALTH": "off",
-            **LONG_TIMEOUTS,
+            **timeouts,
             **(settings or {}),
         }
         self._guest_environment = {
@@ -81,6 +92,7 @@ class Holdfast:
             "HOLDFAST_MODE": mode,
             "HOLDFAST_OWN": ",".join(own),
             "HOLDFAST_LEDGER": "/run/holdfast/ledger",
+            **(guest_settings or {}),
         }
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
 
@@ -123,22 +135,27 @@ class Holdfast:
     def wait_for_slots(self, *slots: str) -> None:
         """Wait until pciehp has released these slots, and Holdfast protects them or, in mode own, drives them."""
         guest = self._guest
-        guest.eventually(lambda: guest.pciehp_ports().isdisjoint(slots), f"pciehp to release {slots}")
-        if self.mode is Mode.OWN:
-            guest.eventually(lambda: all(map(self._is_presence_detect_enabled, slots)), f"hotplug at {slots}")
-        elif slots:
-            guest.eventually(lambda: self.protected_slots().issuperset(slots), f"the protection of {slots}")
+        try:
+            guest.eventually(lambda: guest.pciehp_ports().isdisjoint(slots), "the unbinding of pciehp")
+            if self.mode is Mode.OWN:
+                guest.eventually(lambda: all(map(self._is_presence_detect_enabled, slots)), f"hotplug at {slots}")
+            elif slots:
+                guest.eventually(lambda: self.protected_slots().issuperset(slots), "the protection of the slots")
+        except AssertionError as timeout:
+            reports = "\n".join(f"{port}: {report}" for port, report in self._port_reports().items())
+            timeout.add_note(f"pciehp has {sorted(guest.pciehp_ports())}, and doctor reports\n{reports}")
+            raise
 
     def protected_slots(self) -> set[str]:
         """Return the slots that `holdfast doctor` lists as protected, and to which pciehp is really not bound."""
-        _, output = self.run("doctor", "--json")  # its exit code also covers checks that do not matter here
-        checks = (json.loads(line) for line in output.splitlines() if line.startswith("{"))
-        listed = {
-            check["name"].removeprefix("port ")
-            for check in checks
-            if check.get("name", "").startswith("port ") and check["says"].startswith("protected")
-        }
+        listed = {port for port, report in self._port_reports().items() if report.startswith("protected")}
         return listed - self._guest.pciehp_ports()
+
+    def _port_reports(self) -> dict[str, str]:
+        _, output = self.run("doctor", "--json")  # its exit code also covers checks that do not matter here
+        checks = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
+        ports = (check for check in checks if check.get("name", "").startswith("port "))
+        return {check["name"].removeprefix("port "): check["says"] for check in ports}
 
     def _is_presence_detect_enabled(self, slot: str) -> bool:
         return bool(int(self._guest.run(f"setpci -s {slot} CAP_EXP+18.w"), 16) & _PRESENCE_DETECT_CHANGED_ENABLE)
@@ -161,6 +178,12 @@ class Holdfast:
         if service in GUEST_SERVICES:
             return self._guest.start(f"kill -0 $(cat {_pid_file(service)})").wait()[0] == 0
         return service in self._processes and self._processes[service].poll() is None
+
+    def pid(self, service: str) -> int:
+        """Return a service's process ID, which for GUEST_SERVICES is one in the guest."""
+        if service in GUEST_SERVICES:
+            return int(self._guest.run(f"cat {_pid_file(service)}"))
+        return self._processes[service].pid
 
     def _signal(self, service: str, number: signal.Signals, *, thaw: bool = False) -> None:
         if service in GUEST_SERVICES:
@@ -187,7 +210,8 @@ class Holdfast:
     def put_back(self) -> None:
         """Run the fabric unit's ExecStopPost= command, with settings that name other ports than before."""
         settings = self._service_environment | self._guest_environment | {"HOLDFAST_OWN": "0000:77:00.0"}
-        self._guest.run(f"{sys.executable} -m holdfast.services.fabric --put-back", **settings)
+        code, output = fork_server.run(self._guest, "fabric", settings, "--put-back")
+        assert code == 0, f"--put-back ended with {code}: {output}"
 
     def stop(self) -> None:
         """Stop the services outside the guest. The others end with the guest."""

@@ -6,6 +6,8 @@ import socket
 import subprocess
 import threading
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -128,14 +130,26 @@ class Qemu:
 
     def wait_for_boot(self) -> None:
         """Wait until the guest agent is connected."""
+        self._wait_for_agent(connected=True, failure="the guest does not boot")
+
+    @contextmanager
+    def rebooting(self) -> Iterator[None]:
+        """Let the guest begin a reboot in the block, and wait for its end. At other times a reboot stops QEMU."""
+        self.monitor.execute("set-action", reboot="reset")
+        yield
+        self._wait_for_agent(connected=False, failure="the guest does not shut down")
+        self.wait_for_boot()
+        self.monitor.execute("set-action", reboot="shutdown")
+
+    def _wait_for_agent(self, *, connected: bool, failure: str) -> None:
         deadline = time.monotonic() + _BOOT_TIMEOUT_S
-        while not any(
+        while connected != any(
             chardev["label"] == "agent" and chardev["frontend-open"]
             for chardev in self.monitor.execute("query-chardev")
         ):
             time.sleep(0.2)
             has_failed = self.has_exited() or time.monotonic() > deadline
-            assert not has_failed, f"the guest does not boot: {self.console.read_text()[-3000:]}"
+            assert not has_failed, f"{failure}: {self.console.read_text()[-3000:]}"
 
     def _connect(self, name: str) -> QmpConnection:
         deadline = time.monotonic() + _BOOT_TIMEOUT_S

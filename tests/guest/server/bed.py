@@ -1,0 +1,179 @@
+"""The server test bed: boot it, operate its slots, and run Holdfast on it in mode protect."""
+
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from holdfast.shared.protocol.fabric import Mode
+from tests.guest import fork_server
+from tests.guest.guest import Guest, boot_guest
+from tests.guest.holdfast import GUEST_SERVICES, Holdfast, precompile, services_for_mode
+from tests.guest.kernels import Kernel
+from tests.guest.links import Action, LinkPorts, load_modules, set_parameters
+
+from . import guest_nats
+from .inventory import Inventory
+from .layout import DISKS, ROOT_PORTS, Slot, create_devices
+from .mirror import MOUNT_POINT, Mirror
+from .programs import load_kexec_kernel, start_udevd
+
+LEDGER: Final = f"{MOUNT_POINT}/holdfast/fabric.ledger"
+SERVICES: Final = services_for_mode(Mode.PROTECT)
+# The serial console is slow enough to change timings, hence the log level. A soft lockup leaves its stack there.
+_PARAMETERS: Final = "loglevel=2 softlockup_panic=1 net.ifnames=1 pci=pcie_bus_perf"
+_MODULES: Final = ("max_payload", "reset_delay", "own_power", "plain_nvme", "slow_card detected_ms=1000", "no_handlers")
+_EMPTY_S: Final = 2.0  # pciehp ignores a slot for up to a second after a removal
+
+
+class ServerBed:
+    """A booted server. `guest` is its shell, `links` controls its root ports, and `holdfast` is set while that runs."""
+
+    links: LinkPorts
+
+    def __init__(self, guest: Guest, kernel: Kernel, directory: Path) -> None:
+        self.guest, self.kernel = guest, kernel
+        self.holdfast: Holdfast | None = None
+        self.mirror = Mirror(guest)
+        self._nats = guest_nats.GuestNats(guest)
+        self._directory = directory
+        self._starts = 0
+        self._set_up_slots()
+        self.mirror.create()
+        self._nats.start()
+
+    def _set_up_slots(self) -> None:
+        start_udevd(self.guest)
+        load_modules(self.guest, self.kernel, *_MODULES)
+        self.links = LinkPorts(self.guest, self.kernel, *ROOT_PORTS)
+        set_parameters(self.guest, "link_ports", native_dpc=True)  # the better Linux: pciehp waits for DPC
+        self.links.enumerate()
+        self.wait_until_settled()
+        self.reseat(*Slot)  # a rescan does not set payload sizes as a boot does, but pciehp does
+
+    def inventory(self) -> Inventory:
+        return Inventory(self.guest)
+
+    def wait_until_settled(self) -> None:
+        """Wait until every card is set up and the NIC is up; while Holdfast runs, also until all slots are protected."""
+
+        def read_if_complete() -> Inventory | None:
+            inventory = self.inventory()
+            return inventory if all(map(inventory.is_complete, Slot)) else None
+
+        inventory = self.guest.eventually(read_if_complete, "all cards with their drivers and names")
+        self.set_nic(up=True)
+        if self.holdfast is not None:
+            self.holdfast.wait_for_slots(*inventory.hotplug_ports())
+
+    def set_nic(self, *, up: bool) -> None:
+        """Bring the interface of the card in Slot.NIC up or down."""
+        name = self.inventory().functions[Slot.NIC.function].interface
+        self.guest.run(f"/run/busybox ifconfig {name} {'10.0.3.15 netmask 255.255.255.0 up' if up else 'down'}")
+
+    def pull(self, *slots: Slot, action: Action = "pull") -> None:
+        """Pull cards, and wait until the kernel has removed them."""
+        self.links.act(action, *(slot.port for slot in slots))
+        self.guest.eventually(lambda: not self.inventory().below(*slots), f"the removal of {slots}")
+
+    def seat(self, *slots: Slot) -> None:
+        """Seat cards that were pulled, and wait until the server has settled."""
+        ports = [slot.port for slot in slots]
+        self.links.act("unblock", *ports)
+        time.sleep(_EMPTY_S)
+        self.links.act("restore", *ports)
+        self.wait_until_settled()
+
+    def reseat(self, *slots: Slot) -> None:
+        """Pull cards and seat them again."""
+        self.pull(*slots)
+        self.seat(*slots)
+
+    def start_holdfast(self) -> Holdfast:
+        """Start the services with their default timeouts, and wait until all slots are protected."""
+        assert self.holdfast is None
+        self._starts += 1
+        self._log_directory.mkdir()
+        self.guest.run(f"mkdir -p {Path(LEDGER).parent}")
+        settings = {"HOLDFAST_NATS_URL": guest_nats.GUEST_URL, "HOLDFAST_LEDGER": LEDGER}
+        self.holdfast = Holdfast(
+            self.guest, self._nats, Mode.PROTECT, "server", self._log_directory, timeouts={}, guest_settings=settings
+        )
+        self.holdfast.start_together(*SERVICES)
+        self.holdfast.wait_for_slots(*self.inventory().hotplug_ports())
+        return self.holdfast
+
+    def stop_holdfast(self) -> None:
+        """Stop Holdfast, if it runs, as `systemctl stop holdfast.target` does: the fabric last, then `--put-back`."""
+        if self.holdfast is None:
+            return
+        for service in reversed(SERVICES):
+            if self.holdfast.is_running(service):
+                self.holdfast.kill(service, signal.SIGTERM)
+        self.holdfast.put_back()
+        self._detach_holdfast()
+
+    @contextmanager
+    def protected(self) -> Iterator[Holdfast]:
+        """Run Holdfast during the block. After an exception it keeps running, so that the guest can be inspected."""
+        yield self.start_holdfast()
+        self.stop_holdfast()
+
+    def reboot(self, *, kexec: bool = False) -> Inventory:
+        """Start a new kernel without stopping any service in the guest; return the devices that it finds at boot.
+
+        Afterwards the server is set up again with its old mirror, and Holdfast does not run.
+        """
+        if kexec:
+            command = load_kexec_kernel(self.guest, self.kernel.image, self._directory / "initramfs")
+        else:
+            command = "/run/busybox reboot -f"
+        self._save_kernel_log(f"dmesg-before-{'kexec' if kexec else 'reboot'}.txt")
+        self._detach_holdfast()
+        self.guest.reboot(command)
+        found = self.inventory()
+        self._set_up_slots()
+        self.mirror.assemble()
+        self._nats.start()
+        return found
+
+    def close(self) -> None:
+        """Stop the processes outside the guest, and save the guest's logs unless it has crashed."""
+        with suppress(OSError, ValueError):  # the agent's connection is closed or times out
+            self._detach_holdfast()
+            self._save_kernel_log("dmesg.txt")
+            (self._directory / "nats.log").write_text(self.guest.run(f"cat {guest_nats.LOG}"))
+
+    @property
+    def _log_directory(self) -> Path:
+        return self._directory / f"{self._starts}-protect"
+
+    def _detach_holdfast(self) -> None:
+        """Stop the services outside the guest, and keep the logs of the others beside theirs."""
+        holdfast, self.holdfast = self.holdfast, None
+        if holdfast is not None:
+            holdfast.stop()
+            for service in GUEST_SERVICES:
+                (self._log_directory / f"{service}.log").write_text(holdfast.log(service))
+
+    def _save_kernel_log(self, name: str) -> None:
+        (self._directory / name).write_text(self.guest.dmesg())
+
+
+@contextmanager
+def boot_server_bed(kernel: Kernel, directory: Path) -> Iterator[ServerBed]:
+    """Boot the server; logs are kept in `directory`. Raises UnavailableError, BuildError."""
+    precompile()
+    try:
+        with boot_guest(kernel, directory, create_devices(directory), _PARAMETERS, force_native=False) as guest:
+            fork_server.prepare(guest)
+            bed = ServerBed(guest, kernel, directory)
+            try:
+                yield bed
+            finally:
+                bed.close()
+    finally:
+        for name in (*DISKS, "initramfs"):
+            (directory / name).unlink(missing_ok=True)

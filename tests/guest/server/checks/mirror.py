@@ -1,0 +1,42 @@
+"""How long the mirror that holds the ledger and the NATS store stalls when one of its drives is pulled."""
+
+import time
+from collections.abc import Iterator
+from typing import Final
+
+from tests.guest.links import Action
+from tests.guest.server.bed import ServerBed
+from tests.guest.server.layout import Slot
+from tests.guest.server.load import WriteResult, writing
+from tests.guest.server.mirror import DATA_FILE
+
+from .row import Row, compare_times
+
+_MARGIN_S: Final = 1.0
+_ACTIONS: Final[dict[Action, str]] = {"pull": "without DPC", "yank": "with DPC"}
+_SLOT: Final = Slot.MIRROR_B
+
+
+def check_mirror(bed: ServerBed, runs: int = 1) -> Iterator[Row]:
+    """Pull a member of the mirror under writes, and compare the longest stalls."""
+    bed.stop_holdfast()
+    alone = {action: [_pull_member(bed, action).stall_s for _ in range(runs)] for action in _ACTIONS}
+    with bed.protected():
+        for action, name in _ACTIONS.items():
+            results = [_pull_member(bed, action) for _ in range(runs)]
+            stalls_s = [result.stall_s for result in results]
+            row = compare_times(f"mirror stall when a drive is pulled, {name}", alone[action], stalls_s, _MARGIN_S)
+            if errors := sum(result.errors for result in results):
+                row = row._replace(protect=f"{row.protect}, {errors} I/O errors", met=False)
+            yield row
+
+
+def _pull_member(bed: ServerBed, action: Action) -> WriteResult:
+    bed.wait_until_settled()
+    with writing(bed.guest, DATA_FILE) as results:
+        time.sleep(1)
+        bed.pull(_SLOT, action=action)
+        time.sleep(1)
+    bed.seat(_SLOT)
+    bed.mirror.replace_member(_SLOT)
+    return results[0]

@@ -1,0 +1,93 @@
+"""The sections that run on the recovery test bed: cards in use during a recovery, and the time to remove a card."""
+
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from tests.guest.recovery import removal
+from tests.guest.recovery.bed import RecoveryBed
+from tests.guest.recovery.command import LINUX, switch_mode
+from tests.guest.recovery.model import Card, Fault, Outcome, Platform
+from tests.guest.recovery.table import summarize
+
+from .row import Row, compare_times
+
+_REMOVAL_MARGIN_S: Final = 0.5
+_REMOVALS: Final = {
+    "pull": "NVMe drive",
+    "nic-pull": "e1000e that is up",
+    "yank": "NVMe drive, with DPC",
+    "dpc-pull": "slow card during its recovery",
+}
+
+
+class _Case(NamedTuple):
+    name: str
+    fault: Fault
+    pciehp_waits: bool = True
+
+
+_CASES: Final = {
+    Platform.NATIVE: (
+        _Case("DPC, pciehp does not wait", Fault.DPC, pciehp_waits=False),
+        _Case("DPC, pciehp waits 4 s", Fault.DPC),
+        _Case("fatal AER", Fault.FATAL),
+    ),
+    Platform.FIRMWARE_FIRST: (_Case("EDR", Fault.EDR), _Case("GHES", Fault.GHES)),
+}
+
+
+def check_recovery(bed: RecoveryBed, runs: int = 1) -> Iterator[Row]:
+    """Inject each fault at all three cards while they are in use."""
+    bed.prepare_holdfast()
+    for platform, cases in _CASES.items():
+        _select_platform(bed, platform)
+        switch_mode(bed, LINUX)
+        alone = {case: _run_case(bed, case, runs) for case in cases}
+        switch_mode(bed, "protect")
+        for case in cases:
+            protected = _run_case(bed, case, runs)
+            kept = all(outcome.intact for run in protected for outcome in run.values())
+            yield Row(case.name, _describe(alone[case]), _describe(protected), "all kept", kept)
+
+
+def check_lockdown(bed: RecoveryBed, runs: int = 1) -> Iterator[Row]:
+    """Run `check_recovery` under kernel lockdown, which stays on afterwards."""
+    bed.stop_holdfast()
+    bed.guest.lock_down()
+    for row in check_recovery(bed, runs):
+        yield row._replace(check=f"under lockdown: {row.check}")
+
+
+def check_removal(bed: RecoveryBed, runs: int = 3) -> Iterator[Row]:
+    """Measure the time from a pull until the card leaves sysfs."""
+
+    def measure(name: str) -> list[float]:
+        return [removal.measure(bed, removal.CASES[name])[0] for _ in range(runs)]
+
+    bed.prepare_holdfast()
+    _select_platform(bed, Platform.NATIVE)
+    bed.configure(pciehp_waits=True)
+    switch_mode(bed, LINUX)
+    alone = {name: measure(name) for name in _REMOVALS}
+    switch_mode(bed, "protect")
+    for name, card in _REMOVALS.items():
+        yield compare_times(f"removal of a pulled {card}", alone[name], measure(name), _REMOVAL_MARGIN_S)
+
+
+def _select_platform(bed: RecoveryBed, platform: Platform) -> None:
+    if bed.platform is not platform:
+        bed.stop_holdfast()
+        bed.set_platform(platform)
+
+
+def _run_case(bed: RecoveryBed, case: _Case, runs: int) -> list[dict[Card, Outcome]]:
+    bed.configure(pciehp_waits=case.pciehp_waits)
+    return [bed.run_fault(case.fault) for _ in range(runs)]
+
+
+def _describe(runs: Sequence[dict[Card, Outcome]]) -> str:
+    outcomes = {card: [run[card] for run in runs] for card in Card}
+    lost = [f"{card}: {summarize(items)}" for card, items in outcomes.items() if not all(i.intact for i in items)]
+    total = len(runs) * len(Card)
+    kept = sum(outcome.intact for items in outcomes.values() for outcome in items)
+    return "; ".join([f"kept {kept}/{total}", *lost])

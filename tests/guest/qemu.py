@@ -1,12 +1,13 @@
 """One QEMU process and its two connections: the QEMU monitor and the guest agent."""
 
 import json
+import select
 import shutil
 import socket
 import subprocess
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -14,12 +15,14 @@ from typing import Any, Final
 from holdfast.services.console.processes.process import set_up_child_process
 
 from .packages import UnavailableError
+from .translation_cache import flush_translation_cache
 
 _PROGRAM: Final = "qemu-system-x86_64"
 # A newer CPU, with wide vectors and five-level page tables, takes a sixth longer to emulate.
 _CPU_MODEL: Final = "Nehalem"
 _BOOT_TIMEOUT_S: Final = 240.0  # 3 s of guest time, but far longer on a busy machine
 _REPLY_TIMEOUT_S: Final = 120.0
+_LATE_REPLY_S: Final = 4.0  # shorter than Holdfast's default heartbeat timeout
 
 
 def _arguments(device: str) -> list[str]:
@@ -36,7 +39,9 @@ class QmpError(Exception):
 class QmpConnection:
     """A socket that carries JSON commands and replies, one per line."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, on_late_reply: Callable[[], None] | None = None) -> None:
+        """`on_late_reply` is called once for each command that is not answered promptly, by a peer without events."""
+        self._on_late_reply = on_late_reply
         self._socket = socket.socket(socket.AF_UNIX)
         self._socket.settimeout(_REPLY_TIMEOUT_S)
         try:
@@ -52,6 +57,8 @@ class QmpConnection:
         request = {"execute": command, "arguments": arguments}
         with self._lock:
             self._socket.sendall(json.dumps(request).encode() + b"\n")
+            if self._on_late_reply is not None and not select.select([self._socket], [], [], _LATE_REPLY_S)[0]:
+                self._on_late_reply()
             while True:
                 reply = json.loads(self._replies.readline())
                 if "error" in reply:
@@ -94,6 +101,7 @@ class Qemu:
             *("-append", f"console=ttyS0 panic=-1 no_timer_check net.ifnames=0 {parameters}"),
             *("-serial", f"file:{self.console}"),
             *("-qmp", f"unix:{directory}/monitor,server=on,wait=off"),
+            *("-gdb", f"unix:{directory}/gdb,server=on,wait=off"),
             *("-device", "virtio-serial", "-device", "virtserialport,chardev=agent"),
             *("-chardev", f"socket,id=agent,path={directory}/agent,server=on,wait=off"),
             *("-virtfs", "local,path=/,mount_tag=root,security_model=none,readonly=on,multidevs=remap"),
@@ -111,7 +119,7 @@ class Qemu:
             )
         self.monitor = self._connect("monitor")
         self.monitor.execute("qmp_capabilities")
-        self.agent = self._connect("agent")
+        self.agent = self._connect("agent", self._release_stuck_guest)
 
     def kill(self) -> None:
         """Kill QEMU, like a power cut."""
@@ -151,12 +159,19 @@ class Qemu:
             has_failed = self.has_exited() or time.monotonic() > deadline
             assert not has_failed, f"{failure}: {self.console.read_text()[-3000:]}"
 
-    def _connect(self, name: str) -> QmpConnection:
+    def _release_stuck_guest(self) -> None:
+        """Save the CPU registers for diagnosis, and flush QEMU's translations. A guest that is only slow is unharmed."""
+        registers = self.monitor.execute("human-monitor-command", **{"command-line": "info registers -a"})
+        with (self._directory / "registers.txt").open("a") as log:
+            log.write(registers)
+        flush_translation_cache(self._directory / "gdb")
+
+    def _connect(self, name: str, on_late_reply: Callable[[], None] | None = None) -> QmpConnection:
         deadline = time.monotonic() + _BOOT_TIMEOUT_S
         while True:
             assert self._process.poll() is None, f"QEMU ended: {(self._directory / 'qemu.txt').read_text()}"
             try:
-                return QmpConnection(self._directory / name)
+                return QmpConnection(self._directory / name, on_late_reply)
             except OSError:
                 assert time.monotonic() < deadline, "QEMU does not open its sockets"
                 time.sleep(0.05)

@@ -25,7 +25,7 @@ SERVICES: Final = services_for_mode(Mode.PROTECT)
 # The serial console is slow enough to change timings, hence the log level. A soft lockup leaves its stack there.
 _PARAMETERS: Final = "loglevel=2 softlockup_panic=1 net.ifnames=1 pci=pcie_bus_perf"
 _MODULES: Final = ("max_payload", "reset_delay", "own_power", "plain_nvme", "slow_card detected_ms=1000", "no_handlers")
-_EMPTY_S: Final = 2.0  # pciehp ignores a slot for up to a second after a removal
+_EMPTY_S: Final = 2.0  # for the end of a removal, so that seating the card is a hot-add and not a swap
 
 
 class ServerBed:
@@ -40,11 +40,12 @@ class ServerBed:
         self._nats = guest_nats.GuestNats(guest)
         self._directory = directory
         self._starts = 0
-        self._set_up_slots()
+        self._set_up()
         self.mirror.create()
         self._nats.start()
 
-    def _set_up_slots(self) -> None:
+    def _set_up(self) -> None:
+        fork_server.prepare(self.guest)  # its imports run meanwhile
         start_udevd(self.guest)
         load_modules(self.guest, self.kernel, *_MODULES)
         self.links = LinkPorts(self.guest, self.kernel, *ROOT_PORTS)
@@ -113,7 +114,8 @@ class ServerBed:
             if self.holdfast.is_running(service):
                 self.holdfast.kill(service, signal.SIGTERM)
         self.holdfast.put_back()
-        self._detach_holdfast()
+        self._save_service_logs()
+        self.holdfast = None
 
     @contextmanager
     def protected(self) -> Iterator[Holdfast]:
@@ -122,7 +124,7 @@ class ServerBed:
         self.stop_holdfast()
 
     def reboot(self, *, kexec: bool = False) -> Inventory:
-        """Start a new kernel without stopping any service in the guest; return the devices that it finds at boot.
+        """Start a new kernel without stopping any service; return the devices that it finds at boot.
 
         Afterwards the server is set up again with its old mirror, and Holdfast does not run.
         """
@@ -131,10 +133,11 @@ class ServerBed:
         else:
             command = "/run/busybox reboot -f"
         self._save_kernel_log(f"dmesg-before-{'kexec' if kexec else 'reboot'}.txt")
-        self._detach_holdfast()
+        self._save_service_logs()
         self.guest.reboot(command)
+        self._stop_outside_services()  # not earlier, or the fabric would return the slots to pciehp
         found = self.inventory()
-        self._set_up_slots()
+        self._set_up()
         self.mirror.assemble()
         self._nats.start()
         return found
@@ -142,21 +145,25 @@ class ServerBed:
     def close(self) -> None:
         """Stop the processes outside the guest, and save the guest's logs unless it has crashed."""
         with suppress(OSError, ValueError):  # the agent's connection is closed or times out
-            self._detach_holdfast()
+            self._save_service_logs()
             self._save_kernel_log("dmesg.txt")
             (self._directory / "nats.log").write_text(self.guest.run(f"cat {guest_nats.LOG}"))
+        self._stop_outside_services()
 
     @property
     def _log_directory(self) -> Path:
         return self._directory / f"{self._starts}-protect"
 
-    def _detach_holdfast(self) -> None:
-        """Stop the services outside the guest, and keep the logs of the others beside theirs."""
-        holdfast, self.holdfast = self.holdfast, None
-        if holdfast is not None:
-            holdfast.stop()
+    def _stop_outside_services(self) -> None:
+        if self.holdfast is not None:
+            self.holdfast.stop()
+        self.holdfast = None
+
+    def _save_service_logs(self) -> None:
+        """Keep the logs of the guest's services beside those of the others."""
+        if self.holdfast is not None:
             for service in GUEST_SERVICES:
-                (self._log_directory / f"{service}.log").write_text(holdfast.log(service))
+                (self._log_directory / f"{service}.log").write_text(self.holdfast.log(service))
 
     def _save_kernel_log(self, name: str) -> None:
         (self._directory / name).write_text(self.guest.dmesg())
@@ -168,7 +175,6 @@ def boot_server_bed(kernel: Kernel, directory: Path) -> Iterator[ServerBed]:
     precompile()
     try:
         with boot_guest(kernel, directory, create_devices(directory), _PARAMETERS, force_native=False) as guest:
-            fork_server.prepare(guest)
             bed = ServerBed(guest, kernel, directory)
             try:
                 yield bed

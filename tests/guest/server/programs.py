@@ -32,9 +32,10 @@ def mdadm_command() -> str:
 def load_kexec_kernel(guest: Guest, image: Path, initramfs: Path) -> str:
     """Load a kernel with the current command line, and return the shell command that starts it."""
     suite = Suite(_SUITE)
-    (xen,) = (name for name in suite.depends("kexec-tools") if name.startswith("libxen"))
-    libraries = [xen, *(name for name in suite.depends(xen) if name.startswith("libxen"))]
-    path = ":".join(f"{suite.unpack(name)}/usr/lib/x86_64-linux-gnu" for name in libraries)
+    packages = ["kexec-tools"]
+    for package in packages:  # the list grows: Debian links kexec against Xen's libraries, which need each other
+        packages += [name for name in suite.depends(package) if name.startswith("libxen") and name not in packages]
+    path = ":".join(f"{suite.unpack(name)}/usr/lib/x86_64-linux-gnu" for name in packages[1:])
     kexec = f"LD_LIBRARY_PATH={path} {suite.unpack('kexec-tools')}/sbin/kexec"
     guest.run(f"{kexec} --load {image} --initrd={initramfs} --reuse-cmdline")
     return f"{kexec} --exec"

@@ -258,7 +258,7 @@ async def verify_and_unmask_slot(
                 out_of_band=view is not None and view.in_band_presence_disabled,
                 presence_latched=bool(latched & reg.SlotStatus.PRESENCE_CHANGED),
                 # Under lockdown only pciehp can clear the events, as it does when it is bound.
-                has_events=(bool(latched) or surprise_down) and not topology.locked_down,
+                has_events=any((latched, surprise_down)) and not topology.locked_down,
                 clear_rounds_exhausted=rounds >= MAX_CLEAR_ROUNDS,
             )
         )

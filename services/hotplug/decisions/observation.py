@@ -389,12 +389,18 @@ async def observe_port(
             function.address for function in managed if _is_disabled_vf(function, values_by_function[function.address])
         ),
         legacy_switched_off=port.address in known_devices.legacy_switched_off,
-        causes_since_comparison=frozenset(
-            retired.lease.cause
-            for device in devices[:1]
-            for retired in observation.closed_leases(device.function)
-            if retired.lease.id not in compared_leases.get(device.function, ())
-        ),
+        causes_since_comparison=_find_causes_since_comparison(observation, compared_leases),
+    )
+
+
+def _find_causes_since_comparison(
+    observation: PortObservation, compared_leases: Mapping[Address, frozenset[str]]
+) -> frozenset[str]:
+    return frozenset(
+        retired.lease.cause
+        for device in observation.devices[:1]
+        for retired in observation.closed_leases(device.function)
+        if retired.lease.id not in compared_leases.get(device.function, ())
     )
 
 

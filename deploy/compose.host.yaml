@@ -46,6 +46,7 @@ services:
       - /dev:/dev:ro
       - /sys:/sys
       - /run/holdfast:/run/holdfast
+      - /run/udev:/run/udev # for the rules that keep interface names
       - fabric:/state
     secrets: [ca, {source: fabric-host, target: credential}]
     depends_on: &after-the-bus

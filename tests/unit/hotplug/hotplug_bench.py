@@ -11,12 +11,15 @@ from typing import Any, cast
 import msgspec
 
 from holdfast.services.hotplug.host_resources import SharedHostState
+from holdfast.services.hotplug.protected_slot_actor import ProtectedSlotActor
 from holdfast.services.hotplug.slot_actor import SlotActor
+from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.pcie import NO_ANSWER, Address, Capabilities, Function, Identity, RegisterValue, Topology
 from holdfast.shared.pcie import registers as r
 from holdfast.shared.protocol import Message, Reason, Refused, subjects, to_builtins
 from holdfast.shared.protocol.events import Event, EventData, EventType
 from holdfast.shared.protocol.fabric import (
+    HandOver,
     KernelActivity,
     KernelDelay,
     Lease,
@@ -105,6 +108,10 @@ class FakeFabric:
         self.pending_callbacks = PendingCallbacks()
         self.passthrough: tuple[Address, ...] = ()
         self.activity: KernelActivity | msgspec.UnsetType = msgspec.UNSET
+        self.takeover_id: str | msgspec.UnsetType = msgspec.UNSET  # set while the slot is protected
+        self.failed_recovery_age_s: float | msgspec.UnsetType = msgspec.UNSET
+        self.hand_overs: list[HandOverAction] = []
+        self.on_hand_over: Callable[[], None] = lambda: None  # before the request is checked
 
     def insert(self, identity: Identity = CARD_IDENTITY, *, link: bool = True, command: int = 0) -> None:
         """Put a card into the slot."""
@@ -195,12 +202,24 @@ class FakeFabric:
             unassigned_callbacks=self.pending_callbacks,
             kernel_activity=self.activity,
             passthrough=self.passthrough,
+            takeover_id=self.takeover_id,
+            failed_recovery_age_s=self.failed_recovery_age_s,
         )
         return tuple(self._value(operation) for operation in operations), lease_list
 
     async def read_topology(self) -> Topology:
         self.request_counts["topology"] += 1
         return self.topology
+
+    async def hand_over(self, command: HandOver) -> None:
+        """Start a hand-over, which stays pending until the test clears `delays`."""
+        self.request_counts["hand_over"] += 1
+        self.on_hand_over()
+        if command.takeover_id != (self.takeover_id or None):
+            raise RefusedError(Refused(reason=Reason.PRECONDITION_FAILED, message="the slot has changed hands"))
+        self.hand_overs.append(command.action)
+        self.takeover_id = msgspec.UNSET
+        self.delays = (KernelDelay(port=PORT, seconds=0.0),)
 
     async def open_lease(self, command: Open) -> Opened | Refused:
         assert (command.priority, command.scope) == (Priority.SLOT_OPERATION, Scope.NO_MASK)
@@ -296,6 +315,7 @@ class FakeBus:
         self.slow: asyncio.Event | None = None  # a driver call returns only when it is set
         self.release_requests: list[ReleaseQuarantine] = []
         self.coordinator_down = False
+        self.disk: asyncio.Event | None = None  # a record is stored only when it is set
 
     async def keys(self, prefix: str) -> tuple[KvRecordEntry, ...]:
         return tuple(self._entry(key) for key in sorted(self.records) if key.startswith(prefix))
@@ -304,6 +324,8 @@ class FakeBus:
         return KvRecordEntry(key, msgspec.msgpack.encode(self.records[key], enc_hook=str), 1)
 
     async def put_if_owner(self, key: str, message: Message) -> int:
+        if self.disk is not None:
+            await self.disk.wait()
         self.records[key] = message
         return 1
 
@@ -341,7 +363,7 @@ class FakeRequest:
 class SlotLab:
     """A slot, its actor, and the events that it publishes."""
 
-    def __init__(self) -> None:
+    def __init__(self, actor_class: type[SlotActor] = SlotActor) -> None:
         self.bench = FakeFabric()
         self.bus = FakeBus()
         self.events: list[tuple[EventType, dict[str, Any]]] = []
@@ -352,6 +374,7 @@ class SlotLab:
             open_lease=self.bench.open_lease,
             take_over=self.bench.take_over,
             execute=self.bench.execute,
+            hand_over=self.bench.hand_over,
             send_heartbeat=self.bench.send_heartbeat,
             close_lease=self.bench.close_lease,
         )
@@ -375,7 +398,7 @@ class SlotLab:
         )
         context: Any = self.context
         self.host = SharedHostState(context, cast("Any", fabric), cast("Any", actors))
-        self.actor = SlotActor(PORT, self.host)
+        self.actor = actor_class(PORT, self.host)
 
     async def _put_if_owner(self, key: str, record: Message, event: Any = None) -> None:
         await self.bus.put_if_owner(key, record)
@@ -428,3 +451,51 @@ class SlotLab:
         record = self.bus.records[subjects.device_key("lab", CARD)]
         assert isinstance(record, Device)
         return record
+
+
+class ProtectedSlotLab(SlotLab):
+    """A slot that mode protect has chosen. It starts empty, and the test plays pciehp and the fabric's takeover."""
+
+    def __init__(self, port: Function = ROOT, *, locked_down: bool = False) -> None:
+        super().__init__(ProtectedSlotActor)
+        self._port = port
+        self._locked_down = locked_down
+        self._takeover_count = 0
+        self.bench.activity = KernelActivity.IDLE
+        self.set_kernel_devices()
+
+    def set_kernel_devices(self, *card: Function) -> None:
+        """Set the functions that the kernel has below the slot."""
+        self.set_topology(
+            Topology((self._port, *card), owned_ports=(PORT,), kernel_recovers=True, locked_down=self._locked_down)
+        )
+
+    def finish_pciehp(self, card: Identity | None) -> None:
+        """End the work of pciehp, which clears all events, and leaves the kernel with this card or with none."""
+        self.bench.status &= PRESENT
+        self.bench.delays = ()
+        if card is None:
+            self.set_kernel_devices()
+        else:
+            self.bench.insert(card, command=COMMAND_ENABLED)
+            self.set_kernel_devices(msgspec.structs.replace(ENDPOINT, identity=card))
+
+    def take_from_pciehp(self) -> None:
+        """Protect the slot, under a new takeover id."""
+        self._takeover_count += 1
+        self.bench.takeover_id = f"takeover-{self._takeover_count}"
+
+    async def start_with_card(self) -> None:
+        """Start the actor with a running card in a protected slot."""
+        self.finish_pciehp(CARD_IDENTITY)
+        self.take_from_pciehp()
+        await self.reconcile(WakeReason.START)
+        assert self.state() is SlotState.ON
+        self.events.clear()
+
+    async def run_for(self, seconds: float) -> None:
+        """Reconcile at once, and then five times a second."""
+        await self.reconcile()
+        for _ in range(round(seconds / 0.2)):
+            await asyncio.sleep(0.2)
+            await self.reconcile()

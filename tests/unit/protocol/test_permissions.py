@@ -18,7 +18,8 @@ COMMANDS: Final = tuple(
     for verb in ("open", "beat", "owe", "revoke", "adopt", "close", "reset", "roll")
 )
 SLOT_COMMANDS: Final = tuple(
-    f"pcie.lab.fabric.hotplug.{verb}" for verb in ("open", "execute", "heartbeat", "beat", "adopt", "close")
+    f"pcie.lab.fabric.hotplug.{verb}"
+    for verb in ("open", "execute", "heartbeat", "progress", "hand_over", "beat", "adopt", "close")
 )
 KERNEL_COMMANDS: Final = (
     *(f"pcie.lab.fabric.kernel.{verb}" for verb in ("open", "beat", "adopt", "close")),

@@ -1,12 +1,15 @@
 """Mode protect keeps its guarantees above the simulated kernel, and the checkers detect when it does not."""
 
+import asyncio
+import contextlib
 from collections.abc import Collection
 from typing import Any, Final
 
-import msgspec
 import pytest
 
 from holdfast.services.fabric.protection import SlotProtection
+from holdfast.services.fabric.rescan_retries import RescanRetries
+from holdfast.services.fabric.takeovers import SlotTakeovers
 from holdfast.services.laboratory.simulation.generator import plan as plan_types
 from holdfast.services.laboratory.simulation.generator.campaign import run_seeds
 from holdfast.services.laboratory.simulation.generator.execute import run_plan
@@ -17,10 +20,15 @@ from holdfast.services.laboratory.simulation.generator.plan import (
     generate_plan,
     generate_protect_plan,
 )
+from holdfast.services.laboratory.simulation.kernel import hand_over
+from holdfast.services.laboratory.simulation.kernel.hand_over import WatchdogModel
 from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
+from holdfast.shared.handover.plan import HandOverStep
 from holdfast.shared.pcie import Address
+from holdfast.shared.protocol import Reason, make_refusal
 from holdfast.shared.protocol.fabric import KernelActivity
 from holdfast.shared.protocol.requests import Inject, Injection
+from holdfast.shared.runtime.ports import FabricClient, RefusedError
 
 PORT: Final = Address.parse("0000:00:01.0")
 CONTAIN: Final = plan_types.HardwareInjection(
@@ -31,6 +39,7 @@ SWAP: Final = plan_types.HardwareInjection(
     at=1.0, inject=Inject(what=Injection.SWAP, target=PORT, card={"0": {"serial": 2}})
 )
 BATCH: Final = 12
+REPEAT_AFTER_S: Final = 20.0  # the next card is protected by then
 
 
 def one_slot(
@@ -72,22 +81,49 @@ def test_p3_slow_recovery_keeps_the_card(monkeypatch: pytest.MonkeyPatch, firmwa
     assert "P3" in broken_guarantees(plan)
 
 
-def test_p4_swapped_card_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def pretend(*_: object) -> bool:
-        return True
-
+def test_p4_swapped_card_is_replaced(monkeypatch):
     plan = one_slot(CONTAIN, SWAP)
     assert not broken_guarantees(plan)
 
-    monkeypatch.setattr(SimulatedKernel, "remove_function", pretend)
+    # A bind alone makes pciehp compare presence only.
+    monkeypatch.setattr(hand_over, "plan_hand_over", lambda *_: (HandOverStep.BIND,))
     assert "P4" in broken_guarantees(plan)
 
 
-def test_p8_pulled_card_is_removed_during_the_recovery(monkeypatch: pytest.MonkeyPatch) -> None:
-    plan = one_slot(CONTAIN, PULL)
+@pytest.mark.parametrize("actions", [(PULL,), (CONTAIN, PULL)], ids=["idle", "during a recovery"])
+def test_p8_hotplug_hands_over_a_pulled_card(monkeypatch, actions):
+    async def refuse(*_):
+        return make_refusal(Reason.POLICY, "sabotaged")
+
+    monkeypatch.setattr(WatchdogModel, "_is_pulled", lambda *_: False)
+    plan = one_slot(*actions)
     assert not broken_guarantees(plan)
 
+    monkeypatch.setattr(SlotTakeovers, "hand_over", refuse)
+    assert "P8" in broken_guarantees(plan)
+
+
+def test_p8_pull_is_recognized_during_the_recovery(monkeypatch):
+    monkeypatch.setattr(WatchdogModel, "_is_pulled", lambda *_: False)
     monkeypatch.setattr("holdfast.services.hotplug.decisions.kernel_recovery._is_card_pulled", lambda *_: False)
+    assert "P8" in broken_guarantees(one_slot(CONTAIN, PULL))
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        plan_types.ServiceFault(at=0.0, service="fabric", for_s=40.0),
+        plan_types.ServiceFault(at=0.0, service="fabric", frozen=True, for_s=40.0),
+        plan_types.ServiceFault(at=0.0, service="hotplug", for_s=40.0),
+        plan_types.NatsFault(at=0.0, for_s=40.0),
+    ],
+    ids=["fabric dead", "fabric frozen", "hotplug dead", "NATS dead"],
+)
+def test_p8_watchdog_hands_over_a_pulled_card(monkeypatch, fault):
+    plan = one_slot(fault, PULL)
+    assert not broken_guarantees(plan)
+
+    monkeypatch.setattr(WatchdogModel, "_is_pulled", lambda *_: False)
     assert "P8" in broken_guarantees(plan)
 
 
@@ -119,20 +155,38 @@ def test_p4_card_swapped_during_a_recovery_while_the_fabric_is_dead_is_replaced(
     assert not broken_guarantees(one_slot(plan_types.ServiceFault(at=0.0, service="fabric", for_s=40.0), SWAP))
 
 
-def test_p7_a_command_queued_at_a_frozen_fabric_is_refused_after_the_watchdog_has_fired(monkeypatch) -> None:
-    async def never(*_):
-        return False
+def test_p7_repeated_hand_over_is_not_applied_to_the_next_card(monkeypatch):
+    send, repeats = FabricClient.hand_over, []
 
-    plan = generate_protect_plan(221)  # the fabric freezes while hotplug removes a swapped card
+    async def repeat(client, command):
+        await asyncio.sleep(REPEAT_AFTER_S)
+        with contextlib.suppress(RefusedError):
+            await send(client, command)
+
+    async def send_twice(client, command):
+        monkeypatch.setattr(FabricClient, "hand_over", send)
+        repeats.append(asyncio.create_task(repeat(client, command)))
+        await send(client, command)
+
+    def run():
+        monkeypatch.setattr(FabricClient, "hand_over", send_twice)
+        interrupt = Inject(what=Injection.INTERRUPT, target=PORT, service="hotplug")  # keeps the run going
+        last = plan_types.HardwareInjection(at=2 * REPEAT_AFTER_S, inject=interrupt)
+        return broken_guarantees(one_slot(SWAP, last, driver_delay_s=0.0))
+
+    assert not run()
+    assert [task.result() for task in repeats] == [None]
+
+    monkeypatch.setattr("holdfast.services.fabric.takeovers.random_id", lambda _: "same")
+    assert "P4" in run()
+
+
+def test_p2_card_that_did_not_respond_to_the_fabrics_rescan_is_protected_later(monkeypatch):
+    plan = generate_protect_plan(555)
     assert not broken_guarantees(plan)
 
-    # About one schedule in 25 hits the race, and any new message changes which ones do.
-    schedules = (msgspec.structs.replace(plan, seed=seed) for seed in range(19, 250))
-    with monkeypatch.context() as patch:
-        patch.setattr("holdfast.services.fabric.leases.execute._watchdog_has_fired", never)
-        racing = next((schedule for schedule in schedules if "P4" in broken_guarantees(schedule)), None)
-    assert racing is not None
-    assert not broken_guarantees(racing)
+    monkeypatch.setattr(RescanRetries, "update", lambda *_: None)
+    assert "P2" in broken_guarantees(plan)
 
 
 def test_run_is_reproducible_from_its_file() -> None:

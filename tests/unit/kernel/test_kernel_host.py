@@ -50,11 +50,11 @@ PORT, CARD = Address.parse("00:01.0"), Address.parse("01:00.0")
 class KernelRig:
     """A host without the hotplug, aer and dpc services. The test plays the kernel, which does their work."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, **settings_fields: Any) -> None:
         self.root = root
         loop = cast("SimulatedLoop", asyncio.get_running_loop())
         self.server = MemoryServer()
-        settings = Settings(hosts=("lab",), run_dir=root / "run")
+        settings = Settings(hosts=("lab",), run_dir=root / "run", **settings_fields)
         self.host = SimulatedHost(loop, slot(1) + slot(2), self.server, settings, random.Random(0))  # noqa: S311
         self.bus = MemoryBus(self.server, {"instance": "test", "hosts": "lab"})
         self.fabric = FabricReader(self.bus, "lab")

@@ -73,3 +73,33 @@ def test_reset_check_warns_if_kernel_resets_cannot_be_disabled(
 def test_json_keeps_its_released_keys() -> None:
     check = CheckResult("nats", CheckStatus.OK, "connected")
     assert msgspec.to_builtins(check) == {"name": "nats", "grade": "ok", "says": "connected", "code": 0}
+
+
+@pytest.mark.parametrize(
+    ("obstacle", "status", "text"),
+    [("", CheckStatus.OK, "kprobes"), ("tracefs is not mounted", CheckStatus.WARNING, "tracefs is not mounted")],
+)
+def test_source_of_recoveries_is_named(obstacle, status, text):
+    host = HostTopology(topology=Topology(owned_ports=()), support=HostSupport(probe_obstacle=obstacle))
+    (check,) = (check for check in _check_mode_support(host) if check.name == "kernel recoveries")
+    assert check.status is status
+    assert text in check.details
+
+
+def test_lockdown_is_a_warning_that_names_the_options_that_work():
+    host = HostTopology(topology=Topology(owned_ports=()), mode=Mode.PROTECT, kernel_release="6.1.0", locked_down=True)
+    (check,) = (check for check in _report_host_mode(host, ()) if check.name == "lockdown")
+    assert check.status is CheckStatus.WARNING
+    assert "--method kernel" in check.details
+    assert "--drivers unbind" in check.details
+
+
+@pytest.mark.parametrize(("awaits_card", "status"), [(True, CheckStatus.OK), (False, CheckStatus.WARNING)])
+def test_chosen_slot_with_pciehp_is_no_problem_while_it_awaits_a_card(awaits_card, status):
+    topology = Topology((ROOT,), owned_ports=(ROOT.address,), kernel_recovers=True)
+    port = PortSupport(port=ROOT.address, unprotected_reason="the reason", awaits_card=awaits_card)
+    _, check = _check_mode_support(
+        HostTopology(topology=topology, mode=Mode.PROTECT, support=HostSupport(ports=(port,)))
+    )
+    assert check.status is status
+    assert check.details.startswith("stays with the kernel: the reason")

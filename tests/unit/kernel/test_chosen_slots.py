@@ -1,0 +1,181 @@
+"""Mode protect with all of its services above the simulated kernel: slots that pciehp and Holdfast take turns at."""
+
+import asyncio
+import signal
+
+import pytest
+
+from holdfast.services.console.audit.live import audit_host
+from holdfast.services.kernel import deadlock_guard
+from holdfast.services.kernel.events import KernelEvent, KernelEventType
+from holdfast.shared.client import Session
+from holdfast.shared.client._status import read_assessed_ports
+from holdfast.shared.health import Health
+from holdfast.shared.pcie import Address
+from holdfast.shared.protocol.events import EventType
+from holdfast.shared.protocol.fabric import Mode, Role
+from holdfast.shared.protocol.requests import Inject, Injection, SlotReport, SlotRequest, SlotState
+from holdfast.shared.runtime.ports import DeviceRegistry
+from holdfast.shared.target import BusTarget
+from tests.simulated import simulated
+
+from .test_deadlock_guard import IDLE, WAITING_FOR_LOCK
+from .test_kernel_host import CARD, PORT, KernelRig
+
+pytestmark = simulated()
+OTHER_PORT = Address.parse("00:02.0")
+SLOT_CHANGED = KernelEvent(kind=KernelEventType.SLOT_CHANGED, address=PORT)
+
+
+async def wait_until(condition):
+    """Wait for at most a minute of virtual time."""
+    async with asyncio.timeout(60):
+        while not condition():  # noqa: ASYNC110 - the kernel model signals nothing
+            await asyncio.sleep(0.05)
+
+
+def has_pciehp(rig, port=PORT):
+    return rig.host.kernel.slots[port].is_bound
+
+
+@pytest.fixture
+async def rig(tmp_path):
+    rig = KernelRig(tmp_path, mode=Mode.PROTECT)
+    rig.host.enable_kernel_model()
+    rig.session = Session(rig.bus, BusTarget("memory", "lab"))
+    await rig.start()
+    await rig.host.launch_service("hotplug").wait_ready()
+    await wait_until(lambda: not (has_pciehp(rig) or has_pciehp(rig, OTHER_PORT)))
+    rig.emit_event(KernelEvent(kind=KernelEventType.PORT_DRIVER_CHANGED, address=PORT))
+    await asyncio.sleep(1)
+    rig.events.clear()
+    yield rig
+    asyncio.get_running_loop().begin_shutdown()
+
+
+@pytest.fixture
+def unbinds(monkeypatch):
+    """The functions whose driver the deadlock guard has unbound."""
+    functions = []
+
+    async def write(_file, text):
+        functions.append(Address.parse(text))
+
+    monkeypatch.setattr(deadlock_guard, "write_in_subprocess", write)
+    return functions
+
+
+def block_removal(rig, driver):
+    """Show a removal by pciehp that waits for the kernel's lock. Return the file with its stack."""
+    (rig.sysfs_dir(CARD) / "driver").unlink()
+    (rig.sysfs_dir(CARD) / "driver").symlink_to(f"../../drivers/{driver}")
+    (rig.sysfs_dir(PORT) / str(CARD)).mkdir()
+    (rig.sysfs_dir(PORT) / "msi_irqs").mkdir()
+    (rig.sysfs_dir(PORT) / "msi_irqs/26").write_text("msi\n")
+    thread = rig.root / "proc/61"
+    thread.mkdir(parents=True)
+    (thread / "comm").write_text("irq/26-pciehp\n")
+    (thread / "stack").write_text(WAITING_FOR_LOCK)
+    return thread / "stack"
+
+
+async def list_problems(rig):
+    assessments = (await read_assessed_ports(rig.session)).assessments.values()
+    return [assessment for assessment in assessments if assessment.health is not Health.HEALTHY]
+
+
+# --- The kernel service ---
+
+
+async def test_removal_of_a_vfio_card_is_guarded_under_a_lease_until_it_ends(rig, unbinds):
+    stack = block_removal(rig, "vfio-pci")
+    rig.emit_event(SLOT_CHANGED)
+    await asyncio.sleep(1)
+    assert unbinds == [CARD]
+    assert [lease.role for lease in (await rig.fabric.list_leases()).leases] == [Role.KERNEL]
+
+    stack.write_text(IDLE)
+    await asyncio.sleep(1)
+    assert (await rig.fabric.list_leases()).leases == ()
+
+
+async def test_removal_of_a_vfio_card_is_guarded_while_the_fabric_is_dead(rig, unbinds):
+    """The watchdog hands over a pulled card without the fabric."""
+    rig.host.processes["fabric"].send_signal(signal.SIGKILL)
+    block_removal(rig, "vfio-pci")
+    rig.emit_event(SLOT_CHANGED)
+    await asyncio.sleep(1)
+    assert unbinds == [CARD]
+
+
+async def test_removal_of_any_other_card_opens_no_lease(rig, unbinds):
+    block_removal(rig, "nvme")
+    rig.emit_event(SLOT_CHANGED)
+    await asyncio.sleep(1)
+    assert (unbinds, rig.events) == ([], [])
+
+
+async def test_button_press_that_pciehp_handles_is_published(rig):
+    rig.emit_event(KernelEvent(kind=KernelEventType.BUTTON_PRESSED, address=PORT))
+    await asyncio.sleep(1)
+    assert [(event.what, event.data["state"]) for event in rig.events] == [
+        (EventType.SLOT_BUTTON, SlotState.BLINKING_OFF)
+    ]
+
+
+async def test_only_hotplug_publishes_a_removal(rig):
+    rig.host.inject(Inject(what=Injection.REMOVE, target=PORT))
+    await wait_until(lambda: has_pciehp(rig))
+    (rig.sysfs_dir(CARD) / "driver").unlink()
+    rig.sysfs_dir(CARD).rmdir()
+    rig.emit_event(KernelEvent(kind=KernelEventType.PORT_DRIVER_CHANGED, address=PORT))
+    rig.emit_event(SLOT_CHANGED)
+    rig.emit_event(KernelEvent(kind=KernelEventType.DEVICE_REMOVED, address=CARD))
+    await asyncio.sleep(5)
+    assert [event.service for event in rig.events_of(EventType.DEVICE_REMOVED)] == ["hotplug"]
+    assert rig.events_of(EventType.LEASE_OPENED) == []
+
+
+# --- Progress ---
+
+
+async def test_stuck_actor_stops_the_progress_reports_and_all_slots_return_to_pciehp(rig, monkeypatch):
+    disk, mark_removed = asyncio.Event(), DeviceRegistry.mark_removed
+
+    async def mark_removed_slowly(*args, **kwargs):
+        await disk.wait()
+        return await mark_removed(*args, **kwargs)
+
+    await asyncio.sleep(60)
+    assert not has_pciehp(rig, OTHER_PORT)
+
+    monkeypatch.setattr(DeviceRegistry, "mark_removed", mark_removed_slowly)
+    rig.host.inject(Inject(what=Injection.REMOVE, target=PORT))
+    await wait_until(lambda: has_pciehp(rig, OTHER_PORT))
+    assert CARD not in rig.host.kernel.devices.by_address
+
+    disk.set()
+    await wait_until(lambda: not has_pciehp(rig, OTHER_PORT))
+
+
+# --- Status and audit ---
+
+
+async def test_protected_and_empty_slots_are_healthy(rig):
+    rig.host.inject(Inject(what=Injection.REMOVE, target=PORT))
+    await asyncio.sleep(5)
+    (lost,) = await list_problems(rig)
+    assert lost.health is Health.DEGRADED
+    await rig.session.call("slot.power_off", SlotRequest(), SlotReport, port=PORT)
+    assert await list_problems(rig) == []
+    assert [port.masked for port in (await read_assessed_ports(rig.session)).ports] == [False, False]
+    assert (await audit_host(rig.session)).is_clean
+
+
+async def test_new_card_is_no_problem_while_its_takeover_waits_for_udev(rig, monkeypatch):
+    monkeypatch.setattr(rig.host.kernel, "is_naming_devices", lambda: True)
+    rig.host.inject(Inject(what=Injection.SWAP, target=PORT, card={"0": {"serial": 2}}))
+    await asyncio.sleep(10)
+    assert has_pciehp(rig)
+    assert CARD in rig.host.kernel.devices.by_address
+    assert await list_problems(rig) == []

@@ -17,6 +17,7 @@ from typing import Any, Final
 from holdfast.services.fabric.ledger.storage import LedgerFile
 from holdfast.services.fabric.linux import access_pool, config_space, disk_claims
 from holdfast.services.fabric.linux.linux_hardware import LinuxHardware, find_startup_obstacle
+from holdfast.shared.handover import execute
 from holdfast.shared.linux import PciSysfs, _subprocess, _sysfs, _uevents
 
 from .kernel import StandInKernel
@@ -104,6 +105,17 @@ def _wrap_attributes(kernel: StandInKernel) -> None:
     _replace(run_in_subprocess, run)
 
 
+def _wrap_hand_overs(kernel: StandInKernel) -> None:
+    write_in_order = execute.write_in_order
+
+    def write(slot: Any, writes: Any) -> None:
+        write_in_order(slot, writes)
+        for file, line in writes:
+            kernel.attribute_written(file.parent.resolve() / file.name, line)
+
+    _replace(write_in_order, write)
+
+
 def _wrap_ledger(trace: int) -> None:
     append = LedgerFile.append
 
@@ -120,6 +132,7 @@ def main(root: Path, service: str) -> None:
     _use_root(root)
     _wrap_config_space(kernel, trace)
     _wrap_attributes(kernel)
+    _wrap_hand_overs(kernel)
     _wrap_ledger(trace)
     del sys.argv[1:]
     runpy.run_module(f"holdfast.services.{service}", run_name="__main__")

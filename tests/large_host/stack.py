@@ -208,7 +208,7 @@ class LargeHost(LocalStack):
         subject = self._requests.get(message.subject, message.subject)
         if message.reply:
             self._requests[message.reply] = subject
-        if not subject.endswith((".beat", ".heartbeat")):
+        if not subject.endswith((".beat", ".heartbeat", ".progress")):
             self._cost.subjects[subject] += 1
             self._cost.message_bytes += len(message.data)
         elif message.reply:

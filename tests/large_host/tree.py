@@ -211,7 +211,7 @@ class HostTree:
         return directory
 
     def _add_thread(self, pid: int, name: str) -> None:
-        for file, text in (("comm", f"{name}\n"), ("stack", "[<0>] irq_thread\n"), ("wchan", "irq_thread")):
+        for file, text in (("comm", f"{name}\n"), ("stack", "[<0>] irq_thread\n"), ("stat", f"{pid} ({name}) S 2\n")):
             self._write(self.root / f"proc/{pid}/{file}", text)
 
     def _new_process(self) -> Path:

@@ -16,7 +16,8 @@ from holdfast.services.fabric.ledger.storage import LedgerFile
 from holdfast.services.fabric.mailbox import PortReadBatch, RequestWithRole
 from holdfast.services.fabric.server import FabricServer
 from holdfast.shared.config_access import RunOperations
-from holdfast.shared.pcie import Address, SimulatedConfigSpace, Topology, is_answered
+from holdfast.shared.handover.plan import HandOverAction
+from holdfast.shared.pcie import Address, Function, SimulatedConfigSpace, Topology, is_answered
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol import Message, Refused
 from holdfast.shared.protocol.events import Event
@@ -41,7 +42,7 @@ A = Address.parse
 ROOT, UP, DOWN, CARD, NESTED = (A(text) for text in ("00:01.0", "01:00.0", "02:00.0", "03:00.0", "03:00.1"))
 OTHER, OTHER_CARD = A("00:02.0"), A("05:00.0")
 EXPRESS, AER, DSN, DPC = 0x40, 0x100, 0x148, 0x158
-SLOT_CONTROL, SLOT_STATUS = EXPRESS + 0x18, EXPRESS + 0x1A
+SLOT_CAPABILITIES, SLOT_CONTROL, SLOT_STATUS = EXPRESS + 0x14, EXPRESS + 0x18, EXPRESS + 0x1A
 LINK_CONTROL, LINK_STATUS = EXPRESS + 0x10, EXPRESS + 0x12
 ERROR_STATUS, ERROR_MASK = AER + 0x04, AER + 0x08
 DPC_CONTROL, DPC_STATUS = DPC + 0x06, DPC + 0x08
@@ -118,6 +119,9 @@ class FakeKernel:
         self.obstacles: dict[Address, str] = {}
         self.watchdog: tuple[frozenset[Address], float] = frozenset(), 0.0
         self.refuses_unbind = False  # pciehp does not unbind, because it is bringing a card up
+        self.handed_over: list[tuple[Address, HandOverAction]] = []
+        self.ignored: set[Address] = set()
+        self.is_udev_busy = False
 
     async def list_subtree(self, _port):
         return await self._hardware.enumerate()  # the fabric keeps those on the port's buses
@@ -142,6 +146,12 @@ class FakeKernel:
         self.unbound[port] = self.unbound.get(port, PortService(0)) & ~services
         self._hardware.set(port, SLOT_CONTROL, FIRMWARE_SLOT_CONTROL)
 
+    async def hand_over(
+        self, port: Address, action: HandOverAction, _card: Collection[Function], **_options: bool
+    ) -> None:
+        self.handed_over.append((port, action))
+        await self.bind_services(port, PortService.HOTPLUG)
+
     async def remove_function(self, function: Address) -> bool:
         self.removed.append(function)
         return not self.busy
@@ -154,6 +164,15 @@ class FakeKernel:
         self, ports: Collection[Address], _topology: Topology
     ) -> dict[Address, KernelActivity]:
         return {port: self.recovering.get(port, KernelActivity.IDLE) for port in ports}
+
+    def get_failed_recovery_age(self, _port: Address, _topology: Topology) -> float | None:
+        return None
+
+    def ignored_ports(self) -> frozenset[Address]:
+        return frozenset(self.ignored)
+
+    def is_naming_devices(self) -> bool:
+        return self.is_udev_busy
 
     def filter_passthrough(self, _functions: Iterable[Address]) -> tuple[Address, ...]:
         return ()

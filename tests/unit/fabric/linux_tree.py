@@ -1,6 +1,7 @@
 """A fake /sys and /proc tree with the layout of Linux, and a fake kernel that acts on writes to it."""
 
 import asyncio
+import contextlib
 import os
 import shutil
 from pathlib import Path
@@ -8,17 +9,27 @@ from pathlib import Path
 import pytest
 
 from holdfast.services.fabric.hardware.interface import ConfigSpan
+from holdfast.services.fabric.ledger.discovery import build_topology, classify_by_response
 from holdfast.services.fabric.linux import disk_claims, kernel, port_services, reset_inhibit, sysfs_changes
 from holdfast.services.fabric.linux.linux_hardware import LinuxHardware
+from holdfast.shared.handover import execute
 from holdfast.shared.linux import SysfsError, write_text
-from holdfast.shared.pcie import Address
+from holdfast.shared.pcie import Address, Topology
 from holdfast.shared.pcie.registers import DeviceType
 from holdfast.shared.protocol.fabric import Mode
 
-from .fake_hardware import HOTPLUG, ROOT, UP, make_config_space
+from .fake_hardware import HOTPLUG, LINK_STATUS, ROOT, SLOT_STATUS, UP, make_config_space
 
 PCIEHP, AER = "pcie004", "pcie002"
 _DRIVER = {PCIEHP: "pciehp", AER: "aer"}
+PCIEHP_BIND = "sys/bus/pci_express/drivers/pciehp/bind"
+POWER = "sys/bus/pci/slots/1/power"
+IDLE_STACK = "[<0>] irq_thread+0xca/0x300\n"
+RECOVERY_STACK = "[<0>] msleep+0x2d/0x40\n[<0>] pcie_do_recovery+0x97/0x380\n"
+
+
+class _WriterBlockedError(Exception):
+    """A write of a hand-over would never return."""
 
 
 class LinuxTree:
@@ -85,15 +96,36 @@ class LinuxTree:
             self.bind(device_dir, _DRIVER[service])
 
     def bind(self, device: Path, driver: str) -> None:
-        (device / "driver").symlink_to(f"/sys/bus/any/drivers/{driver}")
+        (device / "driver").symlink_to(self.root / "sys/bus/any/drivers" / driver)
+
+    def set_register(self, function: Address, offset: int, value: int, width: int = 2) -> None:
+        with (self.directory(function) / "config").open("r+b") as config:
+            config.seek(offset)
+            config.write(value.to_bytes(width, "little"))
+
+    def pull_card(self, port: Address) -> None:
+        """Clear presence and link. The kernel keeps the card's devices."""
+        self.set_register(port, SLOT_STATUS, 0)
+        self.set_register(port, LINK_STATUS, 0)
+
+    def add_thread(self, pid: int, name: str, stack: str = IDLE_STACK, state: str = "S") -> None:
+        """Add a kernel thread, or change one."""
+        for file, text in (("comm", f"{name}\n"), ("stack", stack), ("stat", f"{pid} ({name}) {state} 2 0 0\n")):
+            self.file(f"proc/{pid}/{file}", text)
+
+    def read_topology(self) -> Topology:
+        devices = (self.root / "sys/bus/pci/devices").iterdir()
+        images = {Address.parse(device.name): (device / "config").read_bytes() for device in sorted(devices)}
+        return build_topology(classify_by_response(images).snapshots)
 
     def patch_kernel_calls(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """Route the fabric's sysfs writes and disk probes to this fake kernel."""
         for module in (sysfs_changes, port_services):
             monkeypatch.setattr(module, "write_in_subprocess", self.write)
-        for module in (kernel, port_services):
-            monkeypatch.setattr(module, "write_in_order", self.write_in_order)
+        monkeypatch.setattr(port_services, "write_in_order", self.write_in_order)
         monkeypatch.setattr(kernel, "unbind_and_remove", self.unbind_and_remove)
+        monkeypatch.setattr(kernel, "run_in_own_thread", self.run_hand_over)
+        monkeypatch.setattr(execute, "write_in_order", self.write_hand_over)
         monkeypatch.setattr(reset_inhibit, "write_text", self.apply_write)
         monkeypatch.setattr(disk_claims, "is_claimed", lambda node, _number: node.name in self.claimed)
 
@@ -101,6 +133,19 @@ class LinuxTree:
         """Handle several writes of a writer process."""
         for file, text in writes:
             await self.write(file, text)
+
+    async def run_hand_over(self, call):
+        """Run a hand-over in its thread. One that blocks leaves no thread behind."""
+        with contextlib.suppress(_WriterBlockedError):
+            return await sysfs_changes.run_in_own_thread(call)
+        return await asyncio.Event().wait()
+
+    def write_hand_over(self, _slot, writes) -> None:
+        """Handle the writes of a hand-over."""
+        for file, text in writes:
+            if len(self.written) == self.block_after_writes:
+                raise _WriterBlockedError
+            self.apply_write(self.root / POWER if file == execute.POWER_FILE else file, text)
 
     async def unbind_and_remove(self, unbinds, device: Path, confirm) -> None:
         """Act as the kernel does on the writes of a removal."""
@@ -136,6 +181,8 @@ class LinuxTree:
                 (device_dir / "driver").unlink()
             else:
                 self.bind(device_dir, file.parent.name)
+        if file.parent.name == "driver":
+            file.parent.unlink()
         if done and file.name == "remove":
             self.remove(Address.parse(file.parent.name))
         return done
@@ -145,6 +192,16 @@ def populate(tree: LinuxTree) -> None:
     """Add a root port with a slot, and a card in it."""
     tree.add(ROOT, make_config_space(DeviceType.ROOT_PORT, bus=(1, 1), slot=HOTPLUG).to_bytes(), driver="pcieport")
     tree.add(UP, make_config_space(DeviceType.ENDPOINT, serial=0x22).to_bytes(), above=ROOT, driver="nvme")
+
+
+def populate_slot(tree: LinuxTree, *, bound: bool = False) -> None:
+    """Add a root port whose slot belongs to pciehp, a card in it, and visible kernel threads."""
+    populate(tree)
+    tree.add_service(ROOT, PCIEHP, bound=bound)
+    tree.file(f"sys/bus/pci/devices/{ROOT}/pci_bus/0000:01/rescan")
+    tree.file("sys/bus/pci/slots/1/address", "0000:01:00\n")
+    tree.file(POWER)
+    tree.add_thread(2, "kthreadd", "[<0>] kthreadd+0x15c/0x180\n")
 
 
 def make_guard_hardware(tree: LinuxTree) -> LinuxHardware:

@@ -11,6 +11,7 @@ from holdfast.services.fabric.leases.refresh import _snapshot_after_unbind
 from holdfast.services.fabric.ledger.snapshot import FunctionSnapshot
 from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.shared.config_access import modify_op_at
+from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.pcie import Address, Capabilities, Function, Identity
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol import Reason, Refused
@@ -73,7 +74,7 @@ async def test_p1_mask_unbinds_pciehp_in_the_subtree_and_close_rebinds_it(tmp_pa
     assert all(PortService.AER in services for services in kernel.bound.values())
     assert isinstance(await rig.send(Close(token=opened.lease.token)), Closed)
     assert all(HOTPLUG in services for services in kernel.bound.values())
-    assert kernel.removed == []
+    assert (kernel.removed, kernel.handed_over) == ([], [])
 
 
 async def test_p2_restarted_fabric_rebinds_what_it_unbound(tmp_path: Path) -> None:
@@ -86,7 +87,7 @@ async def test_p2_restarted_fabric_rebinds_what_it_unbound(tmp_path: Path) -> No
     assert all(HOTPLUG in services for services in kernel.bound.values())
 
 
-async def test_p4_missing_card_is_removed_before_pciehp_is_rebound(tmp_path: Path) -> None:
+async def test_p4_pciehp_is_told_to_replace_a_missing_card(tmp_path: Path) -> None:
     """pciehp assumes that a card that it knows is still there, and would not find a new card in its place."""
     hardware, kernel = make_real_host()
     rig = await FabricRig(tmp_path / "ledger", hardware).start()
@@ -94,9 +95,19 @@ async def test_p4_missing_card_is_removed_before_pciehp_is_rebound(tmp_path: Pat
     hardware.take_down(DOWN, CARD, NESTED)
     hardware.set(DOWN, 0x5A, CHANGED)  # and no card is detected any more
     await rig.send(Close(token=opened.lease.token))
-    assert kernel.removed == [CARD, NESTED]
+    assert kernel.handed_over == [(DOWN, HandOverAction.REPLACE_POWERED)]
     assert HOTPLUG in kernel.bound[DOWN]
     assert hardware.get(DOWN, 0x5A) == CHANGED, "what latched is there for the kernel to find"
+
+
+async def test_p4_one_silent_function_is_removed_without_the_rest_of_its_card(tmp_path: Path) -> None:
+    hardware, kernel = make_real_host()
+    rig = await FabricRig(tmp_path / "ledger", hardware).start()
+    opened = await rig.send(make_hold_request(DOWN))
+    hardware.unresponsive.add(NESTED)
+    await rig.send(Close(token=opened.lease.token))
+    assert (kernel.removed, kernel.handed_over) == ([NESTED], [])
+    assert HOTPLUG in kernel.bound[DOWN]
 
 
 @pytest.mark.parametrize(
@@ -139,7 +150,7 @@ async def test_p4_card_removed_before_a_hold_is_not_part_of_it(tmp_path: Path) -
     hold_reply = await rig.send(make_hold_request(DOWN))
     closed = await rig.send(Close(token=hold_reply.lease.token))
     assert [item.function for item in closed.outcomes] == [DOWN]
-    assert kernel.removed == []
+    assert (kernel.removed, kernel.handed_over) == ([], [])
 
 
 async def test_p6_kernel_lease_and_hold_exclude_each_other(tmp_path: Path) -> None:
@@ -220,15 +231,6 @@ async def test_p10_externally_unbound_slot_is_an_orphan_and_repair_rebinds(
     repair = await rig.send(make_hold_request(OTHER, id="x-2", priority=Priority.USER, repairs_orphan=True))
     await rig.send(Close(token=repair.lease.token))
     assert HOTPLUG in kernel.bound[OTHER]
-
-
-async def test_refusal_names_kernel_lockdown(tmp_path: Path) -> None:
-    hardware, _ = make_real_host()
-    hardware.locked_down = True
-    rig = await FabricRig(tmp_path / "ledger", hardware).start()
-    refused = await rig.send(make_hold_request())
-    assert refused.reason is Reason.POLICY
-    assert "lockdown" in refused.message
 
 
 async def test_p3_lease_saves_the_current_driver_configuration(tmp_path: Path) -> None:
@@ -333,7 +335,7 @@ async def test_p4_outcome_is_decided_before_pciehp_is_rebound(tmp_path: Path) ->
     kernel.bind_services = bind_and_reset  # type: ignore[method-assign]
     closed = await rig.send(Close(token=lease.token))
     assert {item.function: item.result for item in closed.outcomes}[OTHER_CARD] is FunctionResult.REPLACED
-    assert kernel.removed == [OTHER_CARD]
+    assert kernel.handed_over == [(OTHER, HandOverAction.REPLACE_POWERED)]
 
 
 async def test_p3_card_swapped_below_a_switch_affects_no_other_device(tmp_path: Path) -> None:
@@ -345,7 +347,7 @@ async def test_p3_card_swapped_below_a_switch_affects_no_other_device(tmp_path: 
         hardware.latch(port, CHANGED)  # by the reset
     hardware.set(CARD, reg.DEVICE_ID.offset, 0x4711)
     closed = await rig.send(Close(token=lease.token))
-    assert kernel.removed == [CARD]
+    assert (kernel.removed, kernel.handed_over) == ([], [(DOWN, HandOverAction.REPLACE_POWERED)])
     assert hardware.get(DOWN, SLOT_STATUS) & CHANGED
     assert not hardware.get(ROOT, SLOT_STATUS) & CHANGED
     assert [item.function for item in closed.outcomes if item.result is not FunctionResult.RECOVERED] == [CARD]

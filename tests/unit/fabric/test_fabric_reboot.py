@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.fabric import Close, Open, PortService, Priority
 
@@ -18,9 +19,9 @@ async def open_hold(rig: FabricRig, lease: str) -> Close:
     return Close(token=opened.lease.token)
 
 
-@pytest.mark.parametrize(("boot", "removed"), [("first", [CARD]), ("second", [])])
+@pytest.mark.parametrize(("boot", "replaced"), [("first", [(DOWN, HandOverAction.REPLACE_POWERED)]), ("second", [])])
 async def test_new_firmware_is_removed_only_if_kernel_knows_the_old_identity(
-    tmp_path: Path, boot: str, removed: list[object]
+    tmp_path: Path, boot: str, replaced: list[object]
 ) -> None:
     hardware, kernel = make_real_host()
     rig = await FabricRig(tmp_path / "ledger", hardware).start()
@@ -29,8 +30,8 @@ async def test_new_firmware_is_removed_only_if_kernel_knows_the_old_identity(
     hardware.boot_id = boot
     await rig.restart()
     await rig.send(close)
-    assert kernel.removed == removed
+    assert (kernel.removed, kernel.handed_over) == ([], replaced)
     assert PortService.HOTPLUG in kernel.bound[DOWN]
-    if not removed:
+    if not replaced:
         await rig.send(await open_hold(rig, "x-2"))
-        assert kernel.removed == [], "the next hold knows the new identity"
+        assert kernel.handed_over == [], "the next hold knows the new identity"

@@ -63,7 +63,7 @@ async def test_resets_are_disabled_and_awaited_around_pciehp_bind_and_unbind(
         index = host.written.index((f"{_PCIEHP}/{file}", f"{ROOT}:{PCIEHP}"))
         assert host.written[:index] == [
             (f"{_VFIO}/unbind", str(UP)),
-            (_RESET_METHOD_FILE, ""),
+            (_RESET_METHOD_FILE, "flr"),  # it leaves the link up
             (str(UP), "has no reset in flight"),
         ]
         assert binding_state(host)[:2] == (METHODS, True)

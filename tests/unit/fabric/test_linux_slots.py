@@ -1,8 +1,10 @@
 """Test slots shared with the kernel: unbinding and rebinding services, and removals by the kernel itself."""
 
 import asyncio
+import errno
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any
 
 import pytest
@@ -10,17 +12,31 @@ import pytest
 from holdfast.services.fabric.hardware.interface import ConfigWrite, HardwareAvailable, HardwareEvent
 from holdfast.services.fabric.linux import kernel as _kernel
 from holdfast.services.fabric.linux import linux_hardware, port_services, sysfs_changes
+from holdfast.services.fabric.linux.kernel import LinuxKernel
 from holdfast.services.fabric.linux.linux_hardware import LinuxHardware
 from holdfast.services.fabric.rules.modes import has_changes_to_undo
+from holdfast.shared.handover.execute import HAND_OVER_SCRIPT
+from holdfast.shared.handover.plan import HandOverAction
+from holdfast.shared.handover.slot import ConfigSpace
 from holdfast.shared.linux import PciSysfs, Uevent
-from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.fabric import Close, Closed, Mode, PortService
 from holdfast.shared.runtime import timeouts
 
 from .fabric_requests import acquire_lease
-from .fake_hardware import DOWN, HOTPLUG, OTHER, ROOT, SLOT_STATUS, UP, FabricRig, make_config_space
-from .linux_tree import AER, PCIEHP, LinuxTree, make_guard_hardware, populate, read
+from .fake_hardware import (
+    DOWN,
+    HOTPLUG,
+    OTHER,
+    PRESENT,
+    ROOT,
+    SLOT_CAPABILITIES,
+    SLOT_STATUS,
+    UP,
+    FabricRig,
+    make_config_space,
+)
+from .linux_tree import AER, PCIEHP, PCIEHP_BIND, LinuxTree, make_guard_hardware, populate, populate_slot, read
 
 KINDS = reg.DeviceType
 DRIVERS = "sys/bus/pci/drivers"
@@ -195,27 +211,14 @@ async def test_blocked_pciehp_removal_is_reported_with_process_and_advice(
 
 
 @pytest.mark.parametrize("changed", [0, int(reg.SlotStatus.LINK_STATE_CHANGED)])
-async def test_p4_button_press_while_unbound_applies_only_to_the_same_card(
-    tree: LinuxTree, monkeypatch: pytest.MonkeyPatch, changed: int
-) -> None:
-    populate(tree)
-    tree.add_service(ROOT, PCIEHP, bound=False)
-    tree.file(f"{DRIVERS}/nvme/unbind")
-    (tree.directory(ROOT) / "pci_bus/0000:01").mkdir(parents=True)
-    pressed = int(reg.SlotStatus.ATTENTION_BUTTON_PRESSED) | changed
-    await make_guard_hardware(tree).write(ConfigWrite(ROOT, SLOT_STATUS, pressed.to_bytes(2, "little")))
-    switched_off = []
-
-    async def bind_and_switch_off(driver: Path, service: str, _slots: Path, address: str) -> None:
-        switched_off.append(address)
-        tree.apply_write(driver, service)
-
-    monkeypatch.setattr(port_services, "bind_and_power_off", bind_and_switch_off)
+async def test_p4_button_press_while_unbound_applies_only_to_the_same_card(tree: LinuxTree, changed: int) -> None:
+    populate_slot(tree)
+    tree.set_register(ROOT, SLOT_STATUS, PRESENT | reg.SlotStatus.ATTENTION_BUTTON_PRESSED | changed)
     kernel = make_guard_hardware(tree).kernel
     await kernel.bind_services(ROOT, PortService.HOTPLUG)
     assert await kernel.bound_services(ROOT) == PortService.HOTPLUG
-    assert switched_off == ([] if changed else ["0000:01:00"])
-    assert [Path(file).name for file, _ in tree.written] == (["bind"] if changed else ["unbind", "bind"])
+    power_off = [] if changed else [("unbind", str(UP)), ("power", "0")]
+    assert [(Path(file).name, text) for file, text in tree.written] == [("bind", f"{ROOT}:{PCIEHP}"), *power_off]
 
 
 async def test_unbind_and_bind_affect_only_the_named_service(tree: LinuxTree) -> None:
@@ -238,24 +241,51 @@ async def test_unbind_and_bind_affect_only_the_named_service(tree: LinuxTree) ->
 
 
 @pytest.mark.parametrize(
-    ("card", "removed", "forgotten", "rescans"),
-    [("1", True, False, True), ("0", True, False, False), ("1", False, False, False), ("1", False, True, True)],
+    ("has_card", "has_devices", "rescans"), [(True, False, True), (False, False, False), (True, True, False)]
 )
-async def test_p4_card_inserted_while_pciehp_was_unbound_is_rescanned(
-    tree: LinuxTree, card: str, removed: bool, forgotten: bool, rescans: bool
-) -> None:
+async def test_p4_card_inserted_while_pciehp_was_unbound_is_rescanned(tree, has_card, has_devices, rescans) -> None:
     """pciehp logs "Already enabled" for a powered slot and adds no device."""
-    populate(tree)
-    second = Address.parse("01:00.1")
-    tree.add(second, bytes(4096), above=ROOT)
-    tree.add_service(ROOT, PCIEHP, bound=False)
-    rescan = tree.file(f"sys/devices/pci0000:00/{ROOT}/pci_bus/0000:01/rescan")
-    tree.file("sys/bus/pci/slots/1/address", "0000:01:00\n")
-    tree.file("sys/bus/pci/slots/1/adapter", f"{card}\n")
-    for function in (UP, second) if removed else ():
-        tree.remove(function)
+    populate_slot(tree)
+    tree.set_register(ROOT, SLOT_CAPABILITIES, HOTPLUG | reg.SlotCapabilities.POWER_CONTROLLER, 4)
+    if not has_card:
+        tree.pull_card(ROOT)
+    if not has_devices:
+        tree.remove(UP)
+    await make_guard_hardware(tree).kernel.bind_services(ROOT, PortService.HOTPLUG)
+    assert [Path(file).name for file, _ in tree.written] == ["bind", *["rescan"] * rescans]
+
+
+async def test_hand_over_started_by_an_earlier_fabric_is_awaited(tree, monkeypatch) -> None:
+    populate_slot(tree)
+    monkeypatch.setattr(sysfs_changes, "_EXIT_POLL_INTERVAL_S", 0.0)
+    process = tree.file("proc/312/cmdline", "\0".join(("/bin/sh", "-c", HAND_OVER_SCRIPT, "sh", str(ROOT), "bind", "")))
     kernel = make_guard_hardware(tree).kernel
-    if forgotten:
-        await kernel.remove_function(second)
+    kernel.resume_interrupted_changes()
+    assert list(kernel.pending_change_ages()) == [ROOT]
+    process.unlink()
     await kernel.bind_services(ROOT, PortService.HOTPLUG)
-    assert (rescan.read_text() == "1") is rescans
+    assert await kernel.bound_services(ROOT) == PortService.HOTPLUG
+
+
+async def test_hand_over_for_a_removal_stores_nothing(tree: LinuxTree) -> None:
+    """The store of disabled resets is the ledger, which may be on the card."""
+    populate_slot(tree)
+    tree.file(f"sys/bus/pci/devices/{UP}/reset_method", "bus\n")
+    tree.pull_card(ROOT)
+    read_only: Any = MappingProxyType({})
+    kernel = LinuxKernel(PciSysfs(tree.root), read_only)
+    await kernel.hand_over(ROOT, HandOverAction.KEEP, ())
+    assert tree.written == [(PCIEHP_BIND, f"{ROOT}:{PCIEHP}")]
+
+
+async def test_p9_hand_over_without_file_descriptors_does_not_stop_the_fabric(tree, monkeypatch) -> None:
+    def fail(*_):
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    populate_slot(tree)
+    kernel = make_guard_hardware(tree).kernel
+    with monkeypatch.context() as patch:
+        patch.setattr(ConfigSpace, "read", fail)
+        await kernel.bind_services(ROOT, PortService.HOTPLUG)
+    await kernel.bind_services(ROOT, PortService.HOTPLUG)
+    assert await kernel.bound_services(ROOT) == PortService.HOTPLUG

@@ -9,7 +9,7 @@ import pytest
 
 from holdfast.services.fabric.linux import port_services
 from holdfast.services.fabric.linux.linux_hardware import LinuxHardware
-from holdfast.services.fabric.linux.sysfs_changes import _WRITE_IN_ORDER_SCRIPT, bind_and_power_off, unbind_and_remove
+from holdfast.services.fabric.linux.sysfs_changes import _WRITE_IN_ORDER_SCRIPT, unbind_and_remove
 from holdfast.shared.linux import PciSysfs, SysfsError, write_in_subprocess
 from holdfast.shared.protocol.fabric import Mode, PortService
 
@@ -71,25 +71,6 @@ async def test_a_device_whose_driver_cannot_be_unbound_is_not_removed(tmp_path: 
 async def test_removing_a_device_that_is_gone_is_no_error(tmp_path: Path) -> None:
     await unbind_and_remove([], tmp_path, lambda: asyncio.sleep(0, result=True))
     assert not (tmp_path / "remove").exists()
-
-
-async def test_p4_button_press_powers_off_only_its_own_slot_after_the_bind(tmp_path: Path) -> None:
-    driver, slots = tmp_path / "bind", tmp_path / "slots"
-    for name, address in {"1": "0000:01:00", "2": "0000:02:00"}.items():
-        (slots / name).mkdir(parents=True)
-        (slots / name / "address").write_text(f"{address}\n")
-        (slots / name / "power").write_text("")
-
-    driver.mkdir()  # already bound: the kernel rejects the write
-    with pytest.raises(SysfsError, match="Is a directory"):
-        await bind_and_power_off(driver, "0000:00:09.0:pcie004", slots, "0000:02:00")
-    assert (slots / "2/power").read_text() == ""
-
-    driver.rmdir()
-    driver.write_text("")
-    await bind_and_power_off(driver, "0000:00:09.0:pcie004", slots, "0000:02:00")
-    assert driver.read_text() == "0000:00:09.0:pcie004\n"
-    assert [(slots / name / "power").read_text() for name in "12"] == ["", "0\n"]
 
 
 @pytest.mark.parametrize("by_slot", [True, False], ids=["by its slot", "by a write to `remove`"])

@@ -1,23 +1,33 @@
 """Mode protect: which slots are taken from pciehp, when they return, and what a kernel recovery blocks."""
 
 import asyncio
+import errno
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from msgspec import UNSET
 
-from holdfast.services.fabric.hardware.interface import FunctionsChanged
+from holdfast.services.fabric.hardware.interface import FunctionsChanged, HotplugIgnored
+from holdfast.services.fabric.ledger.storage import LedgerError, LedgerFile
+from holdfast.shared.config_access import modify_op_at
+from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.pcie import Address
+from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol import Reason
 from holdfast.shared.protocol.fabric import (
     Close,
     GetTopology,
+    HandOver,
+    HeartbeatAck,
     HotplugHeartbeat,
+    HotplugProgress,
     KernelActivity,
     Lease,
     Mode,
     Opened,
     PortService,
+    PortSupport,
     Priority,
     ReadPortState,
     Role,
@@ -25,14 +35,30 @@ from holdfast.shared.protocol.fabric import (
 )
 from holdfast.shared.protocol.requests import Cause
 from holdfast.shared.recovery import command_register_read_op
-from holdfast.shared.runtime import cancel_and_wait
+from holdfast.shared.runtime import cancel_and_wait, timeouts
 
-from .fabric_requests import acquire_lease, make_open_request, refusal_reason
-from .fake_hardware import CARD, DOWN, NESTED, OTHER, ROOT, UP, FabricRig, make_real_host
+from .fabric_requests import acquire_lease, execute_ops, make_open_request, refusal_reason
+from .fake_hardware import (
+    CARD,
+    DOWN,
+    DPC_STATUS,
+    HOTPLUG,
+    NESTED,
+    OTHER,
+    OTHER_CARD,
+    ROOT,
+    SLOT_CAPABILITIES,
+    SLOT_CONTROL,
+    SLOT_STATUS,
+    UP,
+    FabricRig,
+    make_real_host,
+)
 
 pytestmark = pytest.mark.virtual_time
 SLOTS = {ROOT, DOWN, OTHER}
 TIMEOUT_S = 12  # the heartbeat timeout, the grace period and one more renewal
+POWER_INDICATOR_BLINK = 0x200
 
 
 class ProtectedHost:
@@ -47,12 +73,28 @@ class ProtectedHost:
         running = asyncio.create_task(fabric.port_owner.run(fabric.enumerated))
         for _ in range(seconds):
             if hotplug:
-                await self.rig.send(HotplugHeartbeat(), Role.HOTPLUG)
+                await self.rig.send(HotplugProgress(), Role.HOTPLUG)
             await asyncio.sleep(1)
         await cancel_and_wait(running)
 
     def slots_with_pciehp(self) -> set[Address]:
         return {slot for slot, services in self.kernel.bound.items() if PortService.HOTPLUG in services}
+
+    async def read_takeover_id(self, slot: Address):
+        return (await self.rig.send(ReadPortState(port=slot, operations=()))).related_leases.takeover_id
+
+    async def hand_over(self, slot: Address, takeover_id: str | None):
+        request = HandOver(port=slot, action=HandOverAction.REPLACE, takeover_id=takeover_id)
+        return await self.rig.send(request, Role.HOTPLUG)
+
+    async def read_support(self, slot: Address) -> PortSupport:
+        ports = (await self.rig.send(GetTopology(include_support=True))).support.ports
+        return next(port for port in ports if port.port == slot)
+
+    async def set_enumerated(self, *functions: Address, present: bool) -> None:
+        """Have the kernel add or remove functions, and report that to the fabric."""
+        (self.bench.unresponsive.difference_update if present else self.bench.unresponsive.update)(functions)
+        await self.rig.fabric.receive(FunctionsChanged(frozenset(functions)))
 
     async def open_kernel_lease(self, port: Address) -> Lease:
         reply = await self.rig.send(
@@ -94,12 +136,12 @@ async def test_a_slot_with_an_obstacle_and_those_above_it_stay_with_the_kernel(h
     assert str(DOWN) in reasons[ROOT]
 
 
-async def test_under_lockdown_every_slot_stays_with_the_kernel(host: ProtectedHost) -> None:
+async def test_under_lockdown_slots_are_protected_without_a_config_write(host: ProtectedHost) -> None:
     host.bench.locked_down = True
     await host.rig.restart()
     await host.run(2)
-    assert host.slots_with_pciehp() == SLOTS
-    assert "lockdown" in host.rig.fabric.port_owner.protection.describe_missing_protection()
+    assert (host.slots_with_pciehp(), host.bench.writes) == (set(), [])
+    assert "lockdown" in (await host.read_support(ROOT)).own
 
 
 @pytest.mark.parametrize(("blocked", "is_degraded"), [(set(), False), ({DOWN}, False), (SLOTS, True)])
@@ -112,10 +154,13 @@ async def test_fabric_is_degraded_if_no_slot_can_be_protected(host, blocked, is_
     assert ("acpiphp" in protection.describe_missing_protection()) is is_degraded
 
 
-async def test_hotplug_gets_no_slot_that_pciehp_has_not_released(host: ProtectedHost) -> None:
+async def test_a_slot_that_pciehp_has_not_released_is_not_reported_as_protected(host: ProtectedHost) -> None:
     host.kernel.refuses_unbind = True
     await host.run(2)
-    assert (await host.rig.send(GetTopology())).topology.owned_ports == ()
+    assert await host.read_takeover_id(OTHER) is UNSET
+    assert "not released" in (await host.read_support(OTHER)).unprotected_reason
+    await host.run(70)
+    assert "not released" in host.rig.fabric.port_owner.protection.describe_missing_protection()
 
 
 @pytest.mark.parametrize("activity", [KernelActivity.RECOVERING, KernelActivity.POSSIBLY_RECOVERING])
@@ -159,12 +204,11 @@ async def test_a_shutdown_that_times_out_leaves_the_slot_being_returned_to_the_w
     owner = host.rig.fabric.port_owner
     returning = asyncio.create_task(owner.return_all_ports())
     await asyncio.sleep(1)
-    assert host.rig.ledger.state.leases
     owner.protection.renew_watchdog()  # as the fabric does every second
     await cancel_and_wait(returning)
 
     assert not host.slots_with_pciehp()
-    assert host.kernel.watchdog == (frozenset(SLOTS), 0.0)
+    assert host.kernel.watchdog == (frozenset(SLOTS), timeouts.SERVICE_SHUTDOWN_S)
 
 
 async def test_p1_the_watchdog_does_not_cover_a_held_slot(host: ProtectedHost) -> None:
@@ -237,13 +281,12 @@ async def test_unattributed_recovery_delays_the_return_for_a_limited_time(host: 
     assert host.slots_with_pciehp() == SLOTS
 
 
-async def test_hotplug_gets_no_lease_on_a_slot_to_which_pciehp_is_bound(host: ProtectedHost) -> None:
+async def test_hotplug_cannot_write_to_a_slot_to_which_pciehp_is_bound(host: ProtectedHost) -> None:
     await host.run(2)
     await host.kernel.bind_services(DOWN, PortService.HOTPLUG)
-    assert (
-        refusal_reason(await host.rig.send(make_open_request(DOWN, Priority.SLOT_OPERATION), Role.HOTPLUG))
-        is Reason.LEASE_CONFLICT
-    )
+    lease = await acquire_lease(host.rig, DOWN, Priority.SLOT_OPERATION)
+    clear = modify_op_at(DOWN, SLOT_CONTROL, 2, mask=0xFFFF, value=0)
+    assert refusal_reason(await execute_ops(host.rig, lease, 1, clear)) is Reason.PRECONDITION_FAILED
 
 
 async def test_a_slow_search_for_vfio_users_holds_no_lock(host: ProtectedHost, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -264,3 +307,291 @@ async def test_a_change_below_protected_slots_does_not_wait_for_another_subtree(
     async with host.rig.fabric._locks.lock_subtree_of(OTHER), asyncio.timeout(1):
         await host.rig.fabric.receive(FunctionsChanged(frozenset({CARD})))
     assert host.slots_with_pciehp() == set()
+
+
+# --- Progress and the watchdog ---
+
+
+@pytest.mark.parametrize("heartbeat", [ReadPortState(port=OTHER, operations=()), HotplugHeartbeat()])
+async def test_a_hotplug_service_that_is_alive_without_progress_loses_its_slots(host, heartbeat) -> None:
+    await host.run(2)
+    for _ in range(TIMEOUT_S):
+        await host.rig.send(heartbeat, Role.HOTPLUG)
+        await host.run(2, hotplug=False)
+    assert host.slots_with_pciehp() == SLOTS
+    assert not host.rig.ledger.state.taken_ports
+    assert ("upgrade" in (await host.read_support(OTHER)).unprotected_reason) is isinstance(heartbeat, HotplugHeartbeat)
+
+
+@pytest.mark.parametrize("runs_first", [0, 2])
+async def test_slots_stay_with_pciehp_while_the_watchdog_cannot_be_armed(host, monkeypatch, runs_first) -> None:
+    def fail(*_):
+        raise OSError(errno.EROFS, "Read-only file system", "/run/holdfast")
+
+    await host.run(runs_first)
+    with monkeypatch.context() as patch:
+        patch.setattr(host.kernel, "arm_pciehp_watchdog", fail)
+        await host.run(3)
+        assert host.slots_with_pciehp() == SLOTS
+        assert "Read-only" in (await host.read_support(OTHER)).unprotected_reason
+    await host.run(3)
+    assert not host.slots_with_pciehp()
+
+
+async def test_p2_a_slot_is_in_the_ledger_and_has_a_watchdog_before_it_is_taken(host, monkeypatch) -> None:
+    unbind, covered = host.kernel.unbind_services, {}
+
+    async def record(port, services):
+        recorded = {taken.port for taken in host.rig.ledger.state.taken_ports}
+        covered[port] = port in recorded & host.kernel.watchdog[0]
+        await unbind(port, services)
+
+    monkeypatch.setattr(host.kernel, "unbind_services", record)
+    await host.run(2)
+    assert covered == dict.fromkeys(SLOTS, True)
+
+
+async def test_a_card_that_its_driver_has_switched_off_is_not_handed_over_until_it_is_back(host) -> None:
+    await host.run(2)
+    takeover_id = await host.read_takeover_id(OTHER)
+    host.kernel.ignored.add(OTHER)
+    host.bench.take_down(OTHER, OTHER_CARD)
+    host.rig.fabric.on_hardware_event(HotplugIgnored())
+    assert host.kernel.watchdog[0] == {ROOT, DOWN}
+    assert refusal_reason(await host.hand_over(OTHER, takeover_id)) is Reason.PRECONDITION_FAILED
+    await host.run(3)
+    assert not host.slots_with_pciehp()
+
+    host.bench.bring_up(OTHER, OTHER_CARD)
+    host.bench.set(OTHER_CARD, reg.COMMAND.offset, reg.Command.MEMORY_SPACE)
+    await host.run(3)
+    assert host.kernel.handed_over == [(OTHER, HandOverAction.KEEP)]
+    assert host.slots_with_pciehp() == {OTHER}
+
+
+async def test_p1_a_held_slot_and_one_in_a_long_recovery_return_only_afterwards(host: ProtectedHost) -> None:
+    await host.run(2)
+    lease = await acquire_lease(host.rig, ROOT, Priority.HOLD)
+    host.kernel.recovering = {OTHER: KernelActivity.RECOVERING}
+    await host.run(150, hotplug=False)
+    assert not host.slots_with_pciehp()
+    await host.rig.send(Close(token=lease.token))
+    host.kernel.recovering = {}
+    await host.run(2, hotplug=False)
+    assert host.slots_with_pciehp() == SLOTS
+
+
+async def test_the_deepest_slots_return_first(host: ProtectedHost) -> None:
+    await host.run(2)
+    await host.rig.fabric.port_owner.return_all_ports()
+    assert [slot for slot, _ in host.kernel.handed_over] == [DOWN, ROOT, OTHER]
+
+
+async def test_a_contained_slot_is_not_returned_before_its_recovery(host: ProtectedHost) -> None:
+    await host.run(2)
+    host.bench.set(OTHER, DPC_STATUS, reg.DpcStatus.TRIGGER)
+    await host.run(TIMEOUT_S, hotplug=False)
+    assert host.slots_with_pciehp() == {ROOT, DOWN}
+
+
+# --- Hand-overs ---
+
+
+async def test_a_hand_over_does_not_touch_the_ledger(host: ProtectedHost, monkeypatch) -> None:
+    await host.run(2)
+    takeover_id, calls = await host.read_takeover_id(OTHER), []
+    for method in ("append", "sync", "replace"):
+        monkeypatch.setattr(LedgerFile, method, lambda *arguments: calls.append(arguments))
+    assert await host.hand_over(OTHER, takeover_id) == HeartbeatAck()
+    assert refusal_reason(await host.hand_over(OTHER, takeover_id)) is Reason.PRECONDITION_FAILED
+    assert (host.kernel.handed_over, calls) == ([(OTHER, HandOverAction.REPLACE)], [])
+
+
+async def test_p7_a_hand_over_is_not_repeated_while_the_first_is_pending(host: ProtectedHost) -> None:
+    await host.run(2)
+    takeover_id = await host.read_takeover_id(OTHER)
+    host.kernel.busy.add(OTHER)
+    await host.hand_over(OTHER, takeover_id)
+    assert await host.read_takeover_id(OTHER) is UNSET
+    assert refusal_reason(await host.hand_over(OTHER, takeover_id)) is Reason.PRECONDITION_FAILED
+    assert refusal_reason(await host.rig.send(make_open_request(OTHER, Priority.HOLD))) is Reason.LEASE_CONFLICT
+    assert len(host.kernel.handed_over) == 1
+
+
+@pytest.mark.parametrize("by_watchdog", [False, True])
+async def test_p7_a_decision_about_one_card_is_not_applied_to_the_next(host, by_watchdog) -> None:
+    await host.run(2)
+    stale_id = await host.read_takeover_id(OTHER)
+    await (host.kernel.bind_services(OTHER, PortService.HOTPLUG) if by_watchdog else host.hand_over(OTHER, stale_id))
+    for present in (False, True):
+        await host.set_enumerated(OTHER_CARD, present=present)
+    await host.run(3)
+    for takeover_id in (stale_id, None):
+        assert refusal_reason(await host.hand_over(OTHER, takeover_id)) is Reason.PRECONDITION_FAILED
+    assert not host.slots_with_pciehp()
+
+
+async def test_p1_a_hold_blocks_a_hand_over_but_the_kernels_lease_does_not(host: ProtectedHost) -> None:
+    await host.run(2)
+    await acquire_lease(host.rig, ROOT, Priority.HOLD)
+    await host.open_kernel_lease(OTHER)
+    assert refusal_reason(await host.hand_over(DOWN, await host.read_takeover_id(DOWN))) is Reason.LEASE_CONFLICT
+    await host.hand_over(OTHER, await host.read_takeover_id(OTHER))
+    assert host.slots_with_pciehp() == {OTHER}
+
+
+async def test_no_hand_over_of_an_unknown_or_unchosen_slot_or_in_another_mode(host: ProtectedHost) -> None:
+    host.kernel.obstacles = {OTHER: "acpiphp drives it"}
+    await host.run(2)
+    assert refusal_reason(await host.hand_over(Address.parse("00:1f.0"), None)) is Reason.UNKNOWN_PORT
+    assert refusal_reason(await host.hand_over(OTHER, None)) is Reason.PRECONDITION_FAILED
+    assert not host.kernel.handed_over
+    host.bench.mode = Mode.GUARD
+    await host.rig.restart()
+    assert refusal_reason(await host.hand_over(DOWN, None)) is Reason.POLICY
+
+
+# --- Takeovers ---
+
+
+@pytest.fixture
+async def vacant(host: ProtectedHost) -> ProtectedHost:
+    """The host after a minute in which the slot OTHER has had no device."""
+    await host.set_enumerated(OTHER_CARD, present=False)
+    await host.run(60)
+    return host
+
+
+async def test_a_slot_stays_with_pciehp_until_its_card_has_settled(vacant: ProtectedHost) -> None:
+    assert vacant.slots_with_pciehp() == {OTHER}
+    assert (await vacant.read_support(OTHER)).awaits_card
+    await vacant.set_enumerated(OTHER_CARD, present=True)
+    vacant.kernel.is_udev_busy = True
+    await vacant.run(5)
+    assert vacant.slots_with_pciehp() == {OTHER}
+    vacant.kernel.is_udev_busy = False
+    await vacant.run(2)
+    assert not vacant.slots_with_pciehp()
+
+
+async def test_a_udev_that_stays_busy_delays_a_takeover_for_a_limited_time(vacant: ProtectedHost) -> None:
+    vacant.kernel.is_udev_busy = True
+    await vacant.set_enumerated(OTHER_CARD, present=True)
+    await vacant.run(35)
+    assert not vacant.slots_with_pciehp()
+
+
+async def test_a_card_that_bounces_stays_with_pciehp(vacant: ProtectedHost) -> None:
+    running = asyncio.create_task(vacant.run(10))
+    for present in (True, False) * 8:
+        await vacant.set_enumerated(OTHER_CARD, present=present)
+        await asyncio.sleep(0.6)
+    await running
+    assert vacant.slots_with_pciehp() == {OTHER}
+
+
+@pytest.mark.parametrize("returns", [False, True], ids=["pulled", "reseated"])
+async def test_a_card_that_changes_during_the_search_for_obstacles_stays_with_pciehp(vacant, monkeypatch, returns):
+    async def search(*_):
+        monkeypatch.undo()
+        await vacant.set_enumerated(OTHER_CARD, present=False)
+        await vacant.set_enumerated(OTHER_CARD, present=returns)
+        return {}
+
+    await vacant.set_enumerated(OTHER_CARD, present=True)
+    await asyncio.sleep(2)
+    monkeypatch.setattr(vacant.kernel, "find_protect_obstacles", search)
+    await vacant.rig.fabric.port_owner.protection.take_settled_slots()
+    assert vacant.slots_with_pciehp() == {OTHER}
+
+
+async def test_a_card_that_is_pulled_during_the_unbind_can_be_handed_over(host, monkeypatch) -> None:
+    unbind = host.kernel.unbind_services
+
+    async def unbind_and_pull(port, services):
+        await unbind(port, services)
+        if port == OTHER:
+            host.bench.set(OTHER, SLOT_STATUS, 0)
+            host.bench.take_down(OTHER, OTHER_CARD)
+
+    monkeypatch.setattr(host.kernel, "unbind_services", unbind_and_pull)
+    await host.run(2)
+    assert OTHER in host.kernel.watchdog[0]
+    await host.hand_over(OTHER, await host.read_takeover_id(OTHER))
+    await host.set_enumerated(OTHER_CARD, present=False)
+    await host.run(3)
+    assert host.slots_with_pciehp() == {OTHER}
+
+
+async def test_the_slots_of_a_new_switch_wait_for_udev(host: ProtectedHost) -> None:
+    await host.set_enumerated(UP, DOWN, CARD, NESTED, present=False)
+    await host.kernel.bind_services(DOWN, PortService.HOTPLUG)  # as on the next switch
+    await host.hand_over(ROOT, await host.read_takeover_id(ROOT))
+    await host.run(60)
+    host.kernel.is_udev_busy = True
+    await host.set_enumerated(UP, DOWN, CARD, NESTED, present=True)
+    await host.run(5)
+    assert host.slots_with_pciehp() == {ROOT, DOWN}
+
+
+@pytest.mark.parametrize("activity", [KernelActivity.RECOVERING, KernelActivity.POSSIBLY_RECOVERING])
+async def test_a_slot_is_not_taken_during_a_recovery(host: ProtectedHost, activity: KernelActivity) -> None:
+    host.kernel.recovering = {OTHER: activity}
+    await host.run(3)
+    assert host.slots_with_pciehp() == {OTHER}
+    assert "recovering" in (await host.read_support(OTHER)).unprotected_reason
+
+
+async def test_a_slot_is_not_taken_under_the_kernels_lease(vacant: ProtectedHost) -> None:
+    await vacant.set_enumerated(OTHER_CARD, present=True)
+    await vacant.open_kernel_lease(OTHER)
+    await vacant.run(3)
+    assert vacant.slots_with_pciehp() == {OTHER}
+
+
+async def test_a_slot_that_a_lease_or_another_program_has_unbound_is_not_chosen(host: ProtectedHost) -> None:
+    await host.kernel.unbind_services(OTHER, PortService.HOTPLUG)
+    lease = await acquire_lease(host.rig, ROOT, Priority.HOLD)
+    await host.run(2)
+    assert not host.rig.ledger.state.taken_ports
+    assert "another program" in (await host.read_support(OTHER)).unprotected_reason
+    await host.rig.send(Close(token=lease.token))
+    await host.run(3)
+    assert (host.kernel.watchdog[0], host.slots_with_pciehp()) == ({ROOT, DOWN}, set())
+
+
+async def test_p2_a_fabric_with_a_failed_ledger_takes_no_slot(host: ProtectedHost) -> None:
+    host.rig.ledger.failure = LedgerError("disk full")
+    host.rig.ledger.switch_to_memory()
+    await host.run(3)
+    assert host.slots_with_pciehp() == SLOTS
+
+
+async def test_a_blinking_indicator_delays_a_takeover_for_a_limited_time(host: ProtectedHost) -> None:
+    host.bench.set(OTHER, SLOT_CAPABILITIES, HOTPLUG | reg.SlotCapabilities.POWER_INDICATOR, 4)
+    host.bench.set(OTHER, SLOT_CONTROL, POWER_INDICATOR_BLINK)
+    await host.rig.restart()
+    await host.run(6)
+    assert host.slots_with_pciehp() == {OTHER}
+    await host.run(15)
+    assert not host.slots_with_pciehp()
+
+
+async def test_p1_a_hold_takes_a_chosen_slot_that_pciehp_still_has(vacant: ProtectedHost) -> None:
+    await vacant.set_enumerated(OTHER_CARD, present=True)
+    lease = await acquire_lease(vacant.rig, OTHER, Priority.HOLD)
+    assert not vacant.slots_with_pciehp()
+    await vacant.rig.send(Close(token=lease.token))
+    assert OTHER in vacant.kernel.watchdog[0]
+    assert await vacant.read_takeover_id(OTHER)
+
+
+async def test_a_new_function_that_did_not_respond_is_read_again(vacant: ProtectedHost, monkeypatch) -> None:
+    monkeypatch.setattr(vacant.bench, "enumerate", lambda: asyncio.sleep(0, tuple(vacant.bench.spaces)))
+    fabric = vacant.rig.fabric
+    await fabric.receive(FunctionsChanged(frozenset({OTHER_CARD})))
+    assert vacant.rig.ledger.state.topology.find(OTHER_CARD) is None
+    vacant.bench.unresponsive.clear()
+    await asyncio.sleep(1)
+    await fabric._mailboxes.stop()
+    assert vacant.rig.ledger.state.topology.find(OTHER_CARD) is not None

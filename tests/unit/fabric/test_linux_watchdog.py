@@ -1,0 +1,176 @@
+"""The watchdog hands slots to pciehp without any service: after its deadline, or when a card has been pulled."""
+
+import time
+from types import SimpleNamespace
+
+import pytest
+
+from holdfast.services.fabric.linux.protect import watchdog
+from holdfast.services.fabric.linux.protect.watchdog import Watchdog, WatchdogController
+from holdfast.shared.handover.slot import SysfsSlot
+from holdfast.shared.pcie import registers as reg
+
+from .fake_hardware import (
+    ACTIVE,
+    DOWN,
+    DPC_STATUS,
+    DSN,
+    HOTPLUG,
+    LINK_STATUS,
+    ROOT,
+    SLOT_CONTROL,
+    UP,
+    make_config_space,
+)
+from .linux_tree import PCIEHP, PCIEHP_BIND, POWER, RECOVERY_STACK, LinuxTree, populate_slot
+
+BIND = (PCIEHP_BIND, f"{ROOT}:{PCIEHP}")
+PRESENCE_PINS = 0x4000  # Slot Control
+FAR_S = 1e6
+
+
+class SteppedWatchdog:
+    """A watchdog in this process, on a clock that advances by one interval for each poll."""
+
+    def __init__(self, tree: LinuxTree, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._now = 1000.0
+        monkeypatch.setattr(watchdog, "time", SimpleNamespace(monotonic=lambda: self._now))
+        monkeypatch.setattr(watchdog.syslog, "syslog", lambda *_: None)
+        monkeypatch.setattr(WatchdogController, "_start_process", lambda _: None)
+        self.arm = WatchdogController(tree.root, tree.root).arm
+        self._watchdog = Watchdog(tree.root / "watchdog.json", tree.root)
+
+    def poll(self, times: int) -> None:
+        for _ in range(times):
+            self._now += watchdog.POLL_INTERVAL_S
+            self._watchdog._poll()
+            while self._watchdog._threads:
+                self._watchdog._threads.popitem()[1].join()
+
+
+@pytest.fixture
+def stepped(tree: LinuxTree, monkeypatch: pytest.MonkeyPatch) -> SteppedWatchdog:
+    populate_slot(tree)
+    stepped = SteppedWatchdog(tree, monkeypatch)
+    stepped.arm((ROOT,), FAR_S, {})
+    return stepped
+
+
+def set_recovering(tree: LinuxTree, *, running: bool = True) -> None:
+    tree.add_thread(60, "kworker/0:1+events" if running else "kworker/0:1-events", RECOVERY_STACK, "D")
+
+
+def test_slots_return_after_the_deadline_but_not_during_a_recovery(tree, stepped) -> None:
+    stepped.poll(20)
+    stepped.arm((ROOT,), 0.0, {})
+    for running in (True, False) * 5:  # a containment precedes its recovery, so a short pause is not enough
+        set_recovering(tree, running=running)
+        stepped.poll(2)
+    assert tree.written == []
+    stepped.poll(10)
+    assert tree.written == [BIND]
+
+
+def test_a_recovery_that_never_ends_delays_the_return_for_a_limited_time(tree, stepped) -> None:
+    set_recovering(tree)
+    stepped.arm((ROOT,), 0.0, {})
+    stepped.poll(1000)
+    assert tree.written == [BIND]
+
+
+@pytest.mark.parametrize(("is_recovering", "control", "polls"), [(False, 0, 4), (True, PRESENCE_PINS, 4), (True, 0, 7)])
+def test_p8_a_pulled_card_is_handed_over_before_the_deadline(tree, stepped, is_recovering, control, polls) -> None:
+    set_recovering(tree, running=is_recovering)
+    tree.set_register(ROOT, SLOT_CONTROL, control)
+    tree.pull_card(ROOT)
+    stepped.poll(polls - 2)
+    assert tree.written == []
+    stepped.poll(2)
+    assert tree.written == [BIND]
+
+
+def test_p3_a_contained_card_is_not_taken_for_a_pulled_one(tree, stepped) -> None:
+    tree.pull_card(ROOT)
+    tree.set_register(ROOT, DPC_STATUS, reg.DpcStatus.TRIGGER)
+    stepped.poll(20)
+    assert tree.written == []
+
+
+@pytest.mark.parametrize("change", ["the link returns", "a lease takes the slot", "the fabric returns"])
+def test_p3_the_reason_is_checked_again_after_a_reset_has_ended(tree, stepped, monkeypatch, change) -> None:
+    def end_reset(_slot) -> None:
+        ended.append(change)
+        if change == "the link returns":
+            tree.set_register(ROOT, LINK_STATUS, ACTIVE)
+        else:
+            stepped.arm(() if change == "a lease takes the slot" else (ROOT,), FAR_S, {})
+
+    ended = []
+    monkeypatch.setattr(SysfsSlot, "wait_for_resets", end_reset)
+    if change == "the fabric returns":
+        stepped.arm((ROOT,), 0.0, {})
+    else:
+        tree.pull_card(ROOT)
+    stepped.poll(10)
+    assert (ended, tree.written) == ([change], [])
+
+
+def test_nested_slots_return_one_at_a_time_and_deepest_first(tree, stepped) -> None:
+    tree.add(DOWN, make_config_space(reg.DeviceType.DOWNSTREAM_PORT, bus=(3, 3), slot=HOTPLUG).to_bytes(), above=UP)
+    tree.add_service(DOWN, PCIEHP, bound=False)
+    stepped.arm((ROOT, DOWN), 0.0, {})
+    while not tree.written:
+        stepped.poll(1)
+    assert tree.written == [(PCIEHP_BIND, f"{DOWN}:{PCIEHP}")]
+    stepped.poll(1)
+    assert tree.written[1:] == [BIND]
+
+
+# --- The real process ---
+
+
+@pytest.fixture
+def controller(tree: LinuxTree):
+    populate_slot(tree)
+    controller = WatchdogController(tree.root, tree.root)
+    yield controller
+    if controller._process is not None:
+        controller._process.kill()
+        controller._process.wait()
+
+
+def wait_for_write(controller: WatchdogController, file) -> str:
+    while not file.read_text():
+        assert controller._process.poll() is None
+        time.sleep(0.05)
+    return file.read_text().strip()
+
+
+def test_the_process_hands_over_a_pulled_card(tree, controller) -> None:
+    controller.arm((ROOT,), FAR_S, {})
+    tree.pull_card(ROOT)
+    assert wait_for_write(controller, tree.root / PCIEHP_BIND) == BIND[1]
+
+
+def test_p4_the_process_has_a_swapped_card_replaced_and_then_exits(tree, controller) -> None:
+    identities = {UP: tree.read_topology().get(UP).identity_dwords}
+    tree.set_register(UP, DSN + 4, 0x99, 4)
+    controller.arm((ROOT,), 0.0, identities)
+    wait_for_write(controller, tree.root / POWER)
+    tree.bind(SysfsSlot(tree.root, str(ROOT)).service, "pciehp")
+    assert controller._process.wait() == 0
+    assert (tree.root / POWER).read_text() == "1\n"
+
+
+def test_the_next_fabric_uses_the_running_process_which_exits_when_disarmed(tree, controller) -> None:
+    successor = WatchdogController(tree.root, tree.root)
+    controller.arm((ROOT,), FAR_S, {})
+    successor.arm((ROOT,), FAR_S, {})
+    successor.arm((), FAR_S, {})
+    assert (successor._process, controller._process.wait()) == (None, 0)
+    assert (tree.root / PCIEHP_BIND).read_text() == ""
+
+
+def test_an_unwritable_run_directory_is_reported_even_without_slots(tree) -> None:
+    with pytest.raises(NotADirectoryError):
+        WatchdogController(tree.file("run"), tree.root).arm((), FAR_S, {})

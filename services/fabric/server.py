@@ -535,8 +535,8 @@ class FabricServer(Actor[FabricMessage]):
             async with self._locks.lock_host() if subtree is None else self._locks.lock_subtree(subtree):
                 changed = frozenset(other for other in functions if self._locks.subtree_of(other) == subtree)
                 await self._rescan(None if subtree is None else function, changed)
+                self._protection.on_functions_changed(functions)
                 await self._resume_subtree(subtree)
-            self._protection.on_functions_changed(functions)
             await self.port_owner.reconcile_subtree(subtree)
         for subtree in subtrees:
             if subtree is not None and (root := self._executor.state.topology.find(subtree)) is not None:

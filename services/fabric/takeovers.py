@@ -90,7 +90,7 @@ class SlotTakeovers:
     def on_functions_changed(self, functions: Collection[Address]) -> None:
         """Record that the kernel has added or removed these functions."""
         topology, now = self._executor.state.topology, asyncio.get_running_loop().time()
-        for slot in filter(None, map(topology.find, self.slots)):
+        for slot in (function for function in topology if function.hotplug_capable):
             if any(function == slot.address or slot.routes_to(function) for function in functions):
                 self._changed_at[slot.address] = now
                 self._delay_by_slot.pop(slot.address, None)
@@ -136,6 +136,8 @@ class SlotTakeovers:
             return False
         if await self.check_protection(slot) is not None:
             return True
+        if slot not in self.list_settled_slots():  # the card has changed while the caller waited for the lock
+            return False
         reason, delay = await self._find_takeover_delay(function), self._delay_by_slot.get(slot)
         now = asyncio.get_running_loop().time()
         is_left_blinking = delay is not None and delay.reason == _REASON_BLINKING and now - delay.since > _MAX_BLINK_S
@@ -155,8 +157,11 @@ class SlotTakeovers:
         activity = (await self._kernel.get_recovery_activity((address,), state.topology))[address]
         if activity is not KernelActivity.IDLE:
             return _REASON_BY_ACTIVITY[activity]
-        if await self._executor.run_command(read_port_view(slot)) is None:
+        view = await self._executor.run_command(read_port_view(slot))
+        if view is None:
             return "its port does not respond"
+        if not (view.presence_detected or view.link_up):
+            return _REASON_SETTLING  # pciehp is removing the card
         return _REASON_BLINKING if await self._executor.run_command(is_slot_power_changing(slot)) else ""
 
     # --- To pciehp ---

@@ -269,20 +269,26 @@ class SysfsDriverBinder:
     def _enumerate_card(self, bus_dir: Path) -> None:
         """Enumerate all offline functions of a bus together, because pciehp can only do that for a whole card."""
         slot = SysfsSlot(self._files.root, bus_dir.parent.parent.name)
-        stale = []
+        stale: dict[Address, UnboundDriver | None] = {}  # with the previous record
         for directory in slot.list_functions():
             function, inode = Address.parse(directory.name), directory.stat().st_ino
+            previous = self._unbound.get(function)
             if (
                 is_locked_down(self._files.root)
                 and not self._files.driver_name(function)
                 and is_unconfigured(directory)
             ):
-                record = self._unbound.get(function, UnboundDriver("", (), inode))
-                self._record_as_offline(function, record)
-            if (offline := self._unbound.get(function)) and offline.offline and offline.device_inode == inode:
-                self._store_unbound_record(function, msgspec.structs.replace(offline, removing=True))
-                stale.append(directory)
-        enumerate_again(slot, stale)
+                self._record_as_offline(function, previous or UnboundDriver("", (), inode))
+            if (record := self._unbound.get(function)) and record.offline and record.device_inode == inode:
+                self._store_unbound_record(function, msgspec.structs.replace(record, removing=True))
+                stale[function] = previous
+        try:
+            enumerate_again(slot, [self._files.function_directory(function) for function in stale])
+        finally:
+            # A record that nobody completes, or of a function that was not removed, would be applied to the next card.
+            for function, previous in stale.items():
+                if previous is None or self._files.device_inode(function) == previous.device_inode:
+                    self._store_unbound_record(function, previous)
 
     def _enabled_vfs(self, function: Address) -> tuple[Address, ...]:
         """Return the function's enabled virtual functions, ordered by VF number."""

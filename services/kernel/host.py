@@ -171,13 +171,14 @@ class KernelEventActor(Actor[KernelEvent]):
         # Only a VFIO driver can hang a removal. A lease for any other would wait for the disk that was just pulled.
         if not (self._deadlock_guard.has_vfio_driver(address) or self._leases.slot_lease_id(address)):
             return
-        view, _ = await self._read_port_and_lease(slot)
-        self._deadlock_guard.set_slot_leaving(address, leaving=view is not None and not view.link_up)
+        # The guard comes first, because the watchdog hands a slot over when the fabric does not respond.
         is_blocked = self._deadlock_guard.guard_removal_in_progress(address)
         self._leases.set_slot_operation(address, in_progress=is_blocked)
         if is_blocked:
             event = KernelEvent(kind=KernelEventType.SLOT_CHANGED, address=address)
             self._schedule_delayed_event(address, event, _BUSY_SLOT_POLL_S)
+        view, _ = await self._read_port_and_lease(slot)
+        self._deadlock_guard.set_slot_leaving(address, leaving=view is not None and not view.link_up)
 
     async def _sync_after_event(self, event: KernelEvent, update: TrackerUpdate) -> None:
         """Update devices and slots after an event outside the slots that the hotplug service drives."""

@@ -5,6 +5,7 @@ the kernel's, and the kernel's operation is published as happening inside that l
 """
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
@@ -96,9 +97,18 @@ class KernelActivityLeases:
         )
         events.publish(started, recovery.port, lease=command.id, cause=command.cause)
         await self._hold_lease_until(reply, finished, finish=partial(self._finish_recovery, finished))
+        if reply is None:
+            await self._close_unconfirmed_lease(command, finished)
         verdicts = {str(function): verdict for function, verdict in (await finished).verdicts.items()}
         closed = RecoveryClosed(verdicts=verdicts, duration_s=round(loop.time() - start_time, 3))
         events.publish(closed, recovery.port, lease=command.id, cause=command.cause)
+
+    async def _close_unconfirmed_lease(self, command: Open, finished: asyncio.Future[KernelRecovery]) -> None:
+        """Close a lease whose request got no reply. A fabric that was waiting for its disk opens it later."""
+        await finished
+        self._own_lease_ids.discard(command.id)
+        with contextlib.suppress(BusError, RefusedError):  # it then expires
+            await self.close_leftover_leases()
 
     async def _finish_recovery(self, finished: asyncio.Future[KernelRecovery], handle: LeaseHandle) -> None:
         """Close the lease of a finished recovery, or hand it to the coordinator if the recovery has failed."""

@@ -55,6 +55,8 @@ def _evaluate_lease(lease: Lease) -> tuple[Health, str]:
 
 def _evaluate_vacant_port(port: HostPort, view: PortView, removed: Sequence[Device]) -> tuple[Health, str]:
     """Evaluate a port without a device. `removed`: the devices that it once had."""
+    if port.awaits_takeover and port.device_responds:
+        return Health.HEALTHY, "a new card responds, and is not protected yet"
     if port.is_switched_off:
         return Health.HEALTHY, "powered off"
     if not view.powered and not (removed and view.presence_detected):

@@ -42,6 +42,7 @@ class HostPort(msgspec.Struct, frozen=True):
     is_switched_off: bool = False  # Holdfast has powered its slot, or one above it, off on request
     boot_id: str = ""  # of the host
     is_protected: bool = False  # in mode protect: the fabric polls its slot, whose interrupts are disabled
+    awaits_takeover: bool = False  # in mode protect: pciehp has its slot until a card has settled there
 
     @property
     def masked(self) -> bool | None:
@@ -107,6 +108,7 @@ async def read_ports(session: Session, topology: Topology, lease_list: LeaseList
                 is_off,
                 topology.boot_id,
                 is_protected,
+                topology.is_protected(port.address) and not is_protected,
             )
         )
     return tuple(results)

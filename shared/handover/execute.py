@@ -15,8 +15,10 @@ SysfsWrite: TypeAlias = tuple[Path, str]  # a file, and the line to write to it
 
 POWER_FILE: Final = Path("power")  # stands for the slot's power file, which exists only while pciehp is bound
 _BIND_FILE: Final = "sys/bus/pci_express/drivers/pciehp/bind"
+_STORAGE_CLASS: Final = "0x01"
 _ENUMERATION_TIMEOUT_S: Final = 70.0  # the kernel waits up to 60 s for a device to become ready
 _ENUMERATION_POLL_S: Final = 0.05
+_PRESENCE_CHECK_S: Final = 0.5  # after the bind; until pciehp has found the card, it refuses to power the slot off
 # The subshell runs to completion even if its caller is killed, so that no card is left removed or powered off. Only one
 # bind of a slot can succeed, and only the process that made it continues. Any other write may fail because the card has
 # gone or pciehp was faster, which the following writes allow for.
@@ -46,9 +48,16 @@ def hand_over(slot: SysfsSlot, action: HandOverAction, identities: Identities) -
     facts = slot.read_facts(identities)
     if facts is None:
         raise HandOverError(f"{slot.directory.name} does not respond")
+    if facts.has_pciehp and action is HandOverAction.KEEP:
+        return ()  # pciehp has seen every event, and a card that is silent may only be in a reset
     devices = _list_inodes(slot)
     steps = plan_hand_over(facts, action)
-    _perform_steps(slot, steps)
+    if not facts.has_devices and steps[:2] == (HandOverStep.BIND, HandOverStep.POWER_OFF):
+        _perform_steps(slot, steps[:1])
+        time.sleep(_PRESENCE_CHECK_S)
+        _perform_steps(slot, steps[1:])
+    else:
+        _perform_steps(slot, steps)
     if steps != (HandOverStep.BIND,) or not facts.has_card:
         return steps
     # pciehp has cleared any event that was latched since the slot was read, without acting on it.
@@ -72,7 +81,9 @@ def enumerate_again(slot: SysfsSlot, functions: Collection[Path]) -> None:
         _wait_for_pciehp(slot)
         return
     if functions and not slot.can_match_payload_size():
-        raise HandOverError(f"a rescan would leave the card below {slot.directory.name} with the wrong payload size")
+        raise HandOverError(
+            f"a rescan would leave the card below {slot.directory.name} with the wrong payload size; power-cycle or reseat it"
+        )
     with _prepared_for_rescan(slot) as (before, after):
         write_in_order(slot, [*before, *_removal_writes(functions), *_rescan_writes(slot), *after])
 
@@ -84,6 +95,16 @@ def _wait_for_pciehp(slot: SysfsSlot) -> None:
         time.sleep(_ENUMERATION_POLL_S)
     if slot.list_functions():
         write_in_order(slot, list(_rescan_writes(slot)))  # it finds nothing new, but waits for the lock of pciehp
+
+
+def _has_only_storage_drivers(slot: SysfsSlot) -> bool:
+    """Return whether the card may be the host's own disk. Other drivers may block a thread until a program exits."""
+    functions = (below for top in slot.list_functions() for below in walk_functions(top))
+    return all(
+        driver_name(function) in {"", PORT_DRIVER, "nvme"}
+        or (read_attribute(function / "class").startswith(_STORAGE_CLASS) and "vfio" not in driver_name(function))
+        for function in functions
+    )
 
 
 def _list_inodes(slot: SysfsSlot) -> list[int]:
@@ -155,16 +176,26 @@ def _prepared_for_rescan(slot: SysfsSlot) -> Iterator[tuple[list[SysfsWrite], li
     slot.match_payload_size()  # of any function that the card did not have before
 
 
+def _write_in_this_thread(slot: SysfsSlot, writes: Sequence[SysfsWrite]) -> None:
+    """Perform the writes without starting a process, which could wait for the disk that has just been pulled."""
+    for file, line in writes:
+        try:
+            descriptor = os.open(file, os.O_WRONLY | os.O_CLOEXEC)
+            try:
+                os.write(descriptor, line.encode())
+            finally:
+                os.close(descriptor)
+        except OSError:
+            if file == slot.root / _BIND_FILE:
+                raise
+
+
 def write_in_order(slot: SysfsSlot, writes: Sequence[SysfsWrite]) -> None:
     """Perform the writes in a process that can outlive this one. Raises OSError if pciehp cannot be bound."""
     bind_file, bus = slot.root / _BIND_FILE, slot.bus
-    if [file for file, _ in writes] == [bind_file]:
-        # This is the removal of a pulled card. Starting a process could wait for the disk that has just been pulled.
-        descriptor = os.open(bind_file, os.O_WRONLY | os.O_CLOEXEC)
-        try:
-            os.write(descriptor, writes[0][1].encode())
-        finally:
-            os.close(descriptor)
+    files = [file for file, _ in writes]
+    if files == [bind_file] or (files[-1:] == [bind_file] and slot.is_empty() and _has_only_storage_drivers(slot)):
+        _write_in_this_thread(slot, writes)
         return
     slot_address = "" if bus is None else f"{bus.name}:00"
     arguments = (slot.directory.name, bind_file, slot.root / "sys/bus/pci/slots", slot_address)

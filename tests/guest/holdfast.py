@@ -142,16 +142,17 @@ class Holdfast:
             elif slots:
                 guest.eventually(lambda: self.protected_slots().issuperset(slots), "the protection of the slots")
         except AssertionError as timeout:
-            reports = "\n".join(f"{port}: {report}" for port, report in self._port_reports().items())
+            reports = "\n".join(f"{port}: {report}" for port, report in self.port_reports().items())
             timeout.add_note(f"pciehp has {sorted(guest.pciehp_ports())}, and doctor reports\n{reports}")
             raise
 
     def protected_slots(self) -> set[str]:
         """Return the slots that `holdfast doctor` lists as protected, and to which pciehp is really not bound."""
-        listed = {port for port, report in self._port_reports().items() if report.startswith("protected")}
+        listed = {port for port, report in self.port_reports().items() if report.startswith("protected")}
         return listed - self._guest.pciehp_ports()
 
-    def _port_reports(self) -> dict[str, str]:
+    def port_reports(self) -> dict[str, str]:
+        """Return what `holdfast doctor` says about each port."""
         _, output = self.run("doctor", "--json")  # its exit code also covers checks that do not matter here
         checks = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
         ports = (check for check in checks if check.get("name", "").startswith("port "))

@@ -73,7 +73,7 @@ def test_p4_p8_a_card_pulled_during_a_recovery_is_removed_and_the_next_comes_up(
 
     assert bed.guest.inode(card.function) not in {None, device}
     assert len(events(holdfast, card, EventType.DEVICE_REMOVED)) == removals + 1
-    assert bed.pciehp_ports() == set()
+    holdfast.wait_for_slots(*PORTS)
 
 
 @pytest.mark.guest
@@ -81,6 +81,7 @@ def test_doctor_reports_each_port(holdfast: Holdfast) -> None:
     checks = {check["name"]: check for check in holdfast.run_json("doctor")}
     assert [checks[f"port {port}"]["says"].partition(";")[0] for port in PORTS] == ["protected"] * 3
     assert "pciehp and DPC" in checks
+    assert checks["kernel recoveries"]["says"] == "reported by kprobes"
     assert "service aer" not in checks
 
 
@@ -186,13 +187,45 @@ def test_p4_a_card_that_is_reset_while_the_fabric_is_dead_is_enumerated_again(be
 
 
 @pytest.mark.guest
-def test_under_lockdown_the_slots_stay_with_pciehp(bed: RecoveryBed) -> None:
+def test_without_tracefs_recoveries_are_inferred_and_no_card_is_lost(bed: RecoveryBed) -> None:
+    bed.stop_holdfast()
+    bed.guest.run("/run/busybox mount -t tmpfs none /sys/kernel/tracing")
+    try:
+        holdfast = bed.start_holdfast(Mode.PROTECT)
+        checks = {check["name"]: check for check in holdfast.run_json("doctor")}
+        assert "inferred from kernel threads" in checks["kernel recoveries"]["says"]
+        assert damaged(bed.run_fault(Fault.DPC)) == {}
+    finally:
+        bed.stop_holdfast()
+        bed.guest.run("/run/busybox umount /sys/kernel/tracing")
+
+
+@pytest.mark.guest
+def test_under_lockdown_recoveries_resets_and_holds_keep_the_card(bed: RecoveryBed) -> None:
     """Lockdown cannot be turned off again, so this test comes last."""
     bed.stop_holdfast()
-    bed.guest.run("echo integrity > /sys/kernel/security/lockdown")
-    assert bed.guest.start(f"printf '\\0' | dd of={DEVICES}/{PORTS[0]}/config bs=1 seek=60 conv=notrunc").wait()[0] != 0
-    holdfast = bed.start_holdfast(Mode.PROTECT)
-    checks = {check["name"]: check for check in holdfast.run_json("doctor")}
-    assert all("lockdown" in checks[f"port {port}"]["says"] for port in PORTS)
-    assert checks["health"]["says"] == "degraded: fabric"
-    assert bed.pciehp_ports() == set(PORTS)
+    bed.guest.lock_down()
+    holdfast, card = bed.start_holdfast(Mode.PROTECT), Card.NIC
+    assert damaged(bed.run_fault(Fault.DPC)) == {}
+    holdfast.wait_for_slots(*PORTS)
+    device = bed.guest.inode(card.function)
+    bed.guest.run(f"ip link set $(ls {DEVICES}/{card.function}/net) down")
+
+    for refused in (
+        ("reset", card.function, "--method", "bus", "--yes"),
+        ("hold", card.port, "--drivers", "keep", "true"),
+    ):
+        code, output = holdfast.run(*refused)
+        assert (code != 0, "lockdown" in output) == (True, True), output
+    code, output = holdfast.run("reset", card.function, "--method", "kernel", "--yes")
+    assert code == 0, output
+    assert (bed.guest.inode(card.function), bed.guest.driver(card.function)) == (device, "e1000e")
+
+    holdfast.wait_for_slots(*PORTS)
+    with holdfast.hold(card.port, "--drivers", "unbind", "--override", "surprise-down") as hold:
+        bed.links.act("drop", card.port)
+        time.sleep(2)
+    assert hold.code == 0, hold.output
+    assert bed.wait_for_drivers(card)
+    assert bed.guest.inode(card.function) not in {None, device}
+    holdfast.wait_for_slots(*PORTS)

@@ -107,7 +107,7 @@ async def open_lease(state: FabricState, request: Open, role: Role) -> OpenReply
         shared = (saved for saved in reply.lease.slots if saved.services or state.topology.kernel_recovers)
         for slot in (state.topology.find(saved.port) for saved in shared):
             if slot is not None and await is_unmasked(state, slot):
-                busy = "pciehp is busy with the slot, or a process has its card open through VFIO"
+                busy = "pciehp is busy, a process has the card open through VFIO, or /run/udev is read-only"
                 why = f"pciehp is still bound to {slot.address}: {busy}"
                 return make_refusal(Reason.NOT_MASKED, why, reply.lease.ref)
         if ignored := await find_still_armed(state, reply.lease):

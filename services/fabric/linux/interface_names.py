@@ -9,6 +9,7 @@ The rule stays until the next boot. It changes nothing while pciehp is bound, an
 """
 
 import asyncio
+import os
 import re
 import shutil
 from collections.abc import Iterator
@@ -53,12 +54,9 @@ def find_naming_obstacle(files: PciSysfs, port: Address) -> str:
     udev = files.root / _UDEV_DIR
     if not (udev / "control").exists() or not _may_have_interfaces(files, port):
         return ""
-    try:
-        _replace_file(udev / "rules.d/76-holdfast.probe", "\n")
-        (udev / "rules.d/76-holdfast.probe").unlink(missing_ok=True)
-    except OSError as error:
-        return _describe_failure(f"{udev}/rules.d: {error.strerror}")
-    return ""
+    directory = udev / "rules.d" if (udev / "rules.d").exists() else udev
+    is_writable = directory.is_dir() and os.access(directory, os.W_OK)
+    return "" if is_writable else _describe_failure(f"{directory} is not a writable directory")
 
 
 def is_udev_busy(files: PciSysfs) -> bool:

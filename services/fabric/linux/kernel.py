@@ -17,6 +17,7 @@ from holdfast.shared.linux import (
     PciSysfs,
     RemovalBlocker,
     RemovalInspector,
+    SysfsError,
     describe_vfio_users,
     describe_vfio_users_by_slot,
     retry_while_unreadable,
@@ -116,7 +117,14 @@ class LinuxKernel:
 
     async def unbind_services(self, port: Address, services: PortService) -> None:
         """Unbind the drivers of these services. Once pciehp is unbound, the slot raises no interrupts."""
-        await self._run_sysfs_change(port, self._unbind_with_resets_inhibited(port, services))
+        try:
+            if PortService.HOTPLUG in services:
+                await preserve_interface_names(self._files, port)
+        except SysfsError as error:
+            _log.warning("pciehp stays bound", port=str(port), why=str(error))
+            services &= ~PortService.HOTPLUG
+        if services:
+            await self._run_sysfs_change(port, self._unbind_with_resets_inhibited(port, services))
 
     async def bind_services(self, port: Address, services: PortService) -> None:
         """Bind the drivers of these services. pciehp acts on a card that is gone, new or reset."""
@@ -316,7 +324,6 @@ class LinuxKernel:
         # for days. A lease is refused unless the unbind finishes within seconds, so it must not repeat the scan of its
         # use check.
         recent = self._open_files.recent_result()
-        await preserve_interface_names(self._files, port)
         async with inhibit_resets(
             self._files, port, self._disabled_resets, may_be_open=PortService.AER in services, recent_scan=recent
         ):
@@ -326,12 +333,13 @@ class LinuxKernel:
         if self._files.parent_bridge(port) is not None:
             await wait_for_parent_removal(self._files, port)
         slot = SysfsSlot(self._files.root, str(port))
-        if slot.service is None:
-            return
         identities = {str(function.address): function.identity_dwords for function in card}
+        if await run_in_own_thread(lambda: slot.service) is None:
+            return
+        facts = await run_in_own_thread(lambda: slot.read_facts(identities)) if action is HandOverAction.KEEP else None
         async with contextlib.AsyncExitStack() as stack:
             # Only a card that stays must not be reset during the bind. Preventing that takes a write to the ledger.
-            if action is HandOverAction.KEEP and not slot.has_pciehp and not await asyncio.to_thread(slot.is_empty):
+            if facts is not None and facts.has_card and not (facts.has_pciehp or facts.is_stale):
                 await stack.enter_async_context(
                     inhibit_resets(self._files, port, self._disabled_resets, may_be_open=True)
                 )

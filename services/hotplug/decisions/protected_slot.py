@@ -17,11 +17,13 @@ from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.pcie import registers as r
 from holdfast.shared.protocol import Reason, make_refusal
 from holdfast.shared.protocol.events import IgnoreReason, LinkUp, SlotDeferred, SlotNotReady
+from holdfast.shared.protocol.fabric import Role
 from holdfast.shared.protocol.requests import Cause, SlotState
 
 from .kernel_recovery import apply_kernel_recovery_table, find_outdated_devices, next_sample_delay_s
 from .observation import PortObservation
 from .slot import RememberedSlotState, SlotDecision, SlotDecisionInputs, SlotDelays, SlotOperationKind
+from .slot_control import has_slot_capability
 from .slot_events import (
     fix_blinking_indicator,
     handle_attention_button,
@@ -42,7 +44,7 @@ from .slot_tables import PowerRequest, SlotAction, SlotStateEvent
 
 _PCIEHP_POLL_S: Final = 0.1  # while a hand-over is new; no event marks its end
 _ENUMERATION_TIMEOUT_S: Final = 10.0  # pciehp has added a working card long before this
-_MIN_RETURN_INTERVAL_S: Final = 1.0  # limits the rate of hand-overs that fail to clear an event
+_MIN_RETURN_INTERVAL_S: Final = 1.0  # limits the rate of hand-overs that have no effect
 # In addition to the removal grace. Firmware may release a port a moment before it notifies the kernel.
 _EXTRA_GRACE_S_BY_ACTION: Final = {
     SlotAction.REMOVE_AFTER_GRACE: 0.0,
@@ -71,12 +73,15 @@ def decide_protected_slot(
     decision = (
         _follow_removal(context)
         or _remove_pulled_card(context)
+        or _follow_removal_during_recovery(context)
         or _decide_blocked_slot(context)
         or _decide_free_slot(context)
     )
     if decision.operation in _HAND_OVER_BY_OPERATION:
         slot = decision.slot.with_fields(handed_over_at=now, removal_reason=decision.reason)
         return _replace(decision, slot=slot, operation=None, hand_over=_HAND_OVER_BY_OPERATION[decision.operation])
+    if decision.writes and not observation.is_taken_from_pciehp:
+        return _replace(decision, writes=(), preconditions=())  # the registers are pciehp's
     return _avoid_writes(decision, context) if decision.writes and observation.topology.locked_down else decision
 
 
@@ -136,6 +141,18 @@ def _follow_removal(context: SlotDecisionInputs) -> SlotDecision | None:
     return SlotDecision(slot, "slot operation finished")
 
 
+def _follow_removal_during_recovery(context: SlotDecisionInputs) -> SlotDecision | None:
+    """Unregister a card that pciehp has removed. The lease of a kernel recovery may last until the next card is in."""
+    observation = context.observation
+    lease = observation.covering_lease(observation.port.address)
+    if observation.is_taken_from_pciehp or lease is None or lease.role is not Role.KERNEL:
+        return None
+    gone = tuple(device.function for device in observation.devices if not observation.topology.find(device.function))
+    return (
+        SlotDecision(context.slot, _REASON_REMOVED, functions_to_unregister=gone, is_card_lost=True) if gone else None
+    )
+
+
 def _wait_for_pciehp(context: SlotDecisionInputs) -> SlotDecision:
     why = "pciehp has not finished the previous operation on this slot; see `holdfast status`"
     is_new = context.now - context.slot.handed_over_at < _ENUMERATION_TIMEOUT_S
@@ -168,13 +185,12 @@ def _follow_kernel(context: SlotDecisionInputs) -> SlotDecision | None:
 def _follow_enumeration(context: SlotDecisionInputs) -> SlotDecision | None:
     """Show that pciehp is bringing a card up, and report a card that does not come up."""
     slot, observation = context.slot, context.observation
-    view, is_enumerated = observation.slot_view, bool(observation.unregistered_enabled_functions)
+    is_enumerated = bool(observation.unregistered_enabled_functions)
     is_with_pciehp = not observation.is_taken_from_pciehp
     if slot.state is SlotState.OFF and is_with_pciehp:
-        if slot.off_reason is not None and not observation.may_hold_card:
-            return SlotDecision(slot.with_fields(off_reason=None))
-        stays_off = slot.off_reason is not None or observation.is_switched_off or not view.powered
-        if is_enumerated or (observation.has_card and not stays_off):
+        if (slot.off_reason is not None or not slot.has_been_empty) and not observation.may_hold_card:
+            return SlotDecision(slot.with_fields(off_reason=None, has_been_empty=True))
+        if is_enumerated or _should_come_up(context):
             slot = slot.after_event(SlotStateEvent.ENABLE, handed_over_at=context.now, off_reason=None)
             return SlotDecision(slot, "pciehp is bringing the card up")
     if slot.state is not SlotState.POWER_ON:
@@ -189,6 +205,15 @@ def _follow_enumeration(context: SlotDecisionInputs) -> SlotDecision | None:
         return SlotDecision(slot, "the slot has changed again")
     why = f"pciehp has not added the card after {_ENUMERATION_TIMEOUT_S:g} s; see the kernel log"
     return SlotDecision(slot.with_fields(off_reason=why), why, events=(SlotNotReady(why=why),))
+
+
+def _should_come_up(context: SlotDecisionInputs) -> bool:
+    """Return whether pciehp should enumerate the slot's card. It may already have failed, and cut the power again."""
+    slot, observation = context.slot, context.observation
+    if not observation.has_card or slot.off_reason is not None or observation.is_switched_off:
+        return False
+    awaits_button = has_slot_capability(observation.port, r.SlotCapabilities.ATTENTION_BUTTON)
+    return observation.slot_view.powered or (slot.has_been_empty and not awaits_button)
 
 
 def _clear_switched_off(context: SlotDecisionInputs) -> SlotDecision | None:
@@ -206,6 +231,9 @@ def _remove_pulled_card(context: SlotDecisionInputs) -> SlotDecision | None:
     if context.row.result is not SlotAction.REMOVE_NOW:
         return None
     if context.observation.is_taken_from_pciehp:
+        allowed_at = context.slot.handed_over_at + _MIN_RETURN_INTERVAL_S
+        if not context.slot.is_occupied and context.now < allowed_at:  # the last hand-over has failed
+            return SlotDecision(context.slot, repeat_after_s=None, reconcile_at=allowed_at)
         return _hand_over_for_removal(context)
     if context.observation.has_card or not context.slot.is_occupied:
         return None

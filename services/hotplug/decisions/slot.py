@@ -102,6 +102,7 @@ class RememberedSlotState(msgspec.Struct, frozen=True, kw_only=True):
     # Mode protect
     link_down_timers: LinkDownTimers = LinkDownTimers()
     handed_over_at: float = -inf  # when pciehp last began to remove or enumerate the card
+    has_been_empty: bool = False  # so a card without power is a new one, and not one that was switched off earlier
     removal_reason: str = ""  # of the last hand-over
     returned_at: float = -inf  # when pciehp last got the slot only to look at it
 

@@ -92,8 +92,8 @@ class ServerBed:
         self.pull(*slots)
         self.seat(*slots)
 
-    def start_holdfast(self) -> Holdfast:
-        """Start the services with their default timeouts, and wait until all slots are protected."""
+    def start_holdfast(self, *slots: str) -> Holdfast:
+        """Start the services with their default timeouts, and wait until these slots, or all, are protected."""
         assert self.holdfast is None
         self._starts += 1
         self._log_directory.mkdir()
@@ -103,7 +103,7 @@ class ServerBed:
             self.guest, self._nats, Mode.PROTECT, "server", self._log_directory, timeouts={}, guest_settings=settings
         )
         self.holdfast.start_together(*SERVICES)
-        self.holdfast.wait_for_slots(*self.inventory().hotplug_ports())
+        self.holdfast.wait_for_slots(*(slots or self.inventory().hotplug_ports()))
         return self.holdfast
 
     def stop_holdfast(self) -> None:

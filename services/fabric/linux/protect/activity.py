@@ -47,6 +47,7 @@ class RecoveryMonitor:
         self._probes: RecoveryProbes | None = None
         self._running_by_thread: dict[str, _RunningRecovery] = {}
         self._may_have_missed_start = True
+        self._loss_count = 0
         self._failed_at_by_device: dict[Address, float] = {}  # loop time
         # The kernel never clears the flag that makes pciehp ignore a port, until the port is enumerated again.
         self._inode_by_ignored_port: dict[Address, int | None] = {}
@@ -100,7 +101,7 @@ class RecoveryMonitor:
                     self._inode_by_ignored_port[port] = self._files.device_inode(port)
                     self._on_port_ignored()
             case ProbeEventKind.EVENTS_LOST:
-                self._may_have_missed_start = True
+                self._may_have_missed_start, self._loss_count = True, self._loss_count + 1
 
     def ignored_ports(self) -> frozenset[Address]:
         """Return the ports whose events pciehp ignores, because a driver was seen to switch its own card off there."""
@@ -138,8 +139,9 @@ class RecoveryMonitor:
         self, ports: Collection[Address], topology: Topology
     ) -> dict[Address, KernelActivity]:
         self._read_events()
-        is_unknown = self._may_have_missed_start and await asyncio.to_thread(self._threads.is_any_recovering)
-        self._may_have_missed_start = is_unknown
+        losses = self._loss_count
+        if self._may_have_missed_start and not await asyncio.to_thread(self._threads.is_any_recovering):
+            self._may_have_missed_start = self._loss_count != losses
         now = asyncio.get_running_loop().time()
         for thread, recovery in tuple(self._running_by_thread.items()):
             if now - recovery.started > _VERIFY_AFTER_S and self._threads.has_left_recovery(thread):

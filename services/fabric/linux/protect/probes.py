@@ -86,9 +86,11 @@ class RecoveryProbes:
         self._add_probe("p", "pci_dev", "pci_user_read_config_dword pci_dev=$arg1")
         with (self._files.function_directory(function) / "config").open("rb", buffering=0) as config:
             config.read(4)
+        write_text(self._instance / "events" / _GROUP / "enable", "0")
+        lines = self._read_lines()  # the kernel cannot print the events of a probe that has been removed
         self._remove_probes()
         fields: dict[str, str] = {}
-        for match in map(_LINE_PATTERN.search, self._read_lines()):
+        for match in map(_LINE_PATTERN.search, lines):
             if match is not None and match["thread"] == str(threading.get_native_id()):
                 fields |= _FIELD_PATTERN.findall(match["fields"])
         offset = int(fields.get("kobject", "0"), 16) - int(fields.get("pci_dev", "0"), 16)

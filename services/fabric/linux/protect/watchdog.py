@@ -3,7 +3,7 @@
 The fabric keeps a deadline and the list of slots in a file under /run, and renews it every second. A separate process
 reads that file, and hands a slot over in two cases:
 
-- The deadline has passed, and the kernel runs no recovery.
+- The deadline has passed, and the kernel runs no recovery or has been waited for long enough.
 - The slot's card has been pulled, and the hotplug service has not acted on that in time. The card may be the very disk
   for which the fabric or NATS is waiting, and only its removal lets a mirror continue without it.
 
@@ -33,6 +33,8 @@ POLL_INTERVAL_S: Final = 0.2
 PULLED_AFTER_S: Final = 0.4
 PULLED_DURING_RECOVERY_AFTER_S: Final = 1.0
 OVERDUE_IDLE_S: Final = 0.6  # how long the kernel must be idle: a containment precedes its recovery
+# A recovery that may be at another port, or threads that cannot be inspected, delay a return only this long.
+MAX_UNATTRIBUTED_WAIT_S: Final = 120.0
 _RETRY_DELAY_S: Final = 5.0
 _STATE_FILE_NAME: Final = "watchdog.json"
 _LOCK_FILE_NAME: Final = "watchdog.lock"
@@ -157,7 +159,8 @@ class Watchdog:
         if now < orders.deadline:
             self._idle_since = None
             return bool(orders.slots)
-        self._idle_since = None if self._kernel_threads.is_any_recovering() else self._idle_since or now
+        is_busy = now - orders.deadline < MAX_UNATTRIBUTED_WAIT_S and self._kernel_threads.is_any_recovering()
+        self._idle_since = None if is_busy else self._idle_since or now
         # Bus numbers grow downwards. The deepest go first, because pciehp above them may remove them.
         remaining = [port for port in reversed(orders.slots) if _lacks_pciehp(self._slots[port])]
         if self._idle_since is not None and now - self._idle_since >= OVERDUE_IDLE_S:

@@ -105,7 +105,8 @@ def check_kernel_matches_hardware(kernel: SimulatedKernel, topology: Topology) -
         yield from (
             f"P4: the kernel still has {gone}, which was pulled" for gone in sorted(known.keys() - cards.keys())
         )
-        if not hardware.get_register(r.DPC_STATUS) & r.DpcStatus.TRIGGER:  # only the kernel may release containment
+        # Only the kernel may release containment.
+        if not (hardware.get_register(r.DPC_STATUS) & r.DpcStatus.TRIGGER or slot.has_given_up):
             for card in cards.values():
                 yield from _compare_device_with_card(kernel, card, known.get(card.address))
 

@@ -34,6 +34,10 @@ class PciehpModel:
         self._recovery = recovery
         self._has_pending_event = False
         self._is_enabled = bool(devices.devices_below(port.address))  # ON_STATE
+        self.has_given_up = False  # on a card that it found while the port was contained; Linux alone does so too
+        spec, disable = port.function.spec.slot, r.SlotControl.IN_BAND_PRESENCE_DISABLE
+        if spec is not None and spec.out_of_band_presence:
+            devices.modify_register(port.address, r.SLOT_CONTROL, disable, disable)
 
     async def probe(self) -> None:
         """Bind: discard latched events, then compare presence with the device list (pciehp_check_presence)."""
@@ -128,7 +132,9 @@ class PciehpModel:
         if self.has_power_controller and self.is_powered:
             return
         self._set_power(on=True)
+        was_contained = self._devices.is_contained(self._address)
         has_link = await self._devices.wait_for_link(self._address)
+        self.has_given_up = was_contained and not has_link
         if has_link:
             self._has_pending_event = False
             await self._devices.scan_bus(self.port)

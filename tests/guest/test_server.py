@@ -1,0 +1,153 @@
+"""Mode protect on a guest that resembles a server: it costs nothing, and bad input leaves no slot without a driver.
+
+`python -m tests.guest.server` measures the times.
+"""
+
+import time
+
+import pytest
+
+from .packages import UnavailableError
+from .server.bed import boot_server_bed
+from .server.checks.restarts import check_restarts
+from .server.checks.same import check_same
+from .server.layout import SLOT_COUNT, Slot
+from .server.mirror import MOUNT_POINT
+
+pytestmark = pytest.mark.timeout(1200)
+NIC = Slot.NIC
+
+
+@pytest.fixture(scope="module")
+def server(kernel, tmp_path_factory):
+    try:
+        with boot_server_bed(kernel, tmp_path_factory.mktemp("server")) as bed:
+            yield bed
+    except UnavailableError as missing:
+        pytest.skip(str(missing))
+
+
+@pytest.fixture
+def holdfast(server):
+    return server.holdfast or server.start_holdfast()
+
+
+def interface(server):
+    return server.inventory().functions[NIC.function].interface
+
+
+def reload_driver(server):
+    server.guest.run(f"cd /sys/bus/pci/drivers/e1000e && echo {NIC.function} > unbind && echo {NIC.function} > bind")
+    server.wait_until_settled()
+
+
+def report(holdfast, slot):
+    return holdfast.port_reports().get(slot.port, "")
+
+
+def test_eight_slots_are_protected_and_a_nic_keeps_its_name(server, holdfast):
+    assert len(holdfast.protected_slots()) == SLOT_COUNT
+    reload_driver(server)
+    assert interface(server) == "ens3"
+
+
+def test_an_empty_slot_is_with_pciehp_and_its_next_card_is_protected(server, holdfast):
+    server.pull(NIC)
+    assert NIC.port in server.guest.pciehp_ports()
+    server.guest.eventually(lambda: "no device" in report(holdfast, NIC), "the report of the empty slot")
+    server.seat(NIC)
+    assert (interface(server), NIC.port in holdfast.protected_slots()) == ("ens3", True)
+
+
+@pytest.mark.usefixtures("holdfast")
+def test_p8_a_removal_waits_for_neither_the_ledger_nor_nats(server):
+    server.guest.run(f"fsfreeze --freeze {MOUNT_POINT}")
+    try:
+        server.pull(NIC, action="yank")  # its recovery opens a lease, which blocks the fabric
+    finally:
+        server.guest.run(f"fsfreeze --unfreeze {MOUNT_POINT}")
+    server.seat(NIC)
+
+
+@pytest.mark.guest
+@pytest.mark.usefixtures("holdfast")
+@pytest.mark.parametrize("pause_s", [0.05, 0.25, 0.6, 1.4])
+def test_a_card_that_bounces_ends_protected(server, pause_s):
+    """The pauses put a pull before, into and after a hand-over or a takeover."""
+    device = server.guest.inode(NIC.function)
+    pull, seat = (server.links.command(action, NIC.port) for action in ("pull", "seat"))
+    server.guest.run(f"for _ in 1 2 3 4 5; do {pull}; sleep {pause_s}; {seat}; sleep {pause_s}; done")
+    server.guest.eventually(lambda: server.guest.inode(NIC.function) not in {None, device}, "a new device")
+    server.wait_until_settled()
+    assert interface(server) == "ens3"
+
+
+@pytest.mark.guest
+def test_power_off_and_on_go_through_pciehp(server, holdfast):
+    server.set_nic(up=False)
+    code, output = holdfast.run("power", "off", NIC.port)
+    assert (code, server.guest.inode(NIC.function)) == (0, None), output
+    time.sleep(3)
+    assert (server.guest.inode(NIC.function), NIC.port in server.guest.pciehp_ports()) == (None, True)
+    code, output = holdfast.run("power", "on", NIC.port)
+    assert code == 0, output
+    server.wait_until_settled()
+    assert interface(server) == "ens3"
+
+
+@pytest.mark.guest
+def test_names_and_resources_are_those_of_linux_alone(server):
+    assert [row for row in check_same(server) if not row.met] == []
+
+
+@pytest.mark.guest
+def test_restarts_lose_nothing(server):
+    assert [row for row in check_restarts(server, restarts=3) if not row.met] == []
+
+
+@pytest.mark.guest
+def test_with_read_only_udev_rules_network_slots_stay_with_pciehp(server):
+    server.stop_holdfast()
+    server.guest.run("mkdir -p /run/udev/rules.d; mount -t tmpfs -o ro none /run/udev/rules.d")
+    try:
+        holdfast = server.start_holdfast(Slot.MIRROR_A.port)
+        assert "could be renamed" in report(holdfast, NIC)
+        assert NIC.port in server.guest.pciehp_ports()
+    finally:
+        server.stop_holdfast()
+        server.guest.run("umount /run/udev/rules.d")
+
+
+@pytest.mark.guest
+def test_with_a_read_only_run_directory_all_slots_return_to_pciehp(server, holdfast):
+    slots = server.inventory().hotplug_ports()
+    server.guest.run("mount --bind /run/holdfast /run/holdfast; mount -o remount,bind,ro /run/holdfast")
+    try:
+        server.guest.eventually(lambda: server.guest.pciehp_ports() >= slots, "the return of the slots")
+        server.guest.eventually(lambda: "watchdog cannot be armed" in report(holdfast, NIC), "the report")
+    finally:
+        server.guest.run("umount -l /run/holdfast")
+    holdfast.wait_for_slots(*slots)
+
+
+@pytest.mark.guest
+def test_p8_a_card_is_removed_while_the_fabric_is_frozen(server, holdfast):
+    holdfast.freeze("fabric")
+    try:
+        server.pull(NIC)
+    finally:
+        holdfast.thaw("fabric")
+    server.seat(NIC)
+
+
+@pytest.mark.guest
+def test_a_card_that_its_driver_switches_off_is_kept(server, holdfast):
+    """The kernel never clears the flag that makes pciehp ignore the port, so this test comes last."""
+    slot, parameters = Slot.SLOW, "/sys/module/own_power/parameters"
+    device = server.guest.inode(slot.function)
+    server.guest.run(f"echo {slot.value} > {parameters}/off; {server.links.command('pull', slot.port)}")
+    time.sleep(5)
+    server.guest.run(f"{server.links.command('seat', slot.port)}; sleep 0.5; echo {slot.value} > {parameters}/on")
+    server.guest.eventually(lambda: slot.port in server.guest.pciehp_ports(), "the return of the slot")
+    assert server.guest.inode(slot.function) == device
+    assert "switches the card off" in report(holdfast, slot)

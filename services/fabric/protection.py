@@ -297,6 +297,8 @@ class SlotProtection:
     def describe_missing_protection(self) -> str:
         """Return why no card is protected although one should be; an empty string if there is no lasting reason."""
         takeovers, topology = self._takeovers, self._executor.state.topology
+        if self._executor.state.locked_down and self._executor.state.mode is Mode.OWN:
+            return f"mode own has no effect: {LOCKDOWN_REASON}"
         if takeovers is None or any(map(takeovers.is_protected, takeovers.slots)):
             return ""
         delays = list(filter(None, map(takeovers.find_delay, sorted(takeovers.slots))))

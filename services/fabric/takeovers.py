@@ -34,6 +34,7 @@ _USUAL_DELAY_S: Final = 3.0
 _OVERDUE_AFTER_S: Final = 60.0
 # A recovery that may be at another port, or threads that cannot be inspected, delay a return only this long.
 _MAX_UNATTRIBUTED_WAIT_S: Final = 120.0
+_MAX_CONTAINMENT_WAIT_S: Final = 3.0  # a containment precedes its recovery, but none may ever begin
 _TAKEOVER_ID_BYTES: Final = 4
 _REASON_SETTLING: Final = "its card has just changed, and is getting its drivers and names"
 _REASON_BLINKING: Final = "pciehp is powering it on or off"
@@ -71,6 +72,7 @@ class SlotTakeovers:
         self._started_at = asyncio.get_running_loop().time()
         self._changed_at: dict[Address, float] = {}  # by slot, in loop time
         self._return_delayed_since: dict[Address, float] = {}
+        self._contained_since: dict[Address, float] = {}  # slots to return, while the kernel is idle
 
     def is_protected(self, slot: Address) -> bool:
         """Return whether pciehp was unbound from one of `slots` when that was last checked."""
@@ -189,6 +191,7 @@ class SlotTakeovers:
         """Give slots back to pciehp for good, except those on which it would take a recovery for a removal."""
         topology, now = self._executor.state.topology, asyncio.get_running_loop().time()
         self._return_delayed_since = {slot: self._return_delayed_since.get(slot, now) for slot in slots}
+        self._contained_since = {slot: since for slot, since in self._contained_since.items() if slot in slots}
 
         def depth(slot: Address) -> int:
             return len(topology.ancestors(slot))
@@ -209,11 +212,15 @@ class SlotTakeovers:
             return
         view = await self._executor.run_command(read_port_view(function))
         activity = (await self._kernel.get_recovery_activity((slot,), state.topology))[slot]
-        is_overdue = asyncio.get_running_loop().time() - self._return_delayed_since[slot] > _MAX_UNATTRIBUTED_WAIT_S
+        now = asyncio.get_running_loop().time()
+        is_overdue = now - self._return_delayed_since[slot] > _MAX_UNATTRIBUTED_WAIT_S
+        contained_since = self._contained_since.pop(slot, now)
+        if view is not None and view.contained and activity is KernelActivity.IDLE:
+            self._contained_since[slot] = contained_since
+        may_be_recovered_soon = now - contained_since < _MAX_CONTAINMENT_WAIT_S
         if view is None or activity is KernelActivity.RECOVERING:
             return
-        # A containment precedes its recovery.
-        if is_overdue or (activity is KernelActivity.IDLE and not view.contained):
+        if is_overdue or (activity is KernelActivity.IDLE and not (view.contained and may_be_recovered_soon)):
             await self._kernel.hand_over(slot, HandOverAction.KEEP, card)
 
 

@@ -95,12 +95,12 @@ def test_p3_a_bus_reset_through_sysfs_keeps_the_mounted_filesystem(bed: Recovery
 
 
 @pytest.mark.guest
-@pytest.mark.usefixtures("holdfast")
-def test_p4_a_link_drop_without_a_recovery_enumerates_the_card_again(bed: RecoveryBed) -> None:
-    device = bed.guest.inode(Card.NIC.function)
+def test_p4_a_link_drop_without_a_recovery_enumerates_the_card_again(bed: RecoveryBed, holdfast: Holdfast) -> None:
+    device, added = bed.guest.inode(Card.NIC.function), len(events(holdfast, Card.NIC, EventType.DEVICE_ADDED))
     bed.links.act("drop", Card.NIC.port)
     bed.guest.eventually(lambda: bed.guest.inode(Card.NIC.function) not in {None, device}, "a new device")
     assert bed.wait_for_drivers(Card.NIC)
+    bed.guest.eventually(lambda: events(holdfast, Card.NIC, EventType.DEVICE_ADDED)[added:], "the registration")
 
 
 @pytest.mark.guest

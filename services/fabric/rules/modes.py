@@ -10,6 +10,7 @@ from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.fabric import KernelActivity, Mode, Open, Role
+from holdfast.shared.recovery import LOCKDOWN_REASON
 
 
 def find_mode_refusal(state: FabricState, role: Role, port: Address) -> Refused | None:
@@ -21,6 +22,8 @@ def find_mode_refusal(state: FabricState, role: Role, port: Address) -> Refused 
         )
     elif role is Role.COORDINATOR and state.mode is Mode.OBSERVE and not state.taken_ports:
         why = "mode observe is read-only: restart the fabric service with HOLDFAST_MODE=guard"
+    elif state.locked_down and state.mode is Mode.OWN and role is not Role.KERNEL:
+        why = f"{LOCKDOWN_REASON}, which mode own needs: restart the fabric service with HOLDFAST_MODE=protect"
     else:
         return None
     return Refused(reason=Reason.POLICY, message=why)

@@ -44,6 +44,7 @@ from .slot_tables import PowerRequest, SlotAction, SlotStateEvent
 
 _PCIEHP_POLL_S: Final = 0.1  # while a hand-over is new; no event marks its end
 _ENUMERATION_TIMEOUT_S: Final = 10.0  # pciehp has added a working card long before this
+_MAX_WAIT_FOR_SLOT_ABOVE_S: Final = 2.0
 _MIN_RETURN_INTERVAL_S: Final = 1.0  # limits the rate of hand-overs that have no effect
 # In addition to the removal grace. Firmware may release a port a moment before it notifies the kernel.
 _EXTRA_GRACE_S_BY_ACTION: Final = {
@@ -286,9 +287,18 @@ def _remove_after_grace(context: SlotDecisionInputs) -> SlotDecision:
     if slot.suspected_removal is None:
         confirm_at = context.now + grace_s + _EXTRA_GRACE_S_BY_ACTION[context.row.result]
         slot = slot.with_fields(suspected_removal=context.row.result, confirm_removal_at=confirm_at)
-    elif context.now >= slot.confirm_removal_at and not _may_get_second_stage(context):
+    elif context.now >= slot.confirm_removal_at and not (
+        _may_get_second_stage(context) or _waits_for_slot_above(context)
+    ):
         return _hand_over_for_removal(context)
     return SlotDecision(slot, repeat_after_s=grace_s)
+
+
+def _waits_for_slot_above(context: SlotDecisionInputs) -> bool:
+    """Return whether a slot above has yet to be judged. If its switch was swapped, this card is replaced with it."""
+    above = (view for view in context.observation.port_views[1:] if view is not None and view.port.hotplug_capable)
+    is_early = context.now < context.slot.confirm_removal_at + _MAX_WAIT_FOR_SLOT_ABOVE_S
+    return is_early and any(view.latched_changes for view in above)
 
 
 def _may_get_second_stage(context: SlotDecisionInputs) -> bool:

@@ -352,7 +352,8 @@ def finish_reconcile(context: SlotDecisionInputs) -> SlotDecision:
     observation, slot = context.observation, context.slot
     all_respond = all(finding.responds for finding in observation.identity_checks.values())
     context = context.with_slot_fields(is_change_unconfirmed=slot.is_change_unconfirmed and not all_respond)
-    if slot.is_occupied and observation.slot_view.link_up and observation.unregistered_enabled_functions:
+    may_register = slot.is_occupied and observation.slot_view.link_up and not observation.is_protect_mode
+    if may_register and observation.unregistered_enabled_functions:
         return SlotDecision(context.slot, reason="found in the slot", register_enabled_functions=True)
     # Without power the link cannot show that the card has become ready.
     may_be_ready = observation.slot_view.link_up or (

@@ -118,6 +118,10 @@ class KernelDeviceList:
         has_bar = bool(device.function.spec.bars) and self.function_responds(device.address)
         return has_bar and self.read_register(device.address, r.BAR[0]) != self._saved_config[device.address][r.BAR[0]]
 
+    def save_register(self, address: Address, register: r.Register, value: int) -> None:
+        """Set the value that `restore_config_space` writes."""
+        self._saved_config[address][register] = value
+
     def restore_config_space(self, address: Address) -> None:
         """Write the saved config space (pci_restore_state)."""
         for register, value in self._saved_config[address].items():

@@ -34,16 +34,19 @@ class PciehpModel:
         self._recovery = recovery
         self._has_pending_event = False
         self._is_enabled = bool(devices.devices_below(port.address))  # ON_STATE
-        self.has_given_up = False  # on a card that it found while the port was contained; Linux alone does so too
+        self.has_given_up = False  # on a card whose enumeration a recovery has disturbed; Linux alone does so too
         spec, disable = port.function.spec.slot, r.SlotControl.IN_BAND_PRESENCE_DISABLE
         if spec is not None and spec.out_of_band_presence:
             devices.modify_register(port.address, r.SLOT_CONTROL, disable, disable)
+        # The port driver saves config space once pciehp has set it up, and a recovery restores that.
+        control = devices.read_register(port.address, r.SLOT_CONTROL)
+        devices.save_register(port.address, r.SLOT_CONTROL, control | _NOTIFICATION_ENABLES)
 
     async def probe(self) -> None:
         """Bind: discard latched events, then compare presence with the device list (pciehp_check_presence)."""
         self.is_bound = True
         self._is_enabled = bool(self._devices.devices_below(self._address))
-        self._devices.write_register(self._address, r.SLOT_STATUS, _SLOT_CHANGE_BITS)
+        self._devices.write_register(self._address, r.SLOT_STATUS, _SLOT_CHANGE_BITS | r.SlotStatus.COMMAND_COMPLETED)
         if not self.has_card:
             self._set_power(on=False)
         self._devices.modify_register(self._address, r.SLOT_CONTROL, _NOTIFICATION_ENABLES, _NOTIFICATION_ENABLES)
@@ -132,13 +135,15 @@ class PciehpModel:
         if self.has_power_controller and self.is_powered:
             return
         self._set_power(on=True)
-        was_contained = self._devices.is_contained(self._address)
+        was_contained, resets = self._devices.is_contained(self._address), self._recovery.reset_count
         has_link = await self._devices.wait_for_link(self._address)
-        self.has_given_up = was_contained and not has_link
         if has_link:
             self._has_pending_event = False
             await self._devices.scan_bus(self.port)
-        if not (has_link and self._devices.devices_below(self._address)):
+        has_failed = not (has_link and self._devices.devices_below(self._address))
+        was_contained |= self._devices.is_contained(self._address)
+        self.has_given_up = has_failed and (was_contained or self._recovery.reset_count != resets)
+        if has_failed:
             self._is_enabled = False
             if self._set_power(on=False):
                 await asyncio.sleep(_POWER_OFF_S)

@@ -162,8 +162,8 @@ class SlotTakeovers:
         view = await self._executor.run_command(read_port_view(slot))
         if view is None:
             return "its port does not respond"
-        if not (view.presence_detected or view.link_up):
-            return _REASON_SETTLING  # pciehp is removing the card
+        if not (view.presence_detected or view.link_up) or len(await self._kernel.list_subtree(address)) <= 1:
+            return _REASON_SETTLING  # pciehp is removing the card, or has just done so
         return _REASON_BLINKING if await self._executor.run_command(is_slot_power_changing(slot)) else ""
 
     # --- To pciehp ---
@@ -184,6 +184,8 @@ class SlotTakeovers:
         ):
             return make_refusal(Reason.PRECONDITION_FAILED, f"{slot} has changed hands since it was read")
         self._id_by_slot.pop(slot, None)
+        if request.action is not HandOverAction.KEEP:
+            self.on_functions_changed((slot,))
         await self._kernel.hand_over(slot, request.action, state.topology.children(slot), wait=False)
         return HeartbeatAck()
 

@@ -78,6 +78,7 @@ def test_a_card_that_bounces_ends_protected(server, pause_s):
     pull, seat = (server.links.command(action, NIC.port) for action in ("pull", "seat"))
     server.guest.run(f"for _ in 1 2 3 4 5; do {pull}; sleep {pause_s}; {seat}; sleep {pause_s}; done")
     server.guest.eventually(lambda: server.guest.inode(NIC.function) not in {None, device}, "a new device")
+    time.sleep(3)  # the last pull may not have been acted on yet
     server.wait_until_settled()
     assert interface(server) == "ens3"
 

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from holdfast.shared.protocol.fabric import Mode
 from tests.conftest import NatsServer
 
-from .faults import DEVICES, FAULTS, PARAMETERS, ROOT_PORTS, Fault, Wait, insert_all_cards
+from .faults import CARD_BY_PORT, DEVICES, FAULTS, PARAMETERS, ROOT_PORTS, Fault, Wait, insert_all_cards
 from .guest import Guest, boot_guest
 from .holdfast import Holdfast, run_holdfast
 from .kernels import SUITES, Kernel
@@ -68,6 +68,8 @@ class GuestPool:
             try:
                 guest, holdfast = self._host = self._host or self._boot()
                 insert_all_cards(guest)
+                if holdfast is not None and self._mode is Mode.PROTECT:  # pciehp has a slot until its card has settled
+                    holdfast.wait_for_slots(*CARD_BY_PORT)
                 return guest, holdfast, tuple(fault.inject(guest))
             except (AssertionError, OSError, QmpError) as reason:  # left by the last fault, or a busy machine
                 _print(f"another host, as this one is not ready: {reason}\n")

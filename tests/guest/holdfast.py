@@ -294,7 +294,7 @@ def run_holdfast(
     try:
         holdfast.start(*services_for_mode(mode))
         if mode is Mode.PROTECT:
-            holdfast.wait_for_slots(*own)
+            holdfast.wait_for_slots(*filter(guest.cards_in, own))  # an empty slot stays with pciehp
         yield holdfast
     finally:
         holdfast.stop()

@@ -1,6 +1,5 @@
 """Read a port and its card from sysfs. A read of config space blocks while the kernel resets the function."""
 
-import contextlib
 import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -70,12 +69,15 @@ class ConfigSpace:
 
     def read(self, offset: int, size: int = 2) -> int:
         """Read a register. Raises OSError if this process lacks the permission or the resources."""
-        data = b""
-        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+        try:
             descriptor = os.open(self._file, os.O_RDONLY | os.O_CLOEXEC)
-            with contextlib.suppress(OSError):
-                data = os.pread(descriptor, size, offset)
-            os.close(descriptor)
+        except (FileNotFoundError, NotADirectoryError):
+            return (1 << 8 * size) - 1
+        try:
+            data = os.pread(descriptor, size, offset)
+        except OSError:
+            data = b""
+        os.close(descriptor)
         return int.from_bytes(data.ljust(size, b"\xff"), "little")
 
     def write(self, offset: int, value: int) -> None:

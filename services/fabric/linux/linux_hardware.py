@@ -120,6 +120,7 @@ class LinuxHardware:
         self._owned_ports = owned_ports
         self._has_changes_to_undo = has_changes_to_undo
         self._files = PciSysfs(root)
+        self._config_files: dict[Address, Path] = {}
         self._accesses = ConfigAccessPool(self._on_unblocked)
         self._wake = asyncio.Event()
         self._needs_full_rescan = False  # more has changed than the set of functions
@@ -272,7 +273,10 @@ class LinuxHardware:
         self._wake.set()
 
     def _config_path(self, function: Address) -> Path:
-        return self._files.function_directory(function) / "config"
+        """Return a function's config file. Building the path anew would take longer than a poll's read."""
+        if (file := self._config_files.get(function)) is None:
+            file = self._config_files[function] = self._files.function_directory(function) / "config"
+        return file
 
 
 def _make_rrs_response(span: ConfigSpan) -> bytes:

@@ -137,7 +137,8 @@ class Watchdog:
 
     def _read_orders(self) -> _Orders:
         try:
-            data = self._state.read_bytes()
+            with self._state.open("rb", buffering=0) as file:
+                data = file.readall()
         except FileNotFoundError:
             data = b""
         if data != self._data_and_orders[0]:

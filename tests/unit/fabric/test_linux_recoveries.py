@@ -41,6 +41,7 @@ class FakeTracefs:
         self.device_name = str(ROOT)
         self.pipe = -1
         self._tree = tree
+        tree.file(f"sys/bus/pci/devices/{ROOT}/max_link_width", "4\n")
         (tree.root / INSTANCE).parent.mkdir()
         monkeypatch.setattr(probes, "configure_trace_buffer", self._populate_instance)
 
@@ -68,7 +69,7 @@ async def monitor(tree: LinuxTree):
 
 
 @pytest.fixture
-def tracefs(tree: LinuxTree, monkeypatch: pytest.MonkeyPatch):
+def tracefs(tree: LinuxTree, monkeypatch: pytest.MonkeyPatch, monitor):  # noqa: ARG001 - it creates the port
     tracefs = FakeTracefs(tree, monkeypatch)
     yield tracefs
     os.close(tracefs.pipe)

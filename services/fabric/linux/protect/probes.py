@@ -2,8 +2,8 @@
 
 Every AER, DPC, GHES and EDR recovery is one call of pcie_do_recovery(), whose first argument is the device. A probe can
 print the device's name if it knows where the kobject lies in `struct pci_dev`, because a kobject begins with its name.
-That offset is measured at the start: a read of `config` in sysfs passes the kobject to one kernel function, and the
-`struct pci_dev` to the next.
+That offset is measured at the start: a read of `max_link_width` in sysfs passes the kobject to one kernel function, and
+the `struct pci_dev` to the next. Both are rarely called, so no code is patched while other processors run it.
 
 A third probe, on pci_ignore_hotplug(), shows that a driver is about to switch its own card off.
 """
@@ -81,11 +81,15 @@ class RecoveryProbes:
         self._add_probe("p", "ignore_hotplug", f"pci_ignore_hotplug {device}")
 
     def _measure_kobject_offset(self) -> int:
-        function = self._files.list_functions()[0]
-        self._add_probe("p", "kobject", "pci_read_config kobject=$arg2 name=+0(+0($arg2)):string")
-        self._add_probe("p", "pci_dev", "pci_user_read_config_dword pci_dev=$arg1")
-        with (self._files.function_directory(function) / "config").open("rb", buffering=0) as config:
-            config.read(4)
+        files = (
+            self._files.function_directory(function) / "max_link_width" for function in self._files.list_functions()
+        )
+        file = next((file for file in files if file.exists()), None)
+        if file is None:
+            raise SysfsError("the host has no PCI Express function with which to test a probe")
+        self._add_probe("p", "kobject", "max_link_width_show kobject=$arg1 name=+0(+0($arg1)):string")
+        self._add_probe("p", "pci_dev", "pcie_get_width_cap pci_dev=$arg1")
+        file.read_bytes()
         write_text(self._instance / "events" / _GROUP / "enable", "0")
         lines = self._read_lines()  # the kernel cannot print the events of a probe that has been removed
         self._remove_probes()
@@ -94,7 +98,7 @@ class RecoveryProbes:
             if match is not None and match["thread"] == str(threading.get_native_id()):
                 fields |= _FIELD_PATTERN.findall(match["fields"])
         offset = int(fields.get("kobject", "0"), 16) - int(fields.get("pci_dev", "0"), 16)
-        if fields.get("name") != str(function) or not 0 < offset < _MAX_KOBJECT_OFFSET:
+        if fields.get("name") != file.parent.name or not 0 < offset < _MAX_KOBJECT_OFFSET:
             raise SysfsError("a test probe did not report the name of a device")
         return offset
 

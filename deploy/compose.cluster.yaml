@@ -52,7 +52,7 @@ services:
       - machine-a:/run/holdfast
       - &topology
         type: bind
-        source: ${HOLDFAST_TOPOLOGY:-../services/console/data/lab.toml}
+        source: ${HOLDFAST_TOPOLOGY:-../shared/examples/lab.toml}
         target: /etc/holdfast/topology.toml
         read_only: true
     secrets: [ca, {source: machine-host-a, target: credential}]

@@ -24,7 +24,7 @@ services:
     volumes:
       - machine:/run/holdfast
       - type: bind
-        source: ${HOLDFAST_TOPOLOGY:-../services/console/data/lab.toml}
+        source: ${HOLDFAST_TOPOLOGY:-../shared/examples/lab.toml}
         target: /etc/holdfast/topology.toml
         read_only: true
     secrets: [ca, {source: machine-lab, target: credential}]

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from holdfast.services.console.app import COMMANDS, HELP_SECTIONS, app, get_examples
 from holdfast.services.console.completion import SCRIPT_BY_SHELL
-from holdfast.services.console.terminal.help import EXIT_CODE_DESCRIPTIONS, EXIT_CODE_NOTE, argument_rows, option_rows
+from holdfast.services.console.help import EXIT_CODE_DESCRIPTIONS, EXIT_CODE_NOTE, argument_rows, option_rows
 
 # Where each shell looks, below /usr/share.
 _COMPLETION: Final = {

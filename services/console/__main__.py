@@ -13,7 +13,7 @@ def main() -> None:
     atexit.register(gc.freeze)  # skips the interpreter's final collection
     try:
         from holdfast.services.console.app import app  # noqa: PLC0415
-        from holdfast.services.console.terminal.error_handling import run_with_error_handling  # noqa: PLC0415
+        from holdfast.services.console.error_handling import run_with_error_handling  # noqa: PLC0415
     except KeyboardInterrupt:
         sys.exit(_EXIT_CODE_SIGINT)
     run_with_error_handling(lambda: app(prog_name="holdfast"))  # the same name under `python -m`

@@ -19,9 +19,12 @@ import msgspec
 
 from holdfast.shared.failures import SIGNAL_EXIT_BASE
 from holdfast.shared.target import Credentials
+from holdfast.shared.terminal.options import TYPED_WORDS_KEY, WORDS_AFTER_DASHES_KEY, current_credentials
+from holdfast.shared.terminal.output import print_line
+from holdfast.shared.terminal.parameters import Option, build_click_callback, build_click_parameters
 from holdfast.shared.version import __version__
 
-from .terminal.help import (
+from .help import (
     EXIT_CODE_DESCRIPTIONS,
     EXIT_CODE_NOTE,
     argument_rows,
@@ -30,9 +33,6 @@ from .terminal.help import (
     write_examples,
     write_help_section,
 )
-from .terminal.options import TYPED_WORDS_KEY, WORDS_AFTER_DASHES_KEY, current_credentials
-from .terminal.output import print_line
-from .terminal.parameters import Option, build_click_callback, build_click_parameters
 
 _COMMANDS_FILE_CONTENT: Final = msgspec.toml.decode((Path(__file__).parent / "data" / "commands.toml").read_bytes())
 COMMANDS: Final[dict[str, tuple[str, str]]] = _COMMANDS_FILE_CONTENT["commands"]  # name: module and function, summary

@@ -23,9 +23,8 @@ from holdfast.shared.protocol import PROTOCOL_VERSION, Message
 from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event, EventType
 from holdfast.shared.protocol.released_names import RELEASED_NAMES, released_name
 from holdfast.shared.protocol.routes import HUMAN_USERS, ROUTES, Route
-
-from .terminal.output import write_output_file
-from .terminal.parameters import Option
+from holdfast.shared.terminal.output import write_output_file
+from holdfast.shared.terminal.parameters import Option
 
 JsonObject = dict[str, Any]
 

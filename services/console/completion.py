@@ -15,8 +15,7 @@ import msgspec
 from click.shell_completion import CompletionItem, ShellComplete, split_arg_string
 
 from holdfast.shared.failures import ExitCode, UsageError
-
-from .terminal.output import print_line
+from holdfast.shared.terminal.output import print_line
 
 SCRIPT_BY_SHELL: Final[dict[str, str]] = msgspec.toml.decode(
     (Path(__file__).parent / "data" / "completion.toml").read_bytes()

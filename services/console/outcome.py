@@ -4,14 +4,13 @@ from typing import Final
 
 from holdfast.shared.client import Outcome, RecoveryEventBuffer, Session, run_recovery_request
 from holdfast.shared.failures import ExitCode
+from holdfast.shared.history.text import format_event, is_verbose_only
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie.registers import SlotStatus
 from holdfast.shared.protocol import Message
 from holdfast.shared.protocol.events import Event, EventType, LeaseUnmasked
 from holdfast.shared.protocol.records import Verdict
-
-from .history.text import format_event, is_verbose_only
-from .terminal.output import print_json, print_status
+from holdfast.shared.terminal.output import print_json, print_status
 
 _PROGRESS_EVENT_TYPES: Final = frozenset(
     {

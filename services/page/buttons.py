@@ -9,11 +9,11 @@ from typing import Final
 
 import msgspec
 
-from holdfast.services.console.offline.topology_export import DATA_DIRECTORY
-from holdfast.services.console.processes.process import ChildProcess
 from holdfast.shared.client import Session, list_instances
+from holdfast.shared.examples import DATA_DIRECTORY
 from holdfast.shared.failures import ExitCode, Failure, UsageError
 from holdfast.shared.pcie import Address, AddressError
+from holdfast.shared.processes.process import ChildProcess
 from holdfast.shared.protocol.routes import User
 
 _CLI_ARGUMENTS: Final = ("-P", "-m", "holdfast.services.console")

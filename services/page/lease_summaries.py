@@ -8,8 +8,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from holdfast.services.console.history.lease_log import add_related_events, is_lease_finished
-from holdfast.services.console.history.write_effects import WriteEffect, get_write_effects
+from holdfast.shared.history.lease_log import add_related_events, is_lease_finished
+from holdfast.shared.history.write_effects import WriteEffect, get_write_effects
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import events
 from holdfast.shared.protocol.events import Event, EventType

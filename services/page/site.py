@@ -13,10 +13,11 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from holdfast.services.console.history.lease_log import LeaseLogBuilder, find_lease_record
-from holdfast.services.console.history.text import is_verbose_only
-from holdfast.services.console.history.timeline import build_timeline, format_lane_summary
 from holdfast.shared.failures import ExitCode, Failure
+from holdfast.shared.history.lease_log import LeaseLogBuilder
+from holdfast.shared.history.search import find_lease_record
+from holdfast.shared.history.text import is_verbose_only
+from holdfast.shared.history.timeline import build_timeline, format_lane_summary
 from holdfast.shared.protocol import ProtocolError
 from holdfast.shared.runtime import BusError, random_id, wall_clock
 

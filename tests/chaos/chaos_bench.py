@@ -10,10 +10,10 @@ from typing import Any, Final, Self, TypeVar
 import msgspec
 import psutil
 
-from holdfast.services.console.processes.process import ChildProcess
 from holdfast.services.laboratory.stack.local_stack import LocalStack, _is_ready_line
 from holdfast.shared.pcie import Address, Function, Topology
 from holdfast.shared.pcie import registers as reg
+from holdfast.shared.processes.process import ChildProcess
 from holdfast.shared.protocol import Message, decode
 from holdfast.shared.protocol.events import EventType
 from holdfast.shared.protocol.records import Device, RecoveryRecord, RecoveryState

@@ -11,8 +11,8 @@ from typing import Final
 
 import psutil
 
-from holdfast.services.console.processes.process import ChildProcess, ProcessError
 from holdfast.shared.pcie import Address
+from holdfast.shared.processes.process import ChildProcess, ProcessError
 from holdfast.shared.protocol import Refused, subjects
 from holdfast.shared.protocol.fabric import Priority
 from holdfast.shared.protocol.requests import (

@@ -36,7 +36,7 @@ class SimulatorShell(DocShell):
     """A shell with the files of the checkout, and with the simulator running in the background."""
 
     def __init__(self, folder: Path) -> None:
-        for name in ("services", "tests"):
+        for name in ("services", "shared", "tests"):
             (folder / name).symlink_to(ROOT / name)
         (folder / "deploy").mkdir()  # the examples create keys in it
         (folder / "deploy/examples").symlink_to(ROOT / "deploy/examples")

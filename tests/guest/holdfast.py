@@ -14,8 +14,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from holdfast.services.console.processes.process import set_up_child_process
 from holdfast.shared.backoff import Backoff
+from holdfast.shared.processes.process import set_up_child_process
 from holdfast.shared.protocol.fabric import Mode
 from tests.conftest import NatsServer
 from tests.integration.bench import LONG_TIMEOUTS

@@ -12,7 +12,6 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
-from holdfast.services.console.session.connection import open_session
 from holdfast.services.laboratory.stack.experiment import (
     ExperimentConfig,
     ExperimentFactory,
@@ -22,6 +21,7 @@ from holdfast.services.laboratory.stack.experiment import (
 )
 from holdfast.services.laboratory.stack.local_stack import CliCommandResult
 from holdfast.services.machine.topology.specs import parse_error_names
+from holdfast.shared.command.connection import open_session
 from holdfast.shared.pcie.registers import COMMAND, Command
 from holdfast.shared.protocol import Reason, make_refusal, subjects
 from holdfast.shared.protocol.requests import Inject, Injected, Injection

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from holdfast.services.console.processes.process import set_up_child_process
+from holdfast.shared.processes.process import set_up_child_process
 
 from .packages import UnavailableError
 from .translation_cache import flush_translation_cache

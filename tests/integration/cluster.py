@@ -19,9 +19,9 @@ from typing import Any, Final, Self
 import nats
 from nats.js.api import StreamInfo
 
-from holdfast.services.console.processes.process import ChildProcess
 from holdfast.services.laboratory.stack import nats_server
 from holdfast.services.laboratory.stack.local_stack import SIMULATOR_SERVICES, LocalStack
+from holdfast.shared.processes.process import ChildProcess
 from holdfast.shared.protocol import decode, subjects
 from holdfast.shared.protocol.events import EventType
 from holdfast.shared.protocol.records import OwnershipRecord

@@ -12,9 +12,9 @@ from typing import Final, Self
 from nats.aio.client import Client
 from nats.aio.msg import Msg
 
-from holdfast.services.console.keys import store as _key_store
-from holdfast.services.console.processes.process import ChildProcess
 from holdfast.services.laboratory.stack import nats_server
+from holdfast.shared.keys import store as _key_store
+from holdfast.shared.processes.process import ChildProcess
 from holdfast.shared.protocol import permissions
 from holdfast.shared.runtime import public_key
 

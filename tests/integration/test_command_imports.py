@@ -24,9 +24,9 @@ NEVER_IMPORTED = {
         "holdfast.services.local",
     ),
     *(
-        "holdfast.services.console.history.lease_log",
-        "holdfast.services.console.history.timeline",
-        "holdfast.services.console.history.watch",
+        "holdfast.shared.history.lease_log",
+        "holdfast.shared.history.timeline",
+        "holdfast.shared.history.printing",
     ),
 }
 # Runs `holdfast`, and logs each import as "before NAME" or "after NAME", depending on whether LOG.started exists.
@@ -64,7 +64,7 @@ async def trace_imports(bench, log, *arguments):
     [
         (("hold", CARD, "--", "true"), 0, {"rich", "holdfast.shared.diagnosis"}),
         (("reset", CARD, "--yes"), 0, {"rich", "holdfast.shared.diagnosis"}),
-        (("status",), 0, {"holdfast.shared.diagnosis", "holdfast.services.console.history"}),
+        (("status",), 0, {"holdfast.shared.diagnosis", "holdfast.shared.history"}),
         (
             ("check", "--lspci", str(DUMP), "--ledger", "/nonexistent"),
             0,

@@ -9,9 +9,9 @@ from typing import Final
 
 import pytest
 
-from holdfast.services.console.processes.process import ChildProcess
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as reg
+from holdfast.shared.processes.process import ChildProcess
 from holdfast.shared.runtime import EXIT_UNWRITABLE
 from tests.integration.bench import Bench, stack_fixture
 from tests.integration.conftest import TOPOLOGIES

@@ -14,13 +14,13 @@ import urllib.request
 import nats
 import pytest
 
-from holdfast.services.console.processes.process import ChildProcess
 from holdfast.services.laboratory.stack import nats_server
 from holdfast.services.laboratory.stack.local_stack import NATS_PROCESS_NAME
 from holdfast.shared.disk_space import DISK_FULL_SERVER_NAME
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as reg
+from holdfast.shared.processes.process import ChildProcess
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.events import EventType
 from holdfast.shared.runtime import EXIT_UNWRITABLE, cancel_and_wait

@@ -1,8 +1,6 @@
 """Every kind of hardware survives a reset or an error flood: ARI, SR-IOV, conventional PCI and others."""
 
-from pathlib import Path
-
-import holdfast.services.console
+from holdfast.shared.examples import DATA_DIRECTORY
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie.registers import CORRECTABLE_STATUS, SRIOV_CONTROL, Correctable
 from holdfast.shared.protocol.events import Event, EventType
@@ -14,7 +12,7 @@ from tests.simulated import simulated
 
 pytestmark = simulated("module")
 
-EVERYTHING = Path(holdfast.services.console.__file__).parent / "data" / "everything.toml"
+EVERYTHING = DATA_DIRECTORY / "everything.toml"
 NIC_PORT = "0000:00:02.0"
 BRIDGE_PORT = "0000:00:01.0"
 DRIVE = "0000:42:00.0"

@@ -16,8 +16,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from holdfast.services.console.processes.process import ChildProcess
 from holdfast.services.laboratory.stack import nats_server as _nats_server
+from holdfast.shared.processes.process import ChildProcess
 from holdfast.shared.runtime import BusAuthError, Settings, connect
 from tests.conftest import NatsServer, _free_port
 from tests.docs.blocks import ROOT

@@ -108,7 +108,7 @@ async def test_unknown_credential_stops_every_service(server: SecuredServer, tmp
     environment = {
         **server.settings("dpc"),
         "HOLDFAST_NATS_CREDENTIAL": str(file),
-        "HOLDFAST_TOPOLOGY": "services/console/data/lab.toml",
+        "HOLDFAST_TOPOLOGY": "shared/examples/lab.toml",
         "HOLDFAST_MACHINE_SOCKET": str(tmp_path / "machine.sock"),
         "HOLDFAST_LEDGER": str(tmp_path / "ledger"),
     }
@@ -133,7 +133,7 @@ async def test_credential_of_another_service_or_host_stops_the_process(
     environment = {
         **server.settings(key),
         "HOLDFAST_HOSTS": host,
-        "HOLDFAST_TOPOLOGY": "services/console/data/lab.toml",
+        "HOLDFAST_TOPOLOGY": "shared/examples/lab.toml",
         "HOLDFAST_MACHINE_SOCKET": str(tmp_path / "machine.sock"),
         "HOLDFAST_LEDGER": str(tmp_path / "ledger"),
     }

@@ -8,9 +8,9 @@ import nats
 import pytest
 from nats.aio.msg import Msg
 
-from holdfast.services.console.offline.topology_export import DATA_DIRECTORY
 from holdfast.services.laboratory.bench.rig import make_bench_topology, port_address_by_index
 from holdfast.services.laboratory.stack import nats_server
+from holdfast.shared.examples import DATA_DIRECTORY
 from holdfast.shared.protocol.events import EventType
 from tests.integration.conftest import StartStack
 from tests.integration.slots import wait_for_state

@@ -8,11 +8,11 @@ import pytest
 from click.testing import CliRunner
 
 from holdfast.services.console.app import app
-from holdfast.services.console.keys.command import ensure_keys
 from holdfast.services.laboratory.stack import up
 from holdfast.shared.client import advertise_root_keys
 from holdfast.shared.client._root_keys import missing_key_advice
 from holdfast.shared.failures import ExitCode
+from holdfast.shared.keys.store import ensure_keys
 from holdfast.shared.protocol.records import OwnershipRecord
 from holdfast.shared.runtime import Settings, connect
 from holdfast.shared.target import Credentials

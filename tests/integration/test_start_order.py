@@ -4,8 +4,8 @@ import asyncio
 import json
 from collections import defaultdict
 
-from holdfast.services.console.offline.topology_export import DATA_DIRECTORY
 from holdfast.services.laboratory.stack.local_stack import NATS_PROCESS_NAME, SERVICE_STOP_PHASES, LocalStack
+from holdfast.shared.examples import DATA_DIRECTORY
 
 TIMEOUT_S = 60.0
 

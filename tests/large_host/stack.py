@@ -14,9 +14,9 @@ from typing import Final
 import nats
 from nats.aio.msg import Msg
 
-from holdfast.services.console.processes.process import ChildProcess
 from holdfast.services.laboratory.stack.local_stack import LocalStack, _is_ready_line
 from holdfast.shared.pcie.registers import CONFIG_SPACE_SIZE
+from holdfast.shared.processes.process import ChildProcess
 from holdfast.shared.protocol.fabric import Mode
 
 from .service import TRACE

@@ -7,7 +7,7 @@ from typing import Final
 import pytest
 import pytest_asyncio
 
-from holdfast.services.console.offline.topology_export import DATA_DIRECTORY as TOPOLOGIES
+from holdfast.shared.examples import DATA_DIRECTORY as TOPOLOGIES
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event, EventType
 from holdfast.shared.protocol.requests import ChannelState

@@ -6,11 +6,11 @@ from typing import Final
 import pytest
 from _pytest.mark import ParameterSet
 
-from holdfast.services.console.history.watch import format_event_verbose
 from holdfast.services.laboratory.scenario.loader import load_scenario
 from holdfast.services.laboratory.scenario.run import run_scenario
 from holdfast.services.laboratory.stack.experiment import ExperimentFactory, start_experiment
 from holdfast.services.laboratory.stack.simulated_stack import run_simulated
+from holdfast.shared.history.printing import format_event_verbose
 from holdfast.shared.protocol.events import Event
 
 HERE: Final = Path(__file__).parent

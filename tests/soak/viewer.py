@@ -22,11 +22,11 @@ from typing import Any, Final
 
 import nats.errors
 
-from holdfast.services.console.session.connection import open_session
 from holdfast.services.laboratory.bench.rig import BENCH_ENVIRONMENT, make_bench_topology, port_address_by_index
 from holdfast.services.laboratory.stack.experiment import wait_until_registered
 from holdfast.services.laboratory.stack.local_stack import LocalStack
 from holdfast.shared.client import HostClient
+from holdfast.shared.command.connection import open_session
 from holdfast.shared.failures import Failure
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.events import Event, EventType

@@ -13,12 +13,12 @@ from click.core import ParameterSource
 from click.exceptions import Exit
 
 from holdfast.services.console.offline.source import LspciOption, SysfsOption
-from holdfast.services.console.terminal.options import HostOption, JsonOption, current_credentials
-from holdfast.services.console.terminal.output import print_json, print_line
-from holdfast.services.console.terminal.parameters import Option
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.health import Health
 from holdfast.shared.target import DEFAULT_HOST, DEFAULT_NATS_URL, HOST_LEDGER_PATH, BusTarget
+from holdfast.shared.terminal.options import HostOption, JsonOption, current_credentials
+from holdfast.shared.terminal.output import print_json, print_line
+from holdfast.shared.terminal.parameters import Option
 
 from .health_scan import HealthScan, ScanSources, scan_health
 from .rules import assess_findings, select_exit_code

@@ -5,17 +5,17 @@ from typing import Annotated, Final
 from click.exceptions import Exit
 from rich.text import Text
 
+from holdfast.services.console.local import LocalOption, run_remote_or_local
 from holdfast.services.console.offline.image import HostDump
 from holdfast.services.console.offline.source import LspciOption, SysfsOption, read_offline_source
-from holdfast.services.console.session.connection import add_connection_options
-from holdfast.services.console.session.local import LocalOption, run_remote_or_local
-from holdfast.services.console.terminal.options import JsonOption
-from holdfast.services.console.terminal.output import print_json, print_status
-from holdfast.services.console.terminal.parameters import Option
-from holdfast.services.console.terminal.rich_output import print_table
 from holdfast.shared.client import Session
+from holdfast.shared.command.connection import add_connection_options
 from holdfast.shared.failures import ExitCode, UsageError
 from holdfast.shared.target import BusTarget
+from holdfast.shared.terminal.options import JsonOption
+from holdfast.shared.terminal.output import print_json, print_status
+from holdfast.shared.terminal.parameters import Option
+from holdfast.shared.terminal.rich_output import print_table
 
 from .conditions import build_views
 from .live import AuditReport, audit_host, fix_host

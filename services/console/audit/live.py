@@ -13,12 +13,12 @@ import msgspec
 
 from holdfast.services.console.offline.image import ConfigImage
 from holdfast.services.console.outcome import make_step_printer
-from holdfast.services.console.terminal.output import print_status
 from holdfast.shared.client import Outcome, Session, describe_lease, run_recovery_request
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address, Topology
 from holdfast.shared.protocol.fabric import LeaseList, PortService
 from holdfast.shared.protocol.requests import Repair
+from holdfast.shared.terminal.output import print_status
 
 from .rules import LEASE_FIXABLE_CHECKS, AuditFinding, assess_findings, audit_images, select_persistent
 

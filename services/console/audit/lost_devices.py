@@ -18,10 +18,10 @@ import msgspec
 from holdfast.services.console.offline.image import DumpError, HostDump
 from holdfast.services.console.offline.source import FIRST_KERNEL_MESSAGE, read_boot_log
 from holdfast.services.console.offline.sysfs import read_function
-from holdfast.services.console.terminal.output import open_input_file
 from holdfast.shared.failures import Failure, UsageError
 from holdfast.shared.linux import HostUnreadableError, link_target_name, parse_address_or_none
 from holdfast.shared.pcie import Address, Function, parse_function
+from holdfast.shared.terminal.output import open_input_file
 
 from .conditions import FunctionViews
 from .rules import AuditFinding, FindingSeverity, make_unknown

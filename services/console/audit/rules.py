@@ -13,12 +13,12 @@ from typing import Final
 import msgspec
 
 from holdfast.services.console.offline.image import ConfigImage, HostDump
-from holdfast.services.console.registers import REGISTERS_BY_NAME
 from holdfast.shared.failures import ExitCode, UsageError
 from holdfast.shared.health import Health, worst_health
 from holdfast.shared.pcie import Address, all_ones
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.pcie.errors import correctable_error_names, uncorrectable_error_names
+from holdfast.shared.pcie.register_names import REGISTERS_BY_NAME
 
 from .conditions import CONDITIONS, FunctionView, FunctionViews, build_views, index_ports_by_bus
 

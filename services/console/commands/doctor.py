@@ -9,10 +9,6 @@ from typing import Final
 import msgspec
 from rich.text import Text
 
-from holdfast.services.console.session.connection import session_command
-from holdfast.services.console.terminal.options import JsonOption
-from holdfast.services.console.terminal.output import print_json
-from holdfast.services.console.terminal.rich_output import print_table
 from holdfast.shared.client import (
     AssessedPorts,
     HostPort,
@@ -22,6 +18,7 @@ from holdfast.shared.client import (
     read_assessed_ports,
     report_services,
 )
+from holdfast.shared.command.connection import session_command
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.health import Assessment, Health, worst_health
 from holdfast.shared.pcie import Address
@@ -29,6 +26,9 @@ from holdfast.shared.protocol.events import FindingMade
 from holdfast.shared.protocol.fabric import HostTopology, LeaseList, Mode, PortService, PortSupport
 from holdfast.shared.protocol.routes import User
 from holdfast.shared.runtime import wall_clock
+from holdfast.shared.terminal.options import JsonOption
+from holdfast.shared.terminal.output import print_json
+from holdfast.shared.terminal.rich_output import print_table
 
 
 class CheckStatus(StrEnum):

@@ -5,8 +5,6 @@ from typing import Any
 
 import msgspec
 
-from holdfast.services.console.terminal.output import print_json, print_status
-from holdfast.services.console.terminal.rich_output import print_table
 from holdfast.shared.client import (
     Session,
     enclosing_leases,
@@ -30,6 +28,8 @@ from holdfast.shared.protocol.fabric import (
 from holdfast.shared.protocol.records import Device
 from holdfast.shared.protocol.requests import PlanReset, ResetMethod, ResetPlan
 from holdfast.shared.recovery import find_lockdown_hold_refusal
+from holdfast.shared.terminal.output import print_json, print_status
+from holdfast.shared.terminal.rich_output import print_table
 
 
 class HoldDryRun(msgspec.Struct, frozen=True):

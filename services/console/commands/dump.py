@@ -7,12 +7,12 @@ it.
 import sys
 from typing import Annotated, Final
 
-from holdfast.services.console.session.connection import session_command
-from holdfast.services.console.terminal.output import print_status
-from holdfast.services.console.terminal.parameters import Argument
 from holdfast.shared.client import Session, resolve_device
+from holdfast.shared.command.connection import session_command
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.pcie import Address, Function, format_hex_dump
+from holdfast.shared.terminal.output import print_status
+from holdfast.shared.terminal.parameters import Argument
 
 _ALL_ONES: Final = b"\xff"
 

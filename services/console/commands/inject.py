@@ -6,16 +6,16 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated, Any, Final
 
-from holdfast.services.console.session.connection import add_connection_options, run_and_exit
-from holdfast.services.console.terminal.duration import duration_option
-from holdfast.services.console.terminal.options import JsonOption
-from holdfast.services.console.terminal.output import print_json, print_status, read_input_file
-from holdfast.services.console.terminal.parameters import Argument, Option
 from holdfast.shared.client import HostClient, build_injection
+from holdfast.shared.command.connection import add_connection_options, run_and_exit
 from holdfast.shared.failures import UsageError
 from holdfast.shared.limits import LimitError, parse_toml
 from holdfast.shared.protocol.requests import INJECTION_HELP, Inject
 from holdfast.shared.target import BusTarget
+from holdfast.shared.terminal.duration import duration_option
+from holdfast.shared.terminal.options import JsonOption
+from holdfast.shared.terminal.output import print_json, print_status, read_input_file
+from holdfast.shared.terminal.parameters import Argument, Option
 
 _TLP_HEADER_DWORDS: Final = 4
 _DPC_REASON_HELP: Final = "uncorrectable (default), err_nonfatal, err_fatal, rp_pio or software."

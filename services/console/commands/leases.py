@@ -6,23 +6,18 @@ from typing import Annotated, Final
 from rich.text import Text
 
 from holdfast.services.console.outcome import request_and_print_recovery
-from holdfast.services.console.session.connection import (
-    add_connection_options,
-    call_with_client,
-    run_and_exit,
-    session_command,
-)
-from holdfast.services.console.terminal.options import JsonOption, YesOption
-from holdfast.services.console.terminal.output import confirm, print_json, print_status
-from holdfast.services.console.terminal.parameters import Argument
-from holdfast.services.console.terminal.rich_output import print_table
 from holdfast.shared.client import Session, describe_lease, requester_name, resolve_lease_id
+from holdfast.shared.command.connection import add_connection_options, call_with_client, run_and_exit, session_command
 from holdfast.shared.failures import ExitCode, Failure, UsageError
 from holdfast.shared.pcie import LinkRate
 from holdfast.shared.pcie.registers import DeviceControl, SlotControl
 from holdfast.shared.protocol.fabric import Lease, LeaseList, RetiredLease, SavedReporting, SavedSlot
 from holdfast.shared.protocol.requests import BreakLease
 from holdfast.shared.target import BusTarget
+from holdfast.shared.terminal.options import JsonOption, YesOption
+from holdfast.shared.terminal.output import confirm, print_json, print_status
+from holdfast.shared.terminal.parameters import Argument
+from holdfast.shared.terminal.rich_output import print_table
 
 _ENABLE_BIT_NAMES: Final = {
     SlotControl.PRESENCE_CHANGED_ENABLE: "PDCE",

@@ -7,8 +7,8 @@ from typing import Annotated, Literal
 
 from click.exceptions import Exit
 
-from holdfast.services.console.terminal.options import JsonOption
-from holdfast.services.console.terminal.parameters import Argument
+from holdfast.shared.terminal.options import JsonOption
+from holdfast.shared.terminal.parameters import Argument
 
 
 def ledger(

@@ -3,17 +3,17 @@
 import asyncio
 from typing import Annotated
 
-from holdfast.services.console.session.connection import add_connection_options, run_and_exit
-from holdfast.services.console.terminal.options import JsonOption
-from holdfast.services.console.terminal.output import print_json
-from holdfast.services.console.terminal.parameters import Argument, Option
-from holdfast.services.console.terminal.rich_output import print_table
 from holdfast.shared.client import Session, list_instances
+from holdfast.shared.command.connection import add_connection_options, run_and_exit
 from holdfast.shared.failures import ExitCode, Failure, UsageError
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.requests import Level, LogLevel, SetLogLevel
 from holdfast.shared.protocol.routes import SERVICE_USERS
 from holdfast.shared.target import BusTarget
+from holdfast.shared.terminal.options import JsonOption
+from holdfast.shared.terminal.output import print_json
+from holdfast.shared.terminal.parameters import Argument, Option
+from holdfast.shared.terminal.rich_output import print_table
 
 
 @add_connection_options

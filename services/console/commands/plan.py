@@ -7,9 +7,6 @@ import msgspec
 
 from holdfast.services.console.offline.image import ConfigImage, HostDump
 from holdfast.services.console.offline.source import LspciOption, SysfsOption, read_offline_source
-from holdfast.services.console.terminal.options import JsonOption
-from holdfast.services.console.terminal.output import print_json, print_status
-from holdfast.services.console.terminal.rich_output import print_table
 from holdfast.shared.failures import UsageError
 from holdfast.shared.pcie import (
     CXL_PORT_CONTROL_OFFSET,
@@ -23,6 +20,9 @@ from holdfast.shared.pcie import (
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.fabric import Reaction, ReactionKind
 from holdfast.shared.recovery import PortControlOwners, armed_link_down_reactions, find_unmaskable_reaction_refusal
+from holdfast.shared.terminal.options import JsonOption
+from holdfast.shared.terminal.output import print_json, print_status
+from holdfast.shared.terminal.rich_output import print_table
 
 
 class MaskCoverage(msgspec.Struct, frozen=True):

@@ -4,18 +4,18 @@ import asyncio
 import contextlib
 from typing import Annotated, Final, Literal
 
-from holdfast.services.console.history.text import format_event
-from holdfast.services.console.session.connection import add_connection_options, run_and_exit
-from holdfast.services.console.terminal.options import JsonOption, PortArgument, YesOption
-from holdfast.services.console.terminal.output import confirm, print_json, print_status
-from holdfast.services.console.terminal.parameters import Argument
 from holdfast.shared.client import Session, require_lease_port
+from holdfast.shared.command.connection import add_connection_options, run_and_exit
 from holdfast.shared.failures import ExitCode, Failure
+from holdfast.shared.history.text import format_event
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.protocol.requests import SlotReport, SlotRequest, SlotState
 from holdfast.shared.target import BusTarget
+from holdfast.shared.terminal.options import JsonOption, PortArgument, YesOption
+from holdfast.shared.terminal.output import confirm, print_json, print_status
+from holdfast.shared.terminal.parameters import Argument
 
 _POLL_INTERVAL_S: Final = 0.1
 _PROGRESS_EVENT_TYPES: Final = (

@@ -3,16 +3,16 @@
 import msgspec
 
 from holdfast.services.console.outcome import request_and_print_recovery
-from holdfast.services.console.session.connection import add_connection_options, run_and_exit, session_command
-from holdfast.services.console.terminal.options import JsonOption, PortArgument, YesOption
-from holdfast.services.console.terminal.output import confirm, print_json
-from holdfast.services.console.terminal.rich_output import print_table
 from holdfast.shared.client import Session, requester_name
+from holdfast.shared.command.connection import add_connection_options, run_and_exit, session_command
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.pcie import Address, PortView, Topology
 from holdfast.shared.protocol.fabric import Quarantine
 from holdfast.shared.protocol.requests import ReleaseQuarantine
 from holdfast.shared.target import BusTarget
+from holdfast.shared.terminal.options import JsonOption, PortArgument, YesOption
+from holdfast.shared.terminal.output import confirm, print_json
+from holdfast.shared.terminal.rich_output import print_table
 
 
 class QuarantinedPort(msgspec.Struct, frozen=True):

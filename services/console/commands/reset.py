@@ -2,16 +2,16 @@
 
 from typing import Annotated
 
+from holdfast.services.console.local import LocalOption, run_remote_or_local
 from holdfast.services.console.outcome import make_step_printer, print_outcome
-from holdfast.services.console.session.connection import add_connection_options
-from holdfast.services.console.session.local import LocalOption, run_remote_or_local
-from holdfast.services.console.terminal.options import JsonOption, OverrideOption, WaitOption, YesOption
-from holdfast.services.console.terminal.output import confirm
-from holdfast.services.console.terminal.parameters import Argument, Option
 from holdfast.shared.client import HostClient
+from holdfast.shared.command.connection import add_connection_options
 from holdfast.shared.failures import ExitCode
 from holdfast.shared.protocol.requests import ResetMethod
 from holdfast.shared.target import BusTarget
+from holdfast.shared.terminal.options import JsonOption, OverrideOption, WaitOption, YesOption
+from holdfast.shared.terminal.output import confirm
+from holdfast.shared.terminal.parameters import Argument, Option
 
 
 @add_connection_options

@@ -5,16 +5,16 @@ from typing import Annotated, Final
 
 from rich.text import Text
 
-from holdfast.services.console.session.connection import session_command
-from holdfast.services.console.terminal.options import JsonOption
-from holdfast.services.console.terminal.output import print_json, print_line, print_status
-from holdfast.services.console.terminal.parameters import Argument, Option
-from holdfast.services.console.terminal.rich_output import get_console, print_table
 from holdfast.shared.client import HostClient, PortRow, ServiceState, format_serial
+from holdfast.shared.command.connection import session_command
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.records import Device
 from holdfast.shared.protocol.requests import ChannelState
+from holdfast.shared.terminal.options import JsonOption
+from holdfast.shared.terminal.output import print_json, print_line, print_status
+from holdfast.shared.terminal.parameters import Argument, Option
+from holdfast.shared.terminal.rich_output import get_console, print_table
 
 from .device_classes import class_name
 

@@ -10,17 +10,17 @@ from rich.tree import Tree
 from holdfast.services.console.offline.image import ConfigImage, HostDump
 from holdfast.services.console.offline.source import LspciOption, SysfsOption, read_offline_source
 from holdfast.services.console.offline.topology_export import export_topology
-from holdfast.services.console.session.connection import add_connection_options, run_and_exit
-from holdfast.services.console.terminal.options import JsonOption
-from holdfast.services.console.terminal.output import print_json, print_status
-from holdfast.services.console.terminal.parameters import Option
-from holdfast.services.console.terminal.rich_output import get_console
 from holdfast.shared.client import Session
+from holdfast.shared.command.connection import add_connection_options, run_and_exit
 from holdfast.shared.failures import UsageError
 from holdfast.shared.pcie import Address, Function, Topology, parse_topology
 from holdfast.shared.pcie.registers import DeviceType
 from holdfast.shared.protocol import to_builtins
 from holdfast.shared.target import BusTarget
+from holdfast.shared.terminal.options import JsonOption
+from holdfast.shared.terminal.output import print_json, print_status
+from holdfast.shared.terminal.parameters import Option
+from holdfast.shared.terminal.rich_output import get_console
 
 _HOST_BRIDGE_CLASS: Final = 0x0600  # base class and sub-class (PCI Code and ID Assignment 1.7)
 _PROG_IF_BITS: Final = 8

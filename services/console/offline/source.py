@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Final
 
-from holdfast.services.console.terminal.output import read_input_file
-from holdfast.services.console.terminal.parameters import Option
 from holdfast.shared.failures import UsageError
 from holdfast.shared.limits import MAX_DUMP_BYTES, LimitError
+from holdfast.shared.terminal.output import read_input_file
+from holdfast.shared.terminal.parameters import Option
 
 from .image import DumpError, HostDump
 from .lspci import parse_lspci_file

@@ -4,15 +4,14 @@ Each function keeps its config space as it was read. Named fields give only the 
 simulator needs: the function's type and position, the behaviour of its slot and link, and its driver.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from pathlib import Path
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 import msgspec
-import tomli_w
 
 from holdfast.shared.pcie import Address, Function, Topology, format_hex_dump, read_from_image
 from holdfast.shared.pcie import registers as r
+from holdfast.shared.topology_file import render_topology_file
 
 from .image import ConfigImage
 
@@ -219,13 +218,3 @@ class _FunctionExporter:
 
     def _read_register(self, register: r.Register) -> int:
         return read_from_image(self._config, self._function.capabilities, register) or 0
-
-
-# --- The file ---
-
-DATA_DIRECTORY: Final = Path(__file__).parents[1] / "data"  # also holds the kernel log of the demo
-
-
-def render_topology_file(functions: Sequence[dict[str, Any]], *, firmware_first: bool = False) -> str:
-    """Render function tables as the text of a topology file."""
-    return tomli_w.dumps({"firmware_first": firmware_first, "function": functions}, multiline_strings=True)

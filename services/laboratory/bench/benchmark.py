@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 
 import msgspec
 
-from holdfast.services.console.history.timeline import Timeline
+from holdfast.shared.history.timeline import Timeline
 
 
 class BenchmarkTarget(msgspec.Struct, frozen=True):

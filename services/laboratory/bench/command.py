@@ -11,16 +11,16 @@ import uvloop
 from rich.progress import track
 from rich.text import Text
 
-from holdfast.services.console.history.timeline import print_timeline
-from holdfast.services.console.processes.signals import run_interruptible
-from holdfast.services.console.session.connection import CommandRuntime, current_runtime
-from holdfast.services.console.terminal.options import JsonOption
-from holdfast.services.console.terminal.output import print_json, print_status, read_input_file
-from holdfast.services.console.terminal.parameters import Argument, Option
-from holdfast.services.console.terminal.plots import validate_plot_path
-from holdfast.services.console.terminal.rich_output import get_console, print_table
+from holdfast.shared.command.connection import CommandRuntime, current_runtime
+from holdfast.shared.command.signals import run_interruptible
 from holdfast.shared.failures import UsageError
+from holdfast.shared.history.printing import print_timeline
 from holdfast.shared.limits import LimitError, parse_json
+from holdfast.shared.terminal.options import JsonOption
+from holdfast.shared.terminal.output import print_json, print_status, read_input_file
+from holdfast.shared.terminal.parameters import Argument, Option
+from holdfast.shared.terminal.plots import validate_plot_path
+from holdfast.shared.terminal.rich_output import get_console, print_table
 
 from .benchmark import Benchmark, Trial
 from .results import (

@@ -9,9 +9,9 @@ from statistics import median
 
 import msgspec
 
-from holdfast.services.console.history.timeline import Timeline
-from holdfast.services.console.terminal.plots import new_figure, save_figure
 from holdfast.shared.failures import UsageError
+from holdfast.shared.history.timeline import Timeline
+from holdfast.shared.terminal.plots import new_figure, save_figure
 
 from .benchmark import Benchmark, BenchmarkTarget, SamplesWithBaseline, ScalingPoint, Trial
 

@@ -9,8 +9,6 @@ from typing import Any, Final
 
 import msgspec
 
-from holdfast.services.console.history.timeline import Timeline, build_timeline
-from holdfast.services.console.offline.topology_export import render_topology_file
 from holdfast.services.laboratory.stack.experiment import (
     ExperimentConfig,
     ObservedStack,
@@ -19,11 +17,13 @@ from holdfast.services.laboratory.stack.experiment import (
 )
 from holdfast.services.laboratory.stack.local_stack import LocalStack
 from holdfast.shared.failures import ExitCode, Failure
+from holdfast.shared.history.timeline import Timeline, build_timeline
 from holdfast.shared.pcie import Address, timing
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.events import Event, EventType, RecoveryVote
 from holdfast.shared.protocol.requests import DriverStep, Inject, Injection
 from holdfast.shared.runtime import wall_clock
+from holdfast.shared.topology_file import render_topology_file
 
 from .baseline.raw_io import RawIoBaseline, open_raw_io
 

@@ -8,9 +8,9 @@ from collections.abc import Awaitable
 from pathlib import Path
 from typing import Final
 
-from holdfast.services.console.offline.topology_export import DATA_DIRECTORY
-from holdfast.services.console.processes.process import set_up_child_process
 from holdfast.services.laboratory.stack.local_stack import SIMULATOR_SERVICES, LocalStack
+from holdfast.shared.examples import DATA_DIRECTORY
+from holdfast.shared.processes.process import set_up_child_process
 
 from .benchmark import SamplesWithBaseline, Trial
 from .rig import BenchRig

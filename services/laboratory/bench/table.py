@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from holdfast.services.console.offline.topology_export import DATA_DIRECTORY
+from holdfast.shared.examples import DATA_DIRECTORY
 
 from .benchmark import Benchmark, BenchmarkTarget
 from .leases import RECOVERY_PORT_COUNT, measure_lease, measure_mask_latency, measure_recovery

@@ -13,22 +13,16 @@ import msgspec
 from click.exceptions import Exit
 from rich.progress import track
 
-from holdfast.services.console.history.watch import format_event_verbose
-from holdfast.services.console.terminal.options import JsonOption
-from holdfast.services.console.terminal.output import (
-    print_json,
-    print_line,
-    print_status,
-    read_input_file,
-    write_output_file,
-)
-from holdfast.services.console.terminal.parameters import Argument, Option
-from holdfast.services.console.terminal.rich_output import get_console
 from holdfast.services.laboratory.simulation.generator.campaign import minimize_failure, run_seeds
 from holdfast.services.laboratory.simulation.generator.execute import run_plan
 from holdfast.services.laboratory.simulation.generator.plan import PlanError, decode_plan, encode_plan
 from holdfast.services.laboratory.simulation.generator.simulation_run import RunOutcome
 from holdfast.shared.failures import ExitCode, UsageError
+from holdfast.shared.history.printing import format_event_verbose
+from holdfast.shared.terminal.options import JsonOption
+from holdfast.shared.terminal.output import print_json, print_line, print_status, read_input_file, write_output_file
+from holdfast.shared.terminal.parameters import Argument, Option
+from holdfast.shared.terminal.rich_output import get_console
 
 from .compare import compare_policies
 

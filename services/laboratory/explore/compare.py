@@ -7,12 +7,12 @@ from typing import Final
 import msgspec
 from rich.progress import track
 
-from holdfast.services.console.terminal.output import print_json, print_line
-from holdfast.services.console.terminal.plots import new_figure, save_figure, validate_plot_path
-from holdfast.services.console.terminal.rich_output import get_console, print_table
 from holdfast.services.laboratory.simulation.generator.campaign import map_seeds_in_parallel
 from holdfast.services.laboratory.simulation.kernel_models.comparison import score_all_policies
 from holdfast.services.laboratory.simulation.kernel_models.scoring import PolicyScore
+from holdfast.shared.terminal.output import print_json, print_line
+from holdfast.shared.terminal.plots import new_figure, save_figure, validate_plot_path
+from holdfast.shared.terminal.rich_output import get_console, print_table
 
 _QUANTILE_COUNT: Final = 100
 _COLUMN_TITLES: Final = {

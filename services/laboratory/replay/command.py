@@ -13,24 +13,19 @@ from typing import IO, Annotated, Final
 
 import msgspec
 
-from holdfast.services.console.explain.text_report import print_diagnosis
-from holdfast.services.console.history.lease_log import find_last_recovery
-from holdfast.services.console.history.timeline import (
-    add_marker_lanes,
-    build_timeline,
-    print_timeline,
-    write_chrome_trace,
-)
-from holdfast.services.console.history.watch import ExperimentProgressPrinter
-from holdfast.services.console.offline.topology_export import DATA_DIRECTORY
-from holdfast.services.console.processes.signals import run_interruptible
-from holdfast.services.console.terminal.options import JsonOption, SimulateOption, TimeoutOption
-from holdfast.services.console.terminal.output import open_input_file, print_json, print_line
-from holdfast.services.console.terminal.parameters import Argument, Option
 from holdfast.services.laboratory.stack.simulated_stack import run_simulated
+from holdfast.shared.command.signals import run_interruptible
 from holdfast.shared.diagnosis import classify_line, diagnose
+from holdfast.shared.diagnosis_report.text_report import print_diagnosis
+from holdfast.shared.examples import DATA_DIRECTORY
 from holdfast.shared.failures import ExitCode, Failure, UsageError
+from holdfast.shared.history.lease_log import find_last_recovery
+from holdfast.shared.history.printing import ExperimentProgressPrinter, print_timeline, write_chrome_trace
+from holdfast.shared.history.timeline import add_marker_lanes, build_timeline
 from holdfast.shared.kernel_log import EXPECTED_INPUT_HINT, KernelLog, LogError, read_logs
+from holdfast.shared.terminal.options import JsonOption, SimulateOption, TimeoutOption
+from holdfast.shared.terminal.output import open_input_file, print_json, print_line
+from holdfast.shared.terminal.parameters import Argument, Option
 
 from .kernel_results import kernel_timeline_markers
 from .plan import ReplayPlan, make_replay_plans

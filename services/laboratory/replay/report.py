@@ -4,9 +4,9 @@ from typing import Final
 
 from rich.text import Text
 
-from holdfast.services.console.terminal.output import print_line
-from holdfast.services.console.terminal.rich_output import print_table, print_with_hanging_indent
 from holdfast.services.laboratory.stack.device_results import DeviceResult
+from holdfast.shared.terminal.output import print_line
+from holdfast.shared.terminal.rich_output import print_table, print_with_hanging_indent
 
 from .premises import PremiseSource
 from .run import ReplayResult

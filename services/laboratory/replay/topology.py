@@ -10,10 +10,10 @@ A port that did not respond during the recovery is *dead*: a slot that logged a 
 from collections.abc import Collection, Iterator
 from typing import Any, Final
 
-from holdfast.services.console.offline.topology_export import render_topology_file
 from holdfast.shared.diagnosis import LogView
 from holdfast.shared.kernel_log import KernelDecision, find_event, logged, select_events
 from holdfast.shared.pcie import Address
+from holdfast.shared.topology_file import render_topology_file
 
 from .drivers import infer_drivers
 from .premises import PremiseSource, ReplayPremise

@@ -9,17 +9,17 @@ from typing import Annotated, Any, Final
 from click.exceptions import Exit
 from rich.text import Text
 
-from holdfast.services.console.history.text import format_event
-from holdfast.services.console.history.watch import ExperimentProgressPrinter
-from holdfast.services.console.processes.signals import run_interruptible
-from holdfast.services.console.terminal.options import SimulateOption
-from holdfast.services.console.terminal.output import print_json, print_line
-from holdfast.services.console.terminal.parameters import Argument, Option
-from holdfast.services.console.terminal.rich_output import print_table
 from holdfast.services.laboratory.stack.experiment import ExperimentFactory, start_experiment
 from holdfast.services.laboratory.stack.simulated_stack import run_simulated
+from holdfast.shared.command.signals import run_interruptible
 from holdfast.shared.failures import ExitCode, Failure, UsageError
+from holdfast.shared.history.printing import ExperimentProgressPrinter
+from holdfast.shared.history.text import format_event
 from holdfast.shared.protocol import to_builtins
+from holdfast.shared.terminal.options import SimulateOption
+from holdfast.shared.terminal.output import print_json, print_line
+from holdfast.shared.terminal.parameters import Argument, Option
+from holdfast.shared.terminal.rich_output import print_table
 
 from .loader import ScenarioError, load_scenario
 from .model import Scenario

@@ -6,7 +6,6 @@ from typing import Final
 
 import msgspec
 
-from holdfast.services.console.registers import get_register_bits
 from holdfast.services.laboratory.simulation.invariants.history import (
     check_events_well_formed,
     check_firmware_registers_untouched,
@@ -16,6 +15,7 @@ from holdfast.services.laboratory.simulation.invariants.history import (
 )
 from holdfast.services.laboratory.stack.device_results import DeviceResult, classify_holdfast_result
 from holdfast.shared.pcie import Address, RegisterValue, Topology, is_answered
+from holdfast.shared.pcie.register_names import get_register_bits
 from holdfast.shared.protocol.events import Event
 from holdfast.shared.protocol.fabric import LeaseList
 from holdfast.shared.protocol.records import Device

@@ -133,7 +133,7 @@ class ScenarioStep(msgspec.Struct, frozen=True):
 
 
 class ExpectedRegister(StrictTomlTable, frozen=True):
-    """A register's final value: bits that must be set or clear, or the whole value. Names: console/registers.py."""
+    """A register's final value: bits that must be set or clear, or the whole value. See `pcie.register_names`."""
 
     function: Address
     register: str

@@ -6,8 +6,8 @@ from typing import Final
 
 import msgspec
 
-from holdfast.services.console.history.text import format_callback_duration
 from holdfast.shared.decision import DecisionRow, DecisionTable
+from holdfast.shared.history.text import format_callback_duration
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import events
 from holdfast.shared.protocol.events import Event, EventType

@@ -14,10 +14,10 @@ from typing import Final, Self
 
 import msgspec
 
-from holdfast.services.console.processes.process import ChildProcess, OutputLineHandler, ProcessError
-from holdfast.services.console.processes.scratch import ScratchDirectory
 from holdfast.services.nats_supervisor.store_guard import StoreGuard
 from holdfast.shared.failures import Failure
+from holdfast.shared.processes.process import ChildProcess, OutputLineHandler, ProcessError
+from holdfast.shared.processes.scratch import ScratchDirectory
 from holdfast.shared.protocol import routes
 from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.protocol.routes import REAL_HOST_SERVICES, User, port_drivers_for_mode

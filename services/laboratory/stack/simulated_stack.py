@@ -18,14 +18,14 @@ from concurrent.futures import Future
 from contextlib import asynccontextmanager
 from typing import Any, Final, TextIO, TypeVar
 
-from holdfast.services.console.processes.process import OutputLineHandler
-from holdfast.services.console.session.connection import CommandRuntime, current_runtime
-from holdfast.services.console.terminal.error_handling import run_with_error_handling
+from holdfast.services.console.error_handling import run_with_error_handling
 from holdfast.services.laboratory.simulation.host import SimulatedHost
 from holdfast.services.laboratory.simulation.loop import SimulatedLoop
 from holdfast.services.laboratory.simulation.process import SimulatedProcess
 from holdfast.services.laboratory.simulation.simulate import run_in_virtual_time
 from holdfast.shared.client import Session
+from holdfast.shared.command.connection import CommandRuntime, current_runtime
+from holdfast.shared.processes.process import OutputLineHandler
 from holdfast.shared.runtime import Bus, MemoryBus, MemoryServer, Settings
 from holdfast.shared.target import BusTarget
 

@@ -10,8 +10,8 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from holdfast.services.console.processes.process import ChildProcess, ProcessError
 from holdfast.shared.failures import UsageError
+from holdfast.shared.processes.process import ChildProcess, ProcessError
 
 LEDGER_FILE_NAME: Final = "fabric.ledger"
 

@@ -10,19 +10,19 @@ from typing import Annotated, Any, Final
 import msgspec
 from rich.text import Text
 
-from holdfast.services.console.keys.command import ensure_keys
-from holdfast.services.console.offline.topology_export import DATA_DIRECTORY
-from holdfast.services.console.processes.process import ProcessError
-from holdfast.services.console.processes.signals import StoppedBySignal, run_interruptible
-from holdfast.services.console.terminal.options import HostOption, JsonOption
-from holdfast.services.console.terminal.output import format_field_value, print_json, print_line, print_status
-from holdfast.services.console.terminal.parameters import Option
 from holdfast.shared.client import advertise_root_keys
+from holdfast.shared.command.signals import StoppedBySignal, run_interruptible
+from holdfast.shared.examples import DATA_DIRECTORY
 from holdfast.shared.failures import ExitCode, Failure, UsageError
+from holdfast.shared.keys.store import ensure_keys
 from holdfast.shared.limits import LimitError, parse_toml, read_document
+from holdfast.shared.processes.process import ProcessError
 from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.runtime import Settings, cancel_and_wait
 from holdfast.shared.target import DEFAULT_HOST
+from holdfast.shared.terminal.options import HostOption, JsonOption
+from holdfast.shared.terminal.output import format_field_value, print_json, print_line, print_status
+from holdfast.shared.terminal.parameters import Option
 from holdfast.shared.version import __version__
 
 from . import web_ui

@@ -7,10 +7,10 @@ from typing import Final
 
 import msgspec
 
-from holdfast.services.console.keys.store import PASSWORD_FILE_NAME
-from holdfast.services.console.processes.process import ProcessError
-from holdfast.services.console.terminal.output import print_status
+from holdfast.shared.keys.store import PASSWORD_FILE_NAME
+from holdfast.shared.processes.process import ProcessError
 from holdfast.shared.runtime import OnOffSetting, Settings
+from holdfast.shared.terminal.output import print_status
 
 from .local_stack import WEB_UI_PROCESS, LocalStack
 from .nats_server import claim_free_port

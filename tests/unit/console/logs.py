@@ -4,10 +4,10 @@ import io
 from pathlib import Path
 from typing import Final
 
-from holdfast.services import console
+from holdfast.shared.examples import DATA_DIRECTORY
 from holdfast.shared.kernel_log import KernelLog, read_logs
 
-DATA: Final = Path(console.__file__).parent / "data"
+DATA: Final = DATA_DIRECTORY
 DMESG: Final = Path(__file__).parent / "dmesg"
 
 

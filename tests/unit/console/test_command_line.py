@@ -10,14 +10,14 @@ import pytest
 from click.testing import CliRunner
 
 from holdfast.services.console.app import COMMANDS, EXAMPLES, GROUPS, HELP_SECTIONS, app
-from holdfast.services.console.history.watch import format_event_verbose
-from holdfast.services.console.terminal.output import format_field_value
 from holdfast.services.laboratory.stack import up
 from holdfast.shared.failures import ExitCode
+from holdfast.shared.history.printing import format_event_verbose
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.runtime import TlsMode
 from holdfast.shared.target import Credentials
+from holdfast.shared.terminal.output import format_field_value
 from holdfast.shared.version import __version__
 from tests.docs.blocks import holdfast_invocations
 
@@ -131,13 +131,13 @@ def test_alias_works_and_is_not_listed():
     ("arguments", "needless"),
     [
         (("--help",), {"asyncio", "nats", "structlog", "msgpack", "holdfast.shared.pcie", "cryptography"}),
-        (("explain", "--help"), {"nats", "holdfast.services.console.session", "cryptography"}),
+        (("explain", "--help"), {"nats", "holdfast.shared.command", "cryptography"}),
         (
             ("status", "--help"),
             {
                 "holdfast.services.laboratory.stack",
                 "holdfast.services.console.audit",
-                "holdfast.services.console.keys",
+                "holdfast.shared.keys",
             },
         ),
     ],
@@ -204,7 +204,7 @@ def run_redirected(redirection: str, *arguments: str) -> subprocess.CompletedPro
     )
 
 
-VERBOSE_COMMANDS = (("asyncapi",), ("explain", "services/console/data/03.txt"))
+VERBOSE_COMMANDS = (("asyncapi",), ("explain", "shared/examples/03.txt"))
 
 
 @pytest.mark.parametrize("arguments", VERBOSE_COMMANDS)

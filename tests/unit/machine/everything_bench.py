@@ -1,19 +1,17 @@
 """A bench with one of every kind of hardware, built from the everything.toml that ships in the wheel."""
 
-from pathlib import Path
-
-import holdfast.services.console
 from holdfast.services.fabric.hardware.interface import ConfigSpan, ConfigWrite
 from holdfast.services.fabric.hardware.simulator_client import SimulatorClient
 from holdfast.services.fabric.ledger.discovery import build_topology, take_snapshots
 from holdfast.services.machine.machine import Machine
 from holdfast.services.machine.topology.loader import load_topology
+from holdfast.shared.examples import DATA_DIRECTORY
 from holdfast.shared.pcie import Address, Topology
 from holdfast.shared.pcie import registers as r
 
 from .machine_bench import MachineBench
 
-FILE = Path(holdfast.services.console.__file__).parent / "data" / "everything.toml"
+FILE = DATA_DIRECTORY / "everything.toml"
 
 A = Address.parse
 BRIDGE_PORT, BRIDGE = A("00:01.0"), A("01:00.0")

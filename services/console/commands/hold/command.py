@@ -9,26 +9,26 @@ from typing import Annotated, Any, Final
 
 import click
 
+from holdfast.services.console.local import LocalOption, run_remote_or_local
 from holdfast.services.console.outcome import make_step_printer, print_outcome
-from holdfast.services.console.processes.signals import SignalCatcher
-from holdfast.services.console.session.connection import add_connection_options
-from holdfast.services.console.session.local import LocalOption, run_remote_or_local
-from holdfast.services.console.terminal.duration import duration_option
-from holdfast.services.console.terminal.options import (
+from holdfast.shared.client import HoldClient, Session, check_lease_loss_terms, is_os_device_name, parse_identity_fields
+from holdfast.shared.command.connection import add_connection_options
+from holdfast.shared.command.signals import SignalCatcher
+from holdfast.shared.failures import SIGNAL_EXIT_BASE, ExitCode, Failure, UsageError
+from holdfast.shared.pcie import IdentityField
+from holdfast.shared.protocol.requests import HoldDriverPolicy
+from holdfast.shared.runtime import run_until_stopped
+from holdfast.shared.target import BusTarget
+from holdfast.shared.terminal.duration import duration_option
+from holdfast.shared.terminal.options import (
     TYPED_WORDS_KEY,
     WORDS_AFTER_DASHES_KEY,
     JsonOption,
     OverrideOption,
     WaitOption,
 )
-from holdfast.services.console.terminal.output import print_error, print_status
-from holdfast.services.console.terminal.parameters import Argument, Option
-from holdfast.shared.client import HoldClient, Session, check_lease_loss_terms, is_os_device_name, parse_identity_fields
-from holdfast.shared.failures import SIGNAL_EXIT_BASE, ExitCode, Failure, UsageError
-from holdfast.shared.pcie import IdentityField
-from holdfast.shared.protocol.requests import HoldDriverPolicy
-from holdfast.shared.runtime import run_until_stopped
-from holdfast.shared.target import BusTarget
+from holdfast.shared.terminal.output import print_error, print_status
+from holdfast.shared.terminal.parameters import Argument, Option
 
 from .runner import DEFAULT_DAEMON_WAIT_S, HoldRunner
 

@@ -14,7 +14,7 @@ from nats.aio.client import Client
 from nats.aio.subscription import Subscription
 from nats.js import JetStreamContext
 
-from holdfast.services.console.processes.process import ChildProcess
+from holdfast.shared.processes.process import ChildProcess
 
 from .responder import RAW_SUBJECT, READY_OUTPUT_LINE
 

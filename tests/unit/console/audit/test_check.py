@@ -18,7 +18,7 @@ from click.testing import CliRunner
 from holdfast.services.console.app import app
 from holdfast.services.console.audit import check_command, health_scan
 from holdfast.services.console.offline.image import ConfigImage
-from holdfast.services.console.offline.topology_export import DATA_DIRECTORY
+from holdfast.shared.examples import DATA_DIRECTORY
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as reg
 from tests.unit.console.audit.audit_images import AER, DRIVE, EXPRESS, PORT, drive, format_dump, port

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.services.console.history.watch import ExperimentProgressPrinter
 from holdfast.services.laboratory.replay import command
 from holdfast.services.laboratory.replay.plan import make_replay_plans
 from holdfast.shared.failures import ExitCode, Failure
+from holdfast.shared.history.printing import ExperimentProgressPrinter
 from holdfast.shared.protocol.events import LeaseOpened
 from tests.unit.console.event_factory import build_event
 from tests.unit.console.logs import DATA, load

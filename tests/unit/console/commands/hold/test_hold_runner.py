@@ -16,8 +16,8 @@ from holdfast.services.console.commands.hold.command import (
     validate_hold_arguments,
 )
 from holdfast.services.console.commands.hold.runner import HoldRunner
-from holdfast.services.console.processes.signals import SignalCatcher
 from holdfast.shared.client import HoldClient, LeaseLost, RecoveryEventBuffer, Session
+from holdfast.shared.command.signals import SignalCatcher
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.pcie import Address, IdentityField
 from holdfast.shared.protocol import Message, Reason, Refused

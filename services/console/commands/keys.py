@@ -1,0 +1,167 @@
+"""`holdfast keys init`, `keys show`, and `keys add` and `keys revoke` for personal keys."""
+
+import datetime as dt
+import re
+from pathlib import Path
+from shlex import quote
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+from holdfast.shared.failures import UsageError
+from holdfast.shared.keys import store
+from holdfast.shared.keys.users import get_key_owner, get_permissions, make_personal_key_name
+from holdfast.shared.protocol import subjects
+from holdfast.shared.protocol.routes import User
+from holdfast.shared.runtime import new_seed
+from holdfast.shared.terminal.options import JsonOption
+from holdfast.shared.terminal.output import print_json, print_status
+from holdfast.shared.terminal.parameters import Argument, Option
+from holdfast.shared.terminal.rich_output import print_table
+
+DEFAULT_HOSTS: Final = ("lab",)
+DEFAULT_SERVER_NAMES: Final = ("nats", "nats-1", "nats-2", "nats-3")
+_HOSTS_HELP: Final = (
+    f"Comma-separated host names. Default: the hosts that already have keys, or {','.join(DEFAULT_HOSTS)}."
+)
+_NAMES_HELP: Final = (
+    "DNS names and addresses of the NATS servers. Default: "
+    f"those in the existing certificate, or {','.join(DEFAULT_SERVER_NAMES)}."
+)
+_SERVER_NAME_REGEX: Final = re.compile(r"[A-Za-z0-9:][A-Za-z0-9.:_-]*")
+
+_ROLE_BY_ACCESS: Final = {"operate": User.OPERATOR, "view": User.VIEWER, "look": User.VIEWER}
+_RESTART_ADVICE: Final = (
+    "restart the NATS server (`systemctl restart holdfast-nats`, or its container; or stop and start `holdfast up`)"
+)
+
+DirectoryArgument = Annotated[Path, Argument(help="Key directory.")]
+UserNameArgument = Annotated[str, Argument(help="Login name of the user.")]
+
+
+def init_keys(
+    directory: DirectoryArgument,
+    hosts: Annotated[str | None, Option(help=_HOSTS_HELP)] = None,
+    names: Annotated[str | None, Option(help=_NAMES_HELP)] = None,
+    days: Annotated[
+        int, Option(min=1, max=3650, help="Validity of the server certificate, in days.")
+    ] = store.DEFAULT_VALIDITY_DAYS,
+    if_missing: Annotated[
+        bool, Option("--if-missing", help="Keep existing keys, and create the missing ones.")
+    ] = False,
+    force: Annotated[bool, Option("--force", help="Replace all keys. The old ones stop working.")] = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Create the NATS credentials, certificates and permissions.
+
+    Writes an NKey for each service and role, a CA, a server certificate and users.conf.
+
+    Example: holdfast keys init /etc/holdfast/keys --hosts node1,node2
+    """
+    host_names, server_names = _parse_comma_list(hosts, "--hosts"), _parse_comma_list(names, "--names")
+    _validate_names(host_names, server_names)
+    if if_missing and force:
+        raise UsageError("--if-missing keeps existing keys and --force replaces them; choose one")
+    existing = store.read_keys_to_keep(directory, if_missing=if_missing, force=force)
+    now = dt.datetime.now(dt.UTC)
+    server_names = (
+        server_names
+        or (existing.server.subject_alt_names if existing.server is not None else ())
+        or DEFAULT_SERVER_NAMES
+    )
+    keys = store.generate_missing_keys(existing, host_names or existing.hosts or DEFAULT_HOSTS, server_names, days, now)
+    written = store.write_keys(directory, keys)
+    if as_json:
+        print_json({"directory": str(directory), "written": written})
+    else:
+        print_status(f"{directory}: {', '.join(written)}" if written else f"{directory}: all keys are up to date")
+
+
+def add_key(
+    directory: DirectoryArgument,
+    name: UserNameArgument,
+    may: Annotated[
+        Literal["operate", "view", "look"], Option(metavar="operate|view", help="Full or read-only access.")
+    ] = "view",
+    hosts: Annotated[str | None, Option(help="Comma-separated hosts that the key is valid for. Default: all.")] = None,
+) -> None:
+    """Create a personal key. Leases and events then record the name of its owner."""
+    keys, host_names = _read_complete_keys(directory), _parse_comma_list(hosts, "--hosts")
+    if invalid := sorted({*host_names} - {*keys.hosts}):
+        raise UsageError(f"--hosts: {invalid[0]} has no keys here; known hosts: {', '.join(keys.hosts)}")
+    if existing_names := _find_personal_keys(name, keys):
+        raise UsageError(
+            f"{name} has a key: {existing_names[0]}.nk; `holdfast keys revoke {quote(str(directory))} {name}` "
+            "revokes it"
+        )
+    try:
+        key = make_personal_key_name(name, _ROLE_BY_ACCESS[may], host_names)
+    except ValueError as error:
+        raise UsageError(str(error)) from error
+    store.write_keys(directory, msgspec.structs.replace(keys, seed_by_user={**keys.seed_by_user, key: new_seed()}))
+    print_status(
+        f"{directory / key}.nk is the key for {name}, who also needs ca.pem. To activate it, {_RESTART_ADVICE}"
+    )
+
+
+def revoke_key(directory: DirectoryArgument, name: UserNameArgument) -> None:
+    """Revoke a personal key."""
+    keys = _read_complete_keys(directory)
+    if not (revoked := _find_personal_keys(name, keys)):
+        raise UsageError(f"{name} has no personal key in {directory}; see `holdfast keys show {quote(str(directory))}`")
+    store.write_keys(
+        directory,
+        msgspec.structs.replace(
+            keys, seed_by_user={user: seed for user, seed in keys.seed_by_user.items() if user not in revoked}
+        ),
+    )
+    print_status(f"{revoked[0]}.nk is revoked, but keeps working until you {_RESTART_ADVICE}")
+
+
+def _find_personal_keys(person: str, keys: store.KeyDirectoryContents) -> list[str]:
+    return [name for name in keys.seed_by_user if get_key_owner(name) == person]
+
+
+def show_keys(directory: DirectoryArgument, as_json: JsonOption = False) -> None:
+    """List the users, their public keys and the expiry of the server certificate."""
+    keys = _read_complete_keys(directory)
+    rows = [{"user": name, "public_key": key} for name, key in keys.public_keys().items()]
+    assert keys.server is not None
+    expiry = keys.server.certificate.not_valid_after_utc.date().isoformat()
+    if as_json:
+        print_json(*({**row, "may": get_permissions(row["user"], keys.hosts, keys.public_keys())} for row in rows))
+        print_json({"server": keys.server.subject_alt_names, "until": expiry})
+        return
+    print_table(("USER", "PUBLIC KEY"), [tuple(row.values()) for row in rows])
+    print_status(f"server certificate valid until {expiry}: {', '.join(keys.server.subject_alt_names)}")
+
+
+def _read_complete_keys(directory: Path) -> store.KeyDirectoryContents:
+    """Read a key directory. Raises UsageError if it is incomplete."""
+    if not store.list_key_files(directory):
+        raise UsageError(f"{directory} has no keys; create them with: holdfast keys init {quote(str(directory))}")
+    keys = store.read_keys(directory)
+    if problems := store.find_key_problems(directory, keys, dt.datetime.now(dt.UTC)):
+        fix = f"holdfast keys init {quote(str(directory))} --if-missing"
+        raise UsageError(f"{directory}: {'; '.join(problems)}. To complete it: {fix}")
+    return keys
+
+
+def _parse_comma_list(text: str | None, option: str) -> tuple[str, ...]:
+    """Parse a comma-separated option; None gives an empty tuple. Raises Failure for an empty list."""
+    if text is None:
+        return ()
+    items = tuple(dict.fromkeys(part.strip() for part in text.split(",") if part.strip()))
+    if not items:
+        raise UsageError(f"{option} is empty")
+    return items
+
+
+def _validate_names(hosts: tuple[str, ...], servers: tuple[str, ...]) -> None:
+    for host in hosts:
+        try:
+            subjects.validate_host_name(host)
+        except ValueError as error:
+            raise UsageError(f"--hosts: {error}") from error
+    if invalid := [name for name in servers if not _SERVER_NAME_REGEX.fullmatch(name)]:
+        raise UsageError(f"--names: {invalid[0]!r} is neither a DNS name nor an IP address")

@@ -1,0 +1,170 @@
+"""`holdfast watch` and `holdfast history`: print live and stored events in the same format."""
+
+import heapq
+import itertools
+from collections.abc import AsyncIterator, Callable
+from datetime import datetime, timedelta
+from functools import partial
+from textwrap import wrap
+from typing import Annotated, Final
+
+from rich.text import Text
+
+from holdfast.shared.client import Session
+from holdfast.shared.command.connection import session_command
+from holdfast.shared.failures import ExitCode, Failure
+from holdfast.shared.history.printing import format_event_verbose, get_event_style, print_event_line
+from holdfast.shared.history.text import format_event, is_verbose_only
+from holdfast.shared.pcie import Address
+from holdfast.shared.protocol.events import Event, FindingMade
+from holdfast.shared.runtime import wall_clock
+from holdfast.shared.terminal.duration import duration_option
+from holdfast.shared.terminal.options import JsonOption, VerboseOption
+from holdfast.shared.terminal.output import (
+    format_date_time,
+    format_time_of_day,
+    print_error,
+    print_json,
+    print_line,
+    print_status,
+)
+from holdfast.shared.terminal.parameters import Argument, Option
+
+_NEW_EVENTS_ONLY: Final = 0  # as `since_sequence`: nothing that has already been stored
+_CONTINUATION_INDENT: Final = " " * 14  # the width of a timestamp and the spaces after it
+_WRAP_WIDTH: Final = 100
+# Events are stored slightly out of order: a service may have been disconnected, and clocks differ.
+_SORT_WINDOW_EVENTS: Final = 10_000  # events
+_MAX_TIMESTAMP_DISORDER: Final = timedelta(seconds=10)
+_MAX_SINCE_S: Final = 100 * 365 * 86400.0  # a longer --since would overflow the date
+
+PortFilterArgument = Annotated[str | None, Argument(help="Show only the events of this port, slot or device.")]
+ExplainOption = Annotated[bool, Option("--explain", help="Print the details of each diagnosis, and what to do.")]
+SinceOption = Annotated[
+    float | None, duration_option("--since", help="Show only events newer than this, such as 30m or 1h.")
+]
+
+
+@partial(session_command, timeout=False)
+async def watch(
+    session: Session,
+    port: PortFilterArgument = None,
+    *,
+    explain: ExplainOption = False,
+    verbose: VerboseOption = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Print events as they happen, until interrupted."""
+    async for event in session.read_events(
+        await session.related_addresses(port), since_sequence=_NEW_EVENTS_ONLY, follow=True
+    ):
+        _print_watched_event(event, format_time_of_day, explain=explain, verbose=verbose, as_json=as_json)
+
+
+@partial(session_command, timeout=False)
+async def history(
+    session: Session,
+    port: PortFilterArgument = None,
+    lease: Annotated[str | None, Option(help="Show only the events of this lease; give its full id.")] = None,
+    since: SinceOption = None,
+    limit: Annotated[int | None, Option(min=1, metavar="N", help="Show only the last N events.")] = None,
+    explain: ExplainOption = False,
+    verbose: VerboseOption = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Print past events from the audit log, oldest first, each with its date and lease id.
+
+    With --json, events keep the order in which they were stored.
+    """
+    after = None if since is None else wall_clock() - timedelta(seconds=min(since, _MAX_SINCE_S))
+    ports, printed_any = await session.related_addresses(port), False
+    stored = _read_stored_events(session, ports, lease, limit, after=after, details=verbose or as_json)
+    async for event in stored if as_json else _sort_by_time(stored):
+        _print_watched_event(event, format_date_time, explain=explain, verbose=verbose, as_json=as_json)
+        printed_any = True
+    if not printed_any and lease is not None and since is None:
+        where = f"host {session.host!r}" if port is None else port
+        hint = "give the full id, or use `holdfast logs`, which accepts a part of it"
+        raise Failure(ExitCode.ABSENT, f"{where}: no events for lease {lease!r}; {hint}")
+    if not printed_any:
+        print_status("no matching events in the audit log")
+    if malformed_count := session.bus.statistics().malformed:
+        print_error(
+            f"skipped {malformed_count} unreadable events; a newer release of `holdfast` may be able to read them"
+        )
+
+
+def _print_watched_event(
+    event: Event, format_time: Callable[[datetime], str], *, explain: bool, verbose: bool, as_json: bool
+) -> None:
+    if as_json:
+        print_json(event)
+        return
+    if verbose:
+        print_line(format_event_verbose(event, format_time))
+    elif not is_verbose_only(event):
+        lease = "" if event.lease is None else f"  [{event.lease}]"
+        print_event_line(
+            format_time(event.at), event, Text.assemble((format_event(event), get_event_style(event)), (lease, "dim"))
+        )
+    finding = event.read(FindingMade) if explain else None
+    if finding is not None:
+        for text in (*finding.details, *(f"- {item}" for item in finding.advice)):
+            print_line(
+                "\n".join(
+                    wrap(
+                        text,
+                        _WRAP_WIDTH,
+                        initial_indent=_CONTINUATION_INDENT,
+                        subsequent_indent=_CONTINUATION_INDENT + "  ",
+                    )
+                )
+            )
+
+
+async def _read_stored_events(
+    session: Session,
+    ports: tuple[Address | str, ...],
+    lease: str | None,
+    limit: int | None,
+    *,
+    after: datetime | None = None,
+    details: bool = True,
+) -> AsyncIterator[Event]:
+    """Yield the matching stored events. With `limit` or `after`, only the end of the audit log is read."""
+
+    def matches(event: Event) -> bool:
+        return (
+            lease in {None, event.lease}
+            and (after is None or event.at >= after)
+            and (details or not is_verbose_only(event))
+        )
+
+    first, count = 1, 0
+    if limit is not None or after is not None:
+        first = 0
+        async for sequence, event in session.read_events_newest_first(ports=ports):
+            if count == limit or (after is not None and event.at < after - _MAX_TIMESTAMP_DISORDER):
+                break
+            if matches(event):
+                first, count = sequence, count + 1
+        if not count:
+            return
+    async for event in session.read_events(ports, since_sequence=first):
+        if matches(event):
+            yield event
+            count -= 1
+            if not count:  # newer events arrived meanwhile
+                break
+
+
+async def _sort_by_time(events: AsyncIterator[Event]) -> AsyncIterator[Event]:
+    """Sort events by their timestamps within a sliding window: the audit log may be too large for memory."""
+    window: list[tuple[datetime, int, Event]] = []
+    numbers = itertools.count()
+    async for event in events:
+        heapq.heappush(window, (event.at, next(numbers), event))
+        if len(window) > _SORT_WINDOW_EVENTS:
+            yield heapq.heappop(window)[-1]
+    for *_, event in sorted(window):
+        yield event

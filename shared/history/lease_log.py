@@ -1,0 +1,159 @@
+"""Select the events that belong to one lease, and turn them into the lines of its log. No I/O."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import datetime
+from typing import Any, Final, NamedTuple, Self
+
+import msgspec
+
+from holdfast.shared.protocol import to_builtins
+from holdfast.shared.protocol.events import (
+    EVENT_DATA_CLASSES,
+    Event,
+    EventType,
+    LeasePreempted,
+    RecoveryClosed,
+    RecoveryStarted,
+    RecoveryStep,
+    RecoveryWaiting,
+)
+
+from .text import EVENT_FORMATS, CauseOrConsequence, format_event, get_event_reason
+
+RELATED_EVENT_WINDOW_S: Final = 1.0  # before and after the lease, for events of the same ports
+# A lease is finished when both the fabric's lease and the coordinator's recovery have ended, if they began.
+ACTIVITY_BY_START_EVENT: Final = {
+    EventType.LEASE_OPENED: "lease",
+    EventType.RECOVERY_STARTED: "recovery",
+    EventType.RECOVERY_WAITING: "recovery",
+}
+_ACTIVITY_BY_END_EVENT: Final = {
+    EventType.LEASE_CLOSED: "lease",
+    EventType.LEASE_PREEMPTED: "lease",
+    EventType.RECOVERY_CLOSED: "recovery",
+}
+
+
+def find_last_recovery(events: Iterable[Event]) -> str | None:
+    """Return the lease of the recovery that started last; None if there was none."""
+    started = [event.lease for event in events if event.what is EventType.RECOVERY_STARTED and event.lease is not None]
+    return started[-1] if started else None
+
+
+def mentions_lease(event: Event, lease: str) -> bool:
+    """Return whether an event refers to the lease: as its own, its successor, its blocker or its enclosing lease."""
+    if event.lease == lease:
+        return True
+    match event.read(EVENT_DATA_CLASSES[event.what]):
+        case LeasePreempted(successor=related) | RecoveryClosed(preempted_by=related):
+            return related == lease
+        case RecoveryWaiting(blocking_lease=related) | RecoveryStarted(enclosing_lease=related):
+            return related == lease
+    return False
+
+
+class LeaseFootprint(NamedTuple):
+    """The ports and functions that a lease's events concern, and the time that they span."""
+
+    addresses: frozenset[str]
+    start: datetime
+    end: datetime
+
+    @classmethod
+    def from_events(cls, lease_events: Sequence[Event]) -> Self:
+        """Return the extent of a lease's events."""
+        addresses: set[str] = set()
+        for event in lease_events:
+            functions = getattr(event.read(EVENT_DATA_CLASSES[event.what]), "functions", ())
+            addresses.update(map(str, (event.port, *functions)))
+        return cls(
+            frozenset(addresses), min(event.at for event in lease_events), max(event.at for event in lease_events)
+        )
+
+    def includes(self, event: Event) -> bool:
+        """Return whether an event without a lease belongs to this one, judging by its port and time."""
+        if event.lease is not None or str(event.port) not in self.addresses:
+            return False
+        relation = EVENT_FORMATS[EVENT_DATA_CLASSES[event.what]].relation
+        before = (self.start - event.at).total_seconds()
+        after = (event.at - self.end).total_seconds()
+        if before > 0:
+            return before <= RELATED_EVENT_WINDOW_S and relation is CauseOrConsequence.CAUSE
+        return after <= 0 or (after <= RELATED_EVENT_WINDOW_S and relation is CauseOrConsequence.CONSEQUENCE)
+
+
+def add_related_events(events: Iterable[Event], lease_events: Sequence[Event]) -> list[Event]:
+    """Return a lease's events plus those without a lease that concern its ports and functions at that time.
+
+    They are sorted by timestamp, because a disconnected service stores its events later than the others.
+    """
+    return sorted(
+        [*lease_events, *filter(LeaseFootprint.from_events(lease_events).includes, events)], key=lambda event: event.at
+    )
+
+
+def is_lease_finished(events: Iterable[Event], lease: str) -> bool:
+    """Return whether the events show the end of the lease."""
+    event_types = [event.what for event in events if event.lease == lease]
+    begun = {ACTIVITY_BY_START_EVENT[event_type] for event_type in event_types if event_type in ACTIVITY_BY_START_EVENT}
+    ended = {_ACTIVITY_BY_END_EVENT[event_type] for event_type in event_types if event_type in _ACTIVITY_BY_END_EVENT}
+    return bool(ended) and begun <= ended
+
+
+class LeaseLogLine(msgspec.Struct, frozen=True):
+    """One line of a lease's log."""
+
+    elapsed_s: float  # since the first event, by the services' timestamps
+    step: str | None  # the recovery step in progress
+    text: str
+    reason: str | None
+    event: Event
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the event in the usual JSON form, plus the fields of this line."""
+        added = {"since_s": self.elapsed_s, "step": self.step, "text": self.text, "why": self.reason}
+        return {**to_builtins(self.event), **added}
+
+
+class LeaseLogBuilder:
+    """Turns the stored and the live events of one lease into log lines."""
+
+    def __init__(self, lease: str, recorded: Iterable[Event]) -> None:
+        """Start from stored events, at least one of which mentions the lease."""
+        recorded = tuple(recorded)
+        self.lease = lease
+        self._lease_events = [event for event in recorded if mentions_lease(event, lease)]
+        self._stored_events = add_related_events(recorded, self._lease_events)
+        self.first_event = self._stored_events[0]
+        self.opening_event = next((event for event in self._lease_events if event.lease == lease), self.first_event)
+        self._current_step: str | None = None
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the end of the lease has been seen."""
+        return is_lease_finished(self._lease_events, self.lease)
+
+    def stored_lines(self) -> Iterator[LeaseLogLine]:
+        """Return the lines of the stored events, in chronological order."""
+        return map(self._make_line, self._stored_events)
+
+    def add_event(self, event: Event) -> LeaseLogLine | None:
+        """Return the line for a live event, or None if it does not belong to the lease."""
+        if mentions_lease(event, self.lease):
+            self._lease_events.append(event)
+            return self._make_line(event)
+        extent = LeaseFootprint.from_events(self._lease_events)
+        if not self.is_finished:
+            extent = extent._replace(end=max(extent.end, event.at))
+        return self._make_line(event) if extent.includes(event) else None
+
+    def _make_line(self, event: Event) -> LeaseLogLine:
+        step_event = event.read(RecoveryStep)
+        if event.lease == self.lease and step_event is not None:
+            self._current_step = step_event.step
+        since_s = round((event.at - self.first_event.at).total_seconds(), 6)
+        why = get_event_reason(event.read(EVENT_DATA_CLASSES[event.what]))
+        line = LeaseLogLine(since_s, self._current_step, format_event(event), why, event)
+        if event.lease == self.lease and event.what is EventType.RECOVERY_CLOSED:
+            self._current_step = None
+        return line

@@ -1,0 +1,143 @@
+"""Find the events of one lease in an audit log of any size."""
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+import msgspec
+
+from holdfast.shared.client import Session, parse_literal_address, resolve_lease_id
+from holdfast.shared.failures import ExitCode, Failure
+from holdfast.shared.pcie import Topology
+from holdfast.shared.protocol.events import Event, EventType
+
+from .lease_log import ACTIVITY_BY_START_EVENT, find_last_recovery, is_lease_finished
+
+# Events are stored slightly out of order: a service may have been disconnected, and clocks differ. So this much more is
+# read at both ends.
+_MAX_TIMESTAMP_DISORDER_S: Final = 10.0
+_PORT_IN_LEASE_ID: Final = re.compile(r"-([0-9a-f]{4,8}-[0-9a-f]{2}-[0-9a-f]{2}-[0-7])-")
+_DEVICE_NAME_CHARACTERS: Final = re.compile(r"[:(/]")  # 3b:00.0, slot:41, Slot(41), /dev/nvme0n1
+
+
+def select_lease(events: Sequence[Event], text: str | None, host: str) -> str:
+    """Return the lease whose ID is or contains `text`; without `text`, that of the last recovery.
+
+    Raises Failure unless exactly one matches.
+    """
+    if text is None:
+        last = find_last_recovery(events)
+        if last is None:
+            raise Failure(
+                ExitCode.ABSENT, f"host {host!r} has no recovery in its audit log; `holdfast history` lists all events"
+            )
+        return last
+    lease_ids = (event.lease for event in events if event.lease is not None)
+    unknown = f"no lease or device matches {text!r} on host {host!r}; `holdfast history` lists the lease ids"
+    return resolve_lease_id(text, lease_ids, not_found_message=unknown)
+
+
+class LeaseWithEvents(msgspec.Struct, frozen=True):
+    """A lease, all events of its host from shortly before to shortly after it, and the first one's sequence number."""
+
+    lease: str
+    events: tuple[Event, ...]
+    first_sequence: int
+
+
+async def find_lease_record(session: Session, text: str | None) -> LeaseWithEvents:
+    """Find a lease by its id, a part of the id, or the device that it recovered last; by default the last recovery.
+
+    Raises Failure if there is no match, or more than one.
+    """
+    if text is not None and _DEVICE_NAME_CHARACTERS.search(text):
+        return await _read_lease_record(session, await _find_last_lease_of_device(session, text))
+    try:
+        return await _read_lease_record(session, text)
+    except Failure as no_lease:
+        if text is None or no_lease.code is not ExitCode.ABSENT:
+            raise
+        try:
+            await session.resolve(text)  # it may be an interface, a disk or a serial number
+        except Failure:
+            raise no_lease from None
+    return await _read_lease_record(session, await _find_last_lease_of_device(session, text))
+
+
+async def _find_last_lease_of_device(session: Session, device: str) -> str:
+    """Return the lease of the last recovery, reset or hold that covered a device or port. Raises Failure."""
+    try:
+        address, topology = await session.resolve(device)
+    except Failure:
+        # The audit log can be read without the fabric, and it outlives removed devices.
+        literal_address = parse_literal_address(device)
+        if literal_address is None:
+            raise
+        address, topology = literal_address, Topology()
+    above = (bridge.address for bridge in topology if bridge.routes_to(address))
+    ports = (*above, address, *(below.address for below in topology.descendants(address)))
+    # A vote is published under its endpoint, which finds a recovery when the topology is unknown.
+    async for _, event in session.read_events_newest_first(
+        (EventType.RECOVERY_STARTED, EventType.RECOVERY_VOTE), ports
+    ):
+        if event.lease is not None:
+            return event.lease
+    hint = f"`holdfast history {address}` lists its events"
+    raise Failure(ExitCode.ABSENT, f"{device}: no recovery, reset or hold in the audit log; {hint}")
+
+
+async def _read_lease_record(session: Session, text: str | None) -> LeaseWithEvents:
+    candidates: list[tuple[int, Event]] = []
+    for event_types, port in _list_start_event_filters(text):
+        async for sequence, event in session.read_events_newest_first(event_types, (port,)):
+            if event.lease is not None and (text is None or text in event.lease):
+                candidates.append((sequence, event))
+                if text in {None, event.lease}:
+                    break
+        if candidates:
+            break
+    lease = select_lease([event for _, event in reversed(candidates)], text, session.host)
+    first_sequence = await _find_start_sequence(
+        session, *next(candidate for candidate in candidates if candidate[1].lease == lease)
+    )
+    events: list[Event] = []
+    lease_events: list[Event] = []
+    is_closed = False
+    async for event in session.read_events(since_sequence=first_sequence):
+        events.append(event)
+        if event.lease == lease:
+            lease_events.append(event)
+            is_closed = is_lease_finished(lease_events, lease)
+        elif is_closed and (event.at - lease_events[-1].at).total_seconds() > _MAX_TIMESTAMP_DISORDER_S:
+            break
+    return LeaseWithEvents(lease, tuple(events), first_sequence)
+
+
+def _list_start_event_filters(text: str | None) -> Iterator[tuple[Iterable[EventType], str]]:
+    """Yield the event types and port under which to search for a lease's start, fastest first.
+
+    Most lease IDs contain the port.
+    """
+    if text is None:
+        yield (EventType.RECOVERY_STARTED,), "*"
+        return
+    if (match := _PORT_IN_LEASE_ID.search(text)) is not None:
+        yield (EventType.LEASE_OPENED,), match[1]
+    yield (EventType.LEASE_OPENED,), "*"
+    yield ACTIVITY_BY_START_EVENT, "*"
+
+
+async def _find_start_sequence(session: Session, first: int, start_event: Event) -> int:
+    """Return the sequence number of an event stored well before any event of the lease of `start_event`."""
+    async for sequence, event in session.read_events_newest_first(
+        ACTIVITY_BY_START_EVENT, (start_event.port,), before_sequence=first
+    ):
+        if event.lease == start_event.lease:
+            first, start_event = sequence, event
+        elif event.what is not EventType.RECOVERY_WAITING:  # the previous lease
+            break
+    async for sequence, event in session.read_events_newest_first(before_sequence=first):
+        if (start_event.at - event.at).total_seconds() > _MAX_TIMESTAMP_DISORDER_S:
+            break
+        first = sequence
+    return first

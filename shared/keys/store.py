@@ -1,0 +1,249 @@
+"""Read, complete and write a key directory, in such a way that a retry can finish after a crash.
+
+    ca.pem  ca-key.pem           the CA; its key is needed only to reissue the server certificate
+    server.pem  server-key.pem   for the NATS servers
+    users.conf                   for the NATS servers: the public key and permissions of each user
+    <user>.nk                    a user's NKey seed; <user>-<host>.nk for one host, <user>-<name>.nk for one person
+    page.password                the password of the web UI
+
+Each file is replaced atomically. users.conf is written last, so it never lists a key that does not exist.
+"""
+
+import contextlib
+import datetime as dt
+import os
+import secrets
+import tempfile
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from holdfast.shared.failures import UsageError
+from holdfast.shared.protocol import permissions
+from holdfast.shared.runtime import new_seed, public_key
+
+from . import certificates, users
+from .certificates import CertificateWithKey
+
+CA_FILE_NAMES: Final = ("ca.pem", "ca-key.pem")
+SERVER_CERTIFICATE_FILE_NAMES: Final = ("server.pem", "server-key.pem")
+USERS_FILE_NAME: Final = "users.conf"
+SEED_FILE_SUFFIX: Final = ".nk"
+PASSWORD_FILE_NAME: Final = "page.password"  # noqa: S105 - a file name
+_NON_SEED_FILES: Final = frozenset(
+    {*CA_FILE_NAMES, *SERVER_CERTIFICATE_FILE_NAMES, USERS_FILE_NAME, PASSWORD_FILE_NAME}
+)
+DEFAULT_VALIDITY_DAYS: Final = 825
+MIN_RENEWAL_MARGIN: Final = dt.timedelta(days=30)
+_GITIGNORE_FILE_NAME: Final = ".gitignore"  # keeps the keys from being committed by accident
+_TEMP_FILE_PREFIX: Final = ".holdfast-keys-"  # a crash may leave such a file behind
+_DIRECTORY_MODE: Final = 0o700
+_PRIVATE_FILE_MODE: Final = 0o600
+_PASSWORD_BYTES: Final = 12
+# World-readable, but only the directory's owner can reach the files. Compose bind-mounts each secret, bypassing the
+# directory, into a container that runs as another user, and neither compose nor the engine changes its mode.
+_MOUNTED_FILE_MODE: Final = 0o644
+
+
+class KeyDirectoryContents(msgspec.Struct, frozen=True):
+    """The contents of a key directory. `ca` and `server` are None if they are missing or invalid."""
+
+    hosts: tuple[str, ...]
+    seed_by_user: dict[str, bytes]
+    ca: CertificateWithKey | None = None
+    server: CertificateWithKey | None = None
+    password: bytes = b""
+
+    def public_keys(self) -> dict[str, str]:
+        """Return the public key of every user."""
+        return {name: public_key(seed) for name, seed in self.seed_by_user.items()}
+
+
+def list_key_files(directory: Path) -> tuple[str, ...]:
+    """Return the names of the files in the directory that belong to a key set."""
+    return tuple(filter(_is_key_file, _list_directory(directory)))
+
+
+def list_foreign_files(directory: Path) -> tuple[str, ...]:
+    """Return the names of the files in the directory that `keys init` did not create."""
+    others = (name for name in _list_directory(directory) if not _is_key_file(name) and name != _GITIGNORE_FILE_NAME)
+    return tuple(name for name in others if not name.startswith(_TEMP_FILE_PREFIX))
+
+
+def read_keys(directory: Path) -> KeyDirectoryContents:
+    """Read a key directory. An incomplete or mismatched certificate pair counts as missing. Raises Failure."""
+    seeds = {
+        name.removesuffix(SEED_FILE_SUFFIX): _read_seed(directory / name)
+        for name in list_key_files(directory)
+        if name.endswith(SEED_FILE_SUFFIX)
+    }
+    per_host = tuple(f"{user}-" for user in permissions.PER_HOST_USERS)
+    hosts = {name.partition("-")[2] for name in seeds if name.startswith(per_host)}
+    ca, server = (
+        _read_certificate_pair(directory, CA_FILE_NAMES),
+        _read_certificate_pair(directory, SERVER_CERTIFICATE_FILE_NAMES),
+    )
+    if ca is not None and server is not None and not ca.is_issuer_of(server):
+        server = None
+    with _os_errors_as_usage_errors(directory):
+        password = (
+            (directory / PASSWORD_FILE_NAME).read_bytes().strip() if (directory / PASSWORD_FILE_NAME).exists() else b""
+        )
+    return KeyDirectoryContents(tuple(sorted(hosts)), seeds, ca, server, password)
+
+
+def generate_missing_keys(
+    existing: KeyDirectoryContents, hosts: Iterable[str], names: Iterable[str], days: int, now: dt.datetime
+) -> KeyDirectoryContents:
+    """Return `existing` plus the missing seeds for `hosts` and a valid server certificate for `names`."""
+    hosts = tuple(sorted({*existing.hosts, *hosts}))
+    seeds = {
+        name: existing.seed_by_user.get(name) or new_seed() for name in users.list_users(hosts, existing.seed_by_user)
+    }
+    ca = existing.ca or certificates.create_ca(now)
+    server = existing.server
+    server_names = tuple(dict.fromkeys((*(server.subject_alt_names if server else ()), *names)))
+    renewal_margin = max(MIN_RENEWAL_MARGIN, dt.timedelta(days=days / 4))  # a running server keeps its old certificate
+    if (
+        server is None
+        or set(server_names) - set(server.subject_alt_names)
+        or server.expires_within(renewal_margin, now)
+    ):
+        server = certificates.create_server_certificate(ca, server_names, now, days)
+    password = existing.password or secrets.token_urlsafe(_PASSWORD_BYTES).encode()
+    return KeyDirectoryContents(hosts, seeds, ca, server, password)
+
+
+def write_keys(directory: Path, keys: KeyDirectoryContents) -> tuple[str, ...]:
+    """Write the files that differ, and delete the seeds of removed users. Return the names of all changed files."""
+    assert keys.ca is not None
+    assert keys.server is not None
+    files = {
+        CA_FILE_NAMES[1]: (keys.ca.key_pem, _PRIVATE_FILE_MODE),
+        CA_FILE_NAMES[0]: (keys.ca.certificate_pem, _MOUNTED_FILE_MODE),
+        SERVER_CERTIFICATE_FILE_NAMES[1]: (keys.server.key_pem, _MOUNTED_FILE_MODE),
+        SERVER_CERTIFICATE_FILE_NAMES[0]: (keys.server.certificate_pem, _MOUNTED_FILE_MODE),
+        **{name + SEED_FILE_SUFFIX: (seed + b"\n", _MOUNTED_FILE_MODE) for name, seed in keys.seed_by_user.items()},
+        **({PASSWORD_FILE_NAME: (keys.password + b"\n", _MOUNTED_FILE_MODE)} if keys.password else {}),
+        USERS_FILE_NAME: (users.render_users_config(keys.hosts, keys.public_keys()).encode(), _MOUNTED_FILE_MODE),
+    }
+    with _os_errors_as_usage_errors(directory):
+        directory.mkdir(parents=True, exist_ok=True)
+        directory.chmod(_DIRECTORY_MODE)
+        if not (directory / _GITIGNORE_FILE_NAME).exists():
+            _write_if_changed(directory / _GITIGNORE_FILE_NAME, b"*\n", _MOUNTED_FILE_MODE)
+        changed = [name for name, (text, mode) in files.items() if _write_if_changed(directory / name, text, mode)]
+        for name in list_key_files(directory):
+            if name not in files:
+                (directory / name).unlink()
+                changed.append(name)
+    return tuple(changed)
+
+
+def ensure_keys(directory: Path, host: str) -> Path:
+    """Create any keys that a local NATS server and `host` still lack. Return the directory."""
+    existing = read_keys_to_keep(directory, if_missing=True, force=False)
+    names = existing.server.subject_alt_names if existing.server is not None else ()
+    write_keys(
+        directory, generate_missing_keys(existing, (host,), names, DEFAULT_VALIDITY_DAYS, dt.datetime.now(dt.UTC))
+    )
+    return directory
+
+
+def read_keys_to_keep(directory: Path, *, if_missing: bool, force: bool) -> KeyDirectoryContents:
+    """Return the existing keys to keep. Raises UsageError if the options allow neither completing nor replacing."""
+    existing_names = list_key_files(directory)
+    if not existing_names and (others := list_foreign_files(directory)):
+        raise UsageError(f"{directory} is not a key directory: it contains {others[0]}; use an empty or new directory")
+    if existing_names and not (if_missing or force):
+        raise UsageError(f"{directory} already has keys; --if-missing completes them, --force replaces them")
+    existing = read_keys(directory) if if_missing else KeyDirectoryContents((), {})
+    if existing.seed_by_user and existing.ca is None:  # every client would need the new CA
+        missing = " and ".join(CA_FILE_NAMES)
+        raise UsageError(f"{directory}: {missing} are missing or do not match; restore them, or use --force")
+    return existing
+
+
+def find_key_problems(directory: Path, keys: KeyDirectoryContents, now: dt.datetime) -> list[str]:
+    """Return one line for each problem that makes these keys unusable."""
+    problems = [
+        f"{name}{SEED_FILE_SUFFIX} is missing" for name in users.list_users(keys.hosts) if name not in keys.seed_by_user
+    ]
+    if not keys.hosts:
+        problems.append("no host has keys")
+    for pair, (name, _) in ((keys.ca, CA_FILE_NAMES), (keys.server, SERVER_CERTIFICATE_FILE_NAMES)):
+        if pair is None:
+            problems.append(f"{name} or its private key is missing, or they do not match")
+        elif pair.expires_within(dt.timedelta(), now):
+            problems.append(f"{name} has expired")
+    if USERS_FILE_NAME not in list_key_files(directory):
+        problems.append(f"{USERS_FILE_NAME} is missing")
+    elif (
+        not problems
+        and (directory / USERS_FILE_NAME).read_bytes()
+        != users.render_users_config(keys.hosts, keys.public_keys()).encode()
+    ):
+        problems.append(f"{USERS_FILE_NAME} is out of date: the keys or the Holdfast version have changed")
+    return problems
+
+
+def _list_directory(directory: Path) -> list[str]:
+    with _os_errors_as_usage_errors(directory):
+        return sorted(file.name for file in directory.iterdir()) if directory.exists() else []
+
+
+def _is_key_file(name: str) -> bool:
+    return name in _NON_SEED_FILES or (
+        name.endswith(SEED_FILE_SUFFIX) and users.is_valid_key_name(name.removesuffix(SEED_FILE_SUFFIX))
+    )
+
+
+def _read_seed(file: Path) -> bytes:
+    with _os_errors_as_usage_errors(file):
+        seed = file.read_bytes().strip()
+    try:
+        public_key(seed)
+    except ValueError as error:
+        raise UsageError(
+            f"{file}: {error}; delete it and run `holdfast keys init` with --if-missing, or use --force"
+        ) from error
+    return seed
+
+
+def _read_certificate_pair(directory: Path, names: tuple[str, str]) -> CertificateWithKey | None:
+    certificate, key = (directory / name for name in names)
+    if not certificate.exists() or not key.exists():
+        return None
+    with _os_errors_as_usage_errors(directory):
+        try:
+            return CertificateWithKey.from_pem(certificate.read_bytes(), key.read_bytes())
+        except ValueError:
+            return None
+
+
+def _write_if_changed(file: Path, text: bytes, mode: int) -> bool:
+    """Atomically replace the file if its content or mode differs. Return whether it was written."""
+    if file.exists() and file.read_bytes() == text and file.stat().st_mode & 0o777 == mode:
+        return False
+    descriptor, name = tempfile.mkstemp(dir=file.parent, prefix=_TEMP_FILE_PREFIX)
+    try:
+        with os.fdopen(descriptor, "wb") as temp_file:
+            temp_file.write(text)
+            temp_file.flush()
+            os.fsync(descriptor)
+        Path(name).chmod(mode)
+        Path(name).replace(file)
+    except BaseException:
+        Path(name).unlink(missing_ok=True)
+        raise
+    return True
+
+
+@contextlib.contextmanager
+def _os_errors_as_usage_errors(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise UsageError(f"{error.filename or path}: {error.strerror}") from error

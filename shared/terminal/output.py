@@ -1,0 +1,134 @@
+"""Command output and prompts: text lines and JSON. Tables are in `rich_output`."""
+
+import os
+import re
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from datetime import datetime
+from io import TextIOWrapper
+from pathlib import Path
+from typing import IO, TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from holdfast.shared.failures import UsageError
+from holdfast.shared.limits import MAX_DOCUMENT_BYTES, LimitError, read_limited
+from holdfast.shared.printable import escape_unprintable
+
+if TYPE_CHECKING:
+    from .rich_output import TextPart
+
+STDIN_PATH: Final = Path("-")
+_MAX_VALUE_CHARS: Final = 160  # `--json` prints the whole value
+_YES_ANSWERS: Final = frozenset({"y", "yes"})
+_ANSI_CODE_BY_STYLE: Final = {"dim": "2", "bold red": "1;31"}  # ANSI codes for `print_status` and `print_error`
+_NO_COLOR_SGR_BY_STYLE: Final = {"dim": "2", "bold red": "1"}
+_STRIPPED_CONTROL_CHARS: Final = dict.fromkeys(b"\a\b\v\f\r")  # as rich omits them
+_TRAILING_SPACES_REGEX: Final = re.compile(r" +$", re.MULTILINE)
+
+
+def print_line(*parts: "TextPart", stderr: bool = False) -> None:
+    """Print one line of text without wrapping it. A failed write to stderr does not fail the command.
+
+    Plain text, `print_status` and `print_error` do not import rich. `hold` relies on that: it prints after its tool has
+    run, and the package may have been upgraded in the meantime.
+    """
+    stream = sys.stderr if stderr else sys.stdout
+    styled = [(part, "") if isinstance(part, str) else part for part in parts]
+    simple = [part for part in styled if isinstance(part, tuple) and part[1] in {"", *_ANSI_CODE_BY_STYLE}]
+    with suppress(OSError) if stderr else nullcontext():
+        if len(simple) == len(parts):
+            stream.write(_render_ansi(simple, is_terminal=stream.isatty()))
+            stream.flush()
+        else:
+            from .rich_output import print_styled  # noqa: PLC0415 - slow to import
+
+            print_styled(*parts, stderr=stderr)
+
+
+def _render_ansi(parts: Sequence[tuple[str, str]], *, is_terminal: bool) -> str:
+    codes = _NO_COLOR_SGR_BY_STYLE if os.environ.get("NO_COLOR") else _ANSI_CODE_BY_STYLE
+    if not is_terminal or os.environ.get("TERM", "").lower() in {"dumb", "unknown"}:
+        codes = {}
+    texts = ((escape_unprintable(text.translate(_STRIPPED_CONTROL_CHARS)), codes.get(style)) for text, style in parts)
+    line = "".join(text if code is None else f"\x1b[{code}m{text}\x1b[0m" for text, code in texts)
+    return _TRAILING_SPACES_REGEX.sub("", line.expandtabs()) + "\n"
+
+
+def print_status(message: str) -> None:
+    """Print a progress or status message on stderr, keeping stdout for the result."""
+    print_line((message, "dim"), stderr=True)
+
+
+def print_error(message: str) -> None:
+    """Print an error line on stderr."""
+    print_line(("holdfast: ", "bold red"), message, stderr=True)
+
+
+def print_json(*values: Any) -> None:
+    """Print each value as one line of JSON (NDJSON) and flush. The output is UTF-8 in any locale."""
+    if isinstance(sys.stdout, TextIOWrapper):
+        sys.stdout.reconfigure(encoding="utf-8")
+    for value in values:
+        print(msgspec.json.encode(value, enc_hook=str).decode(), flush=True)  # noqa: T201 - stdout is our interface
+
+
+def format_field_value(value: Any) -> str:
+    """Format a field of an event or log record on one line, truncated to a readable length."""
+    value = msgspec.to_builtins(value, enc_hook=str)
+    text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
+    return text if len(text) <= _MAX_VALUE_CHARS else f"{text[: _MAX_VALUE_CHARS - 1]}…"
+
+
+def format_time_of_day(at: datetime) -> str:
+    """Format a time in the local time zone, with milliseconds."""
+    return at.astimezone().strftime("%H:%M:%S.%f")[:-3]
+
+
+def format_date_time(at: datetime) -> str:
+    """Format a time in the local time zone, with its date and milliseconds."""
+    return f"{at.astimezone():%Y-%m-%d} {format_time_of_day(at)}"
+
+
+def read_input_file(path: Path, max_bytes: int = MAX_DOCUMENT_BYTES) -> tuple[str, bytes]:
+    """Return the name and content of a file that the user named; `-` is stdin. Raises Failure, naming it."""
+    with open_input_file(path) as (name, stream):
+        return name, read_limited(stream, max_bytes)
+
+
+@contextmanager
+def open_input_file(path: Path) -> Iterator[tuple[str, IO[bytes]]]:
+    """Yield the name and stream of a file that the user named. Errors in reading it become a Failure that names it."""
+    name = "standard input" if path == STDIN_PATH else str(path)
+    try:
+        with nullcontext(sys.stdin.buffer) if path == STDIN_PATH else path.open("rb") as stream:
+            yield name, stream
+    except OSError as error:
+        raise UsageError(f"{name} cannot be read: {error.strerror}") from error
+    except LimitError as error:
+        raise UsageError(f"{name}: {error}") from error
+
+
+def write_output_file(path: Path, text: str) -> None:
+    """Write a file that the user named. Raises Failure, naming it."""
+    try:
+        path.write_text(text, encoding="utf-8")
+    except OSError as error:
+        raise UsageError(f"{path} cannot be written: {error.strerror}") from error
+
+
+def confirm(question: str, *, yes: bool) -> None:
+    """Prompt on stderr before a change. Raises UsageError if the user declines.
+
+    Without a terminal the command proceeds and prints a notice, because released scripts rely on that.
+    """
+    if yes:
+        return
+    if sys.stdin is None or not sys.stdin.isatty():
+        print_status("stdin is not a terminal: proceeding without confirmation (--yes hides this notice)")
+        return
+    sys.stderr.write(f"{escape_unprintable(question)} [y/N]: ")
+    sys.stderr.flush()
+    if sys.stdin.readline().strip().lower() not in _YES_ANSWERS:
+        raise UsageError("cancelled; nothing was changed")

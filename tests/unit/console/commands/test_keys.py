@@ -1,0 +1,321 @@
+"""`holdfast keys`: the files that it writes and keeps, and the input that it refuses."""
+
+import datetime as dt
+import json
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+from cryptography import x509
+
+from holdfast.services.console.app import app
+from holdfast.shared.failures import ExitCode, Failure
+from holdfast.shared.keys import store
+from holdfast.shared.keys.certificates import CertificateWithKey, create_ca
+from holdfast.shared.keys.users import list_users, render_users_config
+from holdfast.shared.protocol.routes import SERVICE_USERS
+from holdfast.shared.runtime import new_seed, public_key
+
+SEED_NAMES = {f"{user}-lab" for user in SERVICE_USERS} | {"hotplug", "aer", "dpc", "coordinator", "operator", "viewer"}
+PEM_FILES = {"ca.pem", "ca-key.pem", "server.pem", "server-key.pem"}
+NOW = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
+
+
+@pytest.fixture
+def keys(tmp_path: Path) -> Path:
+    return tmp_path / "keys"
+
+
+def run(*arguments: str | Path) -> Result:
+    return CliRunner().invoke(app, ["keys", *map(str, arguments)])
+
+
+def init_keys(*arguments: str | Path) -> None:
+    result = run("init", *arguments)
+    assert result.exit_code == 0, result.output
+
+
+def expect_refusal(*arguments: str | Path) -> str:
+    result = run(*arguments)
+    assert isinstance(result.exception, Failure)
+    assert result.exception.code is ExitCode.USAGE
+    return str(result.exception)
+
+
+def contents(directory: Path) -> dict[str, bytes]:
+    return {file.name: file.read_bytes() for file in directory.iterdir()}
+
+
+def read_server_pair(directory: Path) -> CertificateWithKey:
+    return CertificateWithKey.from_pem(
+        (directory / "server.pem").read_bytes(), (directory / "server-key.pem").read_bytes()
+    )
+
+
+def test_init_writes_all_keys_and_a_server_certificate(keys: Path) -> None:
+    init_keys(keys)
+    assert set(contents(keys)) == {
+        *(f"{name}.nk" for name in SEED_NAMES),
+        *PEM_FILES,
+        "page.password",
+        "users.conf",
+        ".gitignore",
+    }
+    authority = x509.load_pem_x509_certificate((keys / "ca.pem").read_bytes())
+    read_server_pair(keys).certificate.verify_directly_issued_by(authority)
+    assert {"nats", "nats-1", "localhost", "127.0.0.1"} <= set(read_server_pair(keys).subject_alt_names)
+
+
+def test_directory_is_private_and_mounted_keys_are_readable(keys: Path) -> None:
+    init_keys(keys)
+    assert keys.stat().st_mode & 0o777 == 0o700
+    assert (keys / "ca-key.pem").stat().st_mode & 0o777 == 0o600
+    assert (keys / "aer.nk").stat().st_mode & 0o777 == 0o644
+
+
+def test_server_config_has_public_keys_and_no_seed(keys: Path) -> None:
+    init_keys(keys)
+    text = (keys / "users.conf").read_text()
+    for name in SEED_NAMES:
+        seed = (keys / f"{name}.nk").read_bytes().strip()
+        assert public_key(seed) in text
+        assert seed.decode() not in text
+
+
+def test_all_keys_differ(keys: Path) -> None:
+    init_keys(keys)
+    assert len({(keys / f"{name}.nk").read_bytes() for name in SEED_NAMES}) == len(SEED_NAMES)
+
+
+def test_nothing_is_overwritten_without_force(keys: Path) -> None:
+    init_keys(keys)
+    before = contents(keys)
+    assert "--if-missing" in expect_refusal("init", keys)
+    assert contents(keys) == before
+    init_keys(keys, "--force")
+    after = contents(keys)
+    assert all(after[f"{name}.nk"] != before[f"{name}.nk"] for name in SEED_NAMES)
+
+
+def test_force_deletes_the_keys_of_a_removed_host(keys: Path) -> None:
+    init_keys(keys, "--hosts", "a,b")
+    init_keys(keys, "--hosts", "a", "--force")
+    assert not (keys / "machine-b.nk").exists()
+
+
+@pytest.mark.parametrize("arguments", [(), ("--force",), ("--if-missing",)])
+def test_foreign_directory_is_refused_and_left_unchanged(tmp_path: Path, arguments: tuple[str, ...]) -> None:
+    tmp_path.chmod(0o755)
+    (tmp_path / ".gitignore").write_text("*.pyc\n")
+    (tmp_path / "backup.nk").write_text("of another program")
+    before = contents(tmp_path)
+    assert "backup.nk" in expect_refusal("init", tmp_path, *arguments)
+    assert contents(tmp_path) == before
+    assert tmp_path.stat().st_mode & 0o777 == 0o755
+
+
+@pytest.mark.parametrize("left", [".gitignore", ".holdfast-keys-abc"])
+def test_directory_with_only_crash_leftovers_counts_as_empty(keys: Path, left: str) -> None:
+    keys.mkdir()
+    (keys / left).write_text("")
+    init_keys(keys)
+
+
+def test_force_keeps_foreign_files(keys: Path) -> None:
+    init_keys(keys, "--hosts", "a,b")
+    others = {
+        ".gitignore": b"*.nk\n",
+        "backup.nk": b"?",
+        "viewer-A.nk": b"?",
+        "aer-a.b.nk": b"?",
+        "machine.nk": b"?",
+        "readme": b"?",
+    }
+    for name, text in others.items():
+        (keys / name).write_bytes(text)
+    init_keys(keys, "--hosts", "a", "--force")
+    assert others.items() <= contents(keys).items()
+    assert not (keys / "machine-b.nk").exists()
+
+
+@pytest.mark.parametrize("arguments", [(), ("--hosts", "a,b", "--names", "bus.example")])
+def test_if_missing_changes_nothing_in_a_complete_directory(keys: Path, arguments: tuple[str, ...]) -> None:
+    init_keys(keys, *arguments)
+    before = contents(keys)
+    init_keys(keys, "--if-missing")
+    assert contents(keys) == before
+
+
+def test_a_host_is_added_and_all_other_keys_are_kept(keys: Path) -> None:
+    init_keys(keys, "--hosts", "a")
+    before = contents(keys)
+    init_keys(keys, "--hosts", "b", "--if-missing")
+    after = contents(keys)
+    assert set(after) - set(before) == {f"{user}-b.nk" for user in SERVICE_USERS}
+    assert {name for name in before if before[name] != after[name]} == {"users.conf"}
+    assert '"pcie.a.inject"' in after["users.conf"].decode()
+    assert '"pcie.b.inject"' in after["users.conf"].decode()
+
+
+def test_adding_a_server_name_keeps_the_ca(keys: Path) -> None:
+    init_keys(keys, "--names", "one")
+    authority = (keys / "ca.pem").read_bytes()
+    init_keys(keys, "--names", "two,10.0.0.1", "--if-missing")
+    assert {"one", "two", "10.0.0.1"} <= set(read_server_pair(keys).subject_alt_names)
+    assert (keys / "ca.pem").read_bytes() == authority
+
+
+@pytest.mark.parametrize(
+    "lost", [*(f"{name}.nk" for name in sorted(SEED_NAMES)), "server.pem", "server-key.pem", "users.conf"]
+)
+def test_if_missing_completes_an_interrupted_init(keys: Path, lost: str) -> None:
+    init_keys(keys)
+    (keys / lost).unlink()
+    assert "--if-missing" in expect_refusal("show", keys)
+    init_keys(keys, "--if-missing")
+    assert run("show", keys).exit_code == 0
+
+
+@pytest.mark.parametrize("lost", ["ca.pem", "ca-key.pem"])
+def test_missing_ca_is_never_replaced_silently(keys: Path, lost: str) -> None:
+    init_keys(keys)
+    (keys / lost).rename(keys / "elsewhere")
+    assert lost in expect_refusal("init", keys, "--if-missing")
+
+
+def test_a_damaged_key_is_named_and_never_shown(keys: Path) -> None:
+    init_keys(keys)
+    seed = (keys / "aer.nk").read_bytes()
+    (keys / "aer.nk").write_bytes(seed[:-8] + b"AAAAAAA\n")
+    message = expect_refusal("init", keys, "--if-missing")
+    assert "aer.nk" in message
+    assert seed[:20].decode() not in message
+
+
+def test_a_certificate_is_renewed_before_it_expires(keys: Path) -> None:
+    store.write_keys(
+        keys, store.generate_missing_keys(store.KeyDirectoryContents((), {}), ("lab",), ("nats",), 31, NOW)
+    )
+    first = (keys / "server.pem").read_bytes()
+    later = NOW + dt.timedelta(days=2)
+    store.write_keys(keys, store.generate_missing_keys(store.read_keys(keys), ("lab",), (), 31, later))
+    assert (keys / "server.pem").read_bytes() != first
+    assert store.find_key_problems(keys, store.read_keys(keys), NOW + dt.timedelta(days=60)) == [
+        "server.pem has expired"
+    ]
+
+
+def test_certificate_of_another_ca_is_replaced(keys: Path) -> None:
+    init_keys(keys)
+    other = create_ca(dt.datetime.now(dt.UTC))
+    (keys / "ca.pem").write_bytes(other.certificate_pem)
+    (keys / "ca-key.pem").write_bytes(other.key_pem)
+    init_keys(keys, "--if-missing")
+    assert other.is_issuer_of(read_server_pair(keys))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "named"),
+    [
+        (("--hosts", "a b"), "--hosts"),
+        (("--hosts", "a.b"), "--hosts"),
+        (("--hosts", ","), "--hosts"),
+        (("--names", ""), "--names"),
+        (("--names", "ümlaut"), "--names"),
+        (("--force", "--if-missing"), "choose one"),
+    ],
+)
+def test_invalid_arguments_are_refused_and_create_nothing(keys: Path, arguments: tuple[str, ...], named: str) -> None:
+    assert named in expect_refusal("init", keys, *arguments)
+    assert not keys.exists()
+
+
+def test_unwritable_path_is_named(tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    assert str(tmp_path / "file") in expect_refusal("init", tmp_path / "file" / "keys")
+
+
+def test_show_lists_users_and_never_a_seed(keys: Path) -> None:
+    init_keys(keys)
+    output = run("show", keys, "--json").output
+    rows = [json.loads(line) for line in output.splitlines()]
+    assert {row["user"] for row in rows[:-1]} == SEED_NAMES
+    public_keys = {row["user"]: row["public_key"] for row in rows[:-1]}
+    machine = next(row for row in rows if row.get("user") == "machine-lab")["may"]["publish"]
+    requesters = ("coordinator", "coordinator-lab", "hotplug", "hotplug-lab")
+    inboxes = {f"_INBOX.{public_keys[requester]}.>" for requester in requesters}
+    assert {subject for subject in machine if subject.startswith("_INBOX")} == inboxes
+    assert "pcie.lab.inject" in next(row for row in rows if row.get("user") == "operator")["may"]["publish"]
+    assert "nats" in rows[-1]["server"]
+    assert not [name for name in SEED_NAMES if (keys / f"{name}.nk").read_text().strip() in output]
+
+
+def test_show_reports_a_missing_or_modified_directory(keys: Path) -> None:
+    assert "keys init" in expect_refusal("show", keys)
+    init_keys(keys)
+    (keys / "users.conf").write_text("accounts {}")
+    assert "users.conf" in expect_refusal("show", keys)
+
+
+def test_user_config_is_deterministic() -> None:
+    public = {name: public_key(new_seed()) for name in SEED_NAMES}
+    assert render_users_config(("lab",), public) == render_users_config(("lab",), dict(reversed(public.items())))
+
+
+# --- Personal keys ---
+
+
+def test_add_and_revoke_leave_all_other_keys_unchanged(keys: Path) -> None:
+    init_keys(keys, "--hosts", "a,b")
+    before = contents(keys)
+    assert run("add", keys, "alice", "--may", "operate", "--hosts", "b").exit_code == 0
+    assert run("add", keys, "bob").exit_code == 0
+    init_keys(keys, "--if-missing")
+    after = contents(keys)
+    assert set(after) - set(before) == {"operator-alice@b.nk", "viewer-bob.nk"}
+    output = {
+        row["user"]: row["may"]["publish"]
+        for row in map(json.loads, run("show", keys, "--json").output.splitlines()[:-1])
+    }
+    assert "pcie.b.reset" in output["operator-alice@b"]
+    assert not {"pcie.a.reset", "holdfast.service.*.*.log"} & {*output["operator-alice@b"]}
+    assert not {"pcie.a.reset", "pcie.b.reset"} & {*output["viewer-bob"]}
+    for name in ("alice", "bob"):
+        revoked = run("revoke", keys, name)
+        assert "restart the NATS server" in revoked.stderr
+    assert contents(keys) == before
+
+
+@pytest.mark.parametrize(
+    ("arguments", "named"),
+    [
+        (("add", "alice"), "revoke"),
+        (("add", "PEOPLE"), "PEOPLE"),
+        (("add", "fabric"), "fabric"),
+        (("add", "bob", "--hosts", "c"), "--hosts: c"),
+        (("revoke", "bob"), "bob has no personal key"),
+        (("revoke", "operator"), "operator has no personal key"),
+    ],
+)
+def test_invalid_add_or_revoke_is_refused_and_changes_nothing(
+    keys: Path, arguments: tuple[str, ...], named: str
+) -> None:
+    init_keys(keys)
+    run("add", keys, "alice")
+    before = contents(keys)
+    command, *more = arguments
+    assert named in expect_refusal(command, keys, *more)
+    assert contents(keys) == before
+
+
+def test_every_viewer_request_has_a_short_response_threshold() -> None:
+    """By default the server tracks a pending reply for minutes, which takes gigabytes if a viewer floods it."""
+    public = {name: public_key(new_seed()).strip() for name in list_users(("lab",))}
+    accounts = json.loads(render_users_config(("lab",), public).partition("accounts: ")[2])
+    (viewer,) = (user for user in accounts["VIEWERS"]["users"] if user["nkey"] == public["viewer"])
+    allowed = {entry.replace(".lab.", ".*.") for entry in viewer["permissions"]["publish"]["allow"]}
+    imported = {
+        entry["to"]: entry["service"]["subject"] for entry in accounts["VIEWERS"]["imports"] if "service" in entry
+    }
+    with_threshold = {entry["service"] for entry in accounts["SERVICES"]["exports"] if "response_threshold" in entry}
+    assert {imported.get(entry, "$SRV.>") for entry in allowed} == with_threshold

@@ -1,0 +1,50 @@
+"""Durations on the command line."""
+
+from typing import Annotated
+
+import click
+import pytest
+from click.testing import CliRunner
+
+from holdfast.shared.failures import UsageError
+from holdfast.shared.terminal.duration import duration_option, parse_duration
+from holdfast.shared.terminal.parameters import build_click_callback, build_click_parameters
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds"),
+    [("90", 90), ("0.5", 0.5), ("1e2", 100), ("0", 0), ("500ms", 0.5), ("30s", 30), ("30 s", 30), ("5m", 300),
+     ("5min", 300), ("1.5h", 5400), ("1h30m", 5400), ("2d", 172800)],
+)  # fmt: skip
+def test_duration_is_parsed_to_seconds(text, seconds):
+    assert parse_duration(text) == seconds
+
+
+@pytest.mark.parametrize("text", ["", "s", "soon", "-1", "-1s", "nan", "inf", "5x", "1h30", "9" * 400 + "s"])
+def test_malformed_duration_is_rejected(text):
+    with pytest.raises(ValueError, match="not a duration"):
+        parse_duration(text)
+
+
+def run(*arguments):
+    def command(
+        wait: Annotated[float, duration_option("--wait", minimum_s=0.1, help="")] = 2.0,
+        max_s: Annotated[float | None, duration_option("--max", help="")] = None,
+    ):
+        click.echo(f"{wait} {max_s}")
+
+    app = click.Command("test", callback=build_click_callback(command), params=build_click_parameters(command))
+    return CliRunner().invoke(app, arguments, catch_exceptions=False).output.strip()
+
+
+def test_option_parses_its_value_and_keeps_its_default():
+    assert run() == "2.0 None"
+    assert run("--wait", "1m", "--max", "30s") == "60.0 30.0"
+
+
+@pytest.mark.parametrize(
+    ("value", "message"), [("inf", "not a duration"), ("nan", "not a duration"), ("10ms", "too short")]
+)
+def test_invalid_value_is_a_usage_error_that_names_the_option(value, message):
+    with pytest.raises(UsageError, match=f"--wait {value}: {message}"):
+        run("--wait", value)

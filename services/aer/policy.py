@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from holdfast.shared.config_access import write_op
-from holdfast.shared.decision import DecisionRow, DecisionTable
+from holdfast.shared.decision import DecisionRow, DecisionTable, when
 from holdfast.shared.pcie import registers as r
 from holdfast.shared.pcie.errors import RESET_INDUCED_UNCORRECTABLE, Severity
 from holdfast.shared.protocol import Refused
@@ -62,20 +62,25 @@ class ErrorConditions(msgspec.Struct, frozen=True):
 
 
 _CONTAINED_EXPLANATION: Final = "DPC has triggered on this port or upstream, and its recovery covers the error"
+_WITHOUT_DPC: Final = when(is_quarantined=False, contained=False, containment_released=False)
+
 UNCORRECTABLE_ERROR_TABLE: Final = DecisionTable[ErrorConditions, ErrorAction | IgnoreReason](
     ErrorConditions,
-    # Columns: quarantined, contained, under_lease, containment_released, caused_by_reset, card
-    DecisionRow("A1", "1          -         -       -        -        -", IgnoreReason.QUARANTINED,
-        "this port or an upstream port is quarantined; no recovery until it is released"),
-    DecisionRow("A2", "0          1         0       -        -        -", ErrorAction.AWAIT_LEASE, _CONTAINED_EXPLANATION),
-    DecisionRow("A3", "0          1         1       -        -        -", IgnoreReason.CONTAINED, _CONTAINED_EXPLANATION),
-    DecisionRow("A4", "0          0         -       1        -        -", IgnoreReason.CONTAINED, _CONTAINED_EXPLANATION),
-    DecisionRow("A5", "0          0         -       0        1        -", IgnoreReason.CAUSED_BY_RESET,
-        "expected side effect of a reset under the port's lease"),
-    DecisionRow("A6", "0          0         -       0        0        missing", ErrorAction.AWAIT_REMOVAL),
-    DecisionRow("A7", "0          0         -       0        0        gone", IgnoreReason.DEVICE_GONE,
-        "surprise removal (link down, slot empty); left to hotplug"),
-    DecisionRow("A8", "0          0         -       0        0        there", ErrorAction.RECOVER),
+    DecisionRow("A1", when(is_quarantined=True),
+        IgnoreReason.QUARANTINED, "this port or an upstream port is quarantined; no recovery until it is released"),
+    DecisionRow("A2", when(is_quarantined=False, contained=True, under_lease=False),
+        ErrorAction.AWAIT_LEASE, _CONTAINED_EXPLANATION),
+    DecisionRow("A3", when(is_quarantined=False, contained=True, under_lease=True),
+        IgnoreReason.CONTAINED, _CONTAINED_EXPLANATION),
+    DecisionRow("A4", when(is_quarantined=False, contained=False, containment_released=True),
+        IgnoreReason.CONTAINED, _CONTAINED_EXPLANATION),
+    DecisionRow("A5", _WITHOUT_DPC | when(caused_by_reset=True),
+        IgnoreReason.CAUSED_BY_RESET, "expected side effect of a reset under the port's lease"),
+    DecisionRow("A6", _WITHOUT_DPC | when(caused_by_reset=False, card=SurpriseRemoval.SUSPECTED),
+        ErrorAction.AWAIT_REMOVAL),
+    DecisionRow("A7", _WITHOUT_DPC | when(caused_by_reset=False, card=SurpriseRemoval.CONFIRMED),
+        IgnoreReason.DEVICE_GONE, "surprise removal (link down, slot empty); left to hotplug"),
+    DecisionRow("A8", _WITHOUT_DPC | when(caused_by_reset=False, card=SurpriseRemoval.PRESENT), ErrorAction.RECOVER),
 )  # fmt: skip
 
 

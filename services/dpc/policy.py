@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.shared.decision import DecisionRow, DecisionTable
+from holdfast.shared.decision import DecisionRow, DecisionTable, when
 from holdfast.shared.pcie import Topology, error_wording
 from holdfast.shared.pcie import registers as r
 from holdfast.shared.protocol import Refused
@@ -93,24 +93,27 @@ class ContainmentConditions(msgspec.Struct, frozen=True):
     woken_by_interrupt_only: bool  # the reconcile was triggered only by an interrupt notification
 
 
+_RECOVERABLE: Final = when(needs_recovery=True, upstream_contained=False, quarantined=False)
+
 CONTAINMENT_TABLE: Final = DecisionTable[ContainmentConditions, ContainmentAction | IgnoreReason](
     ContainmentConditions,
-    # Columns: needs_recovery, interrupt_status, upstream_contained, quarantined, stage, interrupt_only
-    DecisionRow("D1", "0  0         -     -           -         -", ContainmentAction.NOTHING),
-    DecisionRow("D2", "0  1         -     -           -         -", IgnoreReason.SPURIOUS,
-        "DPC Interrupt Status is set without DPC Trigger Status (spurious interrupt)"),
+    DecisionRow("D1", when(needs_recovery=False, interrupt_status=False), ContainmentAction.NOTHING),
+    DecisionRow("D2", when(needs_recovery=False, interrupt_status=True),
+        IgnoreReason.SPURIOUS, "DPC Interrupt Status is set without DPC Trigger Status (spurious interrupt)"),
     # The recovery of the upstream port releases this port too.
-    DecisionRow("D3", "1  -         1     -           -         -", ContainmentAction.WAIT),
-    DecisionRow("D4", "1  -         0     1           -         -", IgnoreReason.QUARANTINED,
-        "the port is quarantined and stays contained until it is released"),
-    DecisionRow("D5", "1  -         0     0           not_asked -", ContainmentAction.RECOVER),
-    DecisionRow("D6", "1  -         0     0           under_way -", ContainmentAction.WAIT),
+    DecisionRow("D3", when(needs_recovery=True, upstream_contained=True), ContainmentAction.WAIT),
+    DecisionRow("D4", when(needs_recovery=True, upstream_contained=False, quarantined=True),
+        IgnoreReason.QUARANTINED, "the port is quarantined and stays contained until it is released"),
+    DecisionRow("D5", _RECOVERABLE | when(stage=RecoveryStage.NOT_REQUESTED), ContainmentAction.RECOVER),
+    DecisionRow("D6", _RECOVERABLE | when(stage=RecoveryStage.IN_PROGRESS), ContainmentAction.WAIT),
     # The recovery failed, or DPC has triggered again.
-    DecisionRow("D7", "1  -         0     0           ended     -", ContainmentAction.RECOVER_AGAIN),
+    DecisionRow("D7", _RECOVERABLE | when(stage=RecoveryStage.ENDED), ContainmentAction.RECOVER_AGAIN),
     # A repeated request joins the recovery if it is still in progress.
-    DecisionRow("D8", "1  -         0     0           unknown   0", ContainmentAction.RECOVER),
+    DecisionRow("D8", _RECOVERABLE | when(stage=RecoveryStage.UNKNOWN, woken_by_interrupt_only=False),
+        ContainmentAction.RECOVER),
     # An accepted recovery may not have opened its lease yet.
-    DecisionRow("D9", "1  -         0     0           unknown   1", ContainmentAction.WAIT),
+    DecisionRow("D9", _RECOVERABLE | when(stage=RecoveryStage.UNKNOWN, woken_by_interrupt_only=True),
+        ContainmentAction.WAIT),
 )  # fmt: skip
 
 

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.shared.decision import DecisionRow, DecisionTable
+from holdfast.shared.decision import DecisionRow, DecisionTable, when
 from holdfast.shared.pcie import Address, Topology, error_wording
 from holdfast.shared.pcie.errors import (
     ErrorReport,
@@ -104,17 +104,19 @@ class TrackerConditions(msgspec.Struct, frozen=True):
     is_last_function: bool  # no other function is pending
 
 
+_END_OF_ONE_FUNCTION: Final = when(is_end_event=True, recovery_running=True, is_event_about_port=False)
+
 TRACKER_TABLE: Final = DecisionTable(
     TrackerConditions,
-    # Columns: is_end_event, recovery_running, is_event_about_port, driver_resumed, is_last_function
-    DecisionRow("R1", "0   0     -     -       -", TrackerAction.BEGIN),
-    DecisionRow("R2", "0   1     -     -       -", TrackerAction.JOIN),
-    DecisionRow("R3", "1   0     -     -       -", TrackerAction.NOTHING),
-    DecisionRow("R4", "1   1     1     -       -", TrackerAction.END),
-    DecisionRow("R5", "1   1     0     0       -", TrackerAction.END_FOR_FUNCTION),
-    DecisionRow("R6", "1   1     0     1       1", TrackerAction.END),
-    DecisionRow("R7", "1   1     0     1       0", TrackerAction.END_FOR_FUNCTION),
-)
+    DecisionRow("R1", when(is_end_event=False, recovery_running=False), TrackerAction.BEGIN),
+    DecisionRow("R2", when(is_end_event=False, recovery_running=True), TrackerAction.JOIN),
+    DecisionRow("R3", when(is_end_event=True, recovery_running=False), TrackerAction.NOTHING),
+    DecisionRow("R4", when(is_end_event=True, recovery_running=True, is_event_about_port=True), TrackerAction.END),
+    DecisionRow("R5", _END_OF_ONE_FUNCTION | when(driver_resumed=False), TrackerAction.END_FOR_FUNCTION),
+    DecisionRow("R6", _END_OF_ONE_FUNCTION | when(driver_resumed=True, is_last_function=True), TrackerAction.END),
+    DecisionRow("R7", _END_OF_ONE_FUNCTION | when(driver_resumed=True, is_last_function=False),
+        TrackerAction.END_FOR_FUNCTION),
+)  # fmt: skip
 
 
 def apply_kernel_event(state: TrackerState, event: KernelEvent, topology: Topology) -> TrackerUpdate:

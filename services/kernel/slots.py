@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.shared.decision import DecisionRow, DecisionTable
+from holdfast.shared.decision import DecisionRow, DecisionTable, when
 from holdfast.shared.pcie import PortView
 from holdfast.shared.pcie.registers import (
     POWER_INDICATOR,
@@ -45,17 +45,17 @@ class SlotStateConditions(msgspec.Struct, frozen=True):
 # linux drivers/pci/hotplug/pciehp_ctrl.c: the indicator blinks for 5 s after a button press, and while a slot comes up.
 SLOT_STATE_TABLE: Final = DecisionTable(
     SlotStateConditions,
-    # Columns: indicator, powered, occupied
-    DecisionRow("L1", "on    1       -", SlotState.ON),
-    DecisionRow("L2", "on    0       -", SlotState.POWER_OFF),  # the indicator follows the power after a second
-    DecisionRow("L3", "blink 1       1", SlotState.BLINKING_OFF),
-    DecisionRow("L4", "blink 1       0", SlotState.POWER_ON),
-    DecisionRow("L5", "blink 0       1", SlotState.POWER_OFF),
-    DecisionRow("L6", "blink 0       0", SlotState.BLINKING_ON),
-    DecisionRow("L7", "off   -       -", SlotState.OFF),
-    DecisionRow("L8", "none  1       1", SlotState.ON),
-    DecisionRow("L9", "none  1       0", SlotState.OFF),
-    DecisionRow("L10", "none 0       -", SlotState.OFF),
+    DecisionRow("L1", when(indicator=PowerIndicator.ON, powered=True), SlotState.ON),
+    # The indicator follows the power after a second.
+    DecisionRow("L2", when(indicator=PowerIndicator.ON, powered=False), SlotState.POWER_OFF),
+    DecisionRow("L3", when(indicator=PowerIndicator.BLINK, powered=True, occupied=True), SlotState.BLINKING_OFF),
+    DecisionRow("L4", when(indicator=PowerIndicator.BLINK, powered=True, occupied=False), SlotState.POWER_ON),
+    DecisionRow("L5", when(indicator=PowerIndicator.BLINK, powered=False, occupied=True), SlotState.POWER_OFF),
+    DecisionRow("L6", when(indicator=PowerIndicator.BLINK, powered=False, occupied=False), SlotState.BLINKING_ON),
+    DecisionRow("L7", when(indicator=PowerIndicator.OFF), SlotState.OFF),
+    DecisionRow("L8", when(indicator=PowerIndicator.NONE, powered=True, occupied=True), SlotState.ON),
+    DecisionRow("L9", when(indicator=PowerIndicator.NONE, powered=True, occupied=False), SlotState.OFF),
+    DecisionRow("L10", when(indicator=PowerIndicator.NONE, powered=False), SlotState.OFF),
 )
 _POWER_INDICATOR_BY_FIELD_VALUE: Final = {
     Indicator.ON: PowerIndicator.ON,

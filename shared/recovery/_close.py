@@ -28,7 +28,7 @@ from holdfast.shared.config_access import (
     run_in_lockstep,
     write_op,
 )
-from holdfast.shared.decision import DecisionRow, DecisionTable
+from holdfast.shared.decision import DecisionRow, DecisionTable, when
 from holdfast.shared.effects import EffectCoroutine
 from holdfast.shared.pcie import Address, Function, IdentityField, PortView, Topology
 from holdfast.shared.pcie import registers as reg
@@ -81,24 +81,35 @@ _UNCHANGED_EXPLANATION: Final = "device unchanged; no events pending"
 _REASON_RESET_EVENTS: Final = "device unchanged; cleared the events caused by the reset"
 _RECURRING_EXPLANATION: Final = "hotplug events keep recurring after they are cleared"
 
+_UNCHANGED_IN_BAND: Final = when(port_responds=True, is_unchanged=True, out_of_band=False)
+_UNCHANGED_OUT_OF_BAND: Final = when(port_responds=True, is_unchanged=True, out_of_band=True, presence_latched=False)
+
 SLOT_CLOSE_TABLE: Final = DecisionTable(
     SlotCloseConditions,
-    #          reachable intact out_of_band presence_latched has_events clear_rounds_exhausted
-    DecisionRow("C1", "0         -     -           -                -     -", SlotCloseAction.SKIP, "the port does not respond"),
-    DecisionRow("C2", "1         0     0           -                -     -", SlotCloseAction.LEAVE_LATCHED, _CHANGED_EXPLANATION),
-    DecisionRow("C3", "1         -     1           1                -     -", SlotCloseAction.LEAVE_LATCHED, _RESEATED_EXPLANATION),
-    DecisionRow("C4", "1         1     0           -                0     -", SlotCloseAction.RESTORE_ENABLES, _UNCHANGED_EXPLANATION),
-    DecisionRow("C5", "1         1     1           0                0     -", SlotCloseAction.RESTORE_ENABLES, _UNCHANGED_EXPLANATION),
-    DecisionRow("C6", "1         1     0           -                1     0", SlotCloseAction.CLEAR_AND_REREAD, _REASON_RESET_EVENTS),
-    DecisionRow("C7", "1         1     1           0                1     0", SlotCloseAction.CLEAR_AND_REREAD, _REASON_RESET_EVENTS),
-    DecisionRow("C8", "1         1     0           -                1     1", SlotCloseAction.LEAVE_LATCHED, _RECURRING_EXPLANATION),
-    DecisionRow("C9", "1         1     1           0                1     1", SlotCloseAction.LEAVE_LATCHED, _RECURRING_EXPLANATION),
-    DecisionRow("C10", "1        0     1           0                -     -", SlotCloseAction.LEAVE_LATCHED, _CHANGED_EXPLANATION),
+    DecisionRow("C1", when(port_responds=False), SlotCloseAction.SKIP, "the port does not respond"),
+    DecisionRow("C2", when(port_responds=True, is_unchanged=False, out_of_band=False),
+        SlotCloseAction.LEAVE_LATCHED, _CHANGED_EXPLANATION),
+    DecisionRow("C3", when(port_responds=True, out_of_band=True, presence_latched=True),
+        SlotCloseAction.LEAVE_LATCHED, _RESEATED_EXPLANATION),
+    DecisionRow("C4", _UNCHANGED_IN_BAND | when(has_events=False),
+        SlotCloseAction.RESTORE_ENABLES, _UNCHANGED_EXPLANATION),
+    DecisionRow("C5", _UNCHANGED_OUT_OF_BAND | when(has_events=False),
+        SlotCloseAction.RESTORE_ENABLES, _UNCHANGED_EXPLANATION),
+    DecisionRow("C6", _UNCHANGED_IN_BAND | when(has_events=True, clear_rounds_exhausted=False),
+        SlotCloseAction.CLEAR_AND_REREAD, _REASON_RESET_EVENTS),
+    DecisionRow("C7", _UNCHANGED_OUT_OF_BAND | when(has_events=True, clear_rounds_exhausted=False),
+        SlotCloseAction.CLEAR_AND_REREAD, _REASON_RESET_EVENTS),
+    DecisionRow("C8", _UNCHANGED_IN_BAND | when(has_events=True, clear_rounds_exhausted=True),
+        SlotCloseAction.LEAVE_LATCHED, _RECURRING_EXPLANATION),
+    DecisionRow("C9", _UNCHANGED_OUT_OF_BAND | when(has_events=True, clear_rounds_exhausted=True),
+        SlotCloseAction.LEAVE_LATCHED, _RECURRING_EXPLANATION),
+    DecisionRow("C10", when(port_responds=True, is_unchanged=False, out_of_band=True, presence_latched=False),
+        SlotCloseAction.LEAVE_LATCHED, _CHANGED_EXPLANATION),
 )  # fmt: skip
 _UNREACHABLE_ROW: Final = SLOT_CLOSE_TABLE.rows[0]
-_QUARANTINED_ROW: Final = DecisionRow("Q1", "", SlotCloseAction.KEEP_DOWN, "the port is quarantined")
+_QUARANTINED_ROW: Final = DecisionRow("Q1", when(), SlotCloseAction.KEEP_DOWN, "the port is quarantined")
 _NO_HOTPLUG_ROW: Final = DecisionRow(
-    "E1", "", SlotCloseAction.RESTORE_ENABLES, "error handling restored; Slot Control was not touched"
+    "E1", when(), SlotCloseAction.RESTORE_ENABLES, "error handling restored; Slot Control was not touched"
 )
 
 

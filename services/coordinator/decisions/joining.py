@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from holdfast.shared.decision import DecisionRow, DecisionTable
+from holdfast.shared.decision import DecisionRow, DecisionTable, when
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.requests import Cause, Recover
 
@@ -61,15 +61,16 @@ class JoinConditions(msgspec.Struct, frozen=True):
 
 JOIN_TABLE: Final = DecisionTable(
     JoinConditions,
-    # Columns: running, queued, joinable, reset_covered, same_port
-    DecisionRow("J1", "0      0      -        -      -", JoinAction.START, "no recovery is in progress"),
-    DecisionRow("J2", "0      1      -        -      -", JoinAction.WAIT, "merged with a cause that is already queued"),
-    DecisionRow("J3", "1      -      0        -      -", JoinAction.WAIT,
-        "verification has begun: a later error is a new fault"),
-    DecisionRow("J4", "1      -      1        1      -", JoinAction.JOIN, "one recovery handles both causes (P6)"),
-    DecisionRow("J5", "1      -      1        0      1", JoinAction.ESCALATE, "the recovery is escalated to a reset"),
-    DecisionRow("J6", "1      -      1        0      0", JoinAction.WAIT,
-        "a recovery on a parent port is not escalated for this port"),
+    DecisionRow("J1", when(running=False, queued=False), JoinAction.START, "no recovery is in progress"),
+    DecisionRow("J2", when(running=False, queued=True), JoinAction.WAIT, "merged with a cause that is already queued"),
+    DecisionRow("J3", when(running=True, joinable=False),
+        JoinAction.WAIT, "verification has begun: a later error is a new fault"),
+    DecisionRow("J4", when(running=True, joinable=True, reset_covered=True),
+        JoinAction.JOIN, "one recovery handles both causes (P6)"),
+    DecisionRow("J5", when(running=True, joinable=True, reset_covered=False, same_port=True),
+        JoinAction.ESCALATE, "the recovery is escalated to a reset"),
+    DecisionRow("J6", when(running=True, joinable=True, reset_covered=False, same_port=False),
+        JoinAction.WAIT, "a recovery on a parent port is not escalated for this port"),
 )  # fmt: skip
 
 

@@ -29,7 +29,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.shared.decision import DecisionRow, DecisionTable
+from holdfast.shared.decision import DecisionRow, DecisionTable, when
 from holdfast.shared.protocol.records import Step
 
 _POSITION_BY_STEP: Final = {step: position for position, step in enumerate(Step)}
@@ -57,33 +57,34 @@ class StepConditions(msgspec.Struct, frozen=True):
     nothing_to_recover: bool = False
 
 
+_OPENED_WITHOUT_QUARANTINE: Final = when(step=Step.OPENED, needs_quarantine=False, releases_quarantine=False)
+
 NEXT_STEP_TABLE: Final = DecisionTable(
     StepConditions,
-    # Columns: step, needs_reset, can_recover, needs_retry, needs_quarantine, releases_quarantine, nothing_to_recover
-    DecisionRow("S1",  "opened         -     -           -     1          -    -", Step.QUARANTINE, "error storm"),
-    DecisionRow("S2",  "opened         -     -           -     0          1    -", Step.RELEASE,
-        "drivers were notified when the port was quarantined"),
-    DecisionRow("S3",  "opened         -     -           -     0          0    1", Step.ERRORS, "nothing to recover"),
-    DecisionRow("S4",  "opened         -     -           -     0          0    0", Step.ERROR_DETECTED),
-    DecisionRow("S5",  "error_detected 1     -           -     -          -    -", Step.RESET),
-    DecisionRow("S6",  "error_detected 0     1           -     -          -    -", Step.MMIO_ENABLED),
-    DecisionRow("S7",  "error_detected 0     0           -     -          -    -", Step.ERRORS),
-    DecisionRow("S8",  "mmio_enabled   1     -           -     -          -    -", Step.RESET),
-    DecisionRow("S9",  "mmio_enabled   0     -           -     -          -    -", Step.ERRORS),
-    DecisionRow("S10", "reset          -     -           -     -          -    -", Step.RELEASE),
-    DecisionRow("S11", "release        -     -           1     -          -    -", Step.RESET,
-        "ports did not come up; retrying"),
-    DecisionRow("S12", "release        -     -           0     1          -    -", Step.QUARANTINE,
-        "ports did not come up after the last attempt"),
-    DecisionRow("S13", "release        -     -           0     0          -    -", Step.SLOT_RESET),
-    DecisionRow("S14", "errors         -     -           -     -          -    1", Step.CLOSE),
-    DecisionRow("S15", "errors         1     -           -     -          -    0", Step.RESET,
-        "a second cause escalated the recovery"),
-    DecisionRow("S16", "errors         0     -           -     -          -    0", Step.RESUME),
-    DecisionRow("S17", "quarantine     -     -           -     -          -    -", Step.SLOT_RESET),
-    DecisionRow("S18", "slot_reset     -     -           -     -          -    -", Step.RESUME),
-    DecisionRow("S19", "resume         -     -           -     -          -    -", Step.CLOSE),
-    DecisionRow("S20", "close          -     -           -     -          -    -", Step.CLOSED),
+    DecisionRow("S1", when(step=Step.OPENED, needs_quarantine=True), Step.QUARANTINE, "error storm"),
+    DecisionRow("S2", when(step=Step.OPENED, needs_quarantine=False, releases_quarantine=True),
+        Step.RELEASE, "drivers were notified when the port was quarantined"),
+    DecisionRow("S3", _OPENED_WITHOUT_QUARANTINE | when(nothing_to_recover=True),
+        Step.ERRORS, "nothing to recover"),
+    DecisionRow("S4", _OPENED_WITHOUT_QUARANTINE | when(nothing_to_recover=False), Step.ERROR_DETECTED),
+    DecisionRow("S5", when(step=Step.ERROR_DETECTED, needs_reset=True), Step.RESET),
+    DecisionRow("S6", when(step=Step.ERROR_DETECTED, needs_reset=False, can_recover=True), Step.MMIO_ENABLED),
+    DecisionRow("S7", when(step=Step.ERROR_DETECTED, needs_reset=False, can_recover=False), Step.ERRORS),
+    DecisionRow("S8", when(step=Step.MMIO_ENABLED, needs_reset=True), Step.RESET),
+    DecisionRow("S9", when(step=Step.MMIO_ENABLED, needs_reset=False), Step.ERRORS),
+    DecisionRow("S10", when(step=Step.RESET), Step.RELEASE),
+    DecisionRow("S11", when(step=Step.RELEASE, needs_retry=True), Step.RESET, "ports did not come up; retrying"),
+    DecisionRow("S12", when(step=Step.RELEASE, needs_retry=False, needs_quarantine=True),
+        Step.QUARANTINE, "ports did not come up after the last attempt"),
+    DecisionRow("S13", when(step=Step.RELEASE, needs_retry=False, needs_quarantine=False), Step.SLOT_RESET),
+    DecisionRow("S14", when(step=Step.ERRORS, nothing_to_recover=True), Step.CLOSE),
+    DecisionRow("S15", when(step=Step.ERRORS, needs_reset=True, nothing_to_recover=False),
+        Step.RESET, "a second cause escalated the recovery"),
+    DecisionRow("S16", when(step=Step.ERRORS, needs_reset=False, nothing_to_recover=False), Step.RESUME),
+    DecisionRow("S17", when(step=Step.QUARANTINE), Step.SLOT_RESET),
+    DecisionRow("S18", when(step=Step.SLOT_RESET), Step.RESUME),
+    DecisionRow("S19", when(step=Step.RESUME), Step.CLOSE),
+    DecisionRow("S20", when(step=Step.CLOSE), Step.CLOSED),
 )  # fmt: skip
 
 

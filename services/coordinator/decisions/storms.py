@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.shared.decision import DecisionRow, DecisionTable
+from holdfast.shared.decision import DecisionRow, DecisionTable, when
 from holdfast.shared.pcie import Address, Topology
 from holdfast.shared.protocol.fabric import FunctionResult, Lease, Scope
 from holdfast.shared.protocol.procedures import PortResult, RollForwardResult
@@ -38,17 +38,33 @@ class PortAttemptResult(msgspec.Struct, frozen=True):
     children: ChildFunctionsOutcome
 
 
+_TRANSIENT_FAILURE: Final = when(state={PortResult.UNSTABLE, PortResult.LINK_LOST, PortResult.RP_BUSY})
+_NO_DEVICE_OR_HELD_DOWN: Final = when(
+    state={
+        PortResult.NO_LINK,
+        PortResult.CARD_GONE,
+        PortResult.NO_ANSWER,
+        PortResult.NO_FUNCTIONS_BELOW,
+        PortResult.FIRMWARE_OWNED,
+        PortResult.HELD_DOWN,
+    }
+)
+_NOTHING_TO_DISTURB: Final = {ChildFunctionsOutcome.NO_FUNCTIONS, ChildFunctionsOutcome.ALL_FAILED}
+_WORKING_OR_CHANGED: Final = {ChildFunctionsOutcome.SOME_RECOVERED, ChildFunctionsOutcome.REPLACED_OR_EMPTY}
+
+# The result says whether to reset the port again.
 RETRY_TABLE: Final = DecisionTable(
     PortAttemptResult,
-    # Columns: state, children. The result says whether to reset the port again.
-    DecisionRow("R1", "up                none", result=True, explanation="the link is up, but no function became ready"),
-    DecisionRow("R2", "up                unknown|some|changed", result=False, explanation="no further reset is needed"),
-    DecisionRow("R3", "unstable|lost|busy unknown|none", result=True,
-        explanation="the link is unstable, or the DPC trigger could not be cleared"),
-    DecisionRow("R4", "unstable|lost|busy some|changed", result=False,
-        explanation="a reset would affect a working function or a different device"),
-    DecisionRow("R5", "no_link|gone|no_answer|empty|firmware|held_down -", result=False,
-        explanation="no device is present, or Holdfast may not release the port"),
+    DecisionRow("R1", when(state=PortResult.UP, children=ChildFunctionsOutcome.ALL_FAILED),
+        result=True, explanation="the link is up, but no function became ready"),
+    DecisionRow("R2", when(state=PortResult.UP, children={ChildFunctionsOutcome.NO_FUNCTIONS, *_WORKING_OR_CHANGED}),
+        result=False, explanation="no further reset is needed"),
+    DecisionRow("R3", _TRANSIENT_FAILURE | when(children=_NOTHING_TO_DISTURB),
+        result=True, explanation="the link is unstable, or the DPC trigger could not be cleared"),
+    DecisionRow("R4", _TRANSIENT_FAILURE | when(children=_WORKING_OR_CHANGED),
+        result=False, explanation="a reset would affect a working function or a different device"),
+    DecisionRow("R5", _NO_DEVICE_OR_HELD_DOWN,
+        result=False, explanation="no device is present, or Holdfast may not release the port"),
 )  # fmt: skip
 
 

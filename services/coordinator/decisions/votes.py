@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.shared.decision import DecisionRow, DecisionTable
+from holdfast.shared.decision import DecisionRow, DecisionTable, when
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.fabric import FunctionOutcome, FunctionResult
 from holdfast.shared.protocol.records import RecoveryRecord, Verdict
@@ -71,20 +71,23 @@ class VerdictConditions(msgspec.Struct, frozen=True):
     driver_gave_up: bool
 
 
+_RECOVERED_IN_TIME: Final = when(hardware_result=FunctionResult.RECOVERED, got_perm_failure=False)
+
 VERDICT_TABLE: Final = DecisionTable(
     VerdictConditions,
-    # Columns: result, got_perm_failure, binding, driver_gave_up
-    DecisionRow("V1", "replaced    -         -       -", Verdict.REPLACED),
-    DecisionRow("V2", "removed     -         -       -", Verdict.REMOVED),
-    DecisionRow("V3", "failed      -         -       -", Verdict.FAILED),
-    DecisionRow("V4", "quarantined -         -       -", Verdict.QUARANTINED),
-    DecisionRow("V5", "recovered   1         -       -", Verdict.FAILED,
-        "its driver was notified of a permanent failure"),
-    DecisionRow("V6", "recovered   0         again   -", Verdict.REBOUND,
-        "its driver was rebound, so earlier votes do not apply"),
-    DecisionRow("V7", "recovered   0         none    -", Verdict.FAILED, "its driver was unbound and not rebound"),
-    DecisionRow("V8", "recovered   0         kept    1", Verdict.FAILED, "its driver reported that it cannot recover"),
-    DecisionRow("V9", "recovered   0         kept    0", Verdict.KEPT),
+    DecisionRow("V1", when(hardware_result=FunctionResult.REPLACED), Verdict.REPLACED),
+    DecisionRow("V2", when(hardware_result=FunctionResult.REMOVED), Verdict.REMOVED),
+    DecisionRow("V3", when(hardware_result=FunctionResult.FAILED), Verdict.FAILED),
+    DecisionRow("V4", when(hardware_result=FunctionResult.QUARANTINED), Verdict.QUARANTINED),
+    DecisionRow("V5", when(hardware_result=FunctionResult.RECOVERED, got_perm_failure=True),
+        Verdict.FAILED, "its driver was notified of a permanent failure"),
+    DecisionRow("V6", _RECOVERED_IN_TIME | when(binding=DriverBindingOutcome.REBOUND),
+        Verdict.REBOUND, "its driver was rebound, so earlier votes do not apply"),
+    DecisionRow("V7", _RECOVERED_IN_TIME | when(binding=DriverBindingOutcome.UNBOUND),
+        Verdict.FAILED, "its driver was unbound and not rebound"),
+    DecisionRow("V8", _RECOVERED_IN_TIME | when(binding=DriverBindingOutcome.KEPT, driver_gave_up=True),
+        Verdict.FAILED, "its driver reported that it cannot recover"),
+    DecisionRow("V9", _RECOVERED_IN_TIME | when(binding=DriverBindingOutcome.KEPT, driver_gave_up=False), Verdict.KEPT),
 )  # fmt: skip
 
 

@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.shared.decision import DecisionRow, DecisionTable
+from holdfast.shared.decision import DecisionRow, DecisionTable, when
 from holdfast.shared.pcie import Address, Topology
 from holdfast.shared.protocol.fabric import Lease, Priority, Role, Scope
 
@@ -47,22 +47,28 @@ class LeaseOverlap(msgspec.Struct, frozen=True):
     request_resets: bool  # the requested lease will reset; a slot operation never does, so it always waits
 
 
+_BELOW_AND_NOT_HIGHER: Final = when(
+    order={RelativePriority.LOWER, RelativePriority.EQUAL}, position=RelativePosition.BELOW
+)
+
 ADMISSION_TABLE: Final = DecisionTable(
     LeaseOverlap,
-    #         order        position    resets
-    DecisionRow("L0", "kernel      -           -", AdmissionVerdict.WAIT,
-        "kernel leases neither preempt nor can be preempted"),
-    DecisionRow("L1", "slot        -           -", AdmissionVerdict.PREEMPT,
-        "P5: an overlapping slot operation is always preempted"),
-    DecisionRow("L2", "lower       above       -", AdmissionVerdict.WAIT,
-        "the other lease covers a larger subtree, so its pending cleanup cannot be inherited"),
-    DecisionRow("L3", "lower       same        -", AdmissionVerdict.PREEMPT, "the higher priority wins"),
-    DecisionRow("L4", "lower|equal below       1", AdmissionVerdict.PREEMPT, "a reset preempts leases below it"),
-    DecisionRow("L5", "lower|equal below       0", AdmissionVerdict.WAIT,
-        "a recovery without a reset waits for leases below it"),
-    DecisionRow("L6", "equal       above|same  -", AdmissionVerdict.WAIT, "P6: one owner per subtree"),
-    DecisionRow("L7", "higher      -           -", AdmissionVerdict.WAIT,
-        "a lease with higher priority is never preempted"),
+    DecisionRow("L0", when(order=RelativePriority.KERNEL_LEASE),
+        AdmissionVerdict.WAIT, "kernel leases neither preempt nor can be preempted"),
+    DecisionRow("L1", when(order=RelativePriority.OTHER_IS_SLOT_OPERATION),
+        AdmissionVerdict.PREEMPT, "P5: an overlapping slot operation is always preempted"),
+    DecisionRow("L2", when(order=RelativePriority.LOWER, position=RelativePosition.ABOVE),
+        AdmissionVerdict.WAIT, "the other lease covers a larger subtree, so its pending cleanup cannot be inherited"),
+    DecisionRow("L3", when(order=RelativePriority.LOWER, position=RelativePosition.SAME),
+        AdmissionVerdict.PREEMPT, "the higher priority wins"),
+    DecisionRow("L4", _BELOW_AND_NOT_HIGHER | when(request_resets=True),
+        AdmissionVerdict.PREEMPT, "a reset preempts leases below it"),
+    DecisionRow("L5", _BELOW_AND_NOT_HIGHER | when(request_resets=False),
+        AdmissionVerdict.WAIT, "a recovery without a reset waits for leases below it"),
+    DecisionRow("L6", when(order=RelativePriority.EQUAL, position={RelativePosition.ABOVE, RelativePosition.SAME}),
+        AdmissionVerdict.WAIT, "P6: one owner per subtree"),
+    DecisionRow("L7", when(order=RelativePriority.HIGHER),
+        AdmissionVerdict.WAIT, "a lease with higher priority is never preempted"),
 )  # fmt: skip
 
 

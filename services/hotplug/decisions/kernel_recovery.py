@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.shared.decision import DecisionRow, DecisionTable
+from holdfast.shared.decision import DecisionRow, DecisionTable, when
 from holdfast.shared.pcie import Address, timing
 from holdfast.shared.protocol.fabric import KernelActivity, Role
 
@@ -29,7 +29,7 @@ _MAX_SAMPLE_GAP_S: Final = 0.9  # after a longer gap, a condition is not known t
 
 
 class KernelRecoveryConditions(msgspec.Struct, frozen=True, kw_only=True):
-    """The inputs of the table, in the order of its columns."""
+    """The inputs of the decision table."""
 
     has_devices: bool  # in the registry, or in the kernel while pciehp is unbound
     is_card_pulled: bool  # the card is certainly gone
@@ -40,15 +40,19 @@ class KernelRecoveryConditions(msgspec.Struct, frozen=True, kw_only=True):
 # A result of None leaves the decision to SLOT_ACTION_TABLE.
 KERNEL_RECOVERY_TABLE: Final = DecisionTable[KernelRecoveryConditions, SlotAction | None](
     KernelRecoveryConditions,
-    #         occupied pulled kernel     abandoned
-    DecisionRow("K1", "1       1      -          -", SlotAction.REMOVE_NOW, "the card was removed"),
-    DecisionRow("K2", "1       0      recovering -", SlotAction.DEFER, "the kernel is recovering the port"),
-    DecisionRow("K3", "1       0      possible   -", SlotAction.DEFER, "the kernel may be recovering the port"),
-    DecisionRow("K4", "1       0      idle       1", SlotAction.REMOVE_NOW,
-        "the link stays down and the kernel is not recovering the port"),
-    DecisionRow("K5", "1       0      idle       0", None),
-    DecisionRow("K6", "0       -      recovering -", SlotAction.DEFER, "the kernel is recovering the port"),
-    DecisionRow("K7", "0       -      possible|idle -", None, "a recovery elsewhere must not delay a new card"),
+    DecisionRow("K1", when(has_devices=True, is_card_pulled=True), SlotAction.REMOVE_NOW, "the card was removed"),
+    DecisionRow("K2", when(has_devices=True, is_card_pulled=False, kernel=KernelActivity.RECOVERING),
+        SlotAction.DEFER, "the kernel is recovering the port"),
+    DecisionRow("K3", when(has_devices=True, is_card_pulled=False, kernel=KernelActivity.POSSIBLY_RECOVERING),
+        SlotAction.DEFER, "the kernel may be recovering the port"),
+    DecisionRow("K4", when(has_devices=True, is_card_pulled=False, kernel=KernelActivity.IDLE, is_link_abandoned=True),
+        SlotAction.REMOVE_NOW, "the link stays down and the kernel is not recovering the port"),
+    DecisionRow("K5", when(has_devices=True, is_card_pulled=False, kernel=KernelActivity.IDLE, is_link_abandoned=False),
+        None),
+    DecisionRow("K6", when(has_devices=False, kernel=KernelActivity.RECOVERING),
+        SlotAction.DEFER, "the kernel is recovering the port"),
+    DecisionRow("K7", when(has_devices=False, kernel={KernelActivity.POSSIBLY_RECOVERING, KernelActivity.IDLE}),
+        None, "a recovery elsewhere must not delay a new card"),
 )  # fmt: skip
 
 

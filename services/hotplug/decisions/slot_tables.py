@@ -19,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.shared.decision import DecisionRow, DecisionTable
+from holdfast.shared.decision import DecisionRow, DecisionTable, when
 from holdfast.shared.protocol import Reason
 from holdfast.shared.protocol.requests import SlotState
 
@@ -100,7 +100,7 @@ class SlotAction(StrEnum):
 
 
 class SlotConditions(msgspec.Struct, frozen=True, kw_only=True):
-    """The inputs of the table, in the order of its columns."""
+    """The inputs of the decision table."""
 
     quarantined: bool  # the port, or one above it, is held down until an operator releases it
     port_unregistered: bool  # the card that provides this slot is not up
@@ -116,40 +116,53 @@ class SlotConditions(msgspec.Struct, frozen=True, kw_only=True):
     identity: IdentityMatch
 
 
+_IN_SERVICE: Final = when(quarantined=False, port_unregistered=False)
+_RESPONDING: Final = _IN_SERVICE | when(unresponsive=False)
+_UNDISTURBED: Final = _RESPONDING | when(link_held_down=False, fatal_error_pending=False, under_lease=False)
+_OCCUPIED: Final = _UNDISTURBED | when(occupied=True)
+_UNOCCUPIED: Final = _UNDISTURBED | when(occupied=False)
+
 # The guarantees behind the rows: H1 P9; H2 and H3 P3; H4 P6; H5 P3 and P10; H7, H10 and the rows that enable, P4. H8
 # allows for a device that is slow to become ready, and H9 is left to the AER service. H19 and H20 depend on the
 # fabric's ledger and the registry, not on registers.
 SLOT_ACTION_TABLE: Final = DecisionTable(
     SlotConditions,
-    # Columns: quarantined, port_unregistered, unresponsive, link_held_down, fatal_pending, under_lease, occupied,
-    # link_up, stays_off, card_present, change_latched, identity
-    #            q u r h   f     le o l   so c      ch identity
-    DecisionRow("H1",  " 0 0 1 -   -     -  - -   -  -      -  -         ", SlotAction.READ_AGAIN,
-        "the port or a bridge above it does not respond (reads return all ones)"),
-    DecisionRow("H2",  " 0 0 0 1   -     -  - -   -  -      -  -         ", SlotAction.DEFER, "the link is held down"),
-    DecisionRow("H3",  " 0 0 0 0   1     -  - -   -  -      -  -         ", SlotAction.DEFER, "a fatal error is pending"),
-    DecisionRow("H4",  " 0 0 0 0   0     1  - -   -  -      -  -         ", SlotAction.DEFER, "a lease covers the port"),
-    DecisionRow("H5",  " 0 0 0 0   0     0  1 1   -  -      1  same      ", SlotAction.KEEP_DEVICE, "the same device responds"),
-    DecisionRow("H6",  " 0 0 0 0   0     0  1 1   -  -      0  same      ", SlotAction.NOTHING, "nothing has changed"),
-    DecisionRow("H7",  " 0 0 0 0   0     0  1 1   -  -      -  different ", SlotAction.REPLACE,
-        "the card was replaced or reseated"),
-    DecisionRow("H8",  " 0 0 0 0   0     0  1 1   -  -      1  silent    ", SlotAction.WAIT_FOR_DEVICE,
-        "the device does not respond yet"),
-    DecisionRow("H9",  " 0 0 0 0   0     0  1 1   -  -      0  silent    ", SlotAction.NOTHING,
-        "the device does not respond, but no hotplug event is pending"),
-    DecisionRow("H10", " 0 0 0 0   0     0  1 0   -  -      -  -         ", SlotAction.REMOVE_AFTER_GRACE, "the link is down"),
-    DecisionRow("H11", " 0 0 0 0   0     0  0 1   0  -      -  -         ", SlotAction.ENABLE, "the link is up"),
-    DecisionRow("H12", " 0 0 0 0   0     0  0 0   0  1      -  -         ", SlotAction.ENABLE, "a card is present"),
-    DecisionRow("H13", " 0 0 0 0   0     0  0 0   0  0      1  -         ", SlotAction.CLEAR_EVENTS, "the slot is empty"),
-    DecisionRow("H14", " 0 0 0 0   0     0  0 0   0  0      0  -         ", SlotAction.NOTHING, "the slot is empty"),
-    DecisionRow("H15", " 0 0 0 0   0     0  0 -   1  -      0  -         ", SlotAction.NOTHING,
-        "the slot is powered off"),
-    DecisionRow("H16", " 0 0 0 0   0     0  0 1   1  -      1  -         ", SlotAction.ENABLE, "the link came up"),
-    DecisionRow("H17", " 0 0 0 0   0     0  0 0   1  1      1  -         ", SlotAction.ENABLE, "a card was inserted"),
-    DecisionRow("H18", " 0 0 0 0   0     0  0 0   1  0      1  -         ", SlotAction.CLEAR_EVENTS, "the card was removed"),
-    DecisionRow("H19", " 1 - - -   -     -  - -   -  -      -  -         ", SlotAction.LEAVE_ALONE, "the port is quarantined"),
-    DecisionRow("H20", " 0 1 - -   -     -  - -   -  -      -  -         ", SlotAction.LEAVE_ALONE,
-        "the card that provides this slot is not enabled"),
+    DecisionRow("H1", _IN_SERVICE | when(unresponsive=True),
+        SlotAction.READ_AGAIN, "the port or a bridge above it does not respond (reads return all ones)"),
+    DecisionRow("H2", _RESPONDING | when(link_held_down=True), SlotAction.DEFER, "the link is held down"),
+    DecisionRow("H3", _RESPONDING | when(link_held_down=False, fatal_error_pending=True),
+        SlotAction.DEFER, "a fatal error is pending"),
+    DecisionRow("H4", _RESPONDING | when(link_held_down=False, fatal_error_pending=False, under_lease=True),
+        SlotAction.DEFER, "a lease covers the port"),
+    DecisionRow("H5", _OCCUPIED | when(link_up=True, change_latched=True, identity=IdentityMatch.SAME),
+        SlotAction.KEEP_DEVICE, "the same device responds"),
+    DecisionRow("H6", _OCCUPIED | when(link_up=True, change_latched=False, identity=IdentityMatch.SAME),
+        SlotAction.NOTHING, "nothing has changed"),
+    DecisionRow("H7", _OCCUPIED | when(link_up=True, identity=IdentityMatch.DIFFERENT),
+        SlotAction.REPLACE, "the card was replaced or reseated"),
+    DecisionRow("H8", _OCCUPIED | when(link_up=True, change_latched=True, identity=IdentityMatch.NO_RESPONSE),
+        SlotAction.WAIT_FOR_DEVICE, "the device does not respond yet"),
+    DecisionRow("H9", _OCCUPIED | when(link_up=True, change_latched=False, identity=IdentityMatch.NO_RESPONSE),
+        SlotAction.NOTHING, "the device does not respond, but no hotplug event is pending"),
+    DecisionRow("H10", _OCCUPIED | when(link_up=False), SlotAction.REMOVE_AFTER_GRACE, "the link is down"),
+    DecisionRow("H11", _UNOCCUPIED | when(link_up=True, stays_off=False), SlotAction.ENABLE, "the link is up"),
+    DecisionRow("H12", _UNOCCUPIED | when(link_up=False, stays_off=False, card_present=True),
+        SlotAction.ENABLE, "a card is present"),
+    DecisionRow("H13", _UNOCCUPIED | when(link_up=False, stays_off=False, card_present=False, change_latched=True),
+        SlotAction.CLEAR_EVENTS, "the slot is empty"),
+    DecisionRow("H14", _UNOCCUPIED | when(link_up=False, stays_off=False, card_present=False, change_latched=False),
+        SlotAction.NOTHING, "the slot is empty"),
+    DecisionRow("H15", _UNOCCUPIED | when(stays_off=True, change_latched=False),
+        SlotAction.NOTHING, "the slot is powered off"),
+    DecisionRow("H16", _UNOCCUPIED | when(link_up=True, stays_off=True, change_latched=True),
+        SlotAction.ENABLE, "the link came up"),
+    DecisionRow("H17", _UNOCCUPIED | when(link_up=False, stays_off=True, card_present=True, change_latched=True),
+        SlotAction.ENABLE, "a card was inserted"),
+    DecisionRow("H18", _UNOCCUPIED | when(link_up=False, stays_off=True, card_present=False, change_latched=True),
+        SlotAction.CLEAR_EVENTS, "the card was removed"),
+    DecisionRow("H19", when(quarantined=True), SlotAction.LEAVE_ALONE, "the port is quarantined"),
+    DecisionRow("H20", when(quarantined=False, port_unregistered=True),
+        SlotAction.LEAVE_ALONE, "the card that provides this slot is not enabled"),
 )  # fmt: skip
 
 # --- Requests to switch a slot on or off ---
@@ -180,18 +193,25 @@ class PowerRequestConditions(msgspec.Struct, frozen=True, kw_only=True):
     may_hold_card: bool  # the link is up, or presence detect does not show an empty slot
 
 
+_ON_REQUESTED_WHILE_OFF: Final = when(request=PowerRequest.ON, state={SlotState.OFF, SlotState.BLINKING_ON})
+
 POWER_REQUEST_TABLE: Final = DecisionTable[PowerRequestConditions, PowerRequestAction | Reason](
     PowerRequestConditions,
-    #         request   state                              latch_open may_hold_card
-    DecisionRow("P1", "power_on  on|power_on|power_off             -          - ", PowerRequestAction.REPORT_UNCHANGED),
-    DecisionRow("P2", "power_on  blinking_off                      -          - ", PowerRequestAction.CANCEL_BUTTON_ACTION),
-    DecisionRow("P3", "power_on  off|blinking_on                   1          - ", Reason.POLICY,
-        "the latch (MRL) is open: close it first"),
-    DecisionRow("P4", "power_on  off|blinking_on                   0          0 ", Reason.ABSENT, "no card is in the slot"),
-    DecisionRow("P5", "power_on  off|blinking_on                   0          1 ", PowerRequestAction.ENABLE),
-    DecisionRow("P6", "power_off off|power_on|power_off            -          - ", PowerRequestAction.REPORT_UNCHANGED),
-    DecisionRow("P7", "power_off blinking_on                       -          - ", PowerRequestAction.CANCEL_BUTTON_ACTION),
-    DecisionRow("P8", "power_off on|blinking_off                   -          - ", PowerRequestAction.DISABLE),
+    DecisionRow("P1", when(request=PowerRequest.ON, state={SlotState.ON, SlotState.POWER_ON, SlotState.POWER_OFF}),
+        PowerRequestAction.REPORT_UNCHANGED),
+    DecisionRow("P2", when(request=PowerRequest.ON, state=SlotState.BLINKING_OFF),
+        PowerRequestAction.CANCEL_BUTTON_ACTION),
+    DecisionRow("P3", _ON_REQUESTED_WHILE_OFF | when(latch_open=True),
+        Reason.POLICY, "the latch (MRL) is open: close it first"),
+    DecisionRow("P4", _ON_REQUESTED_WHILE_OFF | when(latch_open=False, may_hold_card=False),
+        Reason.ABSENT, "no card is in the slot"),
+    DecisionRow("P5", _ON_REQUESTED_WHILE_OFF | when(latch_open=False, may_hold_card=True), PowerRequestAction.ENABLE),
+    DecisionRow("P6", when(request=PowerRequest.OFF, state={SlotState.OFF, SlotState.POWER_ON, SlotState.POWER_OFF}),
+        PowerRequestAction.REPORT_UNCHANGED),
+    DecisionRow("P7", when(request=PowerRequest.OFF, state=SlotState.BLINKING_ON),
+        PowerRequestAction.CANCEL_BUTTON_ACTION),
+    DecisionRow("P8", when(request=PowerRequest.OFF, state={SlotState.ON, SlotState.BLINKING_OFF}),
+        PowerRequestAction.DISABLE),
 )  # fmt: skip
 
 # --- Card changes in a quarantined slot ---
@@ -216,12 +236,15 @@ class CardChangeConditions(msgspec.Struct, frozen=True, kw_only=True):
 
 CARD_CHANGE_TABLE: Final = DecisionTable(
     CardChangeConditions,
-    # Columns: card_present, presence_changed, was_empty, release_failed
-    DecisionRow("Q1", "0    0       -         - ", CardChangeAction.NOTHING, "the slot is empty"),
-    DecisionRow("Q2", "0    1       -         - ", CardChangeAction.CLEAR_EVENTS, "the card was removed"),
-    DecisionRow("Q3", "1    0       0         - ", CardChangeAction.NOTHING, "the failed card is still in the slot"),
-    DecisionRow("Q4", "1    1       -         1 ", CardChangeAction.CLEAR_EVENTS, "the release from quarantine failed"),
-    DecisionRow("Q5", "1    1       -         0 ", CardChangeAction.REQUEST_RELEASE, "a new card was inserted"),
-    DecisionRow("Q6", "1    0       1         - ", CardChangeAction.REQUEST_RELEASE,
-        "a new card was inserted while the presence change was being cleared"),
+    DecisionRow("Q1", when(card_present=False, presence_changed=False), CardChangeAction.NOTHING, "the slot is empty"),
+    DecisionRow("Q2", when(card_present=False, presence_changed=True),
+        CardChangeAction.CLEAR_EVENTS, "the card was removed"),
+    DecisionRow("Q3", when(card_present=True, presence_changed=False, was_seen_empty=False),
+        CardChangeAction.NOTHING, "the failed card is still in the slot"),
+    DecisionRow("Q4", when(card_present=True, presence_changed=True, release_failed=True),
+        CardChangeAction.CLEAR_EVENTS, "the release from quarantine failed"),
+    DecisionRow("Q5", when(card_present=True, presence_changed=True, release_failed=False),
+        CardChangeAction.REQUEST_RELEASE, "a new card was inserted"),
+    DecisionRow("Q6", when(card_present=True, presence_changed=False, was_seen_empty=True),
+        CardChangeAction.REQUEST_RELEASE, "a new card was inserted while the presence change was being cleared"),
 )  # fmt: skip

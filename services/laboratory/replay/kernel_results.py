@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from holdfast.services.laboratory.stack.device_results import DeviceResult
-from holdfast.shared.decision import DecisionRow, DecisionTable
+from holdfast.shared.decision import DecisionRow, DecisionTable, when
 from holdfast.shared.diagnosis import FINDING_KINDS, FunctionState, diagnose
 from holdfast.shared.kernel_log import (
     KernelDecision,
@@ -50,12 +50,13 @@ class KernelResultInputs(msgspec.Struct, frozen=True):
 
 KERNEL_RESULT_TABLE: Final = DecisionTable[KernelResultInputs, DeviceResult](
     KernelResultInputs,
-    DecisionRow("removed", "1 1 -", DeviceResult.REMOVED),
-    DecisionRow("lost", "1 0 -", DeviceResult.LOST),
-    DecisionRow("failed", "0 - failed", DeviceResult.FAILED),
-    DecisionRow("kept", "0 - successful", DeviceResult.KEPT),
-    DecisionRow("unknown", "0 - nothing", DeviceResult.UNKNOWN, "the log does not show the outcome"),
-)
+    DecisionRow("removed", when(was_removed=True, no_link=True), DeviceResult.REMOVED),
+    DecisionRow("lost", when(was_removed=True, no_link=False), DeviceResult.LOST),
+    DecisionRow("failed", when(was_removed=False, recovery=LoggedRecoveryResult.FAILED), DeviceResult.FAILED),
+    DecisionRow("kept", when(was_removed=False, recovery=LoggedRecoveryResult.SUCCESSFUL), DeviceResult.KEPT),
+    DecisionRow("unknown", when(was_removed=False, recovery=LoggedRecoveryResult.NOT_LOGGED),
+        DeviceResult.UNKNOWN, "the log does not show the outcome"),
+)  # fmt: skip
 
 
 def classify_kernel_result(plan: ReplayPlan, function: Address) -> tuple[DeviceResult, str]:

@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.shared.decision import DecisionRow, DecisionTable
+from holdfast.shared.decision import DecisionRow, DecisionTable, when
 from holdfast.shared.history.text import format_callback_duration
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import events
@@ -51,24 +51,36 @@ _REPORTED_CALLBACKS: Final = frozenset({DriverStep.ERROR_DETECTED, DriverStep.SL
 _SAME_DEVICE_REASON: Final = "same device, never re-enumerated"
 _USE_VERDICT: Final = None  # the result is the last verdict
 
+_NO_LONGER_REGISTERED: Final = when(was_registered=True, is_registered=False)
+_STILL_REGISTERED: Final = when(was_registered=True, is_registered=True)
+_UNCHANGED: Final = _STILL_REGISTERED | when(change=RegistryChange.SAME)
+_SUCCEEDED: Final = {DeviceResult.KEPT, DeviceResult.REBOUND}
+_OUT_OF_ORDER: Final = {DeviceResult.FAILED, DeviceResult.QUARANTINED}
+
 DEVICE_RESULT_TABLE: Final = DecisionTable[DeviceResultInputs, DeviceResult | None](
     DeviceResultInputs,
-    DecisionRow("added", "0 1 - -", DeviceResult.ADDED, "newly registered"),
-    DecisionRow("unregistered", "0 0 - -", _USE_VERDICT, "not registered by hotplug"),
-    DecisionRow("lost", "1 0 - kept|rebound", DeviceResult.LOST, "removed although the recovery succeeded"),
-    DecisionRow("failed", "1 0 - failed", DeviceResult.FAILED, "no longer registered"),
-    DecisionRow(
-        "removed", "1 0 - unknown|removed|replaced|quarantined|added|lost", DeviceResult.REMOVED, "no longer registered"
-    ),
-    DecisionRow("replaced", "1 1 other -", DeviceResult.REPLACED, "a different device responds (changed: {differs})"),
-    DecisionRow("rebound", "1 1 rebound -", DeviceResult.REBOUND, "its driver was rebound; the device is unchanged"),
-    DecisionRow(
-        "added again", "1 1 again -", DeviceResult.LOST, "removed and added again: generation {before}, now {after}"
-    ),
-    DecisionRow("untouched", "1 1 same unknown", DeviceResult.KEPT, _SAME_DEVICE_REASON),
-    DecisionRow("out of order", "1 1 same failed|quarantined", _USE_VERDICT, "still registered"),
-    DecisionRow("as said", "1 1 same kept|rebound|replaced|removed|added|lost", _USE_VERDICT, _SAME_DEVICE_REASON),
-)
+    DecisionRow("added", when(was_registered=False, is_registered=True), DeviceResult.ADDED, "newly registered"),
+    DecisionRow("unregistered", when(was_registered=False, is_registered=False),
+        _USE_VERDICT, "not registered by hotplug"),
+    DecisionRow("lost", _NO_LONGER_REGISTERED | when(verdict=_SUCCEEDED),
+        DeviceResult.LOST, "removed although the recovery succeeded"),
+    DecisionRow("failed", _NO_LONGER_REGISTERED | when(verdict=DeviceResult.FAILED),
+        DeviceResult.FAILED, "no longer registered"),
+    DecisionRow("removed", _NO_LONGER_REGISTERED | when(verdict=set(DeviceResult) - _SUCCEEDED - {DeviceResult.FAILED}),
+        DeviceResult.REMOVED, "no longer registered"),
+    DecisionRow("replaced", _STILL_REGISTERED | when(change=RegistryChange.OTHER_IDENTITY),
+        DeviceResult.REPLACED, "a different device responds (changed: {differs})"),
+    DecisionRow("rebound", _STILL_REGISTERED | when(change=RegistryChange.DRIVER_REBOUND),
+        DeviceResult.REBOUND, "its driver was rebound; the device is unchanged"),
+    DecisionRow("added again", _STILL_REGISTERED | when(change=RegistryChange.REMOVED_AND_ADDED),
+        DeviceResult.LOST, "removed and added again: generation {before}, now {after}"),
+    DecisionRow("untouched", _UNCHANGED | when(verdict=DeviceResult.UNKNOWN),
+        DeviceResult.KEPT, _SAME_DEVICE_REASON),
+    DecisionRow("out of order", _UNCHANGED | when(verdict=_OUT_OF_ORDER),
+        _USE_VERDICT, "still registered"),
+    DecisionRow("as said", _UNCHANGED | when(verdict=set(DeviceResult) - _OUT_OF_ORDER - {DeviceResult.UNKNOWN}),
+        _USE_VERDICT, _SAME_DEVICE_REASON),
+)  # fmt: skip
 
 
 def classify_holdfast_result(

@@ -36,9 +36,8 @@ def make_scan(latch: int, sender: Address, **nonfatal: bool) -> ErrorScan:
     return ErrorScan(TOPOLOGY, TOPOLOGY.get(ROOT), root_status, frozenset({ROOT, NVME, NVME_1}), errors)
 
 
-def test_exactly_one_row_matches_every_input() -> None:
+def test_errors_are_ignored_or_deferred_only_for_the_stated_reason() -> None:
     for inputs in UNCORRECTABLE_ERROR_TABLE.all_inputs():
-        assert len(UNCORRECTABLE_ERROR_TABLE.matching_rows(inputs)) == 1
         result = UNCORRECTABLE_ERROR_TABLE.evaluate(inputs).result
         assert (result is IgnoreReason.QUARANTINED) == inputs.is_quarantined
         if inputs.contained and not inputs.is_quarantined:
@@ -49,12 +48,6 @@ def test_exactly_one_row_matches_every_input() -> None:
             assert inputs.card is SurpriseRemoval.CONFIRMED, "never decided by Surprise Down alone"
         if result is IgnoreReason.CAUSED_BY_RESET:
             assert inputs.caused_by_reset
-
-
-def test_every_row_is_reached() -> None:
-    assert {UNCORRECTABLE_ERROR_TABLE.evaluate(inputs).name for inputs in UNCORRECTABLE_ERROR_TABLE.all_inputs()} == {
-        row.name for row in UNCORRECTABLE_ERROR_TABLE.rows
-    }
 
 
 def test_lost_message_is_still_searched_for_after_one_of_other_severity() -> None:

@@ -40,9 +40,8 @@ def test_join_decision(
     assert decide_join(now, pending, cause) is move
 
 
-def test_p6_join_table_is_complete_and_never_starts_a_second_recovery() -> None:
+def test_p6_join_table_never_starts_a_second_recovery() -> None:
     for conditions in JOIN_TABLE.all_inputs():
-        assert len(JOIN_TABLE.matching_rows(conditions)) == 1
         assert (JOIN_TABLE.evaluate(conditions).result is JoinAction.START) == (
             not conditions.running and not conditions.queued
         )

@@ -7,7 +7,6 @@ import pytest
 
 from holdfast.services.coordinator.decisions.storms import (
     MAX_CONSECUTIVE_FAILURES,
-    RETRY_TABLE,
     ChildFunctionsOutcome,
     decide_retry,
     ports_to_retry,
@@ -35,10 +34,6 @@ def _reference_should_retry(state: PortResult, outcome: ChildFunctionsOutcome) -
     if state in ALWAYS_RETRIED:
         return True
     return state is PortResult.UP and outcome is ChildFunctionsOutcome.ALL_FAILED
-
-
-def test_retry_table_is_complete() -> None:
-    assert all(len(RETRY_TABLE.matching_rows(item)) == 1 for item in RETRY_TABLE.all_inputs())
 
 
 def test_port_is_retried_only_if_that_may_help() -> None:

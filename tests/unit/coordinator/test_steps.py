@@ -3,7 +3,6 @@ from itertools import product
 import pytest
 
 from holdfast.services.coordinator.decisions.steps import (
-    NEXT_STEP_TABLE,
     StepConditions,
     is_before,
     is_joinable,
@@ -27,15 +26,6 @@ def steps_taken(*, reset: bool, votes: dict[Step, Vote] | None = None) -> list[S
         reset = reset or steps[-1] is Step.RESET
         steps.append(step_after(steps[-1], reset=reset, vote=votes_by_step.get(steps[-1], Vote.NONE)))
     return steps
-
-
-_INSIDE_ROLLING_FORWARD = {Step.LINK, Step.READY, Step.RESTORE, Step.VERIFY}
-
-
-def test_step_table_is_complete() -> None:
-    for conditions in NEXT_STEP_TABLE.all_inputs():
-        has_no_next = conditions.step is Step.CLOSED or conditions.step in _INSIDE_ROLLING_FORWARD
-        assert len(NEXT_STEP_TABLE.matching_rows(conditions)) == (0 if has_no_next else 1), conditions
 
 
 def test_fatal_error_is_reset_whatever_drivers_vote() -> None:

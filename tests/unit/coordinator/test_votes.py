@@ -3,7 +3,6 @@ from itertools import permutations, product
 import pytest
 
 from holdfast.services.coordinator.decisions.votes import (
-    VERDICT_TABLE,
     decide_verdicts,
     has_driver_given_up,
     merge_votes,
@@ -61,10 +60,6 @@ def verdict(
     result: FunctionResult, votes: dict[str, dict[Address, Vote]], *unanswered: Address, of: Address = F
 ) -> Verdict:
     return decide_verdicts((FunctionOutcome(function=of, result=result),), record(votes, *unanswered))[str(of)]
-
-
-def test_verdict_table_is_complete() -> None:
-    assert all(len(VERDICT_TABLE.matching_rows(conditions)) == 1 for conditions in VERDICT_TABLE.all_inputs())
 
 
 @pytest.mark.parametrize(

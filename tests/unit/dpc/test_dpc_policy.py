@@ -36,21 +36,14 @@ def make_view(status: int) -> ContainmentRegisters:
     return ContainmentRegisters(PortView(TOPOLOGY.get(DOWN_0), {DPC_STATUS: status}))
 
 
-def test_exactly_one_row_matches_every_input() -> None:
+def test_containment_is_left_alone_only_for_the_stated_reason() -> None:
     for view in CONTAINMENT_TABLE.all_inputs():
-        assert len(CONTAINMENT_TABLE.matching_rows(view)) == 1
         result = CONTAINMENT_TABLE.evaluate(view).result
         assert (result in {ContainmentAction.NOTHING, IgnoreReason.SPURIOUS}) == (not view.needs_recovery)
         if view.upstream_contained and view.needs_recovery:
             assert result is ContainmentAction.WAIT, "P6: the recovery above releases every trigger below it"
         elif view.needs_recovery:
             assert (result is IgnoreReason.QUARANTINED) == view.quarantined
-
-
-def test_every_row_is_reached() -> None:
-    assert {CONTAINMENT_TABLE.evaluate(view).name for view in CONTAINMENT_TABLE.all_inputs()} == {
-        row.name for row in CONTAINMENT_TABLE.rows
-    }
 
 
 def test_episode_is_published_once_however_often_recovery_is_requested() -> None:

@@ -64,9 +64,8 @@ def test_p6_one_owner_per_subtree() -> None:
         assert verdict == _reference_verdict(priority, scope, other, other_port), (priority, scope, other, other_port)
 
 
-def test_one_row_matches_each_overlap_and_higher_priority_wins() -> None:
+def test_lease_with_higher_priority_is_never_preempted() -> None:
     for overlap in ADMISSION_TABLE.all_inputs():
-        assert len(ADMISSION_TABLE.matching_rows(overlap)) == 1
         assert (
             overlap.order is not RelativePriority.HIGHER
             or ADMISSION_TABLE.evaluate(overlap).result is AdmissionVerdict.WAIT

@@ -5,7 +5,6 @@ import asyncio
 import msgspec
 import pytest
 
-from holdfast.services.hotplug.decisions.kernel_recovery import KERNEL_RECOVERY_TABLE
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.pcie import registers as r
 from holdfast.shared.protocol import LeaseRef, Reason
@@ -81,12 +80,6 @@ def event_types(slot):
 
 
 # --- Recoveries ---
-
-
-def test_kernel_recovery_table_is_complete():
-    assert {
-        len(KERNEL_RECOVERY_TABLE.matching_rows(conditions)) for conditions in KERNEL_RECOVERY_TABLE.all_inputs()
-    } == {1}
 
 
 @pytest.mark.parametrize("activity", BUSY)

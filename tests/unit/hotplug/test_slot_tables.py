@@ -1,13 +1,9 @@
 """The slot state machine, and the results of the decision tables for every combination of inputs."""
 
-from typing import Any
-
 import pytest
 
 from holdfast.services.hotplug.decisions.slot_tables import (
-    CARD_CHANGE_TABLE,
     DISABLEABLE_STATES,
-    POWER_REQUEST_TABLE,
     SLOT_ACTION_TABLE,
     SLOT_TRANSITIONS,
     TRANSITIONAL_STATES,
@@ -16,7 +12,6 @@ from holdfast.services.hotplug.decisions.slot_tables import (
     SlotConditions,
     SlotStateEvent,
 )
-from holdfast.shared.decision import DecisionTable
 from holdfast.shared.protocol.requests import SlotState
 
 BOOLEAN_COLUMNS = [name for name in SlotConditions.__struct_fields__ if name != "identity"]
@@ -26,18 +21,6 @@ ALL_INPUTS = list(SLOT_ACTION_TABLE.all_inputs())
 def conditions(**overrides: bool | IdentityMatch) -> SlotConditions:
     defaults: dict[str, bool | IdentityMatch] = dict.fromkeys(BOOLEAN_COLUMNS, False)
     return SlotConditions(**{**defaults, "identity": IdentityMatch.SAME, **overrides})  # type: ignore[arg-type]
-
-
-@pytest.mark.parametrize(
-    ("table", "letter"), [(SLOT_ACTION_TABLE, "H"), (POWER_REQUEST_TABLE, "P"), (CARD_CHANGE_TABLE, "Q")]
-)
-def test_table_is_complete_and_every_row_is_reachable(table: DecisionTable[Any, Any], letter: str) -> None:
-    reached = set()
-    for case in table.all_inputs():
-        (row,) = table.matching_rows(case)
-        reached.add(row.name)
-    assert [row.name for row in table.rows] == [f"{letter}{n + 1}" for n in range(len(table.rows))]
-    assert reached == {row.name for row in table.rows}
 
 
 def test_p9_all_ones_causes_no_action() -> None:

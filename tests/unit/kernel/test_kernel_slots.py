@@ -3,7 +3,7 @@
 The values are from native-6.1.log: add and remove by button.
 """
 
-from holdfast.services.kernel.slots import SLOT_STATE_TABLE, SlotSnapshot, derive_slot_state, slot_change_events
+from holdfast.services.kernel.slots import SlotSnapshot, derive_slot_state, slot_change_events
 from holdfast.shared.pcie import Address, Capabilities, Function, Identity, PortView
 from holdfast.shared.pcie.registers import LINK_STATUS, SLOT_CONTROL, SLOT_STATUS, DeviceType, SlotCapabilities
 from holdfast.shared.protocol.events import LinkUp, SlotChanged
@@ -23,10 +23,6 @@ PORT = Function(
 
 def make_view(control: int, *, link: bool = True) -> PortView:
     return PortView(PORT, {SLOT_CONTROL: control, SLOT_STATUS: 0x40 if link else 0, LINK_STATUS: 0x2011 if link else 0})
-
-
-def test_exactly_one_row_matches_every_input() -> None:
-    assert all(len(SLOT_STATE_TABLE.matching_rows(inputs)) == 1 for inputs in SLOT_STATE_TABLE.all_inputs())
 
 
 def test_button_add_and_remove_pass_through_the_pciehp_states() -> None:

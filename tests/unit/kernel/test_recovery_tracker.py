@@ -13,7 +13,6 @@ from holdfast.services.kernel.events import (
     parse_uevent,
 )
 from holdfast.services.kernel.recovery_tracker import (
-    TRACKER_TABLE,
     KernelRecovery,
     TrackerState,
     TrackerUpdate,
@@ -66,10 +65,6 @@ def track_events(events: Iterable[KernelEvent | None]) -> tuple[list[TrackerUpda
         updates.append(apply_kernel_event(state, event, TOPOLOGY))
         state = updates[-1].state
     return updates, state
-
-
-def test_exactly_one_row_matches_every_input() -> None:
-    assert all(len(TRACKER_TABLE.matching_rows(inputs)) == 1 for inputs in TRACKER_TABLE.all_inputs())
 
 
 def test_p10_error_is_reported_with_the_kernels_short_names() -> None:

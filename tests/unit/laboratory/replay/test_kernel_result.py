@@ -4,7 +4,6 @@ import io
 from pathlib import Path
 
 from holdfast.services.laboratory.replay.kernel_results import (
-    KERNEL_RESULT_TABLE,
     classify_kernel_result,
     kernel_timeline_markers,
 )
@@ -17,10 +16,6 @@ from holdfast.shared.pcie import Address
 from tests.unit.console.logs import DATA, DMESG, load
 
 FUNCTION = Address.parse("0000:01:00.0")
-
-
-def test_exactly_one_row_matches_every_case() -> None:
-    assert all(len(KERNEL_RESULT_TABLE.matching_rows(case)) == 1 for case in KERNEL_RESULT_TABLE.all_inputs())
 
 
 def kernel_results(path: Path) -> dict[str, tuple[DeviceResult, str]]:

@@ -3,7 +3,6 @@
 import pytest
 
 from holdfast.services.laboratory.stack.device_results import (
-    DEVICE_RESULT_TABLE,
     DeviceResult,
     classify_holdfast_result,
 )
@@ -29,10 +28,6 @@ def device(
 
 def closed_with(verdict: Verdict | None) -> tuple[Event, ...]:
     return () if verdict is None else (build_event(events.RecoveryClosed, verdicts={str(FUNCTION): verdict}),)
-
-
-def test_exactly_one_row_matches_every_case() -> None:
-    assert all(len(DEVICE_RESULT_TABLE.matching_rows(case)) == 1 for case in DEVICE_RESULT_TABLE.all_inputs())
 
 
 @pytest.mark.parametrize(

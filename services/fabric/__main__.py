@@ -176,7 +176,7 @@ async def run_fabric(
         asyncio.create_task(fabric.run(), name="fabric"),
     }
     # If the hardware does not respond, requests about leases are answered from the ledger.
-    await wait_for_first(fabric.enumerated.wait(), timeout_s=timeouts.SIMULATOR_REPLY_TIMEOUT_S)
+    await wait_for_first(fabric.enumerated.wait(), timeout_s=timeouts.HARDWARE_TIMEOUT_S)
     endpoints_task = asyncio.create_task(_serve_endpoints(context, fabric, receive), name="endpoints")
     tasks.add(endpoints_task)
     try:

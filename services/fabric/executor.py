@@ -86,7 +86,7 @@ class EffectExecutor:
             return lease_list
         kernel_lease_ages = {lease.port: lease.age_s for lease in lease_list.leases if lease.role is Role.KERNEL}
         delays = await self._hardware.kernel.find_slow_operations(kernel_lease_ages)
-        overdue = tuple(delay for delay in delays if delay.seconds > timeouts.SIMULATOR_REPLY_TIMEOUT_S)
+        overdue = tuple(delay for delay in delays if delay.seconds > timeouts.HARDWARE_TIMEOUT_S)
         return msgspec.structs.replace(lease_list, delays=overdue) if overdue else lease_list
 
     async def add_device_names(self, reply: HostTopology) -> HostTopology:

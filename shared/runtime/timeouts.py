@@ -13,7 +13,7 @@ FABRIC_ATTEMPT_TIMEOUT_S: Final = (
 )  # the fabric replies in milliseconds, unless it is starting
 FABRIC_REPLY_TIMEOUT_S: Final = timing.LEASE_HEARTBEAT_TIMEOUT_S  # all attempts of one request together
 TOPOLOGY_REPLY_TIMEOUT_S: Final = 1.0  # short, because a stopping service may be waiting for it
-SIMULATOR_REPLY_TIMEOUT_S: Final = 2.0  # after that the simulator is reconnected
+HARDWARE_TIMEOUT_S: Final = 2.0  # then the simulator is reconnected, or a kernel operation continues in the background
 COORDINATOR_REPLY_TIMEOUT_S: Final = 2.0  # it replies after one command to the fabric
 JETSTREAM_REPLY_TIMEOUT_S: Final = timing.LEASE_RENEW_ATTEMPT_S  # the median JetStream request takes under 2 ms
 DRIVER_CALL_RESEND_S: Final = 2.0  # the call or its reply may have been lost
@@ -26,8 +26,7 @@ NATS_FIRST_CONNECT_S: Final = 20.0  # a starting server needs a few seconds; the
 MAX_RESTART_DELAY_S: Final = 5.0
 
 # --- Shutdown: each inner layer must finish before the one around it ---
-SESSIONS_SHUTDOWN_S: Final = 4.0  # running recoveries and resets: longer than a verified close
-SERVICE_SHUTDOWN_S: Final = 6.0  # all work on one host
+SERVICE_SHUTDOWN_S: Final = 6.0  # all work on one host, including running recoveries and resets
 SERVICE_CANCEL_S: Final = 2.0  # the same, after it has been cancelled
 EVENT_FLUSH_TIMEOUT_S: Final = 2.0  # for events that are not stored yet
 CONNECTION_DRAIN_S: Final = 3.0  # to answer received requests and send queued messages

@@ -143,7 +143,7 @@ class SimulatorClient:
         self._last_id += 1
         request_id, loop = self._last_id, asyncio.get_running_loop()
         future = self._pending_replies[request_id] = loop.create_future()
-        timeout_handle = loop.call_later(timeouts.SIMULATOR_REPLY_TIMEOUT_S, _abort_on_timeout, writer, request[0])
+        timeout_handle = loop.call_later(timeouts.HARDWARE_TIMEOUT_S, _abort_on_timeout, writer, request[0])
         try:
             writer.write(msgpack.packb([request_id, *request]))
             return await future

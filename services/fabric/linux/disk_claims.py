@@ -46,7 +46,7 @@ class DiskClaimProbe:
         nodes = {name: (self._dev_dir / disks[name].dev_node, disks[name].major_minor) for name in (disk, *partitions)}
         try:
             return await self._calls.run(
-                disk, partial(_find_claimed_partitions, nodes), timeout_s=timeouts.SIMULATOR_REPLY_TIMEOUT_S
+                disk, partial(_find_claimed_partitions, nodes), timeout_s=timeouts.HARDWARE_TIMEOUT_S
             )
         except (CallTimeoutError, OSError) as error:
             return str(error)

@@ -353,7 +353,7 @@ class LinuxKernel:
         """Start a change, and wait briefly for it. All pending changes of a slot share one timeout."""
         waited = self.pending_change_ages().get(slot, 0.0)
         task = self._changes.enqueue_change(slot, change)
-        await asyncio.wait({task}, timeout=max(0.0, timeouts.SIMULATOR_REPLY_TIMEOUT_S - waited))
+        await asyncio.wait({task}, timeout=max(0.0, timeouts.HARDWARE_TIMEOUT_S - waited))
         if task.done():
             task.result()
         else:
@@ -361,7 +361,7 @@ class LinuxKernel:
 
 
 def _filter_overdue(ages: Mapping[Address, float]) -> dict[Address, float]:
-    return {port: age_s for port, age_s in ages.items() if age_s > timeouts.SIMULATOR_REPLY_TIMEOUT_S}
+    return {port: age_s for port, age_s in ages.items() if age_s > timeouts.HARDWARE_TIMEOUT_S}
 
 
 def _driver_unbind_writes(files: PciSysfs, functions: Iterable[Address]) -> Iterator[tuple[Path, str]]:

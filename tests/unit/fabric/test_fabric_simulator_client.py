@@ -38,7 +38,7 @@ async def read_from_hung_simulator(path: str) -> list[tuple[bytes, ...] | BaseEx
 
 def test_p9_hung_simulator_reads_all_ones_without_a_crash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """On uvloop, as the service runs: there, writing to a connection that is closing is an error."""
-    monkeypatch.setattr(timeouts, "SIMULATOR_REPLY_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(timeouts, "HARDWARE_TIMEOUT_S", 0.05)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         results = runner.run(read_from_hung_simulator(str(tmp_path / "machine.sock")))
     assert results == [ALL_ONES] * 6

@@ -35,7 +35,7 @@ def reloads(monkeypatch: pytest.MonkeyPatch) -> list[None]:
 @pytest.fixture
 def files(tree: LinuxTree, monkeypatch: pytest.MonkeyPatch) -> PciSysfs:
     """A host with udevd, and a NIC in slot 1."""
-    monkeypatch.setattr(timeouts, "SIMULATOR_REPLY_TIMEOUT_S", 60.0)
+    monkeypatch.setattr(timeouts, "HARDWARE_TIMEOUT_S", 60.0)
     populate_slot(tree, bound=True)
     tree.file(CLASS, "0x020000\n")
     tree.file("run/udev/control")

@@ -167,7 +167,7 @@ class HostRig(FabricRig):
 async def test_kernel_delay_is_reported_with_the_blocking_process(
     host: LinuxTree, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(timeouts, "SIMULATOR_REPLY_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(timeouts, "HARDWARE_TIMEOUT_S", 0.0)
     open_card(host)
     rig = HostRig(tmp_path / "ledger", host)
     await rig.start()
@@ -186,7 +186,7 @@ async def test_kernel_delay_is_reported_with_the_blocking_process(
 async def test_p2_next_fabric_restores_all_bindings_after_a_crash_at_any_write(
     host: LinuxTree, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stops_at: int
 ) -> None:
-    monkeypatch.setattr(timeouts, "SIMULATOR_REPLY_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(timeouts, "HARDWARE_TIMEOUT_S", 0.05)
     before, rig = binding_state(host), HostRig(tmp_path / "ledger", host)
     await rig.start()
     host.block_after_writes = stops_at

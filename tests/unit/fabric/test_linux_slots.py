@@ -100,17 +100,17 @@ async def test_p2_blocked_driver_unbind_delays_only_its_own_slot(
         await real_remove(*arguments)
 
     monkeypatch.setattr(_kernel, "unbind_and_remove", blocking_remove)
-    monkeypatch.setattr(timeouts, "SIMULATOR_REPLY_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(timeouts, "HARDWARE_TIMEOUT_S", 0.01)
     kernel = make_guard_hardware(tree).kernel
     assert not await kernel.remove_function(UP)
     await kernel.bind_services(ROOT, PortService.HOTPLUG)
-    monkeypatch.setattr(timeouts, "SIMULATOR_REPLY_TIMEOUT_S", 30.0)
+    monkeypatch.setattr(timeouts, "HARDWARE_TIMEOUT_S", 30.0)
     await kernel.bind_services(OTHER, PortService.HOTPLUG)
     assert [text for _, text in tree.written] == [f"{OTHER}:{PCIEHP}"], "the kernel's own `remove` is not asked to wait"
     assert await kernel.find_slow_operations({}) == (), "no search for programs until the change is overdue"
-    monkeypatch.setattr(timeouts, "SIMULATOR_REPLY_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(timeouts, "HARDWARE_TIMEOUT_S", 0.01)
     assert [item.port for item in await kernel.find_slow_operations({})] == [ROOT]
-    monkeypatch.setattr(timeouts, "SIMULATOR_REPLY_TIMEOUT_S", 30.0)
+    monkeypatch.setattr(timeouts, "HARDWARE_TIMEOUT_S", 30.0)
     released.set()
     assert await kernel.remove_function(UP)
     assert [Path(file).name for file, _ in tree.written] == ["bind", "unbind", "remove", "bind"]
@@ -132,7 +132,7 @@ async def test_card_inserted_during_a_blocked_removal_is_not_removed(
 
     monkeypatch.setattr(PciSysfs, "device_inode", lambda *_: registration)
     monkeypatch.setattr(_kernel, "unbind_and_remove", remove_and_replace)
-    monkeypatch.setattr(timeouts, "SIMULATOR_REPLY_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(timeouts, "HARDWARE_TIMEOUT_S", 0.01)
     kernel = make_guard_hardware(tree).kernel
     for _ in range(2):  # a waiting caller repeats its request
         assert not await kernel.remove_function(UP)
@@ -148,7 +148,7 @@ async def test_card_is_not_removed_while_its_parent_is_being_removed(
     registration = 1
     monkeypatch.setattr(PciSysfs, "device_inode", lambda *_: registration)
     monkeypatch.setattr(port_services, "_REMOVAL_POLL_INTERVAL_S", 0.0)
-    monkeypatch.setattr(timeouts, "SIMULATOR_REPLY_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(timeouts, "HARDWARE_TIMEOUT_S", 0.05)
     for port, above in ((ROOT, None), (UP, ROOT), (DOWN, UP)):
         tree.add(port, bytes(4096), above=above)
     removed = tree.directory(ROOT) / "remove"
@@ -168,7 +168,7 @@ async def test_removal_started_by_an_earlier_fabric_is_awaited(
 ) -> None:
     populate(tree)
     tree.add_service(ROOT, PCIEHP, bound=False)
-    monkeypatch.setattr(timeouts, "SIMULATOR_REPLY_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(timeouts, "HARDWARE_TIMEOUT_S", 0.05)
     monkeypatch.setattr(sysfs_changes, "_EXIT_POLL_INTERVAL_S", 0.0)
     removal = ("sh", "-c", script, "sh", f"/{DRIVERS}/nvme/unbind", str(UP), f"/sys/{UP}/remove", "1", "")
     # One process waits for the other.
@@ -181,7 +181,7 @@ async def test_removal_started_by_an_earlier_fabric_is_awaited(
     )
     for process in processes:
         process.unlink()
-    monkeypatch.setattr(timeouts, "SIMULATOR_REPLY_TIMEOUT_S", 30.0)
+    monkeypatch.setattr(timeouts, "HARDWARE_TIMEOUT_S", 30.0)
     assert await kernel.remove_function(UP)
 
 

@@ -133,7 +133,7 @@ async def test_unresponsive_disk_counts_as_in_use(tree: LinuxTree, monkeypatch: 
     """Its driver is recovering from an error, so opening the disk blocks."""
     unblocked = threading.Event()
     monkeypatch.setattr(disk_claims, "is_claimed", lambda *_: unblocked.wait() and False)
-    monkeypatch.setattr(timeouts, "SIMULATOR_REPLY_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(timeouts, "HARDWARE_TIMEOUT_S", 0.01)
     add_disk(tree, f"{device_path(CARD)}/ata1/block/sda", "8:0")
     try:
         ((_, kind, name, _),) = await find_uses(tree, CARD)

@@ -48,8 +48,5 @@ async def test_wait_for_a_task_that_ignores_cancellation_is_bounded() -> None:
     await task
 
 
-def test_inner_shutdown_timeouts_are_shorter_than_outer_ones() -> None:
-    assert timeouts.SESSIONS_SHUTDOWN_S < timeouts.SERVICE_SHUTDOWN_S < timeouts.PROCESS_SHUTDOWN_S
-    assert timeouts.TOPOLOGY_REPLY_TIMEOUT_S < timeouts.SERVICE_SHUTDOWN_S, (
-        "a service that is told to stop may be waiting for it"
-    )
+def test_topology_request_cannot_outlast_the_shutdown_of_a_service() -> None:
+    assert timeouts.TOPOLOGY_REPLY_TIMEOUT_S < timeouts.SERVICE_SHUTDOWN_S

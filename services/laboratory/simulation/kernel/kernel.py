@@ -239,5 +239,5 @@ class SimulatedKernel:
         return self._slot_changes[slot][1]
 
     async def _run_change(self, slot: Address, change: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        timeout_s = max(0.0, timeouts.SIMULATOR_REPLY_TIMEOUT_S - self.pending_change_ages().get(slot, 0.0))
+        timeout_s = max(0.0, timeouts.HARDWARE_TIMEOUT_S - self.pending_change_ages().get(slot, 0.0))
         await asyncio.wait({self._start_change(slot, change)}, timeout=timeout_s)

@@ -1,1 +1,1 @@
-"""Test tooling: the local stack, simulation runs, scenarios, replays and benchmarks. No daemon imports it."""
+"""Test tooling: `up`, simulation runs, scenarios, replays and benchmarks. No daemon imports it."""

@@ -11,7 +11,7 @@ from typing import Final
 import psutil
 
 from holdfast.services.laboratory.simulation.invariants.history import check_history
-from holdfast.services.laboratory.stack.local_stack import NATS_PROCESS_NAME
+from holdfast.services.laboratory.stack.subprocess_stack import NATS_PROCESS_NAME
 from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.protocol.requests import Cause, DriverStep
 from tests.chaos import workload

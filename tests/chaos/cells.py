@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.services.laboratory.stack.local_stack import NATS_PROCESS_NAME
+from holdfast.services.laboratory.stack.subprocess_stack import NATS_PROCESS_NAME
 from tests.chaos.entry import CLIENT
 
 

@@ -10,7 +10,7 @@ from typing import Any, Final, Self, TypeVar
 import msgspec
 import psutil
 
-from holdfast.services.laboratory.stack.local_stack import LocalStack, _is_ready_line
+from holdfast.services.laboratory.stack.subprocess_stack import SubprocessStack, _is_ready_line
 from holdfast.shared.pcie import Address, Function, Topology
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.processes.process import ChildProcess
@@ -60,7 +60,7 @@ def command(service: str) -> tuple[str, ...]:
     return sys.executable, "-m", "tests.chaos.entry", service
 
 
-class ChaosStack(LocalStack):
+class ChaosStack(SubprocessStack):
     """A stack whose services run under `entry`."""
 
     async def spawn(self, service: str, name: str | None = None) -> ChildProcess:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from holdfast.services.laboratory.stack.local_stack import NATS_PROCESS_NAME
+from holdfast.services.laboratory.stack.subprocess_stack import NATS_PROCESS_NAME
 from tests.chaos.cell_runner import CellRunner, cells_of
 from tests.chaos.cells import Cell
 

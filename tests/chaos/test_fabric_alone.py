@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from holdfast.services.laboratory.stack.local_stack import NATS_PROCESS_NAME
+from holdfast.services.laboratory.stack.subprocess_stack import NATS_PROCESS_NAME
 from holdfast.shared.protocol.events import EventType
 from tests.chaos import workload
 from tests.chaos.cell_run import check_invariants, wait_settled

@@ -19,7 +19,7 @@ from holdfast.services.laboratory.stack.experiment import (
     StackControl,
     observe_stack,
 )
-from holdfast.services.laboratory.stack.local_stack import CliCommandResult
+from holdfast.services.laboratory.stack.subprocess_stack import CliCommandResult
 from holdfast.services.machine.topology.specs import parse_error_names
 from holdfast.shared.command.connection import open_session
 from holdfast.shared.pcie.registers import COMMAND, Command
@@ -101,7 +101,7 @@ class GuestInjector:
 
 
 class GuestLab:
-    """Holdfast on the guest, with the interface that a scenario expects of a local stack."""
+    """Holdfast on the guest, with the interface that a scenario expects of a stack."""
 
     processes: Final[Mapping[str, Any]] = {}  # the guest's processes are not supervised here
 

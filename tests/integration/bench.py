@@ -15,8 +15,8 @@ import pytest_asyncio
 
 from holdfast.services.laboratory.simulation.loop import SimulatedLoop
 from holdfast.services.laboratory.simulation.process import SimulatedProcess
-from holdfast.services.laboratory.stack.local_stack import NATS_PROCESS_NAME, LocalStack
 from holdfast.services.laboratory.stack.simulated_stack import SimulatedStack
+from holdfast.services.laboratory.stack.subprocess_stack import NATS_PROCESS_NAME, SubprocessStack
 from holdfast.shared.pcie import Address, Topology
 from holdfast.shared.pcie.registers import SLOT_CONTROL, SLOT_STATUS, Register, SlotControl
 from holdfast.shared.protocol import Message, Refused, decode, from_builtins, subjects
@@ -51,7 +51,7 @@ T = TypeVar("T")
 
 
 class SimulatedTestStack(SimulatedStack):
-    """A simulated stack with the remaining methods of LocalStack that tests use."""
+    """A simulated stack with the remaining methods of SubprocessStack that tests use."""
 
     async def __aenter__(self) -> Self:
         await self.simulated_host.start()
@@ -76,7 +76,7 @@ class SimulatedTestStack(SimulatedStack):
 class Bench:
     """A stack under test. Addresses may be given as strings."""
 
-    def __init__(self, stack: LocalStack | SimulatedTestStack) -> None:
+    def __init__(self, stack: SubprocessStack | SimulatedTestStack) -> None:
         self.stack = stack
         self.host: str = stack.host
         self.bus: Bus
@@ -332,7 +332,7 @@ class Bench:
 
 
 def make_bench(topology: str, directory: Path, **options: Any) -> Bench:
-    """Return a bench for the text of a topology file, simulated if the test is. `options` are those of LocalStack."""
+    """Return a bench for the text of a topology file, simulated if the test is. `options` go to SubprocessStack."""
     loop = asyncio.get_running_loop()
     timeouts = {} if isinstance(loop, SimulatedLoop) else LONG_TIMEOUTS
     # A port that tests share recovers more often per minute than the storm limit allows.
@@ -341,7 +341,7 @@ def make_bench(topology: str, directory: Path, **options: Any) -> Bench:
         return Bench(SimulatedTestStack(loop, topology, **options))
     file = directory / "topology.toml"
     file.write_text(topology)
-    return Bench(LocalStack(file, **{"state_dir": directory / "state", "on_line": _print_line, **options}))
+    return Bench(SubprocessStack(file, **{"state_dir": directory / "state", "on_line": _print_line, **options}))
 
 
 def stack_fixture(topology: str, *, scope: Scope = "module", **environment: object) -> Any:

@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from holdfast.services.laboratory.stack.local_stack import LocalStack
 from holdfast.services.laboratory.stack.simulated_stack import SimulatedStack
+from holdfast.services.laboratory.stack.subprocess_stack import SubprocessStack
 from tests.integration.bench import Bench
 
 COMMAND_TIMEOUT_S: Final = 60.0
@@ -24,7 +24,7 @@ class Cli:
     ) -> None:
         self._stack = None if bench is None else bench.stack
         stack_environment = {}
-        if isinstance(self._stack, LocalStack):
+        if isinstance(self._stack, SubprocessStack):
             stack_environment = {"HOLDFAST_NATS_URL": self._stack.url, "HOLDFAST_HOST": self._stack.host}
             stack_environment |= self._stack.credential_environment(user)
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("HOLDFAST_")}

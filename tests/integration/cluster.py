@@ -20,7 +20,7 @@ import nats
 from nats.js.api import StreamInfo
 
 from holdfast.services.laboratory.stack import nats_server
-from holdfast.services.laboratory.stack.local_stack import SIMULATOR_SERVICES, LocalStack
+from holdfast.services.laboratory.stack.subprocess_stack import SIMULATOR_SERVICES, SubprocessStack
 from holdfast.shared.processes.process import ChildProcess
 from holdfast.shared.protocol import decode, subjects
 from holdfast.shared.protocol.events import EventType
@@ -147,7 +147,7 @@ class NatsCluster:
         await asyncio.gather(*(process.stop(_STOP_GRACE_S) for process in self.processes.values()))
 
 
-class PartialStack(LocalStack):
+class PartialStack(SubprocessStack):
     """Some services, by process name, on an existing NATS server. They are started but not awaited.
 
     With a `network`, each process runs on the network node of the same name.

@@ -9,7 +9,7 @@ import sys
 import pytest
 import pytest_asyncio
 
-from holdfast.services.laboratory.stack.local_stack import NATS_PROCESS_NAME, LocalStack
+from holdfast.services.laboratory.stack.subprocess_stack import NATS_PROCESS_NAME, SubprocessStack
 from holdfast.shared.protocol.routes import SIMULATOR_SERVICES
 from tests.integration.cli import Cli, wait_for_command
 from tests.topologies import slot
@@ -27,7 +27,7 @@ async def stack(tmp_path_factory):
     (directory / "topology.toml").write_text(slot(1))
     for image in (port(), drive()):
         add_function(directory / "bus", image)
-    async with LocalStack(directory / "topology.toml", state_dir=directory / "state") as running:
+    async with SubprocessStack(directory / "topology.toml", state_dir=directory / "state") as running:
         yield running
 
 

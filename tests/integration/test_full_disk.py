@@ -15,7 +15,7 @@ import nats
 import pytest
 
 from holdfast.services.laboratory.stack import nats_server
-from holdfast.services.laboratory.stack.local_stack import NATS_PROCESS_NAME
+from holdfast.services.laboratory.stack.subprocess_stack import NATS_PROCESS_NAME
 from holdfast.shared.disk_space import DISK_FULL_SERVER_NAME
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address

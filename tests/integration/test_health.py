@@ -13,7 +13,7 @@ from typing import Any, Final
 import pytest
 import pytest_asyncio
 
-from holdfast.services.laboratory.stack.local_stack import SIMULATOR_SERVICES, WEB_UI_PROCESS
+from holdfast.services.laboratory.stack.subprocess_stack import SIMULATOR_SERVICES, WEB_UI_PROCESS
 from holdfast.shared.failures import ExitCode
 from tests.conftest import NatsServer
 from tests.http_client import get

@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from holdfast.services.laboratory.stack.local_stack import NATS_PROCESS_NAME
+from holdfast.services.laboratory.stack.subprocess_stack import NATS_PROCESS_NAME
 from holdfast.shared.client import assess_services, connect_to_host
 from holdfast.shared.health import Health
 from tests.integration.bench import stack_fixture

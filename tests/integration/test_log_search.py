@@ -23,7 +23,7 @@ def grep(directory: Path, text: str) -> list[dict]:
 
 
 async def test_grep_finds_the_whole_recovery(start_stack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("HOLDFAST_LOG_FORMAT", "console")  # a local stack must start all the same
+    monkeypatch.setenv("HOLDFAST_LOG_FORMAT", "console")  # a stack must start all the same
     logs = tmp_path / "logs"
     bench = await start_stack((TOPOLOGIES / "bench.toml").read_text(), environment={"HOLDFAST_LOG_DIR": str(logs)})
     leases = []

@@ -11,7 +11,7 @@ import pytest
 import pytest_asyncio
 from prometheus_client.parser import text_string_to_metric_families
 
-from holdfast.services.laboratory.stack.local_stack import SIMULATOR_SERVICES
+from holdfast.services.laboratory.stack.subprocess_stack import SIMULATOR_SERVICES
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Refused, subjects
 from holdfast.shared.protocol.events import Event, EventType

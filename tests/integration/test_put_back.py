@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.services.laboratory.stack.local_stack import NATS_PROCESS_NAME
+from holdfast.services.laboratory.stack.subprocess_stack import NATS_PROCESS_NAME
 from holdfast.shared.protocol.events import EventType
 from tests.integration.bench import make_bench
 from tests.integration.conftest import TOPOLOGIES

@@ -16,7 +16,7 @@ from typing import Any, Final
 import pytest
 import pytest_asyncio
 
-from holdfast.services.laboratory.stack.local_stack import WEB_UI_PROCESS
+from holdfast.services.laboratory.stack.subprocess_stack import WEB_UI_PROCESS
 from holdfast.shared.failures import ExitCode
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as r

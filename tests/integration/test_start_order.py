@@ -4,7 +4,7 @@ import asyncio
 import json
 from collections import defaultdict
 
-from holdfast.services.laboratory.stack.local_stack import NATS_PROCESS_NAME, SERVICE_STOP_PHASES, LocalStack
+from holdfast.services.laboratory.stack.subprocess_stack import NATS_PROCESS_NAME, SERVICE_STOP_PHASES, SubprocessStack
 from holdfast.shared.examples import DATA_DIRECTORY
 
 TIMEOUT_S = 60.0
@@ -20,7 +20,7 @@ async def test_the_worst_start_order_logs_no_warning() -> None:
             if lines[-1]["event"].startswith(("waiting for", "ready")):
                 waiting[name].set()
 
-    stack = LocalStack(DATA_DIRECTORY / "lab.toml", on_line=on_line)
+    stack = SubprocessStack(DATA_DIRECTORY / "lab.toml", on_line=on_line)
     try:
         await stack.start_nats()
         for phase in SERVICE_STOP_PHASES:

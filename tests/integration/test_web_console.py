@@ -11,7 +11,7 @@ import pytest
 import pytest_asyncio
 
 from holdfast.services.laboratory.bench.rig import make_bench_topology, port_address_by_index
-from holdfast.services.laboratory.stack.local_stack import WEB_UI_PROCESS
+from holdfast.services.laboratory.stack.subprocess_stack import WEB_UI_PROCESS
 from holdfast.shared.protocol.events import EventType
 from tests import topologies
 from tests.browser import chromium, needs_chromium

@@ -12,7 +12,7 @@ import psutil
 import pytest
 import pytest_asyncio
 
-from holdfast.services.laboratory.stack.local_stack import WEB_UI_PROCESS
+from holdfast.services.laboratory.stack.subprocess_stack import WEB_UI_PROCESS
 from holdfast.shared.protocol.events import EventType
 from tests import topologies
 from tests.http_client import TIMEOUT_S

@@ -14,7 +14,7 @@ from typing import Final
 import nats
 from nats.aio.msg import Msg
 
-from holdfast.services.laboratory.stack.local_stack import LocalStack, _is_ready_line
+from holdfast.services.laboratory.stack.subprocess_stack import SubprocessStack, _is_ready_line
 from holdfast.shared.pcie.registers import CONFIG_SPACE_SIZE
 from holdfast.shared.processes.process import ChildProcess
 from holdfast.shared.protocol.fabric import Mode
@@ -77,7 +77,7 @@ async def wait_until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(_POLL_S)
 
 
-class LargeHost(LocalStack):
+class LargeHost(SubprocessStack):
     """The services of one checkout over one generated tree."""
 
     def __init__(self, tree: HostTree, mode: Mode, checkout: Path, settings: dict[str, str]) -> None:

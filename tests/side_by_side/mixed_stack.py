@@ -1,17 +1,17 @@
-"""Local stacks in which some services are of another release, each running in that release's environment."""
+"""Stacks in which some services are of another release, each running in that release's environment."""
 
 import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
-from holdfast.services.laboratory.stack.local_stack import SIMULATOR_SERVICES, LocalStack
+from holdfast.services.laboratory.stack.subprocess_stack import SIMULATOR_SERVICES, SubprocessStack
 from tests.integration.bench import Bench
 
 _NO_STORM_LIMIT: Final = {"HOLDFAST_STORM_RECOVERIES": "1000"}
 
 
-class MixedStack(LocalStack):
+class MixedStack(SubprocessStack):
     """A stack whose services in `old` run on another Python. `old` is consulted each time a service is started."""
 
     def __init__(self, topology: Path, python: Path, old: Iterable[str], **options: Any) -> None:
@@ -31,7 +31,7 @@ class MixedStack(LocalStack):
 def start_mixed_stack(
     topology: str, directory: Path, python: Path, old: Iterable[str] = SIMULATOR_SERVICES, **options: Any
 ) -> Bench:
-    """Return a test stack whose services in `old` run on another release's `python`. `options` go to LocalStack."""
+    """Return a stack whose services in `old` run on another release's `python`. `options` go to SubprocessStack."""
     directory.mkdir(exist_ok=True)
     file = directory / "topology.toml"
     file.write_text(topology)

@@ -9,7 +9,7 @@ from typing import Final
 
 import pytest
 
-from holdfast.services.laboratory.stack.local_stack import SIMULATOR_SERVICES
+from holdfast.services.laboratory.stack.subprocess_stack import SIMULATOR_SERVICES
 from holdfast.shared.protocol.events import EventType
 from tests.integration.bench import EVENT_TIMEOUT_S, Bench
 from tests.integration.cli import Cli, wait_for_command

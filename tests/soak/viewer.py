@@ -24,7 +24,7 @@ import nats.errors
 
 from holdfast.services.laboratory.bench.rig import BENCH_ENVIRONMENT, make_bench_topology, port_address_by_index
 from holdfast.services.laboratory.stack.experiment import wait_until_registered
-from holdfast.services.laboratory.stack.local_stack import LocalStack
+from holdfast.services.laboratory.stack.subprocess_stack import SubprocessStack
 from holdfast.shared.client import HostClient
 from holdfast.shared.command.connection import open_session
 from holdfast.shared.failures import Failure
@@ -111,7 +111,7 @@ async def secured_stack() -> AsyncIterator[tuple[HostClient, str, Path]]:
         topology.write_text(make_bench_topology(PORTS), encoding="utf-8")
         credentials = Credentials(keys / "operator.nk", keys / "ca.pem", "on")
         async with (
-            LocalStack(
+            SubprocessStack(
                 topology, state_dir=Path(directory) / "state", keys=keys, environment=BENCH_ENVIRONMENT
             ) as stack,
             open_session(BusTarget(stack.url, stack.host, _REPLY_TIMEOUT_S, credentials)) as operator,

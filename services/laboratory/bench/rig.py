@@ -1,4 +1,4 @@
-"""The benchmark rig: a local stack on one host with many identical ports, on which recoveries are timed."""
+"""The benchmark rig: a stack on one host with many identical ports, on which recoveries are timed."""
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
@@ -15,7 +15,7 @@ from holdfast.services.laboratory.stack.experiment import (
     start_experiment,
     wait_until_registered,
 )
-from holdfast.services.laboratory.stack.local_stack import LocalStack
+from holdfast.services.laboratory.stack.subprocess_stack import SubprocessStack
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.history.timeline import Timeline, build_timeline
 from holdfast.shared.pcie import Address, timing
@@ -88,9 +88,9 @@ class RecoverySample(msgspec.Struct, frozen=True):
 
 
 class BenchRig:
-    """An idle local stack to measure. `baseline` performs raw I/O on the same NATS server and disk."""
+    """An idle stack to measure. `baseline` performs raw I/O on the same NATS server and disk."""
 
-    def __init__(self, experiment_run: ObservedStack, stack: LocalStack, baseline: RawIoBaseline) -> None:
+    def __init__(self, experiment_run: ObservedStack, stack: SubprocessStack, baseline: RawIoBaseline) -> None:
         self.session = experiment_run.session
         self.stack = stack
         self.baseline = baseline
@@ -145,12 +145,12 @@ class BenchRig:
 
 @asynccontextmanager
 async def start_rig(topology: str) -> AsyncIterator[BenchRig]:
-    """Start a local stack on a simulator with this topology. Raises Failure."""
+    """Start a stack on a simulator with this topology. Raises Failure."""
     async with start_experiment(ExperimentConfig(topology, _REQUEST_TIMEOUT_S, lambda _: None, BENCH_ENVIRONMENT)) as (
         experiment_run,
         stack,
     ):
-        assert isinstance(stack, LocalStack)
+        assert isinstance(stack, SubprocessStack)
         async with open_raw_io(stack.url, stack.state_dir) as baseline:
             await wait_until_registered(experiment_run.session, within_s=_REGISTRATION_TIMEOUT_S)
             yield BenchRig(experiment_run, stack, baseline)

@@ -8,7 +8,7 @@ from collections.abc import Awaitable
 from pathlib import Path
 from typing import Final
 
-from holdfast.services.laboratory.stack.local_stack import SIMULATOR_SERVICES, LocalStack
+from holdfast.services.laboratory.stack.subprocess_stack import SIMULATOR_SERVICES, SubprocessStack
 from holdfast.shared.examples import DATA_DIRECTORY
 from holdfast.shared.processes.process import set_up_child_process
 
@@ -96,7 +96,7 @@ async def _run_python(*arguments: str, **environment: str) -> None:
 
 
 async def _time_stack_startup() -> float:
-    """Return the time until a second local stack is ready."""
+    """Return the time until a second stack is ready."""
     start_time = time.perf_counter()
-    async with LocalStack(_TOPOLOGY_PATH):
+    async with SubprocessStack(_TOPOLOGY_PATH):
         return time.perf_counter() - start_time

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
-from holdfast.services.laboratory.stack.local_stack import NATS_PROCESS_NAME, SIMULATOR_SERVICES
+from holdfast.services.laboratory.stack.subprocess_stack import NATS_PROCESS_NAME, SIMULATOR_SERVICES
 from holdfast.services.machine.topology.loader import parse_topology
 from holdfast.services.machine.topology.specs import InvalidHardwareError
 from holdfast.shared.examples import DATA_DIRECTORY

@@ -1,4 +1,4 @@
-"""A local stack on its own simulator, with a record of its events. Shared by `replay` and `scenario`."""
+"""A stack on its own simulator, with a record of its events. Shared by `replay` and `scenario`."""
 
 import asyncio
 import signal
@@ -21,7 +21,7 @@ from holdfast.shared.protocol.records import RecoveryState, Verdict
 from holdfast.shared.protocol.requests import Inject, Injected
 from holdfast.shared.target import BusTarget
 
-from .local_stack import CliCommandResult, LocalStack
+from .subprocess_stack import CliCommandResult, SubprocessStack
 
 POLL_INTERVAL_S: Final = 0.05
 _REGISTRATION_TIMEOUT_S: Final = 30.0  # for hotplug to register the cards present at boot
@@ -183,7 +183,7 @@ async def start_experiment(config: ExperimentConfig) -> AsyncIterator[tuple[Obse
         file.write_text(config.topology, encoding="utf-8")
         try:
             async with (
-                LocalStack(file, environment=config.environment, on_line=config.on_line) as stack,
+                SubprocessStack(file, environment=config.environment, on_line=config.on_line) as stack,
                 open_session(BusTarget(stack.url, stack.host, config.timeout_s)) as session,
                 observe_stack(session, stack, config.on_event) as experiment,
             ):

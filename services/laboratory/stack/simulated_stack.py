@@ -1,4 +1,4 @@
-"""All of Holdfast in one process and in virtual time, with the interface of LocalStack, so experiments run on both.
+"""All of Holdfast in one process and in virtual time, with SubprocessStack's interface for experiments.
 
 A `holdfast` command is synchronous, so it runs on a thread that alternates with the simulation and never runs
 concurrently with it: while the command awaits something, the simulation runs and the thread is blocked.
@@ -30,7 +30,7 @@ from holdfast.shared.runtime import Bus, MemoryBus, MemoryServer, Settings
 from holdfast.shared.target import BusTarget
 
 from .experiment import ExperimentConfig, ExperimentFactory, ObservedStack, StackControl, observe_stack
-from .local_stack import NATS_PROCESS_NAME, CliCommandResult
+from .subprocess_stack import NATS_PROCESS_NAME, CliCommandResult
 
 _HOST_NAME: Final = "lab"
 _STOP_GRACE_S: Final = 10.0

@@ -1,4 +1,4 @@
-"""`holdfast up`: run the local stack in the foreground, with merged logs, until a signal stops it."""
+"""`holdfast up`: run all services in the foreground, with merged logs, until a signal stops it."""
 
 import asyncio
 import contextlib
@@ -26,7 +26,7 @@ from holdfast.shared.terminal.parameters import Option
 from holdfast.shared.version import __version__
 
 from . import web_ui
-from .local_stack import NATS_PROCESS_NAME, WEB_UI_PROCESS, LocalStack
+from .subprocess_stack import NATS_PROCESS_NAME, WEB_UI_PROCESS, SubprocessStack
 
 _DEFAULT_PORT: Final = 4222
 _REAL_HOST_STATE_DIR: Final = Path("/var/lib/holdfast")  # the record of unbound port drivers must outlive us
@@ -150,7 +150,7 @@ async def _run_stack(
 
     start_time = loop.time()
     web_ui_settings = web_ui.web_ui_environment(simulated=topology is not None, any_port=port is None, keys=keys)
-    stack = LocalStack(
+    stack = SubprocessStack(
         topology, state_dir=state, port=port, host=host, keys=keys, environment=environment,
         service_environments={WEB_UI_PROCESS: web_ui_settings},
         on_line=on_line,
@@ -182,13 +182,13 @@ async def _run_stack(
         ) from error
 
 
-def _shell_variable_prefix(stack: LocalStack) -> str:
+def _shell_variable_prefix(stack: SubprocessStack) -> str:
     """Return the variable assignments that a command needs to reach this stack, if the defaults do not."""
     needed = {"HOLDFAST_NATS_URL": (stack.url, Settings().nats_url), "HOLDFAST_HOST": (stack.host, DEFAULT_HOST)}
     return "".join(f"{name}={value} " for name, (value, default) in needed.items() if value != default)
 
 
-async def _restart_on_exit(stack: LocalStack, name: str) -> None:
+async def _restart_on_exit(stack: SubprocessStack, name: str) -> None:
     """Restart a process whenever it exits."""
     while True:
         process = stack.processes[name]

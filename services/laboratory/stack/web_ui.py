@@ -12,8 +12,8 @@ from holdfast.shared.processes.process import ProcessError
 from holdfast.shared.runtime import OnOffSetting, Settings
 from holdfast.shared.terminal.output import print_status
 
-from .local_stack import WEB_UI_PROCESS, LocalStack
 from .nats_server import claim_free_port
+from .subprocess_stack import WEB_UI_PROCESS, SubprocessStack
 
 _ADDRESS_VARIABLE: Final = "HOLDFAST_PAGE"
 _PASSWORD_VARIABLE: Final = "HOLDFAST_PAGE_PASSWORD"  # noqa: S105 - a variable name
@@ -38,7 +38,7 @@ def web_ui_environment(*, simulated: bool, any_port: bool, keys: Path | None) ->
     return {name: os.environ.get(name, value) for name, value in defaults.items()}
 
 
-async def start_web_ui(stack: LocalStack) -> str:
+async def start_web_ui(stack: SubprocessStack) -> str:
     """Start the web UI and return a message with its URL. Return "" if it is off or fails, which is not fatal."""
     if os.environ.get(_ADDRESS_VARIABLE) == _DISABLED_VALUE:
         return ""

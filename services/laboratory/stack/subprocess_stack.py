@@ -71,7 +71,7 @@ def _is_ready_line(line: str) -> bool:
         return False
 
 
-class LocalStack:
+class SubprocessStack:
     """An async context manager that starts NATS and all services on entry, and stops them on exit.
 
     With `keys`, a directory made by `keys init`, NATS uses TLS and each service connects as its own user. `environment`

@@ -12,9 +12,8 @@ MAX_LOG_LINES: Final = 10_000_000
 MAX_PACKING_LAYERS: Final = 8  # a .gz in a .tar.xz has three
 MAX_ARCHIVE_MEMBERS: Final = 100_000
 MAX_ARCHIVE_LOGS: Final = 1000
-MAX_NESTED_COMPRESSED_BYTES: Final = (
-    32 << 20
-)  # a small file could otherwise keep an inner decompressor busy for minutes
+# A small file could otherwise keep an inner decompressor busy for minutes.
+MAX_NESTED_COMPRESSED_BYTES: Final = 32 << 20
 MAX_DUMP_BYTES: Final = 128 << 20  # 7,000 functions with `lspci -vvvxxxx`
 MAX_DUMP_LINES: Final = 3_000_000
 MAX_DUMP_FUNCTIONS: Final = 16_384

@@ -12,9 +12,8 @@ from typing import Final
 from holdfast.shared.failures import SIGNAL_EXIT_BASE, ExitCode, Failure
 from holdfast.shared.terminal.output import print_error
 
-_WRITE_FAILURE_ERRNOS: Final = frozenset(
-    {errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO}
-)  # the file accepts no more data
+# The errors of a file that accepts no more data.
+_WRITE_FAILURE_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO})
 
 
 def run_with_error_handling(command: Callable[[], None]) -> None:

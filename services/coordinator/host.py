@@ -201,9 +201,8 @@ class HostCoordinator(Actor[Request]):
                 hold = self._sessions.find_session(request.lease)
                 return hold.port if hold is not None and isinstance(port, Address) else port
             case ReleaseHold(lease=lease) | BreakLease(lease=lease):
-                session = self._sessions.find_session(
-                    lease
-                )  # also None while the port's actor is about to take it over
+                # Also None while the port's actor is about to take it over.
+                session = self._sessions.find_session(lease)
                 return await self._resolve_port_of_lease(lease) if session is None else session.port
             case _:
                 raise AssertionError(f"{type(request).__name__} is not served here")

@@ -64,9 +64,8 @@ class UnboundDriver(msgspec.Struct, frozen=True, omit_defaults=True):
     removing: bool = False  # set before the removal; until then, a new inode means another card
     bus_dir: str = msgspec.field(default="", name="bus")  # the sysfs directory of its bus, which survives the removal
     driver_override: str = msgspec.field(default="", name="override")  # saved because it does not survive the removal
-    only_for_reset: bool = msgspec.field(
-        default=False, name="for_reset"
-    )  # unbound only for a reset by the kernel, and not for a whole hold
+    # Unbound only for a reset by the kernel, and not for a whole hold.
+    only_for_reset: bool = msgspec.field(default=False, name="for_reset")
 
 
 class SysfsDriverBinder:

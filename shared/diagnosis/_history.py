@@ -94,13 +94,11 @@ class Histories:
 
     def __init__(self) -> None:
         self.latest_outage_by_device: dict[DeviceRef, Outage] = {}
-        self.outages_by_line: dict[
-            int, list[Outage]
-        ] = {}  # the outages during which a line was logged about their function
+        # The outages during which a line was logged about their function.
+        self.outages_by_line: dict[int, list[Outage]] = {}
         self.correctable_count_by_device: dict[DeviceRef, int] = {}
-        self.instance_names_by_device: dict[
-            DeviceRef, list[tuple[int, str]]
-        ] = {}  # the line and the driver's name, whenever it changes
+        # The line and the driver's name, whenever it changes.
+        self.instance_names_by_device: dict[DeviceRef, list[tuple[int, str]]] = {}
         self.slot_name_by_port: dict[DeviceRef, str] = {}
         self.shutdown_event: LogEvent | None = None
 

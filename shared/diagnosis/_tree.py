@@ -57,9 +57,8 @@ class InferredHierarchy:
         self._announcements_by_instance: dict[str, list[logged.DriverInstance]] = {}
         for announcement in select_events(log.events, logged.DriverInstance):
             self._announcements_by_instance.setdefault(announcement.instance, []).append(announcement)
-        self._inferred_function_by_instance: dict[
-            str, Address
-        ] = {}  # inferred, for instances that the log does not announce
+        # Inferred, for instances that the log does not announce.
+        self._inferred_function_by_instance: dict[str, Address] = {}
         self._map_instances_by_address(log.events)
         self._map_unique_instances(log.events)
         self._infer_from_bus_ranges(tuple(select_events(log.events, logged.BusRange)))

@@ -44,9 +44,8 @@ _STEP_BY_WRITE_EFFECT: Final = {
     WriteEffect.BUS_RESET_END: Step.RELEASE,
     WriteEffect.RESTORE: Step.RESTORE,
 }
-_POSSIBLY_EMPTY_STEPS: Final = frozenset(
-    {*DriverStep, *_STEP_BY_WRITE_EFFECT.values()}
-)  # entered even when there is nothing to do
+# Entered even when there is nothing to do.
+_POSSIBLY_EMPTY_STEPS: Final = frozenset({*DriverStep, *_STEP_BY_WRITE_EFFECT.values()})
 
 _TimedEvents: TypeAlias = Sequence[tuple[float, Event]]  # each with the seconds since the first
 

@@ -78,9 +78,8 @@ class PortView(msgspec.Struct, frozen=True):
     in_band_presence_disabled = _RegisterBitProperty(r.SLOT_CONTROL, r.SlotControl.IN_BAND_PRESENCE_DISABLE)
     # Errors
     has_rp_pio = _RegisterBitProperty(r.DPC_CAPABILITIES, r.DpcCapabilities.RP_EXTENSIONS)
-    fatal_received = _RegisterBitProperty(
-        r.ROOT_ERROR_STATUS, r.RootErrorStatus.FATAL_RECEIVED
-    )  # ERR_FATAL, at a root port
+    # ERR_FATAL, at a root port.
+    fatal_received = _RegisterBitProperty(r.ROOT_ERROR_STATUS, r.RootErrorStatus.FATAL_RECEIVED)
 
     @classmethod
     def from_reads(

@@ -25,9 +25,8 @@ from holdfast.shared.protocol.requests import ResetMethod
 
 from ._reactions import is_bus_reset_blocked_by_cxl
 
-FUNCTION_RESET_METHODS: Final = frozenset(
-    {ResetMethod.FLR, ResetMethod.AF_FLR, ResetMethod.PM}
-)  # the link stays up (P1)
+# The link stays up (P1).
+FUNCTION_RESET_METHODS: Final = frozenset({ResetMethod.FLR, ResetMethod.AF_FLR, ResetMethod.PM})
 
 _PRESENCE_POLL_S: Final = 0.25  # while a card waits to be reset again
 _POWER_STATE_D3HOT: Final = 0x3

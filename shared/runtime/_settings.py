@@ -96,9 +96,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     facts_days: float = 90.0  # retention time of the audit log in days
     allowed_s: float = timing.LEASE_HEARTBEAT_TIMEOUT_S  # lease TTL: heartbeat timeout of a lease holder
     grace_s: float = timing.LEASE_EXPIRY_GRACE_S  # time after the TTL until the fabric closes the lease itself
-    recovery: DriverRecoveryPolicy = (
-        DriverRecoveryPolicy.CALLBACKS
-    )  # at a reset, call a driver's error callbacks or rebind it
+    # at a reset, call a driver's error callbacks or rebind it
+    recovery: DriverRecoveryPolicy = DriverRecoveryPolicy.CALLBACKS
     storm_recoveries: int = 5  # recoveries allowed per port within `HOLDFAST_STORM_S`; one more quarantines it
     storm_s: float = 60.0  # time window in which recoveries are counted
     driver_s: float = 60.0  # timeout for one driver callback
@@ -111,12 +110,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     button_s: float = timing.BUTTON_GRACE_S  # time in which a second press of the attention button cancels
     hardware: HardwareKind = HardwareKind.SIMULATOR  # the simulator, or the Linux host that the service runs on
     mode: Mode = Mode.OBSERVE  # how much of a Linux host Holdfast controls
-    own: tuple[
-        str, ...
-    ] = ()  # ports that Holdfast controls, with their subtrees, comma-separated; in protect mode, empty means all
-    second_stage: OnOffSetting = (
-        OnOffSetting.ON
-    )  # in protect mode, reset and rebind a device after a failed kernel recovery
+    # ports that Holdfast controls, with their subtrees, comma-separated; in protect mode, empty means all
+    own: tuple[str, ...] = ()
+    # in protect mode, reset and rebind a device after a failed kernel recovery
+    second_stage: OnOffSetting = OnOffSetting.ON
     rescue: OnOffSetting = OnOffSetting.ON  # unbind VFIO before a removal deadlocks the host; inactive in observe mode
     run_dir: Path = Path("/run/holdfast")  # on a Linux host, directory for per-boot state and the fabric's lock
     machine_socket: Path = Path(".holdfast/machine.sock")  # Unix socket of the simulator

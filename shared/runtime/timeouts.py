@@ -8,9 +8,8 @@ from typing import Final
 from holdfast.shared.pcie import timing
 
 # --- Reply timeouts. After one, it is unknown whether the request was executed ---
-FABRIC_ATTEMPT_TIMEOUT_S: Final = (
-    timing.LEASE_RENEW_ATTEMPT_S
-)  # the fabric replies in milliseconds, unless it is starting
+# The fabric replies in milliseconds, unless it is starting.
+FABRIC_ATTEMPT_TIMEOUT_S: Final = timing.LEASE_RENEW_ATTEMPT_S
 FABRIC_REPLY_TIMEOUT_S: Final = timing.LEASE_HEARTBEAT_TIMEOUT_S  # all attempts of one request together
 TOPOLOGY_REPLY_TIMEOUT_S: Final = 1.0  # short, because a stopping service may be waiting for it
 HARDWARE_TIMEOUT_S: Final = 2.0  # then the simulator is reconnected, or a kernel operation continues in the background

@@ -173,7 +173,6 @@ async def test_register_missing_from_the_restore_table_is_detected(
 
     monkeypatch.setattr(_capabilities, "implemented_registers", without)
     monkeypatch.setattr(power_on, "implemented_registers", without)
-    monkeypatch.setattr(
-        discovery, "take_snapshot", discovery.take_snapshot.__wrapped__
-    )  # bypass its cache of the full table
+    # Bypass its cache of the full table.
+    monkeypatch.setattr(discovery, "take_snapshot", discovery.take_snapshot.__wrapped__)
     assert await changes_after_reset(builtin_host(), SWITCH_PORT, bus_reset, Scope.LINK_RESET)

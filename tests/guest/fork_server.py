@@ -71,9 +71,8 @@ def _serve() -> None:
     for service in _SERVICES:
         runpy.run_module(f"holdfast.services.{service}", run_name=__file__)  # imports it without starting it
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # children are reaped automatically
-    with os.fdopen(
-        os.open(_REQUEST_FIFO, os.O_RDWR), closefd=False
-    ) as requests:  # O_RDWR keeps it open between writers
+    # O_RDWR keeps it open between writers.
+    with os.fdopen(os.open(_REQUEST_FIFO, os.O_RDWR), closefd=False) as requests:
         for request in requests:
             if os.fork() == 0:
                 _run_service(*json.loads(request))

@@ -20,9 +20,8 @@ from tests.conformance.recovery_bench import EffectRunner, bus_reset, lease
 from tests.unit.machine.everything_bench import EverythingBench
 
 _DEVICES: Final = Path("/sys/bus/pci/devices")
-_SLOW_TIMEOUTS: Final = LinkAndReadyTimeouts(
-    link_timeout_s=60.0, ready_timeout_s=60.0
-)  # an emulated processor on a busy machine
+# An emulated processor on a busy machine.
+_SLOW_TIMEOUTS: Final = LinkAndReadyTimeouts(link_timeout_s=60.0, ready_timeout_s=60.0)
 
 
 class SysfsConfigSpace:

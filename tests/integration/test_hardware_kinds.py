@@ -89,9 +89,8 @@ async def test_flood_count_is_bounded_by_status_clears_and_rate_limited(
             for event in bench.events(EventType.LEASE_ACKNOWLEDGED, since=since)
             if _is_write_to(event, DRIVE, status)
         ]
-        cleared_count = sum(
-            bool((event.data["value"] or 0) & Correctable.BAD_TLP) for event in cleared
-        )  # None: no response
+        # None: no response.
+        cleared_count = sum(bool((event.data["value"] or 0) & Correctable.BAD_TLP) for event in cleared)
         counted = [event.data["counts"] for event in bench.events(EventType.ERROR_CORRECTABLE, since=since)]
         last = counted[-1] if counted else {}
         return (last.get("RxErr") == 1 and 0 < last["BadTLP"] <= cleared_count) or None

@@ -97,9 +97,8 @@ async def test_p2_p7_dead_client_kills_command_before_hold_closes(
             if not coordinated:
                 bench.kill("coordinator")
             kill_client(hold, how)
-            ending = (
-                EventType.RECOVERY_STEP if coordinated else EventType.LEASE_TAKEN_OVER
-            )  # the first action after `held`
+            # The first action after `held`.
+            ending = EventType.RECOVERY_STEP if coordinated else EventType.LEASE_TAKEN_OVER
             lease = (await wait_for_single_lease(bench, since, PORT)).lease
 
             async def is_closing() -> bool | None:
@@ -123,9 +122,8 @@ async def test_p2_hold_outlives_coordinator_and_ends_with_its_command(bench: Ben
 
             async def outlived() -> bool | None:
                 (lease,) = (await bench.leases()).leases
-                return (
-                    lease.heartbeat_age_s > HEARTBEAT_TIMEOUT_S + GRACE_S + 1 or None
-                )  # without its client it would have expired
+                # Without its client it would have expired.
+                return lease.heartbeat_age_s > HEARTBEAT_TIMEOUT_S + GRACE_S + 1 or None
 
             await bench.eventually(outlived, "the coordinator is silent for too long")
             assert len(hold.live_pids) == 2

@@ -70,9 +70,8 @@ async def test_p10_follow_shows_recovery_across_a_coordinator_crash(
     )
     expected = [to_builtins(event) for event in bench.events(since=since) if event.lease == lease]
     printed_events = [event for event in strip_added_keys(printed) if event["lease"] == lease]
-    assert without_hotplug_events(printed_events) == without_hotplug_events(
-        expected
-    )  # every one of them, and each once
+    # Every one of them, and each once.
+    assert without_hotplug_events(printed_events) == without_hotplug_events(expected)
     # Run afterwards, the command prints the same events.
     await bench.wait_event(EventType.DEVICE_KEPT, PORT, since=since, lease=lease)
     code, out, err = await Cli(bench).run("logs", lease, "--json")

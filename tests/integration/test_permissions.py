@@ -123,9 +123,8 @@ async def test_each_user_may_publish_exactly_its_routes(server: SecuredServer, n
         expected[f"{server.inbox(other)}.x"] = requester in REPLIES_TO.get(responder, ()) and not {*hosts}.isdisjoint(
             requester_hosts
         )
-    expected[f"{server.inbox(name)}.x"] = (
-        parse_user_name(name)[0] is User.FABRIC
-    )  # it checks for another running fabric
+    # The fabric checks for another running fabric.
+    expected[f"{server.inbox(name)}.x"] = parse_user_name(name)[0] is User.FABRIC
     async with connect_as(server, name) as user:
         assert await user.permitted_publishes(expected) == {subject for subject, allowed in expected.items() if allowed}
 

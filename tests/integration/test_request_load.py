@@ -39,9 +39,8 @@ async def test_surprise_removal_costs_hotplug_few_requests(start_stack: StartSta
     await wait_for_state(bench, PORT, "off")
 
     def count_hotplug_requests() -> Counter[str]:
-        hotplug_inboxes = {
-            inbox for subject, inbox in requests if ".fabric.hotplug." in subject
-        }  # only hotplug may use these
+        # Only hotplug may use these.
+        hotplug_inboxes = {inbox for subject, inbox in requests if ".fabric.hotplug." in subject}
         kinds = (subject.rpartition(".")[2] for subject, inbox in requests if inbox in hotplug_inboxes)
         return Counter(kind for kind in kinds if kind in {"look", "read", "leases", "KV_PCIE"})
 

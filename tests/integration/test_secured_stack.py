@@ -254,9 +254,8 @@ async def test_p1_a_stolen_hotplug_key_cannot_write_a_reset_bit(
     request = open_request(f"slot-theft-{bit}", Priority.SLOT_OPERATION, Scope.NO_MASK)
 
     async def try_open() -> Opened | None:
-        reply = await send_command(
-            attacker, Role.HOTPLUG, "open", request, OpenReply
-        )  # refused while hotplug has a lease
+        # Refused while hotplug has a lease.
+        reply = await send_command(attacker, Role.HOTPLUG, "open", request, OpenReply)
         return reply if isinstance(reply, Opened) else None
 
     opened = await secured.eventually(try_open, "a lease for the thief")

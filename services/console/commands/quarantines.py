@@ -23,9 +23,8 @@ class QuarantinedPort(msgspec.Struct, frozen=True):
     age_s: float
     reason: str = msgspec.field(name="why")
     lease: str
-    identity_by_function: dict[str, str] = msgspec.field(
-        name="behind"
-    )  # address -> identity at the time of the quarantine
+    # Address -> identity at the time of the quarantine.
+    identity_by_function: dict[str, str] = msgspec.field(name="behind")
     link_disabled_by: tuple[str, ...] = msgspec.field(name="held_down_by")
 
 

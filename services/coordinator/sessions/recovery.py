@@ -96,9 +96,8 @@ class RecoverySession(LeaseSession):
             self._nothing_to_recover = True
             self._needs_reset = False
             self._joinable = False
-            self.journal.update_record(
-                quarantine=(), why=""
-            )  # a storm of spurious notifications is no reason to quarantine
+            # A storm of spurious notifications is no reason to quarantine.
+            self.journal.update_record(quarantine=(), why="")
         step = resume_step(Step(self.journal.record.step), reset=self._needs_reset)
         while step is not Step.CLOSE:
             if step in self._step_handlers:

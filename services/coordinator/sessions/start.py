@@ -109,9 +109,8 @@ async def _find_inner_reset(sessions: SessionTable, lease: Lease) -> RecoveryRec
         or sessions.find_repeated_failure(lease.id) is not None
     ):
         return None
-    if (
-        old_session := sessions.find_session(record.lease)
-    ) is not None:  # it has lost the lease, but may not have noticed yet
+    # An old session has lost the lease, but may not have noticed yet.
+    if (old_session := sessions.find_session(record.lease)) is not None:
         await sessions.cancel_session(old_session)
     return record if record.state is RecoveryState.OPEN else None
 

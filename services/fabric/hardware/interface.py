@@ -95,9 +95,8 @@ class ResetMechanisms(msgspec.Struct, frozen=True):
 
     function: Address
     reset_methods: str = msgspec.field(default="", name="methods")  # the content of its `reset_method` file: flr pm bus
-    vfio_driver: str = msgspec.field(
-        default="", name="driver"
-    )  # its VFIO driver, which resets it when the last user closes it
+    # Its VFIO driver, which resets it when the last user closes it.
+    vfio_driver: str = msgspec.field(default="", name="driver")
 
 
 class HostInfo(msgspec.Struct, frozen=True):

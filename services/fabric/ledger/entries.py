@@ -294,9 +294,8 @@ class LeaseTakenOverEntry(LeaseUpdateEntry, frozen=True, tag="holder_changed"):
             pending_cleanup=self.pending_cleanup,
             last_sequence=0,
         )
-        previous_tokens = {*lease_state.fenced_tokens, lease_state.lease.token} - {
-            self.token
-        }  # a takeover writes this entry twice
+        # A takeover writes this entry twice.
+        previous_tokens = {*lease_state.fenced_tokens, lease_state.lease.token} - {self.token}
         fenced_tokens = tuple(sorted(previous_tokens))
         return msgspec.structs.replace(
             lease_state,

@@ -111,9 +111,8 @@ class FabricState(msgspec.Struct, frozen=True, dict=True):
     quarantines: tuple[Quarantine, ...] = ()
     # Of all leases, by function.
     pending_callbacks: PendingCallbacks = msgspec.field(default=PendingCallbacks(), name="owed")
-    switched_off_ports: tuple[Address, ...] = msgspec.field(
-        default=(), name="switched_off"
-    )  # ports whose slot is deliberately powered off
+    # Ports whose slot is deliberately powered off.
+    switched_off_ports: tuple[Address, ...] = msgspec.field(default=(), name="switched_off")
     firmware_first: bool = False
     blocking_parameter: str = msgspec.field(default="", name="firmware_not_asked")  # see HostInfo
     boot_id: str = msgspec.field(default="", name="boot")  # of the host, when it was last seen

@@ -124,9 +124,8 @@ def _read_mounts(root: Path, disks: Mapping[str, BlockDevice]) -> Iterator[Mount
         before, _, after = line.partition(" - ")
         _, _, number, _, mount_point, *_ = before.split(" ")
         kind, source, *_ = after.split(" ")
-        name = numbers.get(number) or names.get(
-            Path(_unescape_mount_path(source)).name
-        )  # btrfs reports no real device number
+        # btrfs reports no real device number.
+        name = numbers.get(number) or names.get(Path(_unescape_mount_path(source)).name)
         if name is not None:
             volumes = (members for members in btrfs_volumes if name in members)
             yield Mount(_unescape_mount_path(mount_point), kind, frozenset({name}).union(*volumes) & disks.keys())

@@ -30,9 +30,8 @@ _IDLE_MASK_SAMPLES: Final = 8
 _BASELINE_SAMPLE_COUNT: Final = 20
 # How long hotplug could block a recovery, as criticised in the linux-pci thread of 2018.
 _LINUX_2018_BLOCKING_S: Final = 2 * timing.LINK_ACTIVE_MAX_S + timing.LINK_TO_FIRST_CONFIG_S
-_MASK_IO_COUNTS: Final = OperationIoCounts(
-    requests=1, notifications=1, synced_write_sizes=(2000,)
-)  # the interrupt, the lease, and its snapshot
+# The interrupt, the lease, and its snapshot.
+_MASK_IO_COUNTS: Final = OperationIoCounts(requests=1, notifications=1, synced_write_sizes=(2000,))
 _lease_counter = count()
 
 

@@ -28,9 +28,8 @@ from holdfast.shared.topology_file import render_topology_file
 from .baseline.raw_io import RawIoBaseline, open_raw_io
 
 LINK_TRAINING_S: Final = 0.02  # of each link, as set in the topology file
-MIN_RECOVERY_DURATION_S: Final = (
-    LINK_TRAINING_S + timing.LINK_TO_FIRST_CONFIG_S
-)  # the minimum duration of a DPC recovery
+# The minimum duration of a DPC recovery.
+MIN_RECOVERY_DURATION_S: Final = LINK_TRAINING_S + timing.LINK_TO_FIRST_CONFIG_S
 _REQUEST_TIMEOUT_S: Final = 60.0
 _REGISTRATION_TIMEOUT_S: Final = 120.0  # hundreds of ports, on a busy machine
 _SETTLE_DELAY_S: Final = 0.3  # hotplug verifies the devices, and events are stored

@@ -11,9 +11,8 @@ from holdfast.shared.pcie import registers as r
 _MMIO_START: Final = 0x8000_0000  # our choice: device memory below 4 GiB ...
 _MMIO_END: Final = 0xFEC0_0000  # ... up to the interrupt controllers
 _BRIDGE_WINDOW_GRANULARITY: Final = 0x0010_0000  # §7.5.1.3.8: bridge windows come in units of 1 MiB
-_HOTPLUG_MEMORY_RESERVE: Final = (
-    2 * _BRIDGE_WINDOW_GRANULARITY
-)  # Linux hpmemsize: space for the next card in a hotplug slot
+# Linux hpmemsize: space for the next card in a hotplug slot.
+_HOTPLUG_MEMORY_RESERVE: Final = 2 * _BRIDGE_WINDOW_GRANULARITY
 _WINDOW_SHIFT: Final = 16
 _IO_WINDOW_DISABLED: Final = 0x00F0  # §7.5.1.3.6: base above limit
 _PREFETCHABLE_WINDOW_DISABLED: Final = 0xFFF0

@@ -70,9 +70,8 @@ class SlotSpec(_TopologyTable, frozen=True):
     mrl: bool = False
     command_completed: bool = False
     out_of_band_presence: bool = False
-    presence_delay_s: float = msgspec.field(
-        default=0.0, name="presence_s"
-    )  # delay of presence after link and card: a late PDC
+    # Delay of presence after link and card: a late PDC.
+    presence_delay_s: float = msgspec.field(default=0.0, name="presence_s")
     acpiphp: bool = False  # the firmware has not granted native hotplug: software must leave Slot Control alone
     suppresses_surprise_down: bool = False  # as §3.2.1 requires with `surprise`; by default the port reports it anyway
 
@@ -155,9 +154,8 @@ class FunctionSpec(_TopologyTable, frozen=True):
     flr: bool = False
     af_flr: bool = False  # Function Level Reset by the Advanced Features capability
     pm_reset: bool = False  # No_Soft_Reset is clear: D3hot to D0 resets the function
-    msi_x_vector_count: int = msgspec.field(
-        default=0, name="msi_x"
-    )  # how many MSI-X vectors there are; 0: no such capability
+    # How many MSI-X vectors there are; 0: no such capability.
+    msi_x_vector_count: int = msgspec.field(default=0, name="msi_x")
     acs: bool = False
     ltr: bool = False
     ari: bool = False  # the device has up to 256 functions: number 8 is 01.0, and so on (§6.13)
@@ -166,13 +164,11 @@ class FunctionSpec(_TopologyTable, frozen=True):
     bars: tuple[int, ...] = ()
     ready_s: float | None = None
     driver: DriverSpec | None = None
-    latched_errors: tuple[str, ...] = msgspec.field(
-        default=(), name="stale"
-    )  # AER errors latched at power-on, without a message
+    # AER errors latched at power-on, without a message.
+    latched_errors: tuple[str, ...] = msgspec.field(default=(), name="stale")
     quirks: tuple[PortQuirk, ...] = ()
-    config_hex_dump: str = msgspec.field(
-        default="", name="config"
-    )  # config space captured from a real host, as rows of `lspci -xxxx`
+    # Config space captured from a real host, as rows of `lspci -xxxx`.
+    config_hex_dump: str = msgspec.field(default="", name="config")
 
     @property
     def captured_config_bytes(self) -> bytes:

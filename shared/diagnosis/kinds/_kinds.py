@@ -134,9 +134,8 @@ _HEX_ADDRESS_REGEX: Final = re.compile(
     r"(?<![\w.-])(?P<card>[0-9a-f]{4,8}:[0-9a-f]{2}:[0-9a-f]{2})(?P<number>\.[0-7])?(?![\w:])"
     r"|(?:device[ =]\[?|^\w+ )(?P<short>[0-9a-f]{2}:[0-9a-f]{2}\.[0-7])"
 )
-_DECIMAL_ADDRESS_REGEX: Final = re.compile(
-    r"\bbus (\d{1,3}) device (\d{1,2}) function ([0-7])\b"
-)  # a BMC logs decimal numbers
+# A BMC logs decimal numbers.
+_DECIMAL_ADDRESS_REGEX: Final = re.compile(r"\bbus (\d{1,3}) device (\d{1,2}) function ([0-7])\b")
 
 
 def _index_patterns() -> Mapping[str, tuple[tuple[str, re.Pattern[str]], ...]]:

@@ -244,9 +244,8 @@ ATTENTION_INDICATOR: Final = 0x00C0  # field of SlotControl
 ATTENTION_INDICATOR_SHIFT: Final = 6
 POWER_INDICATOR: Final = 0x0300  # field of SlotControl
 POWER_INDICATOR_SHIFT: Final = 8
-MASKED_SLOT_ENABLES: Final = (
-    SlotControl.PRESENCE_CHANGED_ENABLE | SlotControl.LINK_STATE_CHANGED_ENABLE
-)  # cleared by a lease
+# Cleared by a lease.
+MASKED_SLOT_ENABLES: Final = SlotControl.PRESENCE_CHANGED_ENABLE | SlotControl.LINK_STATE_CHANGED_ENABLE
 
 
 class Indicator(IntEnum):

@@ -16,9 +16,10 @@ MAX_REPEATS_PER_PERIOD: Final = 20
 _RATE_LIMIT_PERIOD_S: Final = 60.0
 _MAX_TRACKED_LINES: Final = 1000  # a peer can invent any number of addresses
 _LINE_IDENTITY_KEYS: Final = ("event", "host", "port", "function")
+# These events record recoveries.
 _EVENTS_EXEMPT_FROM_RATE_LIMIT: Final = frozenset(
     {*EventType, RECOVERY_REQUESTED_LOG_EVENT, RECOVERY_OBSERVED_LOG_EVENT}
-)  # they record recoveries
+)
 
 
 def truncate_long_values(_logger: Any, _method: str, event: dict[str, Any]) -> dict[str, Any]:

@@ -110,9 +110,8 @@ class SimulationPlan(msgspec.Struct, frozen=True, kw_only=True):
     seed: int
     topology: tuple[FunctionTomlTable, ...] = msgspec.field(name="machine")  # the tables of a topology file
     actions: tuple[PlannedAction, ...] = msgspec.field(name="happenings")
-    periodic_reconcile: bool = msgspec.field(
-        default=True, name="polls"
-    )  # without it, interrupts and events must suffice (P9)
+    # If false, interrupts and events must suffice (P9).
+    periodic_reconcile: bool = msgspec.field(default=True, name="polls")
     protect: ProtectModeConfig | msgspec.UnsetType = msgspec.UNSET  # if set, a simulated kernel recovers errors
 
 

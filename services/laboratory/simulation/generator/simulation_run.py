@@ -185,9 +185,8 @@ class SimulationRun:
             case plan_types.NatsFault():
                 self._server.stop()
                 await asyncio.sleep(action.for_s)
-                self._archived_events |= (
-                    self._stored_events()
-                )  # including new ones, if an overlapping fault has restarted it
+                # Including new ones, if an overlapping fault has restarted it.
+                self._archived_events |= self._stored_events()
                 self._server.start(lose_data=action.loses_storage)
             case plan_types.ClockRateFault():
                 self._host.processes[action.service].node.set_clock_rate(action.rate, self.loop.now)

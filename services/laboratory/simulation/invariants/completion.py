@@ -29,9 +29,8 @@ _SEQUENCE_CLOSED_BY: Final[Mapping[str, DriverStep]] = {
     DriverStep.RESET_DONE: DriverStep.RESET_PREPARE,
     DriverStep.BIND: DriverStep.UNBIND,
 }
-_SEQUENCE_RESETTING_CALLBACKS: Final = frozenset(
-    {DriverStep.BIND, DriverStep.UNBIND, "perm_failure"}
-)  # end all open sequences
+# These callbacks end all open sequences.
+_SEQUENCE_RESETTING_CALLBACKS: Final = frozenset({DriverStep.BIND, DriverStep.UNBIND, "perm_failure"})
 _SURVIVING_VERDICTS: Final = frozenset({Verdict.KEPT, Verdict.REBOUND})
 CardSwap = tuple[datetime, Address]
 

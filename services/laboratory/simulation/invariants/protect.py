@@ -11,9 +11,8 @@ from holdfast.shared.pcie import registers as r
 
 # One second in which the link may still train, and one for the watchdog and this monitor to take their samples.
 _REMOVAL_DEADLINE_S: Final = 2.0
-_UNATTENDED_SLOT_DEADLINE_S: Final = (
-    timing.LEASE_HEARTBEAT_TIMEOUT_S + timing.LEASE_EXPIRY_GRACE_S + 5.0
-)  # the heartbeat timeout, and a margin
+# The heartbeat timeout, and a margin.
+_UNATTENDED_SLOT_DEADLINE_S: Final = timing.LEASE_HEARTBEAT_TIMEOUT_S + timing.LEASE_EXPIRY_GRACE_S + 5.0
 
 
 class SlotMonitor:

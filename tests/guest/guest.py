@@ -127,6 +127,10 @@ class Guest:
         """Switch on lockdown=integrity, as Secure Boot does. It lasts until a reboot, and refuses unsigned modules."""
         self.run("echo integrity > /sys/kernel/security/lockdown")
 
+    def is_locked_down(self) -> bool:
+        """Return whether kernel lockdown is on."""
+        return "[none]" not in self.run("cat /sys/kernel/security/lockdown")
+
     def config(self, function: str) -> bytes:
         """Return a function's config space."""
         return base64.b64decode(self.run(f"base64 {_DEVICES}/{function}/config"))

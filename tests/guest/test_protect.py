@@ -3,6 +3,8 @@
 import signal
 import time
 from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from typing import Any, Final
 
 import pytest
@@ -11,7 +13,9 @@ from holdfast.shared.protocol.events import EventType
 from holdfast.shared.protocol.fabric import Mode
 
 from .holdfast import Holdfast
-from .recovery.bed import RecoveryBed
+from .kernels import Kernel
+from .packages import UnavailableError
+from .recovery.bed import RecoveryBed, boot_recovery_bed
 from .recovery.model import PORTS, Card, Fault, Outcome
 
 pytestmark = pytest.mark.timeout(900)
@@ -20,9 +24,35 @@ SETTINGS: Final = {"HOLDFAST_ALLOWED_S": "12", "HOLDFAST_GRACE_S": "3", "HOLDFAS
 DEVICES: Final = "/sys/bus/pci/devices"
 
 
+@pytest.fixture(scope="module")
+def get_bed(kernel: Kernel, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[], RecoveryBed]]:
+    """A function that returns the shared guest. Only a reboot ends lockdown, so a guest under lockdown is replaced."""
+    bed: RecoveryBed | None = None
+
+    def get() -> RecoveryBed:
+        nonlocal bed
+        if bed is None or bed.guest.is_locked_down():
+            booted.close()
+            try:
+                bed = booted.enter_context(boot_recovery_bed(kernel, tmp_path_factory.mktemp("bed")))
+            except UnavailableError as missing:
+                pytest.skip(str(missing))
+        return bed
+
+    with ExitStack() as booted:
+        yield get
+
+
+@pytest.fixture
+def bed(get_bed: Callable[[], RecoveryBed]) -> RecoveryBed:
+    bed = get_bed()
+    bed.configure(driver_delay_s=6)
+    return bed
+
+
 @pytest.fixture
 def holdfast(bed: RecoveryBed) -> Holdfast:
-    return bed.holdfast or bed.start_holdfast(Mode.PROTECT)
+    return bed.ensure_holdfast(Mode.PROTECT)
 
 
 def damaged(outcomes: dict[Card, Outcome]) -> dict[Card, str]:
@@ -38,6 +68,7 @@ def port_status(holdfast: Holdfast, card: Card) -> dict[str, Any]:
 
 
 def test_p3_three_cards_in_use_keep_their_drivers_through_dpc(bed: RecoveryBed, holdfast: Holdfast) -> None:
+    earlier = len(holdfast.run_json("history", Card.SLOW.port))
     outcomes = bed.run_fault(Fault.DPC)
 
     assert damaged(outcomes) == {}
@@ -46,9 +77,13 @@ def test_p3_three_cards_in_use_keep_their_drivers_through_dpc(bed: RecoveryBed, 
         "slot_reset",
         "resume",
     ]
-    bed.guest.eventually(lambda: events(holdfast, Card.SLOW, EventType.RECOVERY_CLOSED), "the end of the recovery")
-    history = holdfast.run_json("history", Card.SLOW.port)
-    counts = Counter(event["what"] for event in history if event.get("cause") != "slot")
+
+    def count_new_events() -> Counter[str]:
+        history = holdfast.run_json("history", Card.SLOW.port)[earlier:]
+        return Counter(event["what"] for event in history if event.get("cause") != "slot")
+
+    bed.guest.eventually(lambda: count_new_events()[EventType.RECOVERY_CLOSED], "the end of the recovery")
+    counts = count_new_events()
     once = (
         EventType.CONTAINMENT_ENTERED,
         EventType.CONTAINMENT_RELEASED,
@@ -91,6 +126,7 @@ def test_p3_a_bus_reset_through_sysfs_keeps_the_mounted_filesystem(bed: Recovery
     directory = f"{DEVICES}/{Card.NVME.function}"
     with bed.in_use(Card.NVME) as outcomes:
         bed.guest.run(f"echo bus > {directory}/reset_method; for _ in 1 2 3 4 5; do echo 1 > {directory}/reset; done")
+    bed.guest.run(f"echo default > {directory}/reset_method")
     assert damaged(outcomes) == {}
 
 
@@ -139,13 +175,8 @@ def test_hold_and_reset_keep_the_device_and_the_protection(bed: RecoveryBed, hol
 def test_a_service_that_fails_during_a_recovery_costs_no_card_and_no_hotplug(
     bed: RecoveryBed, service: str, failure: str
 ) -> None:
-    if bed.holdfast is None or (service, failure) == ("hotplug", "killed"):  # the first case
-        bed.stop_holdfast()
-        bed.start_holdfast(Mode.PROTECT, (), **SETTINGS)
-    holdfast = bed.holdfast
-    assert holdfast is not None
+    holdfast = bed.ensure_holdfast(Mode.PROTECT, **SETTINGS)
     drives_slots = service in {"hotplug", "fabric"}
-    bed.restore()
     bed.configure(driver_delay_s=20 if drives_slots else 6)  # the recovery outlasts the heartbeat timeout
     with bed.in_use() as outcomes:
         bed.inject(Fault.DPC)
@@ -175,9 +206,7 @@ def test_a_service_that_fails_during_a_recovery_costs_no_card_and_no_hotplug(
 
 @pytest.mark.guest
 def test_p4_a_card_that_is_reset_while_the_fabric_is_dead_is_enumerated_again(bed: RecoveryBed) -> None:
-    bed.stop_holdfast()
-    holdfast = bed.start_holdfast(Mode.PROTECT, (), **SETTINGS)
-    bed.restore()
+    holdfast = bed.ensure_holdfast(Mode.PROTECT, **SETTINGS)
     device = bed.guest.inode(Card.NIC.function)
     holdfast.kill("fabric", signal.SIGKILL)
     bed.links.act("drop", Card.NIC.port)
@@ -202,7 +231,7 @@ def test_without_tracefs_recoveries_are_inferred_and_no_card_is_lost(bed: Recove
 
 @pytest.mark.guest
 def test_under_lockdown_recoveries_resets_and_holds_keep_the_card(bed: RecoveryBed) -> None:
-    """Lockdown cannot be turned off again, so this test comes last."""
+    """This test comes last, because a test after it needs a new guest."""
     bed.stop_holdfast()
     bed.guest.lock_down()
     holdfast, card = bed.start_holdfast(Mode.PROTECT), Card.NIC

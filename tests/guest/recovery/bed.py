@@ -136,6 +136,19 @@ class RecoveryBed:
             self.guest.eventually(lambda: all(map(self._is_dpc_enabled, owned_ports)), "DPC to be enabled")
         return self.holdfast
 
+    def ensure_holdfast(self, mode: Mode, **settings: str) -> Holdfast:
+        """Return Holdfast with these settings and all cards restored. A complete one that has them is reused."""
+        running = self.holdfast
+        is_complete = running is not None and all(map(running.is_running, services_for_mode(running.mode)))
+        if not is_complete or self._started != (mode, (), settings):
+            self.stop_holdfast()
+            self.restore()
+            self.start_holdfast(mode, (), **settings)
+        else:
+            self.restore()
+        assert self.holdfast is not None
+        return self.holdfast
+
     def _is_dpc_enabled(self, port: str) -> bool:
         return bool(int(self.guest.run(f"setpci -s {port} ECAP_DPC+6.w"), 16) & _DPC_TRIGGER_ENABLE)
 

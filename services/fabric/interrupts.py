@@ -61,7 +61,7 @@ class InterruptNotifier:
             await self.publish_notification(function, services)
 
     async def notify_topology_change(self, port: Function) -> None:
-        """Have hotplug reread the topology if it drives slots of a real host. The caller holds the fabric lock."""
+        """Have hotplug reread the topology if it drives slots of a real host. The caller holds the port's lock."""
         if self._executor.state.owned_ports or self._executor.state.taken_ports:
             await self.publish_notification(port, (HOTPLUG_SERVICE,), topology_changed=True)
 

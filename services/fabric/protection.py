@@ -320,7 +320,7 @@ class SlotProtection:
         return tuple(function.address for function in topology if topology.handles_errors(function.address))
 
     def warn_at_risk(self) -> None:
-        """Log the cost of mode own once, at the start. The check runs in the background, without the fabric lock."""
+        """Log the cost of mode own once, at the start. The check runs in the background, without a lock."""
         if self._at_risk_warning is None:
             self._at_risk_warning = asyncio.create_task(self._log_at_risk(self._owned_functions()), name="at risk")
 

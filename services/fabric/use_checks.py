@@ -1,4 +1,4 @@
-"""Check whether functions are in use, without holding the fabric lock.
+"""Check whether functions are in use, without holding a lock.
 
 A check scans the open files of the whole host, which can take many seconds. A request that needs a result is therefore
 executed twice. The first time, `DeviceUseChecks.take_result_or_start` starts the check and raises

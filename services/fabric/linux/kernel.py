@@ -264,7 +264,7 @@ class LinuxKernel:
                 )
 
     async def find_device_uses(self, functions: Iterable[Address]) -> tuple[Use, ...]:
-        """Return how these functions are in use. This can take many seconds: do not hold the fabric lock."""
+        """Return how these functions are in use. This can take many seconds: do not hold a lock."""
         selected = frozenset(functions)
         opened = await self._find_process_uses(selected)  # first, so that the rest is current when the scan ends
         try:

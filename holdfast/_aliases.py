@@ -3,7 +3,7 @@
 The aliases are added at run time, so type checkers and Holdfast's own code see only the current names.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from enum import Enum
 from functools import cache
 from typing import Any, Final, get_args
@@ -11,7 +11,7 @@ from typing import Any, Final, get_args
 import msgspec
 
 from holdfast.shared.client import HoldClient, HostClient, HostStatus, Outcome
-from holdfast.shared.pcie import Capabilities, Function, PortView, Topology
+from holdfast.shared.pcie import Address, Capabilities, Function, Owner, PortView, Topology
 from holdfast.shared.pcie.registers import Register
 from holdfast.shared.protocol import Reason
 from holdfast.shared.protocol.events import Event, EventType
@@ -89,14 +89,24 @@ _MEMBER_ALIASES: Final[dict[type, dict[str, str]]] = {
         "domain": "subtree",
         "integrated": "integrated_endpoints",
         "is_cut_off": "has_removed_bridge_above",
-        "is_ours": "is_driven_by_holdfast",
         "is_shared": "has_kernel",
-        "is_taken": "is_taken_from_kernel",
         "partner": "link_partner",
         "path": "path_to_root",
         "receiver": "error_receiver",
         "slots": "hotplug_slots",
     },
+}
+# The released predicates of Topology that `Topology.control` has replaced.
+_TOPOLOGY_PREDICATES: Final[dict[str, Callable[[Topology, Address], bool]]] = {
+    **dict.fromkeys(
+        ("is_ours", "is_driven_by_holdfast"), lambda host, address: host.control(address).hotplug is Owner.HOLDFAST
+    ),
+    **dict.fromkeys(
+        ("is_taken", "is_taken_from_kernel"),
+        lambda host, address: host.has_kernel and host.control(address).hotplug is Owner.HOLDFAST,
+    ),
+    "handles_errors": lambda host, address: host.control(address).errors is Owner.HOLDFAST,
+    "is_protected": lambda host, address: host.control(address).is_protected,
 }
 # The released name of each renamed enumeration member.
 _ENUM_ALIASES: Final[dict[str, Enum]] = {
@@ -124,6 +134,8 @@ def install_aliases() -> None:
     for cls, aliases in _MEMBER_ALIASES.items():
         for released, current in aliases.items():
             _add_alias(cls, released, current)
+    for released, predicate in _TOPOLOGY_PREDICATES.items():
+        setattr(Topology, released, predicate)
     for released, member in _ENUM_ALIASES.items():
         setattr(type(member), released, member)
     visited: set[type] = set()

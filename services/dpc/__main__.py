@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 
 from holdfast.services.dpc.actor import ContainmentActor
-from holdfast.shared.pcie import Address, Topology
+from holdfast.shared.pcie import Address, Owner, Topology
 from holdfast.shared.runtime.ports import FabricReader, PortActorSupervisor
 from holdfast.shared.runtime.service import ServiceContext, run_service
 
@@ -11,7 +11,7 @@ from holdfast.shared.runtime.service import ServiceContext, run_service
 def select_dpc_ports(topology: Topology) -> Iterable[Address]:
     """Return the ports that have a DPC capability and whose errors Holdfast handles."""
     ports = (function for function in topology if function.is_port and function.capabilities.dpc)
-    return (port.address for port in ports if topology.handles_errors(port.address))
+    return (port.address for port in ports if topology.control(port.address).errors is Owner.HOLDFAST)
 
 
 async def serve_host(context: ServiceContext) -> None:

@@ -11,8 +11,8 @@ import msgspec
 
 from holdfast.shared.config_access import RunOperations
 from holdfast.shared.effects import Effect, EffectCoroutine, run_with_effects
-from holdfast.shared.pcie import Address, Function
-from holdfast.shared.protocol.fabric import HostTopology, LeaseList, Mode, Role
+from holdfast.shared.pcie import Address, Function, Owner
+from holdfast.shared.protocol.fabric import LeaseList, Mode, Role
 from holdfast.shared.runtime import random_id, timeouts, wall_clock
 from holdfast.shared.runtime.logs import register_topology
 from holdfast.shared.runtime.service import ServiceContext
@@ -49,13 +49,15 @@ class EffectExecutor:
     """Executes the fabric's effects on the ledger, the registers and the event stream of one host."""
 
     def __init__(self, context: ServiceContext, hardware: Hardware, ledger: Ledger) -> None:
-        self.locks = FabricLocks(lambda: self.state.topology, is_split=hardware.kernel is not None)
+        self.locks = FabricLocks(lambda: self.state.topology)
         self.registers = RegisterAccessor(hardware)
         self._context = context
         self._hardware = hardware
         self.ledger = ledger
-        self.use_checks = None if hardware.kernel is None else DeviceUseChecks(hardware.kernel.find_device_uses)
+        self.kernel = hardware.kernel
+        self.use_checks = DeviceUseChecks(hardware.kernel.find_device_uses)
         self.ledger_failed: asyncio.Future[LedgerError] = asyncio.get_running_loop().create_future()
+        self.host_info_changed = asyncio.Event()
         self._needs_sync = False  # an appended entry must be durable before the next reply
         self._published_count = 0  # events of the state that were handed to NATS; `flush` publishes the rest
         register_topology(context.host, lambda: self.state.topology)
@@ -79,20 +81,14 @@ class EffectExecutor:
             entry = HostInfoUpdated(**msgspec.structs.asdict(host) | changes)
             if entry.apply_to(self.state) != self.state:
                 self.append_entries(entry)
+                self.host_info_changed.set()
 
     async def add_kernel_delays(self, lease_list: LeaseList) -> LeaseList:
         """Add to a lease list the kernel operations that have exceeded the hardware timeout."""
-        if self._hardware.kernel is None:
-            return lease_list
         kernel_lease_ages = {lease.port: lease.age_s for lease in lease_list.leases if lease.role is Role.KERNEL}
-        delays = await self._hardware.kernel.find_slow_operations(kernel_lease_ages)
+        delays = await self.kernel.find_slow_operations(kernel_lease_ages)
         overdue = tuple(delay for delay in delays if delay.seconds > timeouts.HARDWARE_TIMEOUT_S)
         return msgspec.structs.replace(lease_list, delays=overdue) if overdue else lease_list
-
-    async def add_device_names(self, reply: HostTopology) -> HostTopology:
-        """Add the interface, disk and GPU names to a topology reply. The simulator has none."""
-        kernel = self._hardware.kernel
-        return msgspec.structs.replace(reply, names={} if kernel is None else await kernel.read_device_names())
 
     async def run_command(self, command: EffectCoroutine[R]) -> R:
         """Execute a command's effects in order, and return its result."""
@@ -116,61 +112,44 @@ class EffectExecutor:
                 return asyncio.get_running_loop().time()
             case AnswerEdr():
                 return await self._hardware.answer_edr(effect.port, effect.status)
-            case (
-                QueryBlockedFunctions()
-                | QueryPendingChanges()
-                | QueryKernelActivity()
-                | QueryVfioFunctions()
-                | QueryDeviceUses()
-            ):
-                return await self._execute_kernel_query(effect)
             case RunOperations():
                 return await self.registers.execute_operations(effect.operations, self.state.topology)
-        raise AssertionError(f"the fabric does not {effect}: a command neither waits nor notes")
+        return await self._execute_kernel_query(effect)
 
-    async def _execute_kernel_query(
-        self,
-        effect: QueryBlockedFunctions
-        | QueryPendingChanges
-        | QueryKernelActivity
-        | QueryVfioFunctions
-        | QueryDeviceUses,
-    ) -> Any:
-        kernel, topology = self._hardware.kernel, self.state.topology
-        if isinstance(effect, QueryDeviceUses):
-            return () if self.use_checks is None else self.use_checks.take_result_or_start(effect.functions)
-        if isinstance(effect, QueryVfioFunctions):
-            return () if kernel is None else kernel.filter_passthrough(effect.functions)
-        if isinstance(effect, QueryBlockedFunctions):
-            return frozenset() if kernel is None else kernel.blocked_functions()
-        if isinstance(effect, QueryPendingChanges):
-            return {} if kernel is None else kernel.pending_change_ages()
-        return (
-            await kernel.get_recovery_activity(effect.ports, topology)
-            if kernel is not None and topology.kernel_recovers
-            else {}
-        )
+    async def _execute_kernel_query(self, effect: Effect[Any]) -> Any:
+        topology = self.state.topology
+        match effect:
+            case QueryDeviceUses():
+                return self.use_checks.take_result_or_start(effect.functions)
+            case QueryVfioFunctions():
+                return self.kernel.filter_passthrough(effect.functions)
+            case QueryBlockedFunctions():
+                return self.kernel.blocked_functions()
+            case QueryPendingChanges():
+                return self.kernel.pending_change_ages()
+            case QueryKernelActivity():
+                ports = effect.ports if topology.kernel_recovers else ()
+                return await self.kernel.get_recovery_activity(ports, topology)
+        raise AssertionError(f"the fabric cannot execute {effect}")
 
     async def clear_command_completed(self, port: Function) -> None:
         """Clear Command Completed without a lease, unless pciehp may be waiting for it."""
-        if self.state.topology.handles_errors(port.address):
+        if self.state.topology.control(port.address).errors is Owner.HOLDFAST:
             await self.registers.clear_command_completed(port)
+
+    async def list_subtree(self, top: Address) -> tuple[Address, ...]:
+        """Return a port and the functions below it that are present now."""
+        port = self.state.topology.find(top)  # None: the port is gone, and its subtree with it
+        addresses = await self._hardware.enumerate(top)
+        return tuple(address for address in addresses if address == top or (port and port.routes_to(address)))
 
     async def enumerate_functions(self, behind: Address | None = None) -> EnumerationResult:
         """Enumerate all functions that are present now, or only the port `behind` and the functions below it."""
-        kernel = self._hardware.kernel
-        addresses = await (
-            self._hardware.enumerate() if behind is None or kernel is None else kernel.list_subtree(behind)
-        )
-        if behind is not None:
-            port = self.state.topology.find(behind)  # None: the port is gone, and its subtree with it
-            addresses = tuple(
-                address for address in addresses if address == behind or (port and port.routes_to(address))
-            )
-        return classify_by_response(
-            await self.registers.add_msix_tables(await self.registers.read_config_images(addresses)),
-            self.state.acpiphp,
-        )
+        addresses = await (self._hardware.enumerate() if behind is None else self.list_subtree(behind))
+        images = await self.registers.read_config_images(addresses)
+        if self.state.topology.has_kernel:  # the simulator has no device memory
+            images = await self.registers.add_msix_tables(images)
+        return classify_by_response(images, self.state.acpiphp)
 
     def append_entries(self, *entries: LedgerEntry, sync: bool = True) -> None:
         """Write entries to the ledger. They become durable with the next sync."""

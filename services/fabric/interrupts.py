@@ -23,7 +23,7 @@ _log = structlog.get_logger()
 
 
 class InterruptNotifier:
-    """Forwards one host's interrupts. `enqueue` puts one in the fabric's mailbox, and returns False if it is full."""
+    """Forwards one host's interrupts. `enqueue` puts one in its mailbox, and returns False if that is full."""
 
     def __init__(
         self, context: ServiceContext, executor: EffectExecutor, enqueue: Callable[[InterruptRaised], bool]

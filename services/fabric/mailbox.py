@@ -1,4 +1,4 @@
-"""The messages in the fabric's mailbox: requests, batches of port reads, and hardware events."""
+"""The messages in the fabric's mailboxes: requests, batches of port reads, and hardware events."""
 
 import asyncio
 from collections.abc import Callable
@@ -6,7 +6,6 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from holdfast.shared.protocol import fabric
 from holdfast.shared.protocol.fabric import Role
 from holdfast.shared.protocol.routes import ROUTES
 from holdfast.shared.runtime import EndpointTable, Request, timeouts
@@ -16,7 +15,6 @@ from .hardware.interface import HardwareEvent
 _MAX_BATCH_SIZE: Final = 32  # ReadPortState requests
 _SLOW_BATCH_THRESHOLD_S: Final = timeouts.FABRIC_ATTEMPT_TIMEOUT_S / 4
 _BATCHING_PAUSE_S: Final = 60.0
-_URGENT_MESSAGES: Final = (fabric.Heartbeat, fabric.ClientHeartbeat, fabric.HotplugProgress, fabric.HandOver)
 _SUBJECT_PREFIX: Final = "pcie.{host}.fabric."
 _COMMAND_SUBJECT_TOKENS: Final = 2  # after the prefix: the sender's role, then the command
 
@@ -27,18 +25,6 @@ class RequestWithRole(msgspec.Struct, frozen=True):
     request: Request
     role: Role | None
 
-    @property
-    def is_fenced_command(self) -> bool:
-        """Whether this is a lease command, whose id or fencing token makes late execution harmless."""
-        return self.role is not None and not isinstance(self.request.message, fabric.AcknowledgeErrors)
-
-    @property
-    def is_urgent(self) -> bool:
-        """Whether it goes ahead of other messages: a heartbeat, a hand-over, or the lease that masks a failed port."""
-        if isinstance(self.request.message, fabric.Open):
-            return self.request.message.priority is fabric.Priority.RECOVERY
-        return isinstance(self.request.message, _URGENT_MESSAGES)
-
 
 class PortReadBatch(msgspec.Struct, frozen=True):
     """Queued ReadPortState requests, as one message.
@@ -47,7 +33,7 @@ class PortReadBatch(msgspec.Struct, frozen=True):
     """
 
     requests: list[Request]
-    batcher: "PortReadBatcher | None" = None  # through which further requests may join the batch
+    batcher: "PortReadBatcher"  # through which further requests may join the batch
 
 
 class PortReadBatcher:

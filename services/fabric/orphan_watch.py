@@ -1,7 +1,7 @@
 """Detect and report slots that are masked without a lease (P10). `holdfast audit --fix` unmasks them."""
 
 from holdfast.shared.config_access import read_port_view, run_operations
-from holdfast.shared.pcie import Address, Function, is_answered, is_orphan_mask
+from holdfast.shared.pcie import Address, Function, Owner, is_answered, is_orphan_mask
 from holdfast.shared.protocol.events import LeaseOrphaned
 from holdfast.shared.protocol.fabric import Operation, PortService, Verb
 
@@ -20,8 +20,7 @@ class OrphanMaskMonitor:
 
     async def scan(self) -> None:
         """Check every slot once. A lease that is granted during the scan also accounts for its mask."""
-        async with self._executor.locks.lock_for_reading():
-            masked = await self._executor.run_command(_find_masked_without_lease(self._executor.state))
+        masked = await self._executor.run_command(_find_masked_without_lease(self._executor.state))
         suspects = frozenset(slot for slot in masked if not self._executor.state.leases_covering(slot))
         orphans = suspects & self._previous_suspects
         for port in sorted(orphans - self.orphans):
@@ -43,7 +42,7 @@ async def _find_masked_without_lease(state: FabricState) -> frozenset[Address]:
 
 async def _is_orphan_mask(state: FabricState, slot: Function) -> bool:
     view = await read_port_view(slot)
-    if state.topology.is_driven_by_holdfast(slot.address):
+    if state.topology.control(slot.address).hotplug is Owner.HOLDFAST:
         return is_orphan_mask(view, has_lease_or_quarantine=False)
     verbs = Verb.BOUND_SERVICES, Verb.UNBOUND_SERVICES
     values = await run_operations(Operation(verb=verb, function=slot.address) for verb in verbs)

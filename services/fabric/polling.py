@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
-from holdfast.shared.pcie import Function, Topology, is_answered
+from holdfast.shared.pcie import Function, Owner, Topology, is_answered
 from holdfast.shared.pcie.registers import SLOT_STATUS, SlotStatus
 from holdfast.shared.runtime import cancel_and_wait, start_tracked_task
 
@@ -58,14 +58,15 @@ class InterruptPoller:
         loop = asyncio.get_running_loop()
         while True:
             await hardware_available.wait()
-            pause_s = _IDLE_POLL_INTERVAL_S
-            if self._executor.state.owned_ports:
-                started = loop.time()
-                busy = await self.poll_once()
-                min_pause_s = min((loop.time() - started) * _PAUSE_TO_POLL_TIME_RATIO, _MAX_PAUSE_S)
-                idle_s = _PROTECT_POLL_INTERVAL_S if self._topology.kernel_recovers else _IDLE_POLL_INTERVAL_S
-                pause_s = max(_FAST_POLL_INTERVAL_S if busy else idle_s, min_pause_s)
-            await asyncio.sleep(pause_s)
+            self._executor.host_info_changed.clear()
+            if not self._executor.state.owned_ports:
+                await self._executor.host_info_changed.wait()
+                continue
+            started = loop.time()
+            busy = await self.poll_once()
+            min_pause_s = min((loop.time() - started) * _PAUSE_TO_POLL_TIME_RATIO, _MAX_PAUSE_S)
+            idle_s = _PROTECT_POLL_INTERVAL_S if self._topology.kernel_recovers else _IDLE_POLL_INTERVAL_S
+            await asyncio.sleep(max(_FAST_POLL_INTERVAL_S if busy else idle_s, min_pause_s))
 
     async def poll_once(self) -> bool:
         """Poll once; return whether the next poll should follow soon."""
@@ -132,7 +133,7 @@ def _find_status_registers(topology: Topology) -> dict[_PortAndService, ConfigSp
             _STATUS_REGISTER_BY_SERVICE[service].width,
         )
         for port in topology
-        if port.is_port and topology.is_driven_by_holdfast(port.address)
+        if port.is_port and topology.control(port.address).hotplug is Owner.HOLDFAST
         for service in services_on_vector(port)
-        if service == HOTPLUG_SERVICE or topology.handles_errors(port.address)
+        if service == HOTPLUG_SERVICE or topology.control(port.address).errors is Owner.HOLDFAST
     }

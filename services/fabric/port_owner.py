@@ -17,7 +17,7 @@ from typing import Final
 import structlog
 
 from holdfast.shared.config_access import RunOperations, modify_op, read_op, run_operations
-from holdfast.shared.pcie import Address, Function, is_answered
+from holdfast.shared.pcie import Address, Function, Owner, is_answered
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol import Refused
 from holdfast.shared.protocol.fabric import (
@@ -111,7 +111,9 @@ class PortOwnershipReconciler:
             ports_to_own = await self.protection.reconcile()
         else:
             ports_to_own = frozenset(
-                port.address for port in state.topology if state.topology.is_driven_by_holdfast(port.address)
+                port.address
+                for port in state.topology
+                if state.topology.control(port.address).hotplug is Owner.HOLDFAST
             )
             if self._executor.ledger.failure is None:  # otherwise no record would show which ports to return
                 await self._executor.run_command(_take_ports_from_kernel(state, state.topology))
@@ -162,7 +164,7 @@ class PortOwnershipReconciler:
         if state.mode is Mode.PROTECT:
             self.protection.renew_watchdog()  # it has to know the new cards
             return await self.protection.is_subtree_settled(root, taken)
-        if not all(map(state.topology.is_driven_by_holdfast, taken)):
+        if any(state.topology.control(port).hotplug is Owner.KERNEL for port in taken):
             return False
         if executor.ledger.failure is None:
             await executor.run_command(_take_ports_from_kernel(state, state.topology.subtree(root)))
@@ -240,7 +242,7 @@ async def _take_ports_from_kernel(state: FabricState, scope: Iterable[Function])
     owned = [
         candidate
         for candidate in scope
-        if candidate.is_port and state.topology.is_driven_by_holdfast(candidate.address)
+        if candidate.is_port and state.topology.control(candidate.address).hotplug is Owner.HOLDFAST
     ]
     ports = [function.address for function in owned if function.address not in busy]
     bound = await run_operations(Operation(verb=Verb.BOUND_SERVICES, function=port) for port in ports)
@@ -273,7 +275,8 @@ async def _enable_error_reporting(state: FabricState, scope: Iterable[Function])
     functions = [
         candidate
         for candidate in scope
-        if state.topology.is_driven_by_holdfast(candidate.address) and not state.leases_covering(candidate.address)
+        if state.topology.control(candidate.address).hotplug is Owner.HOLDFAST
+        and not state.leases_covering(candidate.address)
     ]
     fields = [(function, *row) for function in functions for row in _REPORTING_FIELDS if function.has_register(row[0])]
     values = await run_operations(read_op(function, register) for function, register, _, _ in fields)

@@ -19,7 +19,7 @@ import msgspec
 import structlog
 
 from holdfast.shared.config_access import run_operations
-from holdfast.shared.pcie import Address, Function, Topology, is_answered
+from holdfast.shared.pcie import Address, Function, Owner, Topology, is_answered
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.fabric import (
     HandOver,
@@ -39,7 +39,6 @@ from holdfast.shared.recovery import LOCKDOWN_REASON
 from holdfast.shared.runtime import Settings, timeouts, wait_for_first
 
 from .executor import EffectExecutor
-from .hardware.interface import Kernel
 from .ledger.effects import PersistEntry, QueryDeviceUses
 from .ledger.entries import PortTakenFromKernel
 from .ledger.state import FabricState
@@ -64,16 +63,12 @@ class SlotProtection:
     """Tracks the hotplug service, and chooses the slots to protect. Callers of `reconcile` hold the host lock."""
 
     def __init__(
-        self,
-        executor: EffectExecutor,
-        kernel: Kernel | None,
-        settings: Settings,
-        notify: Callable[[Function], Awaitable[None]],
+        self, executor: EffectExecutor, settings: Settings, notify: Callable[[Function], Awaitable[None]]
     ) -> None:
         """`notify` is awaited with each slot that has changed hands."""
         self._executor = executor
-        self._kernel = kernel
-        self._takeovers = None if kernel is None else SlotTakeovers(executor, kernel)
+        self._kernel = executor.kernel
+        self._takeovers = SlotTakeovers(executor)
         self._notify = notify
         self._selected_ports = frozenset(settings.own_ports)
         self._timeout_s = settings.allowed_s + settings.grace_s
@@ -114,14 +109,14 @@ class SlotProtection:
         return HeartbeatAck()
 
     async def _hand_over(self, request: HandOver) -> HeartbeatAck | Refused:
-        if self._takeovers is None or self._executor.state.mode is not Mode.PROTECT:
+        if self._executor.state.mode is not Mode.PROTECT:
             return make_refusal(Reason.POLICY, "slots are handed to pciehp only in mode protect")
         self._wake.set()  # a card that stays is taken again at once
         return await self._takeovers.hand_over(request)
 
     async def describe_port(self, port: Address) -> dict[str, Any]:
         """Return the fields that mode protect adds to the leases in a port's state. Call this before reading it."""
-        if self._takeovers is None or self._executor.state.mode is not Mode.PROTECT:
+        if self._executor.state.mode is not Mode.PROTECT:
             return {}
         return await self._takeovers.describe_port(port)
 
@@ -133,8 +128,7 @@ class SlotProtection:
 
     def on_functions_changed(self, functions: Collection[Address]) -> None:
         """Record that the kernel has added or removed these functions."""
-        if self._takeovers is not None:
-            self._takeovers.on_functions_changed(functions)
+        self._takeovers.on_functions_changed(functions)
 
     def on_hotplug_ignored(self) -> None:
         """Keep the watchdog away from a card that its driver is about to switch off, and give up its slot."""
@@ -153,7 +147,6 @@ class SlotProtection:
 
     async def is_subtree_settled(self, root: Address, taken: set[Address]) -> bool:
         """Return whether each slot below a root port is chosen or not selected. `taken`: its slots in the ledger."""
-        assert self._takeovers is not None
         slots = (slot.address for slot in self._executor.state.topology.hotplug_slots(root))
         selected = {slot for slot in slots if self._obstacle_by_slot.get(slot) != _REASON_NOT_SELECTED}
         for slot in sorted(selected):
@@ -166,7 +159,7 @@ class SlotProtection:
         A process that opens a card after this is found when pciehp is about to be unbound.
         """
         state = self._executor.state
-        if self._kernel is not None and state.mode is Mode.PROTECT and self._is_hotplug_alive:
+        if state.mode is Mode.PROTECT and self._is_hotplug_alive:
             slots = self._selected_slots(state.topology)
             self._inspected_slots_and_obstacles = (
                 slots,
@@ -183,7 +176,6 @@ class SlotProtection:
 
     async def reconcile(self) -> frozenset[Address]:
         """Choose the slots that can be protected, return the others to pciehp, and return the chosen ones."""
-        assert self._takeovers is not None, "mode protect runs on real hosts only"
         executor = self._executor
         self._alive_at_last_reconcile, self._is_reconcile_requested = self._is_hotplug_alive, False
         obstacles = await self._find_protection_obstacles()
@@ -205,7 +197,6 @@ class SlotProtection:
         return self._wanted_slots
 
     async def _find_protection_obstacles(self) -> dict[Address, str]:
-        assert self._kernel is not None
         state = self._executor.state
         topology = state.topology
         slots = [slot.address for slot in topology if slot.hotplug_capable]
@@ -220,7 +211,7 @@ class SlotProtection:
         recorded = {taken.port for taken in state.taken_ports}
         for slot in selected:
             # A new slot in a chosen one must not make that one lose its protection.
-            if slot not in obstacles and slot not in recorded and not topology.is_taken_from_kernel(slot):
+            if slot not in obstacles and slot not in recorded and topology.control(slot).hotplug is Owner.KERNEL:
                 obstacles |= await self._executor.run_command(_find_obstacle_to_choosing(state, slot))
         return _propagate_to_slots_above(obstacles, topology)
 
@@ -239,14 +230,10 @@ class SlotProtection:
 
     def has_settled_slots(self) -> bool:
         """Return whether `take_settled_slots` has work to do."""
-        return (
-            self._takeovers is not None and self._has_reported_progress and bool(self._takeovers.list_settled_slots())
-        )
+        return self._has_reported_progress and bool(self._takeovers.list_settled_slots())
 
     async def take_settled_slots(self) -> None:
         """Take the chosen slots whose cards have their drivers and names. The caller must hold no lock."""
-        assert self._kernel is not None
-        assert self._takeovers is not None
         slots = self._takeovers.list_settled_slots()
         obstacles = await self._kernel.find_protect_obstacles(slots, self._executor.state.topology)
         self._is_reconcile_requested |= bool(obstacles)
@@ -260,7 +247,7 @@ class SlotProtection:
 
     async def wait_for_renewal(self) -> None:
         """Wait for the next renewal. Time in which the fabric itself was frozen does not count against hotplug."""
-        is_takeover_due = self._takeovers is not None and self._takeovers.has_new_delay()
+        is_takeover_due = self._takeovers.has_new_delay()
         interval_s = _TAKEOVER_POLL_S if is_takeover_due else _WATCHDOG_RENEW_INTERVAL_S
         await wait_for_first(self._wake.wait(), timeout_s=interval_s)
         self._progress_age_s += 0.0 if self._wake.is_set() else interval_s
@@ -272,8 +259,6 @@ class SlotProtection:
         `is_last`: the fabric has returned all slots that it could, and the watchdog need not wait for it.
         """
         state = self._executor.state
-        if self._kernel is None:
-            return
         taken = {record.port for record in state.taken_ports if state.mode is Mode.PROTECT}
         slots = {
             port: state.topology.children(port)
@@ -299,7 +284,7 @@ class SlotProtection:
         takeovers, topology = self._takeovers, self._executor.state.topology
         if self._executor.state.locked_down and self._executor.state.mode is Mode.OWN:
             return f"mode own has no effect: {LOCKDOWN_REASON}"
-        if takeovers is None or any(map(takeovers.is_protected, takeovers.slots)):
+        if any(map(takeovers.is_protected, takeovers.slots)):
             return ""
         delays = list(filter(None, map(takeovers.find_delay, sorted(takeovers.slots))))
         lasting = [delay.reason for delay in delays] + [
@@ -317,7 +302,9 @@ class SlotProtection:
 
     def _owned_functions(self) -> tuple[Address, ...]:
         topology = self._executor.state.topology
-        return tuple(function.address for function in topology if topology.handles_errors(function.address))
+        return tuple(
+            function.address for function in topology if topology.control(function.address).errors is Owner.HOLDFAST
+        )
 
     def warn_at_risk(self) -> None:
         """Log the cost of mode own once, at the start. The check runs in the background, without a lock."""
@@ -325,7 +312,7 @@ class SlotProtection:
             self._at_risk_warning = asyncio.create_task(self._log_at_risk(self._owned_functions()), name="at risk")
 
     async def _log_at_risk(self, owned: tuple[Address, ...]) -> None:
-        for use in await self._kernel.find_device_uses(owned) if self._kernel is not None and owned else ():
+        for use in await self._kernel.find_device_uses(owned) if owned else ():
             if use.kind is not UseKind.DRIVER_BOUND:
                 fix = "HOLDFAST_MODE=protect keeps drivers bound"
                 description = use.detail or use.name
@@ -333,9 +320,9 @@ class SlotProtection:
 
     async def add_mode_support(self, reply: HostTopology) -> HostTopology:
         """Add to a topology reply which modes can act on each port of a real host."""
-        if self._kernel is None:
-            return reply
         support = await self._kernel.get_mode_support(reply.topology)
+        if support is None:
+            return reply
         support = msgspec.structs.replace(
             support,
             ports=tuple([await self._add_protection_status(port) for port in support.ports]),
@@ -345,7 +332,6 @@ class SlotProtection:
         return msgspec.structs.replace(reply, support=support)
 
     async def _add_protection_status(self, port: PortSupport) -> PortSupport:
-        assert self._takeovers is not None
         why, awaits_card = self._obstacle_by_slot.get(port.port, ""), False
         if port.port in self._takeovers.slots and await self._takeovers.check_protection(port.port) is None:
             delay = self._takeovers.find_delay(port.port)

@@ -1,39 +1,15 @@
-"""On a real host each subtree has its own mailbox, so a slow driver or device delays only its own requests."""
+"""Each subtree has its own mailbox, so a slow driver or device delays only its own requests."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 
-from holdfast.shared.pcie import Address
-from holdfast.shared.protocol import Message, fabric
 from holdfast.shared.runtime import Actor, cancel_and_wait
 
-from .ledger.state import FabricState
 from .locks import SubtreeKey
 from .mailbox import FabricMessage, PortReadBatcher
 
 MessageHandler = Callable[[FabricMessage], Awaitable[None]]
-
-
-def functions_in_request(request: Message, state: FabricState) -> tuple[Address, ...]:
-    """Return the functions that a request concerns; none if it concerns the whole host, or a lease that is not open."""
-    match request:
-        case fabric.Open() | fabric.TakeOver():
-            lease_state = state.lease_by_id(request.id)
-            if lease_state is None and isinstance(request, fabric.Open):
-                return (request.port,)
-        case fabric.ClientHeartbeat():
-            lease_state = state.lease_by_id(request.lease)
-        case fabric.ReadPortState() | fabric.PreviewLease() | fabric.HandOver():
-            return (request.port,)
-        case fabric.DumpConfigSpace():
-            return (request.function,)
-        case fabric.ReadRegisters() | fabric.AcknowledgeErrors():
-            return tuple(operation.function for operation in request.operations)
-        case _:
-            token = getattr(request, "token", None)
-            lease_state = None if token is None else state.lease_by_token(token)
-    return () if lease_state is None else (lease_state.lease.port,)
 
 
 class SubtreeMailbox(Actor[FabricMessage]):

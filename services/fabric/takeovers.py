@@ -24,7 +24,6 @@ from holdfast.shared.recovery import configuration_read_ops, is_unconfigured
 from holdfast.shared.runtime import random_id
 
 from .executor import EffectExecutor
-from .hardware.interface import Kernel
 from .rules.masking import is_slot_power_changing
 
 _SETTLE_S: Final = 1.0  # without a change of its functions; a card that bounces in its slot stays with pciehp
@@ -63,10 +62,10 @@ class TakeoverDelay(NamedTuple):
 class SlotTakeovers:
     """Takes slots from pciehp and hands them back. Callers of the coroutines hold the lock of the slots concerned."""
 
-    def __init__(self, executor: EffectExecutor, kernel: Kernel) -> None:
+    def __init__(self, executor: EffectExecutor) -> None:
         self.slots: frozenset[Address] = frozenset()  # those that may be protected; the ledger lists them all
         self._executor = executor
-        self._kernel = kernel
+        self._kernel = executor.kernel
         self._id_by_slot: dict[Address, str] = {}
         self._delay_by_slot: dict[Address, TakeoverDelay] = {}
         self._started_at = asyncio.get_running_loop().time()
@@ -162,7 +161,7 @@ class SlotTakeovers:
         view = await self._executor.run_command(read_port_view(slot))
         if view is None:
             return "its port does not respond"
-        if not (view.presence_detected or view.link_up) or len(await self._kernel.list_subtree(address)) <= 1:
+        if not (view.presence_detected or view.link_up) or len(await self._executor.list_subtree(address)) <= 1:
             return _REASON_SETTLING  # pciehp is removing the card, or has just done so
         return _REASON_BLINKING if await self._executor.run_command(is_slot_power_changing(slot)) else ""
 

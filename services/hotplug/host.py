@@ -5,7 +5,7 @@ import contextlib
 from collections.abc import Iterable
 from typing import Final
 
-from holdfast.shared.pcie import Address, AddressError, Topology
+from holdfast.shared.pcie import Address, AddressError, Owner, Topology
 from holdfast.shared.pcie.registers import DeviceType
 from holdfast.shared.protocol import Reason, Refused, make_refusal, subjects
 from holdfast.shared.protocol.events import EventType
@@ -34,7 +34,7 @@ def select_managed_ports(topology: Topology) -> Iterable[Address]:
     return tuple(
         function.address
         for function in topology
-        if topology.is_driven_by_holdfast(function.address)
+        if topology.control(function.address).hotplug is Owner.HOLDFAST
         and (
             function.hotplug_capable
             or (function.parent is None and function.kind is not DeviceType.ROOT_COMPLEX_EVENT_COLLECTOR)
@@ -112,7 +112,7 @@ class HotplugHost:
             self._send_reply(request, SlotReports(slots=tuple(slot.status_report() for slot in slots)))
             return
         port, topology = _port_from_subject(request.subject), self._actors.topology
-        if port is not None and topology.has_kernel and not topology.is_driven_by_holdfast(port):
+        if port is not None and topology.has_kernel and topology.control(port).hotplug is Owner.KERNEL:
             return  # the `kernel` service replies
         actor = None if port is None else self._find_slot_actor(port)
         if actor is None:
@@ -130,7 +130,7 @@ class HotplugHost:
     def _find_slot_actor(self, port: Address) -> SlotActor | None:
         """Return the actor of a slot, or None if the slot is gone or was returned to the kernel."""
         actor, topology = self._by_port.get(port), self._actors.topology
-        is_managed = topology.find(port) is not None and topology.is_driven_by_holdfast(port)
+        is_managed = topology.find(port) is not None and topology.control(port).hotplug is Owner.HOLDFAST
         return actor if is_managed and isinstance(actor, SlotActor) else None
 
     def _send_reply(self, request: Request, reply: Refused | SlotReport | SlotReports) -> None:

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.shared.pcie import Address, Presence, is_answered
+from holdfast.shared.pcie import Address, Owner, Presence, is_answered
 from holdfast.shared.protocol import Reason, Refused, make_refusal, subjects
 from holdfast.shared.protocol.events import SlotChanged
 from holdfast.shared.protocol.requests import AcceptReply, ReleaseQuarantine, SlotReport
@@ -90,7 +90,10 @@ class SlotActor(DeviceTrackingActor):
     async def reconcile(self, wake_reasons: frozenset[WakeReason]) -> None:  # noqa: ARG002 - the registers decide
         """Read the slot and act on it until nothing remains to be done."""
         for _ in range(_MAX_ROUNDS_PER_RECONCILE):
-            if self.host.topology.find(self.port) is None or not self.host.topology.is_driven_by_holdfast(self.port):
+            if (
+                self.host.topology.find(self.port) is None
+                or self.host.topology.control(self.port).hotplug is Owner.KERNEL
+            ):
                 return
             self.take_wake_reasons()
             self.cancel_scheduled_reconcile()  # the decision schedules the next reconcile

@@ -2,16 +2,14 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Coroutine
-from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Final
 
-from holdfast.services.kernel.drivers import SysfsDriverBinder
 from holdfast.services.kernel.endpoints import SERVICE_NAME, KernelEndpoints
 from holdfast.services.kernel.events import KernelEvent, KernelEventType
 from holdfast.services.kernel.host import KernelEventActor
+from holdfast.services.kernel.interface import DriverBinder, HostKernel
 from holdfast.services.kernel.link_monitor import LinkMonitor
-from holdfast.services.kernel.sources import KernelEventHandler, LogLineHandler, listen_to_kernel
+from holdfast.services.kernel.linux_host import LinuxHost
 from holdfast.shared.linux import PciSysfs
 from holdfast.shared.protocol.fabric import Mode, Role
 from holdfast.shared.protocol.requests import DriverCall, DriverStep
@@ -30,8 +28,6 @@ from holdfast.shared.runtime.service import ServiceContext, run_service
 
 _FOREIGN_LEASE_POLL_S: Final = 1.0  # between checks whether the leases from another mode have closed
 
-KernelListener: TypeAlias = Callable[[KernelEventHandler, LogLineHandler, Path], Coroutine[Any, Any, None]]
-
 
 def check_real_host(settings: Settings) -> None:
     """Raise FatalError unless the settings describe exactly one real Linux host."""
@@ -45,7 +41,7 @@ def check_real_host(settings: Settings) -> None:
         )
 
 
-async def rebind_drivers_after_leases_close(context: ServiceContext, drivers: SysfsDriverBinder) -> None:
+async def rebind_drivers_after_leases_close(context: ServiceContext, drivers: DriverBinder) -> None:
     """Rebind the drivers that a hold in another mode unbound, once its lease has closed.
 
     This is for mode observe, in which no coordinator runs to finish that hold.
@@ -59,31 +55,31 @@ async def rebind_drivers_after_leases_close(context: ServiceContext, drivers: Sy
                     await drivers.handle_call(DriverCall(function=function, step=DriverStep.BIND))
 
 
-async def serve_host(
-    context: ServiceContext, files: PciSysfs | None = None, listen: KernelListener = listen_to_kernel
-) -> None:
-    """Serve the host until the service stops. Tests replace `files` and `listen`."""
-    settings = context.settings
-    files = PciSysfs() if files is None else files
-    kernel = KernelEventActor(context, files)
-    drivers = SysfsDriverBinder(settings.mode, settings.run_dir, settings.driver_s, files)
-    endpoints = KernelEndpoints(context, kernel, drivers)
+async def serve_host(context: ServiceContext) -> None:
+    """Serve this Linux host until the service stops."""
+    await serve_kernel(context, LinuxHost(context.settings, PciSysfs()))
+
+
+async def serve_kernel(context: ServiceContext, kernel: HostKernel) -> None:
+    """Follow a kernel, and execute driver calls on it, until the service stops."""
+    actor = KernelEventActor(context, kernel)
+    endpoints = KernelEndpoints(context, actor, kernel.drivers)
     findings = FindingPublisher(context, from_kernel=True)
-    links = LinkMonitor(context, files, lambda line: findings.add_lines((line,)))
+    links = LinkMonitor(context, kernel, lambda line: findings.add_lines((line,)))
 
     def on_kernel_event(event: KernelEvent) -> None:
         if event.kind is KernelEventType.LINK_CHANGED:
             links.notify_link_changed()
         else:
-            kernel.enqueue(event)
+            actor.enqueue(event)
 
     coroutines = [
-        kernel.run(),
+        actor.run(),
         links.run(),
-        listen(on_kernel_event, lambda line: findings.add_lines((line,)), files.root),
+        kernel.listen(on_kernel_event, lambda line: findings.add_lines((line,))),
     ]
-    if settings.mode is Mode.OBSERVE:
-        coroutines.append(rebind_drivers_after_leases_close(context, drivers))
+    if context.settings.mode is Mode.OBSERVE:
+        coroutines.append(rebind_drivers_after_leases_close(context, kernel.drivers))
 
     async def run_all() -> None:  # a task, because asyncio warns about a cancelled `gather` that nothing awaits
         await asyncio.gather(*coroutines)

@@ -6,12 +6,8 @@ from typing import Final
 
 from holdfast.shared.linux import (
     HostUnreadableError,
-    PciSysfs,
     RemovalBlocker,
-    RemovalInspector,
     SysfsError,
-    describe_vfio_users,
-    write_in_subprocess,
 )
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.fabric import Mode
@@ -20,9 +16,9 @@ from holdfast.shared.runtime import OnOffSetting, cancel_and_wait, start_tracked
 from holdfast.shared.runtime.service import ServiceContext
 
 from .deadlock import DeadlockAction, choose_deadlock_action, make_deadlock_finding
+from .interface import HostKernel
 from .leases import KernelActivityLeases
 
-_VFIO_NAME_PART: Final = "vfio"  # occurs in the name of every VFIO driver: vfio-pci, mlx5_vfio_pci
 _REPORT_DELAY_S: Final = 3.0  # a program needs a moment to release its card, which is not worth reporting
 
 
@@ -39,11 +35,10 @@ class BlockedRemoval:
 class DeadlockGuard:
     """Detects pciehp removals that are blocked, and reports them or unbinds the VFIO driver before they deadlock."""
 
-    def __init__(self, context: ServiceContext, files: PciSysfs, leases: KernelActivityLeases) -> None:
+    def __init__(self, context: ServiceContext, kernel: HostKernel, leases: KernelActivityLeases) -> None:
         self._context = context
-        self._files = files
+        self._kernel = kernel
         self._leases = leases
-        self._removals = RemovalInspector(files)
         self._blocked_removal_by_port: dict[Address, BlockedRemoval] = {}
         self._ports_with_leaving_card: set[Address] = set()  # ports whose card is gone or being powered off
         self._tasks: set[asyncio.Task[None]] = set()
@@ -59,8 +54,7 @@ class DeadlockGuard:
     def has_vfio_driver(self, port: Address) -> bool:
         """Return whether a function below the port has a VFIO driver, or may have one."""
         try:
-            drivers = map(self._files.driver_name, self._files.list_subtree(port))
-            return any(_VFIO_NAME_PART in (driver or "") for driver in drivers)
+            return bool(self._kernel.find_vfio_drivers(port))
         except HostUnreadableError:
             return True
 
@@ -72,7 +66,7 @@ class DeadlockGuard:
             return port in self._blocked_removal_by_port  # the last known state
 
     def _guard_removal(self, port: Address) -> bool:
-        removal = self._removals.find_blocker(port)
+        removal = self._kernel.find_removal_blocker(port)
         if removal is None:
             self._blocked_removal_by_port.pop(port, None)
             return False
@@ -82,7 +76,7 @@ class DeadlockGuard:
         may_write = settings.mode is not Mode.OBSERVE and settings.rescue is OnOffSetting.ON
         # On a shared interrupt the removal may be another port's, and an unbind would take a healthy card from its
         # guest.
-        confirmed = port in self._ports_with_leaving_card or not self._removals.shares_interrupt(port)
+        confirmed = port in self._ports_with_leaving_card or not self._kernel.shares_interrupt(port)
         action = choose_deadlock_action(
             waits_for_lock=removal is RemovalBlocker.RESCAN_REMOVE_LOCK and confirmed, may_write=may_write
         )
@@ -95,17 +89,16 @@ class DeadlockGuard:
         return True
 
     def _start_tracking(self, action: DeadlockAction, port: Address, now: float) -> BlockedRemoval:
-        drivers = {address: self._files.driver_name(address) or "" for address in self._files.list_subtree(port)}
-        vfio_driver_by_function = {address: driver for address, driver in drivers.items() if _VFIO_NAME_PART in driver}
+        vfio_driver_by_function = self._kernel.find_vfio_drivers(port)
         if action is DeadlockAction.UNBIND:  # at once: the program may exit at any moment
             for function, driver in vfio_driver_by_function.items():
                 start_tracked_task(self._tasks, self._unbind_vfio_driver(function, driver))
         return BlockedRemoval(action, now, vfio_driver_by_function)
 
     async def _publish_finding(self, blocked: BlockedRemoval, port: Address) -> None:
-        """Publish which processes block the removal. /proc is scanned in a thread, so as not to delay driver calls."""
+        """Publish which processes block the removal."""
         try:
-            programs = await asyncio.to_thread(describe_vfio_users, self._files, blocked.vfio_driver_by_function)
+            programs = await self._kernel.describe_vfio_users(blocked.vfio_driver_by_function)
         except HostUnreadableError:
             blocked.reported = False
             return
@@ -116,8 +109,7 @@ class DeadlockGuard:
             )
 
     async def _unbind_vfio_driver(self, function: Address, driver: str) -> None:
-        """Unbind a VFIO driver. This returns only when the program has released the device."""
         try:
-            await write_in_subprocess(self._files.root / "sys/bus/pci/drivers" / driver / "unbind", str(function))
+            await self._kernel.unbind_vfio_driver(function, driver)
         except SysfsError as error:
             self._context.log.warning("driver unbind failed", function=str(function), why=str(error))

@@ -2,21 +2,22 @@
 
 from collections.abc import Mapping
 
-from holdfast.shared.linux import PciSysfs
-from holdfast.shared.pcie import Address, Function, Topology
+from holdfast.shared.pcie import Address, Function, Owner, Topology
 from holdfast.shared.pcie.registers import DeviceType
 from holdfast.shared.protocol.records import Device
 from holdfast.shared.protocol.requests import ChannelState
 from holdfast.shared.runtime.ports import DeviceRegistry
 from holdfast.shared.runtime.service import ServiceContext
 
+from .interface import HostKernel
+
 
 class DeviceReconciler:
-    """Reconciles the registry with the fabric's topology and sysfs. A function is present if both list it."""
+    """Reconciles the registry with the fabric's topology and the kernel. A function is present if both list it."""
 
-    def __init__(self, context: ServiceContext, files: PciSysfs) -> None:
+    def __init__(self, context: ServiceContext, kernel: HostKernel) -> None:
         self._registry = DeviceRegistry(context)
-        self._files = files
+        self._kernel = kernel
         self._unbound_functions: set[Address] = set()  # their next bind starts a new generation
 
     async def load_registry(self) -> None:
@@ -36,22 +37,22 @@ class DeviceReconciler:
 
         Return False if the kernel has functions that the fabric has not found yet.
         """
-        in_sysfs = frozenset(self._files.list_functions())
+        enumerated = frozenset(self._kernel.list_functions())
         for device in self._registry.present_devices():
-            if device.function not in in_sysfs and not topology.is_taken_from_kernel(device.port):
+            if device.function not in enumerated and topology.control(device.port).hotplug is Owner.KERNEL:
                 await self.on_removed(device.function)
         registered = {present.function: present for present in self._registry.present_devices()}
         for function in topology:
-            is_registrable = function.address in in_sysfs and function.kind is not DeviceType.ROOT_PORT
-            if is_registrable and not topology.is_taken_from_kernel(function.parent or function.address):
+            is_registrable = function.address in enumerated and function.kind is not DeviceType.ROOT_PORT
+            if is_registrable and topology.control(function.parent or function.address).hotplug is Owner.KERNEL:
                 await self._update_record(function, registered.get(function.address), topology, why)
-        return all(topology.find(address) is not None for address in in_sysfs if topology.includes_domain_of(address))
+        return all(topology.find(address) is not None for address in enumerated if topology.includes_domain_of(address))
 
     async def reconcile_function_driver(self, address: Address, topology: Topology) -> bool:
         """Update one function's driver. Return False if it is unregistered, replaced or removed."""
         function = topology.find(address)
         record = self._registry.records.get(address)
-        if function is None or record is None or not record.present or self._files.device_inode(address) is None:
+        if function is None or record is None or not record.present or not self._kernel.has_function(address):
             return False
         await self._update_record(function, record, topology, "")
         return True
@@ -63,7 +64,7 @@ class DeviceReconciler:
             await self._registry.mark_removed(function, lease=None, why="removed by the kernel")
 
     async def on_unbound(self, function: Address) -> None:
-        """Record that a driver was unbound. sysfs is not read, as it may already show the next device."""
+        """Record that a driver was unbound. The kernel is not asked, as it may already have the next device."""
         if self._registry.is_present(function):
             self._unbound_functions.add(function)
             await self._registry.set_driver(function, None, rebound=False)
@@ -76,7 +77,7 @@ class DeviceReconciler:
 
     async def _update_record(self, function: Function, record: Device | None, topology: Topology, why: str) -> None:
         address = function.address
-        driver = self._files.driver_name(address)
+        driver = self._kernel.driver_name(address)
         if record is None:
             parent_port = topology.port_above(address)
             port = address if parent_port is None else parent_port.address

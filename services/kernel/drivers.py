@@ -32,19 +32,17 @@ from holdfast.shared.linux import (
 )
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Reason, Refused
-from holdfast.shared.protocol.fabric import DRIVERS_WITH_RESET_CALLBACKS, STATELESS_DRIVERS, Mode, driver_handles_reset
-from holdfast.shared.protocol.requests import ChannelState, DriverCall, DriverReply, DriverResult, DriverStep, Vote
+from holdfast.shared.protocol.fabric import Mode, driver_handles_reset
+from holdfast.shared.protocol.requests import DriverCall, DriverReply, DriverResult, DriverStep, Vote
 
+from .driver_actions import REBIND_STEPS, DriverAction, choose_driver_action
 from .nvme import restart_controller
 
 _DRIVERS_DIR: Final = "sys/bus/pci/drivers"
 _UNBOUND_DRIVERS_FILE_NAME: Final = "drivers.json"  # in the run directory: function -> UnboundDriver
 _PCIEPORT_DRIVER: Final = "pcieport"
-_NVME_DRIVER: Final = "nvme"
 _NUMVFS_FILE: Final = "sriov_numvfs"
 _NO_DRIVER_OVERRIDE: Final = frozenset({None, "", "(null)"})  # driver_override of a function that has none
-_UNBIND_STEPS: Final = frozenset({DriverStep.UNBIND, DriverStep.RESET_PREPARE})
-_REBIND_STEPS: Final = frozenset({DriverStep.BIND, DriverStep.RESET_DONE})
 
 _log = structlog.get_logger()
 
@@ -92,7 +90,7 @@ class SysfsDriverBinder:
 
     async def handle_call(self, call: DriverCall) -> DriverReply:
         """Execute the equivalent of one callback. A driver that hangs or rejects its device votes DISCONNECT."""
-        if self._mode is Mode.OBSERVE and call.step not in _REBIND_STEPS:
+        if self._mode is Mode.OBSERVE and call.step not in REBIND_STEPS:
             message = "observe mode is read-only; restart Holdfast with HOLDFAST_MODE=guard to bind, unbind or reset"
             return Refused(reason=Reason.POLICY, message=message)
         try:
@@ -103,33 +101,32 @@ class SysfsDriverBinder:
 
     @retry_while_unreadable
     async def _run_in_thread(self, call: DriverCall) -> DriverResult:
-        return await self._calls.run(
-            call.function,
-            partial(self._execute_driver_step, call.function, call.step, call.channel),
-            timeout_s=self._timeout_s,
-        )
+        step = partial(self._execute_call, call)
+        return await self._calls.run(call.function, step, timeout_s=self._timeout_s)
 
-    def _execute_driver_step(self, function: Address, step: DriverStep, channel: ChannelState) -> DriverResult:
-        """Execute one step. Runs in the function's own thread, because sysfs blocks until the driver returns."""
-        driver = self._files.driver_name(function)
-        if step is DriverStep.RESET_DONE and driver == _NVME_DRIVER and function not in self._unbound:
-            return self._reinitialize_driver(function, driver)  # it stayed bound while its link was down
-        if step in _REBIND_STEPS:
-            return self._restore_function(function)
-        if step is DriverStep.UNBIND and channel is ChannelState.FROZEN:
-            self._unbind_offline_function(function, driver)
-            return DriverResult(vote=Vote.NONE, driver=driver)
-        if step is DriverStep.RESET:
-            return self._reset_function(function, driver)
-        if driver is None:
-            return DriverResult(vote=Vote.NONE)
-        if step in _UNBIND_STEPS:
-            self._unbind_driver(function, driver)
-            vote = Vote.UNBOUND if step is DriverStep.RESET_PREPARE else Vote.NONE
-            return DriverResult(vote=vote, driver=driver)
-        if step is DriverStep.SLOT_RESET:
-            return self._reinitialize_driver(function, driver)
-        return DriverResult(vote=Vote.NO_HANDLER, driver=driver)
+    def _execute_call(self, call: DriverCall) -> DriverResult:
+        """Execute one call. Runs in the function's own thread, because sysfs blocks until the driver returns."""
+        function, driver = call.function, self._files.driver_name(call.function)
+        vote = Vote.NONE
+        match choose_driver_action(call, driver, was_unbound=function in self._unbound):
+            case DriverAction.REBIND:
+                return self._restore_function(function)
+            case DriverAction.RESET:
+                return self._reset_function(function, driver)
+            case DriverAction.UNBIND_OFFLINE:
+                self._unbind_offline_function(function, driver)
+            case DriverAction.UNBIND:
+                self._unbind_driver(function, str(driver))
+                vote = Vote.UNBOUND if call.step is DriverStep.RESET_PREPARE else Vote.NONE
+            case DriverAction.RESTART_CONTROLLER:
+                restart_controller(self._files.function_directory(function), self._timeout_s)
+                vote = Vote.RECOVERED
+            case DriverAction.RESET_FOR_CALLBACKS if self._can_reset_while_bound(function, str(driver)):
+                self._write_sysfs_reset(function)
+                vote = Vote.RECOVERED
+            case DriverAction.RESET_FOR_CALLBACKS | DriverAction.DECLINE:
+                vote = Vote.NO_HANDLER
+        return DriverResult(vote=vote, driver=driver)
 
     def _reset_function(self, function: Address, driver: str | None) -> DriverResult:
         """Have the kernel reset a function, unbinding a driver that may not survive that. Idempotent."""
@@ -156,27 +153,9 @@ class SysfsDriverBinder:
         if not write_text(self._files.function_directory(function) / "reset", "1"):
             raise SysfsError(f"the kernel has no reset method for {function}, or the device was removed")
 
-    def _reinitialize_driver(self, function: Address, driver: str) -> DriverResult:
-        """Make a bound driver set up its device again after a reset that it missed.
-
-        A vote of NO_HANDLER asks the caller to rebind the driver instead.
-        """
-        if driver in STATELESS_DRIVERS:
-            return DriverResult(vote=Vote.NONE, driver=driver)
-        if driver == _NVME_DRIVER:
-            restart_controller(self._files.function_directory(function), self._timeout_s)
-        elif (
-            driver in DRIVERS_WITH_RESET_CALLBACKS
-            and self._driver_survives_reset(function, driver)
-            and self._has_reset_method(function)
-        ):
-            self._write_sysfs_reset(function)  # the only way to have its callbacks called
-        else:
-            return DriverResult(vote=Vote.NO_HANDLER, driver=driver)
-        return DriverResult(vote=Vote.RECOVERED, driver=driver)
-
-    def _has_reset_method(self, function: Address) -> bool:
-        return (self._files.function_directory(function) / "reset").exists()
+    def _can_reset_while_bound(self, function: Address, driver: str) -> bool:
+        has_reset_method = (self._files.function_directory(function) / "reset").exists()
+        return has_reset_method and self._driver_survives_reset(function, driver)
 
     def _unbind_driver(self, function: Address, driver: str, *, for_reset: bool = False) -> None:
         vfs = self._enabled_vfs(function)

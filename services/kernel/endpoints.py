@@ -11,8 +11,8 @@ from holdfast.shared.runtime import BusError, Request, Subscription, cancel_and_
 from holdfast.shared.runtime.ports import DriverCallServer, RefusedError
 from holdfast.shared.runtime.service import ServiceContext
 
-from .drivers import SysfsDriverBinder
 from .host import KernelEventActor
+from .interface import DriverBinder
 
 SERVICE_NAME: Final = "kernel"
 _SLOT_REQUEST_NAMES: Final = ("power_on", "power_off", "status")
@@ -21,7 +21,7 @@ _SLOT_REQUEST_NAMES: Final = ("power_on", "power_off", "status")
 class KernelEndpoints:
     """The kernel service's request handlers: slot requests and driver calls."""
 
-    def __init__(self, context: ServiceContext, host: KernelEventActor, drivers: SysfsDriverBinder) -> None:
+    def __init__(self, context: ServiceContext, host: KernelEventActor, drivers: DriverBinder) -> None:
         self._context = context
         self._host = host
         self._driver_calls = DriverCallServer(context.host, drivers.handle_call)

@@ -7,8 +7,7 @@ from typing import Any, Final
 
 from holdfast.shared.backoff import Backoff
 from holdfast.shared.config_access import read_op
-from holdfast.shared.linux import PciSysfs
-from holdfast.shared.pcie import Address, Function, PortView, Topology, port_view_registers
+from holdfast.shared.pcie import Address, Function, Owner, PortView, Topology, port_view_registers
 from holdfast.shared.protocol.events import (
     ContainmentEntered,
     ErrorData,
@@ -30,6 +29,7 @@ from .deadlock_guard import DeadlockGuard
 from .devices import DeviceReconciler
 from .errors import ErrorRateLimiter
 from .events import KernelEvent, KernelEventType
+from .interface import HostKernel
 from .leases import KERNEL_HOLDER_NAME, KernelActivityLeases
 from .recovery_tracker import TrackerState, TrackerUpdate, abandon_recovery, apply_kernel_event
 from .slots import POWERING_OFF_STATES, STEADY_STATES, SlotSnapshot, derive_slot_state, slot_change_events
@@ -48,16 +48,16 @@ _DEVICE_EVENT_TYPES: Final = frozenset({KernelEventType.DEVICES_CHANGED, KernelE
 class KernelEventActor(Actor[KernelEvent]):
     """The actor that turns one host's kernel events into device records, leases and published events."""
 
-    def __init__(self, context: ServiceContext, files: PciSysfs) -> None:
+    def __init__(self, context: ServiceContext, kernel: HostKernel) -> None:
         super().__init__(f"kernel {context.host}")
         self._context = context
         self._fabric = FabricReader(context.bus, context.host)
-        self._devices = DeviceReconciler(context, files)
+        self._devices = DeviceReconciler(context, kernel)
         self._leases = KernelActivityLeases(context)
-        self._deadlock_guard = DeadlockGuard(context, files, self._leases)
+        self._deadlock_guard = DeadlockGuard(context, kernel, self._leases)
         self._error_limiter = ErrorRateLimiter(lambda error: context.events.publish(error, error.function))
         self._initialized = False  # the registry is loaded and the first scan is done
-        self._topology = Topology()
+        self._topology = Topology(owned_ports=())
         self._error_lines_by_port: dict[Address, tuple[str, ...]] = {}  # the cause of the port's next recovery
         self._tracker_state = TrackerState()
         self._recovery_start_times: dict[Address, float] = {}  # by port, in loop time
@@ -89,7 +89,7 @@ class KernelEventActor(Actor[KernelEvent]):
 
     def is_taken_from_kernel(self, port: Address) -> bool:
         """Return whether Holdfast's own services drive the port and publish its events."""
-        return self._topology.is_taken_from_kernel(port)
+        return self._topology.control(port).hotplug is Owner.HOLDFAST
 
     async def read_slot_report(self, port: Address) -> SlotReport | None:
         """Read a slot's status; None if it is no slot or does not respond. Raises BusError, RefusedError."""
@@ -268,7 +268,7 @@ class KernelEventActor(Actor[KernelEvent]):
     def _fail_timed_out_recoveries(self) -> None:
         now = asyncio.get_running_loop().time()
         for port, began in tuple(self._recovery_start_times.items()):
-            if now - began > _RECOVERY_TIMEOUT_S and not self._topology.is_protected(port):
+            if now - began > _RECOVERY_TIMEOUT_S and not self._topology.control(port).is_protected:
                 self._apply_tracker_update(
                     apply_kernel_event(
                         self._tracker_state,
@@ -303,7 +303,7 @@ class KernelEventActor(Actor[KernelEvent]):
         if not {*(self._topology.owned_ports or ())} <= {*(topology.owned_ports or ())}:
             await self._devices.reload_registry()
         self._topology = topology
-        for port in [slot for slot in self._slot_snapshot_by_port if topology.is_taken_from_kernel(slot)]:
+        for port in [slot for slot in self._slot_snapshot_by_port if topology.control(slot).hotplug is Owner.HOLDFAST]:
             del self._slot_snapshot_by_port[port]
             self._leases.set_slot_operation(port, in_progress=False)
 

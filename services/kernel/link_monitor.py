@@ -8,13 +8,14 @@ from typing import Final, TypeAlias
 import msgspec
 
 from holdfast.shared.config_access import decode_link_rate, read_op
-from holdfast.shared.linux import HostUnreadableError, PciSysfs, is_runtime_suspended
+from holdfast.shared.linux import HostUnreadableError
 from holdfast.shared.pcie import Address, CurrentAndBestRate, Function, Identity, LinkRate, Topology, is_answered
 from holdfast.shared.pcie.registers import LINK_CAPABILITIES, LINK_CONTROL_2, LINK_SPEED, LINK_STATUS
 from holdfast.shared.runtime import BusError
 from holdfast.shared.runtime.ports import FabricReader, RefusedError
 from holdfast.shared.runtime.service import ServiceContext
 
+from .interface import HostKernel
 from .link_history import DEGRADED_POLLS_TO_REPORT, LinkRateHistory, format_degradation_line, update_link_history
 
 _MIN_POLL_INTERVAL_S: Final = 10.0
@@ -27,10 +28,10 @@ _LinkHistoryKey: TypeAlias = tuple[Address, Identity]  # a different card in the
 class LinkMonitor:
     """Polls a host's links, and reports a degradation as a log line that the diagnosis turns into a finding."""
 
-    def __init__(self, context: ServiceContext, files: PciSysfs, on_log_line: Callable[[str], object]) -> None:
+    def __init__(self, context: ServiceContext, kernel: HostKernel, on_log_line: Callable[[str], object]) -> None:
         self._poll_interval_s = context.settings.reconcile_s
         self._fabric = FabricReader(context.bus, context.host)
-        self._files = files
+        self._kernel = kernel
         self._on_log_line = on_log_line
         self._histories: dict[_LinkHistoryKey, LinkRateHistory] = {}
         self._changed = asyncio.Event()
@@ -86,7 +87,7 @@ class LinkMonitor:
 
     def _is_awake(self, device: Function) -> bool:
         """Return whether a device is awake. A read would wake a suspended one, whose link state means nothing."""
-        return not is_runtime_suspended(self._files.function_directory(device.address))
+        return not self._kernel.is_suspended(device.address)
 
     async def _read_link_rates(
         self, links: Sequence[_PortAndPartner], topology: Topology

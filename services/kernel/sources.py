@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import errno
 import os
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +19,7 @@ from holdfast.shared.linux import SysfsError, configure_trace_buffer, receive_ue
 from holdfast.shared.pcie import timing
 
 from .events import KernelEvent, KernelEventType, kmsg_record_text, parse_log_line, parse_trace_line, parse_uevent
+from .interface import KernelEventHandler, LogLineHandler
 
 _KMSG_PATH: Final = "dev/kmsg"
 _TRACE_INSTANCE_PATH: Final = "sys/kernel/tracing/instances/holdfast"
@@ -27,17 +28,15 @@ _LINK_TRACEPOINT_ENABLE: Final = "events/pci/pcie_link_event/enable"  # since Li
 _MAX_RECORD_BYTES: Final = 8192  # linux kernel/printk/printk.c, PRINTKRB_RECORD_MAX
 _UEVENT_DELAY_S: Final = 0.05  # the log gives a recovery's cause, up to 14 ms after the uevent that starts it
 
-KernelEventHandler = Callable[[KernelEvent], object]
-LogLineHandler = Callable[[str], object]
 _log = structlog.get_logger()
 
 
 async def listen_to_kernel(on_event: KernelEventHandler, on_log_line: LogLineHandler, root: Path = Path("/")) -> None:
     """Pass every kernel event to `on_event` and every log line to `on_log_line`, until cancelled."""
     async with asyncio.TaskGroup() as sources:
-        sources.create_task(_forward_events("uevents", read_uevents(), _delayed_handler(on_event)))
+        sources.create_task(_forward_events("uevents", read_uevents(), with_uevent_delay(on_event)))
         sources.create_task(
-            _forward_events("kernel log", read_kernel_log(root, on_log_line), _with_recovery_timer(on_event))
+            _forward_events("kernel log", read_kernel_log(root, on_log_line), with_recovery_timer(on_event))
         )
         sources.create_task(_forward_events("AER tracepoint", read_tracepoints(root), on_event))
 
@@ -51,11 +50,12 @@ async def _forward_events(name: str, source: AsyncGenerator[KernelEvent, None], 
         _log.warning("kernel event source unavailable", source=name, why=str(error))
 
 
-def _delayed_handler(on_event: KernelEventHandler) -> KernelEventHandler:
+def with_uevent_delay(on_event: KernelEventHandler) -> KernelEventHandler:
+    """Wrap a handler so that a uevent arrives after the log lines that belong to it."""
     return lambda event: asyncio.get_running_loop().call_later(_UEVENT_DELAY_S, on_event, event)
 
 
-def _with_recovery_timer(on_event: KernelEventHandler) -> KernelEventHandler:
+def with_recovery_timer(on_event: KernelEventHandler) -> KernelEventHandler:
     """Wrap a handler so that a logged error is delivered again after the minimum duration of a reset."""
 
     def handle(event: KernelEvent) -> None:

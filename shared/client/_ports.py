@@ -11,6 +11,7 @@ from holdfast.shared.pcie import (
     Address,
     Function,
     LinkStatusText,
+    Owner,
     PortView,
     Topology,
     describe_link,
@@ -90,8 +91,8 @@ async def read_ports(session: Session, topology: Topology, lease_list: LeaseList
         lease = next((leases[above] for above in path if above in leases), None)
         quarantine = find_highest_quarantine(path, lease_list.quarantines)
         services, is_unbound = bound.get(port.address), port.address in unbound_slots
-        is_protected = topology.is_protected(port.address) and not (services or 0) & PortService.HOTPLUG
-        is_owned = is_protected or topology.handles_errors(port.address)
+        is_protected = topology.control(port.address).is_protected and not (services or 0) & PortService.HOTPLUG
+        is_owned = is_protected or topology.control(port.address).errors is Owner.HOLDFAST
         responds = is_answered(capabilities[port.address]) if port.address in capabilities else None
         is_off = any(above in lease_list.switched_off for above in path)
         results.append(
@@ -108,7 +109,7 @@ async def read_ports(session: Session, topology: Topology, lease_list: LeaseList
                 is_off,
                 topology.boot_id,
                 is_protected,
-                topology.is_protected(port.address) and not is_protected,
+                topology.control(port.address).is_protected and not is_protected,
             )
         )
     return tuple(results)

@@ -17,6 +17,7 @@ from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.pcie import (
     Address,
     Function,
+    Owner,
     PortView,
     RegisterValue,
     Topology,
@@ -220,7 +221,7 @@ class Session:
         slots = [
             port.address
             for port in topology
-            if port.hotplug_capable and not topology.is_driven_by_holdfast(port.address)
+            if port.hotplug_capable and topology.control(port.address).hotplug is Owner.KERNEL
         ]
         values = await self.read(Operation(verb=Verb.UNBOUND_SERVICES, function=slot) for slot in slots)
         pairs = zip(slots, values, strict=True)

@@ -24,6 +24,7 @@ from ._capabilities import (
     walk_extended_capabilities,
 )
 from ._config import SimulatedConfigSpace, format_hex_dump, parse_hex_dump
+from ._control import Control, Owner
 from ._cxl import (
     CXL_PORT_CONTROL_OFFSET,
     CXL_PORT_DVSEC_ID,
@@ -68,6 +69,7 @@ __all__ = [
     "Address",
     "AddressError",
     "Capabilities",
+    "Control",
     "CurrentAndBestRate",
     "ErrorRegisters",
     "Function",
@@ -76,6 +78,7 @@ __all__ = [
     "InterruptVectors",
     "LinkRate",
     "LinkStatusText",
+    "Owner",
     "PortView",
     "Presence",
     "RegisterValue",

@@ -13,9 +13,10 @@ class SimulatedConfigSpace:
     which may change any bit. Bits that belong to no register are read-only and read as zero.
     """
 
-    __slots__ = ("_power_on", "_rw", "_rw1c", "_sticky", "_value")
+    __slots__ = ("_power_on", "_rw", "_rw1c", "_sticky", "_value", "reset_count")
 
     def __init__(self) -> None:
+        self.reset_count = 0
         self._value = bytearray(CONFIG_SPACE_SIZE)
         self._power_on = bytearray(CONFIG_SPACE_SIZE)
         self._rw = bytearray(CONFIG_SPACE_SIZE)
@@ -62,6 +63,7 @@ class SimulatedConfigSpace:
         reset_bits = (_as_int(self._rw) | _as_int(self._rw1c)) & ~_as_int(self._sticky)
         value = (_as_int(self._value) & ~reset_bits) | (_as_int(self._power_on) & reset_bits)
         self._value[:] = value.to_bytes(CONFIG_SPACE_SIZE, "little")
+        self.reset_count += 1
 
     def to_bytes(self, offset: int = 0, length: int = CONFIG_SPACE_SIZE) -> bytes:
         """Return a range of the config space as bytes; by default all 4096."""

@@ -7,6 +7,7 @@ from itertools import chain
 import msgspec
 
 from ._address import Address
+from ._control import Control, Owner
 from ._identity import Identity
 from .registers import (
     COMMAND,
@@ -196,21 +197,11 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
         """Whether this is a real host, whose kernel enumerates and drives the ports that Holdfast does not."""
         return self.owned_ports is not None
 
-    def is_driven_by_holdfast(self, address: Address) -> bool:
-        """Return whether Holdfast drives this port, or the port above this function."""
-        return self.owned_ports is None or self.is_taken_from_kernel(address)
-
-    def handles_errors(self, address: Address) -> bool:
-        """Return whether Holdfast, and not the host's kernel, handles AER and DPC of a function."""
-        return self.is_driven_by_holdfast(address) and not self.kernel_recovers
-
-    def is_protected(self, address: Address) -> bool:
-        """Return whether Holdfast controls hotplug at or above a function while the kernel recovers its errors."""
-        return self.kernel_recovers and self.is_taken_from_kernel(address)
-
-    def is_taken_from_kernel(self, address: Address) -> bool:
-        """Return whether Holdfast has taken this port, or an upstream one, over from the host's kernel."""
-        return self.owned_ports is not None and not {*self.owned_ports}.isdisjoint(self.path_to_root(address))
+    def control(self, address: Address) -> Control:
+        """Return who controls a port, or the port above a function."""
+        if self.owned_ports is not None and {*self.owned_ports}.isdisjoint(self.path_to_root(address)):
+            return Control(hotplug=Owner.KERNEL, errors=Owner.KERNEL)
+        return Control(hotplug=Owner.HOLDFAST, errors=Owner.KERNEL if self.kernel_recovers else Owner.HOLDFAST)
 
     def includes_domain_of(self, address: Address) -> bool:
         """Return whether the fabric reads this address's PCI domain. It reads those of Intel VMD only in mode observe."""
@@ -335,9 +326,12 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
         return self.root_port(address) or next(collectors, None)
 
     def root_port(self, address: Address) -> Function | None:
-        """Return the root port at or above `address`. An unknown function is located by its bus number."""
+        """Return the root port at or above `address`.
+
+        A function is located by its bus number if it is unknown, or if a bridge above it has been removed.
+        """
         function = self.find(address)
-        if function is None:
+        if function is None or self.has_removed_bridge_above(address):
             ports = (port for port in self.functions if port.kind is DeviceType.ROOT_PORT)
             return next((port for port in ports if port.routes_to(address)), None)
         if function.kind is DeviceType.ROOT_PORT:

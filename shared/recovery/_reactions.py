@@ -20,7 +20,15 @@ from typing import Final, TypeAlias
 import msgspec
 
 from holdfast.shared.config_access import read_op, run_operation_groups, run_operations
-from holdfast.shared.pcie import CXL_PORT_CONTROL_OFFSET, CXL_UNMASK_SBR, Address, Function, Topology, is_answered
+from holdfast.shared.pcie import (
+    CXL_PORT_CONTROL_OFFSET,
+    CXL_UNMASK_SBR,
+    Address,
+    Function,
+    Owner,
+    Topology,
+    is_answered,
+)
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.fabric import Operation, PortService, Reaction, ReactionKind, Verb
@@ -92,7 +100,7 @@ async def has_native_hotplug(topology: Topology, port: Function) -> bool:
     """Return whether a port has a hotplug slot whose Slot Control belongs to pciehp or to Holdfast."""
     if not port.hotplug_capable or port.address in topology.acpiphp:
         return False
-    if topology.is_driven_by_holdfast(port.address):
+    if topology.control(port.address).hotplug is Owner.HOLDFAST:
         return True
     # The kernel creates the service device only where the firmware has granted the service.
     values = await run_operations(

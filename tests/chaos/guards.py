@@ -79,7 +79,7 @@ def admission() -> None:
 def fencing() -> None:
     """A slot operation that a recovery has preempted writes nothing more (P7)."""
     execute = load("services.fabric.leases.execute")
-    server = load("services.fabric.server")
+    handler = load("services.fabric.request_handler")
     validate = execute.validate_fencing_token
     known: dict[int, Any] = {}
 
@@ -91,7 +91,7 @@ def fencing() -> None:
         return result
 
     patch(execute, "validate_fencing_token", unfenced)
-    patch(server, "validate_fencing_token", unfenced)
+    patch(handler, "validate_fencing_token", unfenced)
 
 
 @guard("fabric", "beside-fabric-lease.executed-dpc-killed")

@@ -96,7 +96,7 @@ def interrupted_close_not_resumed() -> None:
     async def nothing(*_: Any) -> None:
         pass
 
-    patch(load("services.fabric.server"), "resume_interrupted_work", nothing)
+    patch(load("services.fabric.hardware_changes"), "resume_interrupted_work", nothing)
 
 
 # --- Lease expiry ---

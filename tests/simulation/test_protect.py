@@ -5,6 +5,7 @@ import contextlib
 from collections.abc import Collection
 from typing import Any, Final
 
+import msgspec
 import pytest
 
 from holdfast.services.fabric.protection import SlotProtection
@@ -18,7 +19,6 @@ from holdfast.services.laboratory.simulation.generator.plan import (
     decode_plan,
     encode_plan,
     generate_plan,
-    generate_protect_plan,
 )
 from holdfast.services.laboratory.simulation.kernel import hand_over
 from holdfast.services.laboratory.simulation.kernel.hand_over import WatchdogModel
@@ -26,7 +26,7 @@ from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKerne
 from holdfast.shared.handover.plan import HandOverStep
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Reason, make_refusal
-from holdfast.shared.protocol.fabric import KernelActivity
+from holdfast.shared.protocol.fabric import KernelActivity, Mode
 from holdfast.shared.protocol.requests import Inject, Injection
 from holdfast.shared.runtime.ports import FabricClient, RefusedError
 
@@ -51,7 +51,7 @@ def one_slot(
     driver = {"name": "slow", "delay_s": driver_delay_s}
     card = {"address": "0000:01:00.0", "kind": "endpoint", "serial": 1, "bars": [0x4000], "driver": driver}
     machine: tuple[dict[str, Any], ...] = tuple({"vendor": 0x8086, "device": 1} | table for table in (port, card))
-    protect = plan_types.ProtectModeConfig(firmware_first=firmware_first)
+    protect = plan_types.KernelConfig(firmware_first=firmware_first)
     return SimulationPlan(seed=0, topology=machine, actions=actions, protect=protect)
 
 
@@ -63,7 +63,7 @@ def broken_guarantees(plan: SimulationPlan) -> set[str]:
 @pytest.mark.parametrize("first", [0, BATCH])
 def test_guarantees_hold_for_drawn_seeds(first: int, faults: bool) -> None:
     resets = 0
-    for outcome in run_seeds(range(first, first + BATCH), jobs=1, faults=faults, protect=True):
+    for outcome in run_seeds(range(first, first + BATCH), jobs=1, faults=faults, mode=Mode.PROTECT):
         assert not outcome.violations, f"holdfast explore --mode protect --first-seed {outcome.plan.seed} -n 1"
         resets += outcome.reset_count
     assert resets > 0
@@ -182,7 +182,10 @@ def test_p7_repeated_hand_over_is_not_applied_to_the_next_card(monkeypatch):
 
 
 def test_p2_card_that_did_not_respond_to_the_fabrics_rescan_is_protected_later(monkeypatch):
-    plan = generate_protect_plan(555)
+    insert = plan_types.HardwareInjection(at=5.0, inject=Inject(what=Injection.INSERT, target=PORT))
+    contain_after_enumeration = msgspec.structs.replace(CONTAIN, at=5.16)
+    no_kernel_lease = plan_types.ServiceFault(at=0.0, service="kernel", for_s=20.0)  # its close would rescan
+    plan = one_slot(no_kernel_lease, PULL, insert, contain_after_enumeration, driver_delay_s=0.3)
     assert not broken_guarantees(plan)
 
     monkeypatch.setattr(RescanRetries, "update", lambda *_: None)
@@ -190,7 +193,7 @@ def test_p2_card_that_did_not_respond_to_the_fabrics_rescan_is_protected_later(m
 
 
 def test_run_is_reproducible_from_its_file() -> None:
-    plan = generate_protect_plan(3)
+    plan = generate_plan(3, mode=Mode.PROTECT)
 
     assert run_plan(decode_plan(encode_plan(plan).encode())).digest == run_plan(plan).digest
 

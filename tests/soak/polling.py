@@ -52,7 +52,7 @@ async def polling_host(files: Path, count: int, mode: Mode) -> AsyncIterator[tup
     async def ignore(*_: Any) -> None:
         """Discard the notification."""
 
-    locks = FabricLocks(lambda: state.topology, is_split=True)
+    locks = FabricLocks(lambda: state.topology)
     executor: Any = SimpleNamespace(locks=locks, registers=registers, state=state)
     yield InterruptPoller(executor, ignore), device_dir / "config", snapshots[-1].function
 

@@ -15,7 +15,7 @@ from holdfast.services.console.offline.image import ConfigImage
 from holdfast.services.console.outcome import make_step_printer
 from holdfast.shared.client import Outcome, Session, describe_lease, run_recovery_request
 from holdfast.shared.health import Health
-from holdfast.shared.pcie import Address, Topology
+from holdfast.shared.pcie import Address, Owner, Topology
 from holdfast.shared.protocol.fabric import LeaseList, PortService
 from holdfast.shared.protocol.requests import Repair
 from holdfast.shared.terminal.output import print_status
@@ -73,7 +73,7 @@ async def _audit_once(session: Session) -> AuditReport:
         ConfigImage(
             address,
             config,
-            None if topology.is_driven_by_holdfast(address) else PortService.HOTPLUG in driven[address],
+            None if topology.control(address).hotplug is Owner.HOLDFAST else PortService.HOTPLUG in driven[address],
             hotplug_driver_unbound=address in undriven,
         )
         for address, config in zip(addresses, await session.dump(addresses), strict=True)

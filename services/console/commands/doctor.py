@@ -250,7 +250,7 @@ def _check_port_modes(host: HostTopology, port: PortSupport) -> CheckResult:
     parts = [f"modes: {available}", *(f"not {mode}: {why}" for mode, why in obstacles.items() if why)]
     function, status = host.topology.find(port.port), CheckStatus.OK
     if host.mode is Mode.PROTECT and function is not None and function.hotplug_capable:
-        protected = host.topology.is_protected(port.port) and not port.unprotected_reason
+        protected = host.topology.control(port.port).is_protected and not port.unprotected_reason
         why = f": {port.unprotected_reason}" if port.unprotected_reason not in {"", port.protect} else ""
         parts.insert(0, "protected" if protected else f"stays with the kernel{why}")
         status = CheckStatus.OK if protected or port.awaits_card or not port.selected else CheckStatus.WARNING

@@ -125,9 +125,6 @@ class Kernel(Protocol):
     No call fails because a device is gone: a missing device simply has no drivers.
     """
 
-    async def list_subtree(self, port: Address) -> tuple[Address, ...]:
-        """Return a function and all functions that the kernel knows below it, in address order."""
-
     async def bound_services(self, port: Address) -> PortService:
         """Return the services of a port that the kernel has a driver bound to."""
 
@@ -174,8 +171,8 @@ class Kernel(Protocol):
     async def find_protect_obstacles(self, slots: Collection[Address], topology: Topology) -> Mapping[Address, str]:
         """Return the slots that pciehp must keep in mode protect, each with the reason."""
 
-    async def get_mode_support(self, topology: Topology) -> HostSupport:
-        """Return which modes the kernel and the firmware allow on each port."""
+    async def get_mode_support(self, topology: Topology) -> HostSupport | None:
+        """Return which modes the kernel and the firmware allow on each port; None if there is no kernel."""
 
     def arm_pciehp_watchdog(self, slots: Mapping[Address, Collection[Function]], timeout_s: float) -> None:
         """Have pciehp bound to these slots unless this is called again within `timeout_s`, even if the caller dies.
@@ -200,14 +197,14 @@ class Kernel(Protocol):
 
 
 class Hardware(Protocol):
-    """Raw config space of one host. One caller at a time; with a kernel, one for each subtree."""
+    """Raw config space of one host. Each subtree has one caller at a time."""
 
     @property
-    def kernel(self) -> Kernel | None:
-        """The kernel that shares the ports, or None on the simulator."""
+    def kernel(self) -> Kernel:
+        """The kernel that shares the ports; `NoKernel` on the simulator."""
 
-    async def enumerate(self) -> tuple[Address, ...]:
-        """Return the functions that respond, by walking the buses with their current numbers."""
+    async def enumerate(self, below: Address | None = None) -> tuple[Address, ...]:
+        """Return the host's functions in address order. With `below`, those outside that subtree may be left out."""
 
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:
         """Read the spans in order, as one step. A read that is not completed returns all ones."""

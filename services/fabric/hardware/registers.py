@@ -115,8 +115,6 @@ class RegisterAccessor:
 
     async def _execute_kernel_operation(self, operation: Operation) -> RegisterValue:
         kernel, port, services = self._hardware.kernel, operation.function, PortService(operation.value)
-        if kernel is None:
-            return int(operation.verb is Verb.RESCAN)  # without a kernel, a rescan is done at once
         match operation.verb:
             case Verb.BOUND_SERVICES:
                 return await kernel.bound_services(port)
@@ -164,11 +162,9 @@ class RegisterAccessor:
     async def add_msix_tables(self, images: Mapping[Address, bytes]) -> dict[Address, bytes]:
         """Append the MSI-X table to each bridge's image. A port driver stays bound during a reset, and is not notified.
 
-        Any other driver is unbound or notified before a reset. The simulator has no such memory.
+        Any other driver is unbound or notified before a reset.
         """
-        bridges = (
-            () if self._hardware.kernel is None else (address for address in images if _is_bridge(images[address]))
-        )
+        bridges = (address for address in images if _is_bridge(images[address]))
         tables = {bridge: table for bridge in bridges if (table := find_msi_x_table(images[bridge])) is not None}
         spans = (ConfigSpan(bridge, registers.CONFIG_SPACE_SIZE, table.size) for bridge, table in tables.items())
         contents = await self._hardware.read(*spans) if tables else ()

@@ -29,6 +29,7 @@ from .interface import (
     HostInfo,
     InterruptRaised,
 )
+from .no_kernel import NoKernel
 
 _READ_CHUNK_BYTES: Final = 1 << 16
 _IRQ_MESSAGE_TYPE: Final = "irq"
@@ -50,14 +51,13 @@ class SimulatorClient:
     """The simulator as `Hardware`. `run` maintains the connection, and reports when it is made and lost."""
 
     def __init__(self, path: str) -> None:
+        self.kernel: Final = NoKernel()
         self._path = path
         self._writer: asyncio.StreamWriter | None = None
         self._pending_replies: dict[int, asyncio.Future[Any]] = {}
         self._last_id = 0
 
-    kernel: Final = None
-
-    async def enumerate(self) -> tuple[Address, ...]:
+    async def enumerate(self, below: Address | None = None) -> tuple[Address, ...]:  # noqa: ARG002 - all are returned
         """Return the functions that respond; none while disconnected."""
         addresses = await self._request("enumerate")
         return () if addresses is None else tuple(Address.parse(text) for text in addresses)

@@ -8,7 +8,7 @@ from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.services.fabric.rules.firmware import is_firmware_register
 from holdfast.services.fabric.rules.register_rules import find_format_error
 from holdfast.shared.config_access import read_op, run_operations
-from holdfast.shared.pcie import Address, Function, Topology, is_answered, values_to_wire
+from holdfast.shared.pcie import Address, Function, Owner, Topology, is_answered, values_to_wire
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol import Reason, make_refusal
 from holdfast.shared.protocol.events import LeaseAcknowledged
@@ -29,7 +29,7 @@ async def clear_acknowledged_errors(state: FabricState, request: AcknowledgeErro
         problem = find_format_error(operation)
         if problem:
             return make_refusal(Reason.MALFORMED, problem)
-        if not topology.handles_errors(operation.function):
+        if topology.control(operation.function).errors is Owner.KERNEL:
             return make_refusal(
                 Reason.POLICY, f"cannot clear errors of {operation.function}: the kernel handles errors on its port"
             )

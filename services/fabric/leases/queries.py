@@ -93,7 +93,7 @@ async def read_port_state(
         for port, seconds in (await QueryPendingChanges()).items()
         if selects_port(port)
     )
-    below = state.topology.descendants(request.port) if state.topology.is_protected(request.port) else ()
+    below = state.topology.descendants(request.port) if state.topology.control(request.port).is_protected else ()
     passthrough = await QueryVfioFunctions(tuple(function.address for function in below)) if below else ()
     omitted = frozenset(request.known_retired or ())
     related = msgspec.structs.replace(

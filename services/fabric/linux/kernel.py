@@ -101,11 +101,6 @@ class LinuxKernel:
             self._changes.enqueue_change(port, allow_resets(self._files, port, self._disabled_resets))
 
     @retry_while_unreadable
-    async def list_subtree(self, port: Address) -> tuple[Address, ...]:
-        """Return a function and all that the kernel knows below it, in address order."""
-        return () if self._files.device_inode(port) is None else tuple(sorted(self._files.list_subtree(port)))
-
-    @retry_while_unreadable
     async def bound_services(self, port: Address) -> PortService:
         """Return the services of a port that have a driver bound."""
         return read_services(self._files, port, bound=True)
@@ -137,7 +132,7 @@ class LinuxKernel:
         self, port: Address, action: HandOverAction, card: Collection[Function], *, wait: bool = True
     ) -> None:
         """Bind pciehp to a slot, and have it act. `card`: the functions that are expected there."""
-        change = self._hand_over(port, action, card)
+        change = self._hand_over(port, action, card, self._read_card_inodes(port))
         if wait:
             await self._run_sysfs_change(port, change)
         else:
@@ -329,7 +324,18 @@ class LinuxKernel:
         ):
             await unbind_services(self._files, port, services)
 
-    async def _hand_over(self, port: Address, action: HandOverAction, card: Collection[Function]) -> None:
+    def _read_card_inodes(self, port: Address) -> set[int | None]:
+        """Return numbers that change when the slot's card is enumerated again; none if they cannot be read."""
+        with contextlib.suppress(HostUnreadableError):
+            return {self._files.device_inode(below) for below in self._files.list_subtree(port) if below != port}
+        return set()
+
+    async def _hand_over(
+        self, port: Address, action: HandOverAction, card: Collection[Function], inodes: set[int | None]
+    ) -> None:
+        """Hand a slot over. `inodes`: those of its card when this was queued behind the slot's other changes."""
+        if inodes and (current := self._read_card_inodes(port)) and inodes.isdisjoint(current):
+            action = action.for_next_card()
         if self._files.parent_bridge(port) is not None:
             await wait_for_parent_removal(self._files, port)
         slot = SysfsSlot(self._files.root, str(port))

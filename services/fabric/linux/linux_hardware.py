@@ -132,11 +132,13 @@ class LinuxHardware:
         self.kernel: Final = LinuxKernel(self._files, self._disabled_resets, self._accesses.blocked_functions, run_dir)
 
     @retry_while_unreadable
-    async def enumerate(self) -> tuple[Address, ...]:
+    async def enumerate(self, below: Address | None = None) -> tuple[Address, ...]:
         """Return the functions that the kernel knows. One that is physically gone reads all ones.
 
         Only mode observe includes the functions behind Intel VMD, whose resets and hotplug Holdfast does not support.
         """
+        if below is not None:
+            return () if self._files.device_inode(below) is None else tuple(sorted(self._files.list_subtree(below)))
         functions = self._files.list_functions()
         return tuple(function for function in functions if self._mode is Mode.OBSERVE or not function.is_behind_vmd)
 
@@ -145,7 +147,7 @@ class LinuxHardware:
         """Read the spans: all ones if a function does not respond, and RRS if the kernel blocks the read."""
         results = await self._accesses.run(*((span.address, partial(self._read, span)) for span in spans))
         return tuple(
-            _make_rrs_response(span) if data is None else data for span, data in zip(spans, results, strict=True)
+            make_rrs_response(span) if data is None else data for span, data in zip(spans, results, strict=True)
         )
 
     def _read(self, span: ConfigSpan) -> bytes:
@@ -279,5 +281,6 @@ class LinuxHardware:
         return file
 
 
-def _make_rrs_response(span: ConfigSpan) -> bytes:
+def make_rrs_response(span: ConfigSpan) -> bytes:
+    """Return what a function that is not ready would answer."""
     return (_RRS_VENDOR_ID_BYTES[span.offset :] + _ALL_ONES * span.length)[: span.length]

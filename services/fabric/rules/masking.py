@@ -7,7 +7,7 @@ import msgspec
 from holdfast.services.fabric.ledger.snapshot import FunctionSnapshot, make_saved_slot
 from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.shared.config_access import RunOperations, modify_op, read_op, run_in_lockstep, run_operations
-from holdfast.shared.pcie import Address, Function, Topology, is_answered
+from holdfast.shared.pcie import Address, Function, Owner, Topology, is_answered
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.events import MaskedSlot
@@ -40,8 +40,8 @@ async def read_slot_states_to_save(
             errors_only = make_saved_slot(snapshot, 0, mask, firmware_owned=firmware_owned)
             return msgspec.structs.replace(errors_only, native_hotplug=False)
         # In mode protect the ledger must list the slot, or nothing would bind pciehp again after a crash.
-        if state.topology.handles_errors(slot.address) or (
-            state.topology.is_protected(slot.address) and slot.address in taken
+        if state.topology.control(slot.address).errors is Owner.HOLDFAST or (
+            state.topology.control(slot.address).is_protected and slot.address in taken
         ):
             services = 0
         elif slot.address in taken:  # closing this lease rebinds only hotplug, and only if it was taken
@@ -120,7 +120,7 @@ async def find_power_transition_refusal(state: FabricState, request: Open, port:
     if request.scope is Scope.NO_MASK or not state.topology.has_kernel:
         return None
     for slot in (below for below in state.topology.subtree(port) if below.hotplug_capable):
-        if not state.topology.handles_errors(slot.address) and await is_slot_power_changing(slot):
+        if state.topology.control(slot.address).errors is Owner.KERNEL and await is_slot_power_changing(slot):
             why = (
                 f"the power indicator of {slot.address} is blinking: the kernel is powering the slot on or off, "
                 "or its attention button was pressed"

@@ -7,7 +7,7 @@ import msgspec
 
 from holdfast.services.fabric.ledger.effects import QueryKernelActivity, QueryPendingChanges
 from holdfast.services.fabric.ledger.state import FabricState
-from holdfast.shared.pcie import Address
+from holdfast.shared.pcie import Address, Owner
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.fabric import KernelActivity, Mode, Open, Role
 from holdfast.shared.recovery import LOCKDOWN_REASON
@@ -15,7 +15,7 @@ from holdfast.shared.recovery import LOCKDOWN_REASON
 
 def find_mode_refusal(state: FabricState, role: Role, port: Address) -> Refused | None:
     """Refuse a role that has no task in this mode."""
-    if role is Role.HOTPLUG and not state.topology.is_driven_by_holdfast(port):
+    if role is Role.HOTPLUG and state.topology.control(port).hotplug is Owner.KERNEL:
         why = (
             f"the kernel controls {port}: restart the fabric service with HOLDFAST_MODE=own and the root port in "
             "HOLDFAST_OWN"
@@ -35,7 +35,7 @@ async def find_kernel_busy_refusal(state: FabricState, request: Open, role: Role
         return None
     activity = (await QueryKernelActivity((port,))).get(port, KernelActivity.IDLE)
     # On other ports a hold works as in mode guard, also where the kernel's threads cannot be inspected.
-    strict = state.topology.is_taken_from_kernel(port) or request.kernel_lease
+    strict = state.topology.control(port).hotplug is Owner.HOLDFAST or request.kernel_lease
     if activity is KernelActivity.RECOVERING or (activity is KernelActivity.POSSIBLY_RECOVERING and strict):
         verb = "is" if activity is KernelActivity.RECOVERING else "may be"
         return make_refusal(Reason.LEASE_CONFLICT, f"the kernel {verb} recovering or resetting {port}")
@@ -52,7 +52,7 @@ def find_second_stage_refusal(state: FabricState, request: Open, port: Address) 
         return make_refusal(Reason.POLICY, "a second-stage recovery runs only in mode protect")
     if failed is None or (failed.lease.role, failed.lease.port) != (Role.KERNEL, port):
         return make_refusal(Reason.UNKNOWN_LEASE, f"{request.kernel_lease} is not an open kernel lease on {port}")
-    if not all(topology.is_taken_from_kernel(slot.address) for slot in topology.hotplug_slots(port)):
+    if not all(topology.control(slot.address).hotplug is Owner.HOLDFAST for slot in topology.hotplug_slots(port)):
         return make_refusal(Reason.POLICY, f"Holdfast does not control every hotplug slot at and below {port}")
     return None
 

@@ -17,6 +17,7 @@ from holdfast.shared.pcie import (
     Address,
     Function,
     IdentityField,
+    Owner,
     PortView,
     Presence,
     RegisterValue,
@@ -378,7 +379,7 @@ async def observe_port(
             if _is_enabled_and_unleased(function, observation, values_by_function[function.address])
         ),
         port_unregistered=port.parent is not None
-        and topology.is_driven_by_holdfast(port.parent)
+        and topology.control(port.parent).hotplug is Owner.HOLDFAST
         and not known_devices.is_present(port.address),
         replacement_unfinished=any(
             function.address in known_devices.devices

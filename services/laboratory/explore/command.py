@@ -19,6 +19,7 @@ from holdfast.services.laboratory.simulation.generator.plan import PlanError, de
 from holdfast.services.laboratory.simulation.generator.simulation_run import RunOutcome
 from holdfast.shared.failures import ExitCode, UsageError
 from holdfast.shared.history.printing import format_event_verbose
+from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.terminal.options import JsonOption
 from holdfast.shared.terminal.output import print_json, print_line, print_status, read_input_file, write_output_file
 from holdfast.shared.terminal.parameters import Argument, Option
@@ -34,6 +35,7 @@ class SimulatedMode(StrEnum):
     """The modes that the simulator can run."""
 
     OWN = "own"
+    GUARD = "guard"
     PROTECT = "protect"
 
 
@@ -60,7 +62,7 @@ def explore(
     ] = False,
     mode: Annotated[
         SimulatedMode,
-        Option(help="own: Holdfast recovers errors. protect: a model of the Linux kernel recovers them."),
+        Option(help="own: Holdfast recovers errors. guard, protect: the services run on a model of Linux."),
     ] = SimulatedMode.OWN,
     compare: Annotated[
         bool, Option("--compare", help="Compare Holdfast with models of Linux releases and proposed patches.")
@@ -76,8 +78,8 @@ def explore(
     """
     if plot is not None and not compare:
         raise UsageError("--plot requires --compare")
-    if compare and mode is SimulatedMode.PROTECT:
-        raise UsageError("--compare supports only mode own: remove --mode protect")
+    if compare and mode is not SimulatedMode.OWN:
+        raise UsageError(f"--compare supports only mode own: remove --mode {mode}")
     if files:
         raise Exit(_rerun_saved_plans(files))
     jobs = jobs or os.cpu_count() or 1
@@ -88,8 +90,7 @@ def explore(
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # as for Ctrl-C, print the partial result
     digests: list[tuple[int, int]] = []
     start_time = time.monotonic()
-    protect = mode is SimulatedMode.PROTECT
-    outcomes = run_seeds(range(first_seed, first_seed + seeds), jobs=jobs, faults=not no_faults, protect=protect)
+    outcomes = run_seeds(range(first_seed, first_seed + seeds), jobs=jobs, faults=not no_faults, mode=Mode(mode))
     try:
         for outcome in track(outcomes, "runs", seeds, console=get_console(stderr=True), transient=True):
             summary.seeds += 1
@@ -101,7 +102,9 @@ def explore(
                 _save_failure(outcome, keep, as_json=as_json)
     except KeyboardInterrupt:
         rest = f"--first-seed {first_seed + summary.seeds} --seeds {seeds - summary.seeds}"
-        print_status(f"interrupted; to continue, run: holdfast explore {rest}{' --mode protect' if protect else ''}")
+        print_status(
+            f"interrupted; to continue, run: holdfast explore {rest}{'' if mode is SimulatedMode.OWN else f' --mode {mode}'}"
+        )
     summary.seconds = round(time.monotonic() - start_time, 1)
     summary.seeds_per_second = round(summary.seeds / max(summary.seconds, 0.1), 1)
     summary.simulated_hours = round(summary.simulated_hours, 2)

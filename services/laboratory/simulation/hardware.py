@@ -1,7 +1,8 @@
 """The fabric's access to the simulator in a simulation: direct calls, without a socket or any latency."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -15,12 +16,17 @@ from holdfast.services.fabric.hardware.interface import (
     HardwareEventListener,
     HostInfo,
     InterruptRaised,
-    Kernel,
+    PortServiceBound,
 )
+from holdfast.services.fabric.hardware.no_kernel import NoKernel
+from holdfast.services.fabric.linux.linux_hardware import make_rrs_response
 from holdfast.services.machine.machine import Machine
-from holdfast.shared.pcie import Address
+from holdfast.shared.linux import Uevent
+from holdfast.shared.pcie import Address, timing
 from holdfast.shared.protocol.fabric import Mode
+from holdfast.shared.runtime import cancel_and_wait, start_tracked_task
 
+from .kernel.devices import wait_until
 from .kernel.kernel import SimulatedKernel
 from .loop import SimulatedLoop, SimulatedNode
 
@@ -29,8 +35,6 @@ _UEVENT_SETTLE_S: Final = 0.1  # as in LinuxHardware
 
 class SimulatedHardware:
     """Config access for one fabric process. Writes that a killed fabric makes in its last callback are dropped."""
-
-    kernel: Kernel | None = None
 
     def __init__(
         self,
@@ -44,6 +48,7 @@ class SimulatedHardware:
 
         `on_write` is called before each write, and `on_access` once for each batch of reads or writes.
         """
+        self.kernel: Final = NoKernel()
         self._on_access = on_access
         self._on_write = on_write
         self._machine = machine
@@ -61,7 +66,7 @@ class SimulatedHardware:
                 listener(EdrNotified(port))
         await asyncio.Event().wait()
 
-    async def enumerate(self) -> tuple[Address, ...]:
+    async def enumerate(self, below: Address | None = None) -> tuple[Address, ...]:  # noqa: ARG002 - all are returned
         """Return the addresses of the functions that respond."""
         await asyncio.sleep(0)
         return self._machine.enumerate_addresses()
@@ -97,47 +102,85 @@ class SimulatedHardware:
 
 
 class HardwareWithKernel:
-    """The machine as the fabric sees it in mode protect: through the kernel's device list, and without interrupts."""
+    """The machine as the fabric sees it on a real host: through the kernel's device list, and without interrupts."""
 
-    def __init__(self, raw: SimulatedHardware, kernel: SimulatedKernel) -> None:
+    def __init__(self, raw: SimulatedHardware, kernel: SimulatedKernel, mode: Mode) -> None:
         self.kernel: Final = kernel
         self._raw = raw
+        self._mode = mode
+        self._wake = asyncio.Event()
+        self._responded_after_reset: set[Address] = set()
+        self._blocked_accesses: set[asyncio.Task[None]] = set()
+        kernel.blocked.clear()  # those of an earlier fabric
 
     async def run(self, listener: HardwareEventListener) -> None:
-        """Report the functions that the kernel adds or removes, until cancelled."""
-        uevent = asyncio.Event()
-        self.kernel.on_uevent = uevent.set
+        """Report the functions that the kernel adds or removes, and the ports that get pciehp, until cancelled."""
         before = dict(self.kernel.devices.by_address)
+        uevents = asyncio.create_task(self._watch_uevents(listener))
         listener(HardwareAvailable())
-        while True:
-            await uevent.wait()
-            await asyncio.sleep(_UEVENT_SETTLE_S)
-            uevent.clear()
-            now = dict(self.kernel.devices.by_address)
-            if changed := frozenset(address for address in now | before if now.get(address) is not before.get(address)):
-                listener(FunctionsChanged(changed))
-            before = now
+        try:
+            while True:
+                await self._wake.wait()
+                await asyncio.sleep(_UEVENT_SETTLE_S)
+                self._wake.clear()
+                now = dict(self.kernel.devices.by_address)
+                changed = {address for address in now | before if now.get(address) is not before.get(address)}
+                if changed := changed | self._responded_after_reset:
+                    listener(FunctionsChanged(frozenset(changed)))
+                before, self._responded_after_reset = now, set()
+        finally:
+            await cancel_and_wait(uevents, *self._blocked_accesses)
 
-    async def enumerate(self) -> tuple[Address, ...]:
+    async def _watch_uevents(self, listener: HardwareEventListener) -> None:
+        with self.kernel.devices.messages.subscribe() as messages:
+            while True:
+                match await messages.get():
+                    case Uevent(subsystem="pci", action="add" | "remove"):
+                        self._wake.set()
+                    case Uevent(subsystem="pci_express", action="bind", function=Address() as port):
+                        listener(PortServiceBound(port))
+
+    async def enumerate(self, below: Address | None = None) -> tuple[Address, ...]:  # noqa: ARG002 - all are returned
         """Return the functions that the simulated kernel has enumerated."""
         await asyncio.sleep(0)
         return tuple(sorted(self.kernel.devices.by_address))
 
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:
-        """Read config space. A function that the kernel does not know has no sysfs file, and reads as all ones."""
+        """Read config space: all ones for a function that the kernel does not know, and RRS while it resets one."""
+        await self._wait_for_resets(spans)
         results, known = await self._raw.read(*spans), self.kernel.devices.by_address
         return tuple(
-            data if span.address in known else b"\xff" * len(data) for span, data in zip(spans, results, strict=True)
+            make_rrs_response(span)
+            if span.address in self.kernel.blocked
+            else (data if span.address in known else b"\xff" * len(data))
+            for span, data in zip(spans, results, strict=True)
         )
 
     async def write(self, *writes: ConfigWrite) -> None:
-        """Write config space. Writes to functions that the kernel does not know are dropped, as in sysfs."""
-        await self._raw.write(*(write for write in writes if write.address in self.kernel.devices.by_address))
+        """Write config space. Writes to functions that the kernel does not know, or is resetting, are dropped."""
+        await self._wait_for_resets(writes)
+        writable = self.kernel.devices.by_address.keys() - self.kernel.blocked
+        await self._raw.write(*(write for write in writes if write.address in writable))
+
+    async def _wait_for_resets(self, accesses: Iterable[ConfigSpan | ConfigWrite]) -> None:
+        """Wait briefly for the functions that the kernel is resetting, as `ConfigAccessPool` does."""
+        in_reset, blocked = self.kernel.driver_core.in_reset, self.kernel.blocked
+        for address in sorted(in_reset & {access.address for access in accesses}) if in_reset else ():
+            is_done = partial(in_reset.isdisjoint, (address,))
+            if address not in blocked and not await wait_until(is_done, timing.LEASE_RENEW_ATTEMPT_S):
+                blocked.add(address)
+                start_tracked_task(self._blocked_accesses, self._report_end_of_reset(address))
+
+    async def _report_end_of_reset(self, address: Address) -> None:
+        await wait_until(lambda: address not in self.kernel.driver_core.in_reset)
+        self.kernel.blocked.discard(address)
+        self._responded_after_reset.add(address)
+        self._wake.set()
 
     async def read_host_info(self) -> HostInfo:
-        """Return the simulator's host description, in mode protect and without owned ports."""
-        return msgspec.structs.replace(await self._raw.read_host_info(), mode=Mode.PROTECT, owned_ports=())
+        """Return the simulator's host description, with the mode and without owned ports."""
+        return msgspec.structs.replace(await self._raw.read_host_info(), mode=self._mode, owned_ports=())
 
     async def answer_edr(self, address: Address, status: int) -> bool:  # noqa: ARG002 - the kernel responds
-        """Return False: in mode protect only the kernel sends _OST."""
+        """Return False: only the kernel sends _OST."""
         return False

@@ -1,4 +1,4 @@
-"""One host in a simulation: its simulator and the five services, each a process that can be killed and restarted.
+"""One host in a simulation: its simulator and its services, each a process that can be killed and restarted.
 
 The services are the production code from their runner down, and do not know that they are simulated. They get an
 in-memory NATS, hardware without a socket, and a ledger on a simulated disk.
@@ -16,17 +16,20 @@ from holdfast.services.dpc.__main__ import serve_host as dpc
 from holdfast.services.fabric.__main__ import run_fabric as fabric
 from holdfast.services.fabric.ledger.ledger import Ledger
 from holdfast.services.hotplug.host import serve_host as hotplug
+from holdfast.services.kernel.__main__ import serve_kernel
 from holdfast.services.machine.endpoints import MachineEndpoints
 from holdfast.services.machine.machine import Machine
 from holdfast.services.machine.topology.loader import parse_topology
 from holdfast.shared.health import Assessment, Health, InstanceHealth, health_metadata_key
 from holdfast.shared.pcie import Address
+from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.protocol.requests import Inject
-from holdfast.shared.runtime import MemoryBus, MemoryServer, Settings
+from holdfast.shared.runtime import HardwareKind, MemoryBus, MemoryServer, Settings
 from holdfast.shared.runtime.service import HostRunner, ServiceContext
 
 from .disk import SimulatedDisk
 from .hardware import HardwareWithKernel, SimulatedHardware
+from .kernel.host_kernel import SimulatedHostKernel
 from .kernel.kernel import SimulatedKernel
 from .loop import SimulatedLoop
 from .process import SimulatedProcess
@@ -38,7 +41,10 @@ _RUNNER_BY_SERVICE: Final[dict[str, HostRunner]] = {
     "coordinator": coordinator,
 }
 SIMULATED_SERVICES: Final = ("fabric", *_RUNNER_BY_SERVICE)
-_PROTECT_SERVICES: Final = ("fabric", "hotplug", "coordinator")
+SERVICES_BY_KERNEL_MODE: Final = {
+    Mode.GUARD: ("fabric", "kernel", "coordinator"),
+    Mode.PROTECT: ("fabric", "kernel", "hotplug", "coordinator"),
+}
 
 
 class SimulatedHost:
@@ -62,24 +68,23 @@ class SimulatedHost:
         self._server = server
         self._settings = settings
         self._launch_count = 0
+        self._ledger: Ledger | None = None  # of the newest fabric
         self._board = loop.create_node("machine")
         self.machine = loop.context_for(self._board).run(Machine, parse_topology(topology), "boot 1")
         self.services: tuple[str, ...] = SIMULATED_SERVICES
         self.kernel: SimulatedKernel | None = None
 
-    def enable_kernel_model(self) -> SimulatedKernel:
-        """Run the host in mode protect, below a simulated kernel. Must be called before `start`."""
-        self.services = _PROTECT_SERVICES
+    def enable_kernel_model(self, mode: Mode) -> SimulatedKernel:
+        """Run the host in mode guard or protect, on a simulated kernel. Must be called before `start`."""
+        self.services = SERVICES_BY_KERNEL_MODE[mode]
+        self._settings = msgspec.structs.replace(self._settings, hardware=HardwareKind.LINUX, mode=mode)
         self.kernel = SimulatedKernel(self.machine, self._loop.context_for(self._board))
-        drivers = self.machine.board.drivers
-        for function, driver in tuple(drivers.bound_drivers.items()):
-            # The kernel binds drivers and waits for their callbacks. Hotplug only requests their names, at no delay.
-            drivers.replace_driver(function, driver and msgspec.structs.replace(driver, delay_s=0.0))
         return self.kernel
 
     async def start(self) -> None:
-        """Start the simulator's NATS endpoints and all services, and wait until they are ready."""
-        await self._loop.create_task(self._serve_simulator(), context=self._loop.context_for(self._board))
+        """Start all services, and wait until they are ready. Without a kernel, the simulator answers driver calls."""
+        if self.kernel is None:
+            await self._loop.create_task(self._serve_simulator(), context=self._loop.context_for(self._board))
         for service in self.services:
             self.launch_service(service)
         for process in tuple(self.processes.values()):
@@ -89,7 +94,7 @@ class SimulatedHost:
         """Start a service, as its supervisor would. With another `name`, start a second instance."""
         self._launch_count += 1
         settings = msgspec.structs.replace(self._settings, instance=f"{service}-{self._launch_count}")
-        runner = self._run_fabric if service == "fabric" else _RUNNER_BY_SERVICE[service]
+        runner = ({"fabric": self._run_fabric, "kernel": self._run_kernel_service} | _RUNNER_BY_SERVICE)[service]
         process = SimulatedProcess(self._loop, self._server, service, settings, runner)
         self.processes[name or service] = process
         return process
@@ -97,6 +102,11 @@ class SimulatedHost:
     def inject(self, request: Inject) -> None:
         """Inject a fault or a hotplug event at once, without NATS. Raises InvalidHardwareError."""
         self._loop.context_for(self._board).run(self.machine.inject, request)
+
+    def leased_ports(self) -> frozenset[Address]:
+        """Return the ports of the leases that mask or reset, according to the newest fabric, also if it is dead."""
+        leases = () if self._ledger is None else self._ledger.state.leases
+        return frozenset(entry.lease.port for entry in leases if not entry.lease.is_passive)
 
     def _notify_write(self, address: Address, offset: int, data: bytes) -> None:
         self.on_write(address, offset, data)
@@ -113,5 +123,10 @@ class SimulatedHost:
 
     async def _run_fabric(self, context: ServiceContext) -> None:
         hardware = SimulatedHardware(self.machine, self._board, self._loop, self._notify_write, self._count_round_trip)
-        visible_hardware = hardware if self.kernel is None else HardwareWithKernel(hardware, self.kernel)
-        await fabric(context, visible_hardware, Ledger(self.disk))
+        visible = hardware if self.kernel is None else HardwareWithKernel(hardware, self.kernel, self._settings.mode)
+        self._ledger = Ledger(self.disk)
+        await fabric(context, visible, self._ledger)
+
+    async def _run_kernel_service(self, context: ServiceContext) -> None:
+        assert self.kernel is not None
+        await serve_kernel(context, SimulatedHostKernel(self.kernel))

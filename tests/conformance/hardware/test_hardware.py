@@ -3,6 +3,7 @@
 from collections.abc import Callable
 
 from holdfast.services.fabric.hardware.interface import ConfigWrite
+from holdfast.services.fabric.hardware.no_kernel import NoKernel
 from holdfast.services.fabric.ledger.discovery import classify_by_response
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as reg
@@ -90,7 +91,7 @@ async def test_host_description_is_stable_within_a_boot(bed: HardwareUnderTest) 
 async def test_port_service_driver_can_be_unbound_and_rebound(bed: HardwareUnderTest) -> None:
     """The simulator has no kernel, so this checks only Linux hosts."""
     kernel = bed.hardware.kernel
-    if kernel is None:
+    if isinstance(kernel, NoKernel):
         return
     assert not await kernel.bound_services(ABSENT) | await kernel.unbound_services(ABSENT)
     port, _ = bed.writable_slot()

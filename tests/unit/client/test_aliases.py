@@ -87,7 +87,26 @@ def test_results_have_their_released_field_names() -> None:
 def test_results_have_their_released_methods_and_properties(cls: type) -> None:
     for released in RENAMED_RESULT_MEMBERS[cls].split():
         assert hasattr(cls, released)
-        assert _MEMBER_ALIASES[cls][released] in dir(cls)
+        assert _MEMBER_ALIASES[cls].get(released, released) in dir(cls)
+
+
+@pytest.mark.usefixtures("host")
+@pytest.mark.parametrize(
+    ("topology", "expected"),
+    [
+        (Topology(), "is_ours is_driven_by_holdfast handles_errors"),
+        (Topology(owned_ports=()), ""),
+        (Topology(owned_ports=(PORT,)), "is_ours is_driven_by_holdfast is_taken is_taken_from_kernel handles_errors"),
+        (
+            Topology(owned_ports=(PORT,), kernel_recovers=True),
+            "is_ours is_driven_by_holdfast is_taken is_taken_from_kernel is_protected",
+        ),
+    ],
+    ids=["simulator", "guard", "own", "protect"],
+)
+def test_released_ownership_predicates_give_the_same_answers(topology, expected):
+    names = "is_ours is_driven_by_holdfast is_taken is_taken_from_kernel handles_errors is_protected"
+    assert [name for name in names.split() if getattr(topology, name)(PORT)] == expected.split()
 
 
 @pytest.mark.usefixtures("host")

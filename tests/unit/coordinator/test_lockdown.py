@@ -14,7 +14,7 @@ from holdfast.shared.client import Session
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Reason
-from holdfast.shared.protocol.fabric import hash_client_key
+from holdfast.shared.protocol.fabric import Mode, hash_client_key
 from holdfast.shared.protocol.requests import (
     Accepted,
     AcceptReply,
@@ -59,7 +59,7 @@ async def session(monkeypatch):
     monkeypatch.setattr(HardwareWithKernel, "read_host_info", describe_locked_down)
     loop, server = asyncio.get_running_loop(), MemoryServer()
     host = SimulatedHost(loop, slot(1) + SWITCH, server, Settings(hosts=("lab",)), random.Random(0))  # noqa: S311
-    host.enable_kernel_model()
+    host.enable_kernel_model(Mode.PROTECT)
     await host.start()
     await asyncio.sleep(5)
     yield Session(MemoryBus(server, {"instance": "test", "hosts": "lab"}), BusTarget("memory", "lab"))

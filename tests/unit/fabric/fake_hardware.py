@@ -10,10 +10,11 @@ from typing import Any
 import structlog
 
 from holdfast.services.fabric.hardware.interface import ConfigSpan, ConfigWrite, HostInfo
+from holdfast.services.fabric.hardware.no_kernel import NoKernel
 from holdfast.services.fabric.leases.procedures import ProcedureAborted, run_procedure_step
 from holdfast.services.fabric.ledger.ledger import Ledger
 from holdfast.services.fabric.ledger.storage import LedgerFile
-from holdfast.services.fabric.mailbox import PortReadBatch, RequestWithRole
+from holdfast.services.fabric.mailbox import PortReadBatch, PortReadBatcher, RequestWithRole
 from holdfast.services.fabric.server import FabricServer
 from holdfast.shared.config_access import RunOperations
 from holdfast.shared.handover.plan import HandOverAction
@@ -123,9 +124,6 @@ class FakeKernel:
         self.ignored: set[Address] = set()
         self.is_udev_busy = False
 
-    async def list_subtree(self, _port):
-        return await self._hardware.enumerate()  # the fabric keeps those on the port's buses
-
     async def bound_services(self, port: Address) -> PortService:
         return self.bound.get(port, PortService(0))
 
@@ -234,12 +232,12 @@ class FakeHardware:
         self.edr_answers: list[tuple[Address, int]] = []
         self.mode = Mode.OWN
         self.locked_down = False
-        self.kernel: FakeKernel | None = None
+        self.kernel: FakeKernel | NoKernel = NoKernel()
         self.owned_ports: tuple[Address, ...] = ()  # only with a kernel
 
     # --- Hardware ---
 
-    async def enumerate(self) -> tuple[Address, ...]:
+    async def enumerate(self, _below=None) -> tuple[Address, ...]:
         return tuple(sorted(set(self.spaces) - self.unresponsive))
 
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:
@@ -262,7 +260,7 @@ class FakeHardware:
             self.spaces[address].write_as_software(offset, len(data), value)
 
     async def read_host_info(self) -> HostInfo | None:
-        owned_ports = None if self.kernel is None else self.owned_ports
+        owned_ports = None if isinstance(self.kernel, NoKernel) else self.owned_ports
         return HostInfo(
             self.is_firmware_first,
             self.boot_id,
@@ -384,10 +382,12 @@ class FabricRig:
             return await self._run_as_step(message)
         request = FakeRequest(message)
         await self.fabric.receive(
-            PortReadBatch([request]) if isinstance(message, ReadPortState) else RequestWithRole(request, role)
+            PortReadBatch([request], PortReadBatcher(bool))
+            if isinstance(message, ReadPortState)
+            else RequestWithRole(request, role)
         )
         while request.answered is None and self.fabric._deferred_replies:
-            await asyncio.wait(self.fabric._deferred_replies)
+            await asyncio.gather(*self.fabric._deferred_replies)
         assert request.answered is not None or self.fabric.ledger_failed.done(), "every request is answered"
         return request.answered
 

@@ -391,7 +391,7 @@ async def test_enumerate_removes_unresponsive_functions_from_the_kernel(rig: Fab
     rig.hardware.take_down(OTHER, OTHER_CARD)
     rig.hardware.take_down(ROOT, UP)
 
-    async def enumerate_all() -> tuple[Address, ...]:
+    async def enumerate_all(_below) -> tuple[Address, ...]:
         return lease_list
 
     rig.hardware.enumerate = enumerate_all  # type: ignore[method-assign]

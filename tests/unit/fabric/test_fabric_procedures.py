@@ -310,7 +310,7 @@ async def test_queued_port_reads_are_batched_and_answered_individually(rig: Fabr
     reads[-1].is_expired = True
     for request in reads:
         assert rig.fabric.submit(RequestWithRole(request, None))
-    assert rig.fabric.statistics().mailbox_depth == 1
+    assert rig.fabric._mailboxes[ROOT].statistics().mailbox_depth == 1
     running = asyncio.create_task(rig.fabric.run())
     root, refused, card = [await reply_to(request) for request in reads[:-1]]
     await cancel_and_wait(running)
@@ -325,8 +325,8 @@ async def test_queued_port_reads_are_bounded_and_refused_at_shutdown(rig: Fabric
     reads = []
     while rig.fabric.submit(RequestWithRole(request := FakeRequest(ReadPortState(port=ROOT, operations=())), None)):
         reads.append(request)
-    assert rig.fabric.statistics().dropped == 1
-    await rig.fabric._refuse_remaining()
+    assert rig.fabric._mailboxes[ROOT].statistics().dropped == 1
+    await rig.fabric._mailboxes[ROOT]._refuse_remaining()
     assert {refusal_reason(await reply_to(request)) for request in reads} == {Reason.STOPPING}
 
 
@@ -371,8 +371,8 @@ async def test_p2_continuous_port_reads_do_not_starve_a_close(rig: FabricRig) ->
 
     readers = [asyncio.create_task(read_continuously(after_s)) for after_s in (0.0001, 0.0005)]
     await asyncio.sleep(0.1)
-    closing, before = FakeRequest(Close(token=lease.token)), rig.fabric.statistics().handled
+    closing, before = FakeRequest(Close(token=lease.token)), rig.fabric._mailboxes[ROOT].statistics().handled
     rig.fabric.submit(RequestWithRole(closing, Role.COORDINATOR))
     assert isinstance(await reply_to(closing), Closed)
-    assert rig.fabric.statistics().handled - before <= MAX_CONSECUTIVE_URGENT + 2
+    assert rig.fabric._mailboxes[ROOT].statistics().handled - before <= MAX_CONSECUTIVE_URGENT + 2
     await cancel_and_wait(running, *readers)

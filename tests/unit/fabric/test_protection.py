@@ -238,7 +238,7 @@ async def test_p3_a_recovery_that_begins_between_two_reads_is_reported(host: Pro
 async def test_p3_a_function_that_is_silent_during_a_recovery_stays_in_the_topology(host: ProtectedHost) -> None:
     await host.run(2)
     host.bench.take_down(DOWN, CARD, NESTED)
-    host.bench.enumerate = lambda: asyncio.sleep(0, tuple(host.bench.spaces))  # type: ignore[method-assign]
+    host.bench.enumerate = lambda *_: asyncio.sleep(0, tuple(host.bench.spaces))  # type: ignore[method-assign]
     await host.rig.fabric.receive(FunctionsChanged(frozenset({UP})))
     assert (await host.rig.send(GetTopology())).topology.find(CARD) is not None
 
@@ -587,7 +587,7 @@ async def test_p1_a_hold_takes_a_chosen_slot_that_pciehp_still_has(vacant: Prote
 
 
 async def test_a_new_function_that_did_not_respond_is_read_again(vacant: ProtectedHost, monkeypatch) -> None:
-    monkeypatch.setattr(vacant.bench, "enumerate", lambda: asyncio.sleep(0, tuple(vacant.bench.spaces)))
+    monkeypatch.setattr(vacant.bench, "enumerate", lambda *_: asyncio.sleep(0, tuple(vacant.bench.spaces)))
     fabric = vacant.rig.fabric
     await fabric.receive(FunctionsChanged(frozenset({OTHER_CARD})))
     assert vacant.rig.ledger.state.topology.find(OTHER_CARD) is None

@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from holdfast.services.console.audit.live import audit_host
-from holdfast.services.kernel import deadlock_guard
+from holdfast.services.kernel import linux_host
 from holdfast.services.kernel.events import KernelEvent, KernelEventType
 from holdfast.shared.client import Session
 from holdfast.shared.client._status import read_assessed_ports
@@ -41,7 +41,7 @@ def has_pciehp(rig, port=PORT):
 @pytest.fixture
 async def rig(tmp_path):
     rig = KernelRig(tmp_path, mode=Mode.PROTECT)
-    rig.host.enable_kernel_model()
+    rig.host.enable_kernel_model(Mode.PROTECT)
     rig.session = Session(rig.bus, BusTarget("memory", "lab"))
     await rig.start()
     await rig.host.launch_service("hotplug").wait_ready()
@@ -61,7 +61,7 @@ def unbinds(monkeypatch):
     async def write(_file, text):
         functions.append(Address.parse(text))
 
-    monkeypatch.setattr(deadlock_guard, "write_in_subprocess", write)
+    monkeypatch.setattr(linux_host, "write_in_subprocess", write)
     return functions
 
 

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from holdfast.services.kernel import deadlock_guard
+from holdfast.services.kernel import deadlock_guard, linux_host
 from holdfast.services.kernel.deadlock import DeadlockAction, choose_deadlock_action, make_deadlock_finding
 from holdfast.shared.linux import HostUnreadableError, PciSysfs, RemovalBlocker, RemovalInspector
 from holdfast.shared.pcie import Address
@@ -97,7 +97,7 @@ async def test_driver_is_unbound_at_once_and_reported_only_if_still_in_use(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lets_go: bool
 ) -> None:
     write_mock, events = AsyncMock(), Mock()
-    monkeypatch.setattr(deadlock_guard, "write_in_subprocess", write_mock)
+    monkeypatch.setattr(linux_host, "write_in_subprocess", write_mock)
     monkeypatch.setattr(asyncio, "to_thread", AsyncMock(side_effect=operator.call))  # virtual time has no threads
     files = make_host(tmp_path, WAITING_FOR_LOCK)
     card = files.function_directory(PORT) / str(CARD)
@@ -109,7 +109,7 @@ async def test_driver_is_unbound_at_once_and_reported_only_if_still_in_use(
     program.mkdir(parents=True)
     (program / "5").symlink_to("/dev/vfio/9")
     context = Mock(events=events, settings=Settings(mode=Mode.GUARD))
-    guard = deadlock_guard.DeadlockGuard(context, files, Mock())
+    guard = deadlock_guard.DeadlockGuard(context, linux_host.LinuxHost(Settings(run_dir=tmp_path), files), Mock())
 
     assert guard.guard_removal_in_progress(PORT)
     await asyncio.sleep(0.1)
@@ -179,12 +179,14 @@ def test_the_port_of_a_removal_is_unknown_while_pciehp_is_being_unbound(tmp_path
 async def test_on_a_shared_line_the_registers_must_confirm_the_removal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, leaving: bool
 ) -> None:
-    monkeypatch.setattr(deadlock_guard, "write_in_subprocess", write_mock := AsyncMock())
+    monkeypatch.setattr(linux_host, "write_in_subprocess", write_mock := AsyncMock())
     files = make_intx_host(tmp_path, {OTHER: WAITING_FOR_DRIVER, PORT: WAITING_FOR_LOCK})
     (card := files.function_directory(PORT) / str(CARD)).mkdir()
     (card / "driver").symlink_to("/sys/bus/pci/drivers/vfio-pci")
     files.function_directory(CARD).symlink_to(card)
-    guard = deadlock_guard.DeadlockGuard(Mock(settings=Settings(mode=Mode.GUARD)), files, Mock())
+    guard = deadlock_guard.DeadlockGuard(
+        Mock(settings=Settings(mode=Mode.GUARD)), linux_host.LinuxHost(Settings(run_dir=tmp_path), files), Mock()
+    )
     guard.set_slot_leaving(PORT, leaving=leaving)
     assert guard.guard_removal_in_progress(PORT)
     await asyncio.sleep(0)

@@ -214,7 +214,7 @@ def test_unbind_that_ends_after_the_timeout_is_not_followed_by_a_reset(sysfs: Fa
     bind_gpu_driver(sysfs)
     late = SysfsDriverBinder(Mode.GUARD, sysfs.root / "run/holdfast", 0.0, PciSysfs(sysfs.root))
     with pytest.raises(SysfsError, match="not reset"):
-        late._execute_driver_step(OTHER, DriverStep.RESET, ChannelState.NORMAL)
+        late._execute_call(make_call(DriverStep.RESET, OTHER))
     assert [file for file, _ in sysfs.written] == ["nvidia/unbind", "nvidia/bind"]
 
 

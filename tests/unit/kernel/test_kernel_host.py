@@ -11,8 +11,10 @@ from typing import Any, cast
 import msgspec
 import pytest
 
-from holdfast.services.kernel.__main__ import serve_host as kernel_host
+from holdfast.services.kernel.__main__ import serve_kernel
 from holdfast.services.kernel.events import KernelEvent, KernelEventType, parse_log_line
+from holdfast.services.kernel.linux_host import LinuxHost
+from holdfast.services.laboratory.simulation.hardware import SimulatedHardware
 from holdfast.services.laboratory.simulation.host import SimulatedHost
 from holdfast.services.laboratory.simulation.loop import SimulatedLoop
 from holdfast.services.laboratory.simulation.process import SimulatedProcess
@@ -22,7 +24,7 @@ from holdfast.shared.pcie.errors import Severity
 from holdfast.shared.pcie.registers import LINK_CONTROL, LinkControl
 from holdfast.shared.protocol import Refused, subjects
 from holdfast.shared.protocol.events import Event, EventType
-from holdfast.shared.protocol.fabric import Priority, Role, hash_client_key
+from holdfast.shared.protocol.fabric import Mode, Priority, Role, hash_client_key
 from holdfast.shared.protocol.records import Device, Verdict
 from holdfast.shared.protocol.requests import (
     Accepted,
@@ -45,6 +47,7 @@ from tests.topologies import slot
 
 pytestmark = simulated()
 PORT, CARD = Address.parse("00:01.0"), Address.parse("01:00.0")
+HOLD = Hold(port=PORT, client=hash_client_key("key"), overrides=("hotplug",))  # no pciehp is bound here
 
 
 class KernelRig:
@@ -64,14 +67,16 @@ class KernelRig:
         for function in (PORT, CARD, Address.parse("00:02.0"), Address.parse("02:00.0")):
             self.sysfs_dir(function).mkdir(parents=True)
         (self.sysfs_dir(CARD) / "driver").symlink_to("../../drivers/nvme")
-        runner = partial(kernel_host, files=PciSysfs(root), listen=self._capture_listeners)
+        kernel = LinuxHost(settings, PciSysfs(root))
+        kernel.listen = self._capture_listeners
+        runner = partial(serve_kernel, kernel=kernel)
         self.spawn_kernel_service = partial(SimulatedProcess, loop, self.server, "kernel", settings, runner)
 
     def sysfs_dir(self, function: Address) -> Path:
         return self.root / f"sys/bus/pci/devices/{function}"
 
     async def _capture_listeners(
-        self, on_event: Callable[[KernelEvent], object], on_log_line: Callable[[str], object], _root: Path
+        self, on_event: Callable[[KernelEvent], object], on_log_line: Callable[[str], object]
     ) -> None:
         self.emit_event, self.write_log = on_event, on_log_line
 
@@ -92,6 +97,16 @@ class KernelRig:
 
     async def send_request(self, subject_suffix: str, message: Any, reply: Any) -> Any:
         return await self.bus.request(f"pcie.lab.{subject_suffix}", message, reply, timeout_s=2.0)
+
+
+@pytest.fixture(autouse=True)
+def _fabric_reports_a_real_host(monkeypatch):
+    read_host_info = SimulatedHardware.read_host_info
+
+    async def read_info_of_real_host(hardware):
+        return msgspec.structs.replace(await read_host_info(hardware), mode=Mode.GUARD, owned_ports=())
+
+    monkeypatch.setattr(SimulatedHardware, "read_host_info", read_info_of_real_host)
 
 
 @pytest.fixture
@@ -188,7 +203,7 @@ async def test_p6_kernel_recovery_holds_a_lease_that_blocks_ours(rig: KernelRig)
     await asyncio.sleep(20.0)
     (lease,) = (await rig.fabric.list_leases()).leases
     assert (lease.port, lease.role, lease.holder, lease.priority) == (PORT, Role.KERNEL, "kernel", Priority.RECOVERY)
-    refused = await rig.send_request("hold", Hold(port=PORT, client=hash_client_key("key")), AcceptReply)
+    refused = await rig.send_request("hold", HOLD, AcceptReply)
     assert isinstance(refused, Refused)
     assert "kernel" in refused.message
     rig.emit_event(KernelEvent(kind=KernelEventType.RECOVERED, address=CARD))
@@ -200,7 +215,7 @@ async def test_p6_kernel_recovery_holds_a_lease_that_blocks_ours(rig: KernelRig)
 
 
 async def test_p10_kernel_recovery_under_our_lease_is_reported_as_inside_it(rig: KernelRig) -> None:
-    accepted = await rig.send_request("hold", Hold(port=PORT, client=hash_client_key("key")), AcceptReply)
+    accepted = await rig.send_request("hold", HOLD, AcceptReply)
     assert isinstance(accepted, Accepted)
     rig.emit_event(
         KernelEvent(kind=KernelEventType.CONTAINED, address=PORT, status_register=0x1F01, text="DPC: containment event")
@@ -212,7 +227,7 @@ async def test_p10_kernel_recovery_under_our_lease_is_reported_as_inside_it(rig:
 
 
 async def test_p10_kernel_reset_under_our_lease_is_reported_as_inside_it(rig: KernelRig) -> None:
-    accepted = await rig.send_request("hold", Hold(port=PORT, client=hash_client_key("key")), AcceptReply)
+    accepted = await rig.send_request("hold", HOLD, AcceptReply)
     assert isinstance(accepted, Accepted)
     for text in ("resetting", "reset done"):
         kernel_event = parse_log_line(f"vfio-pci {CARD}: {text}")

@@ -9,8 +9,10 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from holdfast.shared.protocol.fabric import Mode
+
 from .execute import run_plan
-from .plan import generate_plan, generate_protect_plan
+from .plan import generate_plan
 from .simulation_run import RunOutcome
 
 T = TypeVar("T")
@@ -33,13 +35,13 @@ def map_seeds_in_parallel(work: Callable[[int], T], seeds: Iterable[int], *, job
             pool.shutdown(wait=False, cancel_futures=True)
 
 
-def run_seeds(seeds: Iterable[int], *, jobs: int, faults: bool = True, protect: bool = False) -> Iterator[RunOutcome]:
+def run_seeds(seeds: Iterable[int], *, jobs: int, faults: bool = True, mode: Mode = Mode.OWN) -> Iterator[RunOutcome]:
     """Run one simulation for each seed, and yield the outcomes. Only those of failed runs include events."""
-    return map_seeds_in_parallel(partial(_run_seed, faults=faults, protect=protect), seeds, jobs=jobs)
+    return map_seeds_in_parallel(partial(_run_seed, faults=faults, mode=mode), seeds, jobs=jobs)
 
 
-def _run_seed(seed: int, *, faults: bool, protect: bool) -> RunOutcome:
-    outcome = run_plan((generate_protect_plan if protect else generate_plan)(seed, faults=faults))
+def _run_seed(seed: int, *, faults: bool, mode: Mode) -> RunOutcome:
+    outcome = run_plan(generate_plan(seed, faults=faults, mode=mode))
     return outcome if outcome.violations else msgspec.structs.replace(outcome, events=())
 
 

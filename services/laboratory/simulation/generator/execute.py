@@ -2,9 +2,10 @@
 
 from holdfast.services.laboratory.simulation.loop import SimulatedLoop, SimulationStuckError
 from holdfast.services.laboratory.simulation.simulate import run_in_virtual_time
+from holdfast.shared.protocol.fabric import Mode
 
-from .plan import ProtectModeConfig, SimulationPlan
-from .protect_run import ProtectModeRun
+from .kernel_run import KernelModeRun
+from .plan import SimulationPlan
 from .simulation_run import RunOutcome, SimulationRun
 
 
@@ -14,7 +15,7 @@ def run_plan(plan: SimulationPlan) -> RunOutcome:
     runs: list[SimulationRun] = []
 
     async def run(loop: SimulatedLoop) -> list[str]:
-        run_class = ProtectModeRun if isinstance(plan.protect, ProtectModeConfig) else SimulationRun
+        run_class = SimulationRun if plan.mode is Mode.OWN else KernelModeRun
         simulation_run = run_class(loop, plan)
         runs.append(simulation_run)
         return await simulation_run.run()

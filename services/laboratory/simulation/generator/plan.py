@@ -10,10 +10,12 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
+from holdfast.services.laboratory.simulation.host import SERVICES_BY_KERNEL_MODE
 from holdfast.shared.limits import LimitError, parse_json
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import ProtocolError, from_builtins, to_builtins
-from holdfast.shared.protocol.requests import Inject, Injection, ResetMethod
+from holdfast.shared.protocol.fabric import Mode
+from holdfast.shared.protocol.requests import HoldDriverPolicy, Inject, Injection, ResetMethod
 from holdfast.shared.runtime import list_failpoints
 
 from .topologies import SLOW_READY_DELAY_S, FunctionTomlTable, bus_range_below, generate_topology, random_chance
@@ -43,7 +45,8 @@ class HardwareInjection(_TimedAction, frozen=True, tag="inject"):
 class OperatorRequest(_TimedAction, frozen=True, tag="ask"):
     """An operator's request.
 
-    A hold lasts `for_s` seconds; with `client_dies`, its heartbeats then stop without a release.
+    A hold lasts `for_s` seconds; with `client_dies`, its heartbeats then stop without a release. With
+    `drops_link`, its tool takes the link down for a part of that time.
     """
 
     operation: Literal["reset", "hold", "power_on", "power_off"] = msgspec.field(name="what")
@@ -51,6 +54,8 @@ class OperatorRequest(_TimedAction, frozen=True, tag="ask"):
     method: ResetMethod | None = None
     for_s: float = 1.0
     client_dies: bool = msgspec.field(default=False, name="dies")
+    drivers: HoldDriverPolicy | None = None
+    drops_link: bool = False
 
 
 class ServiceFault(_TimedAction, frozen=True, tag="strike"):
@@ -97,8 +102,8 @@ PlannedAction: TypeAlias = (
 )
 
 
-class ProtectModeConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The host of a run in mode protect."""
+class KernelConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """The host of a run on the simulated kernel."""
 
     firmware_first: bool = False  # the kernel recovers containments in a kworker (EDR), and receives no AER interrupt
 
@@ -112,17 +117,31 @@ class SimulationPlan(msgspec.Struct, frozen=True, kw_only=True):
     actions: tuple[PlannedAction, ...] = msgspec.field(name="happenings")
     # If false, interrupts and events must suffice (P9).
     periodic_reconcile: bool = msgspec.field(default=True, name="polls")
-    protect: ProtectModeConfig | msgspec.UnsetType = msgspec.UNSET  # if set, a simulated kernel recovers errors
+    # If one of these is set, the host has a simulated kernel and runs in that mode.
+    protect: KernelConfig | msgspec.UnsetType = msgspec.UNSET
+    guard: KernelConfig | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def mode(self) -> Mode:
+        """The mode in which the services run. Mode own stands for the host without a kernel."""
+        return Mode.PROTECT if self.protect else Mode.GUARD if self.guard else Mode.OWN
+
+    @property
+    def firmware_first(self) -> bool:
+        """Whether the firmware owns AER and DPC."""
+        return any(isinstance(host, KernelConfig) and host.firmware_first for host in (self.protect, self.guard))
 
 
-def generate_plan(seed: int, *, faults: bool = True) -> SimulationPlan:
-    """Generate a plan from a seed.
+def generate_plan(seed: int, *, faults: bool = True, mode: Mode = Mode.OWN) -> SimulationPlan:
+    """Generate a plan from a seed. The topology is the same in every mode.
 
-    Without faults or slow cards, periodic reconciliation is off, because it would hide the services' bugs.
+    In mode own without faults or slow cards, periodic reconciliation is off, because it would hide the services' bugs.
     """
     topology = generate_topology(_make_seeded_rng(seed, "machine"))
+    if mode is not Mode.OWN:
+        return _generate_kernel_plan(seed, topology, mode, faults=faults)
     work = _WorkloadGenerator(_make_seeded_rng(seed, "work"), topology).generate(_OWN_MODE_MIX)
-    fault_actions = tuple(_generate_faults(_make_seeded_rng(seed, "faults"))) if faults else ()
+    fault_actions = tuple(_generate_faults(_make_seeded_rng(seed, "faults"), _SERVICES)) if faults else ()
     slow = any(table.get("ready_s") == SLOW_READY_DELAY_S for table in topology)
     actions = sorted((*work, *fault_actions), key=lambda action: action.at)
     return SimulationPlan(
@@ -130,14 +149,15 @@ def generate_plan(seed: int, *, faults: bool = True) -> SimulationPlan:
     )
 
 
-def generate_protect_plan(seed: int, *, faults: bool = True) -> SimulationPlan:
-    """Generate a plan for mode protect: the topology of `generate_plan`, with no operator requests."""
-    topology = generate_topology(_make_seeded_rng(seed, "machine"))
-    work = _WorkloadGenerator(_make_seeded_rng(seed, "protect work"), topology).generate(_PROTECT_MODE_MIX)
-    fault_actions = tuple(_generate_protect_faults(_make_seeded_rng(seed, "protect faults"))) if faults else ()
-    actions = sorted((*work, *fault_actions), key=lambda action: action.at)
-    protect = ProtectModeConfig(firmware_first=random_chance(_make_seeded_rng(seed, "firmware"), 0.3))
-    return SimulationPlan(seed=seed, topology=topology, actions=tuple(actions), protect=protect)
+def _generate_kernel_plan(
+    seed: int, topology: tuple[FunctionTomlTable, ...], mode: Mode, *, faults: bool
+) -> SimulationPlan:
+    work = _WorkloadGenerator(_make_seeded_rng(seed, f"{mode} work"), topology).generate(_KERNEL_MODE_MIX)
+    fault_actions = _generate_kernel_mode_faults(_make_seeded_rng(seed, f"{mode} faults"), mode) if faults else ()
+    actions = tuple(sorted((*work, *fault_actions), key=lambda action: action.at))
+    host = KernelConfig(firmware_first=random_chance(_make_seeded_rng(seed, "firmware"), 0.3))
+    plan = SimulationPlan(seed=seed, topology=topology, actions=actions)
+    return msgspec.structs.replace(plan, **{mode.value: host})
 
 
 class PlanError(ValueError):
@@ -212,6 +232,24 @@ class _WorkloadGenerator:
             at=at, operation="hold", target=port, for_s=rng.uniform(0.2, 8.0), client_dies=random_chance(rng, 0.3)
         )
 
+    def request_any_reset(self, function: Address, at: float) -> Iterator[PlannedAction]:
+        """Request a reset by one of the methods that a host with a kernel has."""
+        method = self._rng.choice((None, ResetMethod.KERNEL, ResetMethod.FLR, ResetMethod.BUS, ResetMethod.SLOT))
+        yield OperatorRequest(at=at, operation="reset", target=function, method=method)
+
+    def run_tool_under_hold(self, port: Address, at: float) -> Iterator[PlannedAction]:
+        """Hold a port whose drivers are the kernel's, usually for a tool that takes the link down."""
+        rng = self._rng
+        yield OperatorRequest(
+            at=at,
+            operation="hold",
+            target=port,
+            for_s=rng.uniform(0.2, 8.0),
+            client_dies=random_chance(rng, 0.3),
+            drivers=rng.choice(tuple(HoldDriverPolicy)),
+            drops_link=random_chance(rng, 0.8),
+        )
+
     def flap_link(self, slot: Address, at: float) -> Iterator[PlannedAction]:
         """Let a link go down and come back."""
         for_s = self._rng.uniform(0.001, 0.5)
@@ -266,6 +304,10 @@ def _is_card_table(table: FunctionTomlTable) -> bool:
     return table["kind"] in {"endpoint", "upstream_port"}
 
 
+def _is_port_table(table: FunctionTomlTable) -> bool:
+    return table["kind"] in {"root_port", "downstream_port"}
+
+
 def _has_slot(table: FunctionTomlTable) -> bool:
     return "slot" in table
 
@@ -283,7 +325,7 @@ _OWN_MODE_MIX: Final[_WeightedActionMix] = (
     (_WorkloadGenerator.inject_error, lambda table: table["kind"] == "endpoint"),
     (_WorkloadGenerator.request_reset, _is_card_table),
     (_WorkloadGenerator.request_reset, _is_card_table),
-    (_WorkloadGenerator.request_hold, lambda table: table["kind"] in {"root_port", "downstream_port"}),
+    (_WorkloadGenerator.request_hold, _is_port_table),
     (_WorkloadGenerator.flap_link, _has_slot),
     (_WorkloadGenerator.remove_card, _has_slot),
     (_WorkloadGenerator.swap_card, _has_slot),
@@ -291,7 +333,13 @@ _OWN_MODE_MIX: Final[_WeightedActionMix] = (
     (_WorkloadGenerator.power_cycle_slot, lambda table: bool(table.get("slot", {}).get("power_controller"))),
     (_WorkloadGenerator.press_button, lambda table: bool(table.get("slot", {}).get("button"))),
 )
-_PROTECT_MODE_MIX: Final[_WeightedActionMix] = (
+_KERNEL_MODE_MIX: Final[_WeightedActionMix] = (
+    (_WorkloadGenerator.request_any_reset, _is_card_table),
+    (_WorkloadGenerator.request_any_reset, _is_card_table),
+    (_WorkloadGenerator.run_tool_under_hold, _is_port_table),
+    (_WorkloadGenerator.run_tool_under_hold, _is_port_table),
+    (_WorkloadGenerator.run_tool_under_hold, _is_port_table),
+    (_WorkloadGenerator.change_card_during_reset, lambda table: _has_slot(table) and _has_dpc(table)),
     (_WorkloadGenerator.trigger_dpc, _has_dpc),
     (_WorkloadGenerator.trigger_dpc, _has_dpc),
     (_WorkloadGenerator.inject_error, lambda table: table["kind"] == "endpoint"),
@@ -314,6 +362,7 @@ _CRITICAL_FAILPOINTS: Final[dict[str, tuple[str, ...]]] = {
         "recovery.step.slot_reset", "recovery.step.resume", "recovery.step.close", "recovery.vote",
     ),
     "hotplug": ("slot.state", "device.added", "device.removed"),
+    "kernel": ("recovery.started", "recovery.closed", "device.added", "device.removed"),
     "dpc": ("containment.entered",),
     "aer": ("error.fatal", "error.nonfatal"),
 }  # fmt: skip
@@ -324,11 +373,11 @@ def _failpoints_of_service(service: str) -> list[str]:
     return sorted(point for point in list_failpoints(service) if service == "fabric" or not point.startswith("ledger."))
 
 
-def _generate_faults(rng: random.Random) -> Iterator[PlannedAction]:
+def _generate_faults(rng: random.Random, services: tuple[str, ...]) -> Iterator[PlannedAction]:
     for _ in range(rng.randint(*_FAULT_COUNT_RANGE)):
         at = rng.random() ** 2 * ACTION_WINDOW_S
         kind = rng.choice(("aimed", "aimed", "aimed", "strike", "strike", "bus", "drift", "travel"))
-        service = rng.choice((*_SERVICES, *_FAULT_PRONE_SERVICES))
+        service = rng.choice((*services, *_FAULT_PRONE_SERVICES))
         frozen = random_chance(rng, 0.4)
         for_s = rng.choice((0.05, 0.5, 3.0, rng.uniform(0.0, _MAX_FREEZE_S), rng.uniform(0.0, _MAX_FREEZE_S)))
         power = service == "fabric" and not frozen and random_chance(rng, 0.5)
@@ -358,11 +407,10 @@ def _generate_faults(rng: random.Random) -> Iterator[PlannedAction]:
                 )
 
 
-def _generate_protect_faults(rng: random.Random) -> Iterator[PlannedAction]:
-    """Yield the usual faults of the services that run in mode protect, and sometimes a long outage."""
-    for fault in _generate_faults(rng):
-        if not isinstance(fault, ServiceFault | ClockRateFault) or fault.service not in {"aer", "dpc"}:
-            yield fault
+def _generate_kernel_mode_faults(rng: random.Random, mode: Mode) -> Iterator[PlannedAction]:
+    """Yield the usual faults of the services that run in a mode, and sometimes a long outage."""
+    services = SERVICES_BY_KERNEL_MODE[mode]
+    yield from _generate_faults(rng, services)
     if random_chance(rng, 0.3):
-        service, at = rng.choice(("fabric", "hotplug")), rng.random() ** 2 * ACTION_WINDOW_S
+        service, at = rng.choice(services), rng.random() ** 2 * ACTION_WINDOW_S
         yield ServiceFault(at=at, service=service, frozen=random_chance(rng, 0.5), for_s=rng.uniform(*_OUTAGE_RANGE_S))

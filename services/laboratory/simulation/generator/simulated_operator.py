@@ -3,18 +3,23 @@
 import asyncio
 import contextlib
 import contextvars
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final
 
-from holdfast.shared.protocol import requests, subjects
-from holdfast.shared.protocol.fabric import ClientHeartbeat, HeartbeatReply, Role, hash_client_key
-from holdfast.shared.runtime import Bus, BusError
+from holdfast.shared.protocol import decode, requests, subjects
+from holdfast.shared.protocol.fabric import ClientHeartbeat, HeartbeatAck, HeartbeatReply, Role, hash_client_key
+from holdfast.shared.protocol.records import RecoveryRecord, Step
+from holdfast.shared.runtime import Bus, BusError, cancel_and_wait, random_id
 
 from .plan import OperatorRequest
 
 _REQUEST_TIMEOUT_S: Final = 5.0
 _HEARTBEAT_INTERVAL_S: Final = 1.0
+_RETRY_S: Final = 0.2
+_CLIENT_TIMEOUT_S: Final = 30.0  # shorter than that of `holdfast hold`, so that runs with a dead client end sooner
 _CLIENT_KEY: Final = "the key of the only client"
+_CLIENT_KEY_BYTES: Final = 16
+_STEPS_BEFORE_READY: Final = frozenset({Step.OPENED, requests.DriverStep.UNBIND})
 
 
 class SimulatedOperator:
@@ -67,6 +72,56 @@ class SimulatedOperator:
         if not action.client_dies:
             release = requests.ReleaseHold(lease=reply.lease, key=_CLIENT_KEY)
             await self.request(subjects.coordinator(self._host, "release"), release, requests.AcceptReply)
+
+    async def run_tool_under_hold(self, action: OperatorRequest, tool: Callable[[], Awaitable[None]]) -> bool | None:
+        """Start `tool` once the hold is ready for it, as `holdfast hold` does.
+
+        Return whether the lease was still open when the tool had finished; None if the tool was not started.
+        """
+        key = random_id(_CLIENT_KEY_BYTES)
+        request = requests.Hold(port=action.target, client=hash_client_key(key), drivers=action.drivers)
+        reply = await self.request(subjects.coordinator(self._host, "hold"), request, requests.AcceptReply)
+        if not isinstance(reply, requests.Accepted):
+            return None
+        heartbeat = ClientHeartbeat(lease=reply.lease, key=key, timeout_s=_CLIENT_TIMEOUT_S)
+        heartbeats = asyncio.create_task(self._send_heartbeats(heartbeat))
+        was_kept = None
+        if await self._wait_until_ready(action, heartbeat):
+            await tool()
+            was_kept = await self._is_acknowledged(heartbeat)
+        await cancel_and_wait(heartbeats)
+        if not action.client_dies:
+            release = requests.ReleaseHold(lease=reply.lease, key=key)
+            await self.request(subjects.coordinator(self._host, "release"), release, requests.AcceptReply)
+        return was_kept
+
+    async def _send_heartbeats(self, heartbeat: ClientHeartbeat) -> None:
+        while await self._is_acknowledged(heartbeat):  # noqa: ASYNC110 - each is a request
+            await asyncio.sleep(_HEARTBEAT_INTERVAL_S)
+
+    async def _is_acknowledged(self, heartbeat: ClientHeartbeat) -> bool:
+        """Send a heartbeat until it is answered, or the client's timeout has passed."""
+        subject = subjects.command(self._host, Role.OPERATOR, "beat")
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_CLIENT_TIMEOUT_S):
+                while (reply := await self.request(subject, heartbeat, HeartbeatReply)) is None:  # noqa: ASYNC110
+                    await asyncio.sleep(_RETRY_S)
+                return isinstance(reply, HeartbeatAck)
+        return False
+
+    async def _wait_until_ready(self, action: OperatorRequest, heartbeat: ClientHeartbeat) -> bool:
+        """Wait until the journal shows that the drivers are unbound. Return False if the tool must not start."""
+        deadline = asyncio.get_running_loop().time() + _CLIENT_TIMEOUT_S
+        while asyncio.get_running_loop().time() < deadline and await self._is_acknowledged(heartbeat):
+            if action.drivers is not requests.HoldDriverPolicy.UNBIND:
+                return True
+            with contextlib.suppress(BusError):
+                entry = await self._bus.get(subjects.recovery_key(self._host, action.target))
+                record: RecoveryRecord | None = None if entry is None else decode(entry.value, RecoveryRecord)
+                if record is not None and record.lease == heartbeat.lease and record.step not in _STEPS_BEFORE_READY:
+                    return requests.Vote.DISCONNECT not in record.get_votes(requests.DriverStep.UNBIND).values()
+            await asyncio.sleep(_RETRY_S)
+        return False
 
     async def request(self, subject: str, message: Any, reply_type: Any) -> Any:
         """Send a request and return the reply, or None if there is none."""

@@ -87,8 +87,7 @@ class SimulationRun:
             reconcile_s=timing.RECONCILE_INTERVAL_S if plan.periodic_reconcile else _LONGER_THAN_ANY_RUN_S,
         )
         rng = random.Random(f"{plan.seed} disk")  # noqa: S311
-        firmware_first = isinstance(plan.protect, plan_types.ProtectModeConfig) and plan.protect.firmware_first
-        topology = tomli_w.dumps({"firmware_first": firmware_first, "function": list(plan.topology)})
+        topology = tomli_w.dumps({"firmware_first": plan.firmware_first, "function": list(plan.topology)})
         self._host = SimulatedHost(loop, topology, self._server, settings, rng)
         self._operator = SimulatedOperator(MemoryBus(self._server), _HOST_NAME)
         self._armed_faults: list[tuple[ServiceFault, list[int]]] = []
@@ -176,7 +175,7 @@ class SimulationRun:
                     if action.inject.what is Injection.SWAP:
                         self._card_swaps += self._swapped_functions(action.inject)
             case plan_types.OperatorRequest():
-                await self._operator.perform_request(action)
+                await self._perform_request(action)
             case ServiceFault(failpoint=""):
                 self._begin_fault(action)
                 await self._end_fault_later(action)
@@ -192,6 +191,9 @@ class SimulationRun:
                 self._host.processes[action.service].node.set_clock_rate(action.rate, self.loop.now)
             case plan_types.MessageFaults():
                 self._message_faults = action
+
+    async def _perform_request(self, action: plan_types.OperatorRequest) -> None:
+        await self._operator.perform_request(action)
 
     def _delivery_delays(self, _subject: str) -> tuple[float, ...]:
         """Return the delay in seconds of each copy of a message: none if it is lost, two if it is duplicated.
@@ -345,7 +347,7 @@ class SimulationRun:
         """Return the fabric's topology; an empty one if it does not reply."""
         request = subjects.fabric(_HOST_NAME, "topology"), fabric.GetTopology(), fabric.TopologyReply
         reply = await self._operator.request(*request)
-        return reply.topology if isinstance(reply, fabric.HostTopology) else Topology()
+        return reply.topology if isinstance(reply, fabric.HostTopology) else Topology(owned_ports=())
 
     async def _request_leases(self) -> fabric.LeaseList | None:
         reply = await self._operator.request(

@@ -97,12 +97,11 @@ class HostState(msgspec.Struct, frozen=True, kw_only=True):
     leases: LeaseList | None  # None: the fabric does not respond
 
 
-def list_pending_work(before: HostState, now: HostState) -> Iterator[str]:
-    """Yield a description of each operation that has not finished."""
+def list_open_work(now: HostState) -> Iterator[str]:
+    """Yield a description of each lease, journal and callback that the services have not finished."""
     if now.leases is None:
         yield "the fabric service does not respond"
         return
-    quarantined = {quarantine.port for quarantine in now.leases.quarantines}
     yield from (f"lease {lease.id} of {lease.holder} on {lease.port}" for lease in now.leases.leases)
     open_journals = (journal for journal in now.journals if journal.state is RecoveryState.OPEN)
     yield from (
@@ -112,6 +111,14 @@ def list_pending_work(before: HostState, now: HostState) -> Iterator[str]:
         f"P3: a callback for the driver of {function_address} is still pending"
         for function_address in sorted(now.leases.pending_callbacks.functions)
     )
+
+
+def list_pending_work(before: HostState, now: HostState) -> Iterator[str]:
+    """Yield a description of each operation that has not finished, on a host without a kernel."""
+    yield from list_open_work(now)
+    if now.leases is None:
+        return
+    quarantined = {quarantine.port for quarantine in now.leases.quarantines}
     for slot, enables in now.slot_enables.items():
         if slot in before.slot_enables and enables != before.slot_enables[slot] and slot not in quarantined:
             yield f"P2: slot {slot} has enable bits {enables:#06x} instead of {before.slot_enables[slot]:#06x}"

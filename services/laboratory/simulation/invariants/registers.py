@@ -3,7 +3,7 @@
 Neither events nor the ledger are consulted, only the Slot Control register of each slot at that instant.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Final
 
 from holdfast.shared.pcie import Address, Function, Topology
@@ -17,8 +17,17 @@ _MASKED_ENABLES: Final = int(reg.MASKED_SLOT_ENABLES)
 class ConfigWriteMonitor:
     """Inspects config writes and records violations. `reset_count` counts the writes that set a reset bit."""
 
-    def __init__(self, topology: Topology, read: ConfigReader) -> None:
-        """Create a monitor. `read` accesses config space directly, bypassing the services."""
+    def __init__(
+        self,
+        topology: Topology,
+        read: ConfigReader,
+        find_pciehp: Callable[[Address], Collection[Address]] = lambda _: (),
+    ) -> None:
+        """Create a monitor. `read` accesses config space directly, bypassing the services.
+
+        `find_pciehp` returns the slots at and below a port to which a kernel has pciehp bound.
+        """
+        self._find_pciehp = find_pciehp
         self.violations: list[str] = []
         self.reset_count = 0
         self.being_removed: set[Address] = set()  # ports losing their card faster than a service can notice
@@ -65,7 +74,7 @@ class ConfigWriteMonitor:
         """Yield the responding slots at and below the port that would mistake the reset for a removal."""
         for slot in (below for below in self._topology.subtree(port.address) if below.hotplug_capable):
             control = self._read_register(slot, reg.SLOT_CONTROL)
-            if control is not None and control & _MASKED_ENABLES:
+            if control is not None and (control & _MASKED_ENABLES or slot.address in self._find_pciehp(port.address)):
                 yield slot.address
 
     def _read_register(self, function: Function, register: reg.Register) -> int | None:

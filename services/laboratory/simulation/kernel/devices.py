@@ -11,7 +11,10 @@ from holdfast.services.machine.machine import Machine
 from holdfast.shared.pcie import Address, timing
 from holdfast.shared.pcie import registers as r
 
+from .messages import KernelMessages
+
 _POLL_INTERVAL_S: Final = 0.02
+_BUS_RESET_DURATION_S: Final = 0.002
 _SAVED_BRIDGE_REGISTERS: Final = (
     r.PRIMARY_BUS, r.SECONDARY_BUS, r.SUBORDINATE_BUS, r.MEMORY_BASE, r.MEMORY_LIMIT, r.IO_BASE_LIMIT,
     r.PREFETCHABLE_BASE, r.BRIDGE_CONTROL, r.DPC_CONTROL, r.SLOT_CONTROL,
@@ -25,14 +28,25 @@ class KernelPciDevice:
 
     function: SimulatedFunction  # the hardware that was enumerated
     hot_added: bool
-    device_lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # device_lock, held during a driver callback
+    driver: str | None = None  # a bridge has none here, because the port driver is never unbound
+    device_lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # held during a driver callback
     removing: bool = False
     # Ground truth, which no service can read:
-    was_disturbed: bool = False  # its card was pulled or swapped, or its link flapped
+    resets_known_to_driver: int = 0  # of the function's resets, those after which its driver has set it up
+    was_disturbed: bool = False  # its card was pulled or swapped, or its link dropped outside a hold
+    was_recovered: bool = False  # a recovery by the kernel has reset it, or tried to
     recovery_failed: bool = False
-    link_change_ignored_by_pciehp: bool = (
-        False  # pciehp ignored a link change, so Linux alone may keep a stale device too
-    )
+    was_added_under_lease: bool = False  # if it is another card than the lease has saved, it is enumerated once more
+    link_change_ignored_by_pciehp: bool = False  # so Linux alone may keep a stale device too
+
+    @property
+    def has_missed_reset(self) -> bool:
+        """Whether its driver is bound, and has not set it up since its last reset."""
+        return self.driver is not None and self.resets_known_to_driver != self.function.config_space.reset_count
+
+    def set_up(self) -> None:
+        """Record that its driver has initialised it."""
+        self.resets_known_to_driver = self.function.config_space.reset_count
 
     @property
     def address(self) -> Address:
@@ -53,14 +67,17 @@ class KernelDeviceList:
 
     def __init__(self, machine: Machine, on_change: Callable[[KernelPciDevice], None]) -> None:
         self.machine = machine
+        self.messages = KernelMessages()
         self.by_address = {
-            function.address: KernelPciDevice(function, hot_added=False) for function in machine.board.iter_functions()
+            function.address: _probe(KernelPciDevice(function, hot_added=False))
+            for function in machine.board.iter_functions()
         }
         self.needless_removals: list[NeedlessRemoval] = []
         self._on_change = on_change
+        self._rescan_remove_lock = asyncio.Lock()
         # A new card has the layout of the one before it, so it gets the resources that the firmware assigned at boot.
         self._saved_config = {
-            function.address: _read_saved_config(function) for function in machine.board.iter_functions()
+            function.address: read_saved_config(function) for function in machine.board.iter_functions()
         }
 
     def devices_below(self, bridge: Address) -> list[KernelPciDevice]:
@@ -139,23 +156,37 @@ class KernelDeviceList:
         await asyncio.sleep(timing.LINK_TO_FIRST_CONFIG_S)
         return True
 
+    async def reset_secondary_bus(self, bridge: Address) -> None:
+        """Assert and deassert Secondary Bus Reset (pci_reset_secondary_bus)."""
+        reset = r.BridgeControl.SECONDARY_BUS_RESET
+        self.modify_register(bridge, r.BRIDGE_CONTROL, reset, reset)
+        await asyncio.sleep(_BUS_RESET_DURATION_S)
+        self.modify_register(bridge, r.BRIDGE_CONTROL, reset, 0)
+
     async def scan_bus(self, bridge: KernelPciDevice) -> None:
-        """Add and configure the functions below a bridge that respond and are not known yet."""
-        hardware = self.machine.board.find_function(bridge.address)
+        """Add the functions below a bridge that respond and are not known yet. Then probe their drivers."""
+        async with self._rescan_remove_lock:
+            added: list[KernelPciDevice] = []
+            await self._scan_below(bridge, added)
+            for device in added:
+                _probe(device)
+                if device.driver is not None:
+                    self.messages.send_uevent("bind", device.address)
+                self._on_change(device)
+
+    async def _scan_below(self, bridge: KernelPciDevice, added: list[KernelPciDevice]) -> None:
+        board = self.machine.board
+        hardware = board.find_function(bridge.address) if self.is_registered(bridge) else None
         for address in [child.address for child in hardware.children] if hardware is not None else []:
-            if address not in self.by_address and await self.wait_device_ready(address) and self.is_registered(bridge):
-                self._add_device(address)
+            is_new = address not in self.by_address and await self.wait_device_ready(address)
+            if is_new and (function := board.find_function(address)) is not None:
+                self.restore_config_space(address)
+                added.append(self.by_address.setdefault(address, KernelPciDevice(function, hot_added=True)))
+                self.messages.send_uevent("add", address)
             if (device := self.by_address.get(address)) is not None and device.function.spec.is_bridge:
                 if device.function.spec.is_port and not self.is_link_active(address):
                     await self.wait_for_link(address)
-                await self.scan_bus(device)
-
-    def _add_device(self, address: Address) -> None:
-        function = self.machine.board.find_function(address)
-        if function is not None and address not in self.by_address:
-            self.restore_config_space(address)
-            self.by_address[address] = KernelPciDevice(function, hot_added=True)
-            self._on_change(self.by_address[address])
+                await self._scan_below(device, added)
 
     async def remove_device(self, top: KernelPciDevice, *, by_holdfast: bool) -> None:
         """Remove a device and all below it, children first. Each waits for its driver's running callback."""
@@ -167,15 +198,26 @@ class KernelDeviceList:
             if not (device.removing or device.was_disturbed or device.recovery_failed):
                 self.needless_removals.append(NeedlessRemoval(now, device, by_holdfast))
             device.removing = True
-        while self.is_registered(top):
-            device = [top, *self.devices_below(top.address)][-1]
-            async with device.device_lock:
-                if self.is_registered(device):
+        async with self._rescan_remove_lock:
+            while self.is_registered(top):
+                device = [top, *self.devices_below(top.address)][-1]
+                async with device.device_lock:
+                    if device.driver is not None:
+                        self.messages.send_uevent("unbind", device.address)
                     del self.by_address[device.address]
+                    self.messages.send_uevent("remove", device.address)
                     self._on_change(device)
 
 
-def _read_saved_config(function: SimulatedFunction) -> dict[r.Register, int]:
+def _probe(device: KernelPciDevice) -> KernelPciDevice:
+    driver = device.function.spec.driver
+    device.driver = None if driver is None else driver.name
+    device.set_up()
+    return device
+
+
+def read_saved_config(function: SimulatedFunction) -> dict[r.Register, int]:
+    """Return the registers that the kernel restores after a reset (pci_save_state)."""
     registers = (*(_SAVED_BRIDGE_REGISTERS if function.spec.is_bridge else r.BAR), *_SAVED_COMMON_REGISTERS)
     return {register: function.get_register(register) for register in registers}
 

@@ -26,7 +26,7 @@ class HandOverModel:
 
     async def run(self, slot: PciehpModel, action: HandOverAction, expected: Collection[Function]) -> None:
         """Hand a slot over, unless its port does not respond."""
-        if not self.responds(slot):
+        if not self.responds(slot) or (slot.is_bound and action is HandOverAction.KEEP):
             return
         for step in plan_hand_over(self._read_facts(slot, expected), action):
             match step:

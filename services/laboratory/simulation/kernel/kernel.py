@@ -4,22 +4,44 @@ import asyncio
 import contextvars
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, TypeVar
 
 from holdfast.services.machine.machine import Machine
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.pcie import Address, Function, Topology
 from holdfast.shared.pcie import registers as r
-from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, PortService, Use
+from holdfast.shared.protocol.fabric import (
+    HostSupport,
+    KernelActivity,
+    KernelDelay,
+    PortService,
+    PortSupport,
+    Use,
+    UseKind,
+)
 from holdfast.shared.runtime import timeouts
 
 from .devices import KernelDeviceList, KernelPciDevice, wait_until
+from .drivers import DriverCoreModel
 from .hand_over import HandOverModel, WatchdogModel
 from .pciehp import PciehpModel
 from .recovery import ErrorRecoveryModel
 
 _RESCAN_WAIT_S: Final = 0.1  # as in LinuxKernel
 _UNCORRECTABLE_SOURCE_SHIFT: Final = 16  # of the ERR_FATAL/NONFATAL source in Error Source Identification
+_SYSFS_WRITE_S: Final = 0.01  # the fabric makes each in a process of its own
+
+T = TypeVar("T")
+
+
+class UnboundDriver(NamedTuple):
+    """The kernel service's record of a driver that it has unbound: see `services.kernel.drivers`."""
+
+    driver: str | None
+    device: KernelPciDevice
+    offline: bool = False
+    removing: bool = False
+    only_for_reset: bool = False
 
 
 class SimulatedKernel:
@@ -33,36 +55,41 @@ class SimulatedKernel:
             for address, device in self.devices.by_address.items()
             if device.function.spec.slot is not None
         }
+        self.driver_core = DriverCoreModel(self.devices, self.slots)
+        self.unbound_drivers: dict[Address, UnboundDriver] = {}  # a file in /run, which outlives the kernel service
+        self.blocked: set[Address] = set()  # functions with a config access that waits for a reset
         self.crashes: list[str] = []  # exceptions in this model
-        self.on_uevent: Callable[[], None] = lambda: None
         self._context = context
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._unbound_error_services: dict[Address, PortService] = {}
         self._slot_changes: dict[Address, tuple[float, asyncio.Task[None]]] = {}  # start time and last task
         self._rescans: dict[Address, asyncio.Task[None]] = {}
-        self._hand_overs = HandOverModel(self.devices, self._spawn_thread)
-        self._watchdog = WatchdogModel(self.slots, self.recovery, self._hand_overs, self._spawn_thread)
+        self.hand_overs = HandOverModel(self.devices, self.spawn_thread)
+        self._watchdog = WatchdogModel(self.slots, self.recovery, self.hand_overs, self.spawn_thread)
         machine.add_interrupt_listener(self._queue_interrupt)
         if machine.firmware is not None:
-            machine.firmware.add_edr_listener(lambda port: self._spawn_thread(self._on_edr(port)))
-        self._spawn_thread(self._watchdog.run())
+            machine.firmware.add_edr_listener(lambda port: self.spawn_thread(self._on_edr(port)))
+        self.spawn_thread(self._watchdog.run())
 
     @property
     def is_idle(self) -> bool:
-        """Whether no recovery, no pciehp thread and no change for the fabric is running."""
+        """Whether no recovery, no driver, no pciehp thread and no change for the fabric is running."""
         return (
             self.recovery.is_idle
             and not self.pending_change_ages()
+            and not any(device.device_lock.locked() for device in self.devices.by_address.values())
             and not self._watchdog.is_busy
             and not any(slot.is_busy for slot in self.slots.values())
         )
 
-    def _spawn_thread(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def spawn_thread(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Run work in the kernel."""
         task = asyncio.get_running_loop().create_task(work, context=self._context.copy())
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done, context=self._context.copy())
         return task
 
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             self.crashes.append(f"the kernel model crashed: {error!r}")
@@ -76,30 +103,28 @@ class SimulatedKernel:
             self.slots.pop(device.address, None)
         elif device.function.spec.slot is not None:
             self.slots[device.address] = slot = PciehpModel(device, self.devices, self.recovery)
-            self._spawn_thread(slot.probe())
-        self.on_uevent()
+            self.spawn_thread(slot.probe())
 
     # --- Interrupts ---
 
     def _queue_interrupt(self, address: Address, _vector: int) -> None:
-        self._spawn_thread(self._on_interrupt(address))
+        self.spawn_thread(self._on_interrupt(address))
 
     async def _on_interrupt(self, address: Address) -> None:
         devices, port = self.devices, self.devices.by_address.get(address)
         if port is None:
             return
-        if devices.machine.firmware is None:
-            if devices.read_register(address, r.DPC_STATUS) & r.DpcStatus.INTERRUPT:
-                devices.write_register(address, r.DPC_STATUS, r.DpcStatus.INTERRUPT)
-                self._spawn_thread(self.recovery.handle_dpc(port))
-            if status := devices.read_register(address, r.ROOT_ERROR_STATUS):
-                source = address.with_requester_id(
-                    devices.read_register(address, r.ERROR_SOURCE) >> _UNCORRECTABLE_SOURCE_SHIFT
-                )
-                devices.write_register(address, r.ROOT_ERROR_STATUS, status)
-                if status & r.RootErrorStatus.UNCORRECTABLE_RECEIVED:
-                    fatal = bool(status & r.RootErrorStatus.FATAL_RECEIVED)
-                    self._spawn_thread(self.recovery.handle_aer(port, source, fatal=fatal))
+        services = self._bound_services(address)
+        if PortService.DPC in services and devices.read_register(address, r.DPC_STATUS) & r.DpcStatus.INTERRUPT:
+            devices.write_register(address, r.DPC_STATUS, r.DpcStatus.INTERRUPT)
+            self.spawn_thread(self.recovery.handle_dpc(port))
+        if PortService.AER in services and (status := devices.read_register(address, r.ROOT_ERROR_STATUS)):
+            sources = devices.read_register(address, r.ERROR_SOURCE)
+            devices.write_register(address, r.ROOT_ERROR_STATUS, status)
+            if status & r.RootErrorStatus.UNCORRECTABLE_RECEIVED:
+                source = address.with_requester_id(sources >> _UNCORRECTABLE_SOURCE_SHIFT)
+                fatal = bool(status & r.RootErrorStatus.FATAL_RECEIVED)
+                self.spawn_thread(self.recovery.handle_aer(port, source, fatal=fatal))
         if address in self.slots:
             await self.slots[address].on_interrupt()
 
@@ -107,29 +132,42 @@ class SimulatedKernel:
         if (port := self.devices.by_address.get(address)) is not None:
             await self.recovery.handle_edr(port)
 
+    # --- Port services ---
+
+    def _offered_services(self, port: Address) -> PortService:
+        """Return the services that the port has, and that the firmware has granted."""
+        services = PortService.HOTPLUG if port in self.slots else PortService(0)
+        if (device := self.devices.by_address.get(port)) is not None and self.devices.machine.firmware is None:
+            capabilities = device.function.caps
+            services |= PortService.AER if device.function.parent is None and capabilities.aer else 0
+            services |= PortService.DPC if capabilities.dpc else 0
+        return services
+
+    def _bound_services(self, port: Address) -> PortService:
+        unbound = self._unbound_error_services.get(port, PortService(0))
+        if port in self.slots and not self.slots[port].is_bound:
+            unbound |= PortService.HOTPLUG
+        return self._offered_services(port) & ~unbound
+
     # --- The Kernel protocol ---
 
-    async def list_subtree(self, port: Address) -> tuple[Address, ...]:
-        """Return a function and the devices below it."""
-        await asyncio.sleep(0)
-        below = {device.address for device in self.devices.devices_below(port)}
-        return tuple(sorted({port, *below})) if port in self.devices.by_address else ()
-
     async def bound_services(self, port: Address) -> PortService:
-        """Return HOTPLUG if pciehp is bound. Mode protect never unbinds another service."""
-        return PortService.HOTPLUG if port in self.slots and self.slots[port].is_bound else PortService(0)
+        """Return the services of a port that have a driver bound."""
+        return self._bound_services(port)
 
     async def unbound_services(self, port: Address) -> PortService:
-        """Return HOTPLUG for a slot without pciehp."""
-        return PortService.HOTPLUG if port in self.slots and not self.slots[port].is_bound else PortService(0)
+        """Return the services of a port that could have a driver, but have none."""
+        return self._offered_services(port) & ~self._bound_services(port)
 
     async def unbind_services(self, port: Address, services: PortService) -> None:
-        """Unbind pciehp."""
-        if PortService.HOTPLUG in services and port in self.slots:
+        """Unbind the drivers of these services."""
+        self._unbound_error_services[port] = (await self.unbound_services(port) | services) & ~PortService.HOTPLUG
+        if PortService.HOTPLUG in services & self._bound_services(port):
             await self._run_change(port, self.slots[port].unbind)
 
     async def bind_services(self, port: Address, services: PortService) -> None:
-        """Bind pciehp, which acts on a card that is gone, new or reset."""
+        """Bind the drivers of these services. pciehp acts on a card that is gone, new or reset."""
+        self._unbound_error_services[port] = await self.unbound_services(port) & ~services & ~PortService.HOTPLUG
         if PortService.HOTPLUG in services:
             await self.hand_over(port, HandOverAction.KEEP, ())
 
@@ -138,11 +176,18 @@ class SimulatedKernel:
     ) -> None:
         """Bind pciehp to a slot, and have it act."""
         if port in self.slots:
-            change = partial(self._hand_overs.run, self.slots[port], action, card)
+            change = partial(self._hand_over, self.slots[port], action, card, {*self.devices.devices_below(port)})
             if wait:
                 await self._run_change(port, change)
             else:
                 self._start_change(port, change)
+
+    async def _hand_over(
+        self, slot: PciehpModel, action: HandOverAction, card: Collection[Function], before: set[KernelPciDevice]
+    ) -> None:
+        current = self.devices.devices_below(slot.port.address)
+        is_next_card = before and current and before.isdisjoint(current)
+        await self.hand_overs.run(slot, action.for_next_card() if is_next_card else action, card)
 
     async def remove_function(self, function: Address) -> bool:
         """Remove a function and all below it. False: a driver's callback is still running."""
@@ -166,20 +211,22 @@ class SimulatedKernel:
     async def get_recovery_activity(
         self, ports: Collection[Address], topology: Topology
     ) -> dict[Address, KernelActivity]:
-        """Return RECOVERING at and below a port whose thread runs, and POSSIBLE elsewhere while a kworker does."""
+        """Return RECOVERING around a port whose thread runs or a function in reset, else POSSIBLE for a kworker."""
         await asyncio.sleep(0)
         elsewhere = KernelActivity.POSSIBLY_RECOVERING if self.recovery.kworker_count else KernelActivity.IDLE
         threads = self.recovery.handlers_by_port
+        above_resets = {above for function in self.blocked for above in topology.path_to_root(function)}
         return {
             port: KernelActivity.RECOVERING
-            if any(threads[above] for above in topology.path_to_root(port))
+            if port in above_resets or any(threads[above] for above in topology.path_to_root(port))
             else elsewhere
             for port in ports
         }
 
     def get_failed_recovery_age(self, port: Address, topology: Topology) -> float | None:  # noqa: ARG002
-        """Return None: the `kernel` service, which would start a second stage, is not simulated."""
-        return None
+        """Return the seconds since a recovery of the port last failed; None if none has."""
+        failed_at = self.recovery.failed_at_by_port.get(port)
+        return None if failed_at is None else self._kernel_time() - failed_at
 
     def ignored_ports(self) -> frozenset[Address]:
         """Return no port: no simulated driver switches its card off."""
@@ -197,17 +244,18 @@ class SimulatedKernel:
         """Return no obstacle: every simulated slot can be protected."""
         return {}
 
-    async def get_mode_support(self, topology: Topology) -> HostSupport:  # noqa: ARG002
-        """Return that pciehp waits for DPC."""
-        return HostSupport(pciehp_waits_for_dpc=True)
+    async def get_mode_support(self, topology: Topology) -> HostSupport:
+        """Return that every port supports every mode, and that pciehp waits for DPC."""
+        ports = tuple(PortSupport(port=port.address) for port in topology if port.is_port)
+        return HostSupport(pciehp_waits_for_dpc=True, ports=ports)
 
     def arm_pciehp_watchdog(self, slots: Mapping[Address, Collection[Function]], timeout_s: float) -> None:
         """Have pciehp bound to these slots unless this is called again within `timeout_s`."""
         self._watchdog.arm(slots, self._kernel_time() + timeout_s)
 
     def blocked_functions(self) -> frozenset[Address]:
-        """Return no function: the model never blocks a config access."""
-        return frozenset()
+        """Return the functions with a config access that has not returned."""
+        return frozenset(self.blocked)
 
     def pending_change_ages(self) -> dict[Address, float]:
         """Return for how many seconds each slot has had unfinished changes."""
@@ -219,9 +267,14 @@ class SimulatedKernel:
         """Return the unfinished changes. No program ever has a simulated device open."""
         return tuple(KernelDelay(port=slot, seconds=seconds) for slot, seconds in self.pending_change_ages().items())
 
-    async def find_device_uses(self, functions: Iterable[Address]) -> tuple[Use, ...]:  # noqa: ARG002
-        """Return no uses."""
-        return ()
+    async def find_device_uses(self, functions: Iterable[Address]) -> tuple[Use, ...]:
+        """Return the bound drivers. Nothing else uses a simulated device."""
+        devices = filter(None, map(self.devices.by_address.get, sorted(functions)))
+        return tuple(
+            Use(function=device.address, kind=UseKind.DRIVER_BOUND, name=device.driver)
+            for device in devices
+            if device.driver is not None
+        )
 
     async def read_device_names(self) -> dict[str, tuple[Address, ...]]:
         """Return no names."""
@@ -233,9 +286,10 @@ class SimulatedKernel:
 
         async def run() -> None:
             await wait_until(lambda: earlier is None or earlier.done())
+            await asyncio.sleep(_SYSFS_WRITE_S)
             await change()
 
-        self._slot_changes[slot] = since, self._spawn_thread(run())
+        self._slot_changes[slot] = since, self.spawn_thread(run())
         return self._slot_changes[slot][1]
 
     async def _run_change(self, slot: Address, change: Callable[[], Coroutine[Any, Any, None]]) -> None:

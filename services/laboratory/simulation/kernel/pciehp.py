@@ -1,6 +1,8 @@
 """A minimal pciehp: presence and link changes, the `power` file, and the wait for DPC. It has no attention button."""
 
 import asyncio
+import contextlib
+from collections.abc import AsyncIterator
 from typing import Final
 
 from holdfast.shared.pcie import SLOT_CHANGE_BITS
@@ -45,6 +47,7 @@ class PciehpModel:
     async def probe(self) -> None:
         """Bind: discard latched events, then compare presence with the device list (pciehp_check_presence)."""
         self.is_bound = True
+        self._devices.messages.send_service_uevent("bind", self._address)
         self._is_enabled = bool(self._devices.devices_below(self._address))
         self._devices.write_register(self._address, r.SLOT_STATUS, _SLOT_CHANGE_BITS | r.SlotStatus.COMMAND_COMPLETED)
         if not self.has_card:
@@ -55,7 +58,7 @@ class PciehpModel:
 
     async def write_power(self, *, on: bool) -> None:
         """Write the slot's `power` file, which waits for the result."""
-        await wait_until(lambda: not self.is_busy)
+        await self.wait_until_idle()
         if self.is_bound and on != self._is_enabled:
             self.is_busy = True
             await (self._enable_slot() if on else self._disable_slot(by_holdfast=True))
@@ -63,13 +66,30 @@ class PciehpModel:
             if self._has_pending_event:
                 await self._run_thread()
 
+    async def wait_until_idle(self) -> None:
+        """Wait until the driver's thread has handled every event."""
+        await wait_until(lambda: not self.is_busy)
+
     async def unbind(self) -> None:
         """Wait for the thread, then disable notifications."""
-        await wait_until(lambda: not self.is_busy)
+        await self.wait_until_idle()
         self.is_bound = False
+        self._devices.messages.send_service_uevent("unbind", self._address)
         self._devices.modify_register(
             self._address, r.SLOT_CONTROL, _NOTIFICATION_ENABLES | _BUTTON_AND_FAULT_ENABLES, 0
         )
+
+    @contextlib.asynccontextmanager
+    async def ignoring_link_changes(self) -> AsyncIterator[None]:
+        """Hide a bus reset from the driver, if it is bound (pciehp_reset_slot)."""
+        await self.wait_until_idle()
+        self.is_busy = was_bound = self.is_bound
+        try:
+            yield
+        finally:
+            if was_bound:
+                self._devices.write_register(self._address, r.SLOT_STATUS, _SLOT_CHANGE_BITS)
+                self.is_busy = self._has_pending_event = False
 
     async def on_interrupt(self) -> None:
         """Clear the latched events and handle them (pciehp_isr)."""
@@ -98,12 +118,15 @@ class PciehpModel:
         devices, recovery, port = self._devices, self._recovery, self._address
         if not devices.devices_below(port):
             return False
+        for device in devices.devices_below(port):
+            device.was_recovered |= devices.is_contained(port)
         await wait_until(lambda: port not in recovery.in_dpc and not devices.is_contained(port), _DPC_WAIT_S)
         recovered = port in recovery.dpc_recovered
         recovery.dpc_recovered.discard(port)
         if not (recovered and devices.is_link_active(port)):
             return False
         self._has_pending_event = False
+        self._log("Link Down/Up ignored (recovered by DPC)")
         for device in devices.devices_below(port):
             device.link_change_ignored_by_pciehp = True
         return True
@@ -111,8 +134,10 @@ class PciehpModel:
     async def _handle_presence_or_link_change(self) -> None:
         """Remove the devices, and enumerate again if a card is present (pciehp_handle_presence_or_link_change)."""
         if self._is_enabled:
+            self._log("Link Down")
             await self._disable_slot(by_holdfast=False)
         if self.has_card:
+            self._log("Card present")
             await self._enable_slot()
 
     async def _disable_slot(self, *, by_holdfast: bool) -> None:
@@ -120,14 +145,12 @@ class PciehpModel:
         devices, self._is_enabled = self._devices, False
         if not self.is_powered:
             return
-        below = devices.devices_below(self._address)
-        for device in below:
-            device.was_disturbed |= not by_holdfast  # a removal by pciehp explains whatever follows it
-        for device in reversed(below):
+        for device in reversed(devices.devices_below(self._address)):
             await devices.remove_device(device, by_holdfast=by_holdfast)
         if self._set_power(on=False):
             await asyncio.sleep(_POWER_OFF_S)
             self._has_pending_event = False
+        self._set_indicator(r.Indicator.OFF)
 
     async def _enable_slot(self) -> None:
         """Enumerate the card. A slot whose power controller is on counts as enabled (__pciehp_enable_slot)."""
@@ -135,6 +158,7 @@ class PciehpModel:
         if self.has_power_controller and self.is_powered:
             return
         self._set_power(on=True)
+        self._set_indicator(r.Indicator.BLINK)
         was_contained, resets = self._devices.is_contained(self._address), self._recovery.reset_count
         has_link = await self._devices.wait_for_link(self._address)
         if has_link:
@@ -147,12 +171,30 @@ class PciehpModel:
             self._is_enabled = False
             if self._set_power(on=False):
                 await asyncio.sleep(_POWER_OFF_S)
+        self._set_indicator(r.Indicator.OFF if has_failed else r.Indicator.ON)
+
+    def _set_indicator(self, state: r.Indicator) -> None:
+        if self._devices.read_register(self._address, r.SLOT_CAPABILITIES) & r.SlotCapabilities.POWER_INDICATOR:
+            self._devices.modify_register(
+                self._address, r.SLOT_CONTROL, r.POWER_INDICATOR, state << r.POWER_INDICATOR_SHIFT
+            )
+
+    def _log(self, text: str) -> None:
+        slot = self.port.function.spec.slot
+        self._devices.messages.log(self._address, f"pciehp: Slot({slot and slot.number}): {text}")
 
     @property
     def has_card(self) -> bool:
         """Whether presence is detected, or the link is active."""
         present = self._devices.read_register(self._address, r.SLOT_STATUS) & r.SlotStatus.PRESENCE
         return bool(present) or self._devices.is_link_active(self._address)
+
+    @property
+    def has_notifications(self) -> bool:
+        """Whether presence and link changes raise an interrupt."""
+        return (
+            self._devices.read_register(self._address, r.SLOT_CONTROL) & _NOTIFICATION_ENABLES == _NOTIFICATION_ENABLES
+        )
 
     @property
     def has_power_controller(self) -> bool:

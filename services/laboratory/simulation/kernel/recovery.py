@@ -10,7 +10,6 @@ from holdfast.shared.protocol.requests import DriverStep
 
 from .devices import KernelDeviceList, KernelPciDevice
 
-_BUS_RESET_DURATION_S: Final = 0.002  # pci_reset_secondary_bus
 _EDR_NOTIFICATION_DELAY_S: Final = 0.05  # from containment to the EDR notification
 _ALL_BITS: Final = 0xFFFF_FFFF
 
@@ -23,6 +22,7 @@ class ErrorRecoveryModel:
         self.kworker_count = 0
         self.in_dpc: set[Address] = set()  # containment is being handled, and the link has not been reset yet
         self.dpc_recovered: set[Address] = set()  # PCI_DPC_RECOVERED, which pciehp tests and clears
+        self.failed_at_by_port: dict[Address, float] = {}
         self.reset_count = 0
         self._devices = devices
         self._thread_locks: defaultdict[tuple[str, Address | None], asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -54,6 +54,9 @@ class ErrorRecoveryModel:
         async with self._thread_locks["aer", root.address]:
             if (device := self._devices.by_address.get(source)) is not None:
                 bridge = next(above for above in self._devices.path_to_root(device) if above.function.spec.is_port)
+                severity = "Fatal" if fatal else "Non-Fatal"
+                heading = f"PCIe Bus Error: severity=Uncorrected ({severity}), type=Transaction Layer, (Receiver ID)"
+                self._devices.messages.log(source, heading, device.driver)
                 await self._recover(bridge, frozen=fatal, contained=False)
                 self._devices.write_register(source, r.UNCORRECTABLE_STATUS, _ALL_BITS)
         self.handlers_by_port[root.address] -= 1
@@ -61,11 +64,15 @@ class ErrorRecoveryModel:
     async def _recover_containment(self, port: KernelPciDevice) -> None:
         if self._devices.is_registered(port):
             self.in_dpc.add(port.address)
+            status = self._devices.read_register(port.address, r.DPC_STATUS)
+            self._devices.messages.log(port.address, f"DPC: containment event, status:{status:#06x} source:0x0000")
             self._devices.write_register(port.address, r.UNCORRECTABLE_STATUS, _ALL_BITS)
             await self._recover(port, frozen=True, contained=True)
 
     async def _recover(self, bridge: KernelPciDevice, *, frozen: bool, contained: bool) -> None:
         """Run one recovery. The link is reset even if a driver has no handlers, but nothing is restored then."""
+        for device in self._devices.devices_below(bridge.address):
+            device.was_recovered |= frozen
         succeeded = await self._call_drivers_below(bridge, DriverStep.ERROR_DETECTED)
         if frozen:
             succeeded &= await self._reset_link(bridge, contained=contained)
@@ -75,9 +82,11 @@ class ErrorRecoveryModel:
             )
         if succeeded:
             await self._call_drivers_below(bridge, DriverStep.RESUME)
-        elif frozen:
+        else:
+            self.failed_at_by_port[bridge.address] = asyncio.get_running_loop().time()
             for device in self._devices.devices_below(bridge.address):
-                device.recovery_failed = True
+                device.recovery_failed |= frozen
+        self._devices.messages.log(bridge.address, f"AER: device recovery {'successful' if succeeded else 'failed'}")
 
     async def _call_drivers_below(self, bridge: KernelPciDevice, step: DriverStep) -> bool:
         """Call the drivers below a bridge in sequence. Return whether all of them succeeded."""
@@ -91,15 +100,18 @@ class ErrorRecoveryModel:
     async def _call_driver(self, device: KernelPciDevice, step: DriverStep) -> bool:
         spec = device.function.spec
         if not spec.is_bridge:
-            if spec.driver is None or not spec.driver.has_error_callbacks:
+            if device.driver is None or spec.driver is None or not spec.driver.has_error_callbacks:
                 return False  # PCI_ERS_RESULT_NO_AER_DRIVER
             delay_s = spec.driver.delay_s
             await asyncio.sleep(delay_s.get(step, 0.0) if isinstance(delay_s, dict) else delay_s)
+            if step is DriverStep.RESUME:
+                self._devices.messages.send_uevent("change", device.address, ERROR_EVENT="SUCCESSFUL_RECOVERY")
         if step is not DriverStep.SLOT_RESET:
             return True
         if not await self._devices.wait_device_ready(device.address):
             return False
         self._devices.restore_config_space(device.address)
+        device.set_up()
         if spec.is_port and self._devices.devices_below(device.address):
             await self._devices.wait_for_link(device.address)
         return True
@@ -108,13 +120,12 @@ class ErrorRecoveryModel:
         """Release containment or reset the secondary bus; return whether the link and the first device came back."""
         devices, port = self._devices, bridge.address
         self.reset_count += 1
+        for device in devices.devices_below(port):  # it may have been added since the recovery began
+            device.was_recovered = True
         if contained:
             devices.write_register(port, r.DPC_STATUS, r.DpcStatus.TRIGGER)
         else:
-            reset = r.BridgeControl.SECONDARY_BUS_RESET
-            devices.modify_register(port, r.BRIDGE_CONTROL, reset, reset)
-            await asyncio.sleep(_BUS_RESET_DURATION_S)
-            devices.modify_register(port, r.BRIDGE_CONTROL, reset, 0)
+            await devices.reset_secondary_bus(port)
         below = devices.devices_below(port)
         came_back = not below or (
             await devices.wait_for_link(port) and await devices.wait_device_ready(below[0].address)

@@ -1,6 +1,6 @@
-"""Check P3, P4 and P8 in mode protect against the simulated kernel, and that every slot has a hotplug driver."""
+"""Check P3, P4 and P8 against the simulated kernel, and that every slot has a hotplug driver."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 from holdfast.services.laboratory.simulation.kernel.devices import KernelPciDevice
@@ -8,6 +8,8 @@ from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKerne
 from holdfast.services.machine.functions.function import SimulatedFunction
 from holdfast.shared.pcie import Address, Topology, timing
 from holdfast.shared.pcie import registers as r
+from holdfast.shared.protocol.fabric import Mode
+from holdfast.shared.protocol.records import Device
 
 # One second in which the link may still train, and one for the watchdog and this monitor to take their samples.
 _REMOVAL_DEADLINE_S: Final = 2.0
@@ -29,13 +31,17 @@ class SlotMonitor:
         """Restart the heartbeat timeouts: the watchdog and a fabric that resumes each count from zero."""
         self._unattended_since.clear()
 
-    def check_slot_deadlines(self, now: float, *, services_run: bool) -> None:
-        """Take one sample. `services_run`: hotplug and the fabric are both running."""
+    def check_slot_deadlines(self, now: float, leased: frozenset[Address], *, services_run: bool) -> None:
+        """Take one sample. A slot below one of the `leased` ports waits for its lease to close.
+
+        `services_run`: hotplug and the fabric are both running.
+        """
         kernel = self._kernel
         taken = [
             slot.port
             for slot in kernel.slots.values()
             if not slot.is_bound and kernel.devices.function_responds(slot.port.address)
+            if leased.isdisjoint(above.address for above in kernel.devices.path_to_root(slot.port))
         ]
         pulled = [port.address for port in taken if self._is_card_provably_removed(port)]
         # pciehp would take the link change of a running recovery for a removal, so a slot may wait for its end.
@@ -70,34 +76,70 @@ class SlotMonitor:
         return bool(below) and not any(device.removing for device in below)
 
 
-def check_no_needless_removal(kernel: SimulatedKernel, *, faults: bool) -> Iterator[str]:
-    """Yield each removal by Holdfast of a device that was not disturbed, and whose recoveries did not fail.
+def find_slots_with_pciehp(kernel: SimulatedKernel, port: Address) -> list[Address]:
+    """Return the responding slots at and below a port to which pciehp is bound."""
+    subtree = (port, *(device.address for device in kernel.devices.devices_below(port)))
+    slots = (address for address in subtree if address in kernel.slots and kernel.slots[address].is_bound)
+    return [address for address in slots if kernel.devices.function_responds(address)]
 
-    With `faults`, a card may be enumerated twice: an interrupted slot operation starts again.
+
+def check_no_needless_removal(kernel: SimulatedKernel, *, faults: bool) -> Iterator[str]:
+    """Yield each removal of a device that was not disturbed, and whose recoveries did not fail.
+
+    pciehp may remove a device because of a recovery, as in Linux alone. With `faults`, a card may be enumerated twice:
+    an interrupted slot operation starts again.
     """
-    for removal in kernel.devices.needless_removals:
-        description = f"{removal.device.address} was removed at {removal.at:.2f} s"
-        if removal.by_holdfast and not removal.device.hot_added:
+    for at, device, by_holdfast in kernel.devices.needless_removals:
+        description = f"{device.address} was removed at {at:.2f} s"
+        if device.was_disturbed or (device.was_recovered and not by_holdfast):
+            continue
+        if not device.hot_added:
             yield f"P3: {description}, although it was not touched and no recovery of it had failed"
-        elif removal.by_holdfast and not faults:
+        elif by_holdfast and not (faults or device.was_added_under_lease):
             yield f"P4: {description}, although nothing had changed since it was added"
 
 
-def check_kernel_matches_hardware(kernel: SimulatedKernel, topology: Topology) -> Iterator[str]:
-    """Yield the differences between the kernel's devices and the cards, and the slots in the wrong hands."""
+def check_drivers_work(kernel: SimulatedKernel) -> Iterator[str]:
+    """Yield each device that a hold or a reset has left without its driver, or with one that does not know of it."""
+    for address, device in sorted(kernel.devices.by_address.items()):
+        if device.was_disturbed or device.was_recovered or device.function.spec.driver is None:
+            continue
+        if device.driver is None:
+            yield f"P3: {address} has been left without its driver"
+        elif device.has_missed_reset:
+            yield f"P3: {address} was reset, but its driver has not set it up again"
+
+
+def check_registry_matches_kernel(kernel: SimulatedKernel, registry: Mapping[Address, Device]) -> Iterator[str]:
+    """Yield the differences between the device records and the kernel's devices."""
+    present = {address for address, device in registry.items() if device.present}
+    enumerated = {address for address in kernel.devices.by_address if address.bus}  # root ports are no devices
+    responding = set(filter(kernel.devices.function_responds, enumerated))
+    yield from (f"P4: the kernel has {function}, but it is not registered" for function in sorted(responding - present))
+    yield from (f"P4: {function} is registered, but the kernel lacks it" for function in sorted(present - enumerated))
+
+
+def check_slot_owners(kernel: SimulatedKernel, topology: Topology, mode: Mode) -> Iterator[str]:
+    """Yield the slots in the wrong hands: only an occupied one in mode protect may lack pciehp."""
+    for address, slot in kernel.slots.items():
+        if not kernel.devices.function_responds(address):
+            continue
+        must_be_protected = mode is Mode.PROTECT and bool(kernel.devices.devices_below(address))
+        if mode is Mode.PROTECT and not topology.control(address).is_protected:
+            yield f"P2: {address} is not among the slots that mode protect has chosen"
+        elif slot.is_bound is must_be_protected:
+            yield f"P2: {address} has devices, but is not protected" if slot.is_bound else f"P2: {address} lacks pciehp"
+        elif slot.is_bound and not slot.has_notifications:
+            yield f"P2: {address} has pciehp, but is still masked"
+
+
+def check_kernel_matches_hardware(kernel: SimulatedKernel) -> Iterator[str]:
+    """Yield the differences between the kernel's devices and the cards."""
     devices = kernel.devices
     for address, slot in kernel.slots.items():
         hardware = devices.machine.board.find_function(address)
         if hardware is None or not devices.function_responds(address):
             continue  # reported for the slot above
-        if not topology.is_taken_from_kernel(address):
-            yield f"P2: {address} is not among the slots that mode protect has chosen"
-        elif slot.is_bound == bool(devices.devices_below(address)):
-            yield (
-                f"P2: {address} has devices, but is not protected"
-                if slot.is_bound
-                else f"P2: {address} is empty, but lacks pciehp"
-            )
         known = {
             device.address: device
             for device in devices.devices_below(address)

@@ -1,0 +1,77 @@
+"""The `Kernel` of a host that has none: the simulator, on which Holdfast drives every port."""
+
+# ruff: noqa: ARG002, D102 - the protocol names and documents the parameters
+
+from collections.abc import Collection, Iterable, Mapping
+
+from holdfast.shared.handover.plan import HandOverAction
+from holdfast.shared.pcie import Address, Function, Topology
+from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, PortService, Use
+
+
+class NoKernel:
+    """No driver is bound, nothing is in use, and every change is complete at once."""
+
+    async def bound_services(self, port: Address) -> PortService:
+        return PortService(0)
+
+    async def unbound_services(self, port: Address) -> PortService:
+        return PortService(0)
+
+    async def unbind_services(self, port: Address, services: PortService) -> None:
+        pass
+
+    async def bind_services(self, port: Address, services: PortService) -> None:
+        pass
+
+    async def hand_over(
+        self, port: Address, action: HandOverAction, card: Collection[Function], *, wait: bool = True
+    ) -> None:
+        pass
+
+    async def remove_function(self, function: Address) -> bool:
+        return True
+
+    async def rescan(self, port: Address) -> bool:
+        return True
+
+    async def get_recovery_activity(
+        self, ports: Collection[Address], topology: Topology
+    ) -> Mapping[Address, KernelActivity]:
+        return dict.fromkeys(ports, KernelActivity.IDLE)
+
+    def get_failed_recovery_age(self, port: Address, topology: Topology) -> float | None:
+        return None
+
+    def ignored_ports(self) -> frozenset[Address]:
+        return frozenset()
+
+    def is_naming_devices(self) -> bool:
+        return False
+
+    def filter_passthrough(self, functions: Iterable[Address]) -> tuple[Address, ...]:
+        return ()
+
+    async def find_protect_obstacles(self, slots: Collection[Address], topology: Topology) -> Mapping[Address, str]:
+        return {}
+
+    async def get_mode_support(self, topology: Topology) -> HostSupport | None:
+        return None
+
+    def arm_pciehp_watchdog(self, slots: Mapping[Address, Collection[Function]], timeout_s: float) -> None:
+        pass
+
+    def blocked_functions(self) -> frozenset[Address]:
+        return frozenset()
+
+    def pending_change_ages(self) -> Mapping[Address, float]:
+        return {}
+
+    async def find_slow_operations(self, kernel_operations: Mapping[Address, float]) -> tuple[KernelDelay, ...]:
+        return ()
+
+    async def find_device_uses(self, functions: Iterable[Address]) -> tuple[Use, ...]:
+        return ()
+
+    async def read_device_names(self) -> dict[str, tuple[Address, ...]]:
+        return {}

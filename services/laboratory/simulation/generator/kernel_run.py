@@ -1,0 +1,164 @@
+"""Run a plan in mode guard or protect, and check the guarantees against the simulated kernel."""
+
+import asyncio
+import contextlib
+from functools import partial
+from typing import Final
+
+from holdfast.services.laboratory.simulation.invariants.final_state import list_open_work
+from holdfast.services.laboratory.simulation.invariants.history import check_history
+from holdfast.services.laboratory.simulation.invariants.kernel import (
+    SlotMonitor,
+    check_drivers_work,
+    check_kernel_matches_hardware,
+    check_no_needless_removal,
+    check_registry_matches_kernel,
+    check_slot_owners,
+    find_slots_with_pciehp,
+)
+from holdfast.services.laboratory.simulation.invariants.registers import ConfigWriteMonitor
+from holdfast.services.laboratory.simulation.kernel.devices import KernelPciDevice
+from holdfast.services.laboratory.simulation.loop import SimulatedLoop
+from holdfast.services.machine.topology.specs import InvalidHardwareError
+from holdfast.shared.linux import Uevent
+from holdfast.shared.pcie import Address
+from holdfast.shared.protocol.fabric import Mode
+from holdfast.shared.protocol.requests import Inject, Injection
+from holdfast.shared.runtime import cancel_and_wait
+
+from .plan import ClockRateFault, HardwareInjection, OperatorRequest, SimulationPlan
+from .simulation_run import SimulationRun
+
+_SAMPLE_INTERVAL_S: Final = 0.25
+_POLL_INTERVAL_S: Final = 0.5
+_QUIET_PERIOD_S: Final = 4.0  # longer than hotplug's debounce of a link change
+_SETTLE_TIMEOUT_S: Final = 200.0
+_DISRUPTIVE_INJECTIONS: Final = frozenset({Injection.REMOVE, Injection.SWAP, Injection.LINK_FLAP})
+
+
+class KernelModeRun(SimulationRun):
+    """The services of mode guard or protect on a simulated kernel."""
+
+    def __init__(self, loop: SimulatedLoop, plan: SimulationPlan) -> None:
+        super().__init__(loop, plan)
+        self._kernel = self._host.enable_kernel_model(plan.mode)
+        self._has_faults = not all(
+            isinstance(action, HardwareInjection | OperatorRequest | ClockRateFault) for action in plan.actions
+        )
+        self._monitor = SlotMonitor(self._kernel)
+        self._hold_violations: list[str] = []
+
+    @property
+    def reset_count(self) -> int:
+        """How many resets the kernel and the fabric have started."""
+        return self._kernel.recovery.reset_count + self._kernel.driver_core.reset_count + super().reset_count
+
+    async def run(self) -> list[str]:
+        """Run the plan, and return the violations."""
+        await self._host.start()
+        unsettled = await self._wait_until_consistent()
+        if unsettled:
+            return [f"progress: not ready: {'; '.join(unsettled)}", *self._kernel.crashes]
+        topology = await self._request_topology()
+        self.functions = topology.functions
+        self._host.on_write = self.write_monitor = ConfigWriteMonitor(
+            topology, self._host.machine.read, partial(find_slots_with_pciehp, self._kernel)
+        )
+        sampling = asyncio.create_task(self._watch_slot_deadlines())
+        additions = asyncio.create_task(self._watch_additions())
+        await self._run_actions()
+        unsettled = await self._wait_until_consistent()
+        await cancel_and_wait(sampling, additions)
+        return [
+            *self._kernel.crashes,
+            *self.write_monitor.violations,
+            *self._hold_violations,
+            *check_history(self.iter_events(), topology),
+            *check_no_needless_removal(self._kernel, faults=self._has_faults),
+            *self._monitor.violations.values(),
+            *self._expiry_violations,
+            *unsettled,
+        ]
+
+    async def _inject(self, inject: Inject) -> bool:
+        """Inject directly, not through NATS, so that the ground truth changes in the same instant as the hardware."""
+        try:
+            self._host.inject(inject)
+        except InvalidHardwareError:
+            return False
+        for device in self._kernel.devices.devices_below(inject.target):
+            device.was_disturbed |= inject.what in _DISRUPTIVE_INJECTIONS
+        return True
+
+    async def _perform_request(self, action: OperatorRequest) -> None:
+        """Carry out a request. A link that a tool drops counts as a disturbance only if its hold was lost."""
+        if action.operation != "hold":
+            await super()._perform_request(action)
+            return
+        exposed: list[Address] = []
+        affected: list[KernelPciDevice] = []
+
+        async def run_tool() -> None:
+            if action.drops_link:
+                exposed.extend(find_slots_with_pciehp(self._kernel, action.target))
+                affected.extend(self._kernel.devices.devices_below(action.target))
+                with contextlib.suppress(InvalidHardwareError):  # the port has been pulled
+                    self._host.inject(Inject(what=Injection.LINK_FLAP, target=action.target, for_s=action.for_s / 2))
+            await asyncio.sleep(action.for_s)
+
+        if await self._operator.run_tool_under_hold(action, run_tool):
+            self._hold_violations += [f"P1: pciehp was bound to {slot} during a hold" for slot in exposed]
+        else:
+            for device in affected:
+                device.was_disturbed = True
+
+    async def _watch_additions(self) -> None:
+        devices = self._kernel.devices
+        with devices.messages.subscribe() as messages:
+            while True:
+                match await messages.get():
+                    case Uevent(action="add", function=Address() as function) if function in devices.by_address:
+                        device = devices.by_address[function]
+                        path = (above.address for above in devices.path_to_root(device))
+                        device.was_added_under_lease = not self._host.leased_ports().isdisjoint(path)
+
+    async def _watch_slot_deadlines(self) -> None:
+        fabric_ran = True
+        while True:
+            await asyncio.sleep(_SAMPLE_INTERVAL_S)
+            fabric_runs = self._is_running("fabric")
+            if fabric_runs is not fabric_ran:
+                self._monitor.restart_timeouts()
+            fabric_ran = fabric_runs
+            if self._plan.mode is Mode.PROTECT:
+                self._monitor.check_slot_deadlines(
+                    self.loop.now, self._host.leased_ports(), services_run=fabric_runs and self._is_running("hotplug")
+                )
+
+    def _is_running(self, service: str) -> bool:
+        process = self._host.processes[service]
+        return process.exit_code is None and not process.node.paused
+
+    async def _wait_until_consistent(self) -> list[str]:
+        """Wait until the host is idle and consistent. Return the remaining problems if that times out."""
+        deadline = self.loop.now + _SETTLE_TIMEOUT_S
+        quiet_since = self.loop.now
+        unsettled: list[str] = []
+        while self.loop.now < deadline:
+            await asyncio.sleep(_POLL_INTERVAL_S)
+            if problems := await self._list_unsettled_conditions():
+                quiet_since, unsettled = self.loop.now, problems
+            elif self.loop.now - quiet_since >= _QUIET_PERIOD_S:
+                return []
+        return unsettled
+
+    async def _list_unsettled_conditions(self) -> list[str]:
+        state, topology = await self._read_host_state(), await self._request_topology()
+        return [
+            *list_open_work(state),
+            *check_slot_owners(self._kernel, topology, self._plan.mode),
+            *check_kernel_matches_hardware(self._kernel),
+            *check_drivers_work(self._kernel),
+            *check_registry_matches_kernel(self._kernel, state.registry),
+            *(() if self._kernel.is_idle else ("progress: the kernel is still busy",)),
+        ]

@@ -1,0 +1,161 @@
+"""Driver calls on the simulated kernel. It stands in for `SysfsDriverBinder`, and chooses the same actions.
+
+A call runs in the kernel service, which may be killed between two of its writes. A write that has begun is completed.
+"""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Coroutine
+from typing import Any
+
+from holdfast.services.kernel.driver_actions import DriverAction, choose_driver_action
+from holdfast.shared.handover.plan import HandOverAction
+from holdfast.shared.pcie import Address
+from holdfast.shared.protocol.fabric import driver_handles_reset
+from holdfast.shared.protocol.requests import DriverCall, DriverReply, DriverResult, DriverStep, Vote
+
+from .devices import KernelPciDevice
+from .kernel import SimulatedKernel, UnboundDriver
+
+
+class _WriteFailedError(Exception):
+    """The kernel has failed a write."""
+
+
+class DriverBinderModel:
+    """Executes the driver calls of one process, one at a time for each function."""
+
+    def __init__(self, kernel: SimulatedKernel) -> None:
+        self._kernel = kernel
+        self._devices = kernel.devices
+        self._unbound = kernel.unbound_drivers
+        self._lock_by_function: defaultdict[Address, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._lock_by_bus: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+
+    @property
+    def unbound_functions(self) -> tuple[Address, ...]:
+        """The functions whose driver was unbound and has not been rebound."""
+        return tuple(self._unbound)
+
+    async def handle_call(self, call: DriverCall) -> DriverReply:
+        """Execute the equivalent of one callback. A driver that rejects its device votes DISCONNECT."""
+        async with self._lock_by_function[call.function]:
+            try:
+                return await self._execute_call(call)
+            except _WriteFailedError:
+                return DriverResult(vote=Vote.DISCONNECT, driver=self._driver_name(call.function))
+
+    async def _execute_call(self, call: DriverCall) -> DriverResult:
+        function, driver, core = call.function, self._driver_name(call.function), self._kernel.driver_core
+        vote = Vote.NONE
+        match choose_driver_action(call, driver, was_unbound=function in self._unbound):
+            case DriverAction.REBIND:
+                return await self._restore_function(function)
+            case DriverAction.RESET:
+                return await self._reset_function(self._get_device(function))
+            case DriverAction.UNBIND_OFFLINE:
+                await self._unbind_offline_function(self._get_device(function))
+            case DriverAction.UNBIND:
+                await self._unbind_driver(self._get_device(function))
+                vote = Vote.UNBOUND if call.step is DriverStep.RESET_PREPARE else Vote.NONE
+            case DriverAction.RESTART_CONTROLLER:
+                await self._write(core.restart_controller(self._get_device(function)))
+                vote = Vote.RECOVERED
+            case DriverAction.RESET_FOR_CALLBACKS if core.can_reset(self._get_device(function)):
+                await self._write(core.reset_function(self._get_device(function)))
+                vote = Vote.RECOVERED
+            case DriverAction.RESET_FOR_CALLBACKS | DriverAction.DECLINE:
+                vote = Vote.NO_HANDLER
+        return DriverResult(vote=vote, driver=driver)
+
+    async def _unbind_driver(self, device: KernelPciDevice, *, for_reset: bool = False) -> None:
+        self._unbound[device.address] = UnboundDriver(device.driver, device, only_for_reset=for_reset)
+        await self._write(self._kernel.driver_core.unbind(device))
+
+    async def _unbind_offline_function(self, device: KernelPciDevice) -> None:
+        previous = self._unbound.get(device.address)
+        if previous is None or not previous.offline or previous.device is not device:
+            self._unbound[device.address] = UnboundDriver(device.driver, device, offline=True)
+        await self._write(self._kernel.driver_core.unbind(device))
+
+    async def _reset_function(self, device: KernelPciDevice) -> DriverResult:
+        driver, record = device.driver, self._unbound.get(device.address)
+        if driver is not None and not driver_handles_reset(driver):
+            await self._unbind_driver(device, for_reset=True)
+        elif driver is not None or record is None or not record.only_for_reset:
+            await self._write(self._kernel.driver_core.reset_function(device))
+            return DriverResult(vote=Vote.RECOVERED, driver=driver)
+        try:
+            await self._write(self._kernel.driver_core.reset_function(device))
+        except _WriteFailedError:
+            await self._rebind_driver(device.address)
+            raise
+        return DriverResult(vote=Vote.UNBOUND, driver=(await self._rebind_driver(device.address)).driver)
+
+    async def _restore_function(self, function: Address) -> DriverResult:
+        async with self._lock_by_bus[function.bus]:
+            if (record := self._unbound.get(function)) is not None and record.offline:
+                await self._enumerate_offline_function(record)
+        return await self._rebind_driver(function)
+
+    async def _enumerate_offline_function(self, record: UnboundDriver) -> None:
+        function, by_address = record.device.address, self._devices.by_address
+        if by_address.get(function) is not record.device and not record.removing:
+            del self._unbound[function]  # the card was pulled meanwhile
+            return
+        if by_address.get(function) in {record.device, None}:
+            await self._enumerate_card(record.device)
+        if (device := by_address.get(function)) is None or device is record.device:
+            del self._unbound[function]
+            raise _WriteFailedError
+        self._unbound[function] = UnboundDriver(record.driver, device)
+
+    async def _enumerate_card(self, member: KernelPciDevice) -> None:
+        assert member.function.parent is not None
+        bridge = member.function.parent.address
+        stale = [
+            record
+            for record in self._unbound.values()
+            if record.offline and record.device.address.bus == member.address.bus
+            if self._devices.is_registered(record.device)
+        ]
+        for record in stale:
+            self._unbound[record.device.address] = record._replace(removing=True)
+        await self._write(self._enumerate_again(bridge, [record.device for record in stale]))
+
+    async def _enumerate_again(self, bridge: Address, stale: list[KernelPciDevice]) -> bool:
+        """Do what `handover.execute.enumerate_again` does, in a process that outlives the service."""
+        devices, slot = self._devices, self._kernel.slots.get(bridge)
+        for device in stale:
+            await devices.remove_device(device, by_holdfast=True)
+        if slot is not None and not (devices.devices_below(bridge) or slot.is_bound or slot.has_power_controller):
+            await self._kernel.hand_overs.run(slot, HandOverAction.KEEP, ())
+            await slot.wait_until_idle()
+        elif (port := devices.by_address.get(bridge)) is not None:
+            await devices.scan_bus(port)
+        return True
+
+    async def _rebind_driver(self, function: Address) -> DriverResult:
+        record, bound = self._unbound.get(function), self._driver_name(function)
+        if record is None or record.driver is None or bound not in {None, record.driver}:
+            self._unbound.pop(function, None)
+            return DriverResult(vote=Vote.NONE, driver=bound)
+        if bound is None and (device := self._devices.by_address.get(function)) is not None:
+            await self._write(self._kernel.driver_core.bind(device, record.driver))
+        self._unbound.pop(function, None)
+        if self._driver_name(function) != record.driver:
+            raise _WriteFailedError
+        return DriverResult(vote=Vote.NONE, driver=record.driver)
+
+    def _get_device(self, function: Address) -> KernelPciDevice:
+        if (device := self._devices.by_address.get(function)) is None:
+            raise _WriteFailedError
+        return device
+
+    def _driver_name(self, function: Address) -> str | None:
+        device = self._devices.by_address.get(function)
+        return None if device is None else device.driver
+
+    async def _write(self, work: Coroutine[Any, Any, bool]) -> None:
+        if not await asyncio.shield(self._kernel.spawn_thread(work)):
+            raise _WriteFailedError

@@ -1,0 +1,94 @@
+"""The simulated kernel's driver core: what the files `bind`, `unbind`, `reset` and `reset_controller` do."""
+
+import asyncio
+import contextlib
+from collections.abc import Mapping
+from typing import Final
+
+from holdfast.shared.pcie import Address, timing
+from holdfast.shared.pcie import registers as r
+from holdfast.shared.protocol.fabric import DRIVERS_WITH_RESET_CALLBACKS
+
+from .devices import KernelDeviceList, KernelPciDevice, read_saved_config
+from .pciehp import PciehpModel
+
+_PROBE_S: Final = 0.3  # also of a removal, and of a restart
+
+
+class DriverCoreModel:
+    """Binds, unbinds and resets. Each method returns False if the kernel would fail the write."""
+
+    def __init__(self, devices: KernelDeviceList, slots: Mapping[Address, PciehpModel]) -> None:
+        self.in_reset: set[Address] = set()  # their config space is locked
+        self.reset_count = 0
+        self._devices = devices
+        self._slots = slots
+
+    async def unbind(self, device: KernelPciDevice) -> bool:
+        """Unbind a device's driver, once its running callback has returned."""
+        async with device.device_lock:
+            if device.driver is not None and self._devices.is_registered(device):
+                await asyncio.sleep(_PROBE_S)
+                device.driver = None
+                self._devices.messages.send_uevent("unbind", device.address)
+        return True
+
+    async def bind(self, device: KernelPciDevice, driver: str) -> bool:
+        """Bind a driver. Its probe fails on a device that it cannot use."""
+        async with device.device_lock:
+            if device.driver is None and await self._initialize(device):
+                device.driver = driver
+                self._devices.messages.send_uevent("bind", device.address)
+        return device.driver == driver
+
+    async def restart_controller(self, device: KernelPciDevice) -> bool:
+        """Have the bound driver initialise its device again."""
+        async with device.device_lock:
+            return device.driver is not None and await self._initialize(device)
+
+    async def _initialize(self, device: KernelPciDevice) -> bool:
+        await asyncio.sleep(_PROBE_S)
+        devices, address = self._devices, device.address
+        is_usable = devices.function_responds(address) and not (devices.has_lost_bars(device) or device.recovery_failed)
+        if is_usable and devices.is_registered(device):
+            device.set_up()
+            return True
+        return False
+
+    def can_reset(self, device: KernelPciDevice) -> bool:
+        """Return whether the kernel has a method that resets only this function."""
+        parent = device.function.parent
+        return device.function.spec.flr or (
+            parent is not None and self._devices.devices_below(parent.address) == [device]
+        )
+
+    async def reset_function(self, device: KernelPciDevice) -> bool:
+        """Reset a function, restore its registers, and call its driver if that has callbacks (pci_reset_function)."""
+        devices, address = self._devices, device.address
+        async with device.device_lock:
+            if not (devices.is_registered(device) and self.can_reset(device) and devices.function_responds(address)):
+                return False
+            self.reset_count += 1
+            self.in_reset.add(address)
+            saved = read_saved_config(device.function)
+            await (self._reset_by_flr if device.function.spec.flr else self._reset_bus_above)(device)
+            responds = await devices.wait_device_ready(address)
+            for register, value in saved.items():
+                devices.write_register(address, register, value)
+            if responds and device.driver in DRIVERS_WITH_RESET_CALLBACKS:
+                device.set_up()
+            self.in_reset.discard(address)
+            return responds
+
+    async def _reset_by_flr(self, device: KernelPciDevice) -> None:
+        flr = r.DeviceControl.INITIATE_FLR
+        self._devices.modify_register(device.address, r.DEVICE_CONTROL, flr, flr)
+        await asyncio.sleep(timing.RESET_TO_FIRST_CONFIG_S)
+
+    async def _reset_bus_above(self, device: KernelPciDevice) -> None:
+        assert device.function.parent is not None
+        bridge = device.function.parent.address
+        slot = self._slots.get(bridge)
+        async with contextlib.nullcontext() if slot is None else slot.ignoring_link_changes():
+            await self._devices.reset_secondary_bus(bridge)
+            await self._devices.wait_for_link(bridge)

@@ -103,7 +103,7 @@ async def rescan_functions(
     enumeration: EnumerationResult = await EnumerateFunctions(None if root is None else root.address)
     if root is None and not enumeration.snapshots:
         return None
-    scanned = state.topology.functions if root is None else state.topology.subtree(root.address)
+    scanned = state.topology.functions if root is None else _known_functions_below(state, root)
     hidden = enumeration.not_ready_functions | await find_hidden_functions(state, scanned)
     discovered = enumeration.snapshots
     if state.topology.kernel_recovers:
@@ -123,6 +123,14 @@ async def rescan_functions(
     return state if snapshots == state.snapshots else await PersistEntry(FunctionsEnumerated(snapshots=snapshots))
 
 
+def _known_functions_below(state: FabricState, root: Function) -> tuple[Function, ...]:
+    """Return a subtree, with the functions that only a lease keeps there after the removal of a bridge above them."""
+    topology = state.topology
+    ports = (entry.lease.port for entry in state.leases if root.routes_to(entry.lease.port))
+    tops = (root.address, *filter(topology.has_removed_bridge_above, ports))
+    return tuple(dict.fromkeys(function for top in tops for function in topology.subtree(top)))
+
+
 def _is_masked(state: FabricState, function: Address) -> bool:
     """Return whether a quarantine, or a lease that saves and restores the function, covers it."""
     leases = state.leases_covering(function)
@@ -132,7 +140,7 @@ def _is_masked(state: FabricState, function: Address) -> bool:
 async def _behind_latched_slots(state: FabricState, functions: Sequence[Function]) -> frozenset[Address]:
     """Return the known functions behind protected slots with a latched change, which hotplug has yet to evaluate."""
     topology = state.topology
-    slots = [slot for slot in functions if slot.hotplug_capable and topology.is_protected(slot.address)]
+    slots = [slot for slot in functions if slot.hotplug_capable and topology.control(slot.address).is_protected]
     statuses = await run_operations(read_op(slot, SLOT_STATUS) for slot in slots)
     latched = (
         slot for slot, status in zip(slots, statuses, strict=True) if is_answered(status) and status & SLOT_CHANGE_BITS

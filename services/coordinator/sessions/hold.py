@@ -162,7 +162,7 @@ class ResetSession(LeaseSession):
             await self.begin_step(Step.RESET)
             self.publish_event(RecoveryProgress(step=Step.RESET, method=chosen.method))
             if by_kernel:
-                await self.call_drivers(DriverStep.RESET, (chosen.affected[0].address,))
+                await self._reset_by_kernel(chosen.affected[0].address)
             elif bound := self._functions_still_bound(affected):
                 explanation = "its driver could not be unbound; check `holdfast doctor`, and stop processes that use it"
                 self.publish_event(RecoveryProgress(step=Step.RESET, skipped=explanation), bound[0])
@@ -184,6 +184,14 @@ class ResetSession(LeaseSession):
         await self.notify_perm_failure(
             function for function in self.non_bridge_functions if function in notified and function not in recovered
         )
+
+    async def _reset_by_kernel(self, function: Address) -> None:
+        """Have the kernel reset a function. Its driver may be unbound for that, so it expects reset_done meanwhile."""
+        others = self.handle.pending_callbacks.reset_prepare
+        await self.set_pending_callbacks(reset_prepare={*others, function})
+        await self.call_drivers(DriverStep.RESET, (function,))
+        if self.votes_in_step(DriverStep.RESET).get(function) is not Vote.DISCONNECT:
+            await self.set_pending_callbacks(reset_prepare=others)
 
     def _functions_still_bound(self, functions: tuple[Address, ...]) -> list[Address]:
         """Return the functions whose Linux driver failed to unbind. It would not survive the reset."""

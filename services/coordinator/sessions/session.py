@@ -366,7 +366,10 @@ class LeaseSession(ABC):
 
     async def restart_drivers(self, verified: RollForwardResult, functions: Collection[Address]) -> None:
         """Notify the drivers that stayed bound while a tool reset their device, so that the device works again."""
-        unbound = self.notified_functions(DriverStep.UNBIND, DriverStep.RESET_PREPARE)
+        # A Linux driver that expects reset_done may be bound: a reset by the kernel rebinds it if it can.
+        unbound = self.notified_functions(
+            DriverStep.UNBIND, *(() if self.topology.has_kernel else (DriverStep.RESET_PREPARE,))
+        )
         bound = [function for function in functions if function not in unbound]
         restored = [function for function in bound if function in (verified.restored or ())]
         if restored:

@@ -23,6 +23,7 @@ from holdfast.shared.protocol.requests import SlotState
 OCCUPIED_STATES: Final = frozenset({SlotState.ON, SlotState.BLINKING_OFF, SlotState.POWER_OFF})  # the card was in use
 POWERING_OFF_STATES: Final = frozenset({SlotState.BLINKING_OFF, SlotState.POWER_OFF})
 STEADY_STATES: Final = frozenset({SlotState.ON, SlotState.OFF})
+_MAX_POWER_OFF_READS: Final = 40  # a busy slot is read four times a second, and pciehp takes one second
 
 
 class PowerIndicator(StrEnum):
@@ -47,7 +48,9 @@ SLOT_STATE_TABLE: Final = DecisionTable(
     SlotStateConditions,
     DecisionRow("L1", when(indicator=PowerIndicator.ON, powered=True), SlotState.ON),
     # The indicator follows the power after a second.
-    DecisionRow("L2", when(indicator=PowerIndicator.ON, powered=False), SlotState.POWER_OFF),
+    DecisionRow("L2", when(indicator=PowerIndicator.ON, powered=False, occupied=True), SlotState.POWER_OFF),
+    # When pciehp is bound to an empty slot, it switches the power off and leaves the indicator as it is.
+    DecisionRow("L2a", when(indicator=PowerIndicator.ON, powered=False, occupied=False), SlotState.OFF),
     DecisionRow("L3", when(indicator=PowerIndicator.BLINK, powered=True, occupied=True), SlotState.BLINKING_OFF),
     DecisionRow("L4", when(indicator=PowerIndicator.BLINK, powered=True, occupied=False), SlotState.POWER_ON),
     DecisionRow("L5", when(indicator=PowerIndicator.BLINK, powered=False, occupied=True), SlotState.POWER_OFF),
@@ -69,6 +72,7 @@ class SlotSnapshot(msgspec.Struct, frozen=True):
 
     state: SlotState
     link_up: bool
+    power_off_reads: int = 0  # consecutive ones that have found the state POWER_OFF
 
 
 def derive_slot_state(view: PortView, previous: SlotSnapshot | None, *, has_devices: bool) -> SlotSnapshot:
@@ -77,12 +81,14 @@ def derive_slot_state(view: PortView, previous: SlotSnapshot | None, *, has_devi
     indicator_bits = (view.register_value(SLOT_CONTROL) & POWER_INDICATOR) >> POWER_INDICATOR_SHIFT
     has_indicator = slot is not None and SlotCapabilities.POWER_INDICATOR in slot and indicator_bits
     indicator = _POWER_INDICATOR_BY_FIELD_VALUE[Indicator(indicator_bits)] if has_indicator else PowerIndicator.NONE
+    reads = 0 if previous is None else previous.power_off_reads
     occupied = (
-        has_devices if previous is None or indicator is PowerIndicator.NONE else previous.state in OCCUPIED_STATES
+        has_devices
+        if previous is None or indicator is PowerIndicator.NONE
+        else previous.state in OCCUPIED_STATES and reads < _MAX_POWER_OFF_READS
     )
-    return SlotSnapshot(
-        SLOT_STATE_TABLE.evaluate(SlotStateConditions(indicator, view.powered, occupied)).result, view.link_up
-    )
+    state = SLOT_STATE_TABLE.evaluate(SlotStateConditions(indicator, view.powered, occupied)).result
+    return SlotSnapshot(state, view.link_up, reads + 1 if state is SlotState.POWER_OFF else 0)
 
 
 def slot_change_events(

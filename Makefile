@@ -2,26 +2,38 @@
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
+REQUIRE_QEMU := tests/require qemu-system-x86_64=qemu-system-x86
 
 # The tests start hundreds of processes. Cache their bytecode, even if the environment disables that.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test test-deploy test-guest demo-guest compare-guest campaign chaos nightly mutants soak check format constraints clean setup deb
+.PHONY: run test test-system test-deploy test-guest demo-guest compare-guest campaign chaos nightly mutants soak check format constraints clean setup deb
 
 run: $(VENV)/.run
 	$(BIN)/holdfast demo
 
-# Three workers, because the tests mostly wait for real processes. The tests of a file share its stacks, so they run on one
-# worker. Files with stacks run first, so that no worker starts a long file at the end.
+# The three tiers of tests/tiers.py. This one needs only Python.
 test: check
-	$(BIN)/pytest -n 3 --dist loadfile --no-loadscope-reorder
+	$(BIN)/pytest --tier fast -n auto --maxprocesses 8 --dist worksteal
 
-# Before a release: the long combinations that `make test` leaves out, every simulated stack as real processes, newer kernels.
+# Three workers, because these tests mostly wait for real processes. The tests of a file share its stacks, so they run on one
+# worker. Files with stacks run first, so that no worker starts a long file at the end.
+test-system: setup
+	@tests/require chromium,chromium-browser,google-chrome=chromium lspci=pciutils promtool=prometheus \
+		docker-compose,docker=docker-compose
+	$(BIN)/pytest --tier system -n 3 --dist loadfile --no-loadscope-reorder
+
+# A real Linux kernel with hotplug slots, emulated by QEMU; GUEST_KERNEL=7.3 selects another. GUEST_TESTS=short: as in CI.
+test-guest: setup
+	@$(REQUIRE_QEMU)
+	$(BIN)/pytest --tier guest $(if $(filter short,$(GUEST_TESTS)),-n 2 --dist loadfile,-m 'not campaign')
+
+# Before a release: the long combinations that the tiers leave out, every simulated stack as real processes, newer kernels.
 # Also check for security advisories for the images in deploy/common.yaml and the packages in constraints.txt.
 campaign: setup
 	$(BIN)/pytest -n 2 --dist loadfile --no-loadscope-reorder -m campaign
 	FLEETS=processes $(BIN)/pytest -n 2 --dist loadfile --no-loadscope-reorder -m 'not chaos and not deploy' tests/integration
-	ROUNDS=50 $(BIN)/pytest -m guest tests/guest/test_rounds.py
+	ROUNDS=50 $(BIN)/pytest -m long_guest tests/guest/test_rounds.py
 	GUEST_KERNEL=6.18 ROUNDS=50 $(BIN)/pytest -m '' tests/guest
 	GUEST_KERNEL=7.3 ROUNDS=50 $(BIN)/pytest -m '' tests/guest
 
@@ -42,20 +54,19 @@ nightly: setup
 mutants: setup
 	$(BIN)/python -m tests.simulation.hunt
 
-# Builds the image and runs both compose files with real containers; skips where there is no engine.
+# Builds the image and runs both compose files with real containers.
 test-deploy: setup
+	@tests/require docker=docker.io
 	$(BIN)/pytest -m deploy -s tests/deploy
-
-# A real Linux kernel with hotplug slots, emulated by QEMU; GUEST_KERNEL=7.3 selects another. Skips if unavailable.
-test-guest: setup
-	$(BIN)/pytest -m 'not campaign' tests/guest
 
 # The same DPC event on a real kernel in QEMU: first with Linux alone, then with Holdfast in mode protect.
 demo-guest: setup
+	@$(REQUIRE_QEMU)
 	$(BIN)/python -m tests.guest.recovery.demo
 
 # One table of Linux alone beside mode protect, on real kernels. COMPARE="--checks same mirror" selects sections.
 compare-guest: setup
+	@$(REQUIRE_QEMU)
 	$(BIN)/python -m tests.guest.server $(COMPARE)
 
 # Builds a package for the Debian release of this machine; see deploy/deb/build.

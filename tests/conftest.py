@@ -17,6 +17,8 @@ import structlog
 
 from tests.simulated import SIMULATED, ExactLoop, TestLoop, is_simulated
 
+pytest_plugins = ("tests.tiers",)
+
 _START_TIMEOUT_S = 60.0  # bounds for a heavily loaded machine
 _STOP_TIMEOUT_S = 60.0
 _CONF = """

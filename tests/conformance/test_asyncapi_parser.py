@@ -21,6 +21,8 @@ from holdfast.shared.protocol import Message, Reason, Refused, encode, fabric, r
 from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.protocol.released_names import released_name
 
+pytestmark = pytest.mark.system
+
 PARSER: Final = "@asyncapi/parser@3.6.3"
 CHECK: Final = Path(__file__).parent / "asyncapi_check.mjs"
 INSTALL_S: Final = 100.0

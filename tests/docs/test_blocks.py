@@ -83,6 +83,7 @@ def pages() -> Iterator[ParameterSet]:
 
 
 @pytest.mark.parametrize("page", tuple(pages()))
+@pytest.mark.system
 def test_commands_run_as_documented(page: Path, bench: SimulatorShell) -> None:
     commands = [
         command

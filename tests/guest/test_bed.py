@@ -6,7 +6,7 @@ import pytest
 
 from .guest import Guest
 
-pytestmark = [pytest.mark.guest, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
 
 SLOT_1: Final = "0000:00:08.0"
 SLOT_2: Final = "0000:00:09.0"

@@ -11,7 +11,7 @@ from .guest import Guest
 from .holdfast import Holdfast
 from .test_bed import CARD_1, SLOT_1, reset_with_setpci
 
-pytestmark = [pytest.mark.guest, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
 MODE: Final = Mode.GUARD
 
 

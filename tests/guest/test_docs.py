@@ -11,7 +11,7 @@ from tests.docs.shell import DocShell
 
 from .holdfast import Holdfast
 
-pytestmark = [pytest.mark.guest, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
 MODE: Final = Mode.GUARD
 
 

@@ -80,7 +80,7 @@ def assert_host_recovers(guest: Guest, program: Process) -> None:
 
 
 @pytest.mark.parametrize(
-    "take_out", [by_buttons, *(pytest.param(method, marks=pytest.mark.guest) for method in (by_sysfs, by_pulling))]
+    "take_out", [by_buttons, *(pytest.param(method, marks=pytest.mark.long_guest) for method in (by_sysfs, by_pulling))]
 )
 def test_both_cards_are_removed_when_their_process_exits(
     guest: Guest, holdfast: Holdfast, program: Process, take_out: Callable[[Guest], None]
@@ -93,7 +93,7 @@ def test_both_cards_are_removed_when_their_process_exits(
     assert_host_recovers(guest, program)
 
 
-@pytest.mark.guest
+@pytest.mark.long_guest
 @pytest.mark.parametrize("service", ["kernel", "fabric"])
 @pytest.mark.parametrize("begun", [False, True], ids=["before the rescue", "in the middle of it"])
 def test_the_host_is_rescued_when_a_service_dies(

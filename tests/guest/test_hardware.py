@@ -10,7 +10,7 @@ from tests.conformance.hardware.testbeds import MAY_CHANGE
 from .guest import Guest
 from .test_bed import CARD_1, SLOT_1
 
-pytestmark = [pytest.mark.guest, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
 CHECKOUT = Path(__file__).parents[2]
 SUITE = f"{sys.executable} -m pytest -p no:cacheprovider tests/conformance/hardware -k 'this and host'"
 

@@ -46,7 +46,7 @@ def test_version_without_packages_is_missing() -> None:
         select_packages("6.1", packages("6.18.5+deb13", "image"))
 
 
-@pytest.mark.guest
+@pytest.mark.long_guest
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("version", ["5.10", "6.1", "6.12", "7.3"])
 def test_modules_build(version: str) -> None:
@@ -54,7 +54,7 @@ def test_modules_build(version: str) -> None:
     assert {file.stem for file in built.glob("*.ko")} == {file.stem for file in MODULES.glob("*.c")}
 
 
-@pytest.mark.guest
+@pytest.mark.long_guest
 @pytest.mark.timeout(900)
 def test_compile_error_fails_instead_of_skipping(tmp_path: Path) -> None:
     (tmp_path / "Makefile").write_text("obj-m := broken.o\n")

@@ -13,7 +13,7 @@ from .packages import UnavailableError
 from .test_bed import CARD_1, SLOT_1, reset_with_setpci
 from .test_cost import MANUAL_SCRIPT, RESET
 
-pytestmark = [pytest.mark.guest, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
 HOLDFAST = f"{sys.executable} -m holdfast.services.console"
 HOLD = f"{HOLDFAST} hold --local {CARD_1} --drivers unbind --"
 # Resets the card when it is told to, like a firmware tool at the end of its work.

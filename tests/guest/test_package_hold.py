@@ -13,7 +13,7 @@ from .conftest import SLOTS
 from .guest import Guest
 from .test_bed import CARD_1, CARD_2, SLOT_1, SLOT_2
 
-pytestmark = [pytest.mark.guest, pytest.mark.campaign, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.long_guest, pytest.mark.campaign, pytest.mark.timeout(3600)]
 PARAMETERS: Final = "boot=systemd"
 DEVICES: Final = (*SLOTS, "e1000e,bus=slot2,id=slot2-card,romfile=")
 _FROZEN_S: Final = 60

@@ -12,7 +12,7 @@ from .holdfast import Holdfast
 from .test_bed import CARD_1, SLOT_1
 from .test_guard import HOTPLUG_1
 
-pytestmark = [pytest.mark.guest, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(1800)]
 MODE: Final = Mode.GUARD
 PARAMETERS: Final = "slub_debug=FZP,kmalloc-*"  # detects a use after free at once
 ROUNDS: Final = 3  # without protection the kernel crashed within six

@@ -69,7 +69,7 @@ def test_p8_a_removal_waits_for_neither_the_ledger_nor_nats(server):
     server.seat(NIC)
 
 
-@pytest.mark.guest
+@pytest.mark.long_guest
 @pytest.mark.usefixtures("holdfast")
 @pytest.mark.parametrize("pause_s", [0.05, 0.25, 0.6, 1.4])
 def test_a_card_that_bounces_ends_protected(server, pause_s):
@@ -83,7 +83,7 @@ def test_a_card_that_bounces_ends_protected(server, pause_s):
     assert interface(server) == "ens3"
 
 
-@pytest.mark.guest
+@pytest.mark.long_guest
 def test_power_off_and_on_go_through_pciehp(server, holdfast):
     server.set_nic(up=False)
     code, output = holdfast.run("power", "off", NIC.port)
@@ -96,17 +96,17 @@ def test_power_off_and_on_go_through_pciehp(server, holdfast):
     assert interface(server) == "ens3"
 
 
-@pytest.mark.guest
+@pytest.mark.long_guest
 def test_names_and_resources_are_those_of_linux_alone(server):
     assert [row for row in check_same(server) if not row.met] == []
 
 
-@pytest.mark.guest
+@pytest.mark.long_guest
 def test_restarts_lose_nothing(server):
     assert [row for row in check_restarts(server, restarts=3) if not row.met] == []
 
 
-@pytest.mark.guest
+@pytest.mark.long_guest
 def test_with_read_only_udev_rules_network_slots_stay_with_pciehp(server):
     server.stop_holdfast()
     server.guest.run("mkdir -p /run/udev/rules.d; mount -t tmpfs -o ro none /run/udev/rules.d")
@@ -119,7 +119,7 @@ def test_with_read_only_udev_rules_network_slots_stay_with_pciehp(server):
         server.guest.run("umount /run/udev/rules.d")
 
 
-@pytest.mark.guest
+@pytest.mark.long_guest
 def test_with_a_read_only_run_directory_all_slots_return_to_pciehp(server, holdfast):
     slots = server.inventory().hotplug_ports()
     server.guest.run("mount --bind /run/holdfast /run/holdfast; mount -o remount,bind,ro /run/holdfast")
@@ -131,7 +131,7 @@ def test_with_a_read_only_run_directory_all_slots_return_to_pciehp(server, holdf
     holdfast.wait_for_slots(*slots)
 
 
-@pytest.mark.guest
+@pytest.mark.long_guest
 def test_p8_a_card_is_removed_while_the_fabric_is_frozen(server, holdfast):
     holdfast.freeze("fabric")
     try:
@@ -141,7 +141,7 @@ def test_p8_a_card_is_removed_while_the_fabric_is_frozen(server, holdfast):
     server.seat(NIC)
 
 
-@pytest.mark.guest
+@pytest.mark.long_guest
 def test_a_card_that_its_driver_switches_off_is_kept(server, holdfast):
     """The kernel never clears the flag that makes pciehp ignore the port, so this test comes last."""
     slot, parameters = Slot.SLOW, "/sys/module/own_power/parameters"

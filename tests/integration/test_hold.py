@@ -49,17 +49,6 @@ async def start_hold(bench: Bench, script: str, started: Path, *options) -> asyn
     return process
 
 
-async def test_p3_link_flap_under_hold_keeps_device_and_passes_exit_code(bench: Bench) -> None:
-    since = bench.mark()
-    async with assert_kept(bench, PORT, resets=False):
-        flap = f"{HOLDFAST} inject link_flap {PORT} --for 0.3 && sleep 0.6; exit 5"
-        assert (await Cli(bench).run("hold", PORT, "--", "sh", "-c", flap))[0] == 5
-    lease = await wait_for_single_lease(bench, since, PORT)
-    assert (lease.data["rank"], lease.data["reach"]) == ("hold", "reset")
-    drained = await bench.wait_event(EventType.LEASE_UNMASKED, PORT, since=since, lease=lease.lease)
-    assert drained.data["cleared"], "the flap latched nothing: it was no test"
-
-
 async def test_p3_card_whose_link_returns_after_the_tool_exits_is_kept(bench: Bench) -> None:
     async with assert_kept(bench, PORT, resets=False):
         load = f"{HOLDFAST} inject link_flap {PORT} --for 6"

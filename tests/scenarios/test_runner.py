@@ -99,6 +99,7 @@ async def test_simulate_refuses_a_scenario_that_needs_processes(tmp_path: Path) 
     assert f"{file}: this scenario starts processes" in err
 
 
+@pytest.mark.system
 async def test_a_terminated_runner_leaves_no_process_behind(tmp_path: Path) -> None:
     process = await Cli().start("scenario", write_scenario(tmp_path, TEMPLATE + ENDLESS))
     assert process.stdout is not None

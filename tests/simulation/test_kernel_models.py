@@ -4,8 +4,12 @@ from functools import cache, reduce
 from operator import add
 from typing import Final
 
+import pytest
+
 from holdfast.services.laboratory.simulation.kernel_models.comparison import HOLDFAST_POLICY_NAME, score_all_policies
 from holdfast.services.laboratory.simulation.kernel_models.scoring import PolicyScore
+
+pytestmark = pytest.mark.system  # its fixture makes hundreds of runs
 
 RUNS: Final = 30
 PATCH: Final = "2018 patch (v5): mask during reset"

@@ -89,6 +89,7 @@ def test_schedule_is_determined_by_the_seed() -> None:
 
 
 @pytest.mark.parametrize("seed", [3, 16])
+@pytest.mark.system
 def test_run_does_not_depend_on_the_hash_seed(seed: int) -> None:
     """Sets are iterated in hash order, and string hashes differ from process to process."""
     script = (

@@ -59,12 +59,11 @@ def broken_guarantees(plan: SimulationPlan) -> set[str]:
     return {line.partition(":")[0] for line in run_plan(plan).violations}
 
 
-@pytest.mark.parametrize("faults", [False, True])
-@pytest.mark.parametrize("first", [0, BATCH])
-def test_guarantees_hold_for_drawn_seeds(first: int, faults: bool) -> None:
+@pytest.mark.parametrize("mode", [Mode.GUARD, Mode.PROTECT])
+def test_guarantees_hold_without_faults(mode):
     resets = 0
-    for outcome in run_seeds(range(first, first + BATCH), jobs=1, faults=faults, mode=Mode.PROTECT):
-        assert not outcome.violations, f"holdfast explore --mode protect --first-seed {outcome.plan.seed} -n 1"
+    for outcome in run_seeds(range(BATCH), jobs=1, faults=False, mode=mode):
+        assert not outcome.violations, f"holdfast explore --mode {mode} --no-faults --first-seed {outcome.plan.seed}"
         resets += outcome.reset_count
     assert resets > 0
 

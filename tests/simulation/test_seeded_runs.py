@@ -11,20 +11,28 @@ from holdfast.services.laboratory.simulation.generator.campaign import minimize_
 from holdfast.services.laboratory.simulation.generator.execute import run_plan
 from holdfast.services.laboratory.simulation.generator.plan import PlanError, decode_plan, encode_plan, generate_plan
 from holdfast.services.laboratory.simulation.generator.simulation_run import RunOutcome
+from holdfast.shared.protocol.fabric import Mode
 
-BATCH_SIZE: Final = 25
-SEEDS: Final = 300
+BATCH_SIZE: Final = 12
+# The first batch of each mode is in the fast tier.
+BATCHES: Final = [
+    pytest.param(mode, first, marks=[pytest.mark.system] * bool(first))
+    for mode, seeds in ((Mode.OWN, 300), (Mode.GUARD, 120), (Mode.PROTECT, 120))
+    for first in range(0, seeds, BATCH_SIZE)
+]
 REGRESSION_PLANS: Final = tuple(sorted((Path(__file__).parent / "failed").glob("*.json")))
 
 
 def failure_message(outcome: RunOutcome) -> str:
-    return f"holdfast explore --first-seed {outcome.plan.seed} -n 1\n" + "\n".join(outcome.violations)
+    return f"holdfast explore --mode {outcome.plan.mode} --first-seed {outcome.plan.seed} -n 1\n" + "\n".join(
+        outcome.violations
+    )
 
 
-@pytest.mark.parametrize("first", range(0, SEEDS, BATCH_SIZE))
-def test_every_invariant_holds_under_random_faults(first: int) -> None:
+@pytest.mark.parametrize(("mode", "first"), BATCHES)
+def test_every_invariant_holds_under_random_faults(mode: Mode, first: int) -> None:
     resets = 0
-    for outcome in run_seeds(range(first, first + BATCH_SIZE), jobs=1):
+    for outcome in run_seeds(range(first, first + BATCH_SIZE), jobs=1, mode=mode):
         assert not outcome.violations, failure_message(outcome)
         resets += outcome.reset_count
     assert resets > 0
@@ -45,9 +53,10 @@ def test_p3_driver_waits_forever_if_pending_callbacks_are_not_kept(monkeypatch: 
     assert any("P3" in line for line in outcome.violations)
 
 
-def test_plan_round_trips_through_its_file() -> None:
+@pytest.mark.parametrize("mode", [Mode.OWN, Mode.GUARD, Mode.PROTECT])
+def test_plan_round_trips_through_its_file(mode: Mode) -> None:
     for seed in range(50):
-        plan = generate_plan(seed)
+        plan = generate_plan(seed, mode=mode)
         assert decode_plan(encode_plan(plan).encode()) == plan
 
 

@@ -11,6 +11,7 @@ from holdfast.shared.runtime import Bus, MemoryServer
 from tests.conformance.bus.bench import InMemoryServer, Server, bus_to
 from tests.conftest import NatsServer
 
+_NATS = pytest.param("nats", marks=pytest.mark.system)
 _hosts = itertools.count(1)
 
 
@@ -18,9 +19,9 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Run each test on NATS, and also on the in-memory bus unless it needs a feature of NATS."""
     needs_nats = {"raw_client", "monkeypatch", "own_nats_server"} & set(metafunc.fixturenames)
     if "server" in metafunc.fixturenames:
-        metafunc.parametrize("server", ["nats"] if needs_nats else ["nats", "memory"], indirect=True)
+        metafunc.parametrize("server", [_NATS] if needs_nats else [_NATS, "memory"], indirect=True)
     if "own_server" in metafunc.fixturenames:
-        metafunc.parametrize("own_server", ["nats", "memory"], indirect=True)
+        metafunc.parametrize("own_server", [_NATS, "memory"], indirect=True)
 
 
 @pytest.fixture

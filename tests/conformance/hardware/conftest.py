@@ -20,7 +20,9 @@ from .testbeds import (
 )
 
 
-@pytest.fixture(params=["machine", "simulated machine", "made Linux host", "this host"])
+@pytest.fixture(
+    params=["machine", "simulated machine", "made Linux host", pytest.param("this host", marks=pytest.mark.system)]
+)
 def run_on_hardware(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Callable[[HardwareCheck], None]:

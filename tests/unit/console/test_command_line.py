@@ -44,6 +44,7 @@ def test_version_option_prints_the_release() -> None:
         pytest.param(("logs", "r-1"), marks=pytest.mark.campaign),
     ],
 )
+@pytest.mark.system
 def test_unreachable_nats_is_one_error_line_with_the_url(arguments: tuple[str, ...]) -> None:
     result = holdfast(arguments[0], "--nats", UNREACHABLE_URL, *arguments[1:])
     assert result.returncode == ExitCode.UNREACHABLE

@@ -10,6 +10,8 @@ import pytest
 
 from holdfast.services.console.app import COMMANDS
 
+pytestmark = pytest.mark.system
+
 PROGRAM: Final = Path(__file__).parents[3] / "deploy/manual.py"
 
 

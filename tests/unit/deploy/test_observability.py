@@ -22,6 +22,8 @@ from holdfast.shared.runtime.metrics._counters import (
     RECOVERY_DURATION_HISTOGRAM,
 )
 
+pytestmark = pytest.mark.system
+
 ROOT: Final = Path(__file__).parents[3]
 OBSERVABILITY: Final = ROOT / "deploy/observability"
 DASHBOARD: Final = OBSERVABILITY / "grafana/dashboards/holdfast.json"

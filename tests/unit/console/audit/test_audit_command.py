@@ -124,6 +124,7 @@ def test_a_wrong_command_line_is_one_line_and_exit_code_2(arguments: tuple[str, 
     assert len(result.stderr.splitlines()) == 1
 
 
+@pytest.mark.system
 def test_without_a_source_audit_connects_to_nats() -> None:
     result = audit()
     assert result.returncode == ExitCode.UNREACHABLE

@@ -25,6 +25,8 @@ from holdfast.shared.protocol.fabric import ClientHeartbeat, HeartbeatAck, Lease
 from holdfast.shared.runtime import Bus, NoReply
 from holdfast.shared.target import BusTarget
 
+pytestmark = pytest.mark.system
+
 PORT = Address.parse("0000:00:01.0")
 LEASE = Lease(
     id="x-1", token=0, port=PORT, priority=Priority.HOLD, scope=Scope.LINK_RESET, role=Role.COORDINATOR, cause="hold",

@@ -1,0 +1,65 @@
+"""A pytest plugin that puts each test into one tier. `--tier NAME` runs only that tier.
+
+- `fast`: in this process or in virtual time, and the smoke tests. It needs only what `make setup` installs.
+- `system`: real services, NATS, a browser, or another program of the machine.
+- `guest`: QEMU.
+"""
+
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from tests.simulated import is_simulated
+
+_TESTS: Final = Path(__file__).parent
+_TIER_BY_DIRECTORY: Final = {
+    "guest": "guest",
+    **dict.fromkeys(("chaos", "deploy", "large_host", "releases", "soak"), "system"),
+}
+_NATS_FIXTURES: Final = frozenset({"nats_server", "own_nats_server"})
+
+
+def pytest_addoption(parser):
+    parser.addoption("--tier", choices=("fast", "system", "guest"), help="run only the tests of this tier")
+
+
+def _directory_of(path):
+    return next(iter(path.relative_to(_TESTS).parts), "") if path.is_relative_to(_TESTS) else ""
+
+
+def find_tier(test):
+    """Return the tier of a test."""
+    directory, marker = _directory_of(test.path), test.get_closest_marker
+    if directory in _TIER_BY_DIRECTORY:
+        return _TIER_BY_DIRECTORY[directory]
+    if marker("smoke"):
+        return "fast"
+    has_real_services = directory == "integration" and not (is_simulated(test) or marker("virtual_time"))
+    may_be_skipped = marker("skipif") is not None
+    uses_nats = not _NATS_FIXTURES.isdisjoint(test.fixturenames)
+    return "system" if marker("system") or has_real_services or may_be_skipped or uses_nats else "fast"
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Do not even import the directories of other tiers."""
+    tier, directory = config.getoption("tier"), _directory_of(collection_path)
+    is_in_other_tier = (
+        tier and directory and _TIER_BY_DIRECTORY.get(directory, "system" if tier == "guest" else tier) != tier
+    )
+    return True if is_in_other_tier else None
+
+
+def pytest_collection_modifyitems(config, items):
+    if tier := config.getoption("tier"):
+        config.hook.pytest_deselected(items=[test for test in items if find_tier(test) != tier])
+        items[:] = [test for test in items if find_tier(test) == tier]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    """Fail a fast test that is skipped: it needs something that belongs to another tier."""
+    report = yield
+    if report.skipped and not hasattr(report, "wasxfail") and item.config.getoption("tier") == "fast":
+        report.outcome, report.longrepr = "failed", f"{report.longrepr[-1]}\nMark this test with pytest.mark.system."
+    return report

@@ -17,19 +17,11 @@ from holdfast.services.page.port_rows import PortActivity, build_port_rows
 from holdfast.shared.client import Session, find_orphan_masks, read_assessed_ports, read_ports
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol import Message
-from holdfast.shared.protocol.fabric import Close, Mode, PortService
+from holdfast.shared.protocol.fabric import Close, PortService
 from holdfast.shared.target import BusTarget
 from tests.unit.fabric.fabric_requests import acquire_lease
-from tests.unit.fabric.fake_hardware import (
-    DOWN,
-    FIRMWARE_SLOT_CONTROL,
-    OTHER,
-    ROOT,
-    SLOT_CONTROL,
-    FabricRig,
-    FakeHardware,
-    FakeKernel,
-)
+from tests.unit.fabric.fake_hardware import FIRMWARE_SLOT_CONTROL, OTHER, SLOT_CONTROL, FabricRig
+from tests.unit.fabric.kernel_host import KernelHost
 
 pytestmark = pytest.mark.virtual_time
 MASKED: Final = int(reg.SlotControl.HOTPLUG_INTERRUPT_ENABLE)
@@ -172,10 +164,8 @@ async def test_all_live_detectors_report_a_slot_whose_driver_was_unbound(tmp_pat
     """`check` is left out, because a register dump does not show that the driver was unbound."""
     answers = {}
     for detector in (fabric, doctor, page, audit):
-        bench = FakeHardware()
-        bench.mode, bench.kernel = Mode.GUARD, FakeKernel(bench, ROOT, DOWN, OTHER)
-        rig = await FabricRig(tmp_path / detector.__name__, bench).start()
-        await bench.kernel.unbind_services(OTHER, PortService.HOTPLUG)
+        rig = await FabricRig(tmp_path / detector.__name__, KernelHost()).start()
+        await rig.hardware.kernel.unbind_services(OTHER, PortService.HOTPLUG)
         answers[detector.__name__] = await detector(rig)
         rig.ledger.close()
     assert answers == dict.fromkeys(answers, True)

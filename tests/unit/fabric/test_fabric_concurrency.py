@@ -24,8 +24,10 @@ from holdfast.shared.protocol.fabric import (
     Priority,
     Role,
 )
+from holdfast.shared.protocol.requests import Injection
 
-from .fake_hardware import CARD, OTHER, ROOT, FabricRig, FakeRequest, make_real_host
+from .fake_hardware import CARD, DOWN, OTHER, ROOT, FabricRig, FakeRequest
+from .kernel_host import KernelHost
 
 pytestmark = pytest.mark.virtual_time
 
@@ -33,8 +35,8 @@ pytestmark = pytest.mark.virtual_time
 class SlowHost:
     """A running fabric whose hardware can be made slow, one function at a time."""
 
-    def __init__(self, rig, kernel):
-        self.rig, self.kernel, self.fabric = rig, kernel, rig.fabric
+    def __init__(self, rig):
+        self.rig, self.kernel, self.fabric = rig, rig.hardware.kernel, rig.fabric
         self.delays = {}  # function -> seconds for each access
         self.read = []
         read = rig.hardware.read
@@ -69,11 +71,10 @@ def make_reset_request(name, port):
 
 @pytest.fixture
 async def host(tmp_path):
-    hardware, kernel = make_real_host()
-    rig = await FabricRig(tmp_path / "ledger", hardware).start()
+    rig = await FabricRig(tmp_path / "ledger", KernelHost()).start()
     running = asyncio.create_task(rig.fabric.run())
     await asyncio.sleep(1)
-    yield SlowHost(rig, kernel)
+    yield SlowHost(rig)
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
     rig.ledger.close()
@@ -112,7 +113,8 @@ async def test_concurrent_enumerations_keep_each_others_results(host):
     """Each subtree's command works from a state that lacks the other's change."""
     gone = {function.address for root in (ROOT, OTHER) for function in host.rig.ledger.state.topology.descendants(root)}
     host.delays |= {ROOT: 0.01, OTHER: 0.01}
-    host.rig.hardware.unresponsive |= gone
+    for root in (ROOT, OTHER):
+        await host.rig.hardware.change_card(Injection.REMOVE, root)
     assert host.fabric.on_hardware_event(FunctionsChanged(frozenset(gone)))
     await asyncio.sleep(5)
     state = host.rig.ledger.state
@@ -152,8 +154,7 @@ async def test_the_topology_is_sent_only_in_part_or_if_it_has_changed(host):
     assert (await host.send_and_wait(GetTopology(only_trees_of=("slot:1",)), None)).topology == whole.topology
     unchanged = await host.send_and_wait(GetTopology(cached_version=whole.version), None)
     assert (unchanged.version, unchanged.topology.functions) == (whole.version, ())
-    host.rig.hardware.unresponsive |= {CARD}
-    host.fabric.on_hardware_event(FunctionsChanged(frozenset({CARD})))
+    host.fabric.on_hardware_event(FunctionsChanged(await host.rig.hardware.change_card(Injection.REMOVE, DOWN)))
     await asyncio.sleep(1)
     changed = await host.send_and_wait(GetTopology(cached_version=whole.version), None)
     assert changed.version != whole.version
@@ -161,7 +162,7 @@ async def test_the_topology_is_sent_only_in_part_or_if_it_has_changed(host):
 
 
 async def test_duplicate_of_unmaskable_hold_gets_the_same_refusal(host):
-    host.kernel.refuses_unbind = True
     hold = Open(id="x-1", port=OTHER, priority=Priority.HOLD, cause="hold", holder="test", heartbeat_timeout_s=5.0)
-    first, duplicate = await asyncio.gather(host.send_and_wait(hold), host.send_and_wait(hold))
+    async with host.rig.hardware.pciehp_busy(OTHER):
+        first, duplicate = await asyncio.gather(host.send_and_wait(hold), host.send_and_wait(hold))
     assert first.reason is duplicate.reason is Reason.LEASE_CONFLICT

@@ -20,6 +20,7 @@ from holdfast.shared.protocol.fabric import (  # fmt: skip
     HeartbeatAck,
     LeaseList,
     ListLeases,
+    Mode,
     Operation,
     Precondition,
     Priority,
@@ -29,6 +30,7 @@ from holdfast.shared.protocol.fabric import (  # fmt: skip
     TakeOver,
     Verb,
 )
+from holdfast.shared.protocol.requests import Injection
 
 from .fabric_requests import BRIDGE_CONTROL, DISABLE, SBR, TRIGGER, acquire_lease, execute_ops, refusal_reason
 from .fake_hardware import (
@@ -51,9 +53,9 @@ from .fake_hardware import (
     SURPRISE_DOWN,
     UP,
     FabricRig,
-    FakeKernel,
     FakeRequest,
 )
+from .kernel_host import KernelHost
 
 
 async def test_switched_off_slots_are_stored_until_powered_on_or_removed(rig: FabricRig) -> None:
@@ -371,29 +373,24 @@ async def test_reboot_clears_pending_link_disable(rig: FabricRig) -> None:
     assert not rig.ledger.state.leases[0].lease.pending_cleanup.link_disabled
 
 
-async def test_slot_operation_may_remove_a_card_but_not_its_port(rig: FabricRig) -> None:
-    rig.hardware.kernel = kernel = FakeKernel(rig.hardware, ROOT, DOWN)
+@pytest.mark.virtual_time
+async def test_slot_operation_may_remove_a_card_but_not_its_port(tmp_path) -> None:
+    rig = await FabricRig(tmp_path / "ledger", KernelHost(Mode.OWN, (ROOT,))).start()
     slot = await acquire_lease(rig, DOWN, Priority.SLOT_OPERATION)
 
     refused = await execute_ops(rig, slot, 1, Operation(verb=Verb.REMOVE, function=DOWN))
     assert refusal_reason(refused) is Reason.POLICY
     await execute_ops(rig, slot, 2, Operation(verb=Verb.REMOVE, function=CARD))
-    assert kernel.removed == [CARD]
+    assert rig.hardware.removed == [CARD]
 
 
-async def test_enumerate_removes_unresponsive_functions_from_the_kernel(rig: FabricRig) -> None:
+@pytest.mark.virtual_time
+async def test_enumerate_removes_unresponsive_functions_from_the_kernel(tmp_path) -> None:
     """Another program has rescanned the bus before the slot was powered off."""
-    rig.hardware.kernel = kernel = FakeKernel(rig.hardware, ROOT, OTHER)
-    rig.hardware.owned_ports = (OTHER,)
-    await rig.restart()
+    rig = await FabricRig(tmp_path / "ledger", KernelHost(Mode.OWN, (ROOT, OTHER))).start()
     slot = await acquire_lease(rig, OTHER, Priority.SLOT_OPERATION)
-    lease_list = await rig.hardware.enumerate()
-    rig.hardware.take_down(OTHER, OTHER_CARD)
-    rig.hardware.take_down(ROOT, UP)
+    for port in (OTHER, ROOT):
+        rig.hardware.inject(Injection.LINK_DOWN, port)
 
-    async def enumerate_all(_below) -> tuple[Address, ...]:
-        return lease_list
-
-    rig.hardware.enumerate = enumerate_all  # type: ignore[method-assign]
     await execute_ops(rig, slot, 1, Operation(verb=Verb.ENUMERATE, function=OTHER))
-    assert kernel.removed == [OTHER_CARD]
+    assert rig.hardware.removed == [OTHER_CARD]

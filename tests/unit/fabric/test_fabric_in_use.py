@@ -20,7 +20,8 @@ from holdfast.shared.protocol.fabric import (
     kernel_reset_override,
 )
 
-from .fake_hardware import CARD, DOWN, NESTED, OTHER, FabricRig, FakeKernel, FakeRequest, make_real_host
+from .fake_hardware import CARD, DOWN, NESTED, OTHER, FabricRig, FakeRequest
+from .kernel_host import KernelHost
 from .test_fabric_modes import make_hold_request
 
 pytestmark = pytest.mark.virtual_time
@@ -28,7 +29,7 @@ SCAN_S = 30.0
 JOB = Use(function=CARD, kind=UseKind.OPEN_IN_PROCESS, name="nvidia0")
 
 
-def slow_down(kernel: FakeKernel) -> list[object]:
+def slow_down(kernel) -> list[object]:
     """Make each check take SCAN_S. Returns the list of checks that were started."""
     started, uses = [], kernel.find_device_uses
 
@@ -58,8 +59,9 @@ def slow_down(kernel: FakeKernel) -> list[object]:
 async def test_only_a_reset_that_breaks_a_use_needs_an_override(
     tmp_path: Path, driver: str, kind: UseKind, overrides: tuple[str, ...], admitted: bool
 ) -> None:
-    hardware, kernel = make_real_host()
-    kernel.uses = (Use(function=CARD, kind=UseKind.DRIVER_BOUND, name=driver), Use(function=CARD, kind=kind, name="it"))
+    hardware = KernelHost()
+    await hardware.bind_driver(CARD, driver)
+    hardware.uses = (Use(function=CARD, kind=kind, name="it"),)
     rig = await FabricRig(tmp_path / "ledger", hardware).start()
     reply = await rig.send(
         Open(id="u-1", port=DOWN, priority=Priority.USER, cause="user_reset", holder="c", overrides=overrides)
@@ -68,8 +70,8 @@ async def test_only_a_reset_that_breaks_a_use_needs_an_override(
 
 
 async def test_slow_check_delays_no_heartbeat_and_its_requester_is_asked_to_retry(tmp_path: Path) -> None:
-    hardware, kernel = make_real_host()
-    started = slow_down(kernel)
+    hardware = KernelHost()
+    started = slow_down(hardware.kernel)
     rig = await FabricRig(tmp_path / "ledger", hardware).start()
     other = await rig.send(Open(id="r-1", port=OTHER, priority=Priority.RECOVERY, cause="dpc", holder="c"))
     request = FakeRequest(make_hold_request())
@@ -85,8 +87,8 @@ async def test_slow_check_delays_no_heartbeat_and_its_requester_is_asked_to_retr
 
 
 async def test_uncollected_check_result_expires(tmp_path: Path) -> None:
-    hardware, kernel = make_real_host()
-    started = slow_down(kernel)
+    hardware = KernelHost()
+    started = slow_down(hardware.kernel)
     rig = await FabricRig(tmp_path / "ledger", hardware).start()
     await rig.send(make_hold_request())
     await asyncio.sleep(SCAN_S + UNCLAIMED_RESULT_TTL_S)
@@ -96,7 +98,7 @@ async def test_uncollected_check_result_expires(tmp_path: Path) -> None:
 
 
 async def test_request_that_expires_during_the_check_opens_no_lease(tmp_path: Path) -> None:
-    rig = await FabricRig(tmp_path / "ledger", make_real_host()[0]).start()
+    rig = await FabricRig(tmp_path / "ledger", KernelHost()).start()
     request = FakeRequest(make_hold_request())
     await rig.fabric.receive(RequestWithRole(request, Role.COORDINATOR))
     request.is_expired = True
@@ -105,11 +107,11 @@ async def test_request_that_expires_during_the_check_opens_no_lease(tmp_path: Pa
 
 
 async def test_each_request_is_checked_anew_and_conflict_precedes_in_use(tmp_path: Path) -> None:
-    hardware, kernel = make_real_host()
+    hardware = KernelHost()
     rig = await FabricRig(tmp_path / "ledger", hardware).start()
-    kernel.uses = (JOB,)
+    hardware.uses = (JOB,)
     assert (await rig.send(make_hold_request())).reason is Reason.IN_USE
-    kernel.uses = ()
+    hardware.uses = ()
     assert isinstance(await rig.send(make_hold_request()), Opened)
-    kernel.uses = (JOB,)
+    hardware.uses = (JOB,)
     assert (await rig.send(make_hold_request(id="x-2"))).reason is Reason.LEASE_CONFLICT

@@ -6,18 +6,19 @@ from holdfast.services.fabric.mailbox import RequestWithRole
 from holdfast.shared.config_access import modify_op_at
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol import Reason
-from holdfast.shared.protocol.fabric import Close, Closed, PortService, Priority, ReactionKind, Role
+from holdfast.shared.protocol.fabric import Close, Closed, Priority, ReactionKind, Role
 from holdfast.shared.protocol.procedures import ApplyReset, RollForward, RollForwardResult
 
 from .fabric_requests import BRIDGE_CONTROL, SBR, acquire_lease, execute_ops, make_open_request
-from .fake_hardware import CHANGED, EXPRESS, OTHER, FabricRig, FakeRequest, make_real_host
+from .fake_hardware import CHANGED, OTHER, FabricRig, FakeRequest
+from .kernel_host import KernelHost
 
 pytestmark = pytest.mark.virtual_time
 
 
 @pytest.fixture
 async def rig(tmp_path):
-    hardware, _ = make_real_host()
+    hardware = KernelHost()
     hardware.locked_down = True
     started = await FabricRig(tmp_path / "ledger", hardware).start()
     yield started
@@ -30,17 +31,16 @@ def assert_refused_for_lockdown(reply) -> None:
 
 
 async def test_a_hold_unbinds_and_rebinds_pciehp_without_a_config_write(rig) -> None:
-    kernel = rig.hardware.kernel
     lease = await acquire_lease(rig, OTHER, Priority.HOLD)
-    assert PortService.HOTPLUG not in kernel.bound[OTHER]
+    assert OTHER not in rig.hardware.slots_with_pciehp()
     assert not any(saved.registers for saved in lease.functions)
-    rig.hardware.latch(OTHER, CHANGED)
+    rig.hardware.set_bits(OTHER, reg.SLOT_STATUS, CHANGED)
     request = FakeRequest(RollForward(token=lease.token, sequence=1))
     await rig.fabric.receive(RequestWithRole(request, Role.COORDINATOR))
     assert isinstance(await request.reply, RollForwardResult)
     assert isinstance(await rig.send(Close(token=lease.token)), Closed)
-    assert PortService.HOTPLUG in kernel.bound[OTHER]
-    assert (rig.hardware.writes, kernel.handed_over) == ([], [])
+    assert OTHER in rig.hardware.slots_with_pciehp()
+    assert (rig.hardware.writes, rig.hardware.handed_over) == ([], [])
 
 
 async def test_no_write_reaches_the_hardware(rig) -> None:
@@ -59,8 +59,8 @@ async def test_error_reporting_cannot_be_disabled(rig) -> None:
 
 
 async def test_a_surprise_down_that_cannot_be_masked_needs_an_override(rig) -> None:
-    reporting = reg.LinkCapabilities.LINK_ACTIVE_REPORTING | reg.LinkCapabilities.SURPRISE_DOWN_REPORTING
-    rig.hardware.set(OTHER, EXPRESS + reg.LINK_CAPABILITIES.offset, reporting, 4)
+    rig.hardware.set_bits(OTHER, reg.LINK_CAPABILITIES, reg.LinkCapabilities.SURPRISE_DOWN_REPORTING)
+    rig.hardware.set(OTHER, reg.DPC_CONTROL, 0)  # DPC would be a reaction of its own
     assert_refused_for_lockdown(await rig.send(make_open_request(OTHER, Priority.HOLD)))
     lease = await acquire_lease(rig, OTHER, Priority.HOLD, overrides=(ReactionKind.SURPRISE_DOWN,))
     assert [reaction.kind for reaction in lease.unmasked_reactions] == [ReactionKind.SURPRISE_DOWN]

@@ -6,9 +6,10 @@ import pytest
 
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.pcie import registers as reg
-from holdfast.shared.protocol.fabric import Close, Open, PortService, Priority
+from holdfast.shared.protocol.fabric import Close, Open, Priority
 
-from .fake_hardware import CARD, DOWN, FabricRig, make_real_host
+from .fake_hardware import CARD, DOWN, FabricRig
+from .kernel_host import KernelHost
 
 pytestmark = pytest.mark.virtual_time
 
@@ -23,15 +24,16 @@ async def open_hold(rig: FabricRig, lease: str) -> Close:
 async def test_new_firmware_is_removed_only_if_kernel_knows_the_old_identity(
     tmp_path: Path, boot: str, replaced: list[object]
 ) -> None:
-    hardware, kernel = make_real_host()
+    hardware = KernelHost()
     rig = await FabricRig(tmp_path / "ledger", hardware).start()
     close = await open_hold(rig, "x-1")
-    hardware.set(CARD, reg.DEVICE_ID.offset, 0x4242)
-    hardware.boot_id = boot
+    if boot != hardware.machine.boot_id:
+        rig.hardware = hardware = KernelHost(boot_id=boot)
+    hardware.set(CARD, reg.DEVICE_ID, 0x4242)
     await rig.restart()
     await rig.send(close)
-    assert (kernel.removed, kernel.handed_over) == ([], replaced)
-    assert PortService.HOTPLUG in kernel.bound[DOWN]
+    assert (hardware.removed, hardware.handed_over) == ([], replaced)
+    assert DOWN in hardware.slots_with_pciehp()
     if not replaced:
         await rig.send(await open_hold(rig, "x-2"))
-        assert kernel.handed_over == [], "the next hold knows the new identity"
+        assert hardware.handed_over == [], "the next hold knows the new identity"

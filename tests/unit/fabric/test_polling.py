@@ -6,22 +6,20 @@ from pathlib import Path
 import pytest
 
 from holdfast.services.fabric.hardware.interface import ConfigSpan
-from holdfast.shared.pcie.registers import SlotStatus
+from holdfast.shared.pcie.registers import SLOT_STATUS, SlotStatus
 from holdfast.shared.protocol.events import Interrupt
 from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.runtime import cancel_and_wait
 
 from .fabric_requests import acquire_lease
-from .fake_hardware import DOWN, OTHER, ROOT, FabricRig, FakeHardware, FakeKernel
+from .fake_hardware import DOWN, OTHER, ROOT, FabricRig
+from .kernel_host import KernelHost
 
 pytestmark = pytest.mark.virtual_time
 
 
 async def start_fabric(path: Path) -> FabricRig:
-    hardware = FakeHardware()
-    hardware.mode, hardware.owned_ports = Mode.OWN, (ROOT,)
-    hardware.kernel = FakeKernel(hardware, ROOT, DOWN, OTHER)
-    rig = await FabricRig(path / "ledger", hardware).start()
+    rig = await FabricRig(path / "ledger", KernelHost(Mode.OWN, (ROOT,))).start()
     await rig.fabric._polling.poll_once()
     rig.context.bus.published.clear()
     return rig
@@ -29,7 +27,7 @@ async def start_fabric(path: Path) -> FabricRig:
 
 async def test_latched_status_is_published_once_to_its_service(tmp_path: Path) -> None:
     rig = await start_fabric(tmp_path)
-    rig.hardware.latch(DOWN, int(SlotStatus.PRESENCE_CHANGED))
+    rig.hardware.set_bits(DOWN, SLOT_STATUS, SlotStatus.PRESENCE_CHANGED)
 
     assert await rig.fabric._polling.poll_once()
     ((subject, notification),) = rig.context.bus.published
@@ -41,8 +39,8 @@ async def test_latched_status_is_published_once_to_its_service(tmp_path: Path) -
 
 async def test_kernel_ports_and_command_completed_are_not_published(tmp_path: Path) -> None:
     rig = await start_fabric(tmp_path)
-    rig.hardware.latch(OTHER, int(SlotStatus.PRESENCE_CHANGED))
-    rig.hardware.latch(DOWN, int(SlotStatus.COMMAND_COMPLETED))
+    rig.hardware.set_bits(OTHER, SLOT_STATUS, SlotStatus.PRESENCE_CHANGED)
+    rig.hardware.set_bits(DOWN, SLOT_STATUS, SlotStatus.COMMAND_COMPLETED)
 
     assert not await rig.fabric._polling.poll_once()
     assert rig.context.bus.published == []
@@ -51,7 +49,7 @@ async def test_kernel_ports_and_command_completed_are_not_published(tmp_path: Pa
 async def test_a_status_that_stays_latched_cannot_flood_the_fabric(tmp_path: Path) -> None:
     """Each notification makes services send requests. At five a second, three contained ports saturated a slow CPU."""
     rig = await start_fabric(tmp_path)
-    rig.hardware.latch(DOWN, int(SlotStatus.LINK_STATE_CHANGED))
+    rig.hardware.set_bits(DOWN, SLOT_STATUS, SlotStatus.LINK_STATE_CHANGED)
     polling = asyncio.create_task(rig.fabric._polling.run(rig.fabric.enumerated))
     await asyncio.sleep(30)
     await cancel_and_wait(polling)

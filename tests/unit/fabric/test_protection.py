@@ -1,6 +1,7 @@
 """Mode protect: which slots are taken from pciehp, when they return, and what a kernel recovery blocks."""
 
 import asyncio
+import contextlib
 import errno
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -33,39 +34,32 @@ from holdfast.shared.protocol.fabric import (
     Role,
     Scope,
 )
-from holdfast.shared.protocol.requests import Cause
+from holdfast.shared.protocol.requests import Cause, Injection
 from holdfast.shared.recovery import command_register_read_op
 from holdfast.shared.runtime import cancel_and_wait, timeouts
 
 from .fabric_requests import acquire_lease, execute_ops, make_open_request, refusal_reason
-from .fake_hardware import (
-    CARD,
-    DOWN,
-    DPC_STATUS,
-    HOTPLUG,
-    NESTED,
-    OTHER,
-    OTHER_CARD,
-    ROOT,
-    SLOT_CAPABILITIES,
-    SLOT_CONTROL,
-    SLOT_STATUS,
-    UP,
-    FabricRig,
-    make_real_host,
-)
+from .fake_hardware import CARD, DOWN, NESTED, OTHER, OTHER_CARD, ROOT, UP, FabricRig
+from .kernel_host import ONBOARD_DEVICE, SLOTS, KernelHost
 
 pytestmark = pytest.mark.virtual_time
-SLOTS = {ROOT, DOWN, OTHER}
 TIMEOUT_S = 12  # the heartbeat timeout, the grace period and one more renewal
-POWER_INDICATOR_BLINK = 0x200
+# A firmware-first host recovers in a kworker, which cannot be attributed to a port.
+on_firmware_first_host = pytest.mark.parametrize("host", [True], ids=["firmware_first"], indirect=True)
+each_kind_of_recovery = pytest.mark.parametrize(
+    ("host", "device", "contained", "affected"),
+    [(False, OTHER_CARD, False, {OTHER}), (True, ONBOARD_DEVICE, True, SLOTS)],
+    ids=["recovering", "possibly_recovering"],
+    indirect=["host"],
+)
 
 
 class ProtectedHost:
     """A fabric in mode protect, with a switch below the first slot."""
 
-    def __init__(self, path: Path) -> None:
-        self.bench, self.kernel = make_real_host(Mode.PROTECT)
+    def __init__(self, path: Path, *, firmware_first: bool) -> None:
+        self.bench = KernelHost(Mode.PROTECT, firmware_first=firmware_first)
+        self.kernel = self.bench.kernel
         self.rig = FabricRig(path, self.bench)
 
     async def run(self, seconds: int, *, hotplug: bool = True) -> None:
@@ -78,7 +72,7 @@ class ProtectedHost:
         await cancel_and_wait(running)
 
     def slots_with_pciehp(self) -> set[Address]:
-        return {slot for slot, services in self.kernel.bound.items() if PortService.HOTPLUG in services}
+        return self.bench.slots_with_pciehp()
 
     async def read_takeover_id(self, slot: Address):
         return (await self.rig.send(ReadPortState(port=slot, operations=()))).related_leases.takeover_id
@@ -91,10 +85,12 @@ class ProtectedHost:
         ports = (await self.rig.send(GetTopology(include_support=True))).support.ports
         return next(port for port in ports if port.port == slot)
 
-    async def set_enumerated(self, *functions: Address, present: bool) -> None:
-        """Have the kernel add or remove functions, and report that to the fabric."""
-        (self.bench.unresponsive.difference_update if present else self.bench.unresponsive.update)(functions)
-        await self.rig.fabric.receive(FunctionsChanged(frozenset(functions)))
+    async def pull_card(self, slot: Address) -> None:
+        """Pull a card from a slot that pciehp has, and report the removal of its functions to the fabric."""
+        await self.rig.fabric.receive(FunctionsChanged(await self.bench.change_card(Injection.REMOVE, slot)))
+
+    async def insert_card(self, slot: Address) -> None:
+        await self.rig.fabric.receive(FunctionsChanged(await self.bench.change_card(Injection.INSERT, slot)))
 
     async def open_kernel_lease(self, port: Address) -> Lease:
         reply = await self.rig.send(
@@ -105,25 +101,26 @@ class ProtectedHost:
 
 
 @pytest.fixture
-async def host(tmp_path: Path) -> AsyncIterator[ProtectedHost]:
-    host = ProtectedHost(tmp_path / "ledger")
+async def host(tmp_path: Path, request) -> AsyncIterator[ProtectedHost]:
+    host = ProtectedHost(tmp_path / "ledger", firmware_first=getattr(request, "param", False))
     await host.rig.start()
     yield host
     host.rig.ledger.close()
 
 
 async def test_only_pciehp_is_unbound_and_only_once_hotplug_runs(host: ProtectedHost) -> None:
+    before = await host.bench.read_services()
     await host.run(3, hotplug=False)
     assert host.slots_with_pciehp() == SLOTS
 
     await host.run(2)
-    assert host.kernel.bound == dict.fromkeys(SLOTS, PortService.AER | PortService.BANDWIDTH)
+    assert await host.bench.read_services() == {slot: before[slot] & ~PortService.HOTPLUG for slot in SLOTS}
     assert (await host.rig.send(GetTopology())).topology.owned_ports == (ROOT, OTHER)
-    assert host.kernel.watchdog[0] == SLOTS
+    assert host.bench.watchdog[0] == SLOTS
 
 
 async def test_a_slot_with_an_obstacle_and_those_above_it_stay_with_the_kernel(host: ProtectedHost) -> None:
-    host.kernel.obstacles = {DOWN: "vfio/9 is open"}
+    host.bench.obstacles = {DOWN: "vfio/9 is open"}
     await host.run(2)
 
     assert host.slots_with_pciehp() == {ROOT, DOWN}
@@ -147,15 +144,16 @@ async def test_under_lockdown_slots_are_protected_without_a_config_write(host: P
 @pytest.mark.parametrize(("blocked", "is_degraded"), [(set(), False), ({DOWN}, False), (SLOTS, True)])
 async def test_fabric_is_degraded_if_no_slot_can_be_protected(host, blocked, is_degraded):
     protection = host.rig.fabric.port_owner.protection
-    host.kernel.obstacles = dict.fromkeys(blocked, "acpiphp drives it")
+    host.bench.obstacles = dict.fromkeys(blocked, "acpiphp drives it")
     await host.run(2, hotplug=False)
     assert not protection.describe_missing_protection()
     await host.run(2)
     assert ("acpiphp" in protection.describe_missing_protection()) is is_degraded
 
 
-async def test_a_slot_that_pciehp_has_not_released_is_not_reported_as_protected(host: ProtectedHost) -> None:
-    host.kernel.refuses_unbind = True
+async def test_a_slot_that_pciehp_has_not_released_is_not_reported_as_protected(host, monkeypatch) -> None:
+    """`LinuxKernel` only logs an unbind that fails. The model has no such failure."""
+    monkeypatch.setattr(host.kernel, "unbind_services", lambda *_: asyncio.sleep(0))
     await host.run(2)
     assert await host.read_takeover_id(OTHER) is UNSET
     assert "not released" in (await host.read_support(OTHER)).unprotected_reason
@@ -163,19 +161,25 @@ async def test_a_slot_that_pciehp_has_not_released_is_not_reported_as_protected(
     assert "not released" in host.rig.fabric.port_owner.protection.describe_missing_protection()
 
 
-@pytest.mark.parametrize("activity", [KernelActivity.RECOVERING, KernelActivity.POSSIBLY_RECOVERING])
-async def test_slots_return_to_pciehp_without_hotplug_but_not_during_a_recovery(
-    host: ProtectedHost, activity: KernelActivity
-) -> None:
-    await host.run(2)
-    host.kernel.recovering = {OTHER: activity}
-    await host.run(TIMEOUT_S, hotplug=False)
-    assert host.slots_with_pciehp() == {ROOT, DOWN}
+async def test_a_slot_with_a_busy_pciehp_is_protected_only_once_the_unbind_completes(host: ProtectedHost) -> None:
+    async with host.bench.pciehp_busy(OTHER):
+        await host.run(5)
+        assert await host.read_takeover_id(OTHER) is UNSET
+        assert "kernel operation" in (await host.read_support(OTHER)).unprotected_reason
+    assert await host.read_takeover_id(OTHER)
 
-    host.kernel.recovering = {}
+
+@each_kind_of_recovery
+async def test_slots_return_to_pciehp_without_hotplug_but_not_during_a_recovery(host, device, contained, affected):
+    await host.run(2)
+    async with host.bench.recovering(device, contained=contained):
+        await host.run(TIMEOUT_S, hotplug=False)
+        assert host.slots_with_pciehp() == SLOTS - affected
+
     await host.run(2, hotplug=False)
     assert host.slots_with_pciehp() == SLOTS
-    assert not host.kernel.watchdog[0]
+    assert {slot for slot, _ in host.bench.handed_over} == SLOTS, "by the fabric, and not by the watchdog"
+    assert not host.bench.watchdog[0]
 
 
 async def test_a_restarted_fabric_keeps_the_slots(host: ProtectedHost) -> None:
@@ -187,11 +191,13 @@ async def test_a_restarted_fabric_keeps_the_slots(host: ProtectedHost) -> None:
 
 async def test_a_fabric_that_stops_during_a_recovery_leaves_the_slot_to_the_watchdog(host: ProtectedHost) -> None:
     await host.run(2)
-    host.kernel.recovering = {OTHER: KernelActivity.RECOVERING}
-    await host.rig.fabric.port_owner.return_all_ports()
+    async with host.bench.recovering(OTHER_CARD):
+        await host.rig.fabric.port_owner.return_all_ports()
+        assert host.slots_with_pciehp() == {ROOT, DOWN}
+        assert host.bench.watchdog == (frozenset({OTHER}), 0.0)
 
-    assert host.slots_with_pciehp() == {ROOT, DOWN}
-    assert host.kernel.watchdog == (frozenset({OTHER}), 0.0)
+    await asyncio.sleep(TIMEOUT_S)
+    assert host.slots_with_pciehp() == SLOTS
 
 
 async def test_a_shutdown_that_times_out_leaves_the_slot_being_returned_to_the_watchdog(host, monkeypatch):
@@ -200,7 +206,7 @@ async def test_a_shutdown_that_times_out_leaves_the_slot_being_returned_to_the_w
     async def never_finish(*_):
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(host.kernel, "bind_services", never_finish)
+    monkeypatch.setattr(host.kernel, "hand_over", never_finish)
     owner = host.rig.fabric.port_owner
     returning = asyncio.create_task(owner.return_all_ports())
     await asyncio.sleep(1)
@@ -208,39 +214,47 @@ async def test_a_shutdown_that_times_out_leaves_the_slot_being_returned_to_the_w
     await cancel_and_wait(returning)
 
     assert not host.slots_with_pciehp()
-    assert host.kernel.watchdog == (frozenset(SLOTS), timeouts.SERVICE_SHUTDOWN_S)
+    assert host.bench.watchdog == (frozenset(SLOTS), timeouts.SERVICE_SHUTDOWN_S)
 
 
 async def test_p1_the_watchdog_does_not_cover_a_held_slot(host: ProtectedHost) -> None:
     await host.run(2)
     lease = await acquire_lease(host.rig, OTHER, Priority.HOLD)
-    assert host.kernel.watchdog[0] == {ROOT, DOWN}
+    assert host.bench.watchdog[0] == {ROOT, DOWN}
 
     await host.rig.send(Close(token=lease.token))
     await host.run(2)
-    assert host.kernel.watchdog[0] == SLOTS
+    assert host.bench.watchdog[0] == SLOTS
     assert not host.slots_with_pciehp()
 
 
 async def test_p6_hold_waits_for_a_kernel_recovery_without_a_lease(host: ProtectedHost) -> None:
     await host.run(2)
-    host.kernel.recovering = {OTHER: KernelActivity.RECOVERING}
-    assert refusal_reason(await host.rig.send(make_open_request(OTHER, Priority.HOLD))) is Reason.LEASE_CONFLICT
+    async with host.bench.recovering(OTHER_CARD):
+        assert refusal_reason(await host.rig.send(make_open_request(OTHER, Priority.HOLD))) is Reason.LEASE_CONFLICT
 
 
-async def test_p3_a_recovery_that_begins_between_two_reads_is_reported(host: ProtectedHost) -> None:
+async def test_p3_a_recovery_that_begins_between_two_reads_is_reported(host: ProtectedHost, monkeypatch) -> None:
     await host.run(2)
-    host.bench.after_read = lambda *_: host.kernel.recovering.update({DOWN: KernelActivity.RECOVERING})
-    reply = await host.rig.send(ReadPortState(port=DOWN, operations=(command_register_read_op(CARD),)))
+    read = host.bench.read
+
+    async def read_and_fail(*spans):
+        monkeypatch.undo()
+        values = await read(*spans)
+        await recovery.enter_async_context(host.bench.recovering(CARD, contained=True))
+        return values
+
+    monkeypatch.setattr(host.bench, "read", read_and_fail)
+    async with contextlib.AsyncExitStack() as recovery:
+        reply = await host.rig.send(ReadPortState(port=DOWN, operations=(command_register_read_op(CARD),)))
     assert reply.related_leases.kernel_activity is KernelActivity.RECOVERING
 
 
 async def test_p3_a_function_that_is_silent_during_a_recovery_stays_in_the_topology(host: ProtectedHost) -> None:
     await host.run(2)
-    host.bench.take_down(DOWN, CARD, NESTED)
-    host.bench.enumerate = lambda *_: asyncio.sleep(0, tuple(host.bench.spaces))  # type: ignore[method-assign]
-    await host.rig.fabric.receive(FunctionsChanged(frozenset({UP})))
-    assert (await host.rig.send(GetTopology())).topology.find(CARD) is not None
+    async with host.bench.recovering(CARD, contained=True):
+        await host.rig.fabric.receive(FunctionsChanged(frozenset({UP})))
+        assert (await host.rig.send(GetTopology())).topology.find(CARD) is not None
 
 
 async def test_p8_a_slot_operation_does_not_wait_for_the_kernels_lease(host: ProtectedHost) -> None:
@@ -274,18 +288,19 @@ async def test_no_second_stage_where_pciehp_drives_the_slot(host: ProtectedHost)
     )
 
 
+@on_firmware_first_host
 async def test_unattributed_recovery_delays_the_return_for_a_limited_time(host: ProtectedHost) -> None:
     await host.run(2)
-    host.kernel.recovering = dict.fromkeys(SLOTS, KernelActivity.POSSIBLY_RECOVERING)
-    await host.run(150, hotplug=False)
-    assert host.slots_with_pciehp() == SLOTS
+    async with host.bench.recovering(ONBOARD_DEVICE, contained=True):
+        await host.run(150, hotplug=False)
+        assert host.slots_with_pciehp() == SLOTS
 
 
 async def test_hotplug_cannot_write_to_a_slot_to_which_pciehp_is_bound(host: ProtectedHost) -> None:
     await host.run(2)
     await host.kernel.bind_services(DOWN, PortService.HOTPLUG)
     lease = await acquire_lease(host.rig, DOWN, Priority.SLOT_OPERATION)
-    clear = modify_op_at(DOWN, SLOT_CONTROL, 2, mask=0xFFFF, value=0)
+    clear = modify_op_at(DOWN, host.bench.offset_of(DOWN, reg.SLOT_CONTROL), 2, mask=0xFFFF, value=0)
     assert refusal_reason(await execute_ops(host.rig, lease, 1, clear)) is Reason.PRECONDITION_FAILED
 
 
@@ -343,7 +358,7 @@ async def test_p2_a_slot_is_in_the_ledger_and_has_a_watchdog_before_it_is_taken(
 
     async def record(port, services):
         recorded = {taken.port for taken in host.rig.ledger.state.taken_ports}
-        covered[port] = port in recorded & host.kernel.watchdog[0]
+        covered[port] = port in recorded & host.bench.watchdog[0]
         await unbind(port, services)
 
     monkeypatch.setattr(host.kernel, "unbind_services", record)
@@ -354,42 +369,44 @@ async def test_p2_a_slot_is_in_the_ledger_and_has_a_watchdog_before_it_is_taken(
 async def test_a_card_that_its_driver_has_switched_off_is_not_handed_over_until_it_is_back(host) -> None:
     await host.run(2)
     takeover_id = await host.read_takeover_id(OTHER)
-    host.kernel.ignored.add(OTHER)
-    host.bench.take_down(OTHER, OTHER_CARD)
+    host.bench.ignored.add(OTHER)
+    host.bench.inject(Injection.LINK_DOWN, OTHER)
     host.rig.fabric.on_hardware_event(HotplugIgnored())
-    assert host.kernel.watchdog[0] == {ROOT, DOWN}
+    assert host.bench.watchdog[0] == {ROOT, DOWN}
     assert refusal_reason(await host.hand_over(OTHER, takeover_id)) is Reason.PRECONDITION_FAILED
     await host.run(3)
     assert not host.slots_with_pciehp()
 
-    host.bench.bring_up(OTHER, OTHER_CARD)
-    host.bench.set(OTHER_CARD, reg.COMMAND.offset, reg.Command.MEMORY_SPACE)
+    host.bench.inject(Injection.LINK_UP, OTHER)
+    assert await host.kernel.devices.wait_for_link(OTHER)
+    host.kernel.devices.restore_config_space(OTHER_CARD)
     await host.run(3)
-    assert host.kernel.handed_over == [(OTHER, HandOverAction.KEEP)]
+    assert host.bench.handed_over == [(OTHER, HandOverAction.KEEP)]
     assert host.slots_with_pciehp() == {OTHER}
 
 
 async def test_p1_a_held_slot_and_one_in_a_long_recovery_return_only_afterwards(host: ProtectedHost) -> None:
     await host.run(2)
     lease = await acquire_lease(host.rig, ROOT, Priority.HOLD)
-    host.kernel.recovering = {OTHER: KernelActivity.RECOVERING}
-    await host.run(150, hotplug=False)
-    assert not host.slots_with_pciehp()
-    await host.rig.send(Close(token=lease.token))
-    host.kernel.recovering = {}
+    async with host.bench.recovering(OTHER_CARD):
+        await host.run(150, hotplug=False)
+        assert not host.slots_with_pciehp()
+        await host.rig.send(Close(token=lease.token))
     await host.run(2, hotplug=False)
     assert host.slots_with_pciehp() == SLOTS
+    assert (OTHER, HandOverAction.KEEP) in host.bench.handed_over, "by the fabric, and not by the watchdog"
 
 
 async def test_the_deepest_slots_return_first(host: ProtectedHost) -> None:
     await host.run(2)
     await host.rig.fabric.port_owner.return_all_ports()
-    assert [slot for slot, _ in host.kernel.handed_over] == [DOWN, ROOT, OTHER]
+    assert [slot for slot, _ in host.bench.handed_over] == [DOWN, ROOT, OTHER]
 
 
 async def test_a_contained_slot_is_not_returned_before_its_recovery(host: ProtectedHost) -> None:
     await host.run(2)
-    host.bench.set(OTHER, DPC_STATUS, reg.DpcStatus.TRIGGER)
+    host.bench.inject(Injection.INTERRUPT_LOST, OTHER, service="dpc")
+    host.bench.inject(Injection.DPC, OTHER)
     await host.run(TIMEOUT_S, hotplug=False)
     assert host.slots_with_pciehp() == {ROOT, DOWN}
 
@@ -404,18 +421,18 @@ async def test_a_hand_over_does_not_touch_the_ledger(host: ProtectedHost, monkey
         monkeypatch.setattr(LedgerFile, method, lambda *arguments: calls.append(arguments))
     assert await host.hand_over(OTHER, takeover_id) == HeartbeatAck()
     assert refusal_reason(await host.hand_over(OTHER, takeover_id)) is Reason.PRECONDITION_FAILED
-    assert (host.kernel.handed_over, calls) == ([(OTHER, HandOverAction.REPLACE)], [])
+    assert (host.bench.handed_over, calls) == ([(OTHER, HandOverAction.REPLACE)], [])
 
 
 async def test_p7_a_hand_over_is_not_repeated_while_the_first_is_pending(host: ProtectedHost) -> None:
     await host.run(2)
     takeover_id = await host.read_takeover_id(OTHER)
-    host.kernel.busy.add(OTHER)
-    await host.hand_over(OTHER, takeover_id)
-    assert await host.read_takeover_id(OTHER) is UNSET
-    assert refusal_reason(await host.hand_over(OTHER, takeover_id)) is Reason.PRECONDITION_FAILED
-    assert refusal_reason(await host.rig.send(make_open_request(OTHER, Priority.HOLD))) is Reason.LEASE_CONFLICT
-    assert len(host.kernel.handed_over) == 1
+    async with host.bench.changes_blocked(OTHER):
+        await host.hand_over(OTHER, takeover_id)
+        assert await host.read_takeover_id(OTHER) is UNSET
+        assert refusal_reason(await host.hand_over(OTHER, takeover_id)) is Reason.PRECONDITION_FAILED
+        assert refusal_reason(await host.rig.send(make_open_request(OTHER, Priority.HOLD))) is Reason.LEASE_CONFLICT
+    assert len(host.bench.handed_over) == 1
 
 
 @pytest.mark.parametrize("by_watchdog", [False, True])
@@ -423,8 +440,9 @@ async def test_p7_a_decision_about_one_card_is_not_applied_to_the_next(host, by_
     await host.run(2)
     stale_id = await host.read_takeover_id(OTHER)
     await (host.kernel.bind_services(OTHER, PortService.HOTPLUG) if by_watchdog else host.hand_over(OTHER, stale_id))
-    for present in (False, True):
-        await host.set_enumerated(OTHER_CARD, present=present)
+    await host.bench.wait_until_idle()
+    await host.pull_card(OTHER)
+    await host.insert_card(OTHER)
     await host.run(3)
     for takeover_id in (stale_id, None):
         assert refusal_reason(await host.hand_over(OTHER, takeover_id)) is Reason.PRECONDITION_FAILED
@@ -437,15 +455,16 @@ async def test_p1_a_hold_blocks_a_hand_over_but_the_kernels_lease_does_not(host:
     await host.open_kernel_lease(OTHER)
     assert refusal_reason(await host.hand_over(DOWN, await host.read_takeover_id(DOWN))) is Reason.LEASE_CONFLICT
     await host.hand_over(OTHER, await host.read_takeover_id(OTHER))
+    await host.bench.wait_until_idle()
     assert host.slots_with_pciehp() == {OTHER}
 
 
 async def test_no_hand_over_of_an_unknown_or_unchosen_slot_or_in_another_mode(host: ProtectedHost) -> None:
-    host.kernel.obstacles = {OTHER: "acpiphp drives it"}
+    host.bench.obstacles = {OTHER: "acpiphp drives it"}
     await host.run(2)
     assert refusal_reason(await host.hand_over(Address.parse("00:1f.0"), None)) is Reason.UNKNOWN_PORT
     assert refusal_reason(await host.hand_over(OTHER, None)) is Reason.PRECONDITION_FAILED
-    assert not host.kernel.handed_over
+    assert not host.bench.handed_over
     host.bench.mode = Mode.GUARD
     await host.rig.restart()
     assert refusal_reason(await host.hand_over(DOWN, None)) is Reason.POLICY
@@ -457,7 +476,7 @@ async def test_no_hand_over_of_an_unknown_or_unchosen_slot_or_in_another_mode(ho
 @pytest.fixture
 async def vacant(host: ProtectedHost) -> ProtectedHost:
     """The host after a minute in which the slot OTHER has had no device."""
-    await host.set_enumerated(OTHER_CARD, present=False)
+    await host.pull_card(OTHER)
     await host.run(60)
     return host
 
@@ -465,26 +484,26 @@ async def vacant(host: ProtectedHost) -> ProtectedHost:
 async def test_a_slot_stays_with_pciehp_until_its_card_has_settled(vacant: ProtectedHost) -> None:
     assert vacant.slots_with_pciehp() == {OTHER}
     assert (await vacant.read_support(OTHER)).awaits_card
-    await vacant.set_enumerated(OTHER_CARD, present=True)
-    vacant.kernel.is_udev_busy = True
+    await vacant.insert_card(OTHER)
+    vacant.bench.is_udev_busy = True
     await vacant.run(5)
     assert vacant.slots_with_pciehp() == {OTHER}
-    vacant.kernel.is_udev_busy = False
+    vacant.bench.is_udev_busy = False
     await vacant.run(2)
     assert not vacant.slots_with_pciehp()
 
 
 async def test_a_udev_that_stays_busy_delays_a_takeover_for_a_limited_time(vacant: ProtectedHost) -> None:
-    vacant.kernel.is_udev_busy = True
-    await vacant.set_enumerated(OTHER_CARD, present=True)
+    vacant.bench.is_udev_busy = True
+    await vacant.insert_card(OTHER)
     await vacant.run(35)
     assert not vacant.slots_with_pciehp()
 
 
 async def test_a_card_that_bounces_stays_with_pciehp(vacant: ProtectedHost) -> None:
     running = asyncio.create_task(vacant.run(10))
-    for present in (True, False) * 8:
-        await vacant.set_enumerated(OTHER_CARD, present=present)
+    for change in (vacant.insert_card, vacant.pull_card) * 8:
+        await change(OTHER)
         await asyncio.sleep(0.6)
     await running
     assert vacant.slots_with_pciehp() == {OTHER}
@@ -494,11 +513,12 @@ async def test_a_card_that_bounces_stays_with_pciehp(vacant: ProtectedHost) -> N
 async def test_a_card_that_changes_during_the_search_for_obstacles_stays_with_pciehp(vacant, monkeypatch, returns):
     async def search(*_):
         monkeypatch.undo()
-        await vacant.set_enumerated(OTHER_CARD, present=False)
-        await vacant.set_enumerated(OTHER_CARD, present=returns)
+        await vacant.pull_card(OTHER)
+        if returns:
+            await vacant.insert_card(OTHER)
         return {}
 
-    await vacant.set_enumerated(OTHER_CARD, present=True)
+    await vacant.insert_card(OTHER)
     await asyncio.sleep(2)
     monkeypatch.setattr(vacant.kernel, "find_protect_obstacles", search)
     await vacant.rig.fabric.port_owner.protection.take_settled_slots()
@@ -506,44 +526,45 @@ async def test_a_card_that_changes_during_the_search_for_obstacles_stays_with_pc
 
 
 async def test_a_card_that_is_pulled_during_the_unbind_can_be_handed_over(host, monkeypatch) -> None:
-    unbind = host.kernel.unbind_services
+    unbind, pulled = host.kernel.unbind_services, asyncio.Event()
 
     async def unbind_and_pull(port, services):
         await unbind(port, services)
         if port == OTHER:
-            host.bench.set(OTHER, SLOT_STATUS, 0)
-            host.bench.take_down(OTHER, OTHER_CARD)
+            host.bench.inject(Injection.REMOVE, OTHER)
+            pulled.set()
 
     monkeypatch.setattr(host.kernel, "unbind_services", unbind_and_pull)
-    await host.run(2)
-    assert OTHER in host.kernel.watchdog[0]
-    await host.hand_over(OTHER, await host.read_takeover_id(OTHER))
-    await host.set_enumerated(OTHER_CARD, present=False)
+    running = asyncio.create_task(host.run(2))
+    await pulled.wait()  # after a longer wait, the watchdog would hand the slot over
+    assert OTHER in host.bench.watchdog[0]
+    assert await host.hand_over(OTHER, await host.read_takeover_id(OTHER)) == HeartbeatAck()
+    await running
+    assert not host.kernel.devices.devices_below(OTHER)
+    await host.rig.fabric.receive(FunctionsChanged(frozenset({OTHER_CARD})))
     await host.run(3)
     assert host.slots_with_pciehp() == {OTHER}
 
 
 async def test_the_slots_of_a_new_switch_wait_for_udev(host: ProtectedHost) -> None:
-    await host.set_enumerated(UP, DOWN, CARD, NESTED, present=False)
-    await host.kernel.bind_services(DOWN, PortService.HOTPLUG)  # as on the next switch
-    await host.hand_over(ROOT, await host.read_takeover_id(ROOT))
+    await host.pull_card(ROOT)
     await host.run(60)
-    host.kernel.is_udev_busy = True
-    await host.set_enumerated(UP, DOWN, CARD, NESTED, present=True)
+    host.bench.is_udev_busy = True
+    await host.insert_card(ROOT)
     await host.run(5)
     assert host.slots_with_pciehp() == {ROOT, DOWN}
 
 
-@pytest.mark.parametrize("activity", [KernelActivity.RECOVERING, KernelActivity.POSSIBLY_RECOVERING])
-async def test_a_slot_is_not_taken_during_a_recovery(host: ProtectedHost, activity: KernelActivity) -> None:
-    host.kernel.recovering = {OTHER: activity}
-    await host.run(3)
-    assert host.slots_with_pciehp() == {OTHER}
-    assert "recovering" in (await host.read_support(OTHER)).unprotected_reason
+@each_kind_of_recovery
+async def test_a_slot_is_not_taken_during_a_recovery(host, device, contained, affected) -> None:
+    async with host.bench.recovering(device, contained=contained):
+        await host.run(3)
+        assert host.slots_with_pciehp() == affected
+        assert "recovering" in (await host.read_support(OTHER)).unprotected_reason
 
 
 async def test_a_slot_is_not_taken_under_the_kernels_lease(vacant: ProtectedHost) -> None:
-    await vacant.set_enumerated(OTHER_CARD, present=True)
+    await vacant.insert_card(OTHER)
     await vacant.open_kernel_lease(OTHER)
     await vacant.run(3)
     assert vacant.slots_with_pciehp() == {OTHER}
@@ -557,7 +578,7 @@ async def test_a_slot_that_a_lease_or_another_program_has_unbound_is_not_chosen(
     assert "another program" in (await host.read_support(OTHER)).unprotected_reason
     await host.rig.send(Close(token=lease.token))
     await host.run(3)
-    assert (host.kernel.watchdog[0], host.slots_with_pciehp()) == ({ROOT, DOWN}, set())
+    assert (host.bench.watchdog[0], host.slots_with_pciehp()) == ({ROOT, DOWN}, set())
 
 
 async def test_p2_a_fabric_with_a_failed_ledger_takes_no_slot(host: ProtectedHost) -> None:
@@ -568,9 +589,7 @@ async def test_p2_a_fabric_with_a_failed_ledger_takes_no_slot(host: ProtectedHos
 
 
 async def test_a_blinking_indicator_delays_a_takeover_for_a_limited_time(host: ProtectedHost) -> None:
-    host.bench.set(OTHER, SLOT_CAPABILITIES, HOTPLUG | reg.SlotCapabilities.POWER_INDICATOR, 4)
-    host.bench.set(OTHER, SLOT_CONTROL, POWER_INDICATOR_BLINK)
-    await host.rig.restart()
+    host.bench.set_power_indicator(OTHER, reg.Indicator.BLINK)
     await host.run(6)
     assert host.slots_with_pciehp() == {OTHER}
     await host.run(15)
@@ -578,20 +597,20 @@ async def test_a_blinking_indicator_delays_a_takeover_for_a_limited_time(host: P
 
 
 async def test_p1_a_hold_takes_a_chosen_slot_that_pciehp_still_has(vacant: ProtectedHost) -> None:
-    await vacant.set_enumerated(OTHER_CARD, present=True)
+    await vacant.insert_card(OTHER)
     lease = await acquire_lease(vacant.rig, OTHER, Priority.HOLD)
     assert not vacant.slots_with_pciehp()
     await vacant.rig.send(Close(token=lease.token))
-    assert OTHER in vacant.kernel.watchdog[0]
+    assert OTHER in vacant.bench.watchdog[0]
     assert await vacant.read_takeover_id(OTHER)
 
 
-async def test_a_new_function_that_did_not_respond_is_read_again(vacant: ProtectedHost, monkeypatch) -> None:
-    monkeypatch.setattr(vacant.bench, "enumerate", lambda *_: asyncio.sleep(0, tuple(vacant.bench.spaces)))
+async def test_a_new_function_that_did_not_respond_is_read_again(vacant: ProtectedHost) -> None:
     fabric = vacant.rig.fabric
-    await fabric.receive(FunctionsChanged(frozenset({OTHER_CARD})))
-    assert vacant.rig.ledger.state.topology.find(OTHER_CARD) is None
-    vacant.bench.unresponsive.clear()
+    added = await vacant.bench.change_card(Injection.INSERT, OTHER)
+    async with vacant.bench.recovering(OTHER_CARD, contained=True):
+        await fabric.receive(FunctionsChanged(added))
+        assert vacant.rig.ledger.state.topology.find(OTHER_CARD) is None
     await asyncio.sleep(1)
     await fabric._mailboxes.stop()
     assert vacant.rig.ledger.state.topology.find(OTHER_CARD) is not None

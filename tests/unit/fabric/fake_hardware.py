@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -17,23 +17,15 @@ from holdfast.services.fabric.ledger.storage import LedgerFile
 from holdfast.services.fabric.mailbox import PortReadBatch, PortReadBatcher, RequestWithRole
 from holdfast.services.fabric.server import FabricServer
 from holdfast.shared.config_access import RunOperations
-from holdfast.shared.handover.plan import HandOverAction
-from holdfast.shared.pcie import Address, Function, SimulatedConfigSpace, Topology, is_answered
+from holdfast.shared.pcie import Address, SimulatedConfigSpace, is_answered
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol import Message, Refused
 from holdfast.shared.protocol.events import Event
 from holdfast.shared.protocol.fabric import (
     Execute,
     Executed,
-    HostSupport,
-    KernelActivity,
-    KernelDelay,
-    Mode,
-    PortService,
-    PortSupport,
     ReadPortState,
     Role,
-    Use,
 )
 from holdfast.shared.protocol.procedures import RollForward
 from holdfast.shared.runtime import BusStatistics, Requester, Settings
@@ -104,106 +96,6 @@ def make_config_space(
 HOTPLUG = int(reg.SlotCapabilities.HOTPLUG_CAPABLE | reg.SlotCapabilities.NO_COMMAND_COMPLETED)
 
 
-class FakeKernel:
-    """A kernel that drives the slots of the fake hardware: it sets the enables of each slot that pciehp is bound to."""
-
-    def __init__(self, hardware: FakeHardware, *ports: Address) -> None:
-        self._hardware = hardware
-        self.bound = dict.fromkeys(ports, PortService.HOTPLUG | PortService.AER | PortService.BANDWIDTH)
-        self.unbound: dict[Address, PortService] = {}
-        self.removed: list[Address] = []
-        self.uses: tuple[Use, ...] = ()
-        self.rescanned: list[Address] = []
-        self.is_probing = False  # a rescan has not finished
-        self.busy: set[Address] = set()  # ports with an unfinished change, which blocks further ones
-        self.recovering: dict[Address, KernelActivity] = {}
-        self.obstacles: dict[Address, str] = {}
-        self.watchdog: tuple[frozenset[Address], float] = frozenset(), 0.0
-        self.refuses_unbind = False  # pciehp does not unbind, because it is bringing a card up
-        self.handed_over: list[tuple[Address, HandOverAction]] = []
-        self.ignored: set[Address] = set()
-        self.is_udev_busy = False
-
-    async def bound_services(self, port: Address) -> PortService:
-        return self.bound.get(port, PortService(0))
-
-    async def unbound_services(self, port: Address) -> PortService:
-        return self.unbound.get(port, PortService(0))
-
-    async def unbind_services(self, port: Address, services: PortService) -> None:
-        taken = self.bound[port] & services & (0 if self.refuses_unbind else services)
-        self.bound[port] &= ~taken
-        self.unbound[port] = self.unbound.get(port, PortService(0)) | taken
-        if PortService.HOTPLUG in taken:
-            self._hardware.set(port, SLOT_CONTROL, 0)
-
-    async def bind_services(self, port: Address, services: PortService) -> None:
-        if port in self.busy:
-            return
-        self.bound[port] |= services
-        self.unbound[port] = self.unbound.get(port, PortService(0)) & ~services
-        self._hardware.set(port, SLOT_CONTROL, FIRMWARE_SLOT_CONTROL)
-
-    async def hand_over(
-        self, port: Address, action: HandOverAction, _card: Collection[Function], **_options: bool
-    ) -> None:
-        self.handed_over.append((port, action))
-        await self.bind_services(port, PortService.HOTPLUG)
-
-    async def remove_function(self, function: Address) -> bool:
-        self.removed.append(function)
-        return not self.busy
-
-    async def rescan(self, port: Address) -> bool:
-        self.rescanned.append(port)
-        return not self.is_probing
-
-    async def get_recovery_activity(
-        self, ports: Collection[Address], _topology: Topology
-    ) -> dict[Address, KernelActivity]:
-        return {port: self.recovering.get(port, KernelActivity.IDLE) for port in ports}
-
-    def get_failed_recovery_age(self, _port: Address, _topology: Topology) -> float | None:
-        return None
-
-    def ignored_ports(self) -> frozenset[Address]:
-        return frozenset(self.ignored)
-
-    def is_naming_devices(self) -> bool:
-        return self.is_udev_busy
-
-    def filter_passthrough(self, _functions: Iterable[Address]) -> tuple[Address, ...]:
-        return ()
-
-    async def find_protect_obstacles(self, slots: Collection[Address], _topology: Topology) -> dict[Address, str]:
-        return {slot: why for slot, why in self.obstacles.items() if slot in slots}
-
-    async def get_mode_support(self, topology: Topology) -> HostSupport:
-        return HostSupport(ports=tuple(PortSupport(port=port.address) for port in topology if port.is_port))
-
-    def arm_pciehp_watchdog(self, slots: Collection[Address], timeout_s: float) -> None:
-        self.watchdog = frozenset(slots), timeout_s
-
-    def blocked_functions(self) -> frozenset[Address]:
-        return frozenset()
-
-    def pending_change_ages(self) -> dict[Address, float]:
-        return dict.fromkeys(self.busy, 9.0)
-
-    async def find_slow_operations(self, kernel_operations: Mapping[Address, float]) -> tuple[KernelDelay, ...]:
-        return tuple(
-            KernelDelay(port=port, seconds=seconds)
-            for port, seconds in {**self.pending_change_ages(), **kernel_operations}.items()
-        )
-
-    async def find_device_uses(self, functions: Iterable[Address]) -> tuple[Use, ...]:
-        selected = set(functions)
-        return tuple(item for item in self.uses if item.function in selected)
-
-    async def read_device_names(self) -> dict[str, tuple[Address, ...]]:
-        return {"eth2": (CARD,)}
-
-
 class FakeHardware:
     """Two root ports with slots: a switch with a nested slot under the first, a card under the second.
 
@@ -230,10 +122,7 @@ class FakeHardware:
         self.blocking_parameter = ""
         self.boot_id = "first"
         self.edr_answers: list[tuple[Address, int]] = []
-        self.mode = Mode.OWN
-        self.locked_down = False
-        self.kernel: FakeKernel | NoKernel = NoKernel()
-        self.owned_ports: tuple[Address, ...] = ()  # only with a kernel
+        self.kernel = NoKernel()
 
     # --- Hardware ---
 
@@ -260,15 +149,7 @@ class FakeHardware:
             self.spaces[address].write_as_software(offset, len(data), value)
 
     async def read_host_info(self) -> HostInfo | None:
-        owned_ports = None if isinstance(self.kernel, NoKernel) else self.owned_ports
-        return HostInfo(
-            self.is_firmware_first,
-            self.boot_id,
-            self.mode,
-            self.locked_down,
-            owned_ports=owned_ports,
-            blocking_parameter=self.blocking_parameter,
-        )
+        return HostInfo(self.is_firmware_first, self.boot_id, blocking_parameter=self.blocking_parameter)
 
     async def answer_edr(self, address: Address, status: int) -> bool:
         self.edr_answers.append((address, status))
@@ -356,12 +237,12 @@ class FakeContext:
 
 
 class FabricRig:
-    """A fabric on fake hardware, called directly.
+    """A fabric that is called directly, on fake hardware or on a `KernelHost`.
 
     `restart` simulates a crash, and starts another on the same ledger.
     """
 
-    def __init__(self, path: Path, hardware: FakeHardware | None = None) -> None:
+    def __init__(self, path: Path, hardware: Any = None) -> None:
         self.path = path
         self.hardware = FakeHardware() if hardware is None else hardware
 
@@ -410,11 +291,3 @@ async def run_ready_tasks() -> None:
     """Let every task that can run do so."""
     for _ in range(3):
         await asyncio.sleep(0)
-
-
-def make_real_host(mode: Mode = Mode.GUARD) -> tuple[FakeHardware, FakeKernel]:
-    """Return fake hardware whose kernel drives the ports, and that kernel."""
-    hardware = FakeHardware()
-    hardware.mode = mode
-    hardware.kernel = kernel = FakeKernel(hardware, ROOT, DOWN, OTHER)
-    return hardware, kernel

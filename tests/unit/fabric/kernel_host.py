@@ -75,6 +75,7 @@ class KernelHost(HardwareWithKernel):
         self._add_unsimulated_answers()
         # What the fabric has requested:
         self.writes = []
+        self.unbound = []
         self.removed = []
         self.handed_over = []
         self.watchdog = frozenset(), 0.0
@@ -96,7 +97,12 @@ class KernelHost(HardwareWithKernel):
 
     def _record_requests(self):
         kernel = self.kernel
-        remove, hand_over, arm = kernel.remove_function, kernel.hand_over, kernel.arm_pciehp_watchdog
+        unbind, remove = kernel.unbind_services, kernel.remove_function
+        hand_over, arm = kernel.hand_over, kernel.arm_pciehp_watchdog
+
+        async def record_unbind(port, services):
+            self.unbound.append(port)
+            await unbind(port, services)
 
         async def record_removal(address):
             self.removed.append(address)
@@ -111,8 +117,8 @@ class KernelHost(HardwareWithKernel):
             self.watchdog = frozenset(slots), timeout_s
             arm(slots, timeout_s)
 
-        kernel.remove_function, kernel.hand_over = record_removal, record_hand_over
-        kernel.arm_pciehp_watchdog = record_watchdog
+        kernel.unbind_services, kernel.remove_function = record_unbind, record_removal
+        kernel.hand_over, kernel.arm_pciehp_watchdog = record_hand_over, record_watchdog
 
     async def read_host_info(self):
         info = await super().read_host_info()

@@ -334,6 +334,7 @@ async def test_a_hotplug_service_that_is_alive_without_progress_loses_its_slots(
         await host.rig.send(heartbeat, Role.HOTPLUG)
         await host.run(2, hotplug=False)
     assert host.slots_with_pciehp() == SLOTS
+    assert {slot for slot, _ in host.bench.handed_over} == SLOTS, "by the fabric, and not by the watchdog"
     assert not host.rig.ledger.state.taken_ports
     assert ("upgrade" in (await host.read_support(OTHER)).unprotected_reason) is isinstance(heartbeat, HotplugHeartbeat)
 
@@ -483,6 +484,7 @@ async def vacant(host: ProtectedHost) -> ProtectedHost:
 
 async def test_a_slot_stays_with_pciehp_until_its_card_has_settled(vacant: ProtectedHost) -> None:
     assert vacant.slots_with_pciehp() == {OTHER}
+    assert OTHER not in vacant.bench.unbound, "the watchdog would have returned the empty slot"
     assert (await vacant.read_support(OTHER)).awaits_card
     await vacant.insert_card(OTHER)
     vacant.bench.is_udev_busy = True
@@ -507,6 +509,7 @@ async def test_a_card_that_bounces_stays_with_pciehp(vacant: ProtectedHost) -> N
         await asyncio.sleep(0.6)
     await running
     assert vacant.slots_with_pciehp() == {OTHER}
+    assert OTHER not in vacant.bench.unbound, "the watchdog would have returned the empty slot"
 
 
 @pytest.mark.parametrize("returns", [False, True], ids=["pulled", "reseated"])
@@ -544,6 +547,7 @@ async def test_a_card_that_is_pulled_during_the_unbind_can_be_handed_over(host, 
     await host.rig.fabric.receive(FunctionsChanged(frozenset({OTHER_CARD})))
     await host.run(3)
     assert host.slots_with_pciehp() == {OTHER}
+    assert host.bench.unbound.count(OTHER) == 1
 
 
 async def test_the_slots_of_a_new_switch_wait_for_udev(host: ProtectedHost) -> None:

@@ -71,8 +71,8 @@ def mask_before_reset() -> None:
 @guard("fabric", "above-coordinator-recovery.started-aer-killed")
 def admission() -> None:
     """Priority and ancestry decide between conflicting leases, in the step that opens a lease (P6)."""
-    opening = load("services.fabric.leases.opening")
-    patch(opening, "decide_admission", lambda *_: opening.AdmissionDecision())
+    checks = load("services.fabric.leases.admission_checks")
+    patch(checks, "decide_admission", lambda *_: checks.AdmissionDecision())
 
 
 @guard("fabric", "overtaken-hotplug-device.removed-fabric-frozen")

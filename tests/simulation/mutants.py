@@ -136,7 +136,7 @@ def equals_preempt_each_other() -> None:
 @mutant(faults=True)
 def needless_recoveries() -> None:
     """A recovery for which the registers show no reason is refused (P9)."""
-    patch(load("services.fabric.leases.opening"), "find_needless_recovery_refusal", _never)
+    patch(load("services.fabric.leases.admission_checks"), "find_needless_recovery_refusal", _never)
 
 
 # --- Mask and reset ---
@@ -270,8 +270,8 @@ def clears_every_error() -> None:
 @mutant()
 def status_cleared_before_open() -> None:
     """No error status is cleared before its lease is open."""
-    opening = load("services.fabric.leases.opening")
-    needless = opening.find_needless_recovery_refusal
+    checks = load("services.fabric.leases.admission_checks")
+    needless = checks.find_needless_recovery_refusal
 
     async def cleared(state: Any, request: Any, port: Address) -> Any:
         receiver = state.topology.error_receiver(port)
@@ -281,4 +281,4 @@ def status_cleared_before_open() -> None:
             await RunOperations((write_op(function, reg.UNCORRECTABLE_STATUS, 0xFFFF_FFFF),))
         return await needless(state, request, port)
 
-    patch(opening, "find_needless_recovery_refusal", cleared)
+    patch(checks, "find_needless_recovery_refusal", cleared)

@@ -1,4 +1,4 @@
-"""Open a lease: check the request, save the state, persist it, and mask. `commands` has the table of refusals.
+"""Open a lease: run the `admission_checks`, save the state, persist it, and mask.
 
 A lease inherits saved state from the leases that it preempts and the quarantine that it releases. That state takes
 precedence over the registers, which show the changes made under those leases and not the original values (P2).
@@ -13,40 +13,32 @@ from holdfast.services.fabric.ledger.effects import (
     AllocateFencingToken,
     GetMonotonicTime,
     PersistEntry,
-    QueryBlockedFunctions,
     make_event,
     record_event,
 )
 from holdfast.services.fabric.ledger.entries import LeaseGranted
 from holdfast.services.fabric.ledger.snapshot import registers_with_mask_applied
-from holdfast.services.fabric.ledger.state import EventRecorded, FabricState, OpenLeaseState
+from holdfast.services.fabric.ledger.state import EventRecorded, FabricState
 from holdfast.services.fabric.rules import cleanup
-from holdfast.services.fabric.rules.admission import AdmissionDecision, decide_admission
 from holdfast.services.fabric.rules.coverage import (
-    find_coverage_refusal,
     find_link_down_reactions,
     find_still_armed,
     ports_to_disable_reporting,
     ports_to_mask,
 )
-from holdfast.services.fabric.rules.firmware import find_error_reporting_refusal, owns_error_registers
-from holdfast.services.fabric.rules.in_use import find_in_use_refusal
+from holdfast.services.fabric.rules.firmware import owns_error_registers
 from holdfast.services.fabric.rules.masking import (
     describe_masked_slots,
-    find_power_transition_refusal,
     is_unmasked,
     mask_slots,
     read_slot_states_to_save,
     save_dpc_triggers,
 )
-from holdfast.services.fabric.rules.modes import find_kernel_busy_refusal, find_mode_refusal, find_second_stage_refusal
 from holdfast.services.fabric.rules.quarantine import (
-    find_quarantine_refusal,
     functions_outside_quarantine,
     quarantined_ports_in,
     quarantined_slot_state,
 )
-from holdfast.services.fabric.rules.recovery_needed import find_needless_recovery_refusal
 from holdfast.shared.config_access import (
     RunOperations,
     decode_link_rate,
@@ -87,6 +79,7 @@ from holdfast.shared.recovery import (
     make_saved_reporting,
 )
 
+from .admission_checks import Candidate, check_config_accessible, check_request, find_admission_refusal
 from .commands import with_pending_callbacks
 from .refresh import refresh_subtree_snapshots, resave_after_unbind
 
@@ -100,7 +93,7 @@ async def open_lease(state: FabricState, request: Open, role: Role) -> OpenReply
     The tool of a hold resets without any further request. So a hold is refused while pciehp is still bound to one of
     its slots (P1).
     """
-    reply = await _admit_and_grant(state, request, role)
+    reply = await _admit_and_grant(Candidate(state, request, role))
     if isinstance(reply, Refused):
         return reply
     if reply.lease.priority is Priority.HOLD:
@@ -121,127 +114,49 @@ async def open_lease(state: FabricState, request: Open, role: Role) -> OpenReply
 
 async def preview_lease(state: FabricState, query: PreviewLease) -> PreviewReply:
     """Run the checks of `open_lease`, and report what it would mask. Nothing is written."""
-    topology, role = state.topology, Role.COORDINATOR
-    if topology.find(query.port) is None:
+    if state.topology.find(query.port) is None:
         return make_refusal(Reason.UNKNOWN_PORT, f"no function at {query.port}")
     request = Open(id="", cause="preview", holder="", **msgspec.structs.asdict(query))
-    port = topology.lease_address(request.port)
-    refusal = _find_open_request_refusal(state, request, role) or await _find_port_state_refusal(
-        state, request, role, port, widens=False
-    )
-    others = tuple(lease_state.lease for lease_state in state.leases)
-    refusal = refusal or await _find_port_busy_refusal(
-        state, request, role, port, _decide_admission(request, role, port, request.priority, others, topology)
-    )
-    refusal = refusal or await find_in_use_refusal(state, request, port)
-    reactions = await find_link_down_reactions(state, request, port)
+    candidate = Candidate(state, request, Role.COORDINATOR)
+    refusal = await find_admission_refusal(candidate)
+    reactions = await find_link_down_reactions(state, request, candidate.port)
     return LeasePreview(
-        port=port,
+        port=candidate.port,
         masked=tuple(reaction for reaction in reactions if not reaction.why),
         unmasked=tuple(reaction for reaction in reactions if reaction.why),
         refused=refusal,
     )
 
 
-async def _find_port_busy_refusal(
-    state: FabricState, request: Open, role: Role, port: Address, admission: AdmissionDecision
-) -> Refused | None:
-    """Refuse while another lease or the kernel is working on the port."""
-    if admission.waits_for is not None:
-        other = admission.waits_for
-        message = (
-            f"lease {other.id} ({other.priority.name.lower()}, held by {other.holder}) on {other.port} comes first"
-        )
-        return make_refusal(Reason.LEASE_CONFLICT, message, other.ref)
-    return await find_power_transition_refusal(state, request, port) or await find_kernel_busy_refusal(
-        state, request, role, port
-    )
-
-
-async def _find_blocked_config_refusal(state: FabricState, request: Open, port: Address) -> Refused | None:
-    """Make a hold or a user's reset wait while config space is blocked, because pciehp cannot be unbound then."""
-    if (
-        request.priority not in {Priority.USER, Priority.HOLD}
-        or request.scope is Scope.NO_MASK
-        or request.cause == Cause.ORPHAN_REPAIR
-    ):
-        return None
-    blocked = sorted(
-        function for function in await QueryBlockedFunctions() if port in state.topology.path_to_root(function)
-    )
-    if not blocked:
-        return None
-    return make_refusal(
-        Reason.LEASE_CONFLICT, f"config space of {blocked[0]} is blocked; the kernel is probably resetting the function"
-    )
-
-
-async def _check_use_and_refresh_snapshots(
-    state: FabricState, request: Open, port: Address
-) -> tuple[FabricState, Refused | None]:
-    """Check whether a new lease's functions are in use, and refresh their snapshots.
-
-    This comes last, because it is slow, and because the tool of another hold has its device open: that is a reason to
-    wait, not to refuse.
-    """
-    if (
-        refusal := await _find_blocked_config_refusal(state, request, port)
-        or await find_in_use_refusal(state, request, port)
-    ) is not None:
-        return state, refusal
-    state = await refresh_subtree_snapshots(state, request, port)
-    return state, await _find_blocked_config_refusal(
-        state, request, port
-    )  # these reads may have been the first to block
-
-
-async def _admit_and_grant(state: FabricState, request: Open, role: Role) -> OpenReply:
-    topology = state.topology
-    refusal = _find_open_request_refusal(state, request, role)
-    if refusal is not None:
-        return refusal
-    existing = state.lease_by_id(request.id)
-    if existing is not None and _RANK_BY_SCOPE[request.scope] <= _RANK_BY_SCOPE[existing.lease.scope]:
-        ended = (closed.retired for closed in state.ended_leases)
-        lease = await resave_after_unbind(state, existing.lease)
-        return Opened(
-            lease=lease, preempted=tuple(closed.lease.id for closed in ended if closed.preempted_by == request.id)
-        )
-    port = existing.lease.port if existing is not None else topology.lease_address(request.port)
-    priority = existing.lease.priority if existing is not None else request.priority
-    refusal = await _find_port_state_refusal(state, request, role, port, widens=existing is not None)
-    if refusal is not None:
-        return refusal
-    others = tuple(lease_state.lease for lease_state in state.leases if lease_state.lease.id != request.id)
-    admission = _decide_admission(request, role, port, priority, others, topology)
-    refusal = await _find_port_busy_refusal(state, request, role, port, admission)
+async def _admit_and_grant(candidate: Candidate) -> OpenReply:
+    state, request, existing = candidate.state, candidate.request, candidate.existing
+    if existing is not None and _RANK_BY_SCOPE[request.scope] <= _RANK_BY_SCOPE[existing.scope]:
+        return await check_request(candidate) or await _repeat_grant(state, existing)
+    refusal = await find_admission_refusal(candidate)
     if refusal is None and existing is None:
-        state, refusal = await _check_use_and_refresh_snapshots(state, request, port)
+        state = await refresh_subtree_snapshots(state, request, candidate.port)
+        refusal = await check_config_accessible(candidate)  # these reads may have been the first to block
     if refusal is not None:
         return refusal
-    lease = await _build_lease(state, request, role, existing, admission, port)
+    lease = await _build_lease(state, candidate)
     if existing is None:
         lease = msgspec.structs.replace(lease, token=await AllocateFencingToken())
-    preempted = tuple(below.id for below in admission.preempted)
+    preempted = tuple(below.id for below in candidate.overlap.preempted)
     granted = LeaseGranted(
         lease=lease,
         preempted=preempted,
-        released_port=port if request.releases_quarantine else None,
+        released_port=candidate.port if request.releases_quarantine else None,
         at=await GetMonotonicTime(),
     )
     await PersistEntry(granted, events=_make_open_events(granted))
-    await apply_masks(lease, topology)
+    await apply_masks(lease, state.topology)
     return Opened(lease=lease, preempted=preempted)
 
 
-def _decide_admission(
-    request: Open, role: Role, port: Address, priority: Priority, others: tuple[Lease, ...], topology: Topology
-) -> AdmissionDecision:
-    """Decide on admission. The kernel's lease that the request takes over is preempted instead of waited for."""
-    taken_over = tuple(lease for lease in others if lease.id == request.kernel_lease and lease.role is Role.KERNEL)
-    rest = tuple(lease for lease in others if lease not in taken_over)
-    admission = decide_admission(port, priority, request.scope, rest, topology, role)
-    return msgspec.structs.replace(admission, preempted=(*taken_over, *admission.preempted))
+async def _repeat_grant(state: FabricState, lease: Lease) -> Opened:
+    ended = (closed.retired for closed in state.ended_leases)
+    preempted = tuple(closed.lease.id for closed in ended if closed.preempted_by == lease.id)
+    return Opened(lease=await resave_after_unbind(state, lease), preempted=preempted)
 
 
 async def apply_masks(lease: Lease, topology: Topology) -> None:
@@ -259,58 +174,6 @@ async def apply_masks(lease: Lease, topology: Topology) -> None:
             unmasked=lease.unmasked_reactions or msgspec.UNSET,
         )
         await record_event(event, lease.port, lease.id, lease.cause)
-
-
-def _find_open_request_refusal(state: FabricState, request: Open, role: Role) -> Refused | None:
-    """Return the first refusal that depends neither on other leases nor on the state of the port."""
-    is_slot_operation = request.priority is Priority.SLOT_OPERATION
-    if role not in {Role.KERNEL, Role.HOTPLUG if is_slot_operation else Role.COORDINATOR}:
-        return make_refusal(
-            Reason.ROLE_NOT_ALLOWED, f"role {role} may not open a lease with priority {request.priority.name.lower()}"
-        )
-    refusal = find_mode_refusal(state, role, request.port)
-    if refusal is not None:
-        return refusal
-    function = state.topology.find(request.port)
-    if function is None:
-        return make_refusal(Reason.UNKNOWN_PORT, f"no function at {request.port}")
-    ended = next((closed for closed in state.ended_leases if closed.retired.lease.id == request.id), None)
-    if ended is not None:
-        return make_refusal(
-            Reason.FENCED, f"lease {request.id} is closed; open a new lease with a new id", ended.retired.lease
-        )
-    existing = state.lease_by_id(request.id)
-    if existing is not None and (existing.lease.role, existing.lease.holder) != (role, request.holder):
-        return make_refusal(
-            Reason.LEASE_CONFLICT,
-            f"lease {request.id} is held by {existing.lease.holder}; use the adopt command to take it over",
-            existing.lease.ref,
-        )
-    if request.heartbeat_timeout_s <= 0:
-        return make_refusal(Reason.MALFORMED, f"allowed_s is {request.heartbeat_timeout_s}; it must be greater than 0")
-    if (is_slot_operation or role is Role.KERNEL) and request.scope is not Scope.NO_MASK:
-        return make_refusal(
-            Reason.POLICY, "slot operations and kernel leases cannot mask a slot: set `reach` to `nothing`"
-        )
-    if request.scope is Scope.LINK_RESET and state.topology.lease_port(request.port) is None:
-        return make_refusal(Reason.UNSUPPORTED, f"{request.port} has no port above it whose link could be reset")
-    return None
-
-
-async def _find_port_state_refusal(
-    state: FabricState, request: Open, role: Role, port: Address, *, widens: bool
-) -> Refused | None:
-    """Return the first refusal that follows from the state of the port and its subtree."""
-    refusal = (
-        None
-        if widens
-        else find_second_stage_refusal(state, request, port)
-        or await find_needless_recovery_refusal(state, request, port)
-    )
-    refusal = (
-        refusal or find_quarantine_refusal(state, request, role, port) or find_error_reporting_refusal(state, request)
-    )
-    return refusal or await find_coverage_refusal(state, request, port)
 
 
 class _InheritedSavedState(msgspec.Struct, frozen=True):
@@ -350,20 +213,13 @@ def _collect_inherited_state(
     )
 
 
-async def _build_lease(
-    state: FabricState,
-    request: Open,
-    role: Role,
-    existing: OpenLeaseState | None,
-    admission: AdmissionDecision,
-    port: Address,
-) -> Lease:
-    """Return the new lease, with the state that it saves and the state that it inherits."""
-    topology = state.topology
+async def _build_lease(state: FabricState, candidate: Candidate) -> Lease:
+    """Return the new lease, with the state that it saves and inherits. `state` has the refreshed snapshots."""
+    topology, request, existing, port = state.topology, candidate.request, candidate.existing, candidate.port
     released = state.find_quarantine(port) if request.releases_quarantine else None
     quarantines = tuple(quarantine for quarantine in state.quarantines if quarantine != released)
     quarantined = quarantined_ports_in(topology, quarantines, port)
-    predecessors = [*admission.preempted, *([existing.lease] if existing is not None else [])]
+    predecessors = [*candidate.overlap.preempted, *([existing] if existing is not None else [])]
     inherited_state = _collect_inherited_state(port, predecessors, released)
     subtree = _functions_to_save(request, port, functions_outside_quarantine(topology, port, quarantined))
     firmware_owned = not owns_error_registers(topology, state.open_edr_ports, port)
@@ -390,7 +246,7 @@ async def _build_lease(
         port=port,
         priority=request.priority,
         scope=request.scope,
-        role=role,
+        role=candidate.role,
         cause=request.cause,
         holder=request.holder,
         heartbeat_timeout_s=request.heartbeat_timeout_s,
@@ -406,7 +262,7 @@ async def _build_lease(
         unmasked_reactions=_unmaskable_reactions(reactions, predecessors),
     )
     if existing is not None:
-        kept = {name: getattr(existing.lease, name) for name in _FIELDS_KEPT_WHEN_WIDENED}
+        kept = {name: getattr(existing, name) for name in _FIELDS_KEPT_WHEN_WIDENED}
         lease = msgspec.structs.replace(lease, **kept)
     return await _with_pending_cleanup(lease, request, inherited_state.pending_cleanup, topology)
 

@@ -63,6 +63,14 @@ class HoldClientTracker:
             if self._has_live_processes(lease):
                 self._activity.record_heartbeat(client_activity_key(lease.id), asyncio.get_running_loop().time())
 
+    def are_all_leases_live_holds(self) -> bool:
+        """Return whether every open lease is a hold whose tool is running, or may be running on another host."""
+        leases = (lease_state.lease for lease_state in self._executor.state.leases)
+        return all(
+            lease.client_key_digest and (lease.client_uid is None or self._has_live_processes(lease))
+            for lease in leases
+        )
+
     def stop_tool(self, lease: Lease) -> None:
         """Have the keeper kill the tool of a hold that is being broken. Only a break revokes a live client."""
         if lease.client_key_digest and lease.client_uid is not None and self._has_live_processes(lease):

@@ -302,14 +302,17 @@ class FabricServer(Actor[FabricMessage]):
             self._executor.report_ledger_failure(error)
 
     async def drain_leases_after_ledger_failure(self) -> None:
-        """Wait until no lease is open. Call this only after the ledger has failed and serving has stopped.
+        """Close the open leases from memory. Call this only after the ledger has failed and serving has stopped.
 
-        No holder gets a reply, so each considers its lease lost. Lease expiry then closes them, with the state kept in
-        memory.
+        No holder gets a reply, so each considers its lease lost, and the lease expires. A hold may last for hours, and
+        no port recovers until this fabric has exited. Holds are therefore left to a successor, which finds them in the
+        ledger, as soon as it could write there.
         """
         await self._procedures.stop()
         self._executor.ledger.switch_to_memory()
         while self._executor.state.leases:
+            if self._executor.ledger.is_disk_writable and self._hold_clients.are_all_leases_live_holds():
+                return
             self._expiry.expire_overdue_leases()
             await asyncio.sleep(_OPEN_LEASES_POLL_S)
 

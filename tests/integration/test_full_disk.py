@@ -25,6 +25,7 @@ from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.events import EventType
 from holdfast.shared.runtime import EXIT_UNWRITABLE, cancel_and_wait
 from tests.integration.bench import READY_TIMEOUT_S, make_bench
+from tests.integration.cli import Cli, exists, wait_for_command
 from tests.integration.conftest import TOPOLOGIES
 from tests.integration.hardware import peek
 from tests.integration.health import run_doctor, wait_for_health
@@ -63,11 +64,12 @@ def disk(tmp_path):
 
 @contextlib.asynccontextmanager
 async def start_bench(tmp_path, *, state_dir=None, **settings):
-    """Yield a healthy bench. Its `urls` are the services' HTTP addresses."""
-    urls = {}
+    """Yield a healthy bench. Its `urls` are the services' HTTP addresses, and `lines` is their output."""
+    urls, lines = {}, []
 
     def on_line(name, line):
         print(f"{name}: {line}")  # noqa: T201 - captured by pytest
+        lines.append(line)
         if '"health served"' in line:
             urls[name] = json.loads(line)["url"]
 
@@ -75,9 +77,13 @@ async def start_bench(tmp_path, *, state_dir=None, **settings):
     topology = (TOPOLOGIES / "bench.toml").read_text()
     state_dir = state_dir or tmp_path / "state"
     async with make_bench(topology, tmp_path, state_dir=state_dir, environment=environment, on_line=on_line) as bench:
-        bench.urls = urls
+        bench.urls, bench.lines = urls, lines
         await wait_for_health(bench, Health.HEALTHY)
         yield bench
+
+
+async def has_logged(bench, text):
+    return any(text in line for line in bench.lines) or None
 
 
 def http_get(bench, service, path):
@@ -203,6 +209,41 @@ async def test_recovery_resumes_after_the_ledger_has_used_up_its_reserve(tmp_pat
         await bench.restart("fabric")  # as systemd, Compose and `holdfast up` do
         assert verdicts(await bench.wait_closed(PORT)) == KEPT
         assert not await is_contained(bench)
+
+
+@pytest.mark.parametrize("first", ["space is freed", "the tool exits"])
+async def test_p2_hold_outlasts_a_full_ledger_and_does_not_delay_the_next_fabric(tmp_path, disk, first):
+    ledger, held = disk.path / "fabric.ledger", "0000:00:0d.0"
+    async with start_bench(tmp_path, ledger=ledger, allowed_s=3, grace_s=1) as bench:
+        express = (await bench.topology()).get(Address.parse(held)).capabilities.express
+
+        async def is_unmasked():
+            return await peek(bench, held, reg.SLOT_CONTROL, express) & reg.MASKED_SLOT_ENABLES or None
+
+        tool = f"cd {tmp_path}; touch started; until [ -e finish ]; do sleep 0.05; done"
+        hold = await Cli(bench).start("hold", held, "--timeout", "45", "--", "sh", "-c", tool)
+        try:
+            await bench.eventually(lambda: exists(tmp_path / "started"), "the tool runs")
+            os.truncate(ledger, ledger.stat().st_size)  # releases the reserve
+            disk.fill()
+            await wait_for_health(bench, Health.DEGRADED, "ledger")
+            await bench.inject("dpc", PORT, reason="uncorrectable")
+            await bench.eventually(lambda: has_logged(bench, "cannot write the ledger"), "the ledger fails")
+            if first == "the tool exits":
+                await asyncio.sleep(6)  # longer than any other lease lasts
+                assert not await is_unmasked()
+                (tmp_path / "finish").touch()
+                await bench.eventually(is_unmasked, "the port is unmasked")
+            disk.free()
+            assert await asyncio.wait_for(bench.stack.wait_exited("fabric"), 60) == EXIT_UNWRITABLE
+            await bench.restart("fabric")  # as systemd, Compose and `holdfast up` do
+            assert verdicts(await bench.wait_closed(PORT)) == KEPT
+            assert first == "the tool exits" or not await is_unmasked()
+        finally:
+            (tmp_path / "finish").touch()
+            code, _, err = await wait_for_command(hold)
+        assert code == 0, err
+        assert await is_unmasked()
 
 
 async def test_read_only_disk_makes_an_idle_fabric_not_ready(tmp_path, disk):

@@ -13,7 +13,7 @@ place until the new one is durable, and is kept as `<ledger>.v<version>`.
 
 A failed write or sync is final, because the content on disk is then unknown (the lesson of PostgreSQL's fsync
 failures). The fabric accepts no more commands. Open leases expire in memory, as if their holders had died, and then the
-process exits (P2).
+process exits (P2). It leaves a running hold to its successor once the disk can be written again.
 """
 
 import contextlib
@@ -50,6 +50,8 @@ class Ledger:
         self.size = 0
         self.failure: LedgerError | None = None
         self.is_disk_full = False  # a compaction needs a new file, so it waits until there is room
+        # As last probed. A fabric that has no supervisor, as with `--local` and `--put-back`, does not probe.
+        self.is_disk_writable = False
         self._in_memory = False
         try:
             self._open()

@@ -126,9 +126,11 @@ async def resume_under_new_lease(sessions: SessionTable, record: RecoveryRecord,
     if sessions.find_session(record.lease) is not None or await sessions.read_journal(record.port) != record:
         return  # it was closed or resumed since the scan read it
     successor = retired.preempted_by if retired else None
-    # A hold ends when its lease does, and so does any reset inside the hold.
+    # A hold ends when its lease does, and so does any reset inside the hold. After a reboot the error is gone, and
+    # nothing waits for a reset.
     if (
         successor is None
+        and not (retired and retired.from_earlier_boot)
         and record.step != Step.CLOSE
         and record.priority in _ID_PREFIX_BY_PRIORITY
         and record.details.enclosing_lease is None

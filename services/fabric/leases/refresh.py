@@ -72,7 +72,16 @@ def merge_enumeration(
     covered = frozenset(
         address for address in hidden if state.leases_covering(address) or state.find_quarantine(address)
     )
-    return merge_snapshots(_snapshots_of(state, scanned), discovered, keep=covered, drop=frozenset(forgotten))
+    before = tuple(old for old in _snapshots_of(state, scanned) if not _is_obsolete(state, old.function.address))
+    return merge_snapshots(before, discovered, keep=covered, drop=frozenset(forgotten))
+
+
+def _is_obsolete(state: FabricState, function: Address) -> bool:
+    """Return whether a snapshot is of an earlier boot, and no quarantine or lease of this boot depends on it."""
+    if not state.snapshots_predate_boot or state.find_quarantine(function) is not None:
+        return False
+    path = state.topology.path_to_root(function)
+    return all(lease_state.from_earlier_boot for lease_state in state.leases if lease_state.lease.port in path)
 
 
 def _snapshots_of(state: FabricState, functions: Iterable[Function]) -> tuple[FunctionSnapshot, ...]:
@@ -120,7 +129,8 @@ async def rescan_functions(
     snapshots = merge_enumeration(state, discovered, hidden, scanned)
     if root is not None:
         return await _persist_snapshots(state, scanned, snapshots)
-    return state if snapshots == state.snapshots else await PersistEntry(FunctionsEnumerated(snapshots=snapshots))
+    is_current = snapshots == state.snapshots and not state.snapshots_predate_boot
+    return state if is_current else await PersistEntry(FunctionsEnumerated(snapshots=snapshots))
 
 
 def _known_functions_below(state: FabricState, root: Function) -> tuple[Function, ...]:

@@ -10,7 +10,7 @@ from typing import Any, Final, Self, TypeAlias
 import msgspec
 
 from holdfast.services.fabric.hardware.interface import HostInfo, ResetMechanisms
-from holdfast.shared.pcie import Address, IdentityField
+from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Message
 from holdfast.shared.protocol.fabric import (
     FunctionOutcome,
@@ -20,7 +20,6 @@ from holdfast.shared.protocol.fabric import (
     Operation,
     PendingCallbacks,
     PendingCleanup,
-    Priority,
     Quarantine,
     RetiredLease,
     SavedSlot,
@@ -58,7 +57,11 @@ class FunctionsEnumerated(Message, frozen=True, tag="functions_seen"):
         switched_off = tuple(port for port in state.switched_off_ports if port in present)
         taken = tuple(item for item in state.taken_ports if item.port in present)
         new = state.with_changes(
-            snapshots=self.snapshots, quarantines=quarantines, switched_off_ports=switched_off, taken_ports=taken
+            snapshots=self.snapshots,
+            quarantines=quarantines,
+            switched_off_ports=switched_off,
+            taken_ports=taken,
+            snapshots_predate_boot=msgspec.UNSET,
         )
         # A different card gets a new driver, which has no pending callbacks.
         pending = state.pending_callbacks.filtered(
@@ -106,21 +109,36 @@ class HostInfoUpdated(Message, frozen=True, tag="host_seen"):
         """Return the state after this entry."""
         leases = state.leases
         if self.boot_id != state.boot_id:
-            leases = tuple(map(self._after_reboot, leases))
+            leases = tuple(map(_without_link_disable, leases))
             ended = tuple(msgspec.structs.replace(closed, ended_at=None) for closed in state.ended_leases)
+            if self.owned_ports is not None and self.boot_id and state.boot_id:  # a real host; an empty id is unknown
+                leases, ended = tuple(map(_closing_after_reboot, leases)), tuple(map(_ended_before_reboot, ended))
+                state = state.with_changes(snapshots_predate_boot=True)
             # After a boot the kernel drives all ports, and no driver is waiting for a callback.
             state = state.with_changes(
                 ended_leases=ended, taken_ports=(), disabled_resets=(), pending_callbacks=PendingCallbacks()
             )
         return state.with_changes(leases=leases, **{name: getattr(self, name) for name in HostInfo.__struct_fields__})
 
-    def _after_reboot(self, lease_state: OpenLeaseState) -> OpenLeaseState:
-        pending = msgspec.structs.replace(lease_state.lease.pending_cleanup, link_disabled=())
-        lease_state = _replace_lease_fields(lease_state, pending_cleanup=pending)
-        if self.owned_ports is not None and lease_state.lease.priority is Priority.HOLD:
-            # The kernel has enumerated whatever the tool of the hold left, so no device is to be removed as replaced.
-            lease_state = _replace_lease_fields(lease_state, accepted_fields=tuple(sorted(IdentityField)))
-        return lease_state
+
+def _without_link_disable(lease_state: OpenLeaseState) -> OpenLeaseState:
+    pending = msgspec.structs.replace(lease_state.lease.pending_cleanup, link_disabled=())
+    return _replace_lease_fields(lease_state, pending_cleanup=pending)
+
+
+def _closing_after_reboot(lease_state: OpenLeaseState) -> OpenLeaseState:
+    """Return a lease of an earlier boot as one whose close has started, with nothing to restore or compare.
+
+    The kernel has enumerated the functions again, perhaps at other addresses, and pciehp has set up the slots. Only the
+    lease's error masks may still be set, because kexec does not reset a port.
+    """
+    slots = tuple(msgspec.structs.replace(slot, native_hotplug=False) for slot in lease_state.lease.slots)
+    emptied = _replace_lease_fields(lease_state, functions=(), links=(), slots=slots)
+    return msgspec.structs.replace(emptied, closing=True, quarantine_ports=(), from_earlier_boot=True)
+
+
+def _ended_before_reboot(closed: EndedLease) -> EndedLease:
+    return msgspec.structs.replace(closed, retired=msgspec.structs.replace(closed.retired, from_earlier_boot=True))
 
 
 class PortTakenFromKernel(Message, frozen=True, tag="port_taken"):
@@ -476,6 +494,7 @@ def _retire_lease(
             accepted_fields=lease_state.lease.all_accepted_fields,
             rebound=tuple(function for function in lease_state.rebound if function in recovered),
             unmasked_reactions=lease_state.lease.unmasked_reactions,
+            from_earlier_boot=lease_state.from_earlier_boot,
         ),
         ended_at=ended_at,
         fenced_tokens=lease_state.fenced_tokens,

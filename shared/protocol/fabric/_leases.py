@@ -272,6 +272,8 @@ class RetiredLease(msgspec.Struct, frozen=True, kw_only=True):
     # In a PortState: this fabric understands `known_retired`. It is announced here because release 0.1.1 refuses
     # unknown fields of a message, but not those of a nested struct.
     cacheable: bool | msgspec.UnsetType = msgspec.UNSET
+    # The real host has rebooted since the lease was opened, so its work must not be resumed.
+    from_earlier_boot: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class Quarantine(msgspec.Struct, frozen=True, kw_only=True):

@@ -15,7 +15,16 @@ from holdfast.services.coordinator.sessions.start import finish_pending_callback
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Reason, Refused, encode
 from holdfast.shared.protocol.events import Event, EventType, RecoveryStarted
-from holdfast.shared.protocol.fabric import LeaseList, Open, Opened, PendingCallbacks, Priority, Scope, Verb
+from holdfast.shared.protocol.fabric import (
+    LeaseList,
+    Open,
+    Opened,
+    PendingCallbacks,
+    Priority,
+    RetiredLease,
+    Scope,
+    Verb,
+)
 from holdfast.shared.protocol.records import RecoveryRecord, RecoveryState, SessionDetails, Step, Verdict
 from holdfast.shared.protocol.requests import Cause, DriverStep, ResetMethod, Vote
 from holdfast.shared.runtime import KvRecordEntry
@@ -370,3 +379,15 @@ async def test_journals_are_reread_only_if_one_may_be_left_open(whose: str, *, f
     rig.sessions.on_session_end(finished)
     assert await host._scan_for_orphans()
     assert bool(read) is reads
+
+
+@pytest.mark.parametrize("priority", [Priority.RECOVERY, Priority.USER], ids=["recovery", "reset"])
+async def test_work_of_an_earlier_boot_is_not_resumed(priority: Priority) -> None:
+    rig = HostBench()
+    details = SessionDetails(function=CARD, method=ResetMethod.BUS)
+    record = new_journal_record(rig.lease, priority=priority, details=details)
+    rig.records.append(record)
+    await resume_under_new_lease(rig.sessions, record, RetiredLease(lease=rig.lease.ref, from_earlier_boot=True))
+    await rig.wait_for_sessions()
+    assert not wrote_bus_reset(rig)
+    assert (rig.records[-1].lease, rig.records[-1].state) == (record.lease, RecoveryState.CLOSED)

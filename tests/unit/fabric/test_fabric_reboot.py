@@ -1,5 +1,6 @@
-"""A hold that was open when a real host rebooted."""
+"""Leases that were open when a real host rebooted."""
 
+import asyncio
 from pathlib import Path
 
 import pytest
@@ -37,3 +38,50 @@ async def test_new_firmware_is_removed_only_if_kernel_knows_the_old_identity(
     if not replaced:
         await rig.send(await open_hold(rig, "x-2"))
         assert hardware.handed_over == [], "the next hold knows the new identity"
+
+
+async def reboot_under_lease(tmp_path, priority):
+    """Return a fabric that starts after a kexec under a lease. The new kernel has moved the card's BAR."""
+    rig = await FabricRig(tmp_path / "ledger", KernelHost()).start()
+    await rig.send(Open(id="old", port=DOWN, priority=priority, cause="dpc", holder="c"))
+    error_mask = rig.hardware.get(DOWN, reg.UNCORRECTABLE_MASK)
+    assert error_mask & reg.Uncorrectable.SURPRISE_DOWN
+    rig.hardware = hardware = KernelHost(boot_id="second")
+    hardware.set(DOWN, reg.UNCORRECTABLE_MASK, error_mask)
+    hardware.set(CARD, reg.BAR[0], hardware.get(CARD, reg.BAR[0]) + 0x8000)
+    hardware.set(CARD, reg.COMMAND, 0)  # its driver has not been loaded yet
+    return await rig.restart()
+
+
+@pytest.mark.parametrize("priority", [Priority.RECOVERY, Priority.USER, Priority.HOLD], ids=lambda item: item.name)
+async def test_p2_lease_of_an_earlier_boot_is_unmasked_and_restores_no_register(tmp_path, priority):
+    rig = await reboot_under_lease(tmp_path, priority)
+    running = asyncio.create_task(rig.fabric.run())
+    await asyncio.sleep(60)
+    running.cancel()
+
+    hardware = rig.hardware
+    assert [write for write in hardware.writes if write[0] == CARD] == []
+    assert not rig.ledger.state.leases
+    assert not hardware.get(DOWN, reg.UNCORRECTABLE_MASK) & reg.Uncorrectable.SURPRISE_DOWN
+    assert (hardware.unbound, hardware.removed, hardware.handed_over) == ([], [], [])
+    assert DOWN in hardware.slots_with_pciehp()
+
+
+async def test_first_recovery_after_a_reboot_under_a_lease_saves_the_new_registers(tmp_path):
+    rig = await reboot_under_lease(tmp_path, Priority.RECOVERY)
+    opened = await rig.send(Open(id="new", port=DOWN, priority=Priority.RECOVERY, cause="dpc", holder="c"))
+    (card,) = (saved for saved in opened.lease.functions if saved.address == CARD)
+    bars = [saved.value for saved in card.registers if saved.offset == reg.BAR[0].offset]
+    assert bars == [rig.hardware.get(CARD, reg.BAR[0])]
+
+
+@pytest.mark.parametrize(("boot", "is_open"), [("second", False), ("", True)], ids=["reboot", "unreadable boot id"])
+async def test_only_a_known_reboot_ends_leases_and_marks_the_closed_ones(tmp_path, boot, is_open):
+    rig = await FabricRig(tmp_path / "ledger", KernelHost()).start()
+    await rig.send(await open_hold(rig, "x-1"))
+    await open_hold(rig, "x-2")
+    rig.hardware.machine.boot_id = boot
+    await rig.restart()
+    assert bool(rig.ledger.state.leases) is is_open
+    assert {closed.retired.from_earlier_boot is True for closed in rig.ledger.state.ended_leases} == {not is_open}

@@ -6,6 +6,10 @@
                     the slot has Hot-Plug Surprise (PCIe r6.2 §3.2.1)
     dpc             DPC Trigger Enable is not zero                        the firmware owns DPC
 
+No register shows whether a port obeys Hot-Plug Surprise. That matters only where Surprise Down cannot be masked. With
+DPC enabled it then counts as armed: DPC would contain the error of a pulled card, so the platform works either way.
+Without DPC every pull would be a fatal error, so the port is assumed to obey, and the hold only warns.
+
 Secondary Bus Reset and Link Disable are never a Surprise Down (§3.2.1), so a reset by Holdfast concerns hotplug only.
 The tool of a hold can take the link down from the device's side, so a hold concerns all three.
 
@@ -36,6 +40,7 @@ from holdfast.shared.protocol.requests import HoldDriverPolicy
 
 DPC_TRIGGER_ENABLES: Final = int(reg.DpcControl.TRIGGER_ON_FATAL | reg.DpcControl.TRIGGER_ON_NONFATAL)
 LOCKDOWN_REASON: Final = "kernel lockdown (Secure Boot) forbids writes to config space"
+_SUPPRESSED_NOTE: Final = "the slot's Hot-Plug Surprise should suppress it, but not every port obeys that"
 _REACTION_REGISTERS: Final = (reg.LINK_CAPABILITIES, reg.SLOT_CONTROL, reg.UNCORRECTABLE_MASK, reg.DPC_CONTROL)
 # The loss of the link is enough to provoke these. DPC also needs an unmasked error, which most tools never cause.
 _HOLD_BLOCKING_REACTIONS: Final = frozenset({ReactionKind.HOTPLUG, ReactionKind.SURPRISE_DOWN})
@@ -88,12 +93,21 @@ def armed_link_down_reactions(port: Function, lookup: RegisterLookup, owners: Po
         return
     obstacle = describe_error_owner(owners.parameter) if owners.firmware_first else LOCKDOWN_REASON * owners.locked_down
     is_masked = port.capabilities.aer and (lookup(reg.UNCORRECTABLE_MASK) or 0) & reg.Uncorrectable.SURPRISE_DOWN
-    is_expected = port.hotplug_capable and reg.SlotCapabilities.HOTPLUG_SURPRISE & (port.slot_capabilities or 0)
     can_report = may_be_set(reg.LINK_CAPABILITIES, reg.LinkCapabilities.SURPRISE_DOWN_REPORTING)
-    if can_report and not is_masked and not is_expected:
-        yield Reaction(port.address, ReactionKind.SURPRISE_DOWN, obstacle)
-    if port.capabilities.dpc and may_be_set(reg.DPC_CONTROL, DPC_TRIGGER_ENABLES):
+    has_dpc = bool(port.capabilities.dpc) and may_be_set(reg.DPC_CONTROL, DPC_TRIGGER_ENABLES)
+    if can_report and not is_masked:
+        yield from _surprise_down_reaction(port, obstacle, has_dpc=has_dpc)
+    if has_dpc:
         yield Reaction(port.address, ReactionKind.DPC, obstacle)
+
+
+def _surprise_down_reaction(port: Function, obstacle: str, *, has_dpc: bool) -> Iterator[Reaction]:
+    """Yield the reaction, if any, of a port that can report Surprise Down and has not masked it."""
+    if not (port.hotplug_capable and reg.SlotCapabilities.HOTPLUG_SURPRISE & (port.slot_capabilities or 0)):
+        yield Reaction(port.address, ReactionKind.SURPRISE_DOWN, obstacle)
+    elif obstacle:
+        why = f"{obstacle}; {_SUPPRESSED_NOTE}"
+        yield Reaction(port.address, ReactionKind.SURPRISE_DOWN, why, unlikely=msgspec.UNSET if has_dpc else True)
 
 
 async def has_native_hotplug(topology: Topology, port: Function) -> bool:
@@ -157,7 +171,8 @@ def find_unmaskable_reaction_refusal(reactions: Iterable[Reaction], overrides: C
     blocking = [
         reaction
         for reaction in reactions
-        if reaction.why and reaction.kind in _HOLD_BLOCKING_REACTIONS and reaction.kind not in overrides
+        if reaction.why and not reaction.unlikely
+        if reaction.kind in _HOLD_BLOCKING_REACTIONS and reaction.kind not in overrides
     ]
     if not blocking:
         return None
@@ -165,7 +180,7 @@ def find_unmaskable_reaction_refusal(reactions: Iterable[Reaction], overrides: C
     risk = "the device may be removed"
     if reasons := {reaction.why for reaction in blocking if reaction.kind == ReactionKind.SURPRISE_DOWN}:
         risk = "the firmware may treat that as a fatal error and restart the host"
-        if reasons == {LOCKDOWN_REASON}:
+        if all(reason.startswith(LOCKDOWN_REASON) for reason in reasons):
             risk = "the kernel may treat that as a fatal error, and reset the device under the tool"
     problems = "; ".join(reaction.description for reaction in blocking)
     return make_refusal(Reason.POLICY, f"{problems}. If the link goes down, {risk}. To hold anyway, add {options}")

@@ -90,7 +90,7 @@ async def test_the_command_lists_the_ports_that_have_a_device(tmp_path: Path) ->
     refused = [
         [bool(row[case]["refused"]) for case in ("hold", "hold_firmware_first", "bus_reset")] for row in json.loads(out)
     ]
-    assert refused == [[False, True, False], [False, False, False], [False, False, True]]
+    assert refused == [[False, True, False], [False, True, False], [False, False, True]]
 
 
 @pytest.mark.skipif(shutil.which("lspci") is None, reason="needs pciutils")

@@ -7,7 +7,7 @@ from typing import Any, Final
 import pytest
 
 from holdfast.shared.client import HostClient
-from holdfast.shared.failures import ExitCode
+from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.events import EventType
@@ -29,7 +29,7 @@ HOLDS: Final = {
     "plain": ([], ["surprise-down"], "surprise-down"),
     "plain, masked": ([], [], None),
     "plain, unreported": ([], [], None),
-    "bay": (["hotplug"], ["dpc"], None),
+    "bay": (["hotplug"], ["surprise-down", "dpc"], "surprise-down"),
     "bay, masked": (["hotplug"], ["dpc"], None),
     "acpiphp, intx": (["surprise-down", "dpc"], ["hotplug"], "hotplug"),
 }
@@ -108,6 +108,25 @@ async def test_hold_reports_unmasked_reactions_before_and_after_the_tool(start_s
     assert [(found["port"], found["kind"]) for found in json.loads(out)["unmasked"]] == [(PORT, "surprise-down")]
     assert "Surprise Down" in err
     assert (await Cli(bench).run("hold", CARD, "--override", "hotplug", "--", "true"))[0] == ExitCode.POLICY
+
+
+@simulated()
+async def test_firmware_first_hold_is_refused_if_a_surprise_slot_may_trigger_dpc(start_stack: StartStack) -> None:
+    bench = await start_stack(f"firmware_first = true\n{port(1, dpc=True, slot={'number': 1})}{card(1)}")
+    client = HostClient(bench.bus, BusTarget("", bench.host, 60.0))
+    with pytest.raises(Failure, match="--override surprise-down") as refused:  # noqa: PT012 - the block must not run
+        async with client.hold(CARD):
+            await bench.inject("link_flap", PORT)
+            await asyncio.sleep(5)
+    assert refused.value.code is ExitCode.POLICY
+    assert reactions(bench) == []
+
+
+@simulated()
+async def test_firmware_first_hold_of_a_surprise_slot_without_dpc_warns(start_stack: StartStack) -> None:
+    bench, warnings = await start_stack(f"firmware_first = true\n{port(1, slot={'number': 1})}{card(1)}"), []
+    async with HostClient(bench.bus, BusTarget("", bench.host, 60.0), on_warning=warnings.append).hold(CARD):
+        assert ["Hot-Plug Surprise" in warning for warning in warnings] == [True]
 
 
 @pytest.mark.parametrize("aer", [True, False])

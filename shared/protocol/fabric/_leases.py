@@ -70,6 +70,7 @@ class Reaction(msgspec.Struct, frozen=True):
     port: Address
     kind: ReactionKind
     why: str = ""
+    unlikely: bool | msgspec.UnsetType = msgspec.UNSET  # it cannot be ruled out, but a hold needs no override for it
 
     @property
     def name(self) -> str:

@@ -58,7 +58,8 @@ async def session(monkeypatch):
 
     monkeypatch.setattr(HardwareWithKernel, "read_host_info", describe_locked_down)
     loop, server = asyncio.get_running_loop(), MemoryServer()
-    host = SimulatedHost(loop, slot(1) + SWITCH, server, Settings(hosts=("lab",)), random.Random(0))  # noqa: S311
+    topology = slot(1, surprise_down_masked=True) + SWITCH
+    host = SimulatedHost(loop, topology, server, Settings(hosts=("lab",)), random.Random(0))  # noqa: S311
     host.enable_kernel_model(Mode.PROTECT)
     await host.start()
     await asyncio.sleep(5)

@@ -5,12 +5,12 @@ The aliases are added at run time, so type checkers and Holdfast's own code see 
 
 from collections.abc import Callable, Iterator
 from enum import Enum
-from functools import cache
+from functools import cache, wraps
 from typing import Any, Final, get_args
 
 import msgspec
 
-from holdfast.shared.client import HoldClient, HostClient, HostStatus, Outcome
+from holdfast.shared.client import HoldClient, HoldOptions, HostClient, HostStatus, Outcome
 from holdfast.shared.pcie import Address, Capabilities, Function, Owner, PortView, Topology
 from holdfast.shared.pcie.registers import Register
 from holdfast.shared.protocol import Reason
@@ -136,6 +136,8 @@ def install_aliases() -> None:
             _add_alias(cls, released, current)
     for released, predicate in _TOPOLOGY_PREDICATES.items():
         setattr(Topology, released, predicate)
+    for method in ("begin", "acquire"):
+        _accept_options_as_keywords(method)
     for released, member in _ENUM_ALIASES.items():
         setattr(type(member), released, member)
     visited: set[type] = set()
@@ -144,6 +146,20 @@ def install_aliases() -> None:
             for released, current in zip(struct.__struct_encode_fields__, struct.__struct_fields__, strict=True):
                 if not hasattr(struct, released):
                     _add_alias(struct, released, current)
+
+
+def _accept_options_as_keywords(name: str) -> None:
+    """Let a method of HoldClient take the fields of its HoldOptions as keyword arguments, as it was released."""
+    method = getattr(HoldClient, name)
+
+    @wraps(method)
+    async def with_keywords(*arguments: Any, **keywords: Any) -> None:
+        if "quiet_errors" in keywords:
+            keywords["disable_error_reporting"] = keywords.pop("quiet_errors")
+        fields = {field: keywords.pop(field) for field in HoldOptions.__struct_fields__ if field in keywords}
+        await method(*arguments, **keywords, **({"options": HoldOptions(**fields)} if fields else {}))
+
+    setattr(HoldClient, name, with_keywords)
 
 
 def _add_alias(cls: type, released: str, current: str) -> None:

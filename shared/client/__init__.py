@@ -9,7 +9,7 @@ from holdfast.shared.health import NATS_COMPONENT
 from ._client import HostClient, ResetMethodName, build_injection
 from ._connection import connect_to_host, connect_to_nats, open_client
 from ._heartbeats import LeaseLost
-from ._hold_terms import HoldTerms, check_lease_loss_terms, parse_identity_fields
+from ._hold_terms import HoldOptions, HoldTerms, check_lease_loss_terms, parse_identity_fields
 from ._holds import HoldClient, ports_to_hold
 from ._names import (
     format_serial,
@@ -41,6 +41,7 @@ __all__ = [
     "NATS_COMPONENT",
     "AssessedPorts",
     "HoldClient",
+    "HoldOptions",
     "HoldTerms",
     "HostClient",
     "HostPort",

@@ -14,7 +14,7 @@ from holdfast.shared.protocol import ProtocolError, from_builtins
 from holdfast.shared.protocol.events import Event
 from holdfast.shared.protocol.requests import Inject, Injected, Reset, ResetMethod
 
-from ._hold_terms import DeviceNames, HoldTerms, flatten_device_names, terms_to_hold_arguments
+from ._hold_terms import DeviceNames, HoldTerms, flatten_device_names, parse_hold_terms
 from ._holds import HoldClient
 from ._names import is_subject_token, parse_literal_address, reset_target_of
 from ._outcome import LEASE_KEY_ENV_VARIABLE, Outcome, RecoveryEventBuffer, enclosing_leases, run_recovery_request
@@ -149,10 +149,10 @@ class HostClient(Session):
         block continues and LeaseLost is raised at its end. If a device is removed, replaced or failed afterwards,
         `check=True` raises Failure; the default logs a warning.
         """
-        names, fields = flatten_device_names(*devices), terms_to_hold_arguments(terms)
+        names, options = flatten_device_names(*devices), parse_hold_terms(terms)
         async with RecoveryEventBuffer(self) as steps:
             hold_client = HoldClient(self, steps)
-            await hold_client.begin(names, **fields)
+            await hold_client.begin(names, options)
             try:
                 with run_script_keeper(hold_client.sockets, hold_client.key):
                     async with hold_client.keep_alive():

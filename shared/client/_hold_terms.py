@@ -1,11 +1,13 @@
-"""Validate the arguments of a hold, so that a mistake raises UsageError before any request is sent."""
+"""The options of a hold, and their validation, so that a mistake raises UsageError before any request is sent."""
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Literal, TypeAlias, TypedDict
+from collections.abc import Iterable, Sequence
+from typing import Final, Literal, TypeAlias, TypedDict
+
+import msgspec
 
 from holdfast.shared.failures import UsageError
 from holdfast.shared.pcie import Address, IdentityField, timing
-from holdfast.shared.protocol.requests import HoldDriverPolicy
+from holdfast.shared.protocol.requests import Hold, HoldDriverPolicy
 from holdfast.shared.spelling import unknown_name_message
 
 DeviceNames: TypeAlias = str | Address | Iterable[str | Address]
@@ -32,6 +34,39 @@ class HoldTerms(TypedDict, total=False):
     despite: str | Sequence[str]
     kill_on_lease_loss: bool
     heartbeat_timeout_s: float | None
+
+
+class HoldOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """The validated options of a hold, from the command line or from HoldTerms, which describes them."""
+
+    wait_s: float = 0.0
+    kill_on_lease_loss: bool = False
+    heartbeat_timeout_s: float | None = None
+    accept: tuple[IdentityField, ...] = ()
+    disable_error_reporting: bool = False
+    drivers: HoldDriverPolicy | None = None
+    overrides: tuple[str, ...] = ()
+    holder: str | None = None  # None: the user's name and the process id
+
+    @property
+    def affects_lease(self) -> bool:
+        """Whether an option is set that only a new lease can honour."""
+        return bool(self.accept or self.disable_error_reporting or self.drivers or self.overrides)
+
+    def to_request(self, port: Address, key_digest: str, default_holder: str) -> Hold:
+        """Return the request for one port."""
+        return Hold(
+            port=port,
+            client=key_digest,
+            holder=self.holder or default_holder,
+            accept=self.accept,
+            quiet_errors=self.disable_error_reporting,
+            drivers=self.drivers,
+            overrides=self.overrides,
+        )
+
+
+DEFAULT_HOLD_OPTIONS: Final = HoldOptions()
 
 
 def flatten_device_names(*values: DeviceNames) -> tuple[str, ...]:
@@ -64,8 +99,8 @@ def check_lease_loss_terms(timeout_s: object, *, kills: bool, names: tuple[str, 
         raise UsageError(f"{names[0]}: expected up to {timing.HOLD_TIMEOUT_MAX_S:g} seconds, got {timeout_s!r}")
 
 
-def terms_to_hold_arguments(terms: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert HoldTerms to the arguments of `HoldClient.begin`. Raises UsageError."""
+def parse_hold_terms(terms: HoldTerms) -> HoldOptions:
+    """Validate the keyword arguments of `hold`, which a caller without a type checker may get wrong. Raises UsageError."""
     known = list(HoldTerms.__annotations__)
     for name in terms:
         if name not in known:
@@ -77,12 +112,12 @@ def terms_to_hold_arguments(terms: Mapping[str, Any]) -> dict[str, Any]:
         raise UsageError(f"wait_s: expected a number of seconds, got {wait_s!r}")
     timeout_s, kills = terms.get("heartbeat_timeout_s"), bool(terms.get("kill_on_lease_loss"))
     check_lease_loss_terms(timeout_s, kills=kills, names=("heartbeat_timeout_s", "kill_on_lease_loss"))
-    return {
-        "wait_s": wait_s,
-        "kill_on_lease_loss": kills,
-        "heartbeat_timeout_s": timeout_s,
-        "accept": parse_identity_fields(flatten_device_names(terms.get("accept") or ()), "accept"),
-        "quiet_errors": bool(terms.get("disable_error_reporting") or terms.get("quiet_errors")),
-        "drivers": None if drivers is None else HoldDriverPolicy(drivers),
-        "overrides": flatten_device_names(terms.get("override") or (), terms.get("despite") or ()),
-    }
+    return HoldOptions(
+        wait_s=wait_s,
+        kill_on_lease_loss=kills,
+        heartbeat_timeout_s=timeout_s,
+        accept=parse_identity_fields(flatten_device_names(terms.get("accept") or ()), "accept"),
+        disable_error_reporting=bool(terms.get("disable_error_reporting") or terms.get("quiet_errors")),
+        drivers=None if drivers is None else HoldDriverPolicy(drivers),
+        overrides=flatten_device_names(terms.get("override") or (), terms.get("despite") or ()),
+    )

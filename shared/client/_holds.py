@@ -24,6 +24,7 @@ from holdfast.shared.protocol.requests import Accepted, DriverStep, Hold, HoldDr
 from holdfast.shared.runtime import BusError, cancel_and_wait, run_uncancellable, wait_for_first
 
 from ._heartbeats import HEARTBEAT_RETRY_S, HoldHeartbeats, LeaseLost
+from ._hold_terms import DEFAULT_HOLD_OPTIONS, HoldOptions
 from ._names import require_lease_port
 from ._outcome import (
     LEASE_ENV_VARIABLE,
@@ -82,33 +83,19 @@ class HoldClient(HoldHeartbeats):
         """Environment variables that make `holdfast reset` in a child process run inside this hold."""
         return {LEASE_ENV_VARIABLE: ",".join(self.leases), LEASE_KEY_ENV_VARIABLE: self.key}
 
-    async def begin(
-        self,
-        devices: Sequence[str],
-        *,
-        wait_s: float = 0.0,
-        kill_on_lease_loss: bool = False,
-        heartbeat_timeout_s: float | None = None,
-        **terms: Any,
-    ) -> None:
-        """Hold the ports of all these devices, or of none and raise Failure. Inside an outer hold, use its leases.
-
-        `wait_s`: how long to wait for another lease on one of the ports, or for a service that is restarting. `terms`:
-        further fields of `Hold`.
-        """
-        deadline = asyncio.get_running_loop().time() + wait_s
-        resolved = await self._session.resolve_all(devices, wait_s=wait_s, nearby=True)
+    async def begin(self, devices: Sequence[str], options: HoldOptions = DEFAULT_HOLD_OPTIONS) -> None:
+        """Hold the ports of all these devices, or of none and raise Failure. Inside an outer hold, use its leases."""
+        deadline = asyncio.get_running_loop().time() + options.wait_s
+        resolved = await self._session.resolve_all(devices, wait_s=options.wait_s, nearby=True)
         ports, outer = ports_to_hold(devices, *resolved), enclosing_leases()
-        self.kills_on_lease_loss = kill_on_lease_loss
+        self.kills_on_lease_loss = options.kill_on_lease_loss
         if not outer:
-            if not kill_on_lease_loss:
-                self._requested_timeout_s = float(
-                    timing.HOLD_CLIENT_TIMEOUT_S if heartbeat_timeout_s is None else heartbeat_timeout_s
-                )
+            if not options.kill_on_lease_loss:
+                self._requested_timeout_s = float(options.heartbeat_timeout_s or timing.HOLD_CLIENT_TIMEOUT_S)
                 self._bind_sockets()
-            await self.acquire(ports, wait_s=seconds_until(deadline), holder=f"hold {requester_name()}", **terms)
+            await self.acquire(ports, msgspec.structs.replace(options, wait_s=seconds_until(deadline)))
             return
-        if any(terms.values()):
+        if options.affects_lease:
             advice = "pass --accept, --disable-error-reporting, --drivers and --override to the outer hold"
             raise UsageError(f"already inside lease {', '.join(outer)}; {advice}")
         self.key, self._is_nested = os.environ.get(LEASE_KEY_ENV_VARIABLE, ""), True
@@ -124,16 +111,15 @@ class HoldClient(HoldHeartbeats):
                 f"cannot create a liveness socket ({error.strerror}); the hold relies on heartbeats"
             )
 
-    async def acquire(self, ports: Iterable[Address], *, wait_s: float = 0.0, **terms: Any) -> None:
-        """Hold all these ports, which come from `ports_to_hold`, or none and raise Failure. See `begin`."""
-        deadline = asyncio.get_running_loop().time() + wait_s
+    async def acquire(self, ports: Iterable[Address], options: HoldOptions = DEFAULT_HOLD_OPTIONS) -> None:
+        """Hold all these ports, which come from `ports_to_hold`, or none and raise Failure."""
+        deadline = asyncio.get_running_loop().time() + options.wait_s
         try:
             for port in ports:
-                await self._run_with_heartbeats(
-                    self._acquire_lease(Hold(port=port, client=hash_client_key(self.key), **terms), deadline)
-                )
+                request = options.to_request(port, hash_client_key(self.key), f"hold {requester_name()}")
+                await self._run_with_heartbeats(self._acquire_lease(request, deadline))
             self._watcher.follow(*self.leases)
-            await self._wait_until_ready(unbinds_drivers=terms.get("drivers") == HoldDriverPolicy.UNBIND)
+            await self._wait_until_ready(unbinds_drivers=options.drivers == HoldDriverPolicy.UNBIND)
         except BaseException:
             await run_uncancellable(self.release())
             await asyncio.sleep(0)  # deliver a cancellation that arrived meanwhile

@@ -7,12 +7,12 @@ import threading
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import contextmanager
-from typing import Any, Final, Unpack
+from typing import Final, Unpack
 
 from holdfast.shared.failures import UsageError
 
 from ._connection import connect_to_host
-from ._hold_terms import DeviceNames, HoldTerms, flatten_device_names, terms_to_hold_arguments
+from ._hold_terms import DeviceNames, HoldTerms, flatten_device_names, parse_hold_terms
 from ._holds import HoldClient
 
 _single_hold_lock: Final = threading.Lock()  # child processes can be given only one hold
@@ -35,12 +35,12 @@ def hold(
 
     See `connect` for `url` and `host`, and HoldTerms for the other arguments.
     """
-    names, fields = flatten_device_names(*devices), terms_to_hold_arguments(terms)
-    fields["override"] = fields.pop("overrides")  # `HostClient.hold` takes the names of HoldTerms
+    names = flatten_device_names(*devices)
+    parse_hold_terms(terms)  # report a mistake before connecting
     if not _single_hold_lock.acquire(blocking=False):
         raise UsageError("this process already has another hold; pass all devices to one hold()")
     try:
-        with _hold_in_thread(names, url, host, {**fields, "check": check}) as hold_client:
+        with _hold_in_thread(names, url, host, terms, check=check) as hold_client:
             yield hold_client
     finally:
         _single_hold_lock.release()
@@ -48,7 +48,7 @@ def hold(
 
 @contextmanager
 def _hold_in_thread(
-    devices: tuple[str, ...], url: str | None, host: str | None, terms: dict[str, Any]
+    devices: tuple[str, ...], url: str | None, host: str | None, terms: HoldTerms, *, check: bool
 ) -> Iterator[HoldClient]:
     started: Future[HoldClient | None] = Future()  # None: it failed
     caller_thread = threading.current_thread()
@@ -58,7 +58,7 @@ def _hold_in_thread(
     block_ended = asyncio.Event()
 
     async def keep_hold() -> None:
-        async with connect_to_host(url, host) as client, client.hold(*devices, **terms) as client_hold:
+        async with connect_to_host(url, host) as client, client.hold(*devices, check=check, **terms) as client_hold:
             started.set_result(client_hold)
             await block_ended.wait()
 

@@ -7,7 +7,8 @@ from typing import Final
 
 import pytest
 
-from holdfast.shared.client import HoldClient, RecoveryEventBuffer, Session, ports_to_hold
+import holdfast
+from holdfast.shared.client import HoldClient, HoldOptions, RecoveryEventBuffer, Session, ports_to_hold
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.fabric import Priority
@@ -36,7 +37,7 @@ async def hold(bench: Bench, cards: Sequence[str], wait_s: float = WAIT_S) -> No
     ports = ports_to_hold(cards, *await session.resolve_all(cards))
     async with RecoveryEventBuffer(session) as steps:
         client = HoldClient(session, steps)
-        await client.acquire(ports, wait_s=wait_s)
+        await client.acquire(ports, HoldOptions(wait_s=wait_s))
         own_leases = {lease: str(port) for lease, port in client.leases.items()}
         assert own_leases.items() <= (await held_ports(bench)).items(), "a half hold"
         assert set(own_leases.values()) == set(map(str, ports))
@@ -63,3 +64,13 @@ async def test_no_port_is_held_if_one_is_taken(bench: Bench) -> None:
         assert failed.value.code is ExitCode.HELD
         assert await held_ports(bench) == {lease: str(port) for lease, port in other.leases.items()}
         await other.release()
+
+
+async def test_begin_takes_its_released_keyword_arguments(bench: Bench) -> None:
+    session = Session(bench.bus, BusTarget("memory", bench.host))
+    async with RecoveryEventBuffer(session) as steps:
+        client = holdfast.HoldClient(session, steps)
+        await client.begin(devices=CARDS[:1], wait_s=1.0, quiet_errors=True, accept=("revision",))
+        (lease,) = (await bench.leases()).leases
+        assert (lease.accepted_fields, len(lease.saved_reporting)) == (("revision",), 1)
+        await client.release()

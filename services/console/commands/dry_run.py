@@ -1,11 +1,11 @@
 """`hold --dry-run` and `reset --dry-run`: print the masks that would be set, or the reason for a refusal."""
 
 from collections.abc import Iterable, Sequence
-from typing import Any
 
 import msgspec
 
 from holdfast.shared.client import (
+    HoldOptions,
     Session,
     enclosing_leases,
     parse_literal_address,
@@ -41,22 +41,15 @@ class HoldDryRun(msgspec.Struct, frozen=True):
     refused: str | None
 
 
-async def dry_run_hold(
-    session: Session, devices: Sequence[str], hold_options: dict[str, Any], *, as_json: bool
-) -> ExitCode:
-    """Print the plan for each port.
-
-    `hold_options` holds fields of `Hold`. Raises Failure with the exit code of the first refusal.
-    """
-    overrides = (*hold_options["overrides"], *(() if hold_options["drivers"] is None else (UseKind.DRIVER_BOUND,)))
+async def dry_run_hold(session: Session, devices: Sequence[str], options: HoldOptions, *, as_json: bool) -> ExitCode:
+    """Print the plan for each port. Raises Failure with the exit code of the first refusal."""
+    overrides = (*options.overrides, *(() if options.drivers is None else (UseKind.DRIVER_BOUND,)))
     failures = []
     resolved, topology = await session.resolve_all(devices, nearby=True)
     for port in ports_to_hold(devices, resolved, topology):
-        request = PreviewLease(port=port, quiet_errors=hold_options["quiet_errors"], overrides=overrides)
+        request = PreviewLease(port=port, quiet_errors=options.disable_error_reporting, overrides=overrides)
         reply = await session.call("fabric.preview", request, LeasePreview, what=f"hold {port}")
-        refused = find_lockdown_hold_refusal(port, hold_options["drivers"], topology) or _refusal_unless_inside_hold(
-            reply
-        )
+        refused = find_lockdown_hold_refusal(port, options.drivers, topology) or _refusal_unless_inside_hold(reply)
         failure = None if refused is None else refusal_to_failure(refused, f"hold {port}")
         if failure is not None:
             failures.append(failure)

@@ -10,7 +10,7 @@ from holdfast.services.console.commands.dry_run import dry_run_hold
 from holdfast.services.coordinator.decisions.second_stage import is_bus_reset_safe
 from holdfast.services.laboratory.simulation.hardware import HardwareWithKernel
 from holdfast.services.laboratory.simulation.host import SimulatedHost
-from holdfast.shared.client import Session
+from holdfast.shared.client import HoldOptions, Session
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Reason
@@ -77,7 +77,7 @@ async def count_leases(session):
 
 
 async def dry_run(session, target, drivers):
-    options = {"overrides": (), "drivers": drivers, "quiet_errors": False}
+    options = HoldOptions(drivers=drivers)
     return await dry_run_hold(session, [str(target)], options, as_json=True)
 
 

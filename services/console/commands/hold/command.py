@@ -5,13 +5,20 @@ import shutil
 import signal
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import click
 
 from holdfast.services.console.local import LocalOption, run_remote_or_local
 from holdfast.services.console.outcome import make_step_printer, print_outcome
-from holdfast.shared.client import HoldClient, Session, check_lease_loss_terms, is_os_device_name, parse_identity_fields
+from holdfast.shared.client import (
+    HoldClient,
+    HoldOptions,
+    Session,
+    check_lease_loss_terms,
+    is_os_device_name,
+    parse_identity_fields,
+)
 from holdfast.shared.command.connection import add_connection_options
 from holdfast.shared.command.signals import SignalCatcher
 from holdfast.shared.failures import SIGNAL_EXIT_BASE, ExitCode, Failure, UsageError
@@ -120,18 +127,18 @@ def hold(
     command = _extract_command_words(port, command or [], context.meta[TYPED_WORDS_KEY], dry_run=dry_run)
     check_lease_loss_terms(heartbeat_timeout_s, kills=kill_on_lease_loss, names=_LEASE_LOSS_OPTIONS)
     extra_device_count = _count_extra_devices(command, context.meta[WORDS_AFTER_DASHES_KEY])
-    hold_options = {
-        "wait_s": wait,
-        "kill_on_lease_loss": kill_on_lease_loss,
-        "heartbeat_timeout_s": heartbeat_timeout_s,
-        "accept": parse_accepted_fields(accept or ()),
-        "quiet_errors": quiet_errors,
-        "drivers": drivers,
-        "overrides": tuple(despite or ()),
-    }
+    options = HoldOptions(
+        wait_s=wait,
+        kill_on_lease_loss=kill_on_lease_loss,
+        heartbeat_timeout_s=heartbeat_timeout_s,
+        accept=parse_accepted_fields(accept or ()),
+        disable_error_reporting=quiet_errors,
+        drivers=drivers,
+        overrides=tuple(despite or ()),
+    )
     if dry_run:
         device_names = (port, *(command[:extra_device_count] if context.meta[WORDS_AFTER_DASHES_KEY] else command))
-        _print_dry_run(target, device_names, hold_options, local=local, as_json=as_json)
+        _print_dry_run(target, device_names, options, local=local, as_json=as_json)
         return
     # `hold DEVICE echo -- file` runs `echo file`, unless the host has a device named echo.
     ambiguous = extra_device_count > 0 and is_os_device_name(command[0]) and shutil.which(command[0]) is not None
@@ -148,18 +155,18 @@ def hold(
                 words, before=before, after=after
             )
 
-        return await _run_under_hold(session, devices, hold_options, run_commands, as_json=as_json)
+        return await _run_under_hold(session, devices, options, run_commands, as_json=as_json)
 
     run_remote_or_local(target, hold_and_run, local=local, wait_s=wait)
 
 
 def _print_dry_run(
-    target: BusTarget, devices: Sequence[str], hold_options: dict[str, Any], *, local: bool, as_json: bool
+    target: BusTarget, devices: Sequence[str], options: HoldOptions, *, local: bool, as_json: bool
 ) -> None:
     from holdfast.services.console.commands.dry_run import dry_run_hold  # noqa: PLC0415 - it imports rich
 
-    preview = partial(dry_run_hold, devices=devices, hold_options=hold_options, as_json=as_json)
-    run_remote_or_local(target, preview, local=local, wait_s=hold_options["wait_s"], dry_run=True)
+    preview = partial(dry_run_hold, devices=devices, options=options, as_json=as_json)
+    run_remote_or_local(target, preview, local=local, wait_s=options.wait_s, dry_run=True)
 
 
 def _extract_command_words(device: str, words: list[str], typed: Sequence[str], *, dry_run: bool) -> list[str]:
@@ -223,7 +230,7 @@ def parse_accepted_fields(texts: Sequence[str]) -> tuple[IdentityField, ...]:
 async def _run_under_hold(
     session: Session,
     devices: Sequence[str],
-    hold_options: dict[str, Any],
+    options: HoldOptions,
     run: Callable[[HoldClient, SignalCatcher], Awaitable[int]],
     *,
     as_json: bool,
@@ -238,7 +245,7 @@ async def _run_under_hold(
             if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN
         ]
         with SignalCatcher(*handled) as signals:
-            begin_task = await run_until_stopped(signals.next_signal, client.begin(devices, **hold_options))
+            begin_task = await run_until_stopped(signals.next_signal, client.begin(devices, options))
             if begin_task.cancelled():
                 return SIGNAL_EXIT_BASE + signals.next_signal.result()
             begin_task.result()

@@ -30,7 +30,7 @@ from ._outcome import (
 )
 from ._port_health import assess_port
 from ._ports import HostPort, find_orphan_masks, read_ports
-from ._refusals import describe_lease, exit_code_of_verdicts, refusal_to_failure
+from ._refusals import describe_lease, describe_unused_overrides, exit_code_of_verdicts, refusal_to_failure
 from ._root_keys import advertise_root_keys
 from ._services import ServicesReport, ServiceState, assess_services, list_instances, report_services
 from ._session import Session, requester_name
@@ -62,6 +62,7 @@ __all__ = [
     "connect_to_host",
     "connect_to_nats",
     "describe_lease",
+    "describe_unused_overrides",
     "determine_outcome",
     "enclosing_leases",
     "exit_code_of_verdicts",

@@ -3,7 +3,7 @@
 import asyncio
 import os
 from collections.abc import AsyncIterator, Iterable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any, Literal, TypeAlias, Unpack
 
 import msgspec
@@ -13,12 +13,13 @@ from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import ProtocolError, from_builtins
 from holdfast.shared.protocol.events import Event
 from holdfast.shared.protocol.requests import Inject, Injected, Reset, ResetMethod
+from holdfast.shared.runtime import BusError
 
 from ._hold_terms import DeviceNames, HoldTerms, flatten_device_names, parse_hold_terms
 from ._holds import HoldClient
 from ._names import is_subject_token, parse_literal_address, reset_target_of
 from ._outcome import LEASE_KEY_ENV_VARIABLE, Outcome, RecoveryEventBuffer, enclosing_leases, run_recovery_request
-from ._refusals import describe_lost_functions
+from ._refusals import describe_lost_functions, describe_unused_overrides
 from ._script_keeper import run_script_keeper
 from ._session import Session, seconds_until
 from ._status import HostStatus, read_host_status
@@ -86,15 +87,24 @@ class HostClient(Session):
         """
         if method is not None and method not in tuple(ResetMethod):
             raise UsageError(f"unknown reset method {method!r}; choose from {', '.join(ResetMethod)}")
+        overrides = flatten_device_names(override, despite)
         fields = {
             "method": None if method is None else ResetMethod(method),
             "whole_subtree": subtree or domain,
-            "overrides": flatten_device_names(override, despite),
+            "overrides": overrides,
         }
         outcome = await self._reset(str(device), fields, wait_s, steps or RecoveryEventBuffer(self))
+        if overrides:
+            await self._warn_about_unused_overrides(overrides, outcome.lease)
         if check and outcome.exit_code is not ExitCode.OK:
             raise Failure(outcome.exit_code, f"after the reset: {describe_lost_functions(outcome.verdicts)}")
         return outcome
+
+    async def _warn_about_unused_overrides(self, overrides: Sequence[str], lease: str) -> None:
+        with suppress(Failure, BusError):  # a warning is not worth the outcome
+            retired = [closed for closed in (await self.leases()).retired if closed.lease.id == lease]
+            for warning in describe_unused_overrides(overrides, retired):
+                self.on_warning(warning)
 
     async def _reset(self, device: str, fields: dict[str, Any], wait_s: float, steps: RecoveryEventBuffer) -> Outcome:
         deadline = asyncio.get_running_loop().time() + wait_s

@@ -34,7 +34,7 @@ from ._outcome import (
     enclosing_leases,
     wait_for_outcome,
 )
-from ._refusals import describe_lost_functions
+from ._refusals import describe_lost_functions, describe_unused_overrides
 from ._session import Session, requester_name, seconds_until
 
 _RELEASE_RETRY_S: Final = 0.5
@@ -77,6 +77,7 @@ class HoldClient(HoldHeartbeats):
         self.unmasked: tuple[Reaction, ...] = ()  # mechanisms that can still react if a link goes down
         self._is_nested = False  # the leases belong to an outer hold
         self._watcher = steps
+        self._granted: list[Lease] = []
 
     @property
     def variables(self) -> dict[str, str]:
@@ -119,6 +120,8 @@ class HoldClient(HoldHeartbeats):
                 request = options.to_request(port, hash_client_key(self.key), f"hold {requester_name()}")
                 await self._run_with_heartbeats(self._acquire_lease(request, deadline))
             self._watcher.follow(*self.leases)
+            for warning in describe_unused_overrides(options.overrides, self._granted):
+                self._session.on_warning(warning)
             await self._wait_until_ready(unbinds_drivers=options.drivers == HoldDriverPolicy.UNBIND)
         except BaseException:
             await run_uncancellable(self.release())
@@ -157,6 +160,7 @@ class HoldClient(HoldHeartbeats):
     def add(self, lease: Lease) -> None:
         """Send heartbeats for this lease as well, and warn about mechanisms that it could not mask."""
         super().add(lease)
+        self._granted.append(lease)
         for reaction in (reaction for reaction in lease.unmasked_reactions if reaction not in self.unmasked):
             self.unmasked += (reaction,)
             self._session.on_warning(reaction.description)

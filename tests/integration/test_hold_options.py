@@ -249,3 +249,9 @@ async def test_interrupted_wait_releases_the_ports_already_taken(bench: Bench, t
         (tmp_path / "finish").touch()
         assert (await wait_for_command(first))[0] == 0
     assert not (tmp_path / "ran").exists()
+
+
+async def test_last_line_says_that_the_command_failed(bench: Bench) -> None:
+    async with assert_kept(bench, PORT, resets=False):
+        code, _, err = await Cli(bench).run("hold", PORT, "--", "sh", "-c", "exit 3")
+    assert (code, err.splitlines()[-2:]) == (3, [f"{CARD} kept", "holdfast: sh failed with exit code 3"])

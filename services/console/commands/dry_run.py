@@ -7,6 +7,7 @@ import msgspec
 from holdfast.shared.client import (
     HoldOptions,
     Session,
+    describe_unused_overrides,
     enclosing_leases,
     parse_literal_address,
     ports_to_hold,
@@ -44,11 +45,12 @@ class HoldDryRun(msgspec.Struct, frozen=True):
 async def dry_run_hold(session: Session, devices: Sequence[str], options: HoldOptions, *, as_json: bool) -> ExitCode:
     """Print the plan for each port. Raises Failure with the exit code of the first refusal."""
     overrides = (*options.overrides, *(() if options.drivers is None else (UseKind.DRIVER_BOUND,)))
-    failures = []
+    failures, previews = [], []
     resolved, topology = await session.resolve_all(devices, nearby=True)
     for port in ports_to_hold(devices, resolved, topology):
         request = PreviewLease(port=port, quiet_errors=options.disable_error_reporting, overrides=overrides)
         reply = await session.call("fabric.preview", request, LeasePreview, what=f"hold {port}")
+        previews.append(reply)
         refused = find_lockdown_hold_refusal(port, options.drivers, topology) or _refusal_unless_inside_hold(reply)
         failure = None if refused is None else refusal_to_failure(refused, f"hold {port}")
         if failure is not None:
@@ -64,6 +66,8 @@ async def dry_run_hold(session: Session, devices: Sequence[str], options: HoldOp
         print_table(
             ("PORT", "REACTION", "MASKED"), rows, empty="nothing is armed that would react to the link going down"
         )
+    for warning in describe_unused_overrides(options.overrides, previews):
+        session.on_warning(warning)
     if failures:
         raise Failure(failures[0].code, f"{'; '.join(map(str, failures))}; nothing was changed")
     return ExitCode.OK
@@ -118,6 +122,8 @@ async def dry_run_reset(
     if preview is not None:
         masked = tuple(str(reaction.port) for reaction in preview.masked)
         plan = msgspec.structs.replace(plan, masked=masked, unmasked=preview.unmasked)
+        for warning in describe_unused_overrides(overrides, (preview,)):
+            session.on_warning(warning)
     if as_json:
         print_json(plan)
     elif plan.method is not None:

@@ -15,7 +15,7 @@ from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.services.fabric.rules.admission import AdmissionDecision, decide_admission
 from holdfast.services.fabric.rules.coverage import find_coverage_refusal
 from holdfast.services.fabric.rules.firmware import find_error_reporting_refusal
-from holdfast.services.fabric.rules.in_use import find_in_use_refusal
+from holdfast.services.fabric.rules.in_use import find_endangered_uses, find_in_use_refusal, find_matching_overrides
 from holdfast.services.fabric.rules.masking import find_power_transition_refusal
 from holdfast.services.fabric.rules.modes import find_kernel_busy_refusal, find_mode_refusal, find_second_stage_refusal
 from holdfast.services.fabric.rules.quarantine import find_quarantine_refusal
@@ -33,6 +33,7 @@ class Candidate:
     state: FabricState
     request: Open
     role: Role
+    used_overrides: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET  # set by `check_not_in_use`
 
     @cached_property
     def existing(self) -> Lease | None:
@@ -150,7 +151,10 @@ async def check_not_in_use(candidate: Candidate) -> Refused | None:
     """Refuse a new hold or user reset that would break a use of a device."""
     if candidate.existing is not None:
         return None
-    return await find_in_use_refusal(candidate.state, candidate.request, candidate.port)
+    uses = await find_endangered_uses(candidate.state, candidate.request, candidate.port)
+    if overrides := candidate.request.overrides:
+        candidate.used_overrides = find_matching_overrides(uses, overrides)
+    return find_in_use_refusal(uses, overrides, candidate.port)
 
 
 # The first refusal counts. Those that waiting cannot cure come before those that it can. The check for uses is last,

@@ -125,6 +125,7 @@ async def preview_lease(state: FabricState, query: PreviewLease) -> PreviewReply
         masked=tuple(reaction for reaction in reactions if not reaction.why),
         unmasked=tuple(reaction for reaction in reactions if reaction.why),
         refused=refusal,
+        used_overrides=candidate.used_overrides,
     )
 
 
@@ -260,6 +261,7 @@ async def _build_lease(state: FabricState, candidate: Candidate) -> Lease:
         quarantine_lease=None if released is None else released.lease,
         client_key_digest=request.client_key_digest,
         unmasked_reactions=_unmaskable_reactions(reactions, predecessors),
+        used_overrides=candidate.used_overrides,
     )
     if existing is not None:
         kept = {name: getattr(existing, name) for name in _FIELDS_KEPT_WHEN_WIDENED}
@@ -304,6 +306,7 @@ _FIELDS_KEPT_WHEN_WIDENED: Final = (
     "heartbeat_timeout_s",
     "last_sequence",
     "firmware_owned",
+    "used_overrides",
 )
 
 

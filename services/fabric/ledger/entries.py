@@ -494,6 +494,7 @@ def _retire_lease(
             accepted_fields=lease_state.lease.all_accepted_fields,
             rebound=tuple(function for function in lease_state.rebound if function in recovered),
             unmasked_reactions=lease_state.lease.unmasked_reactions,
+            used_overrides=lease_state.lease.used_overrides,
             from_earlier_boot=lease_state.from_earlier_boot,
         ),
         ended_at=ended_at,

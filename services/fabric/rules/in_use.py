@@ -19,15 +19,15 @@ from holdfast.shared.protocol.fabric import (
 from holdfast.shared.protocol.requests import Cause
 
 
-async def find_in_use_refusal(state: FabricState, request: Open, port: Address) -> Refused | None:
-    """Refuse a user's reset or a hold unless each use of the affected functions survives it or is overridden.
+async def find_endangered_uses(state: FabricState, request: Open, port: Address) -> tuple[Use, ...]:
+    """Return the uses of the affected functions that would not survive a user's reset or a hold.
 
     Recoveries are not checked, because their devices have already stopped working, nor are repairs, which reset
     nothing. A bound driver does not block a user's reset, which notifies or unbinds it. A reset within one function
     also affects its virtual functions.
     """
     if request.priority not in {Priority.USER, Priority.HOLD} or request.cause == Cause.ORPHAN_REPAIR:
-        return None
+        return ()
     topology = state.topology
     affected = (
         {function.address for function in topology.subtree(port)}
@@ -54,8 +54,18 @@ async def find_in_use_refusal(state: FabricState, request: Open, port: Address) 
     harmless = (
         {UseKind.DRIVER_BOUND, *_surviving_use_kinds(by_kernel, uses)} if request.priority is Priority.USER else set()
     )
-    blocking = [use for use in uses if use.kind not in harmless and not {use.name, use.kind} & {*request.overrides}]
+    return tuple(use for use in uses if use.kind not in harmless)
+
+
+def find_in_use_refusal(uses: Sequence[Use], overrides: Sequence[str], port: Address) -> Refused | None:
+    """Refuse a lease unless each of the uses that it endangers is overridden."""
+    blocking = [use for use in uses if not find_matching_overrides((use,), overrides)]
     return _make_in_use_refusal(port, blocking) if blocking else None
+
+
+def find_matching_overrides(uses: Sequence[Use], overrides: Sequence[str]) -> tuple[str, ...]:
+    """Return the overrides that name one of these uses, or its kind."""
+    return tuple(name for name in overrides if any(name in {use.name, use.kind} for use in uses))
 
 
 def _surviving_use_kinds(function: Address | None, uses: Sequence[Use]) -> frozenset[UseKind]:

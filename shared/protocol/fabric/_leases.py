@@ -197,6 +197,8 @@ class Lease(msgspec.Struct, frozen=True, kw_only=True):
     client_timeout_s: float = 0.0
     # For a hold whose processes the fabric can watch on its own host: their user.
     client_uid: int | None = None
+    # Those of `Open.overrides` that matched a use of a device. Unset if the request had none.
+    used_overrides: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def effective_client_timeout_s(self) -> float:
@@ -273,6 +275,7 @@ class RetiredLease(msgspec.Struct, frozen=True, kw_only=True):
     # In a PortState: this fabric understands `known_retired`. It is announced here because release 0.1.1 refuses
     # unknown fields of a message, but not those of a nested struct.
     cacheable: bool | msgspec.UnsetType = msgspec.UNSET
+    used_overrides: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET  # as in Lease
     # The real host has rebooted since the lease was opened, so its work must not be resumed.
     from_earlier_boot: bool | msgspec.UnsetType = msgspec.UNSET
 

@@ -136,6 +136,7 @@ class LeasePreview(Message, frozen=True, tag="previewed"):
     masked: tuple[Reaction, ...] = ()
     unmasked: tuple[Reaction, ...] = ()
     refused: Refused | None = None
+    used_overrides: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET  # as in Lease; unset after an earlier refusal
 
 
 PreviewReply = LeasePreview | Refused

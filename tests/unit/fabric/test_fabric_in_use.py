@@ -115,3 +115,11 @@ async def test_each_request_is_checked_anew_and_conflict_precedes_in_use(tmp_pat
     assert isinstance(await rig.send(make_hold_request()), Opened)
     hardware.uses = (JOB,)
     assert (await rig.send(make_hold_request(id="x-2"))).reason is Reason.LEASE_CONFLICT
+
+
+async def test_lease_names_the_overrides_that_matched_a_use(tmp_path: Path) -> None:
+    hardware = KernelHost()
+    hardware.uses = (JOB,)
+    rig = await FabricRig(tmp_path / "ledger", hardware).start()
+    opened = await rig.send(make_hold_request(overrides=("nvidia0", "nvidia1", "open", "network")))
+    assert opened.lease.used_overrides == ("nvidia0", "open")

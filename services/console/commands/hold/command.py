@@ -150,12 +150,9 @@ def hold(
         devices, words = (port, *command[:count]), command[count:]
         validate_hold_arguments(words)
 
-        def run_commands(client: HoldClient, signals: SignalCatcher) -> Awaitable[int]:
-            return HoldRunner(client, signals, max_s, daemon_wait_s).run_before_command_after(
-                words, before=before, after=after
-            )
-
-        return await _run_under_hold(session, devices, options, run_commands, as_json=as_json)
+        make_runner = partial(HoldRunner, max_s=max_s, detached_wait_s=daemon_wait_s)
+        run = partial(HoldRunner.run_before_command_after, command=words, before=before, after=after)
+        return await _run_under_hold(session, devices, options, make_runner, run, as_json=as_json)
 
     run_remote_or_local(target, hold_and_run, local=local, wait_s=wait)
 
@@ -231,7 +228,8 @@ async def _run_under_hold(
     session: Session,
     devices: Sequence[str],
     options: HoldOptions,
-    run: Callable[[HoldClient, SignalCatcher], Awaitable[int]],
+    make_runner: Callable[[HoldClient, SignalCatcher], HoldRunner],
+    run: Callable[[HoldRunner], Awaitable[int]],
     *,
     as_json: bool,
 ) -> int:
@@ -251,10 +249,13 @@ async def _run_under_hold(
             begin_task.result()
             for lease, port in client.leases.items():
                 print_status(f"{port} is held by lease {lease}")
+            runner = make_runner(client, signals)
             try:
-                code = await run(client, signals)
+                code = await run(runner)
             finally:
                 release_code = await _release_hold(client, as_json=as_json)
+                if runner.command_failure:  # last, because a final "kept" reads as success
+                    print_error(runner.command_failure)
         return code or release_code
 
 

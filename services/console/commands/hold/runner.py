@@ -32,6 +32,7 @@ class HoldRunner:
         max_s: float | None,
         detached_wait_s: float = DEFAULT_DAEMON_WAIT_S,
     ) -> None:
+        self.command_failure = ""  # how the command failed, if it ran and only its exit code shows that
         self._client = client
         self._signals = signals
         self._max_s = max_s
@@ -150,10 +151,17 @@ class HoldRunner:
             case KeeperReport.ENDED:
                 self._step_process_group = None
                 self._results[step] = result = self._make_step_result(name, StepResult(arguments[0]), *arguments[1:])
-                if step is not HoldStep.COMMAND and isinstance(result, int) and result:
-                    print_error(
-                        f"{name} exited with {result}{'; the command was not run' if step is HoldStep.BEFORE else ''}"
-                    )
+                if isinstance(result, int) and result:
+                    self._report_failed_step(step, StepResult(arguments[0]), result)
+
+    def _report_failed_step(self, step: HoldStep, ending: StepResult, code: int) -> None:
+        message = f"{self._step_names[step]} failed with exit code {code}"
+        if ending is StepResult.SIGNALLED:
+            message = f"{self._step_names[step]} exited after {signal.Signals(code - SIGNAL_EXIT_BASE).name}"
+        if step is HoldStep.COMMAND:
+            self.command_failure = message
+        else:
+            print_error(f"{message}{'; the command was not run' if step is HoldStep.BEFORE else ''}")
 
     async def _confirm_step_may_start(self, keeper: KeeperProcess, step: HoldStep) -> bool:
         """Return whether a step may start. No step starts once the lease is lost or a signal has arrived."""

@@ -208,7 +208,13 @@ async def start_second_stage(
 async def start_hold(
     sessions: SessionTable, port: Address, request: Hold, requester: Requester | None = None
 ) -> Message:
-    """Open a lease for an external tool and start its hold session."""
+    """Open a lease for an external tool and start its hold session. A repeated request gets the same lease."""
+    unbinds_drivers = request.drivers is HoldDriverPolicy.UNBIND
+    granted = sessions.find_hold_of_client(port, request.client)
+    # A hold that was taken over without its journal has not unbound the drivers.
+    if granted is not None and granted.is_active and granted.journal.record.details.unbinds_drivers == unbinds_drivers:
+        granted.record_grant()
+        return Accepted(lease=granted.id, joined=True)
     if (refusal := find_lockdown_hold_refusal(port, request.drivers, sessions.topology)) is not None:
         return refusal
     lease_id = sessions.new_lease_id("x", port)
@@ -225,10 +231,11 @@ async def start_hold(
         quiet_errors=request.quiet_errors,
         client_key_digest=request.client,
     )
-    details = SessionDetails(unbinds_drivers=request.drivers is HoldDriverPolicy.UNBIND)
+    details = SessionDetails(unbinds_drivers=unbinds_drivers)
     reply = await _open_lease_and_start(sessions, command, started, details=details)
     if isinstance(session := sessions.find_session(lease_id), HoldSession):
         session.requester = requester
+        session.record_grant()
     return reply
 
 

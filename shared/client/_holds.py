@@ -21,7 +21,7 @@ from holdfast.shared.pcie import Address, Topology, timing
 from holdfast.shared.protocol.fabric import Lease, Reaction, hash_client_key
 from holdfast.shared.protocol.records import Step
 from holdfast.shared.protocol.requests import Accepted, DriverStep, Hold, HoldDriverPolicy, ReleaseHold, Vote
-from holdfast.shared.runtime import BusError, cancel_and_wait, run_uncancellable, wait_for_first
+from holdfast.shared.runtime import BusError, NoReply, cancel_and_wait, run_uncancellable, wait_for_first
 
 from ._heartbeats import HEARTBEAT_RETRY_S, HoldHeartbeats, LeaseLost
 from ._hold_terms import DEFAULT_HOLD_OPTIONS, HoldOptions
@@ -87,7 +87,7 @@ class HoldClient(HoldHeartbeats):
     async def begin(self, devices: Sequence[str], options: HoldOptions = DEFAULT_HOLD_OPTIONS) -> None:
         """Hold the ports of all these devices, or of none and raise Failure. Inside an outer hold, use its leases."""
         deadline = asyncio.get_running_loop().time() + options.wait_s
-        resolved = await self._session.resolve_all(devices, wait_s=options.wait_s, nearby=True)
+        resolved = await self._session.resolve_all(devices, wait_s=options.wait_s, nearby=True, repeats=True)
         ports, outer = ports_to_hold(devices, *resolved), enclosing_leases()
         self.kills_on_lease_loss = options.kill_on_lease_loss
         if not outer:
@@ -141,7 +141,7 @@ class HoldClient(HoldHeartbeats):
         description = f"hold {request.port}"
         lease = (
             await self._session.call(
-                "hold", request, Accepted, what=description, wait_s=seconds_until(deadline), takes=True
+                "hold", request, Accepted, what=description, wait_s=seconds_until(deadline), takes=True, repeats=True
             )
         ).lease
         self.leases[lease] = request.port
@@ -149,9 +149,8 @@ class HoldClient(HoldHeartbeats):
 
     async def join(self, port: Address, *leases: str, wait_s: float = 0.0) -> None:
         """Join whichever of these leases covers `port`. Raises Failure if none does."""
-        opened = next(
-            (lease for lease in (await self._session.leases(port, wait_s=wait_s)).leases if lease.id in leases), None
-        )
+        listed = await self._session.leases(port, wait_s=wait_s, repeats=True)
+        opened = next((lease for lease in listed.leases if lease.id in leases), None)
         if opened is None:
             message = f"lease {', '.join(leases)} is closed or does not cover {port}; see `holdfast lease list`"
             raise Failure(ExitCode.HELD, message)
@@ -170,7 +169,10 @@ class HoldClient(HoldHeartbeats):
         await self.wait_for_ack()
         for lease, port in self.leases.items() if unbinds_drivers else ():
             while True:
-                record = await self._session.recovery(port)
+                try:
+                    record = await self._session.recovery(port)
+                except NoReply:  # JetStream is slow; the heartbeat below fails if NATS is gone
+                    record = None
                 if record is not None and record.lease == lease and record.step not in _STEPS_BEFORE_READY:
                     break
                 await asyncio.sleep(HEARTBEAT_RETRY_S)

@@ -59,11 +59,16 @@ _log: Final = logging.getLogger("holdfast")
 
 
 class ServiceUnavailable(Failure):
-    """No service has replied, and nothing was done. A caller that can wait may repeat the request."""
+    """No service has replied.
 
-    def __init__(self, action: str, problem: str, advice: str) -> None:
+    `is_listening`: one is subscribed, and may only be slow. `is_harmless`: the request cannot have changed anything.
+    """
+
+    def __init__(self, action: str, problem: str, advice: str, *, is_listening: bool, is_harmless: bool) -> None:
         super().__init__(ExitCode.UNREACHABLE, f"{action}: {problem}; {advice}")
         self.problem = problem
+        self.is_listening = is_listening
+        self.is_harmless = is_harmless
 
 
 class Session:
@@ -99,22 +104,23 @@ class Session:
         what: str = "",
         wait_s: float = 0.0,
         takes: bool = False,
+        repeats: bool = False,
         **where: Any,
     ) -> M:
         """Send a request as `request` does, and retry for a while if the service is busy or failing over.
 
         Raises Failure if the request is refused. `wait_s`: how long to retry while another lease conflicts, or the
         service restarts. `takes`: the request acquires something that must be released, so a cancellation waits for the
-        reply.
+        reply. `repeats`: the request is idempotent, and is repeated until the session's timeout while a service is slow.
         """
         loop = asyncio.get_running_loop()
         now = loop.time()
         what = what or name.rpartition(".")[2]
         backoff = Backoff(_FIRST_RETRY_DELAY_S, _MAX_RETRY_DELAY_S)
         reported = ""
-        deadline_by_reason = dict.fromkeys(_TRANSIENT_REASONS, now + self._reply_timeout_s) | {
-            Reason.LEASE_CONFLICT: now + wait_s
-        }
+        deadline_by_reason = dict.fromkeys(
+            _TRANSIENT_REASONS, now + (self.timeout_s if repeats else self._reply_timeout_s)
+        ) | {Reason.LEASE_CONFLICT: now + wait_s}
         deadline_by_reason[Reason.USE_CHECK_PENDING] = now + max(self.timeout_s, wait_s)
         failure: Failure
         while True:
@@ -123,7 +129,11 @@ class Session:
             try:
                 response = await (run_uncancellable(pending) if takes else pending)
             except ServiceUnavailable as unavailable:
-                failure, deadline, obstacle = unavailable, now + wait_s, unavailable.problem
+                failure, obstacle = unavailable, unavailable.problem
+                if repeats and unavailable.is_listening:
+                    deadline = now + max(self.timeout_s, wait_s)
+                else:
+                    deadline = now + (wait_s if unavailable.is_harmless else 0.0)
             else:
                 if not isinstance(response, Refused):
                     assert isinstance(response, reply)
@@ -174,13 +184,13 @@ class Session:
             raise Failure(ExitCode.DENIED, f"{what}: {error}; {OTHER_CREDENTIAL_ADVICE}") from error
         except NoResponders as error:
             problem = f"no response from {receiver} on host {self.host!r}"
-            raise ServiceUnavailable(what, problem, "check --host, or run `holdfast doctor`") from error
+            advice = "check --host, or run `holdfast doctor`"
+            raise ServiceUnavailable(what, problem, advice, is_listening=False, is_harmless=True) from error
         except NoReply as error:
             problem = f"{receiver} on host {self.host!r} did not respond within {timeout_s:g} s"
             advice = "run `holdfast doctor` to check the service, and `holdfast history` to see whether it acted"
-            if User.VIEWER in route.senders:  # a viewer's request changes nothing
-                raise ServiceUnavailable(what, problem, advice) from error
-            raise Failure(ExitCode.UNREACHABLE, f"{what}: {problem}; {advice}") from error
+            is_harmless = User.VIEWER in route.senders  # a viewer's request changes nothing
+            raise ServiceUnavailable(what, problem, advice, is_listening=True, is_harmless=is_harmless) from error
 
     # --- The fabric ---
 
@@ -227,9 +237,9 @@ class Session:
         pairs = zip(slots, values, strict=True)
         return frozenset(slot for slot, value in pairs if is_answered(value) and value & PortService.HOTPLUG)
 
-    async def leases(self, port: Address | None = None, *, wait_s: float = 0.0) -> LeaseList:
-        """Return the open leases (all, or those over `port`) and the recently closed ones. `wait_s`: see `call`."""
-        return await self.call("fabric.leases", fabric.ListLeases(port=port), LeaseList, wait_s=wait_s)
+    async def leases(self, port: Address | None = None, *, wait_s: float = 0.0, repeats: bool = False) -> LeaseList:
+        """Return the open leases (all, or those over `port`) and the recently closed ones. See `call` for the rest."""
+        return await self.call("fabric.leases", fabric.ListLeases(port=port), LeaseList, wait_s=wait_s, repeats=repeats)
 
     async def read(self, operations: Iterable[Operation]) -> tuple[RegisterValue, ...]:
         """Read registers, up to 512 in one step."""
@@ -305,16 +315,16 @@ class Session:
         return address, topology
 
     async def resolve_all(
-        self, texts: Sequence[str], *, wait_s: float = 0.0, nearby: bool = False
+        self, texts: Sequence[str], *, wait_s: float = 0.0, nearby: bool = False, repeats: bool = False
     ) -> tuple[tuple[Address, ...], Topology]:
-        """Return the functions that `texts` name, and the topology. `wait_s`: see `call`.
+        """Return the functions that `texts` name, and the topology. `wait_s` and `repeats`: see `call`.
 
         With `nearby`, the topology may be limited to the trees that contain these functions.
         """
         for text in texts:
             _names.parse_literal_address(text)  # reject invalid names before any request is sent
         query = fabric.GetTopology(include_names=True if any(map(_names.is_os_device_name, texts)) else msgspec.UNSET)
-        host = await self._get_topology(query, texts if nearby else (), wait_s)
+        host = await self._get_topology(query, texts if nearby else (), wait_s, repeats=repeats)
 
         def resolve_names(devices: Iterable[Device] = ()) -> tuple[tuple[Address, ...], Topology]:
             addresses = (_names.resolve_device(text, host.topology, devices, host.names or {}) for text in texts)
@@ -328,15 +338,17 @@ class Session:
         # The registry takes one request per device, so it is read only for a device that was removed.
         return resolve_names((await self.devices()).values())
 
-    async def _get_topology(self, query: fabric.GetTopology, near: Sequence[str], wait_s: float) -> fabric.HostTopology:
+    async def _get_topology(
+        self, query: fabric.GetTopology, near: Sequence[str], wait_s: float, *, repeats: bool
+    ) -> fabric.HostTopology:
         if near:
             try:
                 narrow = msgspec.structs.replace(query, only_trees_of=tuple(near))
-                return await self.call("fabric.topology", narrow, fabric.HostTopology, wait_s=wait_s)
+                return await self.call("fabric.topology", narrow, fabric.HostTopology, wait_s=wait_s, repeats=repeats)
             except Failure as failure:
                 if failure.code is not ExitCode.USAGE:  # the first releases refuse a field that they do not know
                     raise
-        return await self.call("fabric.topology", query, fabric.HostTopology, wait_s=wait_s)
+        return await self.call("fabric.topology", query, fabric.HostTopology, wait_s=wait_s, repeats=repeats)
 
     async def related_addresses(self, device: str | None) -> tuple[Address | str, ...]:
         """Return the addresses whose events concern `device`: its port, itself and its subtree.

@@ -100,7 +100,8 @@ class Hold(Message, frozen=True):
 
     `client` is the digest of the client's key. `accept` lists the identity fields that may change. `quiet_errors` also
     disables SERR# and fatal and non-fatal error reporting on the port. `drivers`: None leaves them bound, and is
-    refused if a kernel driver is bound. `overrides`: uses to override, as in `fabric.Open`.
+    refused if a kernel driver is bound. `overrides`: uses to override, as in `fabric.Open`. A repeated request gets the
+    same lease.
     """
 
     port: Address

@@ -11,6 +11,8 @@ from holdfast.shared.pcie import timing
 # The fabric replies in milliseconds, unless it is starting.
 FABRIC_ATTEMPT_TIMEOUT_S: Final = timing.LEASE_RENEW_ATTEMPT_S
 FABRIC_REPLY_TIMEOUT_S: Final = timing.LEASE_HEARTBEAT_TIMEOUT_S  # all attempts of one request together
+HOLD_GRANT_TIMEOUT_S: Final = 60.0  # on a busy host; a lease that is granted after the coordinator gave up is orphaned
+HOLD_GRANT_ATTEMPT_S: Final = 8.0  # at most; requests for the port queue behind an attempt that was lost
 TOPOLOGY_REPLY_TIMEOUT_S: Final = 1.0  # short, because a stopping service may be waiting for it
 HARDWARE_TIMEOUT_S: Final = 2.0  # then the simulator is reconnected, or a kernel operation continues in the background
 COORDINATOR_REPLY_TIMEOUT_S: Final = 2.0  # it replies after one command to the fabric

@@ -7,6 +7,7 @@ be frozen. A break also revokes the client, which stops the tool; the lease then
 """
 
 import asyncio
+import math
 from typing import Final
 
 from holdfast.services.coordinator.decisions.plan import ChosenReset, choose_reset
@@ -36,6 +37,7 @@ class HoldSession(LeaseSession):
         self.tool_may_be_running = False  # the lease must not end while this is set (P7)
         self.inner_reset_lock = asyncio.Lock()  # one reset inside the hold at a time
         self.requester: Requester | None = None  # None if the hold was taken over
+        self._granted_at = -math.inf  # loop time of the last reply to the client's request
 
     @property
     def is_active(self) -> bool:
@@ -45,6 +47,10 @@ class HoldSession(LeaseSession):
     def was_opened_by(self, requester: Requester | None) -> bool:
         """Return whether this NATS connection opened the hold. Without NATS users, all connections match."""
         return requester == self.requester and (requester is None or bool(requester.connection))
+
+    def record_grant(self) -> None:
+        """Start the client's timeout anew: it cannot send a heartbeat before it knows the lease's id."""
+        self._granted_at = asyncio.get_running_loop().time()
 
     def release(self) -> None:
         """End the hold, because the client's tool has exited."""
@@ -103,7 +109,8 @@ class HoldSession(LeaseSession):
             self.handle.heartbeat_requested.set()
             await self.handle.lost.wait()
             return 0.0, self.handle.heartbeat_timeout_s
-        return own_lease.client_heartbeat_age_s, own_lease.effective_client_timeout_s
+        since_grant_s = asyncio.get_running_loop().time() - self._granted_at
+        return min(own_lease.client_heartbeat_age_s, since_grant_s), own_lease.effective_client_timeout_s
 
 
 class ResetSession(LeaseSession):

@@ -71,6 +71,12 @@ class SessionTable(HostAccess):
         sessions = (session for session, _ in self._session_and_task_by_lease.values() if session.port == port)
         return next((session for session in sessions if isinstance(session, RecoverySession)), None)
 
+    def find_hold_of_client(self, port: Address, key_digest: str) -> HoldSession | None:
+        """Return the hold that this client has on exactly this port, or None."""
+        sessions = (session for session, _ in self._session_and_task_by_lease.values() if session.port == port)
+        holds = (session for session in sessions if isinstance(session, HoldSession))
+        return next((hold for hold in holds if hold.handle.lease.client_key_digest == key_digest), None)
+
     def start_session_task(self, session: LeaseSession, event: EventData | None = None) -> None:
         """Start a session's task, under its own lease or inside the hold in its record, and publish `event`."""
         hold = self.find_session(session.journal.record.details.enclosing_lease)

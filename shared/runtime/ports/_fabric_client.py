@@ -108,10 +108,17 @@ class FabricClient(FabricReader):
 
     async def open_lease(self, command: fabric.Open) -> Opened | Refused:
         """Open a lease, or return a refusal that names the conflicting one. Idempotent for the same id."""
-        async with self._concurrency_limit:
-            reply: Opened | Refused = await self._send_command(
-                "open", command, fabric.OpenReply, command.heartbeat_timeout_s
+        if command.priority is fabric.Priority.HOLD:  # it may wait for long, so it must not take a recovery's turn
+            reply: Opened | Refused = await self._request_with_retry(
+                subjects.command(self._host, self._role, "open"),
+                command,
+                fabric.OpenReply,
+                timeouts.HOLD_GRANT_TIMEOUT_S,
+                max_attempt_s=timeouts.HOLD_GRANT_ATTEMPT_S,
             )
+        else:
+            async with self._concurrency_limit:
+                reply = await self._send_command("open", command, fabric.OpenReply, command.heartbeat_timeout_s)
         return reply
 
     async def take_over(self, lease_id: str) -> LeaseHandle:

@@ -130,19 +130,29 @@ class FabricReader:
             await self._request_with_retry(subjects.fabric(self._host, name), request, reply, timeout_s)
         )
 
-    async def _request_with_retry(self, subject: str, message: Message, reply: Any, timeout_s: float) -> Any:
-        """Resend a request until it is answered. Raises NoReply or BusUnreachable after `timeout_s`."""
+    async def _request_with_retry(
+        self,
+        subject: str,
+        message: Message,
+        reply: Any,
+        timeout_s: float,
+        *,
+        max_attempt_s: float = timeouts.FABRIC_ATTEMPT_TIMEOUT_S,
+    ) -> Any:
+        """Resend a request until it is answered. Raises NoReply or BusUnreachable after `timeout_s`.
+
+        A late reply is lost, so each attempt waits twice as long as the one before, up to `max_attempt_s`.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
-        backoff = Backoff()
+        backoff, attempt_s = Backoff(), timeouts.FABRIC_ATTEMPT_TIMEOUT_S
         while True:
             delay_s = backoff.next_delay_s()
             remaining_s = deadline - loop.time()
             try:
-                answer = await self._bus.request(
-                    subject, message, reply, timeout_s=min(timeouts.FABRIC_ATTEMPT_TIMEOUT_S, remaining_s)
-                )
+                answer = await self._bus.request(subject, message, reply, timeout_s=min(attempt_s, remaining_s))
             except (NoReply, BusUnreachable):
+                attempt_s = min(2 * attempt_s, max_attempt_s)
                 if deadline - loop.time() <= delay_s:
                     self.is_responding = False
                     raise

@@ -18,6 +18,44 @@ from ._holds import HoldClient
 _single_hold_lock: Final = threading.Lock()  # child processes can be given only one hold
 
 
+class _BlockInterrupter:
+    """Lets another thread raise KeyboardInterrupt in the main thread. Created in any other thread, it does nothing.
+
+    It uses a real-time signal of its own, because the script may ignore, block or handle SIGINT: a shell script starts
+    its background commands with SIGINT ignored. Unlike an asynchronous exception, a signal also ends a system call.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._thread_id = threading.get_ident()
+        self._signal: int | None = None  # None: there is nothing to interrupt
+        if threading.current_thread() is threading.main_thread():
+            realtime = range(signal.SIGRTMAX, signal.SIGRTMIN - 1, -1)
+            self._signal = next((number for number in realtime if signal.getsignal(number) is signal.SIG_DFL), None)
+        if self._signal is not None:
+            signal.signal(self._signal, self._raise_interrupt)
+            self._was_blocked = self._signal in signal.pthread_sigmask(signal.SIG_UNBLOCK, {self._signal})
+
+    def interrupt(self) -> None:
+        """Interrupt the block, unless it has ended."""
+        with self._lock:
+            if (number := self._signal) is not None:
+                signal.pthread_kill(self._thread_id, number)
+
+    def close(self) -> None:
+        """Interrupt nothing from now on, and give the signal back."""
+        number, self._signal = self._signal, None
+        if number is not None:
+            with self._lock:  # a signal that is being sent must still find the handler
+                signal.signal(number, signal.SIG_DFL)
+            if self._was_blocked:
+                signal.pthread_sigmask(signal.SIG_BLOCK, {number})
+
+    def _raise_interrupt(self, *_: object) -> None:
+        if self._signal is not None:
+            raise KeyboardInterrupt
+
+
 @contextmanager
 def hold(
     *devices: DeviceNames,
@@ -28,7 +66,7 @@ def hold(
 ) -> Iterator[HoldClient]:
     """Mask hotplug for the devices while a `with` block runs. Raises Failure if they cannot all be held.
 
-    After `lease break` the block is interrupted as by Ctrl-C, and LeaseLost is raised. Outside the main thread, or if a
+    After `lease break` the block gets a KeyboardInterrupt, and LeaseLost is raised. Outside the main thread, or if a
     lease is lost in another way, it is raised only when the block ends. If a device is removed, replaced or failed
     afterwards, `check=True` raises Failure; the default logs a warning. Child processes such as `holdfast reset` run
     inside the hold. A process can have one such hold at a time.
@@ -51,10 +89,8 @@ def _hold_in_thread(
     devices: tuple[str, ...], url: str | None, host: str | None, terms: HoldTerms, *, check: bool
 ) -> Iterator[HoldClient]:
     started: Future[HoldClient | None] = Future()  # None: it failed
-    caller_thread = threading.current_thread()
-    leaving, interrupt_lock = threading.Event(), threading.Lock()
+    interrupter = _BlockInterrupter()
     loop = asyncio.new_event_loop()
-
     block_ended = asyncio.Event()
 
     async def keep_hold() -> None:
@@ -67,9 +103,7 @@ def _hold_in_thread(
         if not started.done():
             started.set_result(None)
             return
-        with interrupt_lock:
-            if not leaving.is_set() and caller_thread is threading.main_thread():
-                signal.pthread_kill(caller_thread.ident or 0, signal.SIGINT)  # also interrupts a system call
+        interrupter.interrupt()
 
     hold_task = loop.create_task(keep_hold())
     thread = threading.Thread(target=run, name="holdfast", daemon=True)
@@ -82,8 +116,7 @@ def _hold_in_thread(
         if not hold_task.done():
             raise
     finally:
-        with interrupt_lock:
-            leaving.set()
+        interrupter.close()
         loop.call_soon_threadsafe(block_ended.set if started.done() else hold_task.cancel)
         thread.join()
         loop.close()

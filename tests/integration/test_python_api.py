@@ -7,6 +7,8 @@ import sys
 from pathlib import Path
 from typing import Final
 
+import pytest
+
 from holdfast.shared.protocol.events import EventType
 from tests.integration.bench import Bench, stack_fixture
 from tests.integration.cli import Cli, exists, wait_for_command
@@ -30,12 +32,15 @@ with holdfast.hold("{CARD}") as lease:
 print(lease.outcomes)
 """
 INTERRUPTED_SCRIPT: Final = f"""
-import subprocess, sys
+import signal, sys, time
 import holdfast
 
+exec(sys.argv[2])
 try:
     with holdfast.hold("{CARD}"):
-        subprocess.run(["sh", "-c", "touch $0; exec sleep 600", sys.argv[1]])
+        open(sys.argv[1], "w").close()
+        time.sleep(50)
+        print("not interrupted")
 except holdfast.LeaseLost as lost:
     print(lost.code.name)
 """
@@ -81,9 +86,18 @@ async def test_p2_killed_script_leaves_no_mask(bench: Bench, tmp_path: Path) -> 
         await bench.wait_event(EventType.LEASE_UNMASKED, PORT, since=since)
 
 
-async def test_p7_script_is_interrupted_when_its_lease_is_lost(bench: Bench, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "setup",
+    [
+        pytest.param("pass", id="SIGINT inherited"),
+        pytest.param("signal.signal(signal.SIGINT, signal.SIG_IGN)", id="SIGINT ignored"),
+        pytest.param("signal.signal(signal.SIGINT, lambda *_: None)", id="SIGINT handled"),
+        pytest.param("signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())", id="all blocked"),
+    ],
+)
+async def test_p7_script_is_interrupted_when_its_lease_is_lost(bench: Bench, tmp_path: Path, setup: str) -> None:
     async with assert_kept(bench, PORT, resets=False):
-        script = await start_script(bench, INTERRUPTED_SCRIPT, tmp_path / "begun")
+        script = await start_script(bench, INTERRUPTED_SCRIPT, tmp_path / "begun", setup)
         await bench.eventually(lambda: exists(tmp_path / "begun"), "the block runs")
         (lease,) = (await bench.leases()).leases
         assert (await Cli(bench).run("lease", "break", lease.id, "--yes"))[0] == 0

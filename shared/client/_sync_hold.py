@@ -26,6 +26,7 @@ class _BlockInterrupter:
     """
 
     def __init__(self) -> None:
+        self.has_interrupted = False
         self._lock = threading.Lock()
         self._thread_id = threading.get_ident()
         self._signal: int | None = None  # None: there is nothing to interrupt
@@ -53,6 +54,7 @@ class _BlockInterrupter:
 
     def _raise_interrupt(self, *_: object) -> None:
         if self._signal is not None:
+            self.has_interrupted = True
             raise KeyboardInterrupt
 
 
@@ -96,14 +98,17 @@ def _hold_in_thread(
     async def keep_hold() -> None:
         async with connect_to_host(url, host) as client, client.hold(*devices, check=check, **terms) as client_hold:
             started.set_result(client_hold)
-            await block_ended.wait()
+            try:
+                await block_ended.wait()
+            except asyncio.CancelledError:  # the lease is lost
+                interrupter.interrupt()
+                await block_ended.wait()  # a release would unmask the port under the block
+                raise
 
     def run() -> None:
         loop.run_until_complete(asyncio.wait({hold_task}))
         if not started.done():
             started.set_result(None)
-            return
-        interrupter.interrupt()
 
     hold_task = loop.create_task(keep_hold())
     thread = threading.Thread(target=run, name="holdfast", daemon=True)
@@ -113,7 +118,7 @@ def _hold_in_thread(
             with _temporary_environment(hold_client.variables):
                 yield hold_client
     except KeyboardInterrupt:
-        if not hold_task.done():
+        if not interrupter.has_interrupted:
             raise
     finally:
         interrupter.close()

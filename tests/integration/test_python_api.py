@@ -44,6 +44,18 @@ try:
 except holdfast.LeaseLost as lost:
     print(lost.code.name)
 """
+CLEANUP_SCRIPT: Final = f"""
+import signal, sys, time
+import holdfast
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+with holdfast.hold("{CARD}") as held:
+    try:
+        open(sys.argv[1], "w").close()
+        time.sleep(50)
+    finally:
+        print(len(held.leases), "lease")
+"""
 ASYNCIO_SCRIPT: Final = f"""
 import asyncio
 import holdfast
@@ -102,6 +114,15 @@ async def test_p7_script_is_interrupted_when_its_lease_is_lost(bench: Bench, tmp
         (lease,) = (await bench.leases()).leases
         assert (await Cli(bench).run("lease", "break", lease.id, "--yes"))[0] == 0
         assert (await wait_for_command(script))[:2] == (0, "HELD\n")
+
+
+async def test_p7_block_is_interrupted_before_its_hold_is_released(bench: Bench, tmp_path: Path) -> None:
+    async with assert_kept(bench, PORT, resets=False):
+        script = await start_script(bench, CLEANUP_SCRIPT, tmp_path / "begun")
+        await bench.eventually(lambda: exists(tmp_path / "begun"), "the block runs")
+        (lease,) = (await bench.leases()).leases
+        await Cli(bench).run("lease", "break", lease.id, "--yes")
+        assert (await wait_for_command(script))[1] == "1 lease\n"
 
 
 async def test_asyncio_api_matches_the_cli(bench: Bench) -> None:

@@ -1,22 +1,19 @@
-"""Track the clients of holds: by heartbeats and, on this host, by the liveness socket that their processes inherit.
+"""Track the clients of holds: by heartbeats and, on this host, by their processes (`shared.keeper.watch`).
 
-A process that has the socket open counts as a heartbeat. The hold therefore outlasts NATS, the other services and its
-own client, and the next fabric finds it again through the ledger (P2, P7).
+A running process counts as a heartbeat. The hold therefore outlasts NATS, the other services, its own client and its
+keeper, and the next fabric finds it again through the ledger (P2, P7).
 """
 
 import asyncio
 
-import structlog
-
 from holdfast.shared.keeper.sockets import LivenessProbe, request_tool_stop
+from holdfast.shared.keeper.watch import HoldProcesses
 from holdfast.shared.protocol.fabric import ClientHeartbeat, HeartbeatAck, HeartbeatReply, Lease
 
 from .executor import EffectExecutor
 from .leases.commands import answer_client_heartbeat, register_hold_client
 from .ledger.state import FABRIC_HOLDER_NAME
 from .rules.heartbeats import HeartbeatTracker, client_activity_key
-
-_log = structlog.get_logger()
 
 
 class HoldClientTracker:
@@ -25,7 +22,7 @@ class HoldClientTracker:
     def __init__(self, executor: EffectExecutor, activity: HeartbeatTracker) -> None:
         self._executor = executor
         self._activity = activity
-        self._probe_by_lease: dict[str, LivenessProbe | None] = {}  # None: its processes have exited
+        self._processes_by_lease: dict[str, HoldProcesses] = {}
 
     async def accept_or_refuse_heartbeat(self, heartbeat: ClientHeartbeat) -> HeartbeatReply:
         """Accept or refuse a heartbeat, and record the client's timeout. The caller must hold the lease's lock."""
@@ -57,8 +54,8 @@ class HoldClientTracker:
         """Count a heartbeat for every hold whose processes exist. Call it before testing a client for timeout."""
         leases = [lease_state.lease for lease_state in self._executor.state.leases]
         local_holds = {lease.id: lease for lease in leases if lease.client_key_digest and lease.client_uid is not None}
-        for lease_id in self._probe_by_lease.keys() - local_holds.keys():
-            self._close_liveness_probe(lease_id)
+        for lease_id in self._processes_by_lease.keys() - local_holds.keys():
+            self._stop_watching(lease_id)
         for lease in local_holds.values():
             if self._has_live_processes(lease):
                 self._activity.record_heartbeat(client_activity_key(lease.id), asyncio.get_running_loop().time())
@@ -79,8 +76,8 @@ class HoldClientTracker:
 
     def close(self) -> None:
         """Close all connections."""
-        for lease in tuple(self._probe_by_lease):
-            self._close_liveness_probe(lease)
+        for lease in tuple(self._processes_by_lease):
+            self._stop_watching(lease)
 
     def _find_client_uid(self, lease: Lease) -> int | None:
         """Return the user that owns the hold's liveness socket; None if the client is on another host."""
@@ -90,23 +87,16 @@ class HoldClientTracker:
             probe = LivenessProbe(lease.client_key_digest)
         except OSError:
             return None
-        self._close_liveness_probe(lease.id)
-        self._probe_by_lease[lease.id] = probe
+        self._stop_watching(lease.id)
+        self._processes_by_lease[lease.id] = HoldProcesses(lease.client_key_digest, probe.uid, probe)
         return probe.uid
 
     def _has_live_processes(self, lease: Lease) -> bool:
-        if lease.id not in self._probe_by_lease:
-            try:
-                self._probe_by_lease[lease.id] = LivenessProbe(lease.client_key_digest)
-            except ConnectionRefusedError:
-                self._probe_by_lease[lease.id] = None
-            except OSError as error:  # unknown: the tool may be running, so keep the mask and try again
-                _log.debug("cannot check the processes of a hold", lease=lease.id, why=str(error))
-                return True
-        probe = self._probe_by_lease[lease.id]
-        # Any user can bind the address once it is free.
-        return probe is not None and probe.uid == lease.client_uid and probe.is_alive()
+        if lease.id not in self._processes_by_lease:
+            assert lease.client_uid is not None, "the client is on this host"
+            self._processes_by_lease[lease.id] = HoldProcesses(lease.client_key_digest, lease.client_uid)
+        return self._processes_by_lease[lease.id].are_running()
 
-    def _close_liveness_probe(self, lease: str) -> None:
-        if (probe := self._probe_by_lease.pop(lease, None)) is not None:
-            probe.close()
+    def _stop_watching(self, lease: str) -> None:
+        if (processes := self._processes_by_lease.pop(lease, None)) is not None:
+            processes.close()

@@ -17,7 +17,7 @@ from holdfast.services.fabric.linux.linux_hardware import find_startup_obstacle
 from holdfast.services.fabric.rules.modes import has_changes_to_undo
 from holdfast.services.kernel.__main__ import serve_host as kernel_host
 from holdfast.shared.failures import ExitCode, Failure, UsageError
-from holdfast.shared.keeper.sockets import LivenessProbe
+from holdfast.shared.keeper.watch import HoldProcesses
 from holdfast.shared.protocol.fabric import Lease, Mode
 from holdfast.shared.runtime import (
     Bus,
@@ -216,10 +216,5 @@ def _describe_leftovers(state: FabricState) -> list[str]:
 def _has_running_tool(lease: Lease) -> bool:
     if not lease.client_key_digest or lease.client_uid is None:
         return False
-    try:
-        LivenessProbe(lease.client_key_digest).close()
-    except ConnectionRefusedError:
-        return False
-    except OSError:
-        return True
-    return True
+    with contextlib.closing(HoldProcesses(lease.client_key_digest, lease.client_uid)) as processes:
+        return processes.are_running()

@@ -9,6 +9,7 @@ from typing import Any, Literal, TypeAlias, Unpack
 import msgspec
 
 from holdfast.shared.failures import ExitCode, Failure, UsageError
+from holdfast.shared.keeper.messages import LEASE_KEY_ENV_VARIABLE
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import ProtocolError, from_builtins
 from holdfast.shared.protocol.events import Event
@@ -18,7 +19,7 @@ from holdfast.shared.runtime import BusError
 from ._hold_terms import DeviceNames, HoldTerms, flatten_device_names, parse_hold_terms
 from ._holds import HoldClient
 from ._names import is_subject_token, parse_literal_address, reset_target_of
-from ._outcome import LEASE_KEY_ENV_VARIABLE, Outcome, RecoveryEventBuffer, enclosing_leases, run_recovery_request
+from ._outcome import Outcome, RecoveryEventBuffer, enclosing_leases, run_recovery_request
 from ._refusals import describe_lost_functions, describe_unused_overrides
 from ._script_keeper import run_script_keeper
 from ._session import Session, seconds_until

@@ -16,7 +16,9 @@ from typing import Any, Final
 import msgspec
 
 from holdfast.shared.failures import ExitCode, Failure, UsageError
-from holdfast.shared.keeper.sockets import LivenessAndStopSockets, LivenessProbe
+from holdfast.shared.keeper.messages import LEASE_KEY_ENV_VARIABLE, LEASE_SESSION_ENV_VARIABLE
+from holdfast.shared.keeper.sockets import LivenessAndStopSockets
+from holdfast.shared.keeper.watch import HoldProcesses
 from holdfast.shared.pcie import Address, Topology, timing
 from holdfast.shared.protocol.fabric import Lease, Reaction, hash_client_key
 from holdfast.shared.protocol.records import Step
@@ -28,7 +30,6 @@ from ._hold_terms import DEFAULT_HOLD_OPTIONS, HoldOptions
 from ._names import require_lease_port
 from ._outcome import (
     LEASE_ENV_VARIABLE,
-    LEASE_KEY_ENV_VARIABLE,
     Outcome,
     RecoveryEventBuffer,
     enclosing_leases,
@@ -78,11 +79,16 @@ class HoldClient(HoldHeartbeats):
         self._is_nested = False  # the leases belong to an outer hold
         self._watcher = steps
         self._granted: list[Lease] = []
+        self._other_processes: HoldProcesses | None = None
 
     @property
     def variables(self) -> dict[str, str]:
-        """Environment variables that make `holdfast reset` in a child process run inside this hold."""
-        return {LEASE_ENV_VARIABLE: ",".join(self.leases), LEASE_KEY_ENV_VARIABLE: self.key}
+        """Environment variables that make a child process, such as `holdfast reset`, part of this hold."""
+        return {
+            LEASE_ENV_VARIABLE: ",".join(self.leases),
+            LEASE_KEY_ENV_VARIABLE: self.key,
+            LEASE_SESSION_ENV_VARIABLE: str(os.getsid(0)),
+        }
 
     async def begin(self, devices: Sequence[str], options: HoldOptions = DEFAULT_HOLD_OPTIONS) -> None:
         """Hold the ports of all these devices, or of none and raise Failure. Inside an outer hold, use its leases."""
@@ -257,14 +263,13 @@ class HoldClient(HoldHeartbeats):
             self.sockets = None
 
     def has_other_processes(self) -> bool:
-        """Close this process's sockets, and return whether another process still has the liveness socket open."""
+        """Close this process's sockets, and return whether another process of the hold is still running."""
         if self.sockets is None:
             return False
         self.sockets.close()
-        try:
-            LivenessProbe(self.sockets.secret).close()
-        except BlockingIOError:  # its queue is full
+        processes = self._other_processes = self._other_processes or HoldProcesses(self.sockets.secret, os.geteuid())
+        if processes.are_running():
             return True
-        except OSError:
-            return False
-        return True
+        processes.close()
+        self._other_processes = None
+        return False

@@ -20,10 +20,9 @@ from holdfast.shared.runtime import BusError, Subscription, wait_for_first
 from ._refusals import exit_code_of_verdicts
 from ._session import Session
 
-# `hold` sets these for its command, so that the command's requests run inside the hold's lease. The key authenticates
-# them. A hold of several devices has several leases, separated by commas.
+# `hold` sets this for its command, so that the command's requests run inside the hold's lease. A hold of several
+# devices has several leases, separated by commas.
 LEASE_ENV_VARIABLE: Final = "HOLDFAST_LEASE"
-LEASE_KEY_ENV_VARIABLE: Final = "HOLDFAST_LEASE_KEY"
 _POLL_INTERVAL_S: Final = 0.5  # events can be lost and do not cover every ending; each poll loads the fabric
 _MAX_SERVICE_OUTAGE_S: Final = 20.0  # without any reply; longer than a successor needs to take over
 _JOURNAL_WAIT_S: Final = 3.0  # after a hold has ended, for a coordinator to journal it

@@ -7,10 +7,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from holdfast.shared.keeper.launch import build_keeper_command_line
+from holdfast.shared.keeper.messages import LEASE_KEY_ENV_VARIABLE
 from holdfast.shared.keeper.processes import running_descendants
 from holdfast.shared.keeper.sockets import LivenessAndStopSockets
-
-from ._outcome import LEASE_KEY_ENV_VARIABLE
 
 
 @contextmanager

@@ -19,7 +19,15 @@ import sys
 import time
 from typing import Any, Final
 
-from .messages import HoldStep, KeeperCommand, KeeperPlan, KeeperReport, StepResult, encode_message
+from .messages import (
+    LEASE_SESSION_ENV_VARIABLE,
+    HoldStep,
+    KeeperCommand,
+    KeeperPlan,
+    KeeperReport,
+    StepResult,
+    encode_message,
+)
 from .processes import ProcessInfo, kill_all, running_descendants
 from .sockets import LivenessAndStopSockets
 
@@ -134,6 +142,10 @@ class ToolKeeper:
             if os.isatty(_STDIN_FD):  # otherwise it gets the terminal when it first uses it
                 _transfer_terminal_foreground(self._plan.client_process_group, os.getpid())
 
+        # The processes that --before and --after leave running are not waited for, so they must not count as the tool.
+        os.environ.pop(LEASE_SESSION_ENV_VARIABLE, None)
+        if self._step is HoldStep.COMMAND:
+            os.environ[LEASE_SESSION_ENV_VARIABLE] = str(os.getsid(0))
         child = subprocess.Popen(arguments, close_fds=False, preexec_fn=prepare)  # noqa: PLW1509, S603 - one thread
         self._step_process_group_id = child.pid
         self._step_exit_code = None

@@ -2,7 +2,11 @@
 
 import json
 from enum import StrEnum
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
+
+# In the environment of a hold's processes. The key authenticates their requests, and identifies them.
+LEASE_KEY_ENV_VARIABLE: Final = "HOLDFAST_LEASE_KEY"
+LEASE_SESSION_ENV_VARIABLE: Final = "HOLDFAST_LEASE_SESSION"  # only the tool has it: the id of the session it began in
 
 
 class KeeperPlan(NamedTuple):

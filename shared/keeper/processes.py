@@ -75,12 +75,13 @@ def running_descendants(pid: int, *, excluded: Collection[tuple[int, int]] = ())
     return result
 
 
-def has_environment_variable(pid: int, assignment: str) -> bool:
-    """Return whether a process was started with NAME=VALUE in its environment."""
+def read_environment(pid: int) -> dict[str, str]:
+    """Return the environment that a process was started with; nothing if it has exited or may not be inspected."""
     try:
-        return assignment.encode() in (_PROC / str(pid) / "environ").read_bytes().split(b"\0")
+        assignments = os.fsdecode((_PROC / str(pid) / "environ").read_bytes()).split("\0")
     except OSError:
-        return False
+        return {}
+    return {name: value for name, _, value in (assignment.partition("=") for assignment in assignments)}
 
 
 def kill_all(processes: Iterable[ProcessInfo]) -> bool:

@@ -12,7 +12,7 @@ import signal
 import sys
 from typing import Final
 
-from .processes import ProcessInfo, all_processes, has_environment_variable, kill_all, read_process, running_descendants
+from .processes import ProcessInfo, all_processes, kill_all, read_environment, read_process, running_descendants
 from .sockets import LivenessAndStopSockets
 
 _STDIN_FD: Final = 0
@@ -35,7 +35,8 @@ def _running_with_descendants(processes: list[ProcessInfo]) -> list[ProcessInfo]
 
 
 def _find_by_environment(assignment: str) -> list[ProcessInfo]:
-    return [process for process in all_processes() if has_environment_variable(process.pid, assignment)]
+    name, _, value = assignment.partition("=")
+    return [process for process in all_processes() if read_environment(process.pid).get(name) == value]
 
 
 def main() -> None:

@@ -99,9 +99,16 @@ class LivenessProbe:
 
     def is_alive(self) -> bool:
         """Return whether a process still has the socket open."""
+        return not self._poll_hangup()
+
+    def was_shut_down(self) -> bool:
+        """Return whether `signal_hold_ended` has closed the connection. The last process's exit resets it instead."""
+        return self._poll_hangup() == select.POLLHUP
+
+    def _poll_hangup(self) -> int:
         poll = select.poll()
         poll.register(self._socket, select.POLLHUP)
-        return not poll.poll(0)
+        return sum(events for _, events in poll.poll(0))
 
     def close(self) -> None:
         """Disconnect."""

@@ -35,6 +35,7 @@ main()
 """
 REMOTE = (sys.executable, "-c", REMOTE_CLIENT_SCRIPT, "hold", CARD)
 SCRIPT = f"import holdfast, subprocess\nwith holdfast.hold('{CARD}'):\n    subprocess.run(['sh', '-c', {TOOL!r}])"
+CLOSE_SOCKET = "exec 200>&-; "
 
 bench = stack_fixture(slot(1), allowed_s=HEARTBEAT_TIMEOUT_S, grace_s=GRACE_S, owner_s=1)
 
@@ -54,6 +55,11 @@ class RunningHold:
         with contextlib.suppress(psutil.NoSuchProcess):
             return self.tool.status() != psutil.STATUS_ZOMBIE
         return False
+
+    @property
+    def keeper(self):
+        (keeper,) = (child for child in psutil.Process(self.client.pid).children() if child != self.tool)
+        return keeper
 
     async def assert_stays_held(self):
         for _ in range(int(EXPIRY_S / 0.25)):
@@ -145,6 +151,47 @@ async def test_fabric_alone_keeps_mask_without_client_and_keeper(bench, tmp_path
         finally:
             for service in ("nats", "coordinator"):
                 await bench.restart(service)
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [(*HOLD, "--", "bash", "-c", CLOSE_SOCKET + TOOL), (sys.executable, "-c", SCRIPT)],
+    ids=["command", "script"],
+)
+async def test_tool_without_the_socket_keeps_the_mask_without_client_and_keeper(bench, tmp_path, arguments):
+    async with start_hold(bench, tmp_path, *arguments) as hold:
+        keeper = hold.keeper
+        hold.client.send_signal(signal.SIGSTOP)
+        keeper.kill()
+        hold.client.kill()
+        await hold.assert_stays_held()
+        await bench.restart("fabric")
+        await hold.assert_stays_held()
+        await hold.finish()
+
+
+async def test_client_without_keeper_waits_for_a_background_process_without_the_socket(bench, tmp_path):
+    (tmp_path / "tool").write_text(TOOL)
+    async with start_hold(bench, tmp_path, *HOLD, "--", "bash", "-c", f"{CLOSE_SOCKET} sh tool & wait") as hold:
+        hold.keeper.kill()
+        hold.tool.parent().kill()
+        await hold.assert_stays_held()
+        await hold.finish()
+        assert await hold.exit_code() == 1
+
+
+async def test_daemons_do_not_keep_the_mask_without_client_and_keeper(bench, tmp_path):
+    daemon = "sh -c 'until [ ! -e pid ] && [ -e done ]; do sleep 0.05; done' &"
+    options = ("--before", f'exec bash -c "{CLOSE_SOCKET} {daemon}"')
+    tool = f"{CLOSE_SOCKET} setsid {daemon} {TOOL}"
+    async with start_hold(bench, tmp_path, *HOLD, *options, "--", "bash", "-c", tool) as hold:
+        keeper = hold.keeper
+        hold.client.kill()
+        keeper.kill()
+        try:
+            await hold.finish()
+        finally:
+            (tmp_path / "pid").unlink()
 
 
 async def test_client_waits_for_tool_whose_keeper_was_killed(bench, tmp_path):

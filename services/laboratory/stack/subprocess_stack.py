@@ -44,6 +44,7 @@ _NOT_INHERITED_ENV: Final = frozenset(
     {
         "HOLDFAST_LEASE",
         "HOLDFAST_LEASE_KEY",
+        "HOLDFAST_LEASE_SESSION",
         "HOLDFAST_HOST",
         "HOLDFAST_NATS_CREDENTIAL",
         "HOLDFAST_NATS_CA",

@@ -165,7 +165,7 @@ class HostClient(Session):
             hold_client = HoldClient(self, steps)
             await hold_client.begin(names, options)
             try:
-                with run_script_keeper(hold_client.sockets, hold_client.key):
+                with run_script_keeper(hold_client.sockets, hold_client.key, kills=options.kill_on_lease_loss):
                     async with hold_client.keep_alive():
                         yield hold_client
             finally:

@@ -97,9 +97,10 @@ class HoldClient(HoldHeartbeats):
         ports, outer = ports_to_hold(devices, *resolved), enclosing_leases()
         self.kills_on_lease_loss = options.kill_on_lease_loss
         if not outer:
-            if not options.kill_on_lease_loss:
-                self._requested_timeout_s = float(options.heartbeat_timeout_s or timing.HOLD_CLIENT_TIMEOUT_S)
-                self._bind_sockets()
+            # The shortest timeout leaves that of the lease in force, from which `kill_timeout_s` is derived.
+            default_s = timing.LEASE_RENEW_ATTEMPT_S if options.kill_on_lease_loss else timing.HOLD_CLIENT_TIMEOUT_S
+            self._requested_timeout_s = float(options.heartbeat_timeout_s or default_s)
+            self._bind_sockets()
             await self.acquire(ports, msgspec.structs.replace(options, wait_s=seconds_until(deadline)))
             return
         if options.affects_lease:

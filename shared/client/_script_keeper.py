@@ -13,8 +13,8 @@ from holdfast.shared.keeper.sockets import LivenessAndStopSockets
 
 
 @contextmanager
-def run_script_keeper(sockets: LivenessAndStopSockets | None, key: str) -> Iterator[None]:
-    """Run a keeper during a block, unless the hold has no sockets."""
+def run_script_keeper(sockets: LivenessAndStopSockets | None, key: str, *, kills: bool) -> Iterator[None]:
+    """Run a keeper during a block, unless the hold has no sockets. `kills`: the tools do not outlive the script."""
     if sockets is None:
         yield
         return
@@ -23,6 +23,7 @@ def run_script_keeper(sockets: LivenessAndStopSockets | None, key: str) -> Itera
         "script": os.getpid(),
         "earlier": [process.stable_identity for process in running_descendants(os.getpid())],
         "variable": f"{LEASE_KEY_ENV_VARIABLE}={key}",
+        "kills": kills,
     }
     with subprocess.Popen(  # noqa: S603 - our own program
         build_keeper_command_line("script"),

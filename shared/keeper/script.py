@@ -53,7 +53,7 @@ def main() -> None:
         tools = _running_with_descendants(tools + running_descendants(details["script"], excluded=excluded))
     tools += _find_by_environment(details["variable"])
     while tools := _running_with_descendants(tools) or _find_by_environment(details["variable"]):
-        if _is_readable(sockets.stop.fileno()) and sockets.receive_stop_request():
+        if details["kills"] or (_is_readable(sockets.stop.fileno()) and sockets.receive_stop_request()):
             kill_all(_running_with_descendants(tools) + _find_by_environment(details["variable"]))
             break
     sockets.signal_hold_ended()

@@ -245,3 +245,24 @@ async def test_remote_hold_outlasts_client_until_heartbeat_timeout(bench, tmp_pa
         await asyncio.sleep(HEARTBEAT_TIMEOUT_S)
         await hold.finish()
         assert await hold.exit_code() == 4
+
+
+async def test_kill_on_lease_loss_keeps_the_mask_while_nothing_can_kill_the_tool(bench, tmp_path):
+    async with start_hold(bench, tmp_path, *command("--kill-on-lease-loss")) as hold:
+        keeper = hold.keeper
+        keeper.suspend()
+        hold.client.send_signal(signal.SIGSTOP)
+        try:
+            await hold.assert_stays_held()
+        finally:
+            keeper.resume()
+        await hold.wait_unmasked()
+        assert not hold.is_running()
+
+
+async def test_kill_on_lease_loss_kills_the_children_of_a_killed_script(bench, tmp_path):
+    script = SCRIPT.replace("):", ", kill_on_lease_loss=True):")
+    async with start_hold(bench, tmp_path, sys.executable, "-c", script) as hold:
+        hold.client.kill()
+        await hold.wait_unmasked()
+        assert not hold.is_running()

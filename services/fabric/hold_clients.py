@@ -6,9 +6,11 @@ keeper, and the next fabric finds it again through the ledger (P2, P7).
 
 import asyncio
 
+import msgspec
+
 from holdfast.shared.keeper.sockets import LivenessProbe, request_tool_stop
 from holdfast.shared.keeper.watch import HoldProcesses
-from holdfast.shared.protocol.fabric import ClientHeartbeat, HeartbeatAck, HeartbeatReply, Lease
+from holdfast.shared.protocol.fabric import ClientHeartbeat, HeartbeatAck, HeartbeatReply, Lease, LeaseList
 
 from .executor import EffectExecutor
 from .leases.commands import answer_client_heartbeat, register_hold_client
@@ -23,6 +25,8 @@ class HoldClientTracker:
         self._executor = executor
         self._activity = activity
         self._processes_by_lease: dict[str, HoldProcesses] = {}
+        # Holds whose client was revoked, with the loop time at which to kill what is left of them; None once done.
+        self._kill_time_by_lease: dict[str, float | None] = {}
 
     async def accept_or_refuse_heartbeat(self, heartbeat: ClientHeartbeat) -> HeartbeatReply:
         """Accept or refuse a heartbeat, and record the client's timeout. The caller must hold the lease's lock."""
@@ -52,13 +56,16 @@ class HoldClientTracker:
 
     def count_live_processes_as_heartbeats(self) -> None:
         """Count a heartbeat for every hold whose processes exist. Call it before testing a client for timeout."""
-        leases = [lease_state.lease for lease_state in self._executor.state.leases]
+        state, now = self._executor.state, asyncio.get_running_loop().time()
+        leases = [lease_state.lease for lease_state in state.leases]
         local_holds = {lease.id: lease for lease in leases if lease.client_key_digest and lease.client_uid is not None}
-        for lease_id in self._processes_by_lease.keys() - local_holds.keys():
+        if self._kill_time_by_lease:
+            self._kill_overdue_tools(now)
+        for lease_id in self._processes_by_lease.keys() - local_holds.keys() - self._kill_time_by_lease.keys():
             self._stop_watching(lease_id)
         for lease in local_holds.values():
             if self._has_live_processes(lease):
-                self._activity.record_heartbeat(client_activity_key(lease.id), asyncio.get_running_loop().time())
+                self._activity.record_heartbeat(client_activity_key(lease.id), now)
 
     def are_all_leases_live_holds(self) -> bool:
         """Return whether every open lease is a hold whose tool is running, or may be running on another host."""
@@ -69,10 +76,39 @@ class HoldClientTracker:
         )
 
     def stop_tool(self, lease: Lease) -> None:
-        """Have the keeper kill the tool of a hold that is being broken. Only a break revokes a live client."""
-        if lease.client_key_digest and lease.client_uid is not None and self._has_live_processes(lease):
-            self.count_live_processes_as_heartbeats()
+        """Have the keeper kill the tool of a hold that is being broken. Only a break revokes a live client.
+
+        The keeper may be dead or frozen. It gets half the time until the lease ends, and then the fabric kills.
+        """
+        if not lease.client_key_digest or lease.client_uid is None:
+            return
+        self.count_live_processes_as_heartbeats()
+        if self._has_live_processes(lease):
             request_tool_stop(lease.client_key_digest)
+        self._kill_time_by_lease[lease.id] = asyncio.get_running_loop().time() + lease.heartbeat_timeout_s / 2
+
+    def add_tool_states(self, lease_list: LeaseList) -> LeaseList:
+        """Report for each closed hold whose client was revoked whether its processes are still running."""
+        watched = self._kill_time_by_lease.keys() & self._processes_by_lease.keys()
+        retired = (
+            msgspec.structs.replace(closed, tool_running=self._processes_by_lease[closed.lease.id].are_running())
+            if closed.lease.id in watched
+            else closed
+            for closed in lease_list.retired
+        )
+        return msgspec.structs.replace(lease_list, retired=tuple(retired)) if watched else lease_list
+
+    def _kill_overdue_tools(self, now: float) -> None:
+        state = self._executor.state
+        closed = {ended.retired.lease.id for ended in state.ended_leases}
+        for lease_id, kill_time in tuple(self._kill_time_by_lease.items()):
+            processes = self._processes_by_lease.get(lease_id)
+            if processes is None or not (lease_id in closed or state.lease_by_id(lease_id)):
+                del self._kill_time_by_lease[lease_id]
+            elif kill_time is not None and now >= kill_time:
+                self._kill_time_by_lease[lease_id] = None
+                if processes.are_running():
+                    processes.kill()
 
     def close(self) -> None:
         """Close all connections."""

@@ -135,7 +135,7 @@ class RequestHandler:
         self._hold_clients.count_live_processes_as_heartbeats()
         state, now = self._executor.state, asyncio.get_running_loop().time()
         leases = list_leases(state, self._activity, now, covering_ports_filter(state, request.port))
-        return await self._executor.add_kernel_delays(leases)
+        return await self._executor.add_kernel_delays(self._hold_clients.add_tool_states(leases))
 
     async def _describe_topology(self, request: fabric.GetTopology) -> Message:
         reply = build_topology_reply(self._executor.state)

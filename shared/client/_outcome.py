@@ -14,7 +14,7 @@ from holdfast.shared.protocol import Message, subjects
 from holdfast.shared.protocol.events import Event, EventType, RecoveryClosed
 from holdfast.shared.protocol.fabric import FunctionResult, LeaseList, Priority, Reaction, RetiredLease
 from holdfast.shared.protocol.records import RecoveryRecord, RecoveryState, Verdict
-from holdfast.shared.protocol.requests import Accepted
+from holdfast.shared.protocol.requests import Accepted, BreakLease
 from holdfast.shared.runtime import BusError, Subscription, wait_for_first
 
 from ._refusals import exit_code_of_verdicts
@@ -119,7 +119,7 @@ async def run_recovery_request(
     """Send a request that starts a recovery of `port`, and return its outcome. `wait_s`: see `Session.call`."""
     async with watcher:
         accepted = await session.call(name, request, Accepted, what=what, wait_s=wait_s)
-        if accepted.joined:
+        if accepted.joined and not isinstance(request, BreakLease):  # a break always concerns an open lease
             session.on_progress(f"{port} is already being recovered under lease {accepted.lease}")
         watcher.follow(accepted.lease)
         return await wait_for_outcome(session, port, accepted.lease, watcher)

@@ -81,9 +81,12 @@ class RunningHold:
     async def exit_code(self):
         return await asyncio.wait_for(self.client.wait(), COMMAND_TIMEOUT_S)
 
-    async def break_lease(self):
+    async def break_lease(self, expected_code=0):
+        """Break the lease, and return the command's messages."""
         (lease,) = (await self.bench.leases()).leases
-        assert (await Cli(self.bench).run("lease", "break", lease.id, "--yes"))[0] == 0
+        code, _, err = await Cli(self.bench).run("lease", "break", lease.id, "--yes")
+        assert code == expected_code, err
+        return err
 
 
 @contextlib.asynccontextmanager
@@ -210,10 +213,46 @@ async def test_lease_break_stops_the_tool(bench, tmp_path, client):
     ) as hold:
         if "killed" in client:
             hold.client.kill()
-        await hold.break_lease()
+        err = await hold.break_lease()
         await hold.wait_unmasked()
         assert not hold.is_running()
         assert await hold.exit_code() == (-signal.SIGKILL if "killed" in client else 4)
+        assert "being recovered" not in err
+        assert ("cannot confirm" in err) == (client == "remote")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "client_signal", "keeper_signal"),
+    [
+        pytest.param(command(), signal.SIGCONT, signal.SIGSTOP, id="frozen keeper"),
+        pytest.param(command(program=REMOTE), signal.SIGCONT, signal.SIGSTOP, id="remote, frozen keeper"),
+        pytest.param(command(), signal.SIGKILL, signal.SIGKILL, id="both killed"),
+        pytest.param((sys.executable, "-c", SCRIPT), signal.SIGKILL, signal.SIGKILL, id="script, both killed"),
+    ],
+)
+async def test_lease_break_stops_the_tool_without_its_keeper(bench, tmp_path, arguments, client_signal, keeper_signal):
+    async with start_hold(bench, tmp_path, *arguments) as hold:
+        keeper = hold.keeper
+        keeper.send_signal(keeper_signal)
+        hold.client.send_signal(client_signal)
+        try:
+            await hold.break_lease()
+            assert not hold.is_running()
+            assert not await hold.is_masked()
+        finally:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                keeper.resume()
+
+
+async def test_lease_break_fails_if_the_tool_survives_it(bench, tmp_path):
+    async with start_hold(bench, tmp_path, *HOLD, "--", "env", "-u", "HOLDFAST_LEASE_KEY", "sh", "-c", TOOL) as hold:
+        keeper = hold.keeper
+        hold.client.kill()
+        keeper.kill()
+        assert "is still running" in await hold.break_lease(expected_code=7)
+        assert hold.is_running()
+        assert not await hold.is_masked()
+        await hold.finish()
 
 
 async def test_children_of_killed_script_keep_its_hold(bench, tmp_path):

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator
 from typing import Annotated, Final
 
+import msgspec
 from rich.text import Text
 
 from holdfast.services.console.outcome import request_and_print_recovery
@@ -11,11 +12,11 @@ from holdfast.shared.command.connection import add_connection_options, call_with
 from holdfast.shared.failures import ExitCode, Failure, UsageError
 from holdfast.shared.pcie import LinkRate
 from holdfast.shared.pcie.registers import DeviceControl, SlotControl
-from holdfast.shared.protocol.fabric import Lease, LeaseList, RetiredLease, SavedReporting, SavedSlot
+from holdfast.shared.protocol.fabric import Lease, LeaseList, Priority, RetiredLease, SavedReporting, SavedSlot
 from holdfast.shared.protocol.requests import BreakLease
 from holdfast.shared.target import BusTarget
 from holdfast.shared.terminal.options import JsonOption, YesOption
-from holdfast.shared.terminal.output import confirm, print_json, print_status
+from holdfast.shared.terminal.output import confirm, print_error, print_json, print_status
 from holdfast.shared.terminal.parameters import Argument
 from holdfast.shared.terminal.rich_output import print_table
 
@@ -178,10 +179,29 @@ def break_lease(target: BusTarget, lease: LeaseArgument, yes: YesOption = False,
     match = call_with_client(target, find)
     confirm(f"Break {describe_lease(match.ref)}?", yes=yes)
     request, what = BreakLease(lease=match.id, requested_by=requester_name()), f"break {match.id}"
-    run_and_exit(
-        target,
-        lambda session: request_and_print_recovery(session, "break", request, match.port, what=what, as_json=as_json),
-    )
+
+    async def break_and_confirm(session: Session) -> ExitCode:
+        code = await request_and_print_recovery(session, "break", request, match.port, what=what, as_json=as_json)
+        if match.priority is Priority.HOLD:
+            _confirm_tool_has_stopped(match, await session.leases(match.port))
+        return code
+
+    run_and_exit(target, break_and_confirm)
+
+
+def _confirm_tool_has_stopped(hold: Lease, lease_list: LeaseList) -> None:
+    """Raise Failure if the tool of a broken hold is still running, and warn if the fabric cannot see it."""
+    running = next((closed.tool_running for closed in lease_list.retired if closed.lease.id == hold.id), msgspec.UNSET)
+    if running is msgspec.UNSET:
+        print_error(
+            f"cannot confirm that the tool of {hold.holder} has exited: the fabric does not see its processes; "
+            "check that on the client's host"
+        )
+    elif running:
+        raise Failure(
+            ExitCode.FAILED,
+            f"a process of {hold.holder} is still running, and the hold no longer masks {hold.port}; stop it yourself",
+        )
 
 
 def find_open_lease(lease_list: LeaseList, text: str, host: str) -> Lease:

@@ -276,6 +276,8 @@ class RetiredLease(msgspec.Struct, frozen=True, kw_only=True):
     # unknown fields of a message, but not those of a nested struct.
     cacheable: bool | msgspec.UnsetType = msgspec.UNSET
     used_overrides: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET  # as in Lease
+    # In a lease list, for a broken hold: whether a process of it is running now. Unset if the fabric cannot see them.
+    tool_running: bool | msgspec.UnsetType = msgspec.UNSET
     # The real host has rebooted since the lease was opened, so its work must not be resumed.
     from_earlier_boot: bool | msgspec.UnsetType = msgspec.UNSET
 

@@ -109,7 +109,7 @@ class HoldRunner:
         except LeaseLost as error:
             self._lease_lost_error = error
             keeper.send_command(KeeperCommand.KILL_TOOL)
-            self._signal_orphaned_tool(signal.SIGKILL)
+            self._signal_step(signal.SIGKILL)  # the keeper may be dead or frozen
 
     async def _forward_signals(self, keeper: KeeperProcess) -> None:
         while True:
@@ -117,7 +117,8 @@ class HoldRunner:
             self._signals.rearm()
             if self._step_process_group is not None:
                 keeper.send_command(KeeperCommand.FORWARD_SIGNAL, signal_number)
-                self._signal_orphaned_tool(signal_number)
+                if self._keeper_died:
+                    self._signal_step(signal_number)
             elif not self._pending_signal.done():
                 self._pending_signal.set_result(signal_number)
 
@@ -211,7 +212,7 @@ class HoldRunner:
         """Wait for a tool whose keeper was killed. Its exit code is lost with its parent."""
         self._keeper_died = True
         if self._client.kills_on_lease_loss or self._lease_lost_error is not None:
-            self._signal_orphaned_tool(signal.SIGKILL)
+            self._signal_step(signal.SIGKILL)
         leader = None if self._step_process_group is None else read_process(self._step_process_group)
         while leader is not None:
             current = read_process(leader.pid)
@@ -223,8 +224,8 @@ class HoldRunner:
         message = f"the parent process of {self._step_names[HoldStep.COMMAND]} was killed, so its exit code is unknown"
         self._results.setdefault(HoldStep.COMMAND, Failure(ExitCode.INTERNAL, message))
 
-    def _signal_orphaned_tool(self, signal_number: int) -> None:
-        if self._keeper_died and self._step_process_group is not None:
+    def _signal_step(self, signal_number: int) -> None:
+        if self._step_process_group is not None:
             with contextlib.suppress(OSError):
                 os.killpg(self._step_process_group, signal_number)
 

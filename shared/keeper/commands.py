@@ -77,7 +77,7 @@ class ToolKeeper:
             if plan.inherited_sockets is None
             else LivenessAndStopSockets.from_inherited_descriptors(*plan.inherited_sockets)
         )
-        self._child_exited = _wake_on_sigchld()
+        self._child_exited = wake_on_sigchld()
         self._acknowledged_at = 0.0  # the client sends one before each START
         self._step = HoldStep.BEFORE
         self._ready_reply_by_step: dict[HoldStep, KeeperCommand] = {}
@@ -98,6 +98,7 @@ class ToolKeeper:
             self._run_step(HoldStep.AFTER, plan.after)
         if self._sockets is not None:
             self._sockets.signal_hold_ended()
+        self._client.send_report(KeeperReport.FINISHED, self._step)
 
     def _run_step(self, step: HoldStep, arguments: list[str]) -> bool:
         """Run one step to its end. Return whether it succeeded."""
@@ -278,7 +279,7 @@ class ToolKeeper:
                     self._step_exit_code = code if code >= 0 else _SIGNAL_EXIT_BASE - code
 
 
-def _wake_on_sigchld() -> int:
+def wake_on_sigchld() -> int:
     """Return a descriptor that becomes readable when a child exits."""
     readable, writable = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     signal.set_wakeup_fd(writable, warn_on_full_buffer=False)

@@ -51,6 +51,7 @@ class KeeperReport(StrEnum):
     BLOCKED_IN_KERNEL = "blocked"  # killed, but still in a system call
     KILL_NOT_PERMITTED = "not_permitted"  # cannot be killed
     ENDED = "ended"  # with a StepResult, the exit code, and an error text
+    FINISHED = "finished"  # the last report, unless the keeper is killed
 
 
 class StepResult(StrEnum):

@@ -41,6 +41,7 @@ class HoldRunner:
         self._step_process_group: int | None = None  # of the running step
         self._results: dict[HoldStep, int | Failure] = {}
         self._lease_lost_error: LeaseLost | None = None
+        self._keeper_finished = False
         self._keeper_died = False  # if so, this process signals the tool itself
         self._pending_signal: asyncio.Future[int] = asyncio.get_running_loop().create_future()  # between steps
 
@@ -62,8 +63,9 @@ class HoldRunner:
         try:
             while (report := await keeper.receive_report()) is not None:
                 await self._on_report(keeper, KeeperReport(report[0]), HoldStep(report[1]), report[2:])
-            if await keeper.wait_exit_code() != 0:
+            if not self._keeper_finished:
                 await self._wait_for_orphaned_tool()
+            await keeper.wait_exited()
         except BaseException:
             self._client.abandon()  # a release would unmask the port under the tool
             raise
@@ -149,6 +151,8 @@ class HoldRunner:
                 print_error(
                     f"cannot kill {name}: it runs as another user; use `sudo holdfast hold`, not sudo in the hold"
                 )
+            case KeeperReport.FINISHED:
+                self._keeper_finished = True
             case KeeperReport.ENDED:
                 self._step_process_group = None
                 self._results[step] = result = self._make_step_result(name, StepResult(arguments[0]), *arguments[1:])

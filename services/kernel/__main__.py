@@ -11,7 +11,7 @@ from holdfast.services.kernel.interface import DriverBinder, HostKernel
 from holdfast.services.kernel.link_monitor import LinkMonitor
 from holdfast.services.kernel.linux_host import LinuxHost
 from holdfast.shared.linux import PciSysfs
-from holdfast.shared.protocol.fabric import Mode, Role
+from holdfast.shared.protocol.fabric import Role
 from holdfast.shared.protocol.requests import DriverCall, DriverStep
 from holdfast.shared.runtime import (
     EXIT_USAGE,
@@ -26,7 +26,7 @@ from holdfast.shared.runtime.findings import FindingPublisher
 from holdfast.shared.runtime.ports import FabricReader, RefusedError
 from holdfast.shared.runtime.service import ServiceContext, run_service
 
-_FOREIGN_LEASE_POLL_S: Final = 1.0  # between checks whether the leases from another mode have closed
+_LEASE_POLL_S: Final = 1.0
 
 
 def check_real_host(settings: Settings) -> None:
@@ -42,17 +42,18 @@ def check_real_host(settings: Settings) -> None:
 
 
 async def rebind_drivers_after_leases_close(context: ServiceContext, drivers: DriverBinder) -> None:
-    """Rebind the drivers that a hold in another mode unbound, once its lease has closed.
+    """Rebind the drivers that an earlier process has unbound, once no lease or quarantine is left.
 
-    This is for mode observe, in which no coordinator runs to finish that hold.
+    The coordinator may have given up waiting for this service. In mode observe none runs at all.
     """
     fabric = FabricReader(context.bus, context.host)
-    while drivers.unbound_functions:
-        await asyncio.sleep(_FOREIGN_LEASE_POLL_S)
+    leftovers = list(drivers.unbound_functions)
+    while leftovers := [function for function in leftovers if function in drivers.unbound_functions]:
+        await asyncio.sleep(_LEASE_POLL_S)
         with contextlib.suppress(BusError, RefusedError):
-            if all(lease.role is Role.KERNEL for lease in (await fabric.list_leases()).leases):
-                for function in drivers.unbound_functions:
-                    await drivers.handle_call(DriverCall(function=function, step=DriverStep.BIND))
+            lease_list = await fabric.list_leases()
+            if not lease_list.quarantines and all(lease.role is Role.KERNEL for lease in lease_list.leases):
+                await drivers.handle_call(DriverCall(function=leftovers.pop(0), step=DriverStep.BIND))
 
 
 async def serve_host(context: ServiceContext) -> None:
@@ -77,9 +78,8 @@ async def serve_kernel(context: ServiceContext, kernel: HostKernel) -> None:
         actor.run(),
         links.run(),
         kernel.listen(on_kernel_event, lambda line: findings.add_lines((line,))),
+        rebind_drivers_after_leases_close(context, kernel.drivers),
     ]
-    if context.settings.mode is Mode.OBSERVE:
-        coroutines.append(rebind_drivers_after_leases_close(context, kernel.drivers))
 
     async def run_all() -> None:  # a task, because asyncio warns about a cancelled `gather` that nothing awaits
         await asyncio.gather(*coroutines)

@@ -43,13 +43,13 @@ class DriverCaller:
         on_votes: VotesHandler,
         on_waiting: WaitingHandler,
         *,
-        absent_vote: Vote = Vote.NONE,
+        absent_vote: Vote | None = Vote.NONE,
     ) -> None:
         """Make the calls, one per function, and return when each has been answered or has timed out.
 
         `on_votes` is awaited with the answers as they arrive. `on_waiting` is called about once a second with the
         functions still pending and the seconds elapsed. `timeout_s` shortens the configured timeout. `absent_vote` is
-        used if no service is listening for a function.
+        used if no service is listening for a function; with None, the call waits for one.
         """
         loop = asyncio.get_running_loop()
         started = loop.time()
@@ -76,7 +76,7 @@ class DriverCaller:
             await cancel_and_wait(*tasks)
 
     async def _call_with_device_lock(
-        self, call: DriverCall, timeout_s: float | None, absent_vote: Vote, device_lock: asyncio.Lock
+        self, call: DriverCall, timeout_s: float | None, absent_vote: Vote | None, device_lock: asyncio.Lock
     ) -> RecoveryVote:
         async with device_lock:
             await self._confirm_lease()
@@ -103,11 +103,11 @@ class DriverCaller:
             answered=answered,
         )
 
-    async def _send_call(self, call: DriverCall, absent_vote: Vote) -> DriverResult:
+    async def _send_call(self, call: DriverCall, absent_vote: Vote | None) -> DriverResult:
         try:
-            reply = await call_driver(self._context, call)
+            reply = await call_driver(self._context, call, awaits_service=absent_vote is None)
         except NoResponders:
-            return DriverResult(vote=absent_vote)
+            return DriverResult(vote=absent_vote or Vote.NONE)
         except ProtocolError as error:
             self._context.log.warning("invalid reply from driver", port=str(call.function), error=str(error))
             return DriverResult(vote=Vote.DISCONNECT)

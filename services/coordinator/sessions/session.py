@@ -38,7 +38,10 @@ BROKEN_LEASE_CALLBACK_TIMEOUT_S: Final = 5.0  # per callback; enough for a worki
 
 _STEPS_PUBLISHED_BY_FABRIC: Final = frozenset({Step.RELEASE, Step.ERRORS})  # as part of the roll forward
 _UNBINDING_STEPS: Final = frozenset({DriverStep.UNBIND, DriverStep.RESET_PREPARE})  # on a real host
-_STEPS_NEEDING_KERNEL_SERVICE: Final = _UNBINDING_STEPS | {DriverStep.RESET, DriverStep.SLOT_RESET}
+# On a real host the kernel service answers for every function, and may be restarting. A step that would stop a driver
+# fails without it, so nothing is reset under a bound driver. A step that brings a driver back waits for it.
+_STEPS_FAILING_WITHOUT_KERNEL_SERVICE: Final = _UNBINDING_STEPS | {DriverStep.RESET}
+_STEPS_AWAITING_KERNEL_SERVICE: Final = frozenset({DriverStep.SLOT_RESET, DriverStep.BIND, DriverStep.RESET_DONE})
 _FIXABLE_CLOSE_REFUSALS: Final = frozenset({Reason.IN_RESET, Reason.PRECONDITION_FAILED, Reason.POLICY})
 
 # The log message for each error that aborts a session, most specific first.
@@ -272,9 +275,17 @@ class LeaseSession(ABC):
         return self.journal.record.get_votes(step)
 
     async def call_drivers(
-        self, step: DriverStep, functions: Iterable[Address], channel: ChannelState = ChannelState.NORMAL
+        self,
+        step: DriverStep,
+        functions: Iterable[Address],
+        channel: ChannelState = ChannelState.NORMAL,
+        *,
+        is_restart: bool = False,
     ) -> None:
-        """Call the drivers of `functions`, except those already called or stuck in an earlier callback."""
+        """Call the drivers of `functions`, except those already called or stuck in an earlier callback.
+
+        `is_restart`: the step is part of bringing the drivers back.
+        """
         record = self.journal.record
         key = channel if channel is ChannelState.PERM_FAILURE else step  # the callback's name in the journal
         skip = {*record.get_votes(key), *record.details.timed_out_drivers}
@@ -300,19 +311,23 @@ class LeaseSession(ABC):
             await self.set_pending_callbacks(
                 **{opening_step: {*self.notified_functions(opening_step), *(call.function for call in calls)}}
             )
-        # On a real host the kernel service answers for every function. If it is down, a driver may still be bound.
-        absent_vote = (
-            Vote.DISCONNECT if self.topology.has_kernel and step in _STEPS_NEEDING_KERNEL_SERVICE else Vote.NONE
-        )
         await self._drivers.call_drivers_concurrently(
             calls,
             None if record.broken_by is None else BROKEN_LEASE_CALLBACK_TIMEOUT_S,
             on_votes,
             on_waiting,
-            absent_vote=absent_vote,
+            absent_vote=self._vote_without_service(step, is_restart=is_restart),
         )
         if calls and step in _UNBINDING_STEPS and self.topology.has_kernel:
             await self._refresh_snapshots()
+
+    def _vote_without_service(self, step: DriverStep, *, is_restart: bool) -> Vote | None:
+        """Return the vote of a driver for which no service answers; None to wait for one."""
+        if not self.topology.has_kernel:
+            return Vote.NONE
+        if is_restart or step in _STEPS_AWAITING_KERNEL_SERVICE:
+            return None
+        return Vote.DISCONNECT if step in _STEPS_FAILING_WITHOUT_KERNEL_SERVICE else Vote.NONE
 
     async def _refresh_snapshots(self) -> None:
         """Have the fabric save config space again after an unbind, since the next driver starts from that state."""
@@ -361,7 +376,9 @@ class LeaseSession(ABC):
         await self.call_drivers(DriverStep.SLOT_RESET, [function for function in functions if function not in unbound])
         votes = self.votes_in_step(DriverStep.SLOT_RESET)
         unbound |= {function for function in functions if votes.get(function) is Vote.NO_HANDLER}
-        await self.call_drivers(DriverStep.UNBIND, [function for function in functions if function in unbound])
+        await self.call_drivers(
+            DriverStep.UNBIND, [function for function in functions if function in unbound], is_restart=True
+        )
         await self.send_closing_callback(DriverStep.UNBIND, DriverStep.BIND, functions)
 
     async def restart_drivers(self, verified: RollForwardResult, functions: Collection[Address]) -> None:

@@ -21,11 +21,11 @@ from holdfast.shared.runtime.service import ServiceContext
 _NONCE_BYTES: Final = 8
 
 
-async def call_driver(context: ServiceContext, call: DriverCall) -> DriverReply:
+async def call_driver(context: ServiceContext, call: DriverCall, *, awaits_service: bool = False) -> DriverReply:
     """Call a driver and return its reply.
 
-    Raises TimeoutError if there is none within `settings.driver_s`, NoResponders if this host has no drivers, and
-    ProtocolError for a malformed reply.
+    Raises TimeoutError if there is none within `settings.driver_s`, and ProtocolError for a malformed reply. Raises
+    NoResponders if no service answers for the drivers, unless `awaits_service`.
     """
     subject = subjects.driver(context.host, call.function)
     if call.lease is None:
@@ -41,7 +41,7 @@ async def call_driver(context: ServiceContext, call: DriverCall) -> DriverReply:
                 )
             except NoResponders:
                 absent_since = loop.time() if absent_since is None else absent_since
-                if loop.time() - absent_since > timeouts.DRIVER_ABSENT_AFTER_S:
+                if not awaits_service and loop.time() - absent_since > timeouts.DRIVER_ABSENT_AFTER_S:
                     raise
                 await asyncio.sleep(backoff.next_delay_s())
             except BusUnreachable:

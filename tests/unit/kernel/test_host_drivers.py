@@ -252,7 +252,7 @@ async def test_p2_mode_observe_rebinds_leftover_drivers_after_the_lease_ends(
     sysfs: FakeSysfs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await make_drivers(sysfs).handle_call(make_call(DriverStep.UNBIND))
-    monkeypatch.setattr(service, "_FOREIGN_LEASE_POLL_S", 0.001)
+    monkeypatch.setattr(service, "_LEASE_POLL_S", 0.001)
     bound: list[bool] = []
 
     async def request(*_: object, **__: object) -> LeaseList:

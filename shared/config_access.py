@@ -49,6 +49,12 @@ class EmitEvent(msgspec.Struct, Effect[None], frozen=True):
     data: EventData
 
 
+class AnnounceRestore(msgspec.Struct, Effect[None], frozen=True):
+    """Record durably that a tool has reset these functions. Once they are restored, no register shows that."""
+
+    functions: tuple[Address, ...]
+
+
 def read_op(function: Function, register: Register) -> Operation:
     """Return a read of one register."""
     return read_op_at(function.address, function.register_offset(register), register.width)

@@ -15,7 +15,7 @@ import asyncio
 from itertools import starmap
 from typing import Any, TypeAlias
 
-from holdfast.shared.config_access import EmitEvent, Pause, RunOperations, run_in_lockstep
+from holdfast.shared.config_access import AnnounceRestore, EmitEvent, Pause, RunOperations, run_in_lockstep
 from holdfast.shared.effects import run_with_effects
 from holdfast.shared.pcie import RegisterValue
 from holdfast.shared.protocol import Reason, Refused, make_refusal
@@ -29,9 +29,11 @@ from .leases.procedures import (
     ProcedureResult,
     check_procedure_may_run,
     make_procedure_logic,
+    record_missed_resets,
     record_procedure_result,
     record_procedure_start,
     run_procedure_step,
+    with_earlier_restores,
 )
 from .ledger.effects import make_event
 from .ledger.state import FABRIC_HOLDER_NAME
@@ -122,7 +124,7 @@ class ProcedureRunner:
         return reply
 
     async def _execute(self, lease: Lease, procedure: Procedure) -> ProcedureResult:
-        async def execute_effect(effect: RunOperations | Pause | EmitEvent) -> Any:
+        async def execute_effect(effect: RunOperations | Pause | EmitEvent | AnnounceRestore) -> Any:
             match effect:
                 case RunOperations():
                     values = await (self._run_read_step if effect.is_read_only else self._run_write_step)(
@@ -139,11 +141,16 @@ class ProcedureRunner:
                         self._executor.record_event(make_event(effect.data, effect.port, lease.id, lease.cause))
                         self._executor.sync_and_publish()
                     return None
+                case AnnounceRestore():
+                    async with self._executor.locks.lock_subtree_of(lease.port):
+                        command = record_missed_resets(self._executor.state, procedure, effect.functions)
+                        return await self._executor.run_command(command)
 
         result = await run_with_effects(
             make_procedure_logic(lease, self._executor.state.topology, procedure), execute_effect
         )
         async with self._executor.locks.lock_subtree_of(lease.port):
+            result = with_earlier_restores(self._executor.state, lease, result)
             await self._executor.run_command(record_procedure_result(self._executor.state, procedure, result))
             self._executor.sync_and_publish()
         return result

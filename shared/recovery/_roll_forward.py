@@ -39,11 +39,13 @@ This module never unmasks or clears Slot Status, which closing does. It never wr
 identified.
 """
 
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
 
 from holdfast.shared.config_access import (
+    AnnounceRestore,
     EmitEvent,
     Pause,
     decode_port_view,
@@ -296,7 +298,7 @@ class _RollForwardWalk:
         configured = await find_still_configured(identified, may_have_moved=is_hold) if self._drivers_may_run else ()
         cleared = [(target, finding) for target, finding in matching if target not in configured]
         self._untouched.update(target.saved.address for target in configured)
-        self._restored.update(target.saved.address for target, _ in cleared if not target.function.kind.is_bridge)
+        await self._note_resets(target for target, _ in cleared)
         if is_hold:
             await wake_from_d3hot(tuple(target for target, _ in cleared))
         masks = [
@@ -309,6 +311,13 @@ class _RollForwardWalk:
             to_restore.append(await drop_moved_capabilities(target) if finding.accepted_changes else target)
         await restore_config(tuple(to_restore))
         return identified
+
+    async def _note_resets(self, cleared: Iterable[RestoreTarget]) -> None:
+        """Record the functions that are about to be restored. After a hold, a driver may still be bound to them."""
+        endpoints = tuple(target.saved.address for target in cleared if not target.function.kind.is_bridge)
+        self._restored.update(endpoints)
+        if endpoints and self._drivers_may_run and self._lease.priority is Priority.HOLD:
+            await AnnounceRestore(endpoints)
 
     async def _find_disabled_vfs(self, virtual: tuple[RestoreTarget, ...]) -> tuple[RestoreTarget, ...]:
         """Return the virtual functions that a driver or a tool has disabled. They will never respond."""

@@ -11,14 +11,19 @@ from typing import TypeAlias
 import msgspec
 
 from holdfast.services.fabric.ledger.effects import PersistEntry
-from holdfast.services.fabric.ledger.entries import ProcedureEnded, ProcedureStarted, ProcedureStepDone
+from holdfast.services.fabric.ledger.entries import (
+    PendingCallbacksSet,
+    ProcedureEnded,
+    ProcedureStarted,
+    ProcedureStepDone,
+)
 from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.services.fabric.rules import cleanup
 from holdfast.shared.config_access import RunOperations, run_operations
 from holdfast.shared.effects import EffectCoroutine
-from holdfast.shared.pcie import NO_ANSWER, RegisterValue, Topology
+from holdfast.shared.pcie import NO_ANSWER, Address, RegisterValue, Topology
 from holdfast.shared.protocol import Reason, Refused, make_refusal
-from holdfast.shared.protocol.fabric import Lease, Priority, Role
+from holdfast.shared.protocol.fabric import Lease, PendingCallbacks, Priority, Role
 from holdfast.shared.protocol.procedures import (
     ApplyReset,
     PortOutcome,
@@ -123,6 +128,28 @@ async def run_procedure_step(
         )
     await record_executed_event(lease, procedure.sequence, operations, values, masked)
     return values
+
+
+async def record_missed_resets(state: FabricState, procedure: Procedure, functions: tuple[Address, ...]) -> None:
+    """Record that the drivers which are still bound to these functions must be told of a reset (P3).
+
+    The holder may die before it tells them. The next holder then finds the functions configured.
+    """
+    lease_state = state.lease_by_token(procedure.token)
+    if lease_state is None:
+        return  # the next step is refused
+    pending = state.pending_callbacks.filtered(lease_state.lease.has_function)
+    if missed := tuple(function for function in functions if function not in pending.functions):
+        callbacks = pending | PendingCallbacks(error_detected=missed)
+        await PersistEntry(PendingCallbacksSet(id=lease_state.lease.id, callbacks=callbacks))
+
+
+def with_earlier_restores(state: FabricState, lease: Lease, result: ProcedureResult) -> ProcedureResult:
+    """Add to the result of a hold's roll forward the functions that an interrupted one has restored."""
+    if not isinstance(result, RollForwardResult) or not isinstance(result.restored, tuple):
+        return result
+    earlier = filter(lease.has_function, state.pending_callbacks.error_detected)
+    return msgspec.structs.replace(result, restored=tuple(sorted({*result.restored, *earlier})))
 
 
 async def record_procedure_result(state: FabricState, procedure: Procedure, result: ProcedureResult) -> None:

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from holdfast.shared.config_access import EmitEvent, Pause, RunOperations
+from holdfast.shared.config_access import AnnounceRestore, EmitEvent, Pause, RunOperations
 from holdfast.shared.effects import Effect
 from holdfast.shared.pcie import (
     NO_ANSWER,
@@ -261,6 +261,8 @@ class ScriptedHardware:
                 self.now += effect.seconds
                 self._update_links()
                 return self.now
+            case AnnounceRestore():
+                return None
             case EmitEvent():
                 self.events.append(effect)
                 return None

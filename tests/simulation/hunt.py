@@ -20,7 +20,8 @@ import msgspec
 
 from holdfast.services.laboratory.simulation.generator.execute import run_plan
 from holdfast.services.laboratory.simulation.generator.plan import generate_plan
-from tests.simulation import closing_mutants, mutants  # noqa: F401 - imported for their registrations
+from holdfast.shared.protocol.fabric import Mode
+from tests.simulation import closing_mutants, kernel_mutants, mutants  # noqa: F401 - imported for their registrations
 from tests.simulation.registry import MUTANTS, SURVIVORS
 
 MAX_RUNS: Final = 200
@@ -51,7 +52,7 @@ def hunt(name: str, *, runs: int = MAX_RUNS) -> Kill | None:
     try:
         while (candidate := receiver.recv()) is not None:
             with _SIMULATION_LOCK:
-                passes = _passes_unmutated(candidate.seed, faults=MUTANTS[name].faults)
+                passes = _passes_unmutated(candidate.seed, faults=MUTANTS[name].faults, mode=MUTANTS[name].mode)
             if passes:
                 return Kill(candidate.seed, candidate.violation)
     finally:
@@ -65,25 +66,25 @@ def _run_mutant(name: str, runs: int, pipe: Connection) -> None:
     mutant = MUTANTS[name]
     mutant.sabotage()
     for seed in range(runs):
-        violations = run_plan(generate_plan(seed, faults=mutant.faults)).violations
+        violations = run_plan(generate_plan(seed, faults=mutant.faults, mode=mutant.mode)).violations
         if violations and not any(_CRASHED in line for line in violations):
             pipe.send(Kill(seed, violations[0]))
     pipe.send(None)
 
 
 @cache
-def _passes_unmutated(seed: int, *, faults: bool) -> bool:
-    return not run_plan(generate_plan(seed, faults=faults)).violations
+def _passes_unmutated(seed: int, *, faults: bool, mode: Mode) -> bool:
+    return not run_plan(generate_plan(seed, faults=faults, mode=mode)).violations
 
 
 def table(kills: dict[str, Kill | None]) -> Iterator[str]:
     """Yield the lines of the table, survivors last."""
     killed = sum(kill is not None for kill in kills.values())
     yield f"{killed} of {len(kills)} are killed within {MAX_RUNS} simulation runs.\n"
-    yield "\n| Mutant, and the safeguard that it removes | Faults | Seed | Violation |\n|---|---|---|---|\n"
+    yield "\n| Mutant, and the safeguard that it removes | Mode | Faults | Seed | Violation |\n|---|---|---|---|---|\n"
     for name, kill in sorted(kills.items(), key=lambda item: (item[1] is None, item[0])):
         faults = "yes" if MUTANTS[name].faults else "no"
-        row_start = f"| `{name}`: {MUTANTS[name].description} | {faults} "
+        row_start = f"| `{name}`: {MUTANTS[name].description} | {MUTANTS[name].mode} | {faults} "
         if kill is None:
             yield f"{row_start}| none | survives: {SURVIVORS.get(name, 'not explained')} |\n"
         else:

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
+from holdfast.shared.protocol.fabric import Mode
 from tests.chaos.guards import GUARDS
 from tests.patching import patch
 
@@ -16,10 +17,11 @@ Sabotage = Callable[[], None]
 
 
 class Mutant(msgspec.Struct, frozen=True):
-    """A sabotage, and whether it shows only if faults are injected as well."""
+    """A sabotage, whether it shows only if faults are injected as well, and the mode in which it is sought."""
 
     sabotage: Sabotage
     faults: bool
+    mode: Mode = Mode.OWN
 
     @property
     def description(self) -> str:
@@ -64,11 +66,11 @@ SURVIVORS: Final[dict[str, str]] = {
 }
 
 
-def mutant(*, faults: bool = False) -> Callable[[Sabotage], Sabotage]:
+def mutant(*, faults: bool = False, mode: Mode = Mode.OWN) -> Callable[[Sabotage], Sabotage]:
     """Register a sabotage under the name of its function, whose docstring describes the correct behaviour."""
 
     def register(sabotage: Sabotage) -> Sabotage:
-        MUTANTS[sabotage.__name__] = Mutant(sabotage, faults)
+        MUTANTS[sabotage.__name__] = Mutant(sabotage, faults, mode)
         return sabotage
 
     return register

@@ -9,7 +9,7 @@ import pytest
 from holdfast.services.laboratory.simulation.kernel_models.comparison import HOLDFAST_POLICY_NAME, score_all_policies
 from holdfast.services.laboratory.simulation.kernel_models.scoring import PolicyScore
 
-pytestmark = pytest.mark.system  # its fixture makes hundreds of runs
+pytestmark = pytest.mark.system  # it makes thirty runs of each policy
 
 RUNS: Final = 30
 PATCH: Final = "2018 patch (v5): mask during reset"

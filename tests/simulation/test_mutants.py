@@ -11,12 +11,18 @@ QUICK_KILLS = (
     "masks_before_it_saves",
     "restores_the_whole_register",
     "drivers_do_not_resume",
+    "pciehp_stays_bound_during_a_hold",
 )
 
 
 @pytest.mark.parametrize("name", QUICK_KILLS)
 def test_missing_guard_violates_an_invariant(name: str) -> None:
     assert hunt(name, runs=10) is not None
+
+
+@pytest.mark.system
+def test_missing_subtree_lock_violates_an_invariant() -> None:
+    assert hunt("no_subtree_lock") is not None
 
 
 def test_survivors_are_mutants() -> None:

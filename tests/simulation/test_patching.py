@@ -9,7 +9,7 @@ import pytest
 
 from tests.chaos import guards
 from tests.patching import patch, pin_instance_attribute
-from tests.simulation import closing_mutants, mutants, registry
+from tests.simulation import closing_mutants, kernel_mutants, mutants, registry
 
 # Patches cannot be undone, so each is applied in a forked process. The script forks because pytest has threads.
 APPLY_ALL = """
@@ -38,7 +38,9 @@ def test_every_guard_and_mutant_patches_existing_names() -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-@pytest.mark.parametrize("module", [guards, mutants, closing_mutants, registry], ids=lambda module: module.__name__)
+@pytest.mark.parametrize(
+    "module", [guards, mutants, closing_mutants, kernel_mutants, registry], ids=lambda module: module.__name__
+)
 def test_no_attribute_is_assigned_without_the_check(module) -> None:
     nodes = ast.walk(ast.parse(Path(module.__file__).read_text()))
     assert [node.lineno for node in nodes if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)] == []

@@ -102,7 +102,8 @@ def check_no_needless_removal(kernel: SimulatedKernel, *, faults: bool) -> Itera
 def check_drivers_work(kernel: SimulatedKernel) -> Iterator[str]:
     """Yield each device that a hold or a reset has left without its driver, or with one that does not know of it."""
     for address, device in sorted(kernel.devices.by_address.items()):
-        if device.was_disturbed or device.was_recovered or device.function.spec.driver is None:
+        is_excused = device.was_disturbed or device.was_recovered or device.was_added_under_lease
+        if is_excused or device.function.spec.driver is None:
             continue
         if device.driver is None:
             yield f"P3: {address} has been left without its driver"
@@ -134,12 +135,14 @@ def check_slot_owners(kernel: SimulatedKernel, topology: Topology, mode: Mode) -
 
 
 def check_kernel_matches_hardware(kernel: SimulatedKernel) -> Iterator[str]:
-    """Yield the differences between the kernel's devices and the cards."""
+    """Yield the differences between the kernel's devices and the cards, in the slots that Holdfast has had."""
     devices = kernel.devices
     for address, slot in kernel.slots.items():
         hardware = devices.machine.board.find_function(address)
         if hardware is None or not devices.function_responds(address):
             continue  # reported for the slot above
+        if not slot.was_unbound:
+            continue
         known = {
             device.address: device
             for device in devices.devices_below(address)

@@ -36,7 +36,7 @@ class KernelPciDevice:
     was_disturbed: bool = False  # its card was pulled or swapped, or its link dropped outside a hold
     was_recovered: bool = False  # a recovery by the kernel has reset it, or tried to
     recovery_failed: bool = False
-    was_added_under_lease: bool = False  # if it is another card than the lease has saved, it is enumerated once more
+    was_added_under_lease: bool = False  # by the second stage, or by pciehp above the lease; it is not the saved device
     link_change_ignored_by_pciehp: bool = False  # so Linux alone may keep a stale device too
 
     @property

@@ -30,6 +30,7 @@ class PciehpModel:
     def __init__(self, port: KernelPciDevice, devices: KernelDeviceList, recovery: ErrorRecoveryModel) -> None:
         self.port = port
         self.is_bound = True
+        self.was_unbound = False  # at any time; until then, whatever it does is what Linux alone does
         self.is_busy = False  # its thread is running
         self._address = port.address
         self._devices = devices
@@ -73,7 +74,7 @@ class PciehpModel:
     async def unbind(self) -> None:
         """Wait for the thread, then disable notifications."""
         await self.wait_until_idle()
-        self.is_bound = False
+        self.is_bound, self.was_unbound = False, True
         self._devices.messages.send_service_uevent("unbind", self._address)
         self._devices.modify_register(
             self._address, r.SLOT_CONTROL, _NOTIFICATION_ENABLES | _BUTTON_AND_FAULT_ENABLES, 0

@@ -35,7 +35,7 @@ from .leases.procedures import (
     run_procedure_step,
     with_earlier_restores,
 )
-from .ledger.effects import make_event
+from .ledger.effects import QueryKernelActivity, make_event
 from .ledger.state import FABRIC_HOLDER_NAME
 from .ledger.storage import LedgerError
 from .locks import SubtreeKey
@@ -124,7 +124,9 @@ class ProcedureRunner:
         return reply
 
     async def _execute(self, lease: Lease, procedure: Procedure) -> ProcedureResult:
-        async def execute_effect(effect: RunOperations | Pause | EmitEvent | AnnounceRestore) -> Any:
+        async def execute_effect(
+            effect: RunOperations | Pause | EmitEvent | AnnounceRestore | QueryKernelActivity,
+        ) -> Any:
             match effect:
                 case RunOperations():
                     values = await (self._run_read_step if effect.is_read_only else self._run_write_step)(
@@ -141,6 +143,10 @@ class ProcedureRunner:
                         self._executor.record_event(make_event(effect.data, effect.port, lease.id, lease.cause))
                         self._executor.sync_and_publish()
                     return None
+                case QueryKernelActivity():
+                    return await self._executor.kernel.get_recovery_activity(
+                        effect.ports, self._executor.state.topology
+                    )
                 case AnnounceRestore():
                     async with self._executor.locks.lock_subtree_of(lease.port):
                         command = record_missed_resets(self._executor.state, procedure, effect.functions)

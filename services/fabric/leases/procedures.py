@@ -44,6 +44,7 @@ from holdfast.shared.recovery import (
 
 from .access import check_and_mask, find_unmet_precondition, perform_operations, record_executed_event
 from .commands import validate_fencing_token
+from .kernel_recoveries import wait_for_kernel_recoveries
 
 Procedure: TypeAlias = ApplyReset | RollForward
 ProcedureResult: TypeAlias = ResetApplied | RollForwardResult
@@ -190,6 +191,7 @@ async def _roll_forward(lease: Lease, topology: Topology, procedure: RollForward
     """Hold down the requested ports, and roll forward the rest, including any port that cannot be held down."""
     if procedure.errors_only:
         return await clear_errors_and_verify(lease, topology)
+    await wait_for_kernel_recoveries(lease, topology, procedure.ready_timeout_s)
     firmware = {"firmware_first": topology.firmware_first, "firmware_owned": lease.firmware_owned}
     held_down = []
     for address in procedure.hold_down:

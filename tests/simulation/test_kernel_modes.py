@@ -1,4 +1,4 @@
-"""Mode protect keeps its guarantees above the simulated kernel, and the checkers detect when it does not."""
+"""Modes guard and protect keep their guarantees on the simulated kernel, and the checkers detect when they do not."""
 
 import asyncio
 import contextlib
@@ -8,6 +8,7 @@ from typing import Any, Final
 import msgspec
 import pytest
 
+from holdfast.services.fabric.leases import procedures
 from holdfast.services.fabric.protection import SlotProtection
 from holdfast.services.fabric.rescan_retries import RescanRetries
 from holdfast.services.fabric.takeovers import SlotTakeovers
@@ -20,14 +21,15 @@ from holdfast.services.laboratory.simulation.generator.plan import (
     encode_plan,
     generate_plan,
 )
+from holdfast.services.laboratory.simulation.invariants.history import find_reset_writes
 from holdfast.services.laboratory.simulation.kernel import hand_over
 from holdfast.services.laboratory.simulation.kernel.hand_over import WatchdogModel
 from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
 from holdfast.shared.handover.plan import HandOverStep
-from holdfast.shared.pcie import Address
+from holdfast.shared.pcie import Address, Topology
 from holdfast.shared.protocol import Reason, make_refusal
 from holdfast.shared.protocol.fabric import KernelActivity, Mode
-from holdfast.shared.protocol.requests import Inject, Injection
+from holdfast.shared.protocol.requests import HoldDriverPolicy, Inject, Injection
 from holdfast.shared.runtime.ports import FabricClient, RefusedError
 
 PORT: Final = Address.parse("0000:00:01.0")
@@ -199,3 +201,22 @@ def test_run_is_reproducible_from_its_file() -> None:
 
 def test_plan_file_of_the_default_mode_has_no_protect_field() -> None:
     assert "protect" not in encode_plan(generate_plan(0))
+
+
+@pytest.mark.parametrize("mode", [Mode.GUARD, Mode.PROTECT])
+def test_p3_hold_that_ends_during_a_kernel_recovery_waits_for_it(monkeypatch, mode):
+    hold = plan_types.OperatorRequest(at=0.0, operation="hold", target=PORT, for_s=1.0, drivers=HoldDriverPolicy.KEEP)
+    plan = one_slot(hold, msgspec.structs.replace(CONTAIN, at=0.5), driver_delay_s=3.0)
+    plan = msgspec.structs.replace(plan, **{"protect": msgspec.UNSET, mode.value: plan.protect})
+
+    def run():
+        outcome = run_plan(plan)
+        return outcome.violations, find_reset_writes(outcome.events, Topology(outcome.functions))
+
+    async def do_not_wait(*_):
+        pass
+
+    assert run() == ((), ())
+
+    monkeypatch.setattr(procedures, "wait_for_kernel_recoveries", do_not_wait)
+    assert run()[1] == (PORT,), "the fabric releases the containment under the kernel's recovery"

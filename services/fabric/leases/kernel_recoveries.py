@@ -1,0 +1,46 @@
+"""Let the kernel finish a recovery that it has begun inside a lease. The kernel waits for no lease."""
+
+from typing import Final
+
+from holdfast.services.fabric.ledger.effects import QueryKernelActivity
+from holdfast.shared.config_access import Pause, read_op, run_operations
+from holdfast.shared.pcie import Address, Function, Owner, Topology, is_answered, timing
+from holdfast.shared.pcie.registers import DPC_STATUS, DpcStatus
+from holdfast.shared.protocol.fabric import KernelActivity, Lease
+
+_POLL_INTERVAL_S: Final = 0.25
+
+
+async def wait_for_kernel_recoveries(lease: Lease, topology: Topology, timeout_s: float) -> None:
+    """Wait while the kernel recovers a contained port of the lease's subtree (P3).
+
+    A slow driver keeps the port contained for seconds. Until then its card would count as failed, and be removed.
+    """
+    subtree = filter(None, (topology.find(saved.address) for saved in lease.functions))
+    ports = [
+        port for port in subtree if port.capabilities.dpc and topology.control(port.address).errors is Owner.KERNEL
+    ]
+    watched = contained = await _find_contained(ports)
+    if not watched:
+        return
+    started = busy_at = now = await Pause(0.0)
+    while now - started < timeout_s:
+        activity = await QueryKernelActivity(watched)
+        is_busy = KernelActivity.RECOVERING in activity.values() or any(
+            activity[port] is KernelActivity.POSSIBLY_RECOVERING for port in contained if port in activity
+        )
+        # A containment precedes its recovery, but none may ever begin.
+        if not is_busy and (not contained or now - busy_at >= timing.CONTAINMENT_RELEASE_GRACE_S):
+            return
+        busy_at = now if is_busy else busy_at
+        now = await Pause(_POLL_INTERVAL_S)
+        contained = await _find_contained(ports)
+
+
+async def _find_contained(ports: list[Function]) -> tuple[Address, ...]:
+    statuses = await run_operations(read_op(port, DPC_STATUS) for port in ports) if ports else ()
+    return tuple(
+        port.address
+        for port, status in zip(ports, statuses, strict=True)
+        if is_answered(status) and status & DpcStatus.TRIGGER
+    )

@@ -4,8 +4,9 @@ import asyncio
 import contextvars
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
+from holdfast.services.laboratory.simulation.loop import SimulatedLoop
 from holdfast.services.machine.machine import Machine
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.pcie import Address, Function, Topology
@@ -281,13 +282,15 @@ class SimulatedKernel:
         return {}
 
     def _start_change(self, slot: Address, change: Callable[[], Coroutine[Any, Any, None]]) -> asyncio.Task[None]:
-        """Run a change after the earlier ones of the same slot."""
+        """Run a change after the earlier ones of the same slot. Until it begins, it dies with its process."""
+        process = cast("SimulatedLoop", asyncio.get_running_loop()).current_node
         since, earlier = self._slot_changes[slot] if slot in self.pending_change_ages() else (self._kernel_time(), None)
 
         async def run() -> None:
             await wait_until(lambda: earlier is None or earlier.done())
-            await asyncio.sleep(_SYSFS_WRITE_S)
-            await change()
+            if not process.killed:
+                await asyncio.sleep(_SYSFS_WRITE_S)
+                await change()
 
         self._slot_changes[slot] = since, self.spawn_thread(run())
         return self._slot_changes[slot][1]

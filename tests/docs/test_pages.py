@@ -71,7 +71,9 @@ def test_every_file_target_and_setting_that_is_named_exists(page: Path) -> None:
 
 @every_page
 def test_a_page_is_short(page: Path) -> None:
-    assert len(page.read_bytes()) < (MAX_README_BYTES if page.name == "README.md" else MAX_PAGE_BYTES)
+    # A changelog grows with every release, and is read one release at a time.
+    parts = page.read_bytes().split(b"\n## ") if page.name == "CHANGELOG.md" else [page.read_bytes()]
+    assert max(map(len, parts)) < (MAX_README_BYTES if page.name == "README.md" else MAX_PAGE_BYTES)
 
 
 def test_the_readme_names_every_page() -> None:

@@ -76,7 +76,11 @@ def _identify_lock_holder(lock: os.stat_result) -> FabricProcess:
 
 
 def read_ledger(ledger: Path) -> tuple[LeaseList | None, tuple[AuditFinding, ...]]:
-    """Return the leases in the ledger, and a finding if it is damaged or unreadable. The ledger tool takes no lock."""
+    """Return the leases in the ledger, and a finding if it is damaged or unreadable.
+
+    This runs the fabric's ledger tool, which takes no lock. Replaying a ledger needs the fabric's whole state model,
+    which no other service imports, and a child process can be killed if the replay takes too long.
+    """
     try:
         os.close(os.open(ledger, os.O_RDONLY | os.O_NONBLOCK))
         program = (

@@ -304,7 +304,13 @@ async def _bind_other_services(
 async def _record_returned_ports(state: FabricState, ports_to_own: frozenset[Address]) -> dict[Address, PortService]:
     """Record the ports whose kernel services are all bound again. Return the missing services of the others."""
     busy = await QueryPendingChanges()
-    returning = [taken for taken in state.taken_ports if taken.port not in ports_to_own and taken.port not in busy]
+    returning = [
+        taken
+        for taken in state.taken_ports
+        if taken.port not in ports_to_own and taken.port not in busy
+        # A lease unbinds pciehp again if its port is enumerated anew, and relies on this record for the rebind.
+        if all(lease.is_passive for lease in state.leases_covering(taken.port))
+    ]
     unbound = await run_operations(Operation(verb=Verb.UNBOUND_SERVICES, function=taken.port) for taken in returning)
     missing_by_port = {}
     for taken, services in zip(returning, unbound, strict=True):

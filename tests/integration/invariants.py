@@ -12,6 +12,7 @@ from holdfast.shared.pcie import Address, Function, Topology
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.protocol.records import Device, RecoveryRecord
+from holdfast.shared.runtime import wall_clock
 from tests.integration.bench import Bench
 
 
@@ -89,7 +90,7 @@ async def assert_kept(
 
     `resets` says whether a reset bit must have been written (True) or must not (False).
     """
-    topology, since = await bench.topology(), bench.mark()
+    topology, since, started_at = await bench.topology(), bench.mark(), wall_clock()
     behind = topology.descendants(Address.parse(port))
     slots = [slot.address for slot in topology.hotplug_slots(Address.parse(port))]
     before, enables_before = await bench.registry(), await read_enables(bench, slots)
@@ -105,6 +106,7 @@ async def assert_kept(
     assert_p2_close_order(events, topology)
     assert_p6_no_overlap(events, topology)
     after = await bench.registry()
+    events = [event for event in events if event.at >= started_at]  # those of the stack's start may arrive late
     for function in behind:
         if str(function.address) not in except_for:
             assert_p3_kept(str(function.address), before, after, events)

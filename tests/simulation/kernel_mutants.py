@@ -8,9 +8,9 @@ from tests.patching import load, patch
 from tests.simulation.registry import mutant
 
 
-@mutant(faults=True, mode=Mode.GUARD)
+@mutant(mode=Mode.GUARD)
 def no_subtree_lock() -> None:
-    """Commands, procedures and rescans below one root port do not interleave (P7)."""
+    """Commands, procedures and rescans below one root port do not interleave (P6)."""
 
     def unlocked(*_: Any) -> Any:
         return contextlib.nullcontext()

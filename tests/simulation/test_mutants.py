@@ -11,6 +11,7 @@ QUICK_KILLS = (
     "masks_before_it_saves",
     "restores_the_whole_register",
     "drivers_do_not_resume",
+    "no_subtree_lock",
     "pciehp_stays_bound_during_a_hold",
 )
 
@@ -18,11 +19,6 @@ QUICK_KILLS = (
 @pytest.mark.parametrize("name", QUICK_KILLS)
 def test_missing_guard_violates_an_invariant(name: str) -> None:
     assert hunt(name, runs=10) is not None
-
-
-@pytest.mark.system
-def test_missing_subtree_lock_violates_an_invariant() -> None:
-    assert hunt("no_subtree_lock") is not None
 
 
 def test_survivors_are_mutants() -> None:

@@ -1,4 +1,4 @@
-"""The fabric's access to the simulator in a simulation: direct calls, without a socket or any latency."""
+"""The fabric's access to the simulator in a simulation: direct calls, without a socket."""
 
 import asyncio
 from collections.abc import Callable, Iterable
@@ -31,6 +31,7 @@ from .kernel.kernel import SimulatedKernel
 from .loop import SimulatedLoop, SimulatedNode
 
 _UEVENT_SETTLE_S: Final = 0.1  # as in LinuxHardware
+_ACCESS_S: Final = 0.001  # of a batch on a real host; other commands can run meanwhile
 
 
 class SimulatedHardware:
@@ -147,7 +148,7 @@ class HardwareWithKernel:
 
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:
         """Read config space: all ones for a function that the kernel does not know, and RRS while it resets one."""
-        await self._wait_for_resets(spans)
+        await self._wait_for_access(spans)
         results, known = await self._raw.read(*spans), self.kernel.devices.by_address
         return tuple(
             make_rrs_response(span)
@@ -158,12 +159,13 @@ class HardwareWithKernel:
 
     async def write(self, *writes: ConfigWrite) -> None:
         """Write config space. Writes to functions that the kernel does not know, or is resetting, are dropped."""
-        await self._wait_for_resets(writes)
+        await self._wait_for_access(writes)
         writable = self.kernel.devices.by_address.keys() - self.kernel.blocked
         await self._raw.write(*(write for write in writes if write.address in writable))
 
-    async def _wait_for_resets(self, accesses: Iterable[ConfigSpan | ConfigWrite]) -> None:
-        """Wait briefly for the functions that the kernel is resetting, as `ConfigAccessPool` does."""
+    async def _wait_for_access(self, accesses: Iterable[ConfigSpan | ConfigWrite]) -> None:
+        """Wait for a thread, and briefly for the functions that the kernel is resetting, as `ConfigAccessPool` does."""
+        await asyncio.sleep(_ACCESS_S)
         in_reset, blocked = self.kernel.driver_core.in_reset, self.kernel.blocked
         for address in sorted(in_reset & {access.address for access in accesses}) if in_reset else ():
             is_done = partial(in_reset.isdisjoint, (address,))

@@ -250,6 +250,12 @@ class _WorkloadGenerator:
             drops_link=random_chance(rng, 0.8),
         )
 
+    def race_hold_with_reset(self, port: Address, at: float) -> Iterator[PlannedAction]:
+        """Hold a port, and within milliseconds reset the deepest card below it, whose lease may be on another port."""
+        _, last_bus = bus_range_below(port, self._topology)
+        yield from self.run_tool_under_hold(port, at + self._rng.uniform(0.0, 0.01))
+        yield from self.request_reset(Address(port.domain, last_bus, 0, 0), at + self._rng.uniform(0.0, 0.01))
+
     def flap_link(self, slot: Address, at: float) -> Iterator[PlannedAction]:
         """Let a link go down and come back."""
         for_s = self._rng.uniform(0.001, 0.5)
@@ -338,7 +344,7 @@ _KERNEL_MODE_MIX: Final[_WeightedActionMix] = (
     (_WorkloadGenerator.request_any_reset, _is_card_table),
     (_WorkloadGenerator.run_tool_under_hold, _is_port_table),
     (_WorkloadGenerator.run_tool_under_hold, _is_port_table),
-    (_WorkloadGenerator.run_tool_under_hold, _is_port_table),
+    (_WorkloadGenerator.race_hold_with_reset, lambda table: table["kind"] == "root_port"),
     (_WorkloadGenerator.change_card_during_reset, lambda table: _has_slot(table) and _has_dpc(table)),
     (_WorkloadGenerator.trigger_dpc, _has_dpc),
     (_WorkloadGenerator.trigger_dpc, _has_dpc),

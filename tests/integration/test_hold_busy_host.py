@@ -10,6 +10,7 @@ from holdfast.services.laboratory.simulation.hardware import SimulatedHardware
 from holdfast.shared.client import HostClient
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.protocol.events import EventType
+from holdfast.shared.runtime import NoReply
 from holdfast.shared.target import BusTarget
 from tests.simulated import SIMULATED
 from tests.topologies import slot
@@ -67,6 +68,19 @@ async def test_hold_is_granted_if_every_reply_to_open_takes_seconds(start_stack,
         return await run_command(executor, command)
 
     monkeypatch.setattr(EffectExecutor, "run_command", open_slowly)
+    await assert_hold_is_granted_once(bench)
+
+
+async def test_hold_waits_for_a_slow_journal(start_stack, monkeypatch):
+    bench = await start_stack(slot(1))
+    get, timeouts = bench.bus.get, [NoReply("JetStream did not reply")] * 3
+
+    async def time_out_at_first(key):
+        if timeouts:
+            raise timeouts.pop()
+        return await get(key)
+
+    monkeypatch.setattr(bench.bus, "get", time_out_at_first)
     await assert_hold_is_granted_once(bench)
 
 

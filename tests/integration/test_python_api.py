@@ -54,6 +54,7 @@ with holdfast.hold("{CARD}") as held:
         open(sys.argv[1], "w").close()
         time.sleep(50)
     finally:
+        time.sleep(0.5)
         print(len(held.leases), "lease")
 """
 ASYNCIO_SCRIPT: Final = f"""

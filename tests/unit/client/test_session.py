@@ -16,7 +16,7 @@ BUSY = make_refusal(Reason.STOPPING, "too many requests; ask again")
 NO_LEASES = fabric.LeaseList(leases=())
 
 
-async def list_leases_after(refusals: int, refusal: Refused = BUSY) -> Any:
+async def list_leases_after(refusals: int, refusal: Refused = BUSY, *, repeats: bool = False) -> Any:
     """Request the leases from a fabric that refuses `refusals` times before it replies."""
     server = MemoryServer()
     replies = iter([*[refusal] * refusals, NO_LEASES])
@@ -28,13 +28,19 @@ async def list_leases_after(refusals: int, refusal: Refused = BUSY) -> Any:
 
     serving = await MemoryBus(server).serve("fabric", {subjects.fabric("lab", "leases"): (fabric.ListLeases, answer)})
     try:
-        return await Session(MemoryBus(server), BusTarget("nats://nowhere", "lab")).leases()
+        return await Session(MemoryBus(server), BusTarget("nats://nowhere", "lab")).leases(repeats=repeats)
     finally:
         await serving.close()
 
 
 async def test_request_to_a_busy_service_is_retried() -> None:
     assert await list_leases_after(3) == NO_LEASES
+
+
+async def test_requests_of_a_hold_are_retried_for_longer() -> None:
+    assert await list_leases_after(15, repeats=True) == NO_LEASES
+    with pytest.raises(Failure):
+        await list_leases_after(15)
 
 
 async def test_service_that_stays_busy_is_reported() -> None:

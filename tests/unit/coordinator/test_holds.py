@@ -11,7 +11,7 @@ from holdfast.shared.pcie import IdentityField
 from holdfast.shared.protocol import Reason, Refused
 from holdfast.shared.protocol.fabric import Open, hash_client_key
 from holdfast.shared.protocol.records import RecoveryState, SessionDetails, Verdict
-from holdfast.shared.protocol.requests import Accepted, Cause, DriverStep, Hold, ReleaseHold
+from holdfast.shared.protocol.requests import Accepted, Cause, DriverStep, Hold, HoldDriverPolicy, ReleaseHold
 from holdfast.shared.runtime.ports import LeaseHandle
 from tests.unit.fabric.fake_hardware import CARD, NESTED, ROOT
 from tests.unit.recovery.scripted_hardware import BAR0, BAR_VALUE
@@ -84,6 +84,43 @@ async def test_hold_options_go_to_the_fabric_and_its_refusal_is_returned() -> No
     (command,) = commands
     assert (command.accepted_fields, command.quiet_errors, command.holder) == (accept, True, "ann")
     assert command.client_key_digest == hash_client_key("a key")
+
+
+@pytest.mark.parametrize(
+    ("key", "drivers", "is_released", "joins"),
+    [
+        pytest.param(CLIENT_KEY, None, False, True, id="repeated"),
+        pytest.param("another", None, False, False, id="another client"),
+        pytest.param(CLIENT_KEY, HoldDriverPolicy.UNBIND, False, False, id="drivers still bound"),
+        pytest.param(CLIENT_KEY, None, True, False, id="closing"),
+    ],
+)
+async def test_request_gets_the_open_hold_only_if_it_is_the_same(key, drivers, is_released, joins) -> None:
+    async def refuses(_command: Open) -> Refused:
+        return Refused(reason=Reason.LEASE_CONFLICT, message="another lease comes first")
+
+    rig = HostBench(cause=Cause.HOLD)
+    rig.open_lease = refuses  # type: ignore[method-assign]
+    session = hold_session(rig)
+    rig.sessions.start_session_task(session)
+    if is_released:
+        session.release()
+    reply = await take_hold(rig.sessions, ROOT, Hold(port=ROOT, client=hash_client_key(key), drivers=drivers))
+    assert (reply == Accepted(lease=session.id, joined=True)) is joins
+    session.release()
+    await rig.wait_for_sessions()
+
+
+async def test_timeout_of_a_client_starts_when_its_request_is_answered() -> None:
+    """The first reply was too late, so the client does not know the id for its heartbeats yet."""
+    rig = HostBench(cause=Cause.HOLD)
+    session = hold_session(rig)
+    rig.sessions.start_session_task(session)
+    await asyncio.sleep(rig.lease.heartbeat_timeout_s * 0.9)
+    await take_hold(rig.sessions, ROOT, Hold(port=ROOT, client=hash_client_key(CLIENT_KEY)))
+    await asyncio.sleep(rig.lease.heartbeat_timeout_s * 0.9)
+    assert "revoke" not in rig.transcript
+    await rig.wait_for_sessions()
 
 
 async def test_only_the_client_of_a_hold_releases_it() -> None:

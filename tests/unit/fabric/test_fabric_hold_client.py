@@ -1,12 +1,16 @@
 """The client of a hold keeps its lease alive, authenticates with its key, and can do nothing else."""
 
 import asyncio
+import errno
+import os
 import secrets
+import subprocess
 from typing import Any
 
 import pytest
 
 from holdfast.services.fabric.ledger.state import FABRIC_HOLDER_NAME
+from holdfast.services.fabric.ledger.storage import LedgerError
 from holdfast.shared.keeper.sockets import LivenessAndStopSockets, LivenessProbe
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Message, Reason, Refused
@@ -231,3 +235,37 @@ async def test_a_remote_client_keeps_its_timeout_across_a_restart_of_the_fabric(
     await registered_hold(rig)
     await rig.restart()
     assert await is_open_after(rig, seconds) is is_open
+
+
+@pytest.mark.parametrize("ending", ["orderly", "killed"])
+async def test_process_with_the_key_keeps_only_a_hold_that_nothing_has_ended(rig, sockets, ending):
+    """A Python block may leave a process running when it ends."""
+    await registered_hold(rig)
+    variables = {"HOLDFAST_LEASE_KEY": KEY, "HOLDFAST_LEASE_SESSION": str(os.getsid(0))}
+    with subprocess.Popen(["/bin/cat"], env=variables, stdin=subprocess.PIPE):  # noqa: ASYNC220 - it starts at once
+        (sockets.signal_hold_ended if ending == "orderly" else sockets.close)()
+        assert await is_open_after(rig, 60) == (ending == "killed")
+
+
+@pytest.mark.parametrize(
+    ("tool", "is_writable", "is_left_open"),
+    [("running", True, True), ("remote", True, True), ("remote", False, False), ("exited", True, False)],
+)
+async def test_p2_failed_fabric_leaves_only_a_live_hold_to_a_successor_that_can_write(
+    rig, sockets, monkeypatch, tool, is_writable, is_left_open
+):
+    def full(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    if tool == "remote":
+        sockets.close()
+    await registered_hold(rig)
+    if tool == "exited":
+        sockets.signal_hold_ended()
+    monkeypatch.setattr(rig.ledger._storage, "sync", full)
+    with pytest.raises(LedgerError):
+        rig.ledger.sync()
+    rig.ledger.is_disk_writable = is_writable
+    await asyncio.wait_for(rig.fabric.drain_leases_after_ledger_failure(), 600)
+    assert rig.hardware.enables(OTHER) == (0 if is_left_open else ENABLES)
+    rig.fabric._hold_clients.close()

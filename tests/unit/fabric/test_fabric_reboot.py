@@ -5,11 +5,12 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.services.fabric.leases.refresh import merge_enumeration
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.pcie import registers as reg
-from holdfast.shared.protocol.fabric import Close, Open, Priority
+from holdfast.shared.protocol.fabric import Close, Open, Priority, Quarantine
 
-from .fake_hardware import CARD, DOWN, FabricRig
+from .fake_hardware import CARD, DOWN, OTHER, OTHER_CARD, FabricRig
 from .kernel_host import KernelHost
 
 pytestmark = pytest.mark.virtual_time
@@ -68,6 +69,13 @@ async def test_p2_lease_of_an_earlier_boot_is_unmasked_and_restores_no_register(
     assert DOWN in hardware.slots_with_pciehp()
 
 
+async def test_close_after_a_reboot_reports_no_change_and_no_outcome(tmp_path):
+    """The buses may have been renumbered, so the old addresses say nothing about the devices."""
+    rig = await reboot_under_lease(tmp_path, Priority.RECOVERY)
+    assert [event.data["verdict"] for event in rig.events("lease.unmasked")] == ["restore"]
+    assert [event.data["outcomes"] for event in rig.events("lease.closed")] == [{}]
+
+
 async def test_first_recovery_after_a_reboot_under_a_lease_saves_the_new_registers(tmp_path):
     rig = await reboot_under_lease(tmp_path, Priority.RECOVERY)
     opened = await rig.send(Open(id="new", port=DOWN, priority=Priority.RECOVERY, cause="dpc", holder="c"))
@@ -85,3 +93,15 @@ async def test_only_a_known_reboot_ends_leases_and_marks_the_closed_ones(tmp_pat
     await rig.restart()
     assert bool(rig.ledger.state.leases) is is_open
     assert {closed.retired.from_earlier_boot is True for closed in rig.ledger.state.ended_leases} == {not is_open}
+
+
+async def test_snapshots_of_an_earlier_boot_are_kept_for_a_quarantine_and_for_a_newer_lease(tmp_path):
+    """An earlier release may have opened a lease since the reboot, without replacing the snapshots."""
+    rig = await FabricRig(tmp_path / "ledger", KernelHost()).start()
+    await open_hold(rig, "x-1")
+    quarantines = (Quarantine(port=OTHER, lease="r-1", why="storm"),)
+    state = rig.ledger.state.with_changes(snapshots_predate_boot=True, quarantines=quarantines)
+    functions = state.topology.functions
+    kept = merge_enumeration(state, (), frozenset(function.address for function in functions), functions)
+    assert {CARD, OTHER_CARD} <= {snapshot.function.address for snapshot in kept}
+    assert len(kept) < len(functions)

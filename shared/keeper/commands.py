@@ -28,7 +28,7 @@ from .messages import (
     StepResult,
     encode_message,
 )
-from .processes import ProcessInfo, kill_all, running_descendants
+from .processes import ProcessInfo, is_command_of_sudo, kill_all, running_descendants
 from .sockets import LivenessAndStopSockets
 
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36  # linux/prctl.h
@@ -178,6 +178,14 @@ class ToolKeeper:
             self._is_suspended = False
             self._signal_group(signal.SIGCONT)
 
+    def _request_terminal_from_sudo(self, stop_signal: int) -> None:
+        """Stop the client like its step: in a pipeline, sudo keeps its command in the background until that happens."""
+        client = self._plan.client_process_group
+        if stop_signal in {signal.SIGTTIN, signal.SIGTTOU} and is_command_of_sudo(client):
+            with contextlib.suppress(OSError):
+                if not _transfer_terminal_foreground(client, self._step_process_group_id):
+                    os.killpg(client, stop_signal)
+
     def _await_background_processes(self, deadline: float) -> StepResult:
         """Wait for the command's other processes. A daemon may never exit, so the wait for those alone is limited."""
         exited_at, reported, session = time.monotonic(), False, os.getsid(0)
@@ -274,6 +282,7 @@ class ToolKeeper:
                 pid, status = changed
                 if pid == self._step_process_group_id and os.WIFSTOPPED(status):
                     self._is_suspended = os.WSTOPSIG(status) in _JOB_CONTROL_SIGNALS
+                    self._request_terminal_from_sudo(os.WSTOPSIG(status))
                 elif pid == self._step_process_group_id:
                     code = os.waitstatus_to_exitcode(status)
                     self._step_exit_code = code if code >= 0 else _SIGNAL_EXIT_BASE - code

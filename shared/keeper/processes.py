@@ -46,6 +46,13 @@ def read_process(pid: int) -> ProcessInfo | None:
     )
 
 
+def is_command_of_sudo(group: int) -> bool:
+    """Return whether a process group is the one that sudo has started on a terminal of its own."""
+    job = read_process(group)
+    leader = None if job is None or job.parent_pid != job.session_id else read_process(job.session_id)
+    return leader is not None and leader.name.startswith("sudo")
+
+
 def all_processes() -> list[ProcessInfo]:
     """Return every running process that is visible."""
     processes = (read_process(int(entry.name)) for entry in _PROC.iterdir() if entry.name.isdigit())

@@ -203,3 +203,13 @@ async def test_hold_warns_if_it_cannot_relay_a_terminal_that_closes_with_it(benc
         await terminal.wait_for("kept")
         await terminal.close_after_leader()
     assert (b"this terminal closes" in terminal.output) == warns
+
+
+async def test_tool_can_prompt_although_sudo_has_started_hold_in_the_background(bench, tmp_path):
+    """In a pipeline, sudo moves its command to the foreground only when that is stopped for using the terminal."""
+    (tmp_path / "tool").write_text('read answer < /dev/tty; echo "got $answer"')
+    async with one_command_terminal(bench, tmp_path, "sudo", f"{HOLD} & wait %1; fg") as terminal:
+        os.write(terminal.master, b"yes\r")
+        await terminal.wait_for("got yes")
+        await terminal.wait_for("kept")
+        await terminal.close_after_leader()

@@ -12,7 +12,7 @@ from typing import Any, Final, Self
 
 from holdfast.shared.keeper.launch import build_keeper_command_line
 from holdfast.shared.keeper.messages import KeeperCommand, KeeperPlan, encode_message
-from holdfast.shared.keeper.processes import read_process
+from holdfast.shared.keeper.processes import is_command_of_sudo
 from holdfast.shared.terminal.output import print_error
 
 _MAX_REPORT_BYTES: Final = 1 << 24  # a report may list many processes
@@ -108,11 +108,7 @@ def _foreground_group(descriptor: int) -> int | None:
 
 def _was_terminal_created_for_this_command() -> bool:
     """Return whether this is the only job of its session, as under `ssh -t` and `sudo`, and not the job of a shell."""
-    group, session = os.getpgrp(), os.getsid(0)
-    if group == session:
-        return True
-    job, leader = read_process(group), read_process(session)
-    return job is not None and leader is not None and job.parent_pid == session and leader.name.startswith("sudo")
+    return os.getpgrp() == os.getsid(0) or is_command_of_sudo(os.getpgrp())
 
 
 def _list_inherited_descriptors() -> list[int]:

@@ -383,12 +383,10 @@ class LeaseSession(ABC):
 
     async def restart_drivers(self, verified: RollForwardResult, functions: Collection[Address]) -> None:
         """Notify the drivers that stayed bound while a tool reset their device, so that the device works again."""
-        # A Linux driver that expects reset_done may be bound: a reset by the kernel rebinds it if it can.
-        unbound = self.notified_functions(
-            DriverStep.UNBIND, *(() if self.topology.has_kernel else (DriverStep.RESET_PREPARE,))
-        )
+        # Also those that expect a callback: a preempted lease may not have unbound them, or may have rebound them.
+        restored = [function for function in functions if function in (verified.restored or ())]
+        unbound = self.notified_functions(DriverStep.UNBIND, DriverStep.RESET_PREPARE)
         bound = [function for function in functions if function not in unbound]
-        restored = [function for function in bound if function in (verified.restored or ())]
         if restored:
             await self.notify_slot_reset(restored)
         # The driver or the tool has restored these functions. Only the kernel service can decide whether that is

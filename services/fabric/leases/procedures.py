@@ -132,7 +132,7 @@ async def run_procedure_step(
 
 
 async def record_missed_resets(state: FabricState, procedure: Procedure, functions: tuple[Address, ...]) -> None:
-    """Record that the drivers which are still bound to these functions must be told of a reset (P3).
+    """Record that any driver which is bound to these functions must be told of a reset (P3).
 
     The holder may die before it tells them. The next holder then finds the functions configured.
     """
@@ -140,8 +140,7 @@ async def record_missed_resets(state: FabricState, procedure: Procedure, functio
     if lease_state is None:
         return  # the next step is refused
     pending = state.pending_callbacks.filtered(lease_state.lease.has_function)
-    if missed := tuple(function for function in functions if function not in pending.functions):
-        callbacks = pending | PendingCallbacks(error_detected=missed)
+    if (callbacks := pending | PendingCallbacks(error_detected=functions)) != pending:
         await PersistEntry(PendingCallbacksSet(id=lease_state.lease.id, callbacks=callbacks))
 
 

@@ -324,17 +324,17 @@ class LinuxKernel:
         ):
             await unbind_services(self._files, port, services)
 
-    def _read_card_inodes(self, port: Address) -> set[int | None]:
-        """Return numbers that change when the slot's card is enumerated again; none if they cannot be read."""
+    def _read_card_inodes(self, port: Address) -> set[int | None] | None:
+        """Return numbers that change when the slot's card is enumerated again; None if they cannot be read."""
         with contextlib.suppress(HostUnreadableError):
             return {self._files.device_inode(below) for below in self._files.list_subtree(port) if below != port}
-        return set()
+        return None
 
     async def _hand_over(
-        self, port: Address, action: HandOverAction, card: Collection[Function], inodes: set[int | None]
+        self, port: Address, action: HandOverAction, card: Collection[Function], inodes: set[int | None] | None
     ) -> None:
         """Hand a slot over. `inodes`: those of its card when this was queued behind the slot's other changes."""
-        if inodes and (current := self._read_card_inodes(port)) and inodes.isdisjoint(current):
+        if inodes is not None and (current := self._read_card_inodes(port)) and inodes.isdisjoint(current):
             action = action.for_next_card()
         if self._files.parent_bridge(port) is not None:
             await wait_for_parent_removal(self._files, port)

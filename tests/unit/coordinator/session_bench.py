@@ -11,7 +11,8 @@ from holdfast.services.coordinator.sessions.journal import new_journal_record
 from holdfast.services.coordinator.sessions.recovery import RecoverySession
 from holdfast.services.coordinator.sessions.session import HostAccess
 from holdfast.services.fabric.leases.procedures import make_procedure_logic
-from holdfast.shared.config_access import EmitEvent, Pause, RunOperations
+from holdfast.services.fabric.ledger.effects import QueryKernelActivity
+from holdfast.shared.config_access import AnnounceRestore, EmitEvent, Pause, RunOperations
 from holdfast.shared.effects import run_with_effects
 from holdfast.shared.pcie import Address, RegisterValue, Topology
 from holdfast.shared.protocol import Message, Reason, Refused
@@ -168,8 +169,12 @@ class SessionBench:
     ) -> ResetApplied | RollForwardResult:
         """Run a procedure as the fabric does, on the bench's registers."""
 
-        async def execute_effect(effect: RunOperations | Pause | EmitEvent) -> Any:
+        async def execute_effect(effect: Any) -> Any:
             match effect:
+                case QueryKernelActivity():
+                    return {}
+                case AnnounceRestore():
+                    return None
                 case RunOperations():
                     return await self.execute(handle, effect.operations, effect.preconditions)
                 case Pause():

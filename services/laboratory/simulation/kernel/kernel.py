@@ -187,7 +187,7 @@ class SimulatedKernel:
         self, slot: PciehpModel, action: HandOverAction, card: Collection[Function], before: set[KernelPciDevice]
     ) -> None:
         current = self.devices.devices_below(slot.port.address)
-        is_next_card = before and current and before.isdisjoint(current)
+        is_next_card = current and before.isdisjoint(current)
         await self.hand_overs.run(slot, action.for_next_card() if is_next_card else action, card)
 
     async def remove_function(self, function: Address) -> bool:

@@ -12,7 +12,7 @@ from holdfast.shared.target import BusTarget
 from tests.integration.conftest import TOPOLOGIES
 
 PORT, DRIVE = "0000:00:01.0", "0000:01:00.0"
-DOCK = Path(__file__).parents[1] / "scenarios/machines/dock.toml"
+DOCK = Path(__file__).parents[2] / "scenarios/machines/dock.toml"
 
 
 @pytest.fixture

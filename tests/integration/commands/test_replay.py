@@ -59,7 +59,7 @@ class ReplayRun(msgspec.Struct, frozen=True):
 def read_log(name: str) -> list[str]:
     """Return the lines of a log. Two logs ship with the CLI, and the others are test data."""
     packaged_log = resources.files("holdfast.shared.examples") / name
-    log = packaged_log if packaged_log.is_file() else Path(__file__).parents[1] / "unit/console/dmesg" / name
+    log = packaged_log if packaged_log.is_file() else Path(__file__).parents[2] / "unit/console/dmesg" / name
     return log.read_text(encoding="utf-8").splitlines()
 
 

@@ -16,7 +16,7 @@ from holdfast.shared.protocol.events import EventType
 from tests import topologies
 from tests.browser import chromium, needs_chromium
 from tests.integration.bench import READY_TIMEOUT_S, make_bench
-from tests.integration.test_full_disk import disk  # noqa: F401 - a fixture
+from tests.integration.operation.test_full_disk import disk  # noqa: F401 - a fixture
 from tests.simulated import on_processes
 
 pytestmark = [on_processes("module"), needs_chromium]

@@ -13,7 +13,7 @@ from tests.integration.cli import Cli, wait_for_command
 from tests.topologies import slot
 
 CARD = "0000:01:00.0"
-DUMP = Path(__file__).parents[1] / "unit/console/audit/dumps/server-slot-off.txt"
+DUMP = Path(__file__).parents[2] / "unit/console/audit/dumps/server-slot-off.txt"
 NEVER_IMPORTED = {
     *("pydantic", "typer", "pygments", "structlog", "prometheus_client", "cryptography", "h11", "packaging"),
     *(

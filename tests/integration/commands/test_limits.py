@@ -15,7 +15,7 @@ from holdfast.shared import limits
 from holdfast.shared.kernel_log import LogError, read_logs
 from tests.integration.cli import Cli
 
-DUMP = str(Path(__file__).parents[1] / "unit/console/audit/dumps/server-slot-off.txt")
+DUMP = str(Path(__file__).parents[2] / "unit/console/audit/dumps/server-slot-off.txt")
 LINE = b"[    1.000000] pcieport 0000:00:01.0: AER: device recovery failed\n"
 MEMORY_BYTES = 2 << 30
 

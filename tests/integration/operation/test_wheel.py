@@ -14,7 +14,7 @@ from typing import Final
 import pytest
 from packaging.requirements import Requirement
 
-ROOT: Final = Path(__file__).parents[2]
+ROOT: Final = Path(__file__).parents[3]
 SHIPPED_PATHS: Final = ("pyproject.toml", "README.md", "LICENSE", "holdfast", "services", "shared", "deploy")
 INSTALL_S: Final = 240  # generous, for a heavily loaded machine
 PROBE_S: Final = 30

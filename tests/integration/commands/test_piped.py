@@ -16,7 +16,7 @@ pytestmark = simulated("module")
 bench = simulated_stack_fixture(slot(1) + slot(2))
 
 CARD: Final = "0000:01:00.0"
-UNIT_TEST_DIR: Final = Path(__file__).parents[1] / "unit" / "console"
+UNIT_TEST_DIR: Final = Path(__file__).parents[2] / "unit" / "console"
 # The arguments of each command, which runs after a reset so that it has something to report. `--help` is checked for
 # all commands.
 ARGUMENTS: Final[dict[str, tuple[str, ...]]] = {

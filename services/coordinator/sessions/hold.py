@@ -8,12 +8,14 @@ be frozen. A break also revokes the client, which stops the tool; the lease then
 
 import asyncio
 import math
+from collections.abc import Collection
 from typing import Final
 
 from holdfast.services.coordinator.decisions.plan import ChosenReset, choose_reset
 from holdfast.shared.pcie import Address, timing
 from holdfast.shared.protocol.events import EventType, RecoveryProgress
 from holdfast.shared.protocol.fabric import FunctionOutcome, FunctionResult
+from holdfast.shared.protocol.procedures import RollForwardResult
 from holdfast.shared.protocol.records import RecoveryRecord, Step
 from holdfast.shared.protocol.requests import DriverStep, ResetMethod, Vote
 from holdfast.shared.recovery import FUNCTION_RESET_METHODS
@@ -186,11 +188,22 @@ class ResetSession(LeaseSession):
         if self.enclosing_hold_id is None:
             await self.finish_all_callbacks(recovered)
         else:
-            await self.send_closing_callback(DriverStep.RESET_PREPARE, DriverStep.RESET_DONE, recovered)
+            await self._finish_inside_hold(verified, affected, recovered)
         notified = {*affected, *self.notified_functions(DriverStep.RESET_PREPARE, DriverStep.ERROR_DETECTED)}
         await self.notify_perm_failure(
             function for function in self.non_bridge_functions if function in notified and function not in recovered
         )
+
+    async def _finish_inside_hold(
+        self, verified: RollForwardResult, affected: Collection[Address], recovered: Collection[Address]
+    ) -> None:
+        """Call reset_done, and leave to the hold what is its own: the drivers that it has unbound or has to restart."""
+        pending = self.handle.pending_callbacks
+        reset_by_tool = {*(verified.restored or ())} - {*affected}
+        await self.set_pending_callbacks(error_detected={*pending.error_detected, *reset_by_tool})
+        kept_unbound = pending.unbind if self.topology.has_kernel else ()  # there, reset_done would bind them
+        functions = [function for function in recovered if function not in kept_unbound]
+        await self.send_closing_callback(DriverStep.RESET_PREPARE, DriverStep.RESET_DONE, functions)
 
     async def _reset_by_kernel(self, function: Address) -> None:
         """Have the kernel reset a function. Its driver may be unbound for that, so it expects reset_done meanwhile."""

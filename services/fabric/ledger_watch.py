@@ -35,7 +35,7 @@ async def watch_ledger(context: ServiceContext, ledger: Ledger, file: LedgerFile
     directory, runner = file.path.parent, BlockingCallRunner()
     context.ledger_health = Assessment(LEDGER_COMPONENT, Health.UNKNOWN, "not probed yet")
     while True:
-        is_unlinked, error = False, None
+        is_unlinked, error, had_failed = False, None, ledger.failure is not None
         try:
             space, error = await runner.run("ledger", partial(_probe, directory), timeout_s=_PROBE_TIMEOUT_S)
             reserved_bytes = file.reserve(0 if space.is_low() else space.reserve_bytes)
@@ -47,7 +47,7 @@ async def watch_ledger(context: ServiceContext, ledger: Ledger, file: LedgerFile
         else:
             health, reason = evaluate_ledger(directory, space, error, reserved_bytes)
         ledger.is_disk_full = health is not Health.HEALTHY
-        ledger.is_disk_writable = error is None and health is not Health.FAILED
+        ledger.is_disk_writable = had_failed and error is None and health is not Health.FAILED
         if is_unlinked and health is Health.HEALTHY:
             health, reason = Health.DEGRADED, f"{file.path} {_UNLINKED_REASON}"
         if ledger.failure is not None:

@@ -50,7 +50,8 @@ class Ledger:
         self.size = 0
         self.failure: LedgerError | None = None
         self.is_disk_full = False  # a compaction needs a new file, so it waits until there is room
-        # As last probed. A fabric that has no supervisor, as with `--local` and `--put-back`, does not probe.
+        # According to a probe that began after `failure` was set. A fabric that has no supervisor, as with `--local`
+        # and `--put-back`, does not probe.
         self.is_disk_writable = False
         self._in_memory = False
         try:

@@ -42,7 +42,7 @@ def check_real_host(settings: Settings) -> None:
 
 
 async def rebind_drivers_after_leases_close(context: ServiceContext, drivers: DriverBinder) -> None:
-    """Rebind the drivers that an earlier process has unbound, once no lease or quarantine is left.
+    """Rebind the drivers that an earlier process has unbound, once no lease is left, except in quarantine.
 
     The coordinator may have given up waiting for this service. In mode observe none runs at all.
     """
@@ -52,8 +52,11 @@ async def rebind_drivers_after_leases_close(context: ServiceContext, drivers: Dr
         await asyncio.sleep(_LEASE_POLL_S)
         with contextlib.suppress(BusError, RefusedError):
             lease_list = await fabric.list_leases()
-            if not lease_list.quarantines and all(lease.role is Role.KERNEL for lease in lease_list.leases):
-                await drivers.handle_call(DriverCall(function=leftovers.pop(0), step=DriverStep.BIND))
+            if all(lease.role is Role.KERNEL for lease in lease_list.leases):
+                function = leftovers.pop(0)
+                quarantined = (saved.address for entry in lease_list.quarantines for saved in entry.functions)
+                if function not in quarantined:
+                    await drivers.handle_call(DriverCall(function=function, step=DriverStep.BIND))
 
 
 async def serve_host(context: ServiceContext) -> None:

@@ -276,3 +276,18 @@ async def test_replacement_card_is_untouched_by_the_pulled_cards_recovery(sysfs:
 
     assert await host_drivers.handle_call(make_call(DriverStep.BIND)) == DriverResult(vote=Vote.NONE, driver="vfio-pci")
     assert (sysfs.written, host_drivers.unbound_functions) == ([], ())
+
+
+@pytest.mark.parametrize(("quarantined", "is_rebound"), [(CARD, False), (OTHER, True)])
+async def test_only_a_quarantine_of_its_own_port_keeps_a_leftover_driver_unbound(
+    sysfs, monkeypatch, quarantined, is_rebound
+):
+    await make_drivers(sysfs).handle_call(make_call(DriverStep.UNBIND))
+    monkeypatch.setattr(service, "_LEASE_POLL_S", 0.001)
+
+    async def request(*_, **__):
+        return LeaseList(leases=(), quarantines=(SimpleNamespace(functions=[SimpleNamespace(address=quarantined)]),))
+
+    context = SimpleNamespace(bus=SimpleNamespace(request=request), host="lab")
+    await service.rebind_drivers_after_leases_close(context, make_drivers(sysfs))
+    assert sysfs.file(CARD, "driver").is_symlink() is is_rebound

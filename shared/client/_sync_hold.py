@@ -122,7 +122,9 @@ def _hold_in_thread(
             raise
     finally:
         interrupter.close()
-        loop.call_soon_threadsafe(block_ended.set if started.done() else hold_task.cancel)
+        loop.call_soon_threadsafe(block_ended.set)  # the hold may begin before a cancellation reaches it
+        if not started.done():
+            loop.call_soon_threadsafe(hold_task.cancel)
         thread.join()
         loop.close()
         failure = None if hold_task.cancelled() else hold_task.exception()

@@ -47,11 +47,11 @@ class HoldProcesses:
         return self._are_running_without_socket()
 
     def kill(self) -> None:
-        """Send SIGKILL to every process that has the hold's key, including its keeper, as far as that is permitted."""
+        """Send SIGKILL to the tool's processes and its keeper, if permitted. Those of --before and --after are spared."""
 
         def kill_repeatedly() -> None:
             for _ in range(_KILL_ROUNDS):
-                kill_all(process for process, _ in self._find_by_key())
+                kill_all(process for process, session in self._find_by_key() if session is not None)
 
         _run_in_thread(kill_repeatedly)
 

@@ -302,8 +302,12 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
         return address if port is None else port.address
 
     def subtree(self, port: Address) -> tuple[Function, ...]:
-        """Return the functions that a lease on `port` covers: the port and its descendants, parents first."""
-        return (self.get(port), *self.descendants(port))
+        """Return the functions that a lease on `port` covers: the port and its descendants, parents first.
+
+        There are none once the port has been removed, which a lease of the kernel does not prevent.
+        """
+        function = self.find(port)
+        return () if function is None else (function, *self.descendants(port))
 
     def hotplug_slots(self, port: Address) -> tuple[Function, ...]:
         """Return the hotplug-capable slots in the subtree of `port`, parents before children."""

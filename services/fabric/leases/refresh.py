@@ -150,7 +150,12 @@ def _is_masked(state: FabricState, function: Address) -> bool:
 async def _behind_latched_slots(state: FabricState, functions: Sequence[Function]) -> frozenset[Address]:
     """Return the known functions behind protected slots with a latched change, which hotplug has yet to evaluate."""
     topology = state.topology
-    slots = [slot for slot in functions if slot.hotplug_capable and topology.control(slot.address).is_protected]
+    taken = {record.port for record in state.taken_ports}  # also those that are waiting to return to pciehp
+    slots = [
+        slot
+        for slot in functions
+        if slot.hotplug_capable and (slot.address in taken or topology.control(slot.address).is_protected)
+    ]
     statuses = await run_operations(read_op(slot, SLOT_STATUS) for slot in slots)
     latched = (
         slot for slot, status in zip(slots, statuses, strict=True) if is_answered(status) and status & SLOT_CHANGE_BITS

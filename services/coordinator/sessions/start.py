@@ -144,12 +144,30 @@ async def resume_under_new_lease(sessions: SessionTable, record: RecoveryRecord,
             closed_event = RecoveryClosed(verdicts={}, preempted_by=lease_id)
             sessions.context.events.publish(closed_event, record.port, lease=record.lease, cause=record.cause)
             resumed_record = msgspec.structs.replace(record, lease=lease_id)
+            if sessions.topology.has_kernel:
+                resumed_record = _without_stale_preparation(resumed_record, retired)
             await start_session(sessions, reply, resumed_record, RecoveryProgress(taken_over=True, step=record.step))
             return
         if reply.reason is not Reason.UNKNOWN_PORT:  # otherwise the card was removed, along with its drivers
             return  # another lease covers the port: the next scan retries, or finds a new journal
     function_verdicts = decide_verdicts(retired.outcomes if retired else (), record)
     await Journal(sessions.context, record).close(RecoveryClosed(verdicts=function_verdicts, preempted_by=successor))
+
+
+def _without_stale_preparation(record: RecoveryRecord, retired: RetiredLease | None) -> RecoveryRecord:
+    """Return a journal whose reset prepares the drivers again: Linux may have bound them while no lease was open.
+
+    A card that has been replaced or removed meanwhile is not the one that the user wanted to reset.
+    """
+    if record.details.method is None or record.step not in {DriverStep.RESET_PREPARE, Step.RESET}:
+        return record
+    results = {outcome.result for outcome in (retired.outcomes if retired else ())}
+    is_same_card = results.isdisjoint({FunctionResult.REPLACED, FunctionResult.REMOVED})
+    return msgspec.structs.replace(
+        record,
+        votes_by_step={step: votes for step, votes in record.votes_by_step.items() if step != DriverStep.RESET_PREPARE},
+        details=record.details if is_same_card else msgspec.structs.replace(record.details, method=None),
+    )
 
 
 async def finish_pending_callbacks(sessions: SessionTable, port: Address) -> None:

@@ -91,7 +91,7 @@ def check_no_needless_removal(kernel: SimulatedKernel, *, faults: bool) -> Itera
     """
     for at, device, by_holdfast in kernel.devices.needless_removals:
         description = f"{device.address} was removed at {at:.2f} s"
-        if device.was_disturbed or (device.was_recovered and not by_holdfast):
+        if device.was_disturbed or device.recovery_failed or (device.was_recovered and not by_holdfast):
             continue
         if not device.hot_added:
             yield f"P3: {description}, although it was not touched and no recovery of it had failed"
@@ -117,7 +117,11 @@ def check_registry_matches_kernel(kernel: SimulatedKernel, registry: Mapping[Add
     enumerated = {address for address in kernel.devices.by_address if address.bus}  # root ports are no devices
     responding = set(filter(kernel.devices.function_responds, enumerated))
     yield from (f"P4: the kernel has {function}, but it is not registered" for function in sorted(responding - present))
-    yield from (f"P4: {function} is registered, but the kernel lacks it" for function in sorted(present - enumerated))
+    # Hotplug keeps the record of a card below a port that stays contained, since it cannot tell whether it is there.
+    missing = (
+        address for address in sorted(present - enumerated) if not kernel.devices.is_contained(registry[address].port)
+    )
+    yield from (f"P4: {function} is registered, but the kernel lacks it" for function in missing)
 
 
 def check_slot_owners(kernel: SimulatedKernel, topology: Topology, mode: Mode) -> Iterator[str]:

@@ -71,7 +71,8 @@ class ErrorRecoveryModel:
 
     async def _recover(self, bridge: KernelPciDevice, *, frozen: bool, contained: bool) -> None:
         """Run one recovery. The link is reset even if a driver has no handlers, but nothing is restored then."""
-        for device in self._devices.devices_below(bridge.address):
+        affected = self._devices.devices_below(bridge.address)
+        for device in affected:
             device.was_recovered |= frozen
         succeeded = await self._call_drivers_below(bridge, DriverStep.ERROR_DETECTED)
         if frozen:
@@ -84,7 +85,7 @@ class ErrorRecoveryModel:
             await self._call_drivers_below(bridge, DriverStep.RESUME)
         else:
             self.failed_at_by_port[bridge.address] = asyncio.get_running_loop().time()
-            for device in self._devices.devices_below(bridge.address):
+            for device in (*affected, *self._devices.devices_below(bridge.address)):
                 device.recovery_failed |= frozen
         for device in self._devices.devices_below(bridge.address):  # pciehp may have added it meanwhile
             device.was_recovered |= frozen

@@ -203,7 +203,8 @@ async def _serve_endpoints(
     while True:
         try:
             if await _is_host_name_free(context):
-                service = await context.bus.serve("fabric", build_endpoints(context.host, receive))
+                endpoints = build_endpoints(context.host, receive, injects=bool(context.settings.inject_ports))
+                service = await context.bus.serve("fabric", endpoints)
                 break
         except (BusUnreachable, NoReply):
             pass

@@ -25,13 +25,16 @@ from .ledger.effects import (
     AnswerEdr,
     EnumerateFunctions,
     GetMonotonicTime,
+    InjectAerError,
     PersistEntry,
+    QueryAerInjector,
     QueryBlockedFunctions,
     QueryDeviceUses,
     QueryKernelActivity,
     QueryPendingChanges,
     QueryVfioFunctions,
     RecordEvent,
+    SyncLedger,
 )
 from .ledger.entries import EventsPublished, HostInfoUpdated, LedgerEntry
 from .ledger.ledger import Ledger
@@ -104,6 +107,8 @@ class EffectExecutor:
             case RecordEvent():
                 self.record_event(effect.event)
                 return self.state
+            case SyncLedger():
+                return self.ledger.sync()
             case EnumerateFunctions():
                 return await self.enumerate_functions(effect.behind)
             case AllocateFencingToken():
@@ -127,6 +132,10 @@ class EffectExecutor:
                 return self.kernel.blocked_functions()
             case QueryPendingChanges():
                 return self.kernel.pending_change_ages()
+            case QueryAerInjector():
+                return self.kernel.can_inject_errors()
+            case InjectAerError():
+                return self.kernel.inject_error(effect.error)
             case QueryKernelActivity():
                 ports = effect.ports if topology.kernel_recovers else ()
                 return await self.kernel.get_recovery_activity(ports, topology)

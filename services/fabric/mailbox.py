@@ -6,7 +6,9 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from holdfast.shared.protocol import Message, subjects
 from holdfast.shared.protocol.fabric import Role
+from holdfast.shared.protocol.requests import InjectRequest
 from holdfast.shared.protocol.routes import ROUTES
 from holdfast.shared.runtime import EndpointTable, Request, timeouts
 
@@ -73,9 +75,15 @@ class PortReadBatcher:
 FabricMessage: TypeAlias = RequestWithRole | PortReadBatch | HardwareEvent
 
 
-def build_endpoints(host: str, receive: Callable[[RequestWithRole], None]) -> EndpointTable:
-    """Return every subject of the fabric, with its request type and a handler that calls `receive`."""
-    by_subject = {}
+def build_endpoints(host: str, receive: Callable[[RequestWithRole], None], *, injects: bool = False) -> EndpointTable:
+    """Return every subject of the fabric, with its request type and a handler that calls `receive`.
+
+    The subject for injections is served only with `injects`: on the simulator it is the machine's, and the keys of an
+    earlier release do not permit it.
+    """
+    by_subject: dict[str, tuple[type[Message], Callable[[Request], object]]] = {}
+    if injects:
+        by_subject[subjects.inject(host)] = (InjectRequest, _make_handler(receive, None))
     for route in ROUTES:
         if route.subject.startswith(_SUBJECT_PREFIX):
             tokens = route.subject.removeprefix(_SUBJECT_PREFIX).split(".")

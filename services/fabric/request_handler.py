@@ -12,6 +12,7 @@ from holdfast.shared.protocol.events import LeaseRefused
 from holdfast.shared.protocol.fabric import Priority, Role
 from holdfast.shared.protocol.procedures import ApplyReset, RollForward
 from holdfast.shared.protocol.released_names import released_name
+from holdfast.shared.protocol.requests import InjectRequest
 from holdfast.shared.runtime.service import ServiceContext
 
 from .executor import EffectExecutor
@@ -26,6 +27,7 @@ from .leases.commands import (
     validate_fencing_token,
 )
 from .leases.execute import execute_command
+from .leases.injection import inject
 from .leases.opening import open_lease, preview_lease
 from .leases.queries import (
     build_topology_reply,
@@ -122,6 +124,10 @@ class RequestHandler:
                 return await self._executor.run_command(preview_lease(state, message))
             case fabric.AcknowledgeErrors():
                 return await self._executor.run_command(clear_acknowledged_errors(state, message))
+            case InjectRequest():
+                requester, allowed = role_request.request.requester, self._context.settings.inject_ports
+                by = "a client without a key" if requester is None else requester.name
+                return await self._executor.run_command(inject(state, message, allowed, by))
             case fabric.ClientHeartbeat():
                 return await self._hold_clients.accept_or_refuse_heartbeat(message)
         assert role is not None, "commands are served by role"

@@ -5,7 +5,9 @@ from typing import NamedTuple
 
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Message, fabric
+from holdfast.shared.protocol.requests import InjectRequest
 
+from .leases.injection import find_injection_target
 from .ledger.state import FabricState, OpenLeaseState
 
 
@@ -14,7 +16,7 @@ class RequestKind(Enum):
 
     QUERY = auto()  # only reads, so it needs no lock if it spans subtrees
     PORT_READ = auto()  # a query that is answered together with others of its subtree
-    ACKNOWLEDGEMENT = auto()  # writes without a lease, so it needs the host lock if it spans subtrees
+    UNLEASED_WRITE = auto()  # an acknowledgement or an injection; needs the host lock if it spans subtrees
     COMMAND = auto()
     URGENT_COMMAND = auto()  # goes ahead of others: a hand-over, or the lease that masks a failed port
     HEARTBEAT = auto()  # accepted without a lock if it is valid, and otherwise an urgent command
@@ -37,7 +39,7 @@ class RequestRoute(NamedTuple):
     functions: tuple[Address, ...] = ()
 
 
-def route_request(request: Message, state: FabricState) -> RequestRoute:  # noqa: C901 - a table
+def route_request(request: Message, state: FabricState) -> RequestRoute:  # noqa: C901, PLR0912 - a table
     """Return the route of a request in the current state."""
     match request:
         case fabric.GetTopology() | fabric.ListLeases():
@@ -51,7 +53,10 @@ def route_request(request: Message, state: FabricState) -> RequestRoute:  # noqa
         case fabric.ReadPortState():
             return RequestRoute(RequestKind.PORT_READ, (request.port,))
         case fabric.AcknowledgeErrors():
-            return RequestRoute(RequestKind.ACKNOWLEDGEMENT, _functions_of(request.operations))
+            return RequestRoute(RequestKind.UNLEASED_WRITE, _functions_of(request.operations))
+        case InjectRequest():
+            target = find_injection_target(request, state.topology)
+            return RequestRoute(RequestKind.UNLEASED_WRITE, () if target is None else (target.address,))
         case fabric.HotplugProgress():
             return RequestRoute(RequestKind.HEARTBEAT)
         case fabric.ClientHeartbeat():

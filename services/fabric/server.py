@@ -202,7 +202,7 @@ class FabricServer(Actor[FabricMessage]):
         """Return the lock that a request needs. A command about no open lease is only refused or answered again."""
         if len(self._subtrees_of(route)) == 1:
             return self._locks.lock_subtree_of(route.functions[0])
-        if route.functions and route.kind is RequestKind.ACKNOWLEDGEMENT:
+        if route.functions and route.kind is RequestKind.UNLEASED_WRITE:
             return self._locks.lock_host()
         return contextlib.nullcontext()
 

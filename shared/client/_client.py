@@ -22,7 +22,7 @@ from ._names import is_subject_token, parse_literal_address, reset_target_of
 from ._outcome import Outcome, RecoveryEventBuffer, enclosing_leases, run_recovery_request
 from ._refusals import describe_lost_functions, describe_unused_overrides
 from ._script_keeper import run_script_keeper
-from ._session import Session, seconds_until
+from ._session import ServiceUnavailable, Session, seconds_until
 from ._status import HostStatus, read_host_status
 
 ResetMethodName: TypeAlias = Literal["kernel", "device_specific", "flr", "af_flr", "pm", "slot", "bus"]
@@ -136,7 +136,7 @@ class HostClient(Session):
         )
 
     async def inject(self, what: str, where: str, **fields: Any) -> Injected:
-        """Inject a fault or hotplug event into the simulator. `fields` are further request fields, such as `for_s`."""
+        """Inject an event into the simulator, or an error into a real port. `fields` are further request fields, such as `for_s`."""
         return await self.send_injection(await self.resolve_injection(what, where, **fields))
 
     async def resolve_injection(self, what: str, where: str, **fields: Any) -> Inject:
@@ -148,7 +148,17 @@ class HostClient(Session):
 
     async def send_injection(self, injection: Inject) -> Injected:
         """Send an inject request."""
-        return await self.call("inject", injection, Injected, what=f"inject {injection.what} {injection.target}")
+        what = f"inject {injection.what} {injection.target}"
+        try:
+            return await self.call("inject", injection, Injected, what=what)
+        except ServiceUnavailable as unavailable:
+            with suppress(ServiceUnavailable):
+                if not unavailable.is_listening and (topology := await self.topology()).has_kernel:
+                    advice = (
+                        f"to allow it, set HOLDFAST_INJECT={topology.lease_address(injection.target)} for the fabric"
+                    )
+                    raise Failure(ExitCode.POLICY, f"{what}: injection is off on this host; {advice}") from unavailable
+            raise
 
     @asynccontextmanager
     async def hold(

@@ -168,7 +168,7 @@ class Session:
         """
         route, what = _ROUTES_BY_NAME[name], what or name.rpartition(".")[2]
         service, instance_name = instance or (min(route.receivers), "")
-        receiver = f"instance {instance_name} of {service}" if instance else service
+        receiver = f"instance {instance_name} of {service}" if instance else " or ".join(sorted(route.receivers))
         placeholders = {
             "host": self.host,
             "port": port.token if isinstance(port, Address) else port,

@@ -66,7 +66,8 @@ def is_verbose_only(event: Event) -> bool:
     """Return whether an event is printed only with `--verbose`: routine register writes, and most step changes."""
     if (step_event := event.read(events.RecoveryStep)) is not None:
         return step_event.step not in _WAIT_STEP_TEXTS
-    return EVENT_FORMATS[EVENT_DATA_CLASSES[event.what]].is_register_write and not get_write_effects(event)
+    is_write = EVENT_FORMATS[EVENT_DATA_CLASSES[event.what]].is_register_write and "injected" not in event.data
+    return is_write and not get_write_effects(event)
 
 
 def is_notable(event: Event) -> bool:
@@ -174,6 +175,8 @@ def _format_lease_unmasked(data: events.LeaseUnmasked, _: Event) -> str:
 
 
 def _format_lease_executed(data: events.LeaseExecuted, event: Event) -> str:
+    if data.injected:
+        return f"{data.by} injects {data.injected}"
     notable = (
         effect if functions == [event.port] else f"{effect} on {_join_with_commas(functions)}"
         for effect, functions in get_write_effects(event).items()

@@ -1,11 +1,13 @@
 """Decode a function's AER registers, using the kernel's error names (drivers/pci/pcie/aer.c)."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from enum import StrEnum
 from functools import lru_cache
 from typing import Final
 
 import msgspec
+
+from holdfast.shared.spelling import unknown_name_message
 
 from . import registers as r
 from ._address import Address
@@ -74,6 +76,20 @@ def uncorrectable_error_names(status: int) -> tuple[str, ...]:
 def correctable_error_names(status: int) -> tuple[str, ...]:
     """Return the kernel's short names of all set bits, lowest bit first; `Bit n` for a bit without a name."""
     return _bit_names(status, r.Correctable)
+
+
+def parse_error_names(names: Iterable[str]) -> tuple[int, int]:
+    """Return the uncorrectable and correctable status bits for the kernel's short names, in any case. Raises ValueError."""
+    known = {bit.kernel_name.lower(): bit for bit in (*r.Uncorrectable, *r.Correctable)}
+    uncorrectable = correctable = 0
+    for name in names:
+        if (bit := known.get(name.lower())) is None:
+            raise ValueError(unknown_name_message("AER error", name, [bit.kernel_name for bit in known.values()]))
+        if isinstance(bit, r.Uncorrectable):
+            uncorrectable |= int(bit)
+        else:
+            correctable |= int(bit)
+    return uncorrectable, correctable
 
 
 @lru_cache(1024)  # an error flood has few distinct values

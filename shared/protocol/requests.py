@@ -336,14 +336,19 @@ INJECTION_HELP: Final = {
     Injection.INTERRUPT_DELAY: "Interrupts arrive late from now on ({service}, {for_s})",
     Injection.INTERRUPT_LOST: "The next interrupts are lost ({service}, {count})",
 }
-_FIELD_ALIASES: Final = {"name": "names", "for": "for_s", "after": "after_s"}  # the options of `holdfast inject`
+_FIELD_ALIASES: Final = {
+    "name": "names",
+    "for": "for_s",
+    "after": "after_s",
+    "override": "overrides",
+}  # the options of `holdfast inject`
 _INJECTION_NAME_ALIASES: Final = {"aer": "error"}
 
 
 class Inject(Message, frozen=True):
-    """Inject one event into the simulator, at once or after `after_s` seconds. The reply does not wait for the delay.
+    """Inject one event, at once or after `after_s` seconds. The reply does not wait for the delay.
 
-    Over NATS, `target` may also be a slot, such as `slot:41`.
+    A real host accepts only `dpc` and `error`, without a delay, at the ports in HOLDFAST_INJECT. Over NATS, `target` may also be a slot, such as `slot:41`.
     """
 
     always_strict: ClassVar[bool] = True
@@ -364,6 +369,7 @@ class Inject(Message, frozen=True):
     card: dict[str, dict[str, Any]] = msgspec.field(default_factory=dict)  # function number -> changed fields
     driver: dict[str, Any] = msgspec.field(default_factory=dict)
     count: int = 1  # ERROR (floods), INTERRUPT_LOST, UNSTABLE_LINK: how many times
+    overrides: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET  # on a real host: "firmware-first"
 
     @classmethod
     def canonical_fields(cls, fields: dict[str, Any]) -> dict[str, Any]:
@@ -373,8 +379,7 @@ class Inject(Message, frozen=True):
                 f"`{duplicates[0]}` is an alias of `{_FIELD_ALIASES[duplicates[0]]}`; give only one of them"
             )
         fields = {_FIELD_ALIASES.get(name, name): value for name, value in fields.items()}
-        if isinstance(fields.get("names"), str):
-            fields["names"] = [fields["names"]]
+        fields |= {name: [fields[name]] for name in ("names", "overrides") if isinstance(fields.get(name), str)}
         if isinstance(fields.get("what"), str):
             event_name = fields["what"].lower().replace("-", "_").replace(".", "_")
             fields["what"] = _INJECTION_NAME_ALIASES.get(event_name, event_name)
@@ -384,7 +389,7 @@ class Inject(Message, frozen=True):
 class InjectRequest(Inject, frozen=True):
     """An injection whose `target` is a PCI address, or a slot such as `slot:41` or `Slot(41)`."""
 
-    target: str  # type: ignore[assignment]  # the simulator resolves it to an Inject
+    target: str  # type: ignore[assignment]  # the receiver resolves it
 
 
 class Injected(Message, frozen=True, tag="injected"):

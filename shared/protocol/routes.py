@@ -234,12 +234,11 @@ def _slot_routes() -> Iterator[Route]:
 def _driver_and_inject_routes() -> Iterator[Route]:
     inject = subjects.inject(_HOST)
     call = subjects.driver(_HOST, _FUNCTION)
-    inject_description = "Inject a fault or hotplug event into the simulator."
+    inject_description = "Inject a fault or hotplug event into the simulator, or an error into a real port."
+    injectors = frozenset({User.MACHINE, User.FABRIC})
     callers = frozenset({User.COORDINATOR, User.HOTPLUG})
     receivers = frozenset({User.MACHINE, User.KERNEL})
-    yield _request_route(
-        User.MACHINE, inject, inject_description, requests.Inject, requests.InjectReply, _OPERATOR_ONLY
-    )
+    yield _request_route(injectors, inject, inject_description, requests.Inject, requests.InjectReply, _OPERATOR_ONLY)
     yield _request_route(receivers, call, "Run a driver callback.", requests.DriverCall, requests.DriverReply, callers)
     states, description = subjects.drivers(_HOST), "List the drivers that are not running."
     yield _request_route(receivers, states, description, requests.ListDrivers, requests.DriverStatesReply, HUMAN_USERS)

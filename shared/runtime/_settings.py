@@ -112,6 +112,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     mode: Mode = Mode.OBSERVE  # how much of a Linux host Holdfast controls
     # ports that Holdfast controls, with their subtrees, comma-separated; in protect mode, empty means all
     own: tuple[str, ...] = ()
+    # on a Linux host, ports at which an operator may inject errors, comma-separated; empty means none
+    inject: tuple[str, ...] = ()
     # in protect mode, reset and rebind a device after a failed kernel recovery
     second_stage: OnOffSetting = OnOffSetting.ON
     rescue: OnOffSetting = OnOffSetting.ON  # unbind VFIO before a removal deadlocks the host; inactive in observe mode
@@ -172,6 +174,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     def own_ports(self) -> tuple[Address, ...]:
         """The root ports that Holdfast drives on a host with a kernel. Raises AddressError."""
         return tuple(Address.parse(port) for port in self.own)
+
+    @property
+    def inject_ports(self) -> tuple[Address, ...]:
+        """The ports of a Linux host at which errors may be injected. Raises AddressError."""
+        return tuple(Address.parse(port) for port in self.inject) if self.hardware is HardwareKind.LINUX else ()
 
     def health_address(self, service: str) -> tuple[str, int] | None:
         """Return the host and port for health checks and metrics, or None if they are disabled."""
@@ -243,11 +250,13 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
                     "set HOLDFAST_MODE=own or protect"
                 )
             ]
-        try:
-            self.own_ports  # noqa: B018 - parses every address
-        except AddressError as error:
-            return [f"HOLDFAST_OWN: {error}"]
-        return []
+        problems = []
+        for name, ports in (("OWN", self.own), ("INJECT", self.inject)):
+            try:
+                tuple(map(Address.parse, ports))
+            except AddressError as error:
+                problems.append(f"{ENV_PREFIX}{name}: {error}")
+        return problems
 
     def shown(self) -> dict[str, Any]:
         """Return the settings as a dict for display, with secrets redacted."""

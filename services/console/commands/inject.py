@@ -1,4 +1,4 @@
-"""`holdfast inject`: inject faults and hotplug events into the simulator, from arguments or a file."""
+"""`holdfast inject`: inject faults and hotplug events, from arguments or a file."""
 
 import textwrap
 import tomllib
@@ -27,7 +27,10 @@ _OPTION_BY_FIELD: Final = {field: f"--{field}" for field in Inject.__struct_fiel
     "for_s": "--for",
     "state": "--open or --closed",
 }
-_HELP_TEMPLATE: Final = """Inject a fault or hotplug event into the simulator.
+_HELP_TEMPLATE: Final = """Inject a fault or hotplug event.
+
+The simulator accepts every event. A real host accepts dpc and error, for a device that is not in use, at the ports in
+its setting HOLDFAST_INJECT.
 
 \b
 Events:
@@ -70,6 +73,9 @@ def inject(
         list[str] | None, Option(metavar="FIELD=VALUE", help="A field of the driver. Repeatable.")
     ] = None,
     count: Annotated[int, Option(min=0, metavar="N", help="Number of errors, interrupts or link drops.")] = 1,
+    override: Annotated[
+        list[str] | None, Option(metavar="firmware-first", help="Real host: accept that the firmware may restart it.")
+    ] = None,
     as_json: JsonOption = False,
 ) -> None:
     """Inject an event. The help text is _HELP_TEMPLATE."""
@@ -80,7 +86,7 @@ def inject(
         "severity": severity, "reason": reason, "source": source, "service": service, "state": state, "speed": speed,
         "width": width,
         "card": parse_card_fields(card or []), "driver": parse_driver_fields(driver or []), "count": count,
-    }  # fmt: skip
+    } | ({"overrides": override} if override else {})  # fmt: skip
     if what is not None:  # report a mistyped event without waiting for NATS
         build_injection({"what": what, "target": "00:00.0"}, "inject")
     injections = () if file is None else read_injection_toml(file)

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 import msgspec
 
 from holdfast.shared.handover.plan import HandOverAction
+from holdfast.shared.injection import AerError
 from holdfast.shared.pcie import Address, Function, Topology
 from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, Mode, PortService, Use
 
@@ -194,6 +195,12 @@ class Kernel(Protocol):
 
     async def read_device_names(self) -> dict[str, tuple[Address, ...]]:
         """Return the functions of each network interface, disk and GPU name."""
+
+    def can_inject_errors(self) -> bool:
+        """Return whether the kernel has aer_inject."""
+
+    def inject_error(self, error: AerError) -> str:
+        """Inject an AER error. Return why the kernel has refused it; an empty string if it has not."""
 
 
 class Hardware(Protocol):

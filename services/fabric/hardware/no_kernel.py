@@ -5,6 +5,7 @@
 from collections.abc import Collection, Iterable, Mapping
 
 from holdfast.shared.handover.plan import HandOverAction
+from holdfast.shared.injection import AerError
 from holdfast.shared.pcie import Address, Function, Topology
 from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, PortService, Use
 
@@ -75,3 +76,9 @@ class NoKernel:
 
     async def read_device_names(self) -> dict[str, tuple[Address, ...]]:
         return {}
+
+    def can_inject_errors(self) -> bool:
+        return False
+
+    def inject_error(self, error: AerError) -> str:
+        return "this host has no kernel"

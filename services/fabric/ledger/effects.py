@@ -9,6 +9,7 @@ from collections.abc import Mapping
 import msgspec
 
 from holdfast.shared.effects import Effect
+from holdfast.shared.injection import AerError
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import to_builtins
 from holdfast.shared.protocol.events import EventData
@@ -78,6 +79,20 @@ class QueryVfioFunctions(msgspec.Struct, Effect[tuple[Address, ...]], frozen=Tru
     """Query which of these functions have a VFIO driver."""
 
     functions: tuple[Address, ...]
+
+
+class SyncLedger(msgspec.Struct, Effect[None], frozen=True):
+    """Make the events that were recorded so far durable."""
+
+
+class QueryAerInjector(msgspec.Struct, Effect[bool], frozen=True):
+    """Query whether the host's kernel can inject AER errors."""
+
+
+class InjectAerError(msgspec.Struct, Effect[str], frozen=True):
+    """Have the host's kernel inject an error. The result is the reason for a refusal, or an empty string."""
+
+    error: AerError
 
 
 class AnswerEdr(msgspec.Struct, Effect[bool], frozen=True):

@@ -12,6 +12,7 @@ import structlog
 from holdfast.shared.handover.execute import hand_over
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.handover.slot import SysfsSlot
+from holdfast.shared.injection import AerError
 from holdfast.shared.linux import (
     HostUnreadableError,
     PciSysfs,
@@ -26,6 +27,7 @@ from holdfast.shared.pcie import Address, Function, Topology
 from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, PortService, Use, UseKind
 from holdfast.shared.runtime import timeouts
 
+from .aer_injector import has_aer_injector, write_aer_error
 from .device_nodes import find_open_uses, read_device_nodes
 from .disk_claims import DiskClaimProbe
 from .interface_names import is_udev_busy, preserve_interface_names
@@ -293,6 +295,14 @@ class LinuxKernel:
         except HostUnreadableError as error:
             _log.warning("cannot read device names", why=str(error))
             return {}
+
+    def can_inject_errors(self) -> bool:
+        """Return whether the kernel has aer_inject."""
+        return has_aer_injector(self._files.root)
+
+    def inject_error(self, error: AerError) -> str:
+        """Inject an AER error. Return why the kernel has refused it; an empty string if it has not."""
+        return write_aer_error(self._files.root, error)
 
     async def _unbind_and_remove(self, function: Address, registration: int) -> None:
         """Unbind all drivers at and below a function, then remove it, unless it has been registered again by then.

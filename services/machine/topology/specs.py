@@ -5,10 +5,9 @@ from typing import Final, Literal
 
 import msgspec
 
-from holdfast.shared.pcie import Address, parse_hex_dump
-from holdfast.shared.pcie.registers import Correctable, DeviceType, Uncorrectable
+from holdfast.shared.pcie import Address, errors, parse_hex_dump
+from holdfast.shared.pcie.registers import DeviceType
 from holdfast.shared.protocol.requests import DriverStep, Vote
-from holdfast.shared.spelling import unknown_name_message
 
 FunctionKind = Literal[
     "root_port", "upstream_port", "downstream_port", "endpoint", "pci_bridge", "conventional", "integrated_endpoint",
@@ -19,8 +18,6 @@ PortQuirk = Literal["reports_both"]  # the port also forwards an error that it c
 
 _DEFAULT_READY_DELAY_S: Final = 0.01
 _BRIDGE_CLASS_CODE: Final = 0x060400
-_UNCORRECTABLE_BITS_BY_NAME: Final = {bit.kernel_name: int(bit) for bit in Uncorrectable}
-_CORRECTABLE_BITS_BY_NAME: Final = {bit.kernel_name: int(bit) for bit in Correctable}
 
 
 class FunctionKindProperties(msgspec.Struct, frozen=True):
@@ -224,13 +221,7 @@ class TopologyFile(_TopologyTable, frozen=True):
 
 def parse_error_names(names: Iterable[str]) -> tuple[int, int]:
     """Return the uncorrectable and correctable status bits for these kernel error names. Raises InvalidHardwareError."""
-    uncorrectable = correctable = 0
-    spellings = {name.lower(): name for name in (*_UNCORRECTABLE_BITS_BY_NAME, *_CORRECTABLE_BITS_BY_NAME)}
-    for name in (spellings.get(spelling.lower(), spelling) for spelling in names):
-        if name in _UNCORRECTABLE_BITS_BY_NAME:
-            uncorrectable |= _UNCORRECTABLE_BITS_BY_NAME[name]
-        elif name in _CORRECTABLE_BITS_BY_NAME:
-            correctable |= _CORRECTABLE_BITS_BY_NAME[name]
-        else:
-            raise InvalidHardwareError(unknown_name_message("AER error", name, spellings.values()))
-    return uncorrectable, correctable
+    try:
+        return errors.parse_error_names(names)
+    except ValueError as error:
+        raise InvalidHardwareError(str(error)) from error

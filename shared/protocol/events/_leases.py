@@ -52,11 +52,17 @@ class LeaseAcknowledged(RegisterAccess, frozen=True):
 
 
 class LeaseExecuted(EventData, frozen=True):
-    """A command wrote registers. If it set a reset bit, `masked` lists the slots that were masked then (P1)."""
+    """A command wrote registers. If it set a reset bit, `masked` lists the slots that were masked then (P1).
+
+    An injection on a real host has no lease and no operations. It is recorded before it is attempted: `injected` is the
+    fault, and `by` the operator's key.
+    """
 
     sequence: int = msgspec.field(name="n")
     operations: tuple[RegisterAccess, ...]
     masked: tuple[Address, ...] | None = None
+    injected: str = ""
+    by: str = ""
 
 
 class LeaseRefused(EventData, frozen=True):

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple, TypeVar, cast
 from holdfast.services.laboratory.simulation.loop import SimulatedLoop
 from holdfast.services.machine.machine import Machine
 from holdfast.shared.handover.plan import HandOverAction
+from holdfast.shared.injection import AerError
 from holdfast.shared.pcie import Address, Function, Topology
 from holdfast.shared.pcie import registers as r
 from holdfast.shared.protocol.fabric import (
@@ -277,6 +278,14 @@ class SimulatedKernel:
             for device in devices
             if device.driver is not None
         )
+
+    def can_inject_errors(self) -> bool:
+        """Return False: a simulation injects its errors into the board."""
+        return False
+
+    def inject_error(self, error: AerError) -> str:
+        """Refuse the error."""
+        return f"the simulated kernel cannot inject an error at {error.function}"
 
     async def read_device_names(self) -> dict[str, tuple[Address, ...]]:
         """Return no names."""

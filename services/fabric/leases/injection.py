@@ -1,0 +1,164 @@
+"""Cause a containment or an AER error on a real host, at an operator's request.
+
+The injection takes no lease: the kernel and the services are to meet it as they would meet a real error. It passes the
+checks of a bus reset, because the recovery is one.
+"""
+
+from collections.abc import Collection
+from typing import Final
+
+from holdfast.services.fabric.ledger.effects import InjectAerError, QueryAerInjector, SyncLedger, record_event
+from holdfast.services.fabric.ledger.state import FabricState
+from holdfast.services.fabric.rules.in_use import find_endangered_uses
+from holdfast.shared.config_access import read_op, run_operations, set_bit
+from holdfast.shared.injection import (
+    AER_INJECT_MODULE,
+    FIRMWARE_FIRST_OVERRIDE,
+    INJECTION_REGISTERS,
+    AerError,
+    RegisterReader,
+    ServiceReader,
+    find_dpc_obstacle,
+    find_error_obstacle,
+)
+from holdfast.shared.pcie import Address, AddressError, Function, Topology, is_answered, parse_slot_number
+from holdfast.shared.pcie import registers as reg
+from holdfast.shared.pcie.errors import Severity, parse_error_names
+from holdfast.shared.protocol import Reason, Refused, make_refusal
+from holdfast.shared.protocol.events import LeaseExecuted
+from holdfast.shared.protocol.fabric import Open, Operation, PortService, Priority, Role, Scope, Verb
+from holdfast.shared.protocol.requests import Inject, Injected, Injection, InjectReply, InjectRequest
+
+from .admission_checks import Candidate, check_config_accessible, check_kernel_idle, check_quarantine, check_request
+
+_FIELDS_BY_INJECTION: Final = {
+    Injection.DPC: {"what", "target", "overrides", "reason"},
+    Injection.ERROR: {"what", "target", "overrides", "names", "header", "severity"},
+}
+_TLP_HEADER_DWORDS: Final = 4
+_DWORD_MAX: Final = 0xFFFF_FFFF
+_NO_INJECTOR_REASON: Final = (
+    f"the kernel's {AER_INJECT_MODULE} is not loaded. Run `modprobe {AER_INJECT_MODULE}`, and unload it after the "
+    "recovery: until then it hides the real errors of the root port"
+)
+
+
+def find_injection_target(request: InjectRequest, topology: Topology) -> Function | None:
+    """Return the function that a request names by its address or its slot number; None if there is not exactly one."""
+    if (number := parse_slot_number(request.target)) is not None:
+        slots = [port for port in topology if port.slot_capabilities is not None and port.slot_number == number]
+        return slots[0] if len(slots) == 1 else None
+    try:
+        return topology.find(Address.parse(request.target))
+    except AddressError:
+        return None
+
+
+async def inject(state: FabricState, request: InjectRequest, allowed: Collection[Address], by: str) -> InjectReply:
+    """Check, record and perform an injection. `allowed`: the ports in HOLDFAST_INJECT. `by` names the operator."""
+    if problem := _find_request_problem(request):
+        return make_refusal(Reason.MALFORMED, problem)
+    if (target := find_injection_target(request, state.topology)) is None:
+        return make_refusal(Reason.UNKNOWN_PORT, f"{request.target} names no function or slot of this host")
+    if (port := state.topology.lease_port(target.address)) is None:
+        return make_refusal(Reason.UNSUPPORTED, f"{target.address} has no port above it")
+    if port.address not in allowed:
+        return make_refusal(
+            Reason.POLICY, f"injection is off for {port.address}; to allow it, add it to HOLDFAST_INJECT"
+        )
+    error = AerError(target.address, *parse_error_names(request.names), request.header)
+    refusal = await _find_port_refusal(state, request, port, error) or await _find_use_refusal(state, port)
+    if refusal is not None:
+        return refusal
+    what = (
+        "DPC Software Trigger" if request.what is Injection.DPC else f"{', '.join(request.names)} at {target.address}"
+    )
+    await record_event(LeaseExecuted(sequence=0, operations=(), injected=what, by=by), port.address)
+    await SyncLedger()  # the firmware may restart the host
+    if request.what is Injection.DPC:
+        await set_bit(port, reg.DPC_CONTROL, reg.DpcControl.SOFTWARE_TRIGGER)
+    elif why := await InjectAerError(error):
+        return make_refusal(Reason.UNSUPPORTED, why)
+    return Injected(what=request.what, target=target.address)
+
+
+def _find_request_problem(request: InjectRequest) -> str:
+    if request.what not in _FIELDS_BY_INJECTION:
+        return f"{request.what} can be injected only into the simulator; a real host accepts dpc and error"
+    defaults = Inject(what=request.what, target=Address(0, 0, 0, 0))
+    for name in request.__struct_fields__:
+        if name not in _FIELDS_BY_INJECTION[request.what] and getattr(request, name) != getattr(defaults, name):
+            return f"`{name}` does not apply to {request.what} on a real host"
+    if request.reason not in {None, reg.DpcReason.SOFTWARE.name.lower()}:
+        return "on a real host the only DPC reason is software"
+    if unknown := {*(request.overrides or ())} - {FIRMWARE_FIRST_OVERRIDE}:
+        return f"{min(unknown)} cannot be overridden for an injection; only {FIRMWARE_FIRST_OVERRIDE} can"
+    if len(request.header) not in {0, _TLP_HEADER_DWORDS} or any(not 0 <= w <= _DWORD_MAX for w in request.header):
+        return "`header` must be four dwords"
+    if request.what is Injection.ERROR and not request.names:
+        return "error needs names, for example MalfTLP"
+    try:
+        parse_error_names(request.names)
+    except ValueError as error:
+        return str(error)
+    return ""
+
+
+def _make_reset_request(port: Function) -> Open:
+    return Open(id="", port=port.address, priority=Priority.USER, scope=Scope.LINK_RESET, cause="inject", holder="")
+
+
+async def _find_port_refusal(
+    state: FabricState, request: InjectRequest, port: Function, error: AerError
+) -> Refused | None:
+    topology, candidate = state.topology, Candidate(state, _make_reset_request(port), Role.COORDINATOR)
+    for check in (check_request, check_quarantine, check_kernel_idle, check_config_accessible):
+        if (refusal := await check(candidate)) is not None:
+            return refusal
+    related = {*topology.path_to_root(port.address), *(below.address for below in topology.descendants(port.address))}
+    if lease := next((open_.lease for open_ in state.leases if open_.lease.port in related), None):
+        return make_refusal(Reason.LEASE_CONFLICT, f"lease {lease.id} is open on {lease.port}", lease.ref)
+    if fragile := next((address for address in topology.no_bus_reset if address in related), None):
+        return make_refusal(Reason.POLICY, f"the kernel marks {fragile} as not surviving a bus reset")
+    if (readers := await _read_path(topology, error.function)) is None:
+        return make_refusal(Reason.ABSENT, f"{error.function} does not respond")
+    if request.what is Injection.DPC:
+        why = find_dpc_obstacle(port, topology, *readers, despite_firmware=bool(request.overrides))
+    else:
+        why = find_error_obstacle(error, topology, *readers) or _find_severity_mismatch(
+            request, error, state, readers[0]
+        )
+        why = why or ("" if await QueryAerInjector() else _NO_INJECTOR_REASON)
+    return make_refusal(Reason.UNSUPPORTED, why) if why else None
+
+
+def _find_severity_mismatch(request: InjectRequest, error: AerError, state: FabricState, read: RegisterReader) -> str:
+    is_fatal = error.uncorrectable & read(state.topology.get(error.function), reg.UNCORRECTABLE_SEVERITY)
+    actual = Severity.FATAL if is_fatal else Severity.NONFATAL if error.uncorrectable else Severity.CORRECTABLE
+    if request.severity in {None, actual}:
+        return ""
+    return f"this error is {actual} at {error.function}, and a real host cannot override that; choose another error"
+
+
+async def _read_path(topology: Topology, function: Address) -> tuple[RegisterReader, ServiceReader] | None:
+    """Read what the rules need of a function and the bridges above it. Return None if one does not respond."""
+    path = [topology.get(address) for address in topology.path_to_root(function)]
+    rows = [
+        (item, row) for item in path for row in (item.probe_register, *INJECTION_REGISTERS) if item.has_register(row)
+    ]
+    values = await run_operations(read_op(item, row) for item, row in rows)
+    bound = await run_operations(Operation(verb=Verb.BOUND_SERVICES, function=item.address) for item in path)
+    registers = {
+        (item.address, row): value for (item, row), value in zip(rows, values, strict=True) if is_answered(value)
+    }
+    services = {item.address: value for item, value in zip(path, bound, strict=True) if is_answered(value)}
+    if len(registers) < len(rows):
+        return None
+    return lambda item, row: registers.get((item.address, row), 0), lambda port: PortService(services.get(port, 0))
+
+
+async def _find_use_refusal(state: FabricState, port: Function) -> Refused | None:
+    if not (uses := await find_endangered_uses(state, _make_reset_request(port), port.address)):
+        return None
+    named = "; ".join(f"{use.function}: {use.detail or use.name}" for use in uses)
+    return make_refusal(Reason.IN_USE, f"in use below {port.address}: {named}. Stop using it first")

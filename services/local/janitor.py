@@ -13,11 +13,11 @@ _JANITOR_SCRIPT: Final = 'read -r finished || exec "$JANITOR_PYTHON" -P -m "$JAN
 class CleanupOnDeathProcess:
     """A shell that starts the cleanup if the command dies. In its own session, it gets neither Ctrl-C nor a hangup."""
 
-    def __init__(self) -> None:
-        """Start it. Raises OSError."""
+    def __init__(self, module: str) -> None:
+        """Start it. `module` is run for the cleanup. Raises OSError."""
         self._process = subprocess.Popen(  # noqa: S603 - a fixed script
             ("/bin/sh", "-c", _JANITOR_SCRIPT),
-            env={**os.environ, "JANITOR_PYTHON": sys.executable, "JANITOR_MODULE": str(__package__)},
+            env={**os.environ, "JANITOR_PYTHON": sys.executable, "JANITOR_MODULE": module},
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,

@@ -38,13 +38,10 @@ from .janitor import CleanupOnDeathProcess
 _READY_POLL_S: Final = 0.02
 _CLEANUP_POLL_S: Final = 0.1
 _START_TIMEOUT_S: Final = 120.0  # enumeration reads the config space of every function
-_FORCED_SETTINGS: Final = {
-    "HOLDFAST_HARDWARE": "linux",
-    "HOLDFAST_MODE": Mode.GUARD,
-    "HOLDFAST_HOSTS": LOCAL_MODE_HOST_NAME,
-}
+_FORCED_SETTINGS: Final = {"HOLDFAST_HARDWARE": "linux", "HOLDFAST_HOSTS": LOCAL_MODE_HOST_NAME}
 _IGNORED_SETTING_PREFIXES: Final = (
     "HOLDFAST_OWN",
+    "HOLDFAST_INJECT",
     "HOLDFAST_NATS_",
     "HOLDFAST_TLS",
     "HOLDFAST_INSTANCE",
@@ -52,17 +49,21 @@ _IGNORED_SETTING_PREFIXES: Final = (
 )
 
 
-def local_settings(environment: Mapping[str, str]) -> Settings:
-    """Return the settings of the in-process services: mode guard, with the timeouts and paths of the environment."""
+def local_settings(environment: Mapping[str, str], **changes: str) -> Settings:
+    """Return the settings of the in-process services: mode guard, with the timeouts and paths of the environment.
+
+    `changes` are further variables.
+    """
+    forced = {**_FORCED_SETTINGS, "HOLDFAST_MODE": Mode.GUARD, **changes}
     kept = {name: value for name, value in environment.items() if not name.startswith(_IGNORED_SETTING_PREFIXES)}
     try:
-        return Settings.from_env("local", {"HOLDFAST_LEDGER": str(HOST_LEDGER_PATH), **kept, **_FORCED_SETTINGS})
+        return Settings.from_env("local", {"HOLDFAST_LEDGER": str(HOST_LEDGER_PATH), **kept, **forced})
     except SettingsError as error:
         raise UsageError("; ".join(str(error).splitlines())) from error
 
 
 class InProcessStack:
-    """The fabric, the kernel service and the coordinator, running in this process."""
+    """The fabric, the kernel service, the coordinator and, in mode protect, hotplug, running in this process."""
 
     def __init__(self, settings: Settings, ledger: Ledger) -> None:
         self._settings = settings
@@ -105,6 +106,11 @@ class InProcessStack:
         await self._wait_until_ready()
         self._launch_service("coordinator", coordinator_host)
         await self._wait_until_ready()
+        if self._settings.mode is Mode.PROTECT:
+            from holdfast.services.hotplug.host import serve_host  # noqa: PLC0415 - a hold does not need it
+
+            self._launch_service("hotplug", serve_host)
+            await self._wait_until_ready()
 
     async def stop(self) -> None:
         """Stop the services, the fabric last."""
@@ -159,7 +165,7 @@ async def run_local_stack(
         ledger = await _acquire_ledger(locked, settings, wait_s)
         if check is not None:
             check(_describe_leftovers(ledger.state))
-        stack, cleaner = InProcessStack(settings, ledger), CleanupOnDeathProcess() if janitor else None
+        stack, cleaner = InProcessStack(settings, ledger), CleanupOnDeathProcess(str(__package__)) if janitor else None
         try:
             await stack.start()
             yield stack

@@ -33,11 +33,21 @@ def install(guest: Guest, package: Path) -> None:
 
 def set_up(guest: Guest, package: Path, mode: Mode) -> None:
     """Install the package for the first time, and start it in this mode."""
+    prepare_and_install(guest, package)
+    start(guest, mode)
+
+
+def prepare_and_install(guest: Guest, package: Path) -> None:
+    """Install the package for the first time."""
     for directory in ("/usr/lib/holdfast", "/var/lib/private"):  # JetStream requires free disk space
         guest.run(f"mkdir -p {directory}; mount -t tmpfs -o size=8G,mode=755 none {directory}")
     # The guest's root is an overlay on ours. If that is a container image, it has a policy that a server does not.
     guest.run("chmod go= /var/lib/private; rm -f /usr/sbin/policy-rc.d")
     install(guest, package)
+
+
+def start(guest: Guest, mode: Mode) -> None:
+    """Start the installed services in this mode."""
     guest.run(f"sed -i 's/^HOLDFAST_MODE=.*/HOLDFAST_MODE={mode}/' /etc/holdfast/holdfast.conf")
     guest.run("systemctl --no-block start holdfast.target")
     wait_for_services(guest)

@@ -55,7 +55,7 @@ struct port {
 	ktime_t pulled_at;
 	s64 removal_us;
 	struct pci_dev *disconnected; /* the first device removed by surprise since the last "unblock" */
-	struct work_struct interrupt;
+	struct work_struct interrupt, notification;
 	struct delayed_work training;
 };
 
@@ -79,6 +79,10 @@ MODULE_PARM_DESC(intx, "ports use INTx instead of MSI; takes effect when they ar
 static bool firmware_first;
 module_param(firmware_first, bool, 0644);
 MODULE_PARM_DESC(firmware_first, "firmware owns AER and DPC; takes effect when the ports are enumerated");
+
+static bool edr;
+module_param(edr, bool, 0644);
+MODULE_PARM_DESC(edr, "if firmware-first, a Software Trigger is reported to the kernel through EDR");
 
 static bool surprise_down;
 module_param(surprise_down, bool, 0644);
@@ -212,8 +216,8 @@ static void write_byte(struct port *p, int offset, u8 byte)
 		hold_link(p, &p->in_reset, byte & PCI_BRIDGE_CTL_BUS_RESET);
 	} else if (offset == DPC + PCI_EXP_DPC_CTL) {
 		set_bits_at(p, offset, 1, DPC_CTL_SOFTWARE_TRIGGER - 1, byte);
-		if (byte & DPC_CTL_SOFTWARE_TRIGGER)
-			trigger_dpc(p, DPC_REASON_SOFTWARE, 0);
+		if (byte & DPC_CTL_SOFTWARE_TRIGGER && trigger_dpc(p, DPC_REASON_SOFTWARE, 0) && firmware_first && edr)
+			schedule_work(&p->notification);
 	} else if (offset == DPC + PCI_EXP_DPC_STATUS) {
 		p->value[offset] &= ~(byte & (PCI_EXP_DPC_STATUS_TRIGGER | PCI_EXP_DPC_STATUS_INTERRUPT));
 		if (byte & PCI_EXP_DPC_STATUS_TRIGGER)
@@ -368,6 +372,11 @@ static void edr_handle_event(void *context)
 	if (core.pcie_do_recovery(dev, pci_channel_io_frozen, core.dpc_reset_link) == PCI_ERS_RESULT_RECOVERED)
 		core.pcie_clear_device_status(dev);
 	pci_dev_put(dev);
+}
+
+static void notify_edr(struct work_struct *work)
+{
+	acpi_os_execute(OSL_NOTIFY_HANDLER, edr_handle_event, container_of(work, struct port, notification));
 }
 
 static struct aer_capability_regs ghes_record = {
@@ -576,6 +585,7 @@ static int init_port(struct port *p, int device)
 	p->removal_us = -1;
 	pci_dev_put(dev);
 	INIT_WORK(&p->interrupt, raise_interrupt);
+	INIT_WORK(&p->notification, notify_edr);
 	INIT_DELAYED_WORK(&p->training, finish_training);
 
 	/* No button, power controller, MRL sensor or indicators, and therefore no Command Completed either. */

@@ -1,0 +1,50 @@
+"""What the steps need of a host, besides its services."""
+
+from contextlib import AbstractAsyncContextManager
+from typing import Protocol
+
+from holdfast.shared.client import HostClient
+from holdfast.shared.pcie import Address
+from holdfast.shared.protocol.fabric import Mode, Use
+
+from .plan import Conditions, Step
+from .state import HostState
+
+
+class StepSkipped(Exception):
+    """A step cannot run, and has changed nothing. The message is the reason."""
+
+
+class StepFailed(Exception):
+    """A step has failed. The message names what was observed."""
+
+
+class TestedHost(Protocol):
+    """A real host or the simulator."""
+
+    async def read_state(self, port: Address | None = None) -> HostState:
+        """Read the whole host, or at least one port with the functions above and below it. This changes nothing."""
+
+    async def read_conditions(self, state: HostState) -> Conditions:
+        """Return what the kernel and the running services support."""
+
+    async def find_uses(self, functions: tuple[Address, ...]) -> tuple[Use, ...]:
+        """Return how these functions are in use."""
+
+    def open_services(self, port: Address, mode: Mode) -> AbstractAsyncContextManager[HostClient]:
+        """Connect to the running services, or else run services in this mode for the duration of the block."""
+
+    def record_step(self, port: Address, step: Step) -> None:
+        """Record durably that a step begins."""
+
+    async def drop_link(self, port: Address) -> None:
+        """Take the link down for a moment, as a vendor's tool would. Raises StepSkipped."""
+
+    def provide_error_injector(self) -> AbstractAsyncContextManager[None]:
+        """Make AER errors injectable for the duration of the block. Raises StepSkipped."""
+
+    async def request_card_move(self, port: Address, *, insert: bool) -> None:
+        """Have the card pulled or inserted. This does not wait for it."""
+
+    async def undo_injections(self) -> None:
+        """Undo what the current step has left, and the services would not."""

@@ -1,0 +1,147 @@
+"""Decide whether a port may be tested, which steps it supports, and what mode protect would add there. No I/O."""
+
+from collections.abc import Iterable
+from enum import StrEnum
+from typing import Final
+
+import msgspec
+
+from holdfast.shared.injection import AerError, find_dpc_obstacle, find_error_obstacle
+from holdfast.shared.pcie import Address, Function
+from holdfast.shared.pcie import registers as reg
+from holdfast.shared.protocol.fabric import HostSupport, Mode, Use, UseKind
+
+from .state import HostState
+
+# The errors that are fatal by default (PCIe r6.2 §7.8.4.4), and that no reset causes.
+_FATAL_ERRORS: Final = (
+    reg.Uncorrectable.MALFORMED_TLP,
+    reg.Uncorrectable.RECEIVER_OVERFLOW,
+    reg.Uncorrectable.FLOW_CONTROL_PROTOCOL,
+    reg.Uncorrectable.DATA_LINK_PROTOCOL,
+)
+_LOCKDOWN_REASON: Final = "kernel lockdown forbids the write to config space"
+_NO_SLOT_REASON: Final = "the port is not a hotplug slot"
+
+
+class Step(StrEnum):
+    """The steps, in the order in which they run. The last one compares the port with its state before the first."""
+
+    HOLD = "hold"
+    BUS_RESET = "bus-reset"
+    DPC = "dpc"
+    FATAL_ERROR = "fatal-error"
+    KILLED_CLIENT = "killed-client"
+    PULL = "pull"
+    LINUX_ALONE = "linux-alone"
+    RESTORED = "restored"
+
+
+STEP_DESCRIPTIONS: Final = {
+    Step.HOLD: "unbind the drivers under a hold, and take the link down",
+    Step.BUS_RESET: "reset the bus",
+    Step.DPC: "trigger a DPC containment",
+    Step.FATAL_ERROR: "inject a fatal AER error",
+    Step.KILLED_CLIENT: "kill the client of a hold",
+    Step.PULL: "ask you to pull the card and to reseat it",
+    Step.LINUX_ALONE: "trigger a DPC containment without protection, which may remove the device",
+    Step.RESTORED: "check that the port is as it was",
+}
+
+
+class Conditions(msgspec.Struct, frozen=True, kw_only=True):
+    """What decides the steps, besides the port's registers."""
+
+    support: HostSupport | None = None  # None on the simulator
+    running_mode: Mode | None = None  # of a real host's services; None if the test starts its own
+    injector_obstacle: str = ""  # why aer_inject cannot be used
+    despite_firmware: bool = False
+    optional_steps: frozenset[Step] = frozenset()
+
+    def find_protect_obstacle(self, port: Address) -> str:
+        """Return why mode protect leaves this slot to pciehp; an empty string if it does not."""
+        ports = () if self.support is None else self.support.ports
+        return next((entry.protect for entry in ports if entry.port == port), "")
+
+
+def find_refusal(state: HostState, port: Function, uses: Iterable[Use]) -> str:
+    """Return why a port must not be tested at all; an empty string if it may."""
+    below = {function.address for function in state.topology.descendants(port.address)}
+    busy = (use for use in uses if use.function in below and use.kind is not UseKind.DRIVER_BOUND)
+    fragile = sorted({port.address, *below} & {*state.topology.no_bus_reset})
+    if port.address.is_behind_vmd:
+        return "it is behind Intel VMD"
+    if not below:
+        return "no device responds below the port"
+    if described := "; ".join(dict.fromkeys(use.detail or use.name for use in busy)):
+        return f"in use: {described}"
+    return f"the kernel marks {fragile[0]} as not surviving a bus reset" if fragile else ""
+
+
+def choose_fatal_error(state: HostState, port: Function) -> reg.Uncorrectable | None:
+    """Return an error that is fatal and not masked at the port; None if there is none."""
+    usable = state.read(port, reg.UNCORRECTABLE_SEVERITY) & ~state.read(port, reg.UNCORRECTABLE_MASK)
+    return next((error for error in _FATAL_ERRORS if usable & error), None)
+
+
+def plan_steps(state: HostState, port: Function, conditions: Conditions) -> dict[Step, str]:
+    """Return the steps in order, each with the reason to skip it, or an empty string."""
+    topology = state.topology
+    no_dpc = find_dpc_obstacle(
+        port, topology, state.read, state.bound_services, despite_firmware=conditions.despite_firmware
+    )
+    unprotected = _find_missing_protection(port, conditions)
+    reasons = {
+        Step.HOLD: _LOCKDOWN_REASON if topology.locked_down else "",
+        Step.BUS_RESET: _LOCKDOWN_REASON if topology.locked_down else "",
+        Step.DPC: no_dpc or unprotected,
+        Step.FATAL_ERROR: _find_fatal_error_obstacle(state, port, conditions) or unprotected,
+        Step.KILLED_CLIENT: "",
+        Step.PULL: "" if port.hotplug_capable else _NO_SLOT_REASON,
+        Step.LINUX_ALONE: _find_comparison_obstacle(state, conditions) or no_dpc,
+        Step.RESTORED: "",
+    }
+    unwanted = {Step.PULL, Step.LINUX_ALONE} - conditions.optional_steps
+    return {step: why for step, why in reasons.items() if step not in unwanted}
+
+
+def _find_missing_protection(port: Function, conditions: Conditions) -> str:
+    if conditions.running_mode not in {None, Mode.PROTECT}:
+        return f"the services run in mode {conditions.running_mode}; stop them, and selftest starts its own"
+    if port.hotplug_capable and (why := conditions.find_protect_obstacle(port.address)):
+        return f"mode protect leaves this slot to the kernel: {why}"
+    return ""
+
+
+def _find_fatal_error_obstacle(state: HostState, port: Function, conditions: Conditions) -> str:
+    error = choose_fatal_error(state, port)
+    why = find_error_obstacle(AerError(port.address, error or 0), state.topology, state.read, state.bound_services)
+    if not why and state.topology.firmware_first and not conditions.despite_firmware:
+        why = "the firmware handles AER on this host"
+    return why or (f"{port.address} has no unmasked fatal error" if error is None else conditions.injector_obstacle)
+
+
+def _find_comparison_obstacle(state: HostState, conditions: Conditions) -> str:
+    if not state.topology.has_kernel:
+        return "the simulator has no Linux; `holdfast demo` compares with a recorded one"
+    if conditions.running_mode not in {None, Mode.GUARD}:
+        return f"the services run in mode {conditions.running_mode}; stop them, and selftest starts its own"
+    return ""
+
+
+def describe_benefit(state: HostState, port: Function, conditions: Conditions) -> str:
+    """Return what mode protect would add on a port, as far as the registers and the kernel's configuration show it."""
+    if not port.hotplug_capable:
+        return "nothing: not a hotplug slot"
+    if why := conditions.find_protect_obstacle(port.address):
+        return f"nothing: {why}"
+    contains = any(state.topology.get(above).capabilities.dpc for above in state.topology.path_to_root(port.address))
+    if not contains:
+        return "no DPC here; it rebinds drivers after a failed AER recovery"
+    if conditions.support is None:
+        return "keeps the device through DPC"
+    return {
+        False: "keeps the device through DPC, for which this kernel's pciehp does not wait",
+        True: "keeps the device through a DPC recovery longer than the 4 s that pciehp waits",
+        None: "keeps the device through DPC; whether this kernel's pciehp waits for DPC is unknown",
+    }[conditions.support.pciehp_waits_for_dpc]

@@ -1,0 +1,92 @@
+"""`holdfast selftest` on the simulator. `tests/guest` has the cases that need a kernel."""
+
+import json
+from typing import Final
+
+import pytest
+
+from holdfast.shared.failures import ExitCode
+from holdfast.shared.protocol.events import EventType
+from tests.integration.bench import simulated_stack_fixture
+from tests.integration.cli import Cli
+from tests.integration.invariants import assert_invariants, opened_leases, wait_quiet
+from tests.simulated import simulated
+from tests.topologies import card, function, port, slot
+
+pytestmark = simulated("module")
+
+PORT, CARD = "0000:00:01.0", "0000:01:00.0"
+NO_DPC_CARD, EMPTY_PORT, INTEGRATED = "0000:02:00.0", "0000:00:03.0", "0000:00:1a.0"
+TOPOLOGY: Final = (
+    slot(1)
+    + port(2, slot={"number": 2}) + card(NO_DPC_CARD, "igb")
+    + port(3, dpc=True, slot={"number": 3})
+    + card(INTEGRATED, "ioatdma", kind="integrated_endpoint", flr=True)
+    + function("0000:00:00.0", "integrated_endpoint", **{"class": 0x060000})
+)  # fmt: skip
+STEPS: Final = ("hold", "bus-reset", "dpc", "fatal-error", "killed-client", "restored")
+
+bench = simulated_stack_fixture(TOPOLOGY)
+
+
+async def selftest(bench, device, *options):
+    code, out, err = await Cli(bench).run("selftest", device, "--yes", "--json", *options)
+    report = json.loads(out or pytest.fail(err))
+    return code, report["answer"], {row["step"]: (row["result"], "; ".join(row["details"])) for row in report["steps"]}
+
+
+async def test_every_step_really_happens_and_passes(bench):
+    since = bench.mark()
+    code, answer, steps = await selftest(bench, CARD, "--pull")
+    assert (code, {result for result, _ in steps.values()}) == (0, {"pass"})
+    assert answer.startswith(f"Holdfast was safe on {PORT} in every step.")
+    causes = [event.cause for event in bench.events(EventType.LEASE_OPENED, since=since)]
+    assert causes[:5] == ["hold", "user_reset", "dpc", "dpc", "hold"], (
+        "unlike aer_inject, a real fatal error triggers DPC"
+    )
+    assert len(bench.events(EventType.DEVICE_REMOVED, since=since)) == 1
+    await wait_quiet(bench, PORT)
+    await assert_invariants(bench)
+
+
+async def test_a_port_without_dpc_skips_that_step_and_claims_nothing_about_it(bench):
+    code, answer, steps = await selftest(bench, NO_DPC_CARD)
+    assert (code, steps["dpc"]) == (0, ("skipped", "0000:00:02.0 has no DPC capability"))
+    assert "not tested: dpc" in answer
+    assert answer.endswith("is unknown.")
+
+
+async def test_a_driver_that_does_not_recover_is_named_and_ends_the_test(bench):
+    await bench.inject("driver", CARD, driver={"slot_reset": "disconnect"})
+    code, answer, steps = await selftest(bench, CARD)
+    assert code == ExitCode.FAILED
+    assert steps["dpc"][0] == "fail"
+    assert f"driver nvme of {CARD} did not recover" in steps["dpc"][1]
+    assert steps["fatal-error"] == ("skipped", "an earlier step has failed")
+    assert "NOT shown to be safe" in answer
+
+
+async def test_a_link_that_comes_back_narrower_fails(bench):
+    await bench.inject("degraded_link", PORT, width=1)
+    code, answer, _ = await selftest(bench, CARD)
+    assert code == ExitCode.FAILED
+    assert f"the link of {PORT} was" in answer
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "text"),
+    [
+        ((), ExitCode.OK, "yes, without dpc"),
+        ((CARD,), ExitCode.USAGE, "add --yes"),
+        ((EMPTY_PORT, "--yes"), ExitCode.POLICY, "no device responds"),
+        ((INTEGRATED, "--yes"), ExitCode.POLICY, "no port above it"),
+        (("0000:77:00.0", "--yes"), ExitCode.ABSENT, "not found"),
+        (("--pull",), ExitCode.USAGE, "need a DEVICE"),
+        ((CARD, "--yes", "--report", "/no/such/directory/report.json"), ExitCode.USAGE, "cannot be written"),
+    ],
+)
+async def test_a_listing_or_a_refusal_touches_nothing(bench, arguments, code, text):
+    since = bench.mark()
+    actual, out, err = await Cli(bench).run("selftest", *arguments)
+    assert (actual, text in out + err) == (code, True), out + err
+    assert not opened_leases(bench, since)

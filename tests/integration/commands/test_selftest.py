@@ -37,7 +37,9 @@ async def selftest(bench, device, *options):
 
 async def test_every_step_really_happens_and_passes(bench):
     since = bench.mark()
-    code, answer, steps = await selftest(bench, CARD, "--pull")
+    async with assert_invariants(bench):
+        code, answer, steps = await selftest(bench, CARD, "--pull")
+        await wait_quiet(bench, PORT)
     assert (code, {result for result, _ in steps.values()}) == (0, {"pass"})
     assert answer.startswith(f"Holdfast was safe on {PORT} in every step.")
     causes = [event.cause for event in bench.events(EventType.LEASE_OPENED, since=since)]
@@ -45,8 +47,6 @@ async def test_every_step_really_happens_and_passes(bench):
         "unlike aer_inject, a real fatal error triggers DPC"
     )
     assert len(bench.events(EventType.DEVICE_REMOVED, since=since)) == 1
-    await wait_quiet(bench, PORT)
-    await assert_invariants(bench)
 
 
 async def test_a_port_without_dpc_skips_that_step_and_claims_nothing_about_it(bench):

@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import os
 import re
+import secrets
 import tempfile
 from pathlib import Path
 from typing import IO, Final
@@ -63,7 +64,8 @@ class StoreGuard:
                 os.posix_fallocate(self._reserve.fileno(), 0, space.reserve_bytes)
         except OSError:  # the server runs without a reserve, or reports the problem itself
             self.close()
-        return ("--name", DISK_FULL_SERVER_NAME) if self._is_disk_full else ()
+        # A hub disconnects one of two leaf nodes that have the same name.
+        return ("--name", f"{DISK_FULL_SERVER_NAME}-{secrets.token_hex(4)}") if self._is_disk_full else ()
 
     def on_line(self, line: str) -> None:
         """Inspect a line of the server's log."""

@@ -11,6 +11,7 @@ from ._connection import connect_to_host, connect_to_nats, open_client
 from ._heartbeats import LeaseLost
 from ._hold_terms import HoldOptions, HoldTerms, check_lease_loss_terms, parse_identity_fields
 from ._holds import HoldClient, ports_to_hold
+from ._hosts import HostRow, describe_unknown_host, list_host_names, list_hosts, summarize_host
 from ._names import (
     format_serial,
     is_os_device_name,
@@ -43,6 +44,7 @@ __all__ = [
     "HoldTerms",
     "HostClient",
     "HostReading",
+    "HostRow",
     "HostStatus",
     "LeaseLost",
     "Outcome",
@@ -58,6 +60,7 @@ __all__ = [
     "check_lease_loss_terms",
     "connect_to_host",
     "connect_to_nats",
+    "describe_unknown_host",
     "describe_unused_overrides",
     "determine_outcome",
     "enclosing_leases",
@@ -65,6 +68,8 @@ __all__ = [
     "format_serial",
     "hold",
     "is_os_device_name",
+    "list_host_names",
+    "list_hosts",
     "list_instances",
     "open_client",
     "parse_identity_fields",
@@ -80,5 +85,6 @@ __all__ = [
     "resolve_device",
     "resolve_lease_id",
     "run_recovery_request",
+    "summarize_host",
     "wait_for_outcome",
 ]

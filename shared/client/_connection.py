@@ -16,6 +16,7 @@ from holdfast.shared.runtime import (
     BusAuthError,
     BusError,
     BusUnreachable,
+    NoResponders,
     NotPermitted,
     Settings,
     TlsMode,
@@ -24,6 +25,7 @@ from holdfast.shared.target import BusTarget, Credentials, target_from_environme
 
 from . import _root_keys
 from ._client import HostClient
+from ._hosts import describe_unknown_host
 from ._session import OTHER_CREDENTIAL_ADVICE, requester_name
 
 _CONNECT_TIMEOUT_S: Final = 5.0  # usually tenths of a second, but seconds during a recovery storm
@@ -49,7 +51,7 @@ async def connect_to_host(
     except msgspec.ValidationError as error:
         raise UsageError(f"HOLDFAST_TLS: {error}") from error
     arguments: dict[str, Any] = {"url": url, "host": host, "timeout_s": timeout_s}
-    credential_fields = {"seed": credential and Path(credential), "authority": ca and Path(ca)}
+    credential_fields = {"seed_file": credential and Path(credential), "ca_file": ca and Path(ca)}
     credentials: Credentials = _replace_given_fields(defaults.credentials, credential_fields)
     async with open_client(_replace_given_fields(defaults, {**arguments, "credentials": credentials})) as client:
         yield client
@@ -76,6 +78,7 @@ async def open_client(
 
     `log_callbacks`: the arguments `on_progress` and `on_warning` of Session.
     """
+    target = msgspec.structs.replace(target, host=subjects.short_host_name(target.host))
     settings = _settings_for_target(target)
     try:
         bus = await open_bus(settings)
@@ -89,7 +92,11 @@ async def open_client(
         client = HostClient(bus, target, **log_callbacks)
         if bus.statistics().server_unauthenticated:
             client.on_warning(UNAUTHENTICATED_SERVER_WARNING)
-        yield client
+        try:
+            yield client
+        except (Failure, NoResponders, NotPermitted) as error:
+            await _raise_if_unknown_host(client, error)
+            raise
     except BusUnreachable as error:
         raise Failure(
             ExitCode.UNREACHABLE, f"lost the connection to NATS at {settings.nats_url_shown}: {error}"
@@ -107,6 +114,19 @@ async def open_client(
         ) from error
     finally:
         await bus.close()
+
+
+async def _raise_if_unknown_host(client: HostClient, error: Failure | BusError) -> None:
+    """Replace a failure that only means that the host does not exist. The exit code stays."""
+    default = ExitCode.DENIED if isinstance(error, NotPermitted) else ExitCode.UNREACHABLE
+    code = error.code if isinstance(error, Failure) else default
+    is_unanswered = isinstance(error, NoResponders | NotPermitted) or isinstance(
+        error.__cause__, NoResponders | NotPermitted
+    )
+    if is_unanswered and (message := await describe_unknown_host(client)):
+        raise Failure(code, message) from error
+    if isinstance(error, NoResponders) and client.bus.statistics().is_hub:
+        raise Failure(code, str(error)) from error
 
 
 def _holder_as_subject_token() -> str:

@@ -159,7 +159,11 @@ async def _ping(session: Session, service: str) -> dict[str, PingedInstance]:
     matching: list[_Pong] = []
     for quiet_s in _PING_QUIET_PERIODS_S:
         pongs: tuple[_Pong, ...] = await session.bus.request_all(
-            f"{_PING_SUBJECT}.{service}", _Ping(), _Pong, timeout_s=PROBE_TIMEOUT_S, quiet_s=quiet_s
+            session.subject_for_host(f"{_PING_SUBJECT}.{service}"),
+            _Ping(),
+            _Pong,
+            timeout_s=PROBE_TIMEOUT_S,
+            quiet_s=quiet_s,
         )
         matching = [pong for pong in pongs if session.host in str(pong.metadata.get("hosts", "")).split(",")]
         if matching or not pongs:

@@ -177,8 +177,9 @@ class Session:
         }
         timeout_s = timeout_s or self._reply_timeout_s
         try:
+            subject = route.subject.format_map(placeholders)
             return await self.bus.request(
-                route.subject.format_map(placeholders), message, route.reply, timeout_s=timeout_s
+                self.subject_for_host(subject) if instance else subject, message, route.reply, timeout_s=timeout_s
             )
         except NotPermitted as error:
             raise Failure(ExitCode.DENIED, f"{what}: {error}; {OTHER_CREDENTIAL_ADVICE}") from error
@@ -191,6 +192,10 @@ class Session:
             advice = "run `holdfast doctor` to check the service, and `holdfast history` to see whether it acted"
             is_harmless = User.VIEWER in route.senders  # a viewer's request changes nothing
             raise ServiceUnavailable(what, problem, advice, is_listening=True, is_harmless=is_harmless) from error
+
+    def subject_for_host(self, subject: str) -> str:
+        """Return where to send a request whose subject names no host, so that on a hub only this host gets it."""
+        return subjects.relayed(self.host, subject) if self.bus.statistics().is_hub else subject
 
     # --- The fabric ---
 

@@ -5,6 +5,7 @@
     users.conf                   for the NATS servers: the public key and permissions of each user
     <user>.nk                    a user's NKey seed; <user>-<host>.nk for one host, <user>-<name>.nk for one person
     page.password                the password of the web UI
+    hub.json                     the link to a hub, if the host has joined one
 
 Each file is replaced atomically. users.conf is written last, so it never lists a key that does not exist.
 """
@@ -26,25 +27,28 @@ from holdfast.shared.runtime import new_seed, public_key
 
 from . import certificates, users
 from .certificates import CertificateWithKey
+from .link import HubLink, fingerprint
 
 CA_FILE_NAMES: Final = ("ca.pem", "ca-key.pem")
 SERVER_CERTIFICATE_FILE_NAMES: Final = ("server.pem", "server-key.pem")
 USERS_FILE_NAME: Final = "users.conf"
 SEED_FILE_SUFFIX: Final = ".nk"
+LINK_FILE_NAME: Final = "hub.json"
 PASSWORD_FILE_NAME: Final = "page.password"  # noqa: S105 - a file name
 _NON_SEED_FILES: Final = frozenset(
-    {*CA_FILE_NAMES, *SERVER_CERTIFICATE_FILE_NAMES, USERS_FILE_NAME, PASSWORD_FILE_NAME}
+    {*CA_FILE_NAMES, *SERVER_CERTIFICATE_FILE_NAMES, USERS_FILE_NAME, PASSWORD_FILE_NAME, LINK_FILE_NAME}
 )
 DEFAULT_VALIDITY_DAYS: Final = 825
 MIN_RENEWAL_MARGIN: Final = dt.timedelta(days=30)
 _GITIGNORE_FILE_NAME: Final = ".gitignore"  # keeps the keys from being committed by accident
 _TEMP_FILE_PREFIX: Final = ".holdfast-keys-"  # a crash may leave such a file behind
-_DIRECTORY_MODE: Final = 0o700
-_PRIVATE_FILE_MODE: Final = 0o600
+DIRECTORY_MODE: Final = 0o700
+PRIVATE_FILE_MODE: Final = 0o600
 _PASSWORD_BYTES: Final = 12
+_MACHINE_ID_FILE: Final = Path("/etc/machine-id")
 # World-readable, but only the directory's owner can reach the files. Compose bind-mounts each secret, bypassing the
 # directory, into a container that runs as another user, and neither compose nor the engine changes its mode.
-_MOUNTED_FILE_MODE: Final = 0o644
+MOUNTED_FILE_MODE: Final = 0o644
 
 
 class KeyDirectoryContents(msgspec.Struct, frozen=True):
@@ -55,6 +59,16 @@ class KeyDirectoryContents(msgspec.Struct, frozen=True):
     ca: CertificateWithKey | None = None
     server: CertificateWithKey | None = None
     password: bytes = b""
+    link: HubLink | None = None
+
+    @property
+    def active_link(self) -> HubLink | None:
+        """The link, unless it was copied from another machine, which would then be cut off from the hub."""
+        return self.link if self.link is not None and self.link.machine == read_machine_fingerprint() else None
+
+    def render_users_config(self) -> bytes:
+        """Return the content of users.conf."""
+        return users.render_users_config(self.hosts, self.public_keys(), self.active_link).encode()
 
     def public_keys(self) -> dict[str, str]:
         """Return the public key of every user."""
@@ -75,23 +89,23 @@ def list_foreign_files(directory: Path) -> tuple[str, ...]:
 def read_keys(directory: Path) -> KeyDirectoryContents:
     """Read a key directory. An incomplete or mismatched certificate pair counts as missing. Raises Failure."""
     seeds = {
-        name.removesuffix(SEED_FILE_SUFFIX): _read_seed(directory / name)
+        name.removesuffix(SEED_FILE_SUFFIX): read_seed(directory / name)
         for name in list_key_files(directory)
         if name.endswith(SEED_FILE_SUFFIX)
     }
     per_host = tuple(f"{user}-" for user in permissions.PER_HOST_USERS)
     hosts = {name.partition("-")[2] for name in seeds if name.startswith(per_host)}
     ca, server = (
-        _read_certificate_pair(directory, CA_FILE_NAMES),
-        _read_certificate_pair(directory, SERVER_CERTIFICATE_FILE_NAMES),
+        read_certificate_pair(directory, CA_FILE_NAMES),
+        read_certificate_pair(directory, SERVER_CERTIFICATE_FILE_NAMES),
     )
     if ca is not None and server is not None and not ca.is_issuer_of(server):
         server = None
-    with _os_errors_as_usage_errors(directory):
+    with os_errors_as_usage_errors(directory):
         password = (
             (directory / PASSWORD_FILE_NAME).read_bytes().strip() if (directory / PASSWORD_FILE_NAME).exists() else b""
         )
-    return KeyDirectoryContents(tuple(sorted(hosts)), seeds, ca, server, password)
+    return KeyDirectoryContents(tuple(sorted(hosts)), seeds, ca, server, password, _read_link(directory))
 
 
 def generate_missing_keys(
@@ -113,7 +127,7 @@ def generate_missing_keys(
     ):
         server = certificates.create_server_certificate(ca, server_names, now, days)
     password = existing.password or secrets.token_urlsafe(_PASSWORD_BYTES).encode()
-    return KeyDirectoryContents(hosts, seeds, ca, server, password)
+    return KeyDirectoryContents(hosts, seeds, ca, server, password, existing.link)
 
 
 def write_keys(directory: Path, keys: KeyDirectoryContents) -> tuple[str, ...]:
@@ -121,20 +135,21 @@ def write_keys(directory: Path, keys: KeyDirectoryContents) -> tuple[str, ...]:
     assert keys.ca is not None
     assert keys.server is not None
     files = {
-        CA_FILE_NAMES[1]: (keys.ca.key_pem, _PRIVATE_FILE_MODE),
-        CA_FILE_NAMES[0]: (keys.ca.certificate_pem, _MOUNTED_FILE_MODE),
-        SERVER_CERTIFICATE_FILE_NAMES[1]: (keys.server.key_pem, _MOUNTED_FILE_MODE),
-        SERVER_CERTIFICATE_FILE_NAMES[0]: (keys.server.certificate_pem, _MOUNTED_FILE_MODE),
-        **{name + SEED_FILE_SUFFIX: (seed + b"\n", _MOUNTED_FILE_MODE) for name, seed in keys.seed_by_user.items()},
-        **({PASSWORD_FILE_NAME: (keys.password + b"\n", _MOUNTED_FILE_MODE)} if keys.password else {}),
-        USERS_FILE_NAME: (users.render_users_config(keys.hosts, keys.public_keys()).encode(), _MOUNTED_FILE_MODE),
+        CA_FILE_NAMES[1]: (keys.ca.key_pem, PRIVATE_FILE_MODE),
+        CA_FILE_NAMES[0]: (keys.ca.certificate_pem, MOUNTED_FILE_MODE),
+        SERVER_CERTIFICATE_FILE_NAMES[1]: (keys.server.key_pem, MOUNTED_FILE_MODE),
+        SERVER_CERTIFICATE_FILE_NAMES[0]: (keys.server.certificate_pem, MOUNTED_FILE_MODE),
+        **{name + SEED_FILE_SUFFIX: (seed + b"\n", MOUNTED_FILE_MODE) for name, seed in keys.seed_by_user.items()},
+        **({PASSWORD_FILE_NAME: (keys.password + b"\n", MOUNTED_FILE_MODE)} if keys.password else {}),
+        **({LINK_FILE_NAME: (msgspec.json.encode(keys.link), PRIVATE_FILE_MODE)} if keys.link else {}),
+        USERS_FILE_NAME: (keys.render_users_config(), MOUNTED_FILE_MODE),
     }
-    with _os_errors_as_usage_errors(directory):
+    with os_errors_as_usage_errors(directory):
         directory.mkdir(parents=True, exist_ok=True)
-        directory.chmod(_DIRECTORY_MODE)
+        directory.chmod(DIRECTORY_MODE)
         if not (directory / _GITIGNORE_FILE_NAME).exists():
-            _write_if_changed(directory / _GITIGNORE_FILE_NAME, b"*\n", _MOUNTED_FILE_MODE)
-        changed = [name for name, (text, mode) in files.items() if _write_if_changed(directory / name, text, mode)]
+            write_if_changed(directory / _GITIGNORE_FILE_NAME, b"*\n", MOUNTED_FILE_MODE)
+        changed = [name for name, (text, mode) in files.items() if write_if_changed(directory / name, text, mode)]
         for name in list_key_files(directory):
             if name not in files:
                 (directory / name).unlink()
@@ -180,17 +195,30 @@ def find_key_problems(directory: Path, keys: KeyDirectoryContents, now: dt.datet
             problems.append(f"{name} has expired")
     if USERS_FILE_NAME not in list_key_files(directory):
         problems.append(f"{USERS_FILE_NAME} is missing")
-    elif (
-        not problems
-        and (directory / USERS_FILE_NAME).read_bytes()
-        != users.render_users_config(keys.hosts, keys.public_keys()).encode()
-    ):
+    elif not problems and (directory / USERS_FILE_NAME).read_bytes() != keys.render_users_config():
         problems.append(f"{USERS_FILE_NAME} is out of date: the keys or the Holdfast version have changed")
     return problems
 
 
+def read_machine_fingerprint() -> str:
+    """Return a value that differs between a machine and its clones; an empty string if it has no machine ID."""
+    try:
+        return fingerprint(b"holdfast" + _MACHINE_ID_FILE.read_bytes().strip())
+    except OSError:
+        return ""
+
+
+def _read_link(directory: Path) -> HubLink | None:
+    file = directory / LINK_FILE_NAME
+    with os_errors_as_usage_errors(file):
+        try:
+            return msgspec.json.decode(file.read_bytes(), type=HubLink) if file.exists() else None
+        except msgspec.DecodeError as error:
+            raise UsageError(f"{file}: {error}; delete it, and run `holdfast join` again") from error
+
+
 def _list_directory(directory: Path) -> list[str]:
-    with _os_errors_as_usage_errors(directory):
+    with os_errors_as_usage_errors(directory):
         return sorted(file.name for file in directory.iterdir()) if directory.exists() else []
 
 
@@ -200,8 +228,9 @@ def _is_key_file(name: str) -> bool:
     )
 
 
-def _read_seed(file: Path) -> bytes:
-    with _os_errors_as_usage_errors(file):
+def read_seed(file: Path) -> bytes:
+    """Read the seed of a user. Raises UsageError."""
+    with os_errors_as_usage_errors(file):
         seed = file.read_bytes().strip()
     try:
         public_key(seed)
@@ -212,18 +241,19 @@ def _read_seed(file: Path) -> bytes:
     return seed
 
 
-def _read_certificate_pair(directory: Path, names: tuple[str, str]) -> CertificateWithKey | None:
+def read_certificate_pair(directory: Path, names: tuple[str, str]) -> CertificateWithKey | None:
+    """Read a certificate and its key. Return None if one is missing, or they do not match."""
     certificate, key = (directory / name for name in names)
     if not certificate.exists() or not key.exists():
         return None
-    with _os_errors_as_usage_errors(directory):
+    with os_errors_as_usage_errors(directory):
         try:
             return CertificateWithKey.from_pem(certificate.read_bytes(), key.read_bytes())
         except ValueError:
             return None
 
 
-def _write_if_changed(file: Path, text: bytes, mode: int) -> bool:
+def write_if_changed(file: Path, text: bytes, mode: int) -> bool:
     """Atomically replace the file if its content or mode differs. Return whether it was written."""
     if file.exists() and file.read_bytes() == text and file.stat().st_mode & 0o777 == mode:
         return False
@@ -242,7 +272,8 @@ def _write_if_changed(file: Path, text: bytes, mode: int) -> bool:
 
 
 @contextlib.contextmanager
-def _os_errors_as_usage_errors(path: Path) -> Iterator[None]:
+def os_errors_as_usage_errors(path: Path) -> Iterator[None]:
+    """Turn an OSError into a UsageError that names the file."""
     try:
         yield
     except OSError as error:

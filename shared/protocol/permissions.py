@@ -31,6 +31,7 @@ PER_HOST_USERS: Final = frozenset({User.MACHINE, User.FABRIC, User.KERNEL})
 SERVICES_ACCOUNT: Final = "SERVICES"
 OPERATORS_ACCOUNT: Final = "PEOPLE"  # of the shared operator key
 VIEWERS_ACCOUNT: Final = "VIEWERS"  # of the shared viewer key
+MONITOR_ACCOUNT: Final = "MONITOR"
 ANY_HOST: Final = ("*",)
 INBOX_PREFIX: Final = "_INBOX"  # the default of the client library
 _CROSS_ACCOUNT_REPLIES: Final = "_R_.>"  # the server's reply subjects for requests from another account
@@ -89,9 +90,11 @@ def build_permissions(
     hosts = tuple(hosts)
     assert len(hosts) == 1 or user not in PER_HOST_USERS, hosts
     publish = set(_publish_subjects(user, hosts))
-    if user in HUMAN_USERS:
+    if user is User.MONITOR:
+        publish |= set(_publish_subjects(User.VIEWER, hosts))
+    if user in {*HUMAN_USERS, User.MONITOR}:
         publish |= {
-            _PING_SUBJECT if user is User.VIEWER else _DISCOVERY_SUBJECTS,
+            _DISCOVERY_SUBJECTS if user is User.OPERATOR else _PING_SUBJECT,
             *map(to_imported_subject, (*_STREAM_INSPECTION_SUBJECTS, _READ_EVENTS_SUBJECT)),
         }
         requests = tuple(sorted(publish))
@@ -114,9 +117,9 @@ def to_imported_subject(subject: str) -> str:
 
 def build_account_exports() -> AccountExports:
     """Return the exports of the services' account. Each user's permissions restrict them further."""
-    all_requests = {_fill_subject(route, "*", "*") for route in ROUTES if route.senders & HUMAN_USERS}
-    viewer_requests = {_fill_subject(route, "*", "*") for route in ROUTES if User.VIEWER in route.senders}
-    event_subjects = {_fill_subject(route, "*", "*") for route in ROUTES if route.receivers & HUMAN_USERS}
+    all_requests = {fill_subject(route, "*", "*") for route in ROUTES if route.senders & HUMAN_USERS}
+    viewer_requests = {fill_subject(route, "*", "*") for route in ROUTES if User.VIEWER in route.senders}
+    event_subjects = {fill_subject(route, "*", "*") for route in ROUTES if route.receivers & HUMAN_USERS}
     return AccountExports(
         operator_requests=tuple(sorted(all_requests - viewer_requests)),
         viewer_requests=tuple(sorted({*viewer_requests, *_STREAM_INSPECTION_SUBJECTS})),
@@ -126,12 +129,12 @@ def build_account_exports() -> AccountExports:
 
 
 def _publish_subjects(user: User, hosts: tuple[str, ...]) -> Iterator[str]:
-    return (_fill_subject(route, host, "*") for route in ROUTES if user in route.senders for host in hosts)
+    return (fill_subject(route, host, "*") for route in ROUTES if user in route.senders for host in hosts)
 
 
 def _subscribe_subjects(user: User, hosts: tuple[str, ...]) -> Iterator[str]:
     """Yield the subjects that this user receives. Where a subject names a service, only its own name matches."""
-    return (_fill_subject(route, host, user) for route in ROUTES if user in route.receivers for host in hosts)
+    return (fill_subject(route, host, user) for route in ROUTES if user in route.receivers for host in hosts)
 
 
 def _reply_subjects(user: User, inboxes: Iterable[tuple[User, str]]) -> Iterator[str]:
@@ -156,6 +159,7 @@ def _discovery_subjects(user: User, hosts: tuple[str, ...]) -> Iterator[str]:
         yield f"$SRV.*.{name}.*"
 
 
-def _fill_subject(route: Route, host: str, service: str) -> str:
+def fill_subject(route: Route, host: str, service: str) -> str:
+    """Return the subject of a route for a host and a service, with wildcards for the rest."""
     values = {"host": host, "service": service}
     return _PLACEHOLDER_REGEX.sub(lambda match: values.get(match[1], "*"), route.subject)

@@ -16,6 +16,7 @@ from . import fabric, requests, subjects
 from ._base import Message
 from .events import Event, EventType, Interrupt
 from .fabric import Mode, Role
+from .hosts import HostSummary
 from .procedures import ApplyReset, ResetReply, RollForward, RollForwardReply
 
 
@@ -31,6 +32,7 @@ class User(StrEnum):
     COORDINATOR = "coordinator"
     OPERATOR = "operator"
     VIEWER = "viewer"
+    MONITOR = "monitor"  # a viewer that may also publish the summary of its host
 
 
 class Route(msgspec.Struct, frozen=True, kw_only=True):
@@ -255,6 +257,16 @@ _LOG_LEVEL_ROUTE: Final = Route(
 )
 
 
+_SUMMARY_ROUTE: Final = Route(
+    name="summary",
+    subject=subjects.summary(_HOST),
+    description=f"The health of the host, every 30 s. A hub stores it in the stream {subjects.SUMMARY_STREAM_NAME}.",
+    message=HostSummary,
+    senders=frozenset({User.MONITOR}),
+    receivers=frozenset(),
+)
+
+
 def _urgent_route(route: Route) -> Route:
     """Return the urgent variant of a route, which viewers may not use."""
     senders, subject = route.senders - {User.VIEWER}, subjects.urgent(route.subject)
@@ -277,4 +289,5 @@ ROUTES: Final = (
     *_REQUEST_ROUTES,
     *map(_urgent_route, _ROUTES_WITH_URGENT_VARIANT),
     _LOG_LEVEL_ROUTE,
+    _SUMMARY_ROUTE,
 )

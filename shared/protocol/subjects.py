@@ -14,6 +14,8 @@ from .events import EventType
 from .fabric import Role
 
 EVENT_STREAM_NAME: Final = "PCIE_FACTS"
+SUMMARY_STREAM_NAME: Final = "PCIE_HOSTS"  # only on a hub
+HUB_METADATA_KEY: Final = "holdfast_hub"  # in the metadata of a hub's event stream
 KV_BUCKET_NAME: Final = "PCIE"
 KV_SUBJECT_PREFIX: Final = f"$KV.{KV_BUCKET_NAME}."  # the subject of a record is this prefix and its key
 EVENT_CATEGORIES: Final = tuple(dict.fromkeys(event_type.partition(".")[0] for event_type in EventType))
@@ -24,6 +26,7 @@ ALL_SLOTS_WILDCARD: Final = "all"  # replaces the port in a request for the stat
 _URGENT_SEGMENT: Final = "urgent"
 _MATCH_CACHE_SIZE: Final = 16384  # pairs of a pattern and a subject
 _HOST_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
+_QUALIFIED_NAME_PATTERN: Final = re.compile(r"[\w-]+(\.[\w-]+)*\.[A-Za-z][\w-]*\.?")  # not an IP address
 
 
 @lru_cache(maxsize=_MATCH_CACHE_SIZE)
@@ -45,6 +48,11 @@ def validate_host_name(text: str) -> str:
     if not _HOST_NAME_PATTERN.fullmatch(text):
         raise ValueError(f"{text!r} is not a host name; use letters, digits, dash and underscore")
     return text
+
+
+def short_host_name(text: str) -> str:
+    """Return the first label of a fully qualified name, which is a host's name in subjects. Other text is unchanged."""
+    return text.partition(".")[0] if _QUALIFIED_NAME_PATTERN.fullmatch(text) else text
 
 
 def irq(host: str, port: Address | str) -> str:
@@ -117,13 +125,28 @@ def driver(host: str, function: Address | str) -> str:
 
 
 def inject(host: str) -> str:
-    """Return the subject for injections into the simulator."""
+    """Return the subject for injections."""
     return f"pcie.{host}.inject"
 
 
 def log_level(service: str, instance: str) -> str:
     """Return the subject that sets the log level of one service instance."""
     return f"holdfast.service.{service}.{instance}.log"
+
+
+def summary(host: str) -> str:
+    """Return the subject on which a host's monitor publishes its health."""
+    return f"pcie.{host}.summary"
+
+
+def relayed(host: str, subject: str) -> str:
+    """Return the name on a hub of a subject that names no host. The host's own server maps it back."""
+    return f"pcie.{host}.relay.{subject.removeprefix('$')}"
+
+
+def jetstream_api(host: str) -> str:
+    """Return the prefix under which a hub reaches the JetStream API of a host: that of a domain with its name."""
+    return f"$JS.{host}.API"
 
 
 def owner_key(host: str, service: str) -> str:

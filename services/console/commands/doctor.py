@@ -9,7 +9,14 @@ from typing import Final
 import msgspec
 from rich.text import Text
 
-from holdfast.shared.client import ServicesReport, ServiceState, Session, read_host, report_services
+from holdfast.shared.client import (
+    ServicesReport,
+    ServiceState,
+    Session,
+    describe_unknown_host,
+    read_host,
+    report_services,
+)
 from holdfast.shared.command.connection import session_command
 from holdfast.shared.evaluator.leases import ABANDONED_LEASE_CHECK, QUARANTINE_CHECK
 from holdfast.shared.evaluator.ports import DEGRADED_LINK_CHECKS, AssessedHost, AssessedPort, assess_finding
@@ -98,6 +105,8 @@ async def doctor(session: Session, *, as_json: JsonOption = False) -> ExitCode:
     Exits with 7 if a check fails or a disk is full, and with 8 if a service does not respond.
     """
     report = await report_services(session)
+    if not any(state.alive for state in report.services) and (unknown := await describe_unknown_host(session)):
+        raise Failure(ExitCode.UNREACHABLE, unknown)
     checks, assessments = list(_check_services(report)), list(report.assessments)
     try:
         _require_fabric(report)

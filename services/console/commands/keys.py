@@ -9,15 +9,17 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from holdfast.shared.failures import UsageError
-from holdfast.shared.keys import store
+from holdfast.shared.keys import hub_store, store
 from holdfast.shared.keys.users import get_key_owner, get_permissions, make_personal_key_name
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.routes import User
 from holdfast.shared.runtime import new_seed
 from holdfast.shared.terminal.options import JsonOption
-from holdfast.shared.terminal.output import print_json, print_status
+from holdfast.shared.terminal.output import print_error, print_json, print_status
 from holdfast.shared.terminal.parameters import Argument, Option
 from holdfast.shared.terminal.rich_output import print_table
+
+from .hub import keys as hub_keys
 
 DEFAULT_HOSTS: Final = ("lab",)
 DEFAULT_SERVER_NAMES: Final = ("nats", "nats-1", "nats-2", "nats-3")
@@ -62,6 +64,8 @@ def init_keys(
     _validate_names(host_names, server_names)
     if if_missing and force:
         raise UsageError("--if-missing keeps existing keys and --force replaces them; choose one")
+    if hub_store.is_hub_directory(directory):
+        raise UsageError(f"{directory} belongs to a hub; `holdfast hub init` completes and renews its keys")
     existing = store.read_keys_to_keep(directory, if_missing=if_missing, force=force)
     now = dt.datetime.now(dt.UTC)
     server_names = (
@@ -71,6 +75,10 @@ def init_keys(
     )
     keys = store.generate_missing_keys(existing, host_names or existing.hosts or DEFAULT_HOSTS, server_names, days, now)
     written = store.write_keys(directory, keys)
+    if keys.link is not None and keys.active_link is None:
+        print_error(
+            f"{directory} was copied from another machine, so its link to the hub is not used; see `holdfast join`"
+        )
     if as_json:
         print_json({"directory": str(directory), "written": written})
     else:
@@ -86,6 +94,9 @@ def add_key(
     hosts: Annotated[str | None, Option(help="Comma-separated hosts that the key is valid for. Default: all.")] = None,
 ) -> None:
     """Create a personal key. Leases and events then record the name of its owner."""
+    if hub_store.is_hub_directory(directory):
+        hub_keys.add_key(directory, name, _ROLE_BY_ACCESS[may], _parse_comma_list(hosts, "--hosts"))
+        return
     keys, host_names = _read_complete_keys(directory), _parse_comma_list(hosts, "--hosts")
     if invalid := sorted({*host_names} - {*keys.hosts}):
         raise UsageError(f"--hosts: {invalid[0]} has no keys here; known hosts: {', '.join(keys.hosts)}")
@@ -106,6 +117,9 @@ def add_key(
 
 def revoke_key(directory: DirectoryArgument, name: UserNameArgument) -> None:
     """Revoke a personal key."""
+    if hub_store.is_hub_directory(directory):
+        hub_keys.revoke_key(directory, name)
+        return
     keys = _read_complete_keys(directory)
     if not (revoked := _find_personal_keys(name, keys)):
         raise UsageError(f"{name} has no personal key in {directory}; see `holdfast keys show {quote(str(directory))}`")
@@ -124,6 +138,9 @@ def _find_personal_keys(person: str, keys: store.KeyDirectoryContents) -> list[s
 
 def show_keys(directory: DirectoryArgument, as_json: JsonOption = False) -> None:
     """List the users, their public keys and the expiry of the server certificate."""
+    if hub_store.is_hub_directory(directory):
+        hub_keys.show_keys(directory, as_json=as_json)
+        return
     keys = _read_complete_keys(directory)
     rows = [{"user": name, "public_key": key} for name, key in keys.public_keys().items()]
     assert keys.server is not None

@@ -1,6 +1,8 @@
 """`holdfast watch` and `holdfast history`: print live and stored events in the same format."""
 
-from collections.abc import AsyncIterator, Callable
+import heapq
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable, Iterable
 from datetime import datetime, timedelta
 from functools import partial
 from textwrap import wrap
@@ -8,9 +10,9 @@ from typing import Annotated, Final
 
 from rich.text import Text
 
-from holdfast.shared.client import Session
+from holdfast.shared.client import Session, describe_unknown_host, parse_literal_address
 from holdfast.shared.command.connection import session_command
-from holdfast.shared.failures import ExitCode, Failure
+from holdfast.shared.failures import ExitCode, Failure, UsageError
 from holdfast.shared.history.chronology import SentenceBuilder, order_events
 from holdfast.shared.history.printing import format_event_verbose, get_event_style, print_event_line
 from holdfast.shared.history.text import is_verbose_only
@@ -29,6 +31,7 @@ from holdfast.shared.terminal.output import (
 )
 from holdfast.shared.terminal.parameters import Argument, Option
 
+_ALL_HOSTS: Final = "*"
 _NEW_EVENTS_ONLY: Final = 0  # as `since_sequence`: nothing that has already been stored
 _CONTINUATION_INDENT: Final = " " * 14  # the width of a timestamp and the spaces after it
 _WRAP_WIDTH: Final = 100
@@ -39,6 +42,7 @@ _MAX_SINCE_S: Final = 100 * 365 * 86400.0  # a longer --since would overflow the
 
 PortFilterArgument = Annotated[str | None, Argument(help="Show only the events of this port, slot or device.")]
 ExplainOption = Annotated[bool, Option("--explain", help="Print the details of each diagnosis, and what to do.")]
+AllHostsOption = Annotated[bool, Option("--all-hosts", help="Show the events of every host, each with its name.")]
 SinceOption = Annotated[
     float | None, duration_option("--since", help="Show only events newer than this, such as 30m or 1h.")
 ]
@@ -49,16 +53,20 @@ async def watch(
     session: Session,
     port: PortFilterArgument = None,
     *,
+    all_hosts: AllHostsOption = False,
     explain: ExplainOption = False,
     verbose: VerboseOption = False,
     as_json: JsonOption = False,
 ) -> None:
     """Print events as they happen, until interrupted."""
-    sentences = SentenceBuilder()
-    async for event in session.read_events(
-        await session.related_addresses(port), since_sequence=_NEW_EVENTS_ONLY, follow=True
-    ):
-        _print_watched_event(event, sentences, format_time_of_day, explain=explain, verbose=verbose, as_json=as_json)
+    ports = await _select_events(session, port, all_hosts=all_hosts)
+    if not all_hosts and (unknown := await describe_unknown_host(session)):
+        print_error(unknown)  # its services may be about to start
+    print_event = _make_printer(
+        format_time_of_day, all_hosts=all_hosts, explain=explain, verbose=verbose, as_json=as_json
+    )
+    async for event in session.read_events(ports, since_sequence=_NEW_EVENTS_ONLY, follow=True):
+        print_event(event)
 
 
 @partial(session_command, timeout=False)
@@ -68,6 +76,7 @@ async def history(
     lease: Annotated[str | None, Option(help="Show only the events of this lease; give its full id.")] = None,
     since: SinceOption = None,
     limit: Annotated[int | None, Option(min=1, metavar="N", help="Show only the last N events.")] = None,
+    all_hosts: AllHostsOption = False,
     explain: ExplainOption = False,
     verbose: VerboseOption = False,
     as_json: JsonOption = False,
@@ -77,12 +86,16 @@ async def history(
     With --json, events keep the order in which they were stored.
     """
     after = None if since is None else wall_clock() - timedelta(seconds=min(since, _MAX_SINCE_S))
-    ports, printed_any = await session.related_addresses(port), False
+    ports, printed_any = await _select_events(session, port, all_hosts=all_hosts), False
     stored = _read_stored_events(session, ports, lease, limit, after=after, details=verbose or as_json)
-    sentences = SentenceBuilder()
+    print_event = _make_printer(
+        format_date_time, all_hosts=all_hosts, explain=explain, verbose=verbose, as_json=as_json
+    )
     async for event in stored if as_json else _sort_by_time(stored):
-        _print_watched_event(event, sentences, format_date_time, explain=explain, verbose=verbose, as_json=as_json)
+        print_event(event)
         printed_any = True
+    if not printed_any and not all_hosts and (unknown := await describe_unknown_host(session)):
+        raise Failure(ExitCode.ABSENT, unknown)
     if not printed_any and lease is not None and since is None:
         where = f"host {session.host!r}" if port is None else port
         hint = "give the full id, or use `holdfast logs`, which accepts a part of it"
@@ -95,18 +108,35 @@ async def history(
         )
 
 
+async def _select_events(session: Session, device: str | None, *, all_hosts: bool) -> tuple[Address | str, ...]:
+    """Return the addresses whose events concern a device. With `all_hosts`, also widen the session to every host."""
+    if not all_hosts:
+        return await session.related_addresses(device)
+    session.host = _ALL_HOSTS
+    address = "*" if device is None else parse_literal_address(device)
+    if address is None:
+        raise UsageError(f"{device} may be another device on each host; with --all-hosts, give a PCI address")
+    return (address,)
+
+
+def _make_printer(
+    format_time: Callable[[datetime], str], *, all_hosts: bool, explain: bool, verbose: bool, as_json: bool
+) -> Callable[[Event], None]:
+    sentences_by_host: defaultdict[str, SentenceBuilder] = defaultdict(SentenceBuilder)
+
+    def print_event(event: Event) -> None:
+        if as_json:
+            print_json(event)
+            return
+        format_head = (lambda at: f"{format_time(at)}  {event.host}") if all_hosts else format_time
+        _print_watched_event(event, sentences_by_host[event.host], format_head, explain=explain, verbose=verbose)
+
+    return print_event
+
+
 def _print_watched_event(
-    event: Event,
-    sentences: SentenceBuilder,
-    format_time: Callable[[datetime], str],
-    *,
-    explain: bool,
-    verbose: bool,
-    as_json: bool,
+    event: Event, sentences: SentenceBuilder, format_time: Callable[[datetime], str], *, explain: bool, verbose: bool
 ) -> None:
-    if as_json:
-        print_json(event)
-        return
     if verbose:
         print_line(format_event_verbose(event, format_time))
     elif not is_verbose_only(event):
@@ -153,7 +183,9 @@ async def _read_stored_events(
     if limit is not None or after is not None:
         first = 0
         async for sequence, event in session.read_events_newest_first(ports=ports):
-            if count == limit or (after is not None and event.at < after - _MAX_TIMESTAMP_DISORDER):
+            # On a hub, the backlog of one host follows the newer events of the others.
+            is_past = after is not None and event.at < after - _MAX_TIMESTAMP_DISORDER and session.host != _ALL_HOSTS
+            if count == limit or is_past:
                 break
             if matches(event):
                 first, count = sequence, count + 1
@@ -173,9 +205,17 @@ async def _sort_by_time(events: AsyncIterator[Event]) -> AsyncIterator[Event]:
     async for event in events:
         window.append(event)
         if len(window) == 2 * _SORT_WINDOW_EVENTS:
-            window = order_events(window)
+            window = _order_each_host(window)
             for oldest in window[:_SORT_WINDOW_EVENTS]:
                 yield oldest
             del window[:_SORT_WINDOW_EVENTS]
-    for event in order_events(window):
+    for event in _order_each_host(window):
         yield event
+
+
+def _order_each_host(events: Iterable[Event]) -> list[Event]:
+    """Order the events of each host by themselves, since hosts have the same addresses, and merge them by time."""
+    by_host: defaultdict[str, list[Event]] = defaultdict(list)
+    for event in events:
+        by_host[event.host].append(event)
+    return list(heapq.merge(*map(order_events, by_host.values()), key=lambda event: event.at))

@@ -11,12 +11,14 @@ Handlers are plain functions. They run in the connection's own task, and may onl
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from datetime import datetime
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 import msgspec
 
 from holdfast.shared.protocol import Message, ProtocolError, Reason, Refused, VersionError, decode, make_refusal
 from holdfast.shared.protocol.events import Event
+from holdfast.shared.protocol.hosts import HostSummary
 from holdfast.shared.runtime._exit_codes import FatalError
 from holdfast.shared.runtime._library_log import library_log
 
@@ -148,6 +150,16 @@ class BusStatistics(msgspec.Struct, frozen=True):
     server_unauthenticated: bool = False  # the client has a key, but the server has not proven its identity
     server_disk_full: bool = False  # the server runs on its reserve of disk space
     event_error: str = ""  # why events are not stored, after several attempts in a row have failed
+    is_hub: bool = False  # the server runs no services, and relays requests to the servers of the hosts
+
+
+class ReceivedSummary(msgspec.Struct, frozen=True):
+    """A summary on a hub, with its time and age by the hub's clock. `summary` is None if it is malformed."""
+
+    host: str
+    received_at: datetime
+    age_s: float
+    summary: HostSummary | None
 
 
 async def write_and_confirm(
@@ -253,6 +265,12 @@ class Bus(Protocol):
 
     async def keys(self, prefix: str) -> tuple[KvRecordEntry, ...]:
         """List the records whose key starts with `prefix` (whole tokens, for example `device.lab.`)."""
+
+    async def list_joined_hosts(self) -> tuple[str, ...]:
+        """Return the hosts that have been added to a hub. Only for a hub."""
+
+    async def read_summaries(self) -> tuple[ReceivedSummary, ...]:
+        """Return the last few summaries of each host, oldest first. Only for a hub."""
 
     def statistics(self) -> BusStatistics:
         """Return the counters."""

@@ -34,6 +34,7 @@ from holdfast.shared.runtime._settings import Settings
 from holdfast.shared.runtime._tasks import cancel_and_wait
 from holdfast.shared.version import __version__
 
+from . import _nats_hub
 from ._bus import (
     BusAuthError,
     BusError,
@@ -43,6 +44,7 @@ from ._bus import (
     NoReply,
     NoResponders,
     NotPermitted,
+    ReceivedSummary,
     Request,
     Requester,
     Subscription,
@@ -51,7 +53,7 @@ from ._bus import (
 from ._chunked_replies import FIRST_CHUNK_CURSOR, ChunkedReplyCache, requested_chunk_cursor
 from ._nats_client import PatchedNatsClient, ServiceSubscriptions, SubscriptionGroup, close_subscription, describe_error
 from ._nats_errors import translate_errors
-from ._nats_events import EventReader, EventWriter
+from ._nats_events import EventReader, EventWriter, check_event_host
 from ._nats_read_only import MAX_READ_REQUEST_BYTES, ReadOnlyClient, urgent_subject_for
 from ._nats_records import KvRecordStore
 from ._nats_streams import StreamManager
@@ -221,6 +223,8 @@ class NatsBus:
         async def deliver(message: Msg) -> None:  # nats-py requires a coroutine
             try:
                 decoded: M = decode(message.data, kind)
+                if isinstance(decoded, Event):
+                    check_event_host(decoded, message.subject)
             except ProtocolError as error:
                 self._count_malformed(message.subject, error)
                 return
@@ -291,6 +295,14 @@ class NatsBus:
         """Iterate over stored events, newest first."""
         return self._reader.read_backwards(subjects, before_sequence)
 
+    async def list_joined_hosts(self) -> tuple[str, ...]:
+        """Return the hosts that have been added to the hub."""
+        return await _nats_hub.list_joined_hosts(self._streams)
+
+    async def read_summaries(self) -> tuple[ReceivedSummary, ...]:
+        """Return the last few summaries of each host."""
+        return await _nats_hub.read_summaries(self._streams)
+
     def statistics(self) -> BusStatistics:
         """Return the counters."""
         return BusStatistics(
@@ -300,7 +312,8 @@ class NatsBus:
             events_pending=self._outbox.pending_count,
             connected=self._client.can_send,
             server_unauthenticated=self._client.is_server_unauthenticated,
-            server_disk_full=self._client.server_name == DISK_FULL_SERVER_NAME,
+            server_disk_full=self._client.server_name.startswith(DISK_FULL_SERVER_NAME),
+            is_hub=self._streams.is_hub,
             event_error=self._outbox.store_error,
         )
 

@@ -41,7 +41,6 @@ _WINDOW_GROWTH_FACTOR: Final = 4
 _COALESCE_DELAY_S: Final = 0.05
 _MIN_POLL_INTERVAL_S: Final = 0.25
 _MAX_POLL_INTERVAL_S: Final = 1.0
-_DIRECT_GET_SUBJECT: Final = f"$JS.API.DIRECT.GET.{subjects.EVENT_STREAM_NAME}"
 _STATUS_END_OF_BATCH: Final = "204"
 _STATUS_NOT_FOUND: Final = "404"
 
@@ -115,7 +114,7 @@ class EventReader:
         outages = (BusError,) if follow else ()
         woken = asyncio.Event()
         wake_subscriptions = await self._subscribe_wakeups(filters, woken) if follow else ()
-        fetcher = _BatchFetcher(self._streams, filters)
+        fetcher = BatchFetcher(self._streams, filters)
         try:
             stream = await self._stream_info()
             first = first or stream.state.last_seq + 1
@@ -130,7 +129,7 @@ class EventReader:
                 with suppress(*outages):
                     batch, complete = await fetcher.fetch(first)
                 for message in batch:
-                    first = _stream_sequence(message) + 1
+                    first = stream_sequence(message) + 1
                     event = self._decode_if_matching(message, filters)
                     if event is not None:
                         yield event
@@ -161,7 +160,7 @@ class EventReader:
 
     async def read_backwards(self, filters: tuple[str, ...], before: int | None) -> AsyncIterator[tuple[int, Event]]:
         """Iterate backwards from the end, or from before a sequence number. Sparse windows grow."""
-        fetcher = _BatchFetcher(self._streams, filters)
+        fetcher = BatchFetcher(self._streams, filters)
         try:
             state = (await self._stream_info()).state
             oldest = max(state.first_seq, 1)
@@ -174,11 +173,11 @@ class EventReader:
                 complete = False
                 while not complete and first < end:
                     batch, complete = await fetcher.fetch(first, min(end - first, _BATCH_SIZE))
-                    messages += (message for message in batch if _stream_sequence(message) < end)
-                    first = _stream_sequence(batch[-1]) + 1 if batch else end
+                    messages += (message for message in batch if stream_sequence(message) < end)
+                    first = stream_sequence(batch[-1]) + 1 if batch else end
                 for message in reversed(messages):
                     if (event := self._decode_if_matching(message, filters)) is not None:
-                        yield _stream_sequence(message), event
+                        yield stream_sequence(message), event
                 end = begin
                 if len(messages) < _BATCH_SIZE / _WINDOW_GROWTH_FACTOR:
                     width *= _WINDOW_GROWTH_FACTOR
@@ -206,6 +205,7 @@ class EventReader:
             return None
         try:
             event: Event = decode(message.data, Event)
+            check_event_host(event, subject)
         except ProtocolError as error:
             self.malformed_count += 1
             library_log.warning("malformed event in the stream", subject=subject, error=str(error))
@@ -213,11 +213,14 @@ class EventReader:
         return event
 
 
-class _BatchFetcher:
+class BatchFetcher:
     """Fetches batches with batched direct get (ADR-31, nats-server 2.11), through a single inbox."""
 
-    def __init__(self, streams: StreamManager, filters: tuple[str, ...]) -> None:
+    def __init__(
+        self, streams: StreamManager, filters: tuple[str, ...], stream: str = subjects.EVENT_STREAM_NAME
+    ) -> None:
         self._streams = streams
+        self._subject = f"$JS.API.DIRECT.GET.{stream}"
         self._patterns = _covering_patterns(filters)
         self._inbox = ""
         self._subscription: Subscription | None = None
@@ -228,13 +231,13 @@ class _BatchFetcher:
         """Return the next messages from `first` on, in order, and whether the end of the stream was reached."""
         await self._streams.ensure_exist()
         if self._subscription is None:
-            with translate_errors(self._streams.client, _DIRECT_GET_SUBJECT):
+            with translate_errors(self._streams.client, self._subject):
                 self._inbox = self._streams.client.new_inbox()
                 self._subscription = await self._streams.client.subscribe(f"{self._inbox}.*", cb=self._collect)
         batches = await asyncio.gather(*(self._fetch_batch(first, limit, pattern) for pattern in self._patterns))
         # A full batch may be followed by more messages, so results beyond its end could have gaps.
-        complete_until = min((_stream_sequence(batch[-1]) for batch in batches if len(batch) >= limit), default=inf)
-        by_sequence = {_stream_sequence(message): message for batch in batches for message in batch}
+        complete_until = min((stream_sequence(batch[-1]) for batch in batches if len(batch) >= limit), default=inf)
+        by_sequence = {stream_sequence(message): message for batch in batches for message in batch}
         return [
             by_sequence[sequence] for sequence in sorted(by_sequence) if sequence <= complete_until
         ], complete_until == inf
@@ -251,20 +254,20 @@ class _BatchFetcher:
         batch: list[Msg] = []
         ended = asyncio.get_running_loop().create_future()
         payload = json.dumps({"seq": first, "batch": limit, "next_by_subj": pattern}).encode()
-        with translate_errors(client, _DIRECT_GET_SUBJECT):
+        with translate_errors(client, self._subject):
             self._pending_batch_by_request_id[request_id] = batch, ended
             try:
-                await client.publish(_DIRECT_GET_SUBJECT, payload, reply=f"{self._inbox}.{request_id}")
+                await client.publish(self._subject, payload, reply=f"{self._inbox}.{request_id}")
                 async with asyncio.timeout(_BATCH_TIMEOUT_S):
                     status = await ended
             except TimeoutError as error:
-                raise NoReply(f"{_DIRECT_GET_SUBJECT}: timed out") from error
+                raise NoReply(f"{self._subject}: timed out") from error
             finally:
                 del self._pending_batch_by_request_id[request_id]
         if status in (_STATUS_END_OF_BATCH, _STATUS_NOT_FOUND):
             return batch
         self._streams.require_recheck()
-        raise NoResponders(f"{_DIRECT_GET_SUBJECT}: status {status}")
+        raise NoResponders(f"{self._subject}: status {status}")
 
     async def _collect(self, message: Msg) -> None:  # nats-py requires a coroutine
         batch, ended = self._pending_batch_by_request_id.get(message.subject.rpartition(".")[2], (None, None))
@@ -277,7 +280,14 @@ class _BatchFetcher:
             ended.set_result(status)
 
 
-def _stream_sequence(message: Msg) -> int:
+def check_event_host(event: Event, subject: str) -> None:
+    """Raise ProtocolError unless an event names the host of its subject. NATS authorises only the subject."""
+    if subject.split(".")[1:2] != [event.host]:
+        raise ProtocolError(f"it claims to be from host {event.host!r}")
+
+
+def stream_sequence(message: Msg) -> int:
+    """Return the sequence number of a message from a direct get."""
     assert message.headers is not None
     return int(message.headers["Nats-Sequence"])
 

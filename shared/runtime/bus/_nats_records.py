@@ -10,13 +10,15 @@ next heartbeat.
 """
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 import nats.js.errors
-from nats.js import api
+from nats.js import JetStreamContext, api
 
 from holdfast.shared.protocol import Message, encode
-from holdfast.shared.protocol.subjects import KV_SUBJECT_PREFIX
+from holdfast.shared.protocol.subjects import KV_SUBJECT_PREFIX, jetstream_api
 from holdfast.shared.runtime import timeouts
 
 from ._bus import KvRecordEntry, NoResponders, WrongRevision, write_and_confirm
@@ -74,10 +76,8 @@ class KvRecordStore:
     async def keys(self, prefix: str) -> tuple[KvRecordEntry, ...]:
         """List the records whose key starts with `prefix`, in the order of their keys."""
         await self._streams.ensure_exist()
-        with translate_errors(self._streams.client, KV_SUBJECT_PREFIX + prefix):
-            info = await self._streams.jetstream.stream_info(
-                BUCKET_STREAM_NAME, subjects_filter=f"{KV_SUBJECT_PREFIX}{prefix}>"
-            )
+        with self._reading(KV_SUBJECT_PREFIX + prefix) as jetstream:
+            info = await jetstream.stream_info(BUCKET_STREAM_NAME, subjects_filter=f"{KV_SUBJECT_PREFIX}{prefix}>")
         names = sorted(subject.removeprefix(KV_SUBJECT_PREFIX) for subject in info.state.subjects or ())
         entries: list[KvRecordEntry | None] = []
         for first in range(0, len(names), _MAX_CONCURRENT_GETS):
@@ -86,13 +86,29 @@ class KvRecordStore:
 
     async def _last_message(self, subject: str) -> api.RawStreamMsg | None:
         await self._streams.ensure_exist()
-        with translate_errors(self._streams.client, subject):
+        with self._reading(subject) as jetstream:
             try:
-                return await self._streams.jetstream.get_last_msg(BUCKET_STREAM_NAME, subject)
+                return await jetstream.get_last_msg(BUCKET_STREAM_NAME, subject)
             except nats.js.errors.NotFoundError as error:
                 if error.err_code == STREAM_NOT_FOUND:
                     self._streams.require_recheck()
                 return None
+
+    @contextmanager
+    def _reading(self, subject: str) -> Iterator[JetStreamContext]:
+        """Yield the JetStream that has a record. On a hub that is the one of its host, so it is never stale."""
+        client, host = self._streams.client, subject.removeprefix(KV_SUBJECT_PREFIX).partition(".")[2].partition(".")[0]
+        try:
+            with translate_errors(client, subject):
+                yield (
+                    client.jetstream(prefix=jetstream_api(host), timeout=timeouts.JETSTREAM_REPLY_TIMEOUT_S)
+                    if self._streams.is_hub
+                    else self._streams.jetstream
+                )
+        except NoResponders as error:
+            if self._streams.is_hub:
+                raise NoResponders(f"host {host!r} is not connected to the hub; see `holdfast hosts`") from error
+            raise
 
     async def _write(self, key: str, value: bytes, headers: dict[str, str], *, previous_revision: int) -> int:
         await self._streams.ensure_exist()

@@ -85,6 +85,7 @@ class StreamManager:
         self._warned_settings: set[tuple[str, str]] = set()  # (stream, setting)
         self._stored_subjects: tuple[str, ...] = _ALL_SUBJECTS  # of the event stream
         self.clustered = True  # assumed until known
+        self.is_hub = False
 
     async def ensure_exist(self) -> None:
         """Create any missing stream; other services may do so concurrently. Raises BusError, to be retried.
@@ -121,8 +122,9 @@ class StreamManager:
         reconnects = self._reconnect_count
         with translate_errors(self.client, "streams"):
             self._check_server_version()
-        for stream in _STREAM_CONFIGS:
-            await self._check_stream(stream)
+        await self._check_stream(subjects.EVENT_STREAM_NAME)
+        if not self.is_hub:  # a hub has no copy of the records
+            await self._check_stream(BUCKET_STREAM_NAME)
         self._checked_at_reconnects = reconnects
 
     def _check_server_version(self) -> None:
@@ -145,6 +147,7 @@ class StreamManager:
                     raise
                 info = await self._create_stream(stream)
         if stream == subjects.EVENT_STREAM_NAME:
+            self.is_hub = subjects.HUB_METADATA_KEY in (info.config.metadata or {})
             self._stored_subjects = await self._add_missing_subjects(info.config)
             self.clustered = bool(info.cluster and info.cluster.name)
         if self._create_streams:

@@ -8,9 +8,9 @@ import nkeys
 _SEED_BYTES: Final = 32
 
 
-def new_seed() -> bytes:
-    """Generate the seed of a new user, in the encoding of a seed file."""
-    seed: bytes = nkeys.encode_seed(secrets.token_bytes(_SEED_BYTES), nkeys.PREFIX_BYTE_USER)
+def new_seed(key: bytes | None = None) -> bytes:
+    """Return the seed of a user, in the encoding of a seed file. `key`: its 32 secret bytes; by default random ones."""
+    seed: bytes = nkeys.encode_seed(key or secrets.token_bytes(_SEED_BYTES), nkeys.PREFIX_BYTE_USER)
     return seed
 
 

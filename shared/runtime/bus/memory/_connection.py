@@ -28,6 +28,7 @@ from holdfast.shared.runtime.bus._bus import (
     KvRecordEntry,
     NoReply,
     NoResponders,
+    ReceivedSummary,
     Request,
     Requester,
     Subscription,
@@ -189,6 +190,14 @@ class MemoryBus:
     async def keys(self, prefix: str) -> tuple[KvRecordEntry, ...]:
         """List records."""
         return await self._call_server(prefix, lambda: self._server.keys(prefix))
+
+    async def list_joined_hosts(self) -> tuple[str, ...]:
+        """Return no hosts: this server is never a hub."""
+        return ()
+
+    async def read_summaries(self) -> tuple[ReceivedSummary, ...]:
+        """Return no summaries: this server is never a hub."""
+        return ()
 
     def statistics(self) -> BusStatistics:
         """Return the counters."""

@@ -1,0 +1,1 @@
+"""`holdfast hub` and `holdfast join`. `holdfast.shared.keys.hub` has the design."""

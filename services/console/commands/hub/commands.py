@@ -1,0 +1,215 @@
+"""`holdfast hub init`, `hub add` and `hub revoke`. Each is safe to repeat."""
+
+import re
+import secrets
+import socket
+from pathlib import Path
+from shlex import quote
+from typing import Annotated, Final
+
+import msgspec
+
+from holdfast.shared.command.connection import run_coroutine
+from holdfast.shared.failures import ExitCode, Failure, UsageError
+from holdfast.shared.keys import hub_store, store
+from holdfast.shared.keys.hub import DEFAULT_PORT, ROUTE_PORT_OFFSET, Hub, JoinedHost
+from holdfast.shared.keys.link import HubServer
+from holdfast.shared.protocol import subjects
+from holdfast.shared.runtime import wall_clock
+from holdfast.shared.spelling import unknown_name_message
+from holdfast.shared.terminal.options import JsonOption
+from holdfast.shared.terminal.output import print_json, print_status
+from holdfast.shared.terminal.parameters import Argument, Option
+
+from .server import HubUnreachable, apply_configuration, run_systemctl
+
+DEFAULT_DIRECTORY: Final = Path("/etc/holdfast/hub")
+_DEFAULT_HISTORY_GB: Final = 16
+_DEFAULT_HISTORY_DAYS: Final = 90
+_SERVER_WAIT_S: Final = 20.0  # for a server that is starting, or a cluster that is electing its leader
+_SERVER_REGEX: Final = re.compile(
+    r"(?:\[(?P<v6>[0-9a-f:]+)\]|(?P<name>[a-z0-9][a-z0-9._-]*))(?::(?P<port>\d+))?", re.IGNORECASE
+)
+_MAX_PORT: Final = 65535 - ROUTE_PORT_OFFSET
+_CLUSTER_SIZES: Final = (1, 3, 5)
+
+DirectoryOption = Annotated[
+    Path, Option("--directory", metavar="DIR", help="Directory of the hub's keys and settings.")
+]
+HostArgument = Annotated[
+    str, Argument(metavar="HOST", help="Name of the host. Only its first label is used in subjects.")
+]
+
+
+def init_hub(
+    servers: Annotated[
+        str | None,
+        Argument(
+            metavar="NAME[:PORT],...",
+            help=f"The name under which hosts reach the hub; three or five for a cluster. Port: {DEFAULT_PORT}.",
+        ),
+    ] = None,
+    member: Annotated[
+        int | None,
+        Option(min=1, metavar="N", help="In a cluster: which of the names is this machine. Default: by its name."),
+    ] = None,
+    history_gb: Annotated[
+        int | None, Option(min=1, metavar="GB", help=f"Size limit of the history. Default: {_DEFAULT_HISTORY_GB}.")
+    ] = None,
+    history_days: Annotated[
+        int | None, Option(min=1, max=36500, metavar="DAYS", help=f"Retention time. Default: {_DEFAULT_HISTORY_DAYS}.")
+    ] = None,
+    directory: DirectoryOption = DEFAULT_DIRECTORY,
+    as_json: JsonOption = False,
+) -> None:
+    """Set up a hub, which collects the events of many hosts and relays commands to them.
+
+    With the package it also starts the hub. It listens on PORT for people, on the next port for hosts, and in a cluster
+    on the one after that. Repeat it to change a limit, to renew the certificate, or after an upgrade.
+    """
+    given = None if servers is None else _parse_servers(servers)
+    is_new = not hub_store.is_hub_directory(directory)
+    if is_new and given is None:
+        raise UsageError("give the name under which hosts reach this hub: holdfast hub init hub.example.com")
+    with store.os_errors_as_usage_errors(directory):
+        directory.mkdir(parents=True, exist_ok=True)
+        if is_new and (other := next((file for file in directory.iterdir() if not file.name.startswith(".")), None)):
+            raise UsageError(f"{directory} is not the directory of a hub: it contains {other.name}; use an empty one")
+    with hub_store.lock_directory(directory):
+        hub = _make_hub(given or ()) if is_new else hub_store.read_hub(directory)
+        if given not in {None, hub.servers}:
+            if hub.hosts:
+                known = ",".join(server.address() for server in hub.servers)
+                raise UsageError(
+                    f"this hub is {known} in the credentials of its hosts; for other names, set up a new hub"
+                )
+            hub = msgspec.structs.replace(hub, servers=given)
+        limits = {"history_gb": history_gb or hub.history_gb, "history_days": history_days or hub.history_days}
+        hub = msgspec.structs.replace(hub, member=_choose_member(hub, member, is_new=is_new), **limits)
+        changed = hub_store.write_hub(directory, hub, wall_clock())
+        message = _start_and_apply(directory, hub)
+    if as_json:
+        print_json({"directory": str(directory), "changed": changed})
+    print_status(message)
+
+
+def _make_hub(servers: tuple[HubServer, ...]) -> Hub:
+    limits = {"history_gb": _DEFAULT_HISTORY_GB, "history_days": _DEFAULT_HISTORY_DAYS}
+    return Hub(secret=secrets.token_hex(), servers=servers, **limits)  # type: ignore[arg-type]
+
+
+def _start_and_apply(directory: Path, hub: Hub) -> str:
+    """Start the server if it is the package's, and apply the configuration if it runs. Return what to do next."""
+    is_started = directory == DEFAULT_DIRECTORY and run_systemctl("enable", "--now", "holdfast-hub.service")
+    is_cluster = len(hub.servers) > 1
+    try:
+        apply_to_server(directory, hub, wait_s=_SERVER_WAIT_S if is_started and not is_cluster else 0.0)
+    except HubUnreachable:
+        if is_started and not is_cluster:
+            raise
+        server_directory = quote(str(directory / hub_store.SERVER_DIRECTORY_NAME))
+        steps = (
+            [] if is_started else [f"start it with `cd {server_directory} && nats-server -c nats.conf -sd STORE_DIR`"]
+        )
+        steps += [f"copy {directory} to the other servers, and run `holdfast hub init` on each"] * is_cluster
+        return f"The hub is configured. Now {', '.join(steps)}. Then add hosts with `holdfast hub add`."
+    settings = quote(str(directory / hub_store.SETTINGS_FILE_NAME))
+    return f"The hub is running. Add hosts with `holdfast hub add`, and see them with `. {settings}; holdfast hosts`."
+
+
+def _parse_servers(text: str) -> tuple[HubServer, ...]:
+    servers = []
+    for part in text.split(","):
+        match = _SERVER_REGEX.fullmatch(part.strip())
+        if match is None or not 0 < (port := int(match["port"] or DEFAULT_PORT)) <= _MAX_PORT:
+            raise UsageError(f"{part!r} is not a server; write a DNS name or an address, with an optional :PORT")
+        servers.append(HubServer(match["v6"] or match["name"], port))
+    if len(servers) not in _CLUSTER_SIZES or len(set(servers)) < len(servers):
+        raise UsageError("name one server, or three or five different ones for a cluster")
+    return tuple(servers)
+
+
+def _choose_member(hub: Hub, given: int | None, *, is_new: bool) -> int:
+    """Return the index of this machine among the servers."""
+    if given is not None and given > len(hub.servers):
+        raise UsageError(f"--member {given}: the hub has only {len(hub.servers)} servers")
+    if given is not None or len(hub.servers) == 1:
+        return (given or 1) - 1
+    own = socket.gethostname().partition(".")[0]
+    matching = [index for index, server in enumerate(hub.servers) if server.name.partition(".")[0] == own]
+    if len(matching) != 1 and is_new:
+        raise UsageError(f"cannot tell which of the servers is this machine ({own}); add --member N, counting from 1")
+    return matching[0] if len(matching) == 1 else hub.member
+
+
+def add_host(
+    name: HostArgument,
+    replace: Annotated[
+        bool, Option("--replace", help="Issue a new credential and disconnect the old one, as after a reinstallation.")
+    ] = False,
+    directory: DirectoryOption = DEFAULT_DIRECTORY,
+) -> None:
+    """Add a host to this hub, and print its credential for `holdfast join`.
+
+    The credential is a secret, and is valid for that host alone. Repeating the command prints the same one. Nothing is
+    restarted. In a cluster, run it on every server.
+    """
+    host = parse_host_name(name)
+    with hub_store.lock_directory(_require_hub(directory)):
+        hub = hub_store.read_hub(directory)
+        entry, is_new_machine = hub.hosts.get(host, JoinedHost(full_name=name)), host in hub.hosts and replace
+        if "." in name and "." in entry.full_name and name != entry.full_name and not (replace or entry.is_revoked):
+            advice = f"rename one of them, or add --replace if {name} is its successor and should continue its history"
+            raise Failure(ExitCode.POLICY, f"the name {host} belongs to {entry.full_name}; {advice}")
+        is_new_machine |= entry.is_revoked
+        entry = JoinedHost(
+            full_name=name if "." in name or is_new_machine else entry.full_name,
+            generation=entry.generation + is_new_machine,
+        )
+        hub = msgspec.structs.replace(hub, hosts=hub.hosts | {host: entry})
+        write_and_apply(directory, hub, forget=host if is_new_machine else "")
+    print_json(hub.make_credential(host, (directory / store.CA_FILE_NAMES[0]).read_bytes()))
+
+
+def revoke_host(name: HostArgument, directory: DirectoryOption = DEFAULT_DIRECTORY) -> None:
+    """Disconnect a host from this hub, and invalidate its credential.
+
+    Its history stays on the hub, and the host keeps protecting itself. In a cluster, run it on every server.
+    """
+    host = parse_host_name(name)
+    with hub_store.lock_directory(_require_hub(directory)):
+        hub = hub_store.read_hub(directory)
+        if host not in hub.hosts:
+            raise Failure(ExitCode.ABSENT, unknown_name_message("host", host, hub.active_hosts))
+        revoked = msgspec.structs.replace(hub.hosts[host], is_revoked=True)
+        write_and_apply(directory, msgspec.structs.replace(hub, hosts=hub.hosts | {host: revoked}), forget=host)
+    print_status(f"{host} is revoked")
+
+
+def parse_host_name(name: str) -> str:
+    """Return the first label of a host name. Raises UsageError."""
+    try:
+        return subjects.validate_host_name(subjects.short_host_name(name))
+    except ValueError as error:
+        raise UsageError(str(error)) from error
+
+
+def _require_hub(directory: Path) -> Path:
+    if not hub_store.is_hub_directory(directory):
+        raise UsageError(f"{directory} has no hub; run this on the hub, or create one with `holdfast hub init NAME`")
+    return directory
+
+
+def write_and_apply(directory: Path, hub: Hub, *, forget: str = "") -> None:
+    """Save a change, and apply it to the running server. Raises Failure."""
+    hub_store.write_hub(directory, hub, wall_clock())
+    try:
+        apply_to_server(directory, hub, forget=forget, wait_s=_SERVER_WAIT_S)
+    except HubUnreachable as error:
+        raise HubUnreachable(f"{error}. The change is saved; start the hub, and repeat the command") from error
+
+
+def apply_to_server(directory: Path, hub: Hub, *, forget: str = "", wait_s: float = 0.0) -> None:
+    """Make the running server use the directory's configuration. Raises Failure."""
+    ca = (directory / store.CA_FILE_NAMES[0]).read_text()
+    run_coroutine(apply_configuration(hub, ca, forget=forget, wait_s=wait_s))

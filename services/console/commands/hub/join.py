@@ -1,0 +1,100 @@
+"""`holdfast join` and `holdfast leave`: link this host's NATS server to a hub, and unlink it."""
+
+import os
+import socket
+import ssl
+from pathlib import Path
+from typing import Annotated, Final
+
+import msgspec
+
+from holdfast.shared.command.connection import run_coroutine
+from holdfast.shared.failures import ExitCode, Failure, UsageError
+from holdfast.shared.keys import store
+from holdfast.shared.keys.link import HubLink, JoinCredential, fingerprint
+from holdfast.shared.runtime import public_key
+from holdfast.shared.terminal.options import JsonOption
+from holdfast.shared.terminal.output import print_json, print_status, read_input_file
+from holdfast.shared.terminal.parameters import Argument, Option
+
+from .commands import parse_host_name
+from .server import read_last_summary, run_systemctl
+
+DEFAULT_KEYS: Final = Path("/etc/holdfast/keys")
+_HUB_CA_FILE_NAME: Final = "hub-ca.pem"  # beside the key directory, which the server's user cannot enter
+_NATS_UNIT: Final = "holdfast-nats.service"
+_PENDING_RESTART_FILE_NAME: Final = ".holdfast-keys-restart"
+
+KeysOption = Annotated[Path, Option("--keys", metavar="DIR", help="Key directory of this host's NATS server.")]
+
+
+def join(
+    file: Annotated[Path, Argument(metavar="FILE", help="The output of `holdfast hub add`; - is standard input.")],
+    keys: KeysOption = DEFAULT_KEYS,
+    as_json: JsonOption = False,
+) -> None:
+    """Join this host to a hub. The host keeps working whether or not the hub is reachable.
+
+    It checks the credential against the hub, and restarts this host's NATS server if its configuration has changed.
+    Open leases survive that. It is safe to repeat.
+    """
+    credential = _read_credential(file)
+    own_name = parse_host_name(os.environ.get("HOLDFAST_HOST") or socket.gethostname())
+    if own_name != credential.host:
+        advice = f"get its own with `holdfast hub add {own_name}`"
+        raise Failure(
+            ExitCode.POLICY, f"this credential is for {credential.host}, but this host is {own_name}; {advice}"
+        )
+    last = run_coroutine(read_last_summary(credential))
+    existing = store.read_keys(store.ensure_keys(keys, own_name))
+    assert existing.ca is not None
+    if last is not None and last.installation != fingerprint(existing.ca.certificate_pem):
+        raise Failure(
+            ExitCode.POLICY,
+            f"another machine has joined as {own_name}. If this one replaces it or was reinstalled, join with the "
+            f"output of `holdfast hub add {own_name} --replace`; otherwise give this one another name",
+        )
+    ca_file = keys.absolute().parent / _HUB_CA_FILE_NAME
+    link = HubLink(credential=credential, ca_file=str(ca_file), machine=store.read_machine_fingerprint())
+    with store.os_errors_as_usage_errors(ca_file):
+        store.write_if_changed(ca_file, credential.ca.encode(), store.MOUNTED_FILE_MODE)
+    changed = _store_link(keys, existing, link)
+    if as_json:
+        print_json({"host": own_name, "changed": changed})
+    print_status(f"{own_name} has {'' if changed else 'already '}joined {credential.servers[0].name}")
+
+
+def leave(keys: KeysOption = DEFAULT_KEYS) -> None:
+    """Remove this host's link to its hub. To invalidate the credential too, run `holdfast hub revoke` on the hub."""
+    existing = store.read_keys(keys)
+    has_left = existing.ca is not None and _store_link(keys, existing, None)
+    print_status("this host has left its hub" if has_left else "this host has not joined a hub")
+
+
+def _store_link(keys: Path, existing: store.KeyDirectoryContents, link: HubLink | None) -> bool:
+    """Write the link, and restart the server if that is due. Return whether it was.
+
+    A marker says that it is, so that the repetition of an interrupted command still restarts the server.
+    """
+    pending = keys / _PENDING_RESTART_FILE_NAME
+    with store.os_errors_as_usage_errors(pending):
+        if link != existing.link:
+            pending.touch()
+        store.write_keys(keys, msgspec.structs.replace(existing, link=link))
+        if not pending.exists():
+            return False
+        if not (keys == DEFAULT_KEYS and run_systemctl("try-restart", _NATS_UNIT)):
+            print_status("restart this host's NATS server, if it is running")
+        pending.unlink()
+    return True
+
+
+def _read_credential(file: Path) -> JoinCredential:
+    name, content = read_input_file(file)
+    try:
+        credential = msgspec.json.decode(content.decode("utf-8-sig"), type=JoinCredential)
+        ssl.create_default_context(cadata=credential.ca)
+        public_key(credential.link_seed.encode()), public_key(credential.check_seed.encode())
+    except (ValueError, ssl.SSLError, msgspec.DecodeError) as error:
+        raise UsageError(f"{name} is not a credential; create one on the hub with `holdfast hub add HOST`") from error
+    return credential

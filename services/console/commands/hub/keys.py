@@ -1,0 +1,64 @@
+"""`holdfast keys add`, `keys revoke` and `keys show` for the directory of a hub, where a change takes effect at once."""
+
+from pathlib import Path
+
+from holdfast.shared.failures import UsageError
+from holdfast.shared.keys import hub_store, store
+from holdfast.shared.keys.users import get_key_owner, make_personal_key_name
+from holdfast.shared.protocol.routes import User
+from holdfast.shared.runtime import new_seed, public_key
+from holdfast.shared.terminal.output import print_json, print_status
+from holdfast.shared.terminal.rich_output import print_table
+
+from .commands import parse_host_name, write_and_apply
+
+
+def add_key(directory: Path, person: str, role: User, hosts: tuple[str, ...]) -> None:
+    """Create a personal key, which is valid for `hosts`, or for all if that is empty."""
+    with hub_store.lock_directory(directory):
+        hub, names = hub_store.read_hub(directory), tuple(map(parse_host_name, hosts))
+        if unknown := sorted({*names} - {*hub.active_hosts}):
+            raise UsageError(f"--hosts: {unknown[0]} has not been added to this hub")
+        try:
+            key = make_personal_key_name(person, role, names)
+        except ValueError as error:
+            raise UsageError(str(error)) from error
+        if others := [file.name for file in _find_keys(directory, person) if file.stem != key]:
+            raise UsageError(f"{person} has a key: {others[0]}; revoke it first")
+        file = directory / f"{key}{store.SEED_FILE_SUFFIX}"
+        with store.os_errors_as_usage_errors(file):
+            if not file.exists():
+                store.write_if_changed(file, new_seed() + b"\n", store.MOUNTED_FILE_MODE)
+        write_and_apply(directory, hub)
+    print_status(f"{file} is the key for {person}, who also needs ca.pem")
+
+
+def revoke_key(directory: Path, person: str) -> None:
+    """Revoke a personal key. The server is updated even if there is none, in case an earlier attempt was interrupted."""
+    with hub_store.lock_directory(directory), store.os_errors_as_usage_errors(directory):
+        for file in (files := _find_keys(directory, person)):
+            file.unlink()
+        write_and_apply(directory, hub_store.read_hub(directory))
+    if not files:
+        raise UsageError(f"{person} has no personal key in {directory}")
+    print_status(f"{files[0].name} is revoked")
+
+
+def show_keys(directory: Path, *, as_json: bool) -> None:
+    """List the keys of people, and the expiry of the certificate."""
+    rows = [{"user": name, "public_key": public_key(seed)} for name, seed in hub_store.read_people(directory).items()]
+    server = store.read_certificate_pair(
+        directory / hub_store.SERVER_DIRECTORY_NAME, store.SERVER_CERTIFICATE_FILE_NAMES
+    )
+    if server is None:
+        raise UsageError(f"{directory} has no server certificate; `holdfast hub init` creates one")
+    expiry = server.certificate.not_valid_after_utc.date().isoformat()
+    if as_json:
+        print_json(*rows, {"server": server.subject_alt_names, "until": expiry})
+        return
+    print_table(("USER", "PUBLIC KEY"), [tuple(row.values()) for row in rows])
+    print_status(f"server certificate valid until {expiry}: {', '.join(server.subject_alt_names)}")
+
+
+def _find_keys(directory: Path, person: str) -> list[Path]:
+    return [file for file in directory.glob(f"*{store.SEED_FILE_SUFFIX}") if get_key_owner(file.stem) == person]

@@ -3,6 +3,7 @@
 import os
 from pathlib import Path
 from typing import Final, Literal
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -11,6 +12,10 @@ DEFAULT_HOST: Final = "lab"
 LOCAL_MODE_HOST_NAME: Final = "local"  # the host's name inside a `--local` command
 HOST_LEDGER_PATH: Final = Path("/var/lib/holdfast/fabric.ledger")  # for the package, `up --real` and `--local`
 DEFAULT_TIMEOUT_S: Final = 120.0
+REMOTE_SERVER_WARNING: Final = (
+    "the services use a NATS server on another machine, so holds and protection stop while it is unreachable; run a "
+    "server on this host, and link it to a hub with `holdfast join`"
+)
 
 
 class Credentials(msgspec.Struct, frozen=True):
@@ -28,6 +33,12 @@ class BusTarget(msgspec.Struct, frozen=True):
     host: str
     timeout_s: float = DEFAULT_TIMEOUT_S
     credentials: Credentials = Credentials()
+
+
+def is_remote_server(urls: str) -> bool:
+    """Return whether a comma-separated list of valid NATS URLs names no server on this machine's loopback interface."""
+    names = (urlsplit(url.strip()).hostname or "" for url in urls.split(","))
+    return not any(name in {"localhost", "::1"} or name.startswith("127.") for name in names)
 
 
 def target_from_environment() -> BusTarget:

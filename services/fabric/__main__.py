@@ -49,6 +49,7 @@ from holdfast.shared.runtime import (
     wait_for_first,
 )
 from holdfast.shared.runtime.service import ServiceContext, ServiceProcess, launch_process, run_service
+from holdfast.shared.target import REMOTE_SERVER_WARNING, is_remote_server
 
 _NAME_TAKEN_MESSAGE: Final = "another fabric service is already serving this host name"
 _PUT_BACK_POLL_S: Final = 0.2  # between two checks for remaining leases and ports
@@ -78,6 +79,8 @@ def check_prerequisites(settings: Settings, *, check_owned_ports: bool = True) -
 
 async def serve_host(context: ServiceContext) -> None:
     """Open the ledger and the hardware, and serve the host until the service stops."""
+    if context.settings.hardware is HardwareKind.LINUX and is_remote_server(context.settings.nats_url):
+        context.log.warning("NATS is remote", why=REMOTE_SERVER_WARNING)
     file = LedgerFile(context.settings.ledger)
     with open_exclusive_ledger(context.settings, file) as ledger:
         watching = asyncio.create_task(watch_ledger(context, ledger, file), name="ledger watch")

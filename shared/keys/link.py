@@ -50,14 +50,18 @@ class HubLink(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def server_options(self) -> dict[str, Any]:
-        """The options of the host's server. A hub tells its leaf nodes apart by their server names."""
+        """The options of the host's server.
+
+        A hub disconnects a leaf node when another arrives under its server name, so no other host may know that name.
+        """
         remote = {
             "urls": [f"tls://{server.address(LEAF_PORT_OFFSET)}" for server in self.credential.servers],
             "nkey": self.credential.link_seed,
             "account": permissions.SERVICES_ACCOUNT,
             "tls": {"ca_file": self.ca_file},
         }
-        return {"server_name": f"holdfast-{self.credential.host}", "leafnodes": {"remotes": [remote]}}
+        name = f"holdfast-{self.credential.host}-{fingerprint(self.credential.link_seed.encode())}"
+        return {"server_name": name, "leafnodes": {"remotes": [remote]}}
 
     @property
     def mappings(self) -> dict[str, str]:

@@ -179,7 +179,10 @@ class StreamManager:
 
     async def _create_stream(self, stream: str) -> api.StreamInfo:
         if not self._create_streams:
-            raise BusError(f"stream {stream} does not exist: no Holdfast service has connected to this server yet")
+            raise BusError(
+                f"stream {stream} does not exist: no Holdfast service has connected to this server yet; "
+                "on a hub, run `holdfast hub init`"
+            )
         try:
             config = _STREAM_CONFIGS[stream].evolve(name=stream, num_replicas=self._replicas)
             if stream == subjects.EVENT_STREAM_NAME:

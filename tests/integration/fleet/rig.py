@@ -7,18 +7,30 @@ import os
 import signal
 import socket
 import subprocess
+from functools import partial
 from pathlib import Path
 from typing import Final
+
+import msgspec
+import nats
 
 import holdfast
 from holdfast.services.laboratory.stack.nats_server import find_nats_binary
 from holdfast.services.laboratory.stack.subprocess_stack import SubprocessStack
+from holdfast.shared.health import Health
+from holdfast.shared.keys.link import HubLink, JoinCredential
+from holdfast.shared.keys.users import render_config
+from holdfast.shared.pcie import Address
+from holdfast.shared.protocol import encode, subjects
+from holdfast.shared.protocol.events import Event, EventType
+from holdfast.shared.protocol.hosts import HostSummary
+from holdfast.shared.runtime import wall_clock
 from tests.integration.bench import LONG_TIMEOUTS
 from tests.integration.cli import Cli
 from tests.topologies import slot
 
 PORT, CARD = "0000:00:01.0", "0000:01:00.0"
-TIMEOUT_S: Final = 120.0
+TIMEOUT_S: Final = 180.0  # JetStream retries a source at least every two minutes
 _HUB_PORTS: Final = 3
 
 
@@ -72,6 +84,49 @@ class HubServer:
         if self.process is not None:
             self.process.send_signal(signal.SIGKILL)
             self.process.wait()
+
+
+class Cable:
+    """Forwards the ports of a hub. While `connected` is clear, nothing passes and nothing is closed."""
+
+    def __init__(self, hub_port):
+        self.port, self._hub_port = free_ports(), hub_port
+        self.connected = asyncio.Event()
+        self._servers, self._tasks = [], set()
+
+    async def __aenter__(self):
+        self.connected.set()
+        for offset in (0, 1):
+            forward = partial(self._forward, self._hub_port + offset)
+            self._servers.append(await asyncio.start_server(forward, "127.0.0.1", self.port + offset))
+        return self
+
+    async def __aexit__(self, *_):
+        for item in self._servers:
+            item.close()
+        for task in self._tasks:
+            task.cancel()
+
+    def reroute(self, credential):
+        """Make a credential use this cable."""
+        fields = json.loads(credential.read_text())
+        fields["servers"][0]["port"] = self.port
+        credential.write_text(json.dumps(fields))
+        return credential
+
+    async def _forward(self, port, reader, writer):
+        self._tasks.add(asyncio.current_task())
+        with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.CancelledError):
+            await self.connected.wait()
+            hub_reader, hub_writer = await asyncio.open_connection("127.0.0.1", port)
+            await asyncio.gather(self._copy(reader, hub_writer), self._copy(hub_reader, writer))
+
+    async def _copy(self, reader, writer):
+        with contextlib.closing(writer), contextlib.suppress(OSError):
+            while await self.connected.wait() and (data := await reader.read(1 << 16)):
+                await self.connected.wait()
+                writer.write(data)
+                await writer.drain()
 
 
 class Fleet:
@@ -174,3 +229,69 @@ class Fleet:
                 return await self.events(host, on_hub=True) == [*earlier, *await self.events(host, on_hub=False)]
 
         await eventually(is_complete, f"the events of {host} on the hub")
+
+
+class BareHost:
+    """A NATS server that uses a host's credential and restricts nothing, as the root user of that host could run it."""
+
+    def __init__(self, directory: Path, credential: Path):
+        self.port, self._directory = free_ports(1), directory
+        self.credential = msgspec.json.decode(credential.read_bytes(), type=JoinCredential)
+        directory.mkdir()
+        (directory / "ca.pem").write_text(self.credential.ca)
+        link = HubLink(credential=self.credential, ca_file=str(directory / "ca.pem"), machine="")
+        account = {"jetstream": "enabled", "users": [{"user": "root", "password": "root"}], "mappings": link.mappings}
+        options = {
+            **link.server_options,
+            "listen": f"127.0.0.1:{self.port}",
+            "jetstream": {"store_dir": str(directory)},
+            "accounts": {"SERVICES": account},
+        }
+        (directory / "nats.conf").write_text(render_config(options))
+
+    async def __aenter__(self):
+        with (self._directory / "log").open("ab") as log:
+            command = (find_nats_binary(), "-c", str(self._directory / "nats.conf"))
+            self.process = subprocess.Popen(command, stdout=log, stderr=log)  # noqa: ASYNC220
+
+        async def ignore(_error):
+            pass
+
+        self.client = await nats.connect(
+            f"nats://root:root@127.0.0.1:{self.port}",
+            reconnect_time_wait=0.05,
+            max_reconnect_attempts=2000,
+            error_cb=ignore,
+        )
+        return self
+
+    async def __aexit__(self, *_):
+        await self.client.close()
+        self.process.kill()
+        self.process.wait()
+
+    async def create_stream(self):
+        await self.client.jetstream().add_stream(
+            name=subjects.EVENT_STREAM_NAME, subjects=list(subjects.EVENT_SUBJECTS)
+        )
+
+    async def store_event(self, sequence, *, subject_host=None, claimed_host=None):
+        own = self.credential.host
+        event = Event(
+            what=EventType.LINK_UP,
+            host=claimed_host or own,
+            port=Address.parse(PORT),
+            service="hotplug",
+            seq=sequence,
+            at=wall_clock(),
+        )
+        await self.client.jetstream().publish(
+            subjects.event(subject_host or own, event.port, event.what), encode(event)
+        )
+
+    async def publish_summary(self, host=None, **fields):
+        summary = HostSummary(
+            **{"at": wall_clock(), "health": Health.HEALTHY, "version": "0.4.0", "mode": "protect"} | fields
+        )
+        await self.client.publish(subjects.summary(host or self.credential.host), encode(summary))
+        await self.client.flush()

@@ -29,6 +29,7 @@ ACKNOWLEDGE: Final = "pcie.lab.fabric.aer.acknowledge"
 RECOVER: Final = "pcie.lab.recover"
 DRIVER: Final = f"pcie.lab.{PORT}.driver"
 INJECT: Final = "pcie.lab.inject"
+SUMMARY: Final = "pcie.lab.summary"
 RELEASE_QUARANTINE: Final = "pcie.lab.lift"
 OPERATOR_REQUESTS: Final = (
     *(INJECT, "pcie.lab.reset", "pcie.lab.hold", "pcie.lab.release", "pcie.lab.break", "pcie.lab.repair"),
@@ -214,6 +215,7 @@ FORBIDDEN: Final[dict[User, tuple[str, ...]]] = {
         *(*ALL_EVENTS, *JOURNAL, *DEVICES),
     ),
     User.VIEWER: (
+        SUMMARY,
         *URGENT,
         *(
             *OPERATOR_REQUESTS,
@@ -245,7 +247,9 @@ MAY_REPLY_TO: Final[dict[User, set[User]]] = {
     },  # hotplug: inserting another card ends a quarantine
     User.OPERATOR: set(),
     User.VIEWER: set(),
+    User.MONITOR: set(),
 }
+FORBIDDEN[User.MONITOR] = tuple(subject for subject in FORBIDDEN[User.VIEWER] if subject != SUMMARY)
 
 
 def permissions_of(user: User, *hosts: str) -> Permissions:
@@ -325,7 +329,8 @@ def test_only_senders_may_publish_and_only_receivers_may_subscribe() -> None:
                 reaches and is_allowed(granted.subscribe, subject) and not is_allowed(granted.deny_subscribe, subject)
             )
             actual = is_allowed(granted.publish, subject), received
-            if actual != (user in route.senders, user in route.receivers):
+            roles = {user, User.VIEWER} if user is User.MONITOR else {user}
+            if actual != (bool(roles & route.senders), bool(roles & route.receivers)):
                 wrong.append((user, route.name, actual))
     assert not wrong
 

@@ -21,6 +21,8 @@ from holdfast.shared.runtime import public_key
 
 _REPLY_TIMEOUT_S: Final = 20.0
 _RETRY_S: Final = 0.5
+_X509_NO_CHECK_TIME: Final = 0x200000  # X509_V_FLAG_NO_CHECK_TIME of OpenSSL
+_MAX_CONNECTIONS: Final = 1 << 16
 _STREAM_NOT_FOUND: Final = 10059
 _CLUSTER_NOT_READY_CODES: Final = (10005, 10008)  # too few peers, and no leader
 _SYSTEMD_DIRECTORY: Final = Path("/run/systemd/system")
@@ -34,7 +36,7 @@ class HubUnreachable(Failure):
 
 
 @contextlib.asynccontextmanager
-async def _connect(servers: Iterable[HubServer], ca: str, seed: bytes) -> AsyncIterator[Client]:
+async def _connect(servers: Iterable[HubServer], tls: ssl.SSLContext, seed: bytes) -> AsyncIterator[Client]:
     """Connect to the first server that responds. Raises Failure."""
     problems = []
     for server in servers:
@@ -48,7 +50,7 @@ async def _connect(servers: Iterable[HubServer], ca: str, seed: bytes) -> AsyncI
                 f"tls://{server.address()}",
                 nkeys_seed_str=seed.decode(),
                 inbox_prefix=permissions.inbox_prefix(public_key(seed)),
-                tls=ssl.create_default_context(cadata=ca),
+                tls=tls,
                 allow_reconnect=False,
                 max_reconnect_attempts=1,
                 reconnect_time_wait=0,
@@ -87,17 +89,20 @@ async def apply_configuration(hub: layout.Hub, ca: str, *, forget: str = "", wai
     The streams are updated after the reload, so that a revoked host is disconnected in any case. Raises Failure.
     """
     member, deadline = (hub.servers[hub.member],), asyncio.get_running_loop().time() + wait_s
+    tls = ssl.create_default_context(cadata=ca)
+    tls.verify_flags |= _X509_NO_CHECK_TIME  # the reload may be the one that replaces an expired certificate
     while True:
         try:
-            async with _connect(member, ca, hub.derive_seed("system")) as client:
-                await _call(client, f"$SYS.REQ.SERVER.{client._server_info['server_id']}.RELOAD")  # noqa: SLF001
-            async with _connect(member, ca, hub.derive_seed("storage")) as client:
-                for config in layout.build_stream_configs(hub):
-                    if not await _call(client, f"$JS.API.STREAM.UPDATE.{config['name']}", config):
+            async with _connect(member, tls, hub.derive_seed(layout.SYSTEM_ACCOUNT)) as client:
+                await _reload(client, hub)
+            for account, config in layout.build_stream_configs(hub).items():
+                async with _connect(member, tls, hub.derive_seed(account)) as client:
+                    if await _call(client, f"$JS.API.STREAM.UPDATE.{config['name']}", config) is None:
                         await _call(client, f"$JS.API.STREAM.CREATE.{config['name']}", config)
-                if forget:
-                    purge = f"$JS.API.STREAM.PURGE.{subjects.SUMMARY_STREAM_NAME}"
-                    await _call(client, purge, {"filter": subjects.summary(forget)})
+                    if forget and account == layout.SUMMARIES_ACCOUNT:
+                        await _call(
+                            client, f"$JS.API.STREAM.PURGE.{config['name']}", {"filter": subjects.summary(forget)}
+                        )
         except HubUnreachable:
             if asyncio.get_running_loop().time() >= deadline:
                 raise
@@ -106,20 +111,35 @@ async def apply_configuration(hub: layout.Hub, ca: str, *, forget: str = "", wai
             return
 
 
-async def _call(client: Client, subject: str, request: dict[str, Any] | None = None) -> bool:
-    """Send a request to the server's own API. Return False if its stream does not exist. Raises Failure."""
+async def _reload(client: Client, hub: layout.Hub) -> None:
+    """Reload the server, and disconnect the hosts whose key is no longer valid. A reload does that only for clients."""
+    server = f"$SYS.REQ.SERVER.{client._server_info['server_id']}"  # noqa: SLF001 - nats-py does not expose it
+    for _ in range(2):  # the imports of a new account work only after a second reload
+        await _call(client, f"{server}.RELOAD")
+    valid = {public_key(hub.derive_seed("link", host)) for host in hub.active_hosts}
+    query = {"acc": layout.HOSTS_ACCOUNT, "auth": True, "limit": _MAX_CONNECTIONS}
+    for connection in (await _call(client, f"{server}.CONNZ", query) or {})["data"]["connections"]:
+        if connection.get("authorized_user") not in valid:
+            await _call(client, f"{server}.KICK", {"cid": connection["cid"]})
+
+
+async def _call(client: Client, subject: str, request: dict[str, Any] | None = None) -> dict[str, Any] | None:
+    """Send a request to the server's own API. Return None if its stream does not exist. Raises Failure."""
     reply = await client.request(subject, msgspec.json.encode(request) if request else b"", timeout=_REPLY_TIMEOUT_S)
-    error = msgspec.json.decode(reply.data).get("error")
+    result: dict[str, Any] = msgspec.json.decode(reply.data)
+    error = result.get("error")
     if error is not None and error.get("err_code") in _CLUSTER_NOT_READY_CODES:
         raise HubUnreachable(f"the hub's cluster is not ready ({error['description']}); start its other servers")
     if error is not None and error.get("err_code") != _STREAM_NOT_FOUND:
         raise Failure(ExitCode.FAILED, f"the hub has refused the change: {error['description']}")
-    return error is None
+    return result if error is None else None
 
 
 async def read_last_summary(credential: JoinCredential) -> HostSummary | None:
     """Check a credential against its hub, and return the last summary under its host name. Raises Failure."""
-    async with _connect(credential.servers, credential.ca, credential.check_seed.encode()) as client:
+    async with _connect(
+        credential.servers, ssl.create_default_context(cadata=credential.ca), credential.check_seed.encode()
+    ) as client:
         reply = await client.request(layout.last_summary_subject(credential.host), timeout=_REPLY_TIMEOUT_S)
     try:
         summary: HostSummary = decode(reply.data, HostSummary)

@@ -1,0 +1,82 @@
+"""Bad input to `hub` and `join`: a clear message, and nothing is changed."""
+
+import datetime as dt
+
+import msgspec
+import pytest
+
+from holdfast.shared.failures import ExitCode
+from holdfast.shared.keys import hub_store, store
+from holdfast.shared.keys.hub import Hub, JoinedHost
+from holdfast.shared.keys.link import HubLink, HubServer
+from holdfast.shared.runtime import wall_clock
+
+from .rig import Fleet, free_ports, run
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [
+        (("init",), "give the name"),
+        (("init", "a,b"), "three or five"),
+        (("init", "hub:99999"), "is not a server"),
+        (("init", "x1,x2,x3"), "--member"),
+        (("add", "node1"), "has no hub"),
+        (("add", "10.0.0.1"), "is not a host name"),
+    ],
+)
+async def test_a_mistake_creates_no_hub(tmp_path, arguments, text):
+    _, err = await run("hub", *arguments, "--directory", tmp_path, code=ExitCode.USAGE)
+    assert text in err
+    assert not list(tmp_path.iterdir())
+
+
+def make_credential(directory):
+    hub = Hub(secret="s", servers=(HubServer("127.0.0.1", free_ports()),), history_gb=1, history_days=1)  # noqa: S106
+    directory.mkdir()
+    hub_store.write_hub(directory, hub, wall_clock())
+    hub = msgspec.structs.replace(hub, hosts={"a": JoinedHost(full_name="a")})
+    return hub.make_credential("a", (directory / "ca.pem").read_bytes())
+
+
+@pytest.mark.parametrize(
+    ("host", "cut", "code", "text"),
+    [
+        ("b", None, ExitCode.POLICY, "this credential is for a, but this host is b"),
+        ("a", 200, ExitCode.USAGE, "is not a credential"),
+        ("a.example.com", None, ExitCode.UNREACHABLE, "cannot connect to the hub"),
+    ],
+)
+async def test_a_join_that_fails_writes_nothing(tmp_path, host, cut, code, text):
+    (tmp_path / "a.json").write_bytes(msgspec.json.encode(make_credential(tmp_path / "hub"))[:cut])
+    _, err = await run("join", tmp_path / "a.json", "--keys", tmp_path / "host/keys", code=code, HOLDFAST_HOST=host)
+    assert text in err
+    assert not (tmp_path / "host").exists()
+
+
+async def test_a_clone_of_a_joined_host_does_not_use_its_link(tmp_path):
+    keys = store.ensure_keys(tmp_path / "keys", "a")
+    link = HubLink(credential=make_credential(tmp_path / "hub"), ca_file="ca", machine=store.read_machine_fingerprint())
+    store.write_keys(keys, msgspec.structs.replace(store.read_keys(keys), link=link))
+    await run("keys", "init", keys, "--if-missing")
+    assert "leafnodes" in (keys / "users.conf").read_text()
+    (keys / "hub.json").write_bytes(msgspec.json.encode(msgspec.structs.replace(link, machine="another")))
+    _, err = await run("keys", "init", keys, "--if-missing")
+    assert "copied from another machine" in err
+    assert "leafnodes" not in (keys / "users.conf").read_text()
+
+
+async def test_an_expired_certificate_is_named_and_renewed_without_a_restart(tmp_path):
+    async with Fleet(tmp_path) as fleet:
+        (server,) = fleet.servers
+        credential = await fleet.add("a")
+        server.kill()
+        (server.directory / "server/server.pem").unlink()
+        hub_store.write_hub(
+            server.directory, hub_store.read_hub(server.directory), wall_clock() - dt.timedelta(days=2), days=1
+        )
+        await server.start()
+        _, err = await fleet.join(credential, "a", code=ExitCode.UNTRUSTED)
+        assert "certificate has expired" in err
+        await run("hub", "init", "--directory", server.directory)
+        await fleet.join(credential, "a")

@@ -31,6 +31,7 @@ from ._bus import (
 
 if TYPE_CHECKING:
     from ._nats import NatsBus, connect
+    from ._nats_admin import AdminConnection, connect_admin
     from ._nkeys import new_seed, public_key
     from .memory import DeliveryDelays, MemoryBus, MemoryServer
 else:  # a command needs one transport at most
@@ -38,6 +39,7 @@ else:  # a command needs one transport at most
         __name__,
         {
             "._nats": ("NatsBus", "connect"),
+            "._nats_admin": ("AdminConnection", "connect_admin"),
             "._nkeys": ("new_seed", "public_key"),
             ".memory": ("MemoryBus", "MemoryServer", "DeliveryDelays"),
         },
@@ -45,6 +47,7 @@ else:  # a command needs one transport at most
 
 __all__ = [
     "UNAUTHENTICATED_SERVER_WARNING",
+    "AdminConnection",
     "Bus",
     "BusAuthError",
     "BusError",
@@ -67,6 +70,7 @@ __all__ = [
     "WriteIgnored",
     "WrongRevision",
     "connect",
+    "connect_admin",
     "new_seed",
     "public_key",
 ]

@@ -57,7 +57,7 @@ def test_unreachable_nats_is_one_error_line_with_the_url(arguments: tuple[str, .
 @pytest.mark.parametrize(
     "arguments",
     [
-        ("status", "--host", "a.b"),
+        ("status", "--host", "a b"),
         ("status", "--nats", "nonsense"),
         ("status", "--timeout", "0"),
         ("inject",),

@@ -67,7 +67,8 @@ def join(
 def leave(keys: KeysOption = DEFAULT_KEYS) -> None:
     """Remove this host's link to its hub. To invalidate the credential too, run `holdfast hub revoke` on the hub."""
     existing = store.read_keys(keys)
-    has_left = existing.ca is not None and _store_link(keys, existing, None)
+    is_due = existing.link is not None or (keys / _PENDING_RESTART_FILE_NAME).exists()
+    has_left = is_due and _store_link(keys, existing, None)
     print_status("this host has left its hub" if has_left else "this host has not joined a hub")
 
 

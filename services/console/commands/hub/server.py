@@ -9,17 +9,15 @@ from pathlib import Path
 from typing import Any, Final
 
 import msgspec
-import nats
-from nats.aio.client import Client
 
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.keys import hub as layout
 from holdfast.shared.keys.link import HubServer, JoinCredential
-from holdfast.shared.protocol import ProtocolError, decode, permissions, subjects
+from holdfast.shared.protocol import ProtocolError, decode, subjects
 from holdfast.shared.protocol.hosts import HostSummary
-from holdfast.shared.runtime import public_key
+from holdfast.shared.runtime import BusAuthError, BusUnreachable, NoReply, public_key
+from holdfast.shared.runtime.bus import AdminConnection, connect_admin
 
-_REPLY_TIMEOUT_S: Final = 20.0
 _RETRY_S: Final = 0.5
 _X509_NO_CHECK_TIME: Final = 0x200000  # X509_V_FLAG_NO_CHECK_TIME of OpenSSL
 _MAX_CONNECTIONS: Final = 1 << 16
@@ -36,51 +34,27 @@ class HubUnreachable(Failure):
 
 
 @contextlib.asynccontextmanager
-async def _connect(servers: Iterable[HubServer], tls: ssl.SSLContext, seed: bytes) -> AsyncIterator[Client]:
+async def _connect(servers: Iterable[HubServer], tls: ssl.SSLContext, seed: bytes) -> AsyncIterator[AdminConnection]:
     """Connect to the first server that responds. Raises Failure."""
     problems = []
     for server in servers:
-        client, errors = Client(), list[Exception]()
-
-        async def record(error: Exception, errors: list[Exception] = errors) -> None:
-            errors.append(error)
-
+        hub = f"the hub at {server.address()}"
         try:
-            await client.connect(
-                f"tls://{server.address()}",
-                nkeys_seed_str=seed.decode(),
-                inbox_prefix=permissions.inbox_prefix(public_key(seed)),
-                tls=tls,
-                allow_reconnect=False,
-                max_reconnect_attempts=1,
-                reconnect_time_wait=0,
-                connect_timeout=int(_REPLY_TIMEOUT_S),
-                error_cb=record,
-            )
-        except (OSError, nats.errors.Error) as error:
-            problems.append(_describe_connect_error(server, errors[0] if errors else error))
-            continue
-        try:
-            yield client
-        except nats.errors.Error as error:
-            raise HubUnreachable(f"the hub at {server.address()} did not respond: {error}") from error
-        finally:
-            await client.close()
-        return
+            async with connect_admin(f"tls://{server.address()}", tls, seed) as connection:
+                yield connection
+        except BusUnreachable as error:
+            problems.append(f"cannot connect to {hub}: {error}")
+        except NoReply as error:
+            raise HubUnreachable(f"{hub} did not respond: {error}") from error
+        except BusAuthError as error:
+            if error.code == ExitCode.UNTRUSTED:
+                advice = "check this machine's clock; if it is right, run `holdfast hub init` on the hub"
+                raise Failure(ExitCode.UNTRUSTED, f"{hub} is not trusted: {error}; {advice}") from error
+            advice = "it was revoked or replaced; get the current one with `holdfast hub add`"
+            raise Failure(ExitCode.DENIED, f"{hub} does not accept this credential: {advice}") from error
+        else:
+            return
     raise HubUnreachable("; ".join(problems))
-
-
-def _describe_connect_error(server: HubServer, error: Exception) -> str:
-    """Return why a server is unreachable. Raises Failure if another server or a retry cannot help."""
-    if isinstance(error, ssl.SSLCertVerificationError):
-        advice = "check this machine's clock; if it is right, renew the certificate with `holdfast hub init` on the hub"
-        raise Failure(
-            ExitCode.UNTRUSTED, f"the hub at {server.address()} is not trusted: {error.verify_message}; {advice}"
-        )
-    if "authorization violation" in str(error).lower():
-        advice = "it was revoked or replaced; get the current one with `holdfast hub add`"
-        raise Failure(ExitCode.DENIED, f"the hub at {server.address()} does not accept this credential: {advice}")
-    return f"cannot connect to the hub at {server.address()}: {str(error) or 'timed out'}"
 
 
 async def apply_configuration(hub: layout.Hub, ca: str, *, forget: str = "", wait_s: float = 0.0) -> None:
@@ -111,9 +85,9 @@ async def apply_configuration(hub: layout.Hub, ca: str, *, forget: str = "", wai
             return
 
 
-async def _reload(client: Client, hub: layout.Hub) -> None:
+async def _reload(client: AdminConnection, hub: layout.Hub) -> None:
     """Reload the server, and disconnect the hosts whose key is no longer valid. A reload does that only for clients."""
-    server = f"$SYS.REQ.SERVER.{client._server_info['server_id']}"  # noqa: SLF001 - nats-py does not expose it
+    server = f"$SYS.REQ.SERVER.{client.server_id}"
     for _ in range(2):  # the imports of a new account work only after a second reload
         await _call(client, f"{server}.RELOAD")
     valid = {public_key(hub.derive_seed("link", host)) for host in hub.active_hosts}
@@ -123,10 +97,10 @@ async def _reload(client: Client, hub: layout.Hub) -> None:
             await _call(client, f"{server}.KICK", {"cid": connection["cid"]})
 
 
-async def _call(client: Client, subject: str, request: dict[str, Any] | None = None) -> dict[str, Any] | None:
+async def _call(client: AdminConnection, subject: str, request: dict[str, Any] | None = None) -> dict[str, Any] | None:
     """Send a request to the server's own API. Return None if its stream does not exist. Raises Failure."""
-    reply = await client.request(subject, msgspec.json.encode(request) if request else b"", timeout=_REPLY_TIMEOUT_S)
-    result: dict[str, Any] = msgspec.json.decode(reply.data)
+    reply = await client.request(subject, msgspec.json.encode(request) if request else b"")
+    result: dict[str, Any] = msgspec.json.decode(reply)
     error = result.get("error")
     if error is not None and error.get("err_code") in _CLUSTER_NOT_READY_CODES:
         raise HubUnreachable(f"the hub's cluster is not ready ({error['description']}); start its other servers")
@@ -140,9 +114,9 @@ async def read_last_summary(credential: JoinCredential) -> HostSummary | None:
     async with _connect(
         credential.servers, ssl.create_default_context(cadata=credential.ca), credential.check_seed.encode()
     ) as client:
-        reply = await client.request(layout.last_summary_subject(credential.host), timeout=_REPLY_TIMEOUT_S)
+        reply = await client.request(layout.last_summary_subject(credential.host))
     try:
-        summary: HostSummary = decode(reply.data, HostSummary)
+        summary: HostSummary = decode(reply, HostSummary)
     except ProtocolError:  # a status without a payload: there is none
         return None
     return summary

@@ -25,6 +25,9 @@ class EmptySession:
     def statistics(self) -> BusStatistics:
         return BusStatistics(reconnects=0, malformed=0, dropped_messages=0, events_pending=0, connected=True)
 
+    async def keys(self, _prefix: str) -> tuple[()]:
+        return ()
+
     async def related_addresses(self, device: str | None) -> tuple[str, ...]:
         assert device is None
         return ("*",)

@@ -16,7 +16,15 @@ from holdfast.shared.keys.users import list_users, render_users_config
 from holdfast.shared.protocol.routes import SERVICE_USERS
 from holdfast.shared.runtime import new_seed, public_key
 
-SEED_NAMES = {f"{user}-lab" for user in SERVICE_USERS} | {"hotplug", "aer", "dpc", "coordinator", "operator", "viewer"}
+SEED_NAMES = {f"{user}-lab" for user in SERVICE_USERS} | {
+    "hotplug",
+    "aer",
+    "dpc",
+    "coordinator",
+    "operator",
+    "viewer",
+    "monitor",
+}
 PEM_FILES = {"ca.pem", "ca-key.pem", "server.pem", "server-key.pem"}
 NOW = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
 

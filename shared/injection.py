@@ -22,7 +22,7 @@ AER_INJECT_MODULE: Final = "aer_inject"
 _DPC_TRIGGERS: Final = reg.DpcControl.TRIGGER_ON_FATAL | reg.DpcControl.TRIGGER_ON_NONFATAL
 INJECTION_REGISTERS: Final = (
     reg.PM_CONTROL, reg.DPC_CAPABILITIES, reg.DPC_CONTROL, reg.DPC_STATUS,
-    reg.UNCORRECTABLE_MASK, reg.UNCORRECTABLE_SEVERITY, reg.CORRECTABLE_MASK,
+    reg.UNCORRECTABLE_STATUS, reg.UNCORRECTABLE_MASK, reg.UNCORRECTABLE_SEVERITY, reg.CORRECTABLE_MASK,
 )  # fmt: skip
 
 RegisterReader: TypeAlias = Callable[[Function, reg.Register], int]  # 0 for a register that the function lacks
@@ -46,6 +46,7 @@ def find_dpc_obstacle(
         return f"{port.address} has no DPC capability"
     control, has_driver = read(port, reg.DPC_CONTROL), PortService.DPC in services(port.address)
     is_kernel_port = topology.control(port.address).errors is Owner.KERNEL
+    has_stale_surprise_down = read(port, reg.UNCORRECTABLE_STATUS) & reg.Uncorrectable.SURPRISE_DOWN
     obstacles = (
         (
             not read(port, reg.DPC_CAPABILITIES) & reg.DpcCapabilities.SOFTWARE_TRIGGERING,
@@ -66,6 +67,14 @@ def find_dpc_obstacle(
             f"the kernel's DPC driver is not bound to {port.address}, so nothing would release the port",
         ),
         (read(port, reg.PM_CONTROL) & reg.PM_POWER_STATE, _describe_suspended(port)),
+        # drivers/pci/pcie/dpc.c, dpc_is_surprise_removal: it reads neither the mask nor the trigger reason.
+        (
+            has_driver and port.hotplug_capable and has_stale_surprise_down,
+            (
+                f"{port.address} has an old Surprise Down error latched, so the kernel may take the containment for a "
+                f"removal and not recover it; clear it with `setpci -s {port.address} ECAP_AER+4.l=20`"
+            ),
+        ),
     )
     return next((why for applies, why in obstacles if applies), "")
 
@@ -89,6 +98,10 @@ def find_error_obstacle(error: AerError, topology: Topology, read: RegisterReade
         (
             function.address != port and any(below.kind.is_bridge for below in topology.descendants(port)),
             f"aer_inject is not safe with a bridge below the port; inject the error at {port} instead",
+        ),
+        (
+            function.address != port and len({below.address.bus for below in topology.descendants(port)}) > 1,
+            f"aer_inject is not safe with virtual functions on further buses; inject the error at {port} instead",
         ),
         (read(root, reg.PM_CONTROL) & reg.PM_POWER_STATE, _describe_suspended(root)),
     )

@@ -16,11 +16,12 @@ from holdfast.shared import client
 from holdfast.shared.client import HostClient
 from holdfast.shared.command.connection import add_connection_options, open_session, run_coroutine
 from holdfast.shared.failures import ExitCode, Failure, UsageError
+from holdfast.shared.linux import read_text
 from holdfast.shared.pcie import Function
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.runtime import wall_clock
-from holdfast.shared.target import BusTarget
+from holdfast.shared.target import DEFAULT_HOST, DEFAULT_NATS_URL, BusTarget
 from holdfast.shared.terminal.options import JsonOption
 from holdfast.shared.terminal.output import (
     confirm,
@@ -35,7 +36,7 @@ from holdfast.shared.terminal.parameters import Argument, Option
 from . import machine, report
 from .host import TestedHost
 from .linux import LinuxHost
-from .listing import list_ports
+from .listing import SIMULATOR_NOTICE, list_ports
 from .plan import STEP_DESCRIPTIONS, Conditions, Step, find_refusal, plan_steps
 from .progress import read_boot_id
 from .report import Machine, Report, StepResult
@@ -44,6 +45,7 @@ from .state import HostState
 from .steps import StepRunner
 
 _LOOPBACK_NAMES: Final = frozenset({"127.0.0.1", "localhost", "::1"})
+_PINNED_NAME_FILE: Final = Path("/run/holdfast-host/environment")  # the name that deploy/deb/holdfast passes
 _STEP_COLUMNS: Final = max(map(len, Step))
 
 
@@ -114,6 +116,13 @@ def selftest(
     raise Exit(run_coroutine(run()))
 
 
+def is_default_target(target: BusTarget) -> bool:
+    """Return whether the target is where this machine's services would run. Any other may be a stopped simulator."""
+    url, pinned = urlsplit(target.url), (read_text(_PINNED_NAME_FILE) or "").partition("=")[2]
+    is_local = url.hostname in _LOOPBACK_NAMES and url.port in {None, urlsplit(DEFAULT_NATS_URL).port}
+    return is_local and target.host in {DEFAULT_HOST, socket.gethostname().partition(".")[0], pinned}
+
+
 @contextlib.asynccontextmanager
 async def _open_host(target: BusTarget) -> AsyncIterator[TestedHost]:
     """Yield the simulator if that is what runs at the target, and otherwise this machine. Never another machine."""
@@ -121,17 +130,13 @@ async def _open_host(target: BusTarget) -> AsyncIterator[TestedHost]:
         session: HostClient | None = None
         try:
             session = await stack.enter_async_context(open_session(target))
-            topology = await session.topology()
         except Failure as failure:
-            is_this_machine = urlsplit(target.url).hostname in _LOOPBACK_NAMES and (
-                session is None or target.host == socket.gethostname().partition(".")[0]
-            )
-            if failure.code is not ExitCode.UNREACHABLE or not is_this_machine:
+            if failure.code is not ExitCode.UNREACHABLE or not is_default_target(target):
                 raise
-            session = None
+        # A NATS server whose fabric does not respond is an error: it may belong to a simulator that is starting.
         if session is None:
             yield LinuxHost(None, target.timeout_s)
-        elif topology.has_kernel:
+        elif (topology := await session.topology()).has_kernel:
             if topology.boot_id != read_boot_id():
                 raise Failure(
                     ExitCode.POLICY, f"{target.host} is another machine; run `holdfast selftest` there, as root"
@@ -246,10 +251,12 @@ def _make_report(
     messages: tuple[str, ...],
 ) -> Report:
     waits = None if conditions.support is None else conditions.support.pciehp_waits_for_dpc
+    has_slots = bool(state.topology.hotplug_slots(port.address))
+    answer = report.answer(port, steps, waits, has_slots_below=has_slots)
     return Report(
         simulator=not state.topology.has_kernel,
         port=port.address,
-        answer=report.answer(port, steps, waits),
+        answer=answer if state.topology.has_kernel else f"{answer} {SIMULATOR_NOTICE}",
         steps=tuple(steps),
         machine=described,
         firmware_first=state.topology.firmware_first,

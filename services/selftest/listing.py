@@ -1,5 +1,7 @@
 """`holdfast selftest` without a device: every port, what mode protect would add, and whether it can be tested."""
 
+from typing import Final
+
 import msgspec
 
 from holdfast.shared.pcie import Address
@@ -8,6 +10,8 @@ from holdfast.shared.terminal.rich_output import print_table
 
 from .host import TestedHost
 from .plan import Step, describe_benefit, find_refusal, plan_steps
+
+SIMULATOR_NOTICE: Final = "This was the simulator, not this server."
 
 
 class PortListing(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,6 +52,8 @@ async def list_ports(host: TestedHost, *, as_json: bool) -> None:
     print_table(
         ("PORT", "SLOT", "DEVICE", "MODE PROTECT ADDS", "SAFE TO TEST"), rows, empty="this host has no PCIe port"
     )
+    if not topology.has_kernel:
+        print_status(SIMULATOR_NOTICE)
     testable = [row for row in listings if not row.refused]
     if best := min(testable, key=lambda row: (len(row.skipped), len(topology.descendants(row.port))), default=None):
         print_status(f"Nothing was changed. To test a device: holdfast selftest {best.device}")

@@ -75,6 +75,10 @@ def find_refusal(state: HostState, port: Function, uses: Iterable[Use]) -> str:
         return "no device responds below the port"
     if described := "; ".join(dict.fromkeys(use.detail or use.name for use in busy)):
         return f"in use: {described}"
+    # Unbinding the driver of a physical function removes its virtual functions, and their settings do not return.
+    physical = (function.physical_function for function in state.topology.descendants(port.address))
+    if state.topology.has_kernel and (owner := next(filter(None, physical), None)):
+        return f"the virtual functions of {owner} would lose their settings; write 0 to its sriov_numvfs"
     return f"the kernel marks {fragile[0]} as not surviving a bus reset" if fragile else ""
 
 
@@ -132,7 +136,8 @@ def _find_comparison_obstacle(state: HostState, conditions: Conditions) -> str:
 def describe_benefit(state: HostState, port: Function, conditions: Conditions) -> str:
     """Return what mode protect would add on a port, as far as the registers and the kernel's configuration show it."""
     if not port.hotplug_capable:
-        return "nothing: not a hotplug slot"
+        has_slots = state.topology.hotplug_slots(port.address)
+        return "see the hotplug slots below this port" if has_slots else "nothing: not a hotplug slot"
     if why := conditions.find_protect_obstacle(port.address):
         return f"nothing: {why}"
     contains = any(state.topology.get(above).capabilities.dpc for above in state.topology.path_to_root(port.address))

@@ -24,6 +24,8 @@ _IDENTIFIER_REGEX: Final = re.compile(
     | \b (?:0x)? [0-9a-f]{12,} \b                               # the same without separators
     | \b (?:nqn|iqn|eui|naa) \. \S+                             # storage names, which embed serial numbers
     | \b (?:serial (?:[\s_]?(?:number|num|no))? | s/?n) (?:\s*[:=#]\s*|\s+) \S+
+      (?:(?<=,) \s 0x[0-9a-f]+)?                                # a firmware error record prints it in two halves
+    | \b fru_text: .*                                           # free text of the firmware about a part
     | (?<![\w:.]) (?:\d{1,3}\.){3}\d{1,3} (?![\w.])             # IPv4 addresses
     | \b (?:[0-9a-f]{1,4}:){1,6} : [0-9a-f:]+ | \b (?:[0-9a-f]{1,4}:){7}[0-9a-f]{1,4}  # IPv6 addresses
     """,
@@ -102,26 +104,35 @@ def _list_passed(steps: Iterable[StepResult]) -> list[Step]:
     return [step.step for step in steps if step.result is Result.PASS and step.step not in others]
 
 
-def answer(port: Function, steps: Sequence[StepResult], pciehp_waits_for_dpc: bool | None) -> str:
+def answer(
+    port: Function, steps: Sequence[StepResult], pciehp_waits_for_dpc: bool | None, *, has_slots_below: bool = False
+) -> str:
     """Answer in one line whether Holdfast is safe on the port, and whether it helps there."""
     passed = _list_passed(steps)
     skipped = [step.step for step in steps if step.result is Result.SKIPPED and step.step is not Step.LINUX_ALONE]
-    if failed := [step for step in steps if step.result is Result.FAIL]:
+    failed = [step for step in steps if step.result is Result.FAIL]
+    # A device that Linux alone has lost for good also fails `restored`. Holdfast has no part in either.
+    is_lost_by_linux = bool(failed and passed and failed[0].device_lost)
+    if failed and not is_lost_by_linux:
         return (
             f"Holdfast is NOT shown to be safe on {port.address}: step {failed[0].step} failed: {failed[0].details[0]}."
         )
     if not passed:
         return f"Nothing is known about Holdfast on {port.address}: every step was skipped."
+    every = "every step with protection" if is_lost_by_linux else "every step"
     safe = f"Holdfast was safe on {port.address} in " + (
-        f"the steps that ran (not tested: {', '.join(skipped)})" if skipped else "every step"
+        f"the steps that ran (not tested: {', '.join(skipped)})" if skipped else every
     )
-    return f"{safe}. {_describe_help(port, steps, passed, pciehp_waits_for_dpc)}."
+    if port.hotplug_capable or has_slots_below:
+        helps = _describe_help(steps, passed, pciehp_waits_for_dpc)
+    else:
+        helps = "It helps little here: this is not a hotplug slot, so Linux does not remove the device either"
+    damage = f" After step {Step.LINUX_ALONE} the device is NOT as it was: {failed[0].details[0]}." if failed else ""
+    return f"{safe}. {helps}.{damage}"
 
 
-def _describe_help(port: Function, steps: Iterable[StepResult], passed: Sequence[Step], waits: bool | None) -> str:
+def _describe_help(steps: Iterable[StepResult], passed: Sequence[Step], waits: bool | None) -> str:
     lost = next((step.device_lost for step in steps if step.step is Step.LINUX_ALONE), None)
-    if not port.hotplug_capable:
-        return "It helps little here: this is not a hotplug slot, so Linux does not remove the device either"
     if Step.DPC not in passed:
         with_holds = "It helps tools that drop the link; w" if Step.HOLD in passed else "W"
         return f"{with_holds}hether it helps in a DPC recovery here is unknown"

@@ -29,6 +29,8 @@ _MASKS: Final = (
     (reg.LINK_CONTROL, reg.LinkControl.LINK_DISABLE, True, "the link is still disabled"),
     (reg.BRIDGE_CONTROL, reg.BridgeControl.SECONDARY_BUS_RESET, True, "the bus is still in reset"),
 )  # fmt: skip
+# NVIDIA's driver reports no UUID from its start until a process opens the GPU.
+_GPU_UUID_PREFIX: Final = "GPU-"
 _MASK_BITS: Final = {register: int(bits) for register, bits, _, _ in _MASKS}
 
 
@@ -112,8 +114,11 @@ def compare(
                 notes.append(f"{address} has counted {count} correctable errors")
         if function.is_port and after.topology.children(address):
             was, rate = before.link_rate(address), after.link_rate(address)
+            # A GPU lowers the speed of its link when it is idle.
+            has_gpu = any(below.identity.is_display for below in before.topology.descendants(address))
             if rate.speed < was.speed or rate.width < was.width:
-                faults.append(f"the link of {address} was {was} and is now {rate}")
+                findings = notes if has_gpu and rate.width >= was.width else faults
+                findings.append(f"the link of {address} was {was} and is now {rate}")
     return Differences(tuple(faults), tuple(notes))
 
 
@@ -132,7 +137,7 @@ def _compare_binding(before: HostState, after: HostState, address: Address, surv
     if driver != new_driver:
         yield f"the driver of {address} was {driver or 'none'} and is now {new_driver or 'none'}"
     names, new_names = set(before.names.get(address, ())), set(after.names.get(address, ()))
-    if lost := ", ".join(sorted(names - new_names)):
+    if lost := ", ".join(sorted(name for name in names - new_names if not name.startswith(_GPU_UUID_PREFIX))):
         gained = ", ".join(sorted(new_names - names))
         yield f"{lost} of {address} was renamed to {gained}" if gained else f"{lost} of {address} is gone"
 

@@ -19,7 +19,7 @@ from holdfast.shared.protocol.records import Verdict
 from holdfast.shared.protocol.requests import Cause, HoldDriverPolicy
 
 from .host import StepFailed, StepSkipped, TestedHost
-from .plan import Conditions, Step, choose_fatal_error
+from .plan import Conditions, Step, choose_fatal_error, find_refusal
 from .report import Result, StepResult
 from .state import Differences, HostState, Survival, compare, was_removed
 
@@ -290,6 +290,12 @@ class StepRunner:
         async def is_removed() -> bool:
             return was_removed(before, await self._host.read_state(self._address), self._address)
 
+        async def check_unused() -> None:  # no request to the fabric does that for this step
+            below = tuple(function.address for function in before.topology.descendants(self._address))
+            if why := find_refusal(before, self._port, await self._host.find_uses(below)):
+                raise Failure(ExitCode.POLICY, why)
+
+        await _skip_if_refused(check_unused)
         await self._host.request_card_move(self._address, insert=False)
         if not await _poll(is_removed, self._timeout_s):
             if (await self._host.read_state(self._address)).topology.children(self._address):

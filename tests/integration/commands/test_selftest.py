@@ -5,8 +5,11 @@ from typing import Final
 
 import pytest
 
+from holdfast.services.selftest import command
+from holdfast.services.selftest.simulator import SimulatorHost
 from holdfast.shared.failures import ExitCode
 from holdfast.shared.protocol.events import EventType
+from holdfast.shared.protocol.fabric import Use, UseKind
 from tests.integration.bench import simulated_stack_fixture
 from tests.integration.cli import Cli
 from tests.integration.invariants import assert_invariants, opened_leases, wait_quiet
@@ -49,11 +52,31 @@ async def test_every_step_really_happens_and_passes(bench):
     assert len(bench.events(EventType.DEVICE_REMOVED, since=since)) == 1
 
 
+async def test_it_does_not_ask_for_a_card_that_has_come_into_use(bench, monkeypatch):
+    uses = iter([()])
+
+    async def find_uses(_host, functions):
+        return next(uses, (Use(function=functions[0], kind=UseKind.MOUNTED, name="/data"),))
+
+    monkeypatch.setattr(SimulatorHost, "find_uses", find_uses)
+    since = bench.mark()
+    _, _, steps = await selftest(bench, CARD, "--pull")
+    assert steps["pull"] == ("skipped", "in use: /data")
+    assert not bench.events(EventType.DEVICE_REMOVED, since=since)
+
+
+async def test_a_fabric_that_does_not_respond_is_no_reason_to_test_this_machine(bench, monkeypatch):
+    monkeypatch.setattr(command.LinuxHost, "__init__", lambda *_: pytest.fail("it has opened the real host"))
+    monkeypatch.setattr(command.socket, "gethostname", lambda: "server")
+    code, _, err = await Cli(bench).run("selftest", "--host", "server")
+    assert (code, "no response from fabric" in err) == (ExitCode.UNREACHABLE, True), err
+
+
 async def test_a_port_without_dpc_skips_that_step_and_claims_nothing_about_it(bench):
     code, answer, steps = await selftest(bench, NO_DPC_CARD)
     assert (code, steps["dpc"]) == (0, ("skipped", "0000:00:02.0 has no DPC capability"))
     assert "not tested: dpc" in answer
-    assert answer.endswith("is unknown.")
+    assert answer.endswith("is unknown. This was the simulator, not this server.")
 
 
 async def test_a_driver_that_does_not_recover_is_named_and_ends_the_test(bench):

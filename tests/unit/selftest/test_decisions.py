@@ -7,14 +7,17 @@ import pytest
 
 from holdfast.services.machine.machine import Machine
 from holdfast.services.machine.topology.loader import parse_topology as parse_machine
+from holdfast.services.selftest.command import is_default_target
 from holdfast.services.selftest.plan import Conditions, Step, find_refusal, plan_steps
 from holdfast.services.selftest.report import Result, StepResult, answer, describe_functions, redact, select_messages
 from holdfast.services.selftest.state import HostState, Survival, compare
 from holdfast.shared.examples import DATA_DIRECTORY
+from holdfast.shared.injection import AerError, find_error_obstacle
 from holdfast.shared.pcie import Address, parse_topology
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.pcie.errors import Severity
 from holdfast.shared.protocol.fabric import HostSupport, Mode, PortService, PortSupport, Use, UseKind
+from holdfast.shared.target import BusTarget
 
 pytestmark = pytest.mark.virtual_time
 PORT, NIC, SWITCH_PORT, DRIVE = map(Address.parse, ("00:02.0", "3b:00.0", "00:01.0", "04:00.0"))
@@ -90,6 +93,60 @@ async def test_new_interrupt_vectors_and_the_injected_error_are_no_faults(before
     )
 
 
+async def test_an_idle_gpu_may_slow_its_link_and_hide_its_uuid_but_not_lose_lanes(before):
+    status = before.read(before.topology.get(PORT), reg.LINK_STATUS)
+    slower, narrower = (PORT, reg.LINK_STATUS, status & 0xF ^ 1), (PORT, reg.LINK_STATUS, status & 0x3F0 ^ 0x10)
+    assert compare(before, changed(before, slower), PORT, Survival.BINDING).faults
+    to_display = before.read(before.topology.get(NIC), reg.REVISION_AND_CLASS) & 0xFF00_0000 ^ 0x0300_0000
+    gpu = changed(before, (NIC, reg.REVISION_AND_CLASS, to_display), names={NIC: ("GPU-0d8f3c1e",)})
+    faults, notes = compare(gpu, changed(gpu, slower, names={}), PORT, Survival.BINDING)
+    assert (faults, len(notes)) == ((), 1)
+    assert compare(gpu, changed(gpu, narrower), PORT, Survival.BINDING).faults
+
+
+async def test_virtual_functions_refuse_the_test_and_on_another_bus_an_error_at_the_card(before):
+    virtual = msgspec.structs.replace(before.topology.get(NIC), address=Address.parse("3c:00.0"), physical_function=NIC)
+    functions = tuple(sorted((*before.topology, virtual), key=lambda function: function.address))
+    state = msgspec.structs.replace(before, topology=msgspec.structs.replace(before.topology, functions=functions))
+    assert "sriov_numvfs" in find_refusal(state, state.topology.get(PORT), ())
+    errors = (AerError(address, reg.Uncorrectable.MALFORMED_TLP) for address in (NIC, PORT))
+    at_card, at_port = (find_error_obstacle(item, state.topology, state.read, state.bound_services) for item in errors)
+    assert ("further buses" in at_card, at_port) == (True, "")
+
+
+@pytest.mark.parametrize(
+    ("url", "host", "is_default"),
+    [
+        ("nats://127.0.0.1:4222", "lab", True),
+        ("tls://127.0.0.1:4222", "server", True),
+        ("nats://127.0.0.1:4333", "lab", False),
+        ("nats://127.0.0.1:4222", "another-server", False),
+        ("nats://nats.example:4222", "server", False),
+    ],
+)
+def test_only_the_default_target_stands_for_this_machine(monkeypatch, url, host, is_default):
+    monkeypatch.setattr("socket.gethostname", lambda: "server.example")
+    assert is_default_target(BusTarget(url, host)) is is_default
+
+
+async def test_a_device_that_linux_alone_does_not_bring_back_is_not_blamed_on_holdfast(before):
+    steps = [
+        StepResult(step=Step.DPC, result=Result.PASS, details=("",)),
+        StepResult(step=Step.LINUX_ALONE, result=Result.FAIL, details=("it is missing",), device_lost=True),
+        StepResult(step=Step.RESTORED, result=Result.FAIL, details=("it is missing",)),
+    ]
+    text = answer(before.topology.get(PORT), steps, None)
+    assert text.startswith(f"Holdfast was safe on {PORT} in every step with protection. It helps here")
+    assert text.endswith("the device is NOT as it was: it is missing.")
+
+
+async def test_the_slots_of_a_switch_count_for_the_port_above_it(before):
+    port = msgspec.structs.replace(before.topology.get(SWITCH_PORT), slot_capabilities=None)
+    steps = [StepResult(step=Step.DPC, result=Result.PASS, details=("",))]
+    assert "helps little" in answer(port, steps, None)
+    assert "is unknown" in answer(port, steps, None, has_slots_below=True)
+
+
 def with_dpc_enabled(state):
     is_enabled = state.read(state.topology.get(PORT), reg.DPC_CONTROL) & reg.DpcControl.TRIGGER_ON_FATAL
     return state if is_enabled else changed(state, (PORT, reg.DPC_CONTROL, reg.DpcControl.TRIGGER_ON_FATAL))
@@ -100,6 +157,7 @@ def with_dpc_enabled(state):
     [
         ([], {}, {}, {}),
         ([(PORT, reg.DPC_CAPABILITIES, reg.DpcCapabilities.SOFTWARE_TRIGGERING)], {}, {}, {"dpc": "Software Trigger"}),
+        ([(PORT, reg.UNCORRECTABLE_STATUS, reg.Uncorrectable.SURPRISE_DOWN)], {}, {}, {"dpc": "Surprise Down"}),
         ([], {"services": {}}, {}, {"dpc": "DPC driver", "fatal-error": "AER driver"}),
         ([(PORT, reg.PM_CONTROL, 3)], {}, {}, {"dpc": "suspended", "fatal-error": "suspended"}),
         ([], {"flags": ["locked_down"]}, {}, dict.fromkeys(("hold", "bus-reset", "dpc"), "lockdown")),
@@ -157,6 +215,8 @@ async def test_the_answer_claims_only_what_was_observed(before, dpc, lost, waits
         ("igb 0000:02:00.0 enx525400123457: renamed from eth0", "525400123457"),
         ("mlx5_core 0000:3b:00.0: node GUID 0x0002c90300a1b2c3", "00a1b2c3"),
         ("ice 0000:3b:00.0: MAC:b4:96:91:aa:bb:cc", "aa:bb:cc"),
+        ("{1}[Hardware Error]:   serial number: 0xffaabbcc, 0xb49691ff", "b49691ff"),
+        ("{1}[Hardware Error]:  fru_text: Slot 3 PHLN0123", "PHLN0123"),
         ("nvme nvme0: subsystem nqn.2019-08.org.qemu:S4EWNX0M", "S4EWNX0M"),
         ("mpt3sas 0000:3b:00.0: Serial Number: SP61234567", "SP61234567"),
         ("nvme nvme0: controller PHLJ_9123 on Rack7-Node3.example.com", "PHLJ_9123"),

@@ -19,7 +19,7 @@ import msgspec
 from holdfast.services.fabric.linux.config_space import read_config, write_config
 from holdfast.shared.failures import ExitCode, Failure, UsageError
 from holdfast.shared.injection import AER_INJECT_MODULE
-from holdfast.shared.linux import PciSysfs, read_text
+from holdfast.shared.linux import PciSysfs, read_text, write_text
 from holdfast.shared.pcie import Address, parse_function, read_from_image
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.pcie.errors import dpc_reason
@@ -30,6 +30,7 @@ _RECORD_NAME: Final = "selftest.json"
 _BOOT_ID_FILE: Final = Path("/proc/sys/kernel/random/boot_id")
 _MODULE_DIRECTORY: Final = Path("/sys/module") / AER_INJECT_MODULE
 _LOCK_POLL_S: Final = 0.2
+_LINK_TRAINING_S: Final = 2.0
 
 
 class Progress(msgspec.Struct, frozen=True, kw_only=True):
@@ -155,3 +156,15 @@ def _release_software_containment(port: Address) -> None:
     if is_ours and not status & reg.DpcStatus.RP_BUSY:
         release = (reg.DpcStatus.TRIGGER | reg.DpcStatus.INTERRUPT).to_bytes(reg.DPC_STATUS.width, "little")
         write_config(config, function.register_offset(reg.DPC_STATUS), release)
+        if not function.hotplug_capable:  # pciehp does this for a slot
+            _enumerate_again(port)
+
+
+def _enumerate_again(port: Address) -> None:
+    """Have the kernel enumerate the devices below a port again, because the containment has reset them unnoticed."""
+    files = PciSysfs()
+    time.sleep(_LINK_TRAINING_S)
+    for address in files.list_subtree(port):
+        if files.parent_bridge(address) == port:
+            write_text(files.function_directory(address) / "remove", "1")
+    write_text(files.function_directory(port) / "rescan", "1")

@@ -106,7 +106,7 @@ def compare(
             faults.append(f"{address} has another identity: {', '.join(sorted(changed))}")
             continue
         faults += (*_compare_binding(before, after, address, survival), *_compare_masks(before, after, function))
-        changes = notes if survival is Survival.IDENTITY else faults
+        changes = notes if survival is Survival.IDENTITY and was_removed(before, after, port) else faults
         changes += _compare_registers(before, after, function)
         if injected_errors is not None:
             changes += _compare_errors(before, after, function, injected_errors if address == port else 0)

@@ -1,6 +1,7 @@
 """`holdfast selftest` and `holdfast inject` from the installed package. The tests share a guest, and run in order."""
 
 import json
+import signal
 
 import pytest
 
@@ -11,7 +12,7 @@ from . import debian
 from .links import set_parameters
 from .packages import UnavailableError
 from .recovery.bed import boot_recovery_bed
-from .recovery.model import NO_HANDLERS_FUNCTION, PORTS, Card, Platform
+from .recovery.model import PORTS, Card, Platform
 from .selftest_rig import RECORD, RUN_S, Selftest, at_step, install_injector, results_of
 
 pytestmark = [pytest.mark.long_guest, pytest.mark.campaign, pytest.mark.timeout(3600)]
@@ -25,7 +26,7 @@ def bed(kernel, tmp_path_factory):
     directory = tmp_path_factory.mktemp("bed")
     package = debian.build(directory)
     try:
-        with boot_recovery_bed(kernel, directory, two_functions=True, parameters="boot=systemd") as booted:
+        with boot_recovery_bed(kernel, directory, parameters="boot=systemd") as booted:
             debian.prepare_and_install(booted.guest, package)
             install_injector(booted.guest, kernel)
             yield booted
@@ -78,18 +79,21 @@ def test_it_passes_natively(selftest, card):
 
 
 def test_it_names_a_driver_that_does_not_recover(bed, selftest):
-    bed.configure(driver_delay_s=0.1)
+    device = f"/sys/bus/pci/devices/{SLOW.function}"
+    use_driver = (
+        f"echo $NAME > {device}/driver_override; echo {SLOW.function} > {device}/driver/unbind; "
+        f"echo {SLOW.function} > /sys/bus/pci/drivers_probe"
+    )
+    bed.guest.run(use_driver, NAME="no_handlers")
     code, report, steps = selftest.test(SLOW.function, SHORT)
+    bed.guest.run(use_driver, NAME="")
     assert code == ExitCode.FAILED
-    assert steps["dpc"].startswith("fail")
-    assert f"driver no_handlers of {NO_HANDLERS_FUNCTION} did not recover" in steps["dpc"]
+    assert steps["dpc"].startswith(f"fail: driver no_handlers of {SLOW.function} did not recover")
     assert results_of(steps)["fatal-error"] == "skipped"
     assert "NOT shown to be safe" in report["answer"]
 
 
-def test_linux_alone_loses_the_slow_card(bed, selftest):
-    bed.guest.run(f"echo 1 > /sys/bus/pci/devices/{NO_HANDLERS_FUNCTION}/remove")
-    bed.configure(driver_delay_s=6)
+def test_linux_alone_loses_the_slow_card(selftest):
     code, report, steps = selftest.test(SLOW.function, "--linux-alone")
     assert (code, set(results_of(steps).values())) == (0, {"pass"})
     assert report["answer"].endswith("It helps here: Linux alone lost the device in the same containment.")
@@ -129,25 +133,29 @@ def test_it_names_what_is_not_restored(bed, selftest, damage, repair, finding):
     assert finding.format(**fields) in failed[0]
 
 
-# The moment within each step at which it has changed the most.
+# The moment within each step at which it has changed the most. Step `restored` only reads.
 DEEPEST = {
     "hold": f"[ $(setpci -s {NIC.port} CAP_EXP+10.b) = 10 ] || [ ! -e /sys/bus/pci/devices/{NIC.function}/driver ]",
     "bus-reset": f"[ ! -e /sys/bus/pci/devices/{NIC.function}/driver ]",
     "dpc": "dmesg | /run/busybox tail -n 12 | /run/busybox grep -q 'containment event'",
     "fatal-error": "dmesg | /run/busybox tail -n 12 | /run/busybox grep -q 'Injecting errors'",
     "killed-client": f"[ ! -e /sys/bus/pci/devices/{NIC.function}/driver ]",
+    "pull": "sleep 5",
     "linux-alone": "dmesg | /run/busybox tail -n 12 | /run/busybox grep -q 'containment event'",
 }
 
 
-@pytest.mark.parametrize("step", DEEPEST)
-def test_killed_at_a_step_the_port_is_restored_and_the_next_run_names_the_step(bed, selftest, step):
+@pytest.mark.parametrize(
+    ("step", "number"),
+    [*((step, signal.SIGKILL) for step in DEEPEST), ("hold", signal.SIGTERM), ("fatal-error", signal.SIGINT)],
+)
+def test_killed_at_a_step_the_port_is_restored_and_the_next_run_names_the_step(bed, selftest, step, number):
     guest = bed.guest
     before = port_state(guest, NIC)
-    process = selftest.begin(NIC.function, "--linux-alone")
+    process = selftest.begin(NIC.function, f"--{step}" if step in {"pull", "linux-alone"} else "")
     wait = f"{at_step(step)}; dmesg -C; until {DEEPEST[step]}; do :; done"
-    guest.start(f"{wait}; kill -9 {process.pid}").wait(RUN_S)
-    assert process.wait()[0] == 137
+    guest.start(f"{wait}; kill -{number:d} {process.pid}").wait(RUN_S)
+    assert process.wait()[0] == 128 + number
     guest.eventually(lambda: not guest.run("pgrep -f '[s]ervices\\.(local|selftest)|[J]ANITOR' || true"), "the cleanup")
     guest.eventually(lambda: port_state(guest, NIC) == before, "the restored port")
     assert f"it was interrupted during step {step}" in selftest.run("selftest")[1]

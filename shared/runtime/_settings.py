@@ -35,6 +35,7 @@ DEFAULT_HEALTH_PORTS: Final = {
     "kernel": 9466,
     "page": 9467,
 }
+MONITOR_SERVICE: Final = "monitor"  # listens at HOLDFAST_METRICS, so that a shared file can set its address alone
 _DEFAULT_HEALTH_HOST: Final = "127.0.0.1"
 _DISABLED_VALUE: Final = "off"
 _MAX_TCP_PORT: Final = 65535
@@ -130,6 +131,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     failpoints: str = ""  # for tests: points at which the process is killed, stopped, fails or waits
     # host:port for health checks and metrics, or `off`; port 0 picks a free port; if empty, the service's default
     health: str = ""
+    # host:port at which the monitor serves the metrics of all services and its health checks, or `off`
+    metrics: str = "127.0.0.1:9468"
+    # endpoints that the monitor reads, as comma-separated service=host:port; if empty, the defaults on 127.0.0.1
+    metrics_sources: tuple[str, ...] = ()
     page: str = "127.0.0.1:9480"  # host:port of the web UI, or `off`; port 0 picks a free port
     page_password: Path | None = None  # file with the web UI's password
     page_certificate: Path | None = None  # PEM file with certificate and key; enables HTTPS for the web UI
@@ -182,9 +187,18 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     def health_address(self, service: str) -> tuple[str, int] | None:
         """Return the host and port for health checks and metrics, or None if they are disabled."""
+        if service == MONITOR_SERVICE:
+            return None if self.metrics == _DISABLED_VALUE else _parse_host_port(self.metrics)
         if self.health == _DISABLED_VALUE:
             return None
         return _parse_host_port(self.health) if self.health else (_DEFAULT_HEALTH_HOST, DEFAULT_HEALTH_PORTS[service])
+
+    @property
+    def metrics_endpoints(self) -> tuple[tuple[str, str, int], ...]:
+        """The service, host and port of each endpoint that the monitor reads. Raises ValueError."""
+        if not self.metrics_sources:
+            return tuple((service, _DEFAULT_HEALTH_HOST, port) for service, port in DEFAULT_HEALTH_PORTS.items())
+        return tuple(dict.fromkeys(map(_parse_metrics_source, self.metrics_sources)))
 
     @property
     def page_address(self) -> tuple[str, int] | None:
@@ -218,7 +232,20 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             problems.append(
                 "HOLDFAST_REMOVAL_GRACE_S must be below HOLDFAST_RECONCILE_S, or no removal is ever confirmed"
             )
-        for name, address, port in (("HEALTH", self.health or _DISABLED_VALUE, 9460), ("PAGE", self.page, 9480)):
+        return problems + self._address_problems()
+
+    def _address_problems(self) -> list[str]:
+        problems = []
+        for source in self.metrics_sources:
+            try:
+                _parse_metrics_source(source)
+            except ValueError as error:
+                problems.append(f"{ENV_PREFIX}METRICS_SOURCES: {source!r}: {error}; write it as fabric=127.0.0.1:9461")
+        for name, address, port in (
+            ("HEALTH", self.health or _DISABLED_VALUE, 9460),
+            ("METRICS", self.metrics, 9468),
+            ("PAGE", self.page, 9480),
+        ):
             try:
                 address == _DISABLED_VALUE or _parse_host_port(address)
             except ValueError as error:
@@ -304,6 +331,14 @@ def _parse_host_port(text: str) -> tuple[str, int]:
     if not port.isdecimal() or int(port) > _MAX_TCP_PORT:
         raise ValueError(f"{port!r} is not a port number")
     return host.removeprefix("[").removesuffix("]"), int(port)
+
+
+def _parse_metrics_source(text: str) -> tuple[str, str, int]:
+    """Parse `service=host:port`. Raises ValueError."""
+    service, _, address = text.partition("=")
+    if service not in DEFAULT_HEALTH_PORTS:
+        raise ValueError(f"expected one of the services {', '.join(DEFAULT_HEALTH_PORTS)}")
+    return service, *_parse_host_port(address)
 
 
 def _url_problems(url: str) -> list[str]:

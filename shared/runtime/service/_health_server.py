@@ -45,7 +45,9 @@ class HealthServer:
         address: tuple[str, int] | None,
         readiness: Callable[[], ReadinessReport],
         metrics: Callable[[], tuple[bytes, str]],
+        setting: str = "HOLDFAST_HEALTH",
     ) -> None:
+        self._setting = setting
         self._address = address
         self._readiness = readiness
         self._metrics = metrics
@@ -62,7 +64,7 @@ class HealthServer:
         except OSError as error:
             raise FatalError(
                 f"cannot listen for health checks and metrics on {host}:{port} ({error.strerror or error}): "
-                "set HOLDFAST_HEALTH to another host:port, or to off",
+                f"set {self._setting} to another host:port, or to off",
                 EXIT_CANNOT_LISTEN,
             ) from error
         _log.info("health served", url=_url(*self._server.sockets[0].getsockname()[:2]))

@@ -21,7 +21,7 @@ import structlog
 from holdfast.shared.backoff import Backoff
 from holdfast.shared.runtime._exit_codes import EXIT_BAD_CREDENTIAL, EXIT_FAILED, EXIT_OK, EXIT_USAGE, FatalError
 from holdfast.shared.runtime._failpoints import FailpointSpecError, arm_failpoints, list_failpoints
-from holdfast.shared.runtime._settings import LogFormat, Settings, SettingsError
+from holdfast.shared.runtime._settings import MONITOR_SERVICE, LogFormat, Settings, SettingsError
 from holdfast.shared.runtime._tasks import cancel_and_wait, run_until_stopped, wait_for_first
 from holdfast.shared.runtime.bus import Bus, BusAuthError, BusError, NotPermitted
 from holdfast.shared.runtime.logs import configure_logging, log_file_path
@@ -197,11 +197,12 @@ async def _run_main(program: ServiceProcess, main: ServiceMain, check: Prerequis
     settings = program.settings
     health = program.health
     address = settings.health_address(program.service)
+    address_setting = "HOLDFAST_METRICS" if program.service == MONITOR_SERVICE else "HOLDFAST_HEALTH"
     try:
         if check is not None:
             check(settings)
         _log.info("starting", version=__version__, instance=settings.instance, hosts=settings.hosts)
-        async with HealthServer(address, health.readiness, program.metrics.render):
+        async with HealthServer(address, health.readiness, program.metrics.render, address_setting):
             notifier = asyncio.create_task(notify_systemd_periodically(health), name="systemd")
             try:
                 code = await main(program)

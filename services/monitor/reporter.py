@@ -1,0 +1,61 @@
+"""Evaluate one host periodically and after its events, and publish each summary."""
+
+import asyncio
+import contextlib
+
+import msgspec
+import structlog
+
+from holdfast.shared.client import Session, summarize_host
+from holdfast.shared.protocol import subjects
+from holdfast.shared.protocol.hosts import SUMMARY_INTERVAL_S, HostSummary
+from holdfast.shared.runtime import BusError, Subscription, wait_for_first
+
+from .schedule import MIN_PAUSE_S, SETTLE_S, next_interval_s
+
+_log = structlog.get_logger()
+
+
+class HostReporter:
+    """Publishes the summaries of the session's host. `latest` is None before the first evaluation."""
+
+    def __init__(self, session: Session, installation: str) -> None:
+        self.latest: HostSummary | None = None
+        self._session = session
+        self._installation = installation
+        self._event_arrived = asyncio.Event()
+        self._subscription: Subscription | None = None
+
+    async def run(self) -> None:
+        """Report until cancelled. The subscription ends with the connection."""
+        loop = asyncio.get_running_loop()
+        interval_s = SUMMARY_INTERVAL_S
+        while True:
+            await self._subscribe_once()
+            self._event_arrived.clear()
+            started, previous = loop.time(), self.latest and self.latest.health
+            summary = await self._report()
+            interval_s = next_interval_s(previous, summary.health, interval_s)
+            await asyncio.sleep(MIN_PAUSE_S)
+            await wait_for_first(self._event_arrived.wait(), timeout_s=max(0.0, started + interval_s - loop.time()))
+            if self._event_arrived.is_set():
+                await asyncio.sleep(SETTLE_S)
+
+    async def _subscribe_once(self) -> None:
+        """Subscribe with core NATS: a JetStream consumer would cost the server memory and writes."""
+        if self._subscription is None:
+            with contextlib.suppress(BusError):  # repeated before the next evaluation
+                pattern = subjects.event(self._session.host, "*", ">")
+                self._subscription = await self._session.bus.watch_events(pattern, lambda _: self._event_arrived.set())
+
+    async def _report(self) -> HostSummary:
+        summary = msgspec.structs.replace(await summarize_host(self._session), installation=self._installation)
+        if self.latest is None or self.latest.health is not summary.health:  # an idle host logs nothing
+            problems = [f"{item.component}: {item.reason}" for item in summary.problems]
+            _log.info("health changed", host=self._session.host, health=summary.health, problems=problems)
+        self.latest = summary
+        try:
+            await self._session.bus.publish(subjects.summary(self._session.host), summary)
+        except BusError as error:
+            _log.debug("summary not published", host=self._session.host, error=str(error))
+        return summary

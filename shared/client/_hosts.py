@@ -82,9 +82,9 @@ async def list_host_names(bus: Bus) -> tuple[str, ...]:
     return tuple(sorted({entry.key.split(".")[1] for entry in await bus.keys("owner.")}))
 
 
-async def list_hosts(bus: Bus) -> tuple[HostRow, ...]:
-    """Return every host, the worst first. On a hub this sends nothing to any host. Raises BusError."""
-    names = await list_host_names(bus)
+async def list_hosts(bus: Bus, names: Sequence[str] = ()) -> tuple[HostRow, ...]:
+    """Return these hosts, or else all, the worst first. On a hub this sends nothing to any host. Raises BusError."""
+    names = names or await list_host_names(bus)
     if bus.statistics().is_hub:
         by_host: dict[str, list[ReceivedSummary]] = {name: [] for name in names}
         for received in await bus.read_summaries():

@@ -46,6 +46,12 @@ def health_metadata_key(host: str) -> str:
     return f"health.{host}"
 
 
+def describe_dead_service(service: str) -> str:
+    """Return the state of a service that does not respond, with advice."""
+    restart = f"restart its unit or container, or run python -m holdfast.services.{service}"
+    return f"not responding; check its log, and {restart}"
+
+
 def health_rank(health: Health) -> int:
     """Return a sort key that is higher for a worse state."""
     return _BEST_TO_WORST.index(health)

@@ -21,7 +21,7 @@ from holdfast.shared.command.connection import session_command
 from holdfast.shared.evaluator.leases import ABANDONED_LEASE_CHECK, QUARANTINE_CHECK
 from holdfast.shared.evaluator.ports import DEGRADED_LINK_CHECKS, AssessedHost, AssessedPort, assess_finding
 from holdfast.shared.failures import ExitCode, Failure
-from holdfast.shared.health import Assessment, Health, worst_health
+from holdfast.shared.health import Assessment, Health, describe_dead_service, worst_health
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.events import FindingMade
 from holdfast.shared.protocol.fabric import HostTopology, LeaseList, Mode, PortService, PortSupport
@@ -172,11 +172,7 @@ def _check_service_health(state: ServiceState) -> CheckResult:
     """Report the health of a service, and list its standby instances."""
     name = f"service {state.service}"
     if not state.alive:
-        details = (
-            "not responding; check its log, and restart its unit or container, "
-            f"or run python -m holdfast.services.{state.service}"
-        )
-        return CheckResult(name, CheckStatus.BAD, details, ExitCode.UNREACHABLE)
+        return CheckResult(name, CheckStatus.BAD, describe_dead_service(state.service), ExitCode.UNREACHABLE)
     standby = f"; standby: {', '.join(state.standby)}" if state.standby else ""
     code = ExitCode.FAILED if state.health is Health.FAILED else ExitCode.OK
     return CheckResult(name, _STATUS_BY_HEALTH[state.health], f"{state.reason or 'running'}{standby}", code)

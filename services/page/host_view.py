@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.shared.health import Assessment, Health, health_rank, worst_health
+from holdfast.shared.health import Assessment, Health, describe_dead_service, health_rank, worst_health
 from holdfast.shared.protocol.fabric import HostTopology, Mode
 from holdfast.shared.protocol.routes import User
 
@@ -40,6 +40,7 @@ class HostObservations(msgspec.Struct, kw_only=True):
 
     host: str
     services: Sequence[Assessment] = ()  # empty until they have been checked
+    dead_services: Collection[str] = ()  # those that do not respond
     topology: HostTopology | None = None
     ports: Collection[PortRowView] = ()
     device_problems: Sequence[Assessment] = ()  # by the address of a port, or of a function without one
@@ -52,7 +53,12 @@ class HostObservations(msgspec.Struct, kw_only=True):
 def build_host_view(observed: HostObservations) -> HostView:
     """Return the banner. Port rows that may be stale count as unknown, whatever they last showed."""
     stale_reason = _find_stale_reason(observed)
-    assessments = list(observed.services) or [Assessment("Services", Health.UNKNOWN, "not checked yet")]
+    assessments = [
+        Assessment(service.component, service.health, describe_dead_service(service.component))
+        if service.component in observed.dead_services
+        else service
+        for service in observed.services
+    ] or [Assessment("Services", Health.UNKNOWN, "not checked yet")]
     if stale_reason is None:
         names = {str(port.port): port.name for port in observed.ports}
         assessments += [

@@ -6,7 +6,7 @@ from typing import Final
 import structlog
 
 from holdfast.shared.backoff import Backoff
-from holdfast.shared.client import Session, assess_services, read_host
+from holdfast.shared.client import Session, read_host, report_services
 from holdfast.shared.evaluator.evaluate import Evaluation
 from holdfast.shared.failures import Failure
 from holdfast.shared.protocol import ProtocolError
@@ -113,9 +113,10 @@ class HostWatch:
                 self._publish_host_view()
                 await self._view_state.has_browsers.wait()
                 self._poll_needed.set()
-            services = await assess_services(self.session)
-            if services != self._observed.services:
-                self._observed.services = services
+            report = await report_services(self.session)
+            if report.assessments != self._observed.services:
+                self._observed.services = report.assessments
+                self._observed.dead_services = [state.service for state in report.services if not state.alive]
                 self._poll_needed.set()
                 self._publish_host_view()
             await asyncio.sleep(_SERVICE_POLL_INTERVAL_S)

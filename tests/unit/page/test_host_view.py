@@ -3,7 +3,7 @@
 import pytest
 
 from holdfast.services.page.host_view import HostObservations, build_host_view
-from holdfast.shared.health import Assessment, Health
+from holdfast.shared.health import Assessment, Health, describe_dead_service
 from tests.unit.page.test_rows import assess, make_row
 
 FABRIC = Assessment("fabric", Health.HEALTHY)
@@ -27,3 +27,8 @@ def test_banner_has_the_worst_state_and_names_its_causes(changes, health, compon
     view = build_host_view(HostObservations(host="lab", **observed))
     assert (view.health, [problem.component for problem in view.problems]) == (health, components)
     assert (view.stale_reason is not None) == is_stale
+
+
+def test_banner_gives_the_advice_of_doctor_for_a_dead_service():
+    observed = HostObservations(host="lab", services=(FABRIC, DEAD_COORDINATOR), dead_services=["coordinator"])
+    assert build_host_view(observed).problems[0].reason == describe_dead_service("coordinator")

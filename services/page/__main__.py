@@ -1,4 +1,4 @@
-"""`python -m holdfast.services.page`: the web UI for the hosts in HOLDFAST_HOSTS.
+"""`python -m holdfast.services.page`: the web UI for the hosts of a hub, or for those in HOLDFAST_HOSTS.
 
 It is a NATS client like the CLI, and serves no subjects. It listens for HTTP before it has connected to NATS, so that a
 browser can show what is missing.
@@ -11,10 +11,9 @@ import structlog
 
 from holdfast.services.page.access import is_loopback
 from holdfast.services.page.buttons import ButtonRunner
-from holdfast.services.page.host_watch import HostWatch
+from holdfast.services.page.hosts import Hosts
 from holdfast.services.page.http_server import serve_http
 from holdfast.services.page.site import Site
-from holdfast.services.page.view_state import ViewState
 from holdfast.shared.runtime import (
     EXIT_BUS_UNREACHABLE,
     EXIT_OK,
@@ -69,10 +68,10 @@ async def main(program: ServiceProcess) -> int:
     address, tls_context, password = load_listen_settings(settings)
     if tls_context is None and not is_loopback(address[0]):
         _log.warning("the web UI password is sent unencrypted; set HOLDFAST_PAGE_CERTIFICATE")
-    view_state, bus = ViewState(), NatsBus(settings, SERVICE, create_streams=False, may_send_urgent=False)
-    watches = {host: HostWatch(bus, settings.nats_url, host, view_state) for host in settings.hosts}
+    bus = NatsBus(settings, SERVICE, create_streams=False, may_send_urgent=False)
+    hosts = Hosts(bus, settings.nats_url, settings.hosts)
     buttons = ButtonRunner() if settings.page_buttons is OnOffSetting.ON else None
-    app = Site(view_state, watches, buttons).build_app(scheme="https" if tls_context else "http", password=password)
+    app = Site(hosts, buttons).build_app(scheme="https" if tls_context else "http", password=password)
     try:
         async with serve_http(app, address, tls_context) as url:
             opening = await run_until_stopped(program.stopping.wait(), bus.open())
@@ -81,14 +80,13 @@ async def main(program: ServiceProcess) -> int:
             opening.result()
             program.health.bus = bus
             _log.info("ready", url=url)
-            watch_tasks = [asyncio.create_task(watch.run()) for watch in watches.values()]
+            watching = asyncio.create_task(hosts.run())
             try:
-                await wait_for_first(*watch_tasks, bus.closed.wait(), program.stopping.wait())
-                for watch in watch_tasks:
-                    if watch.done():
-                        watch.result()
+                await wait_for_first(watching, bus.closed.wait(), program.stopping.wait())
+                if watching.done():
+                    watching.result()
             finally:
-                await cancel_and_wait(*watch_tasks)
+                await cancel_and_wait(watching)
             return EXIT_OK if program.stopping.is_set() else EXIT_BUS_UNREACHABLE
     finally:
         await bus.close()

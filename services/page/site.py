@@ -1,7 +1,7 @@
 """The URLs of the web UI, and their handlers."""
 
 import contextlib
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator
 from importlib.resources import files
 from importlib.resources.abc import Traversable
 from typing import Any, Final
@@ -24,10 +24,10 @@ from holdfast.shared.runtime import BusError, random_id, wall_clock
 from . import access
 from .buttons import BUTTON_COMMANDS, ButtonRequest, ButtonRunner
 from .explain import ExplainHandler
-from .host_watch import HostWatch
+from .hosts import Hosts
 from .middleware import AccessMiddleware
 from .uploads import MAX_BODY_BYTES
-from .view_state import ViewState
+from .view_state import NO_HOST
 
 _CONTENT_TYPES: Final = {
     "html": "text/html; charset=utf-8",
@@ -57,9 +57,8 @@ class _EventStreamResponse(StreamingResponse):
 class Site:
     """Handles the web UI's requests. It has buttons only if `buttons` is given."""
 
-    def __init__(self, view_state: ViewState, hosts: Mapping[str, HostWatch], buttons: ButtonRunner | None) -> None:
+    def __init__(self, hosts: Hosts, buttons: ButtonRunner | None) -> None:
         self._buttons = buttons
-        self._view_state = view_state
         self._hosts = hosts
         self._token = random_id(16)
 
@@ -79,10 +78,11 @@ class Site:
         app.router.redirect_slashes = False
         return AccessMiddleware(app, scheme=scheme, password=password)
 
-    async def _get_events(self, _: Request) -> Response:
-        """Stream the view state and its changes as server-sent events."""
+    async def _get_events(self, request: Request) -> Response:
+        """Stream the view state and its changes as server-sent events. `host` selects one of several hosts."""
+        shown = request.query_params.get("host", NO_HOST)
         hello = {
-            "hosts": tuple(self._hosts),
+            "hosts": self._hosts.names,
             "token": self._token,
             "max_upload_bytes": MAX_BODY_BYTES,
             "buttons": tuple(BUTTON_COMMANDS) if self._buttons else (),
@@ -90,7 +90,7 @@ class Site:
 
         async def stream() -> AsyncGenerator[bytes]:
             yield b"retry: %d\nevent: hello\ndata: %s\n\n" % (_RECONNECT_DELAY_MS, msgspec.json.encode(hello))
-            async with contextlib.aclosing(self._view_state.stream_updates()) as changes:
+            async with contextlib.aclosing(self._hosts.stream_updates(shown)) as changes:
                 async for update in changes:
                     yield (
                         b"event: beat\ndata: \n\n" if update is None else b"data: %s\n\n" % msgspec.json.encode(update)
@@ -100,8 +100,8 @@ class Site:
 
     async def _get_history(self, request: Request) -> Response:
         """Return the history of one lease, as `logs` and `timeline` show it."""
-        watch = self._get_host_watch(request.query_params.get("host", ""))
-        search_result = await find_lease_record(watch.session, request.query_params.get("lease") or None)
+        session = await self._hosts.get_session(request.query_params.get("host", ""))
+        search_result = await find_lease_record(session, request.query_params.get("lease") or None)
         history = LeaseLogBuilder(search_result.lease, search_result.events)
         timeline = build_timeline(search_result.events, search_result.lease)
         lines = [
@@ -129,14 +129,8 @@ class Site:
         if self._buttons is None or not access.has_valid_token(request, self._token):
             return _json_response({"error": "this web UI is read-only, or the request did not come from it"}, 403)
         button_request = msgspec.json.decode(await request.body(), type=ButtonRequest)
-        return _json_response(
-            await self._buttons.run(self._get_host_watch(button_request.host).session, button_request)
-        )
-
-    def _get_host_watch(self, host: str) -> HostWatch:
-        if host not in self._hosts:
-            raise Failure(ExitCode.ABSENT, f"host {host!r} is not in this web UI's HOLDFAST_HOSTS")
-        return self._hosts[host]
+        session = await self._hosts.get_session(button_request.host)
+        return _json_response(await self._buttons.run(session, button_request))
 
 
 def _static_file_route(file: Traversable) -> Route:

@@ -4,13 +4,14 @@ So a browser that was disconnected for a second or a night needs no special hand
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
 from typing import Any, Final
 
 import msgspec
 
 _COALESCE_S: Final = 0.1  # changes within this time are sent together
 KEEPALIVE_INTERVAL_S: Final = 3.0  # a browser that misses three of these marks its data as stale, and reconnects
+NO_HOST: Final = ""  # in the names of the overview's items: `summary//host-a`
 
 
 class ViewUpdate(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -40,17 +41,30 @@ class ViewState:
         self._encoded_item_by_name = others | {
             name: old[name] if old.get(name) == item else item for name, item in new.items()
         }
+        self._notify_browsers()
+
+    def remove_host(self, host: str) -> None:
+        """Remove all items of a host."""
+        self._encoded_item_by_name = self._select_items(lambda other: other != host)
+        self._notify_browsers()
+
+    def _select_items(self, is_wanted: Callable[[str], bool]) -> dict[str, bytes]:
+        return {name: item for name, item in self._encoded_item_by_name.items() if is_wanted(name.split("/")[1])}
+
+    def _notify_browsers(self) -> None:
         self._changed.set()
         self._changed = asyncio.Event()
 
-    async def stream_updates(self) -> AsyncGenerator[ViewUpdate | None]:
-        """Yield all items, then each change. Yield None as a keepalive if nothing has changed for a while."""
+    async def stream_updates(
+        self, is_wanted: Callable[[str], bool] = lambda _: True
+    ) -> AsyncGenerator[ViewUpdate | None]:
+        """Yield all items of the wanted hosts, then each change. Yield None as a keepalive if there is none."""
         self._browser_count += 1
         self.has_browsers.set()
         try:
             sent: dict[str, bytes] = {}
             while True:
-                changed, current = self._changed, self._encoded_item_by_name
+                changed, current = self._changed, self._select_items(is_wanted)
                 new = {name: msgspec.Raw(item) for name, item in current.items() if sent.get(name) is not item}
                 removed = tuple(name for name in sent if name not in current)
                 yield ViewUpdate(new, removed) if new or removed or not sent else None

@@ -1,6 +1,6 @@
 // Keep the event stream from the server open, and apply its updates to the view state.
 
-import { items, requestRender, server, storeItem } from "./state.js";
+import { getOverview, getSelection, items, requestRender, server, storeItem } from "./state.js";
 
 const SILENCE_TIMEOUT_MS = 9000; // the server sends a keepalive every 3 s
 const CHECK_INTERVAL_MS = 1000;
@@ -8,6 +8,7 @@ const HIDDEN_TIMEOUT_MS = 10000; // a hidden tab closes its stream, because a br
 
 const unconfirmed = new Set(); // items that the server has not sent since the last reconnect
 let source = null;
+let streamedHost = ""; // of several, the server sends only this host and the overview
 let lastActivityAt = 0;
 let hiddenTimer = 0;
 
@@ -19,10 +20,7 @@ function setConnected(connected) {
 
 function onHello(event) {
   Object.assign(server, JSON.parse(event.data));
-  for (const name of items.keys()) {
-    if (server.hosts.includes(name.split("/")[1])) unconfirmed.add(name);
-    else items.delete(name);
-  }
+  for (const name of items.keys()) unconfirmed.add(name);
   dispatchEvent(new Event("reconnect"));
 }
 
@@ -36,7 +34,12 @@ function onUpdate(event) {
   const currentHosts = Object.keys(changed)
     .filter((name) => name.startsWith("host/") && items.get(name).staleReason === null)
     .map((name) => items.get(name).host);
-  const obsolete = [...unconfirmed].filter((name) => currentHosts.includes(name.split("/")[1]));
+  // Until then its last ports and events are kept, and shown as stale. Its health is not kept.
+  const obsolete = [...unconfirmed].filter((name) => {
+    const [kind, host] = name.split("/");
+    const isStreamed = host && (getOverview() ? host === streamedHost : server.hosts.includes(host));
+    return kind === "host" || !isStreamed || currentHosts.includes(host);
+  });
   for (const name of [...removed, ...obsolete]) {
     items.delete(name);
     unconfirmed.delete(name);
@@ -52,8 +55,22 @@ function disconnect() {
 
 function connect() {
   disconnect();
+  openStream();
+}
+
+// Switch the stream when another host is selected.
+export function followSelection() {
+  const host = getOverview() ? getSelection().host : "";
+  if (host === streamedHost) return;
+  streamedHost = host;
+  if (source) openStream();
+}
+
+function openStream() {
+  source?.close();
   lastActivityAt = Date.now();
-  source = new EventSource(`${location.origin}/events`);
+  const query = streamedHost && `?${new URLSearchParams({ host: streamedHost })}`;
+  source = new EventSource(`${location.origin}/events${query}`);
   source.addEventListener("hello", onHello);
   source.addEventListener("beat", () => setConnected(true));
   source.onmessage = onUpdate;

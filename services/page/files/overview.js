@@ -1,12 +1,11 @@
 // The header, the status banner and the health of the services.
 
 import { anchor, badge, byId, capitalize, element, formatDate, plural, renderList, setText, withCode } from "./dom.js";
-import { getHost, hostHealth, server, urlOf } from "./state.js";
+import { countByHealth, getHost, hostHealth, listSummaries, server, urlOf } from "./state.js";
 
 const MAX_PROBLEMS = 5;
 
 export function renderOverview({ host }, portModels) {
-  renderHeader(host);
   renderBanner(host, portModels);
   renderServices(host);
 }
@@ -15,10 +14,15 @@ export function renderOverview({ host }, portModels) {
 export const disconnectedLabel = () =>
   server.connected || server.lastMessageAt === null ? "" : `Stale since ${formatDate(server.lastMessageAt)}`;
 
-function renderHeader(selected) {
-  const hosts = server.hosts.map((host) => ({ host, health: hostHealth(host), isSelected: host === selected }));
-  renderList(byId("hosts"), hosts, ({ host, health, isSelected }) => {
-    const link = anchor(urlOf(host), host, hosts.length > 1 && badge(health, capitalize(health)));
+export function renderHeader({ host }) {
+  const summaries = listSummaries();
+  const links = host ? [{ href: urlOf(host), text: host, counts: [], isSelected: true }] : [];
+  if (summaries.length > 1) {
+    const counts = host ? countByHealth(summaries).filter(([health]) => health !== "healthy") : [];
+    links.unshift({ href: "#", text: "All hosts", counts, isSelected: !host });
+  }
+  renderList(byId("hosts"), links, ({ href, text, counts, isSelected }) => {
+    const link = anchor(href, text, ...counts.map(([health, count]) => badge(health, `${count} ${health}`)));
     if (isSelected) link.setAttribute("aria-current", "true");
     return link;
   });
@@ -40,11 +44,17 @@ function renderBanner(host, portModels) {
   if (problems.length > MAX_PROBLEMS) lines.push(`and ${problems.length - MAX_PROBLEMS} more`);
   if (!lines.length && health === "healthy")
     lines.push(`All services are running. No problems on ${plural(portModels.length, "port")}.`);
+  showBanner(health, host ? `${host}: ${capitalize(health)}` : capitalize(health), lines, getHost(host)?.description ?? "");
+  const [worst, count] = countByHealth(listSummaries().filter((other) => other.host !== host))[0] ?? ["healthy"];
+  const others = worst === "healthy" ? "" : ` (${plural(count, "other host")} ${worst})`;
+  document.title = `${capitalize(health)}: ${host}${others} - Holdfast`;
+}
+
+export function showBanner(health, title, lines, note) {
   byId("banner").className = health;
-  setText(byId("banner-title"), host ? `${host}: ${capitalize(health)}` : capitalize(health));
+  setText(byId("banner-title"), title);
   renderList(byId("problems"), lines, (line) => element("li", "", ...withCode(line)));
-  setText(byId("mode"), getHost(host)?.description ?? "");
-  document.title = `${capitalize(health)}: ${host} - Holdfast`;
+  setText(byId("mode"), note);
 }
 
 function renderServices(host) {

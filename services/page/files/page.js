@@ -1,25 +1,39 @@
 // The entry point: render all sections whenever the view state, the URL or a filter changes.
 
-import { startConnection } from "./connection.js";
+import { followSelection, startConnection } from "./connection.js";
 import { byId } from "./dom.js";
 import { renderEvents } from "./events.js";
 import "./explain.js";
-import { renderOverview } from "./overview.js";
+import { renderHosts } from "./hosts.js";
+import { renderHeader, renderOverview } from "./overview.js";
 import { buildPortModels, renderPorts } from "./ports.js";
 import { renderSimulator } from "./simulator.js";
-import { getSelection, requestRender } from "./state.js";
+import { getOverview, getSelection, requestRender } from "./state.js";
 import { findShownLease, renderFindings, renderTimeline } from "./timeline.js";
 
 const CLOCK_INTERVAL_MS = 1000; // for the durations of open leases
 let isRenderPending = false;
+let overviewScrollY = 0; // when a host was opened from it
 
 function render() {
   isRenderPending = false;
+  followSelection();
   const selection = getSelection();
+  const isOverview = Boolean(getOverview()) && !selection.host;
+  const hasSwitched = isOverview === byId("overview").hidden;
+  byId("overview").hidden = !isOverview;
+  byId("host-view").hidden = isOverview;
+  renderHeader(selection);
+  renderSimulator(selection);
+  if (isOverview) renderHosts(selection);
+  else renderHost(selection);
+  if (hasSwitched) scrollTo(0, isOverview ? overviewScrollY : 0);
+}
+
+function renderHost(selection) {
   const ports = buildPortModels(selection);
   const lease = findShownLease(selection);
   renderOverview(selection, ports);
-  renderSimulator(selection);
   renderPorts(selection, ports);
   renderEvents(selection, lease);
   renderTimeline(selection, lease);
@@ -34,8 +48,11 @@ addEventListener("render", () => {
   else requestAnimationFrame(render);
 });
 addEventListener("hashchange", requestRender);
-for (const id of ["port-filter", "only-problems", "event-filter", "min-severity"])
+for (const id of ["host-filter", "only-unhealthy", "port-filter", "only-problems", "event-filter", "min-severity"])
   byId(id).addEventListener("input", requestRender);
+byId("host-rows").addEventListener("click", () => {
+  overviewScrollY = scrollY;
+});
 byId("event-rows").addEventListener("click", (event) => {
   if (event.target.closest("a")) byId("timeline-title").focus();
 });

@@ -53,12 +53,37 @@ export const listLeases = (host) => listItems("story", host).sort(newestFirst);
 export const hostHealth = (host) => (server.connected && getHost(host)?.health) || "unknown";
 export const arePortsStale = (host) => !server.connected || getHost(host)?.staleReason !== null;
 
+// The status of the overview, whose items have no host in their names. Undefined if the server has only one host.
+export const getOverview = () => items.get("overview//");
+
+export function listSummaries() {
+  const isCurrent = server.connected && getOverview()?.stale_reason === null;
+  const unknown = { health: "unknown", problems: [], open_leases: null };
+  return listItems("summary", "").map((summary) => (isCurrent ? summary : { ...summary, ...unknown }));
+}
+
+// Return [health, count] for each state that occurs, the worst first.
+export const countByHealth = (summaries) =>
+  HEALTH_BEST_TO_WORST.map((health) => [health, summaries.filter((summary) => summary.health === health).length])
+    .filter(([, count]) => count)
+    .reverse();
+
+// Return the host to show, or "" for the overview.
+function selectHost(named) {
+  if (!getOverview()) return server.hosts.includes(named) ? named : (server.hosts[0] ?? "");
+  const hosts = listItems("summary", "").map((summary) => summary.host);
+  if (hosts.includes(named) || (!hosts.length && getOverview().stale_reason)) return named;
+  return !named && hosts.length === 1 ? hosts[0] : "";
+}
+
 // The URL is `#host/port` or `#host/lease`, so that it can be shared.
 export function getSelection() {
-  const [host, target = ""] = location.hash.slice(1).split("/", 2);
+  const [named, target = ""] = location.hash.slice(1).split("/", 2);
   const isPort = target.includes(":");
+  const host = selectHost(named);
   return {
-    host: server.hosts.includes(host) ? host : (server.hosts[0] ?? ""),
+    host,
+    missing: host ? "" : named,
     port: isPort ? target : "",
     lease: isPort ? "" : target,
   };

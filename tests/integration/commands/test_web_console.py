@@ -56,7 +56,7 @@ class Console:
     def __init__(self, bench, tab, url):
         self.bench, self.tab, self.url = bench, tab, url
 
-    async def open(self, fragment=""):
+    async def open(self, fragment="lab/"):
         await self.tab.open("about:blank")
         await self.tab.open(f"{self.url}/#{fragment}")
 
@@ -79,14 +79,14 @@ class Console:
             "field.dispatchEvent(new Event('input')); }"
         )
 
-    async def check_layouts(self, name):
+    async def check_layouts(self, name, *, full_page=True):
         """Check that the page never scrolls sideways, on a phone and on a desktop, light and dark."""
         for width, scheme in ((400, "light"), (400, "dark"), (1400, "dark"), (1400, "light")):
             await self.tab.set_viewport(width, dark=scheme == "dark")
             overflow = "[document.documentElement, ...document.querySelectorAll('.scroll')]"
             assert not await self.tab.evaluate(f"{overflow}.some((box) => box.scrollWidth > box.clientWidth)"), width
             if directory := os.environ.get("SCREENSHOTS"):
-                await self.tab.screenshot(Path(directory, f"{name}-{width}-{scheme}.png"))
+                await self.tab.screenshot(Path(directory, f"{name}-{width}-{scheme}.png"), full_page=full_page)
         assert not self.tab.problems
 
 
@@ -175,9 +175,15 @@ async def test_each_port_and_lease_has_its_own_url(console):
     await console.tab.wait_until(f"{port_row(4)}?.classList.contains('selected')")
 
 
+async def test_several_configured_hosts_open_on_the_overview(console):
+    await console.open("")
+    await console.wait_banner("unknown", "2 hosts: 1 unknown, 1 healthy")
+    assert "none of its services responds" in await console.tab.evaluate(text_of(".host"))
+
+
 async def test_host_without_services_is_not_healthy_and_has_no_buttons(console):
     await console.open("real/")
-    await console.wait_banner("failed", "fabric")
+    await console.wait_banner("failed", "fabric: not responding; check its log")
     assert not await console.tab.evaluate("document.querySelector('#simulator').checkVisibility()")
     assert not await console.tab.evaluate("document.querySelector('#show-simulator').checkVisibility()")
 
@@ -337,7 +343,7 @@ async def test_oversized_log_gets_a_message(console):
 
 async def test_problem_comes_first_among_300_ports(tab, tmp_path):
     async with start_console(make_bench_topology(300), tmp_path, tab) as console:
-        await console.open()
+        await console.open("")
         await console.wait_banner("healthy", "300 ports")
         last = str(port_address_by_index(299))
         (function,) = [name for name, device in (await console.bench.registry()).items() if str(device.port) == last]

@@ -1,0 +1,87 @@
+// The overview of several hosts: its banner and its searchable table.
+
+import { anchor, badge, byId, capitalize, element, formatDate, plural, renderList, setText, withCode } from "./dom.js";
+import { disconnectedLabel, showBanner } from "./overview.js";
+import { HEALTH_BEST_TO_WORST, countByHealth, getOverview, listSummaries, server, urlOf } from "./state.js";
+
+const MAX_BANNER_HOSTS = 3;
+const AGE_UNITS = [[86400, "d"], [3600, "h"], [60, "min"]];
+const byName = new Intl.Collator("en", { numeric: true }).compare;
+const rank = (host) => HEALTH_BEST_TO_WORST.indexOf(host.health);
+
+// `missing` is the host in the URL if there is no such host.
+export function renderHosts({ missing }) {
+  const hosts = listSummaries().sort((a, b) => rank(b) - rank(a) || byName(a.host, b.host));
+  const staleReason = server.connected ? getOverview().stale_reason : "no connection to the web UI's server";
+  renderBanner(hosts, staleReason);
+
+  const words = byId("host-filter").value.toLowerCase().split(/\s+/);
+  const shown = hosts.filter(
+    (host) => !(byId("only-unhealthy").checked && host.health === "healthy") && matches(host, words),
+  );
+  renderList(byId("host-rows"), shown.map(buildModel), buildRow);
+  // The ages change every second. They are set in place, because a row that is replaced during a click loses it.
+  byId("host-rows")
+    .querySelectorAll(".heard")
+    .forEach((cell, index) => setText(cell, formatAge(shown[index].last_heard)));
+
+  const { read_at: readAt } = getOverview();
+  setText(byId("hosts-stale"), disconnectedLabel() || (staleReason && readAt ? `Stale since ${formatDate(readAt)}` : ""));
+  setText(byId("hosts-note"), `${shown.length < hosts.length ? `${shown.length} of ` : ""}${plural(hosts.length, "host")}`);
+  setText(byId("missing-host"), missing ? `There is no host ${missing}.` : "");
+  setText(byId("no-hosts"), hosts.length && !shown.length ? "No host matches the filter." : "");
+}
+
+function renderBanner(hosts, staleReason) {
+  const health = hosts[0]?.health ?? "unknown";
+  const unhealthy = hosts.filter((host) => host.health !== "healthy");
+  let lines = unhealthy
+    .slice(0, MAX_BANNER_HOSTS)
+    .map(({ host, health, problems }) => `${host}: ${problems.length ? describeProblem(problems[0]) : health}`);
+  if (unhealthy.length > MAX_BANNER_HOSTS) lines.push(`and ${plural(unhealthy.length - MAX_BANNER_HOSTS, "more host")}`);
+  if (!hosts.length) lines = ["No host has been added; run `holdfast hub add` on the hub."];
+  if (staleReason) lines = [`Hosts: ${staleReason}`];
+  const counts = countByHealth(hosts).map(([health, count]) => `${count} ${health}`);
+  const total = plural(hosts.length, "host");
+  showBanner(health, hosts.length ? `${total}: ${counts.join(", ")}` : "Unknown", lines, "");
+  const worstCount = hosts.filter((host) => host.health === health).length;
+  document.title = `${capitalize(health)}: ${worstCount < hosts.length ? `${worstCount} of ` : ""}${total} - Holdfast`;
+}
+
+const describeProblem = ({ component, reason }) => (component === "host" ? reason : `${component}: ${reason}`);
+
+function matches({ host, health, mode, version, problems }, words) {
+  const text = [host, health, mode, version, ...problems.map(describeProblem)].join(" ").toLowerCase();
+  return words.every((word) => text.includes(word));
+}
+
+function buildModel({ host, health, mode, version, open_leases: leases, problems }) {
+  const problem = problems.length ? describeProblem(problems[0]) : "";
+  return { host, health, mode, version, leases, problem, more: problems.length - 1 };
+}
+
+function buildRow({ host, health, mode, version, leases, problem, more }) {
+  const leasesCell = element("td", leases ? "count nonzero" : "count", String(leases ?? ""));
+  leasesCell.dataset.label = "Open leases";
+  return element(
+    "tr",
+    `host ${health}`,
+    element("td", "host-name", anchor(urlOf(host), element("b", "", host))),
+    element("td", "severity", badge(health, capitalize(health))),
+    element("td", "detail", mode),
+    element("td", "detail", version),
+    leasesCell,
+    element("td", "detail heard"),
+    element("td", "problem", ...withCode(problem), more > 0 && element("small", "", `and ${more} more`)),
+  );
+}
+
+// Both times are by the hub's clock, so the browser's may be wrong.
+function formatAge(lastHeard) {
+  if (!lastHeard) return "";
+  const { read_at: readAt, receivedAt, stale_reason: staleReason } = getOverview();
+  if (staleReason || !server.connected) return formatDate(lastHeard);
+  const seconds = Math.max(0, new Date(readAt) - new Date(lastHeard) + Date.now() - receivedAt) / 1000;
+  const [size, unit] = AGE_UNITS.find(([size]) => seconds >= 2 * size) ?? [1, "s"];
+  return `${Math.floor(seconds / size)} ${unit} ago`;
+}

@@ -86,16 +86,18 @@ async def assess_services(session: Session) -> tuple[Assessment, ...]:
 
 async def report_services(session: Session) -> ServicesReport:
     """Query the services. Never raises. Takes about 3 s if a process is frozen, and at most 7 s."""
+    is_hub = session.bus.statistics().is_hub  # a host keeps working without its hub, so its health is then unknown
     try:
         async with asyncio.timeout(_REPORT_TIMEOUT_S):
             return await query_services(session)
     except BusUnreachable:
         health, reason = Health.FAILED, "not connected"
     except NoReply as error:
-        health, reason = Health.FAILED, f"JetStream does not respond ({error}); check the NATS server and its disk"
+        advised = f"JetStream does not respond ({error}); check the NATS server and its disk"
+        health, reason = Health.FAILED, str(error) if is_hub else advised
     except (TimeoutError, BusError, ProtocolError) as error:
         health, reason = Health.UNKNOWN, str(error) or f"no result within {_REPORT_TIMEOUT_S:g} s"
-    return ServicesReport(Assessment(NATS_COMPONENT, health, reason))
+    return ServicesReport(Assessment(NATS_COMPONENT, Health.UNKNOWN if is_hub else health, reason))
 
 
 async def query_services(session: Session) -> ServicesReport:

@@ -4,7 +4,6 @@ import { anchor, badge, byId, capitalize, element, formatDate, plural, renderLis
 import { disconnectedLabel, showBanner } from "./overview.js";
 import { HEALTH_BEST_TO_WORST, countByHealth, getOverview, listSummaries, server, urlOf } from "./state.js";
 
-const MAX_BANNER_HOSTS = 3;
 const AGE_UNITS = [[86400, "d"], [3600, "h"], [60, "min"]];
 const byName = new Intl.Collator("en", { numeric: true }).compare;
 const rank = (host) => HEALTH_BEST_TO_WORST.indexOf(host.health);
@@ -34,14 +33,10 @@ export function renderHosts({ missing }) {
 
 function renderBanner(hosts, staleReason) {
   const health = hosts[0]?.health ?? "unknown";
-  const unhealthy = hosts.filter((host) => host.health !== "healthy");
-  let lines = unhealthy
-    .slice(0, MAX_BANNER_HOSTS)
-    .map(({ host, health, problems }) => `${host}: ${problems.length ? describeProblem(problems[0]) : health}`);
-  if (unhealthy.length > MAX_BANNER_HOSTS) lines.push(`and ${plural(unhealthy.length - MAX_BANNER_HOSTS, "more host")}`);
+  let lines = (hosts[0]?.problems ?? []).slice(0, 1).map((problem) => `${hosts[0].host}: ${describeProblem(problem)}`);
   if (!hosts.length) lines = ["No host has been added; run `holdfast hub add` on the hub."];
   if (staleReason) lines = [`Hosts: ${staleReason}`];
-  const counts = countByHealth(hosts).map(([health, count]) => `${count} ${health}`);
+  const counts = countByHealth(hosts).map(([health, count]) => `${count}\u00a0${health}`);
   const total = plural(hosts.length, "host");
   showBanner(health, hosts.length ? `${total}: ${counts.join(", ")}` : "Unknown", lines, "");
   const worstCount = hosts.filter((host) => host.health === health).length;

@@ -1,9 +1,10 @@
 // The header, the status banner and the health of the services.
 
 import { anchor, badge, byId, capitalize, element, formatDate, plural, renderList, setText, withCode } from "./dom.js";
-import { countByHealth, getHost, hostHealth, listSummaries, server, urlOf } from "./state.js";
+import { HEALTH_BEST_TO_WORST, countByHealth, getHost, hostHealth, listSummaries, server, urlOf } from "./state.js";
 
 const MAX_PROBLEMS = 5;
+const SUMMARY_ONLY_COMPONENTS = ["host", "clock"]; // such as a name that two machines use, which no query reveals
 
 export function renderOverview({ host }, portModels) {
   renderBanner(host, portModels);
@@ -18,7 +19,7 @@ export function renderHeader({ host }) {
   const summaries = listSummaries();
   const links = host ? [{ href: urlOf(host), text: host, counts: [], isSelected: true }] : [];
   if (summaries.length > 1) {
-    const counts = host ? countByHealth(summaries).filter(([health]) => health !== "healthy") : [];
+    const counts = host ? countByHealth(summaries).slice(0, 1).filter(([health]) => health !== "healthy") : [];
     links.unshift({ href: "#", text: "All hosts", counts, isSelected: !host });
   }
   renderList(byId("hosts"), links, ({ href, text, counts, isSelected }) => {
@@ -39,6 +40,11 @@ function renderBanner(host, portModels) {
   if (health === "healthy" && recovering.length) {
     health = "degraded";
     problems = recovering.map((port) => ({ component: port.name, health, reason: port.reason }));
+  }
+  const summary = listSummaries().find((summary) => summary.host === host);
+  for (const problem of summary?.problems.filter(({ component }) => SUMMARY_ONLY_COMPONENTS.includes(component)) ?? []) {
+    problems = [...problems, problem];
+    if (HEALTH_BEST_TO_WORST.indexOf(problem.health) > HEALTH_BEST_TO_WORST.indexOf(health)) health = problem.health;
   }
   const lines = problems.slice(0, MAX_PROBLEMS).map(({ component, reason }) => `${component}: ${reason}`);
   if (problems.length > MAX_PROBLEMS) lines.push(`and ${problems.length - MAX_PROBLEMS} more`);

@@ -4,7 +4,6 @@ import { byId, element, renderList, setText } from "./dom.js";
 import { getHost, listPorts, portName, requestRender, server } from "./state.js";
 
 const DISMISSED_KEY = "holdfast-simulator-dismissed";
-const READ_ONLY_HINT = "This web UI is read-only; inject a fault with the command holdfast inject.";
 const BUTTONS = {
   error: ["Inject fatal error", "Inject a fatal error; the device is recovered and kept"],
   reset: ["Reset", "Reset the device; it is kept"],
@@ -48,8 +47,8 @@ export function renderSimulator({ host, port: selected }) {
   const card = port?.cards[0];
   const names = card ? server.buttons.filter((name) => isApplicable(name, port, card)) : [];
   setText(byId("simulator-title"), names.length ? `Try it: ${portName(host, port.port)}, ${card.kind}` : "Simulator");
-  const hint = server.buttons.length ? "Select a port below to try another device." : READ_ONLY_HINT;
-  setText(byId("simulator-hint"), hint);
+  byId("with-buttons").hidden = !server.buttons.length;
+  byId("without-buttons").hidden = server.buttons.length > 0;
   const requests = names.map((button) => ({ host, button, port: port.port, card: card.function }));
   renderList(byId("buttons"), requests, (request) => {
     const [label, title] = BUTTONS[request.button] ?? [request.button, ""];

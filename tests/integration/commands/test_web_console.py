@@ -62,7 +62,8 @@ class Console:
 
     async def wait_banner(self, health, mentions=""):
         await self.tab.wait_until(
-            f"document.querySelector('#banner.{health}')?.textContent.includes({json.dumps(mentions)})"
+            f"document.querySelector('#banner.{health}')?.textContent.replaceAll('\\u00a0', ' ')"
+            f".includes({json.dumps(mentions)})"
         )
 
     async def wait_status(self, slot, label):

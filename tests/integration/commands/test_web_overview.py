@@ -6,8 +6,10 @@ With SCREENSHOTS=DIR, each state is also saved as images.
 import asyncio
 import json
 import signal
+import ssl
 
 import msgspec
+import pytest
 import pytest_asyncio
 
 from holdfast.services.console.commands.hub.commands import write_and_apply
@@ -15,7 +17,7 @@ from holdfast.services.console.commands.hub.server import _connect
 from holdfast.services.laboratory.stack.subprocess_stack import WEB_UI_PROCESS
 from holdfast.shared.health import Assessment, Health
 from holdfast.shared.keys import hub_store
-from holdfast.shared.keys.hub import JoinedHost
+from holdfast.shared.keys.hub import SUMMARIES_ACCOUNT, JoinedHost
 from holdfast.shared.protocol import encode, subjects
 from holdfast.shared.protocol.hosts import SUMMARY_INTERVAL_S, HostSummary
 from holdfast.shared.runtime import cancel_and_wait, wall_clock
@@ -44,7 +46,9 @@ HOSTS_OF_ITEMS = "import('/state.js').then(({items}) => [...new Set([...items.ke
 async def publish_summaries(hub, ca):
     """Store summaries as if the hosts had sent them, until cancelled."""
     while True:
-        async with _connect(hub.servers, ca, hub.derive_seed("storage")) as client:
+        async with _connect(
+            hub.servers, ssl.create_default_context(cadata=ca), hub.derive_seed(SUMMARIES_ACCOUNT)
+        ) as client:
             for host in set(NAMES) - {SILENT}:
                 problems = PROBLEMS.get(host, ())
                 health = problems[0].health if problems else Health.HEALTHY
@@ -114,7 +118,7 @@ async def test_host_opens_from_the_overview_and_back_returns_to_the_search(conso
     await console.wait_banner("healthy", f"{RUNNING}: Healthy")
     assert await tab.evaluate("document.title") == f"Healthy: {RUNNING} (1 other host failed) - Holdfast"
     assert sorted(await tab.evaluate(HOSTS_OF_ITEMS)) == ["", RUNNING]
-    assert "another device" not in await tab.evaluate(text_of("#simulator"))  # there are no buttons
+    assert "another device" not in await tab.evaluate("document.body.innerText")  # there are no buttons
     await console.check_layouts("host-of-500")
     await tab.evaluate("history.back()")
     await console.wait_banner("failed", "500 hosts")
@@ -128,12 +132,15 @@ async def test_deep_links(fleet, console):
     await console.tab.wait_until(f"{count_of('.port.selected')} && {count_of('.lane.mask')}")
     await console.open(f"{SILENT}/")
     await console.tab.wait_until(f"{count_of('#services li')} > 0")
-    await console.check_layouts("silent-host")
-    await console.wait_banner("unknown", SILENT)
+    await console.wait_banner("unknown", "no summary has arrived")
+    await console.open(f"{LONG_NAME}/")
+    await console.wait_banner("unknown", "is not connected to the hub")  # although its last summary is healthy
+    await console.check_layouts("disconnected-host")
     await console.open("nowhere/")
     await console.tab.wait_until(f"{text_of('#missing-host')}.includes('nowhere') && {count_of('.host')} === 500")
 
 
+@pytest.mark.campaign
 async def test_added_and_revoked_hosts_appear_without_a_restart(fleet, console):
     await open_overview(console)
     await fleet.add("new")
@@ -142,6 +149,7 @@ async def test_added_and_revoked_hosts_appear_without_a_restart(fleet, console):
     await console.wait_banner("failed", "500 hosts")
 
 
+@pytest.mark.campaign
 async def test_every_host_is_unknown_while_the_hub_is_frozen(fleet, console):
     await open_overview(console)
     fleet.servers[0].process.send_signal(signal.SIGSTOP)

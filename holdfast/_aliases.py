@@ -3,6 +3,7 @@
 The aliases are added at run time, so type checkers and Holdfast's own code see only the current names.
 """
 
+import inspect
 from collections.abc import Callable, Iterator
 from enum import Enum
 from functools import cache, wraps
@@ -96,6 +97,12 @@ _MEMBER_ALIASES: Final[dict[type, dict[str, str]]] = {
         "slots": "hotplug_slots",
     },
 }
+_KEYWORD_ALIASES: Final = {
+    "complain": "on_warning",
+    "heard": "acknowledged",
+    "quiet_errors": "disable_error_reporting",
+    "tell": "on_progress",
+}
 # The released predicates of Topology that `Topology.control` has replaced.
 _TOPOLOGY_PREDICATES: Final[dict[str, Callable[[Topology, Address], bool]]] = {
     **dict.fromkeys(
@@ -131,13 +138,15 @@ _RESULT_TYPES: Final = (Event, HostStatus, HostTopology, Inject, Injected, Lease
 @cache
 def install_aliases() -> None:
     """Add the released names to the client classes, and to the types that their results contain."""
+    for name in ("begin", "acquire"):
+        _translate_keywords(HoldClient, name, _gather_hold_options)
+    _translate_keywords(HoldClient, "send_until_refused", _rename_keywords)
+    _translate_keywords(HostClient, "__init__", _rename_keywords)
     for cls, aliases in _MEMBER_ALIASES.items():
         for released, current in aliases.items():
             _add_alias(cls, released, current)
     for released, predicate in _TOPOLOGY_PREDICATES.items():
         setattr(Topology, released, predicate)
-    for method in ("begin", "acquire"):
-        _accept_options_as_keywords(method)
     for released, member in _ENUM_ALIASES.items():
         setattr(type(member), released, member)
     visited: set[type] = set()
@@ -148,23 +157,36 @@ def install_aliases() -> None:
                     _add_alias(struct, released, current)
 
 
-def _accept_options_as_keywords(name: str) -> None:
-    """Let a method of HoldClient take the fields of its HoldOptions as keyword arguments, as it was released."""
-    method = getattr(HoldClient, name)
+def _rename_keywords(keywords: dict[str, Any]) -> dict[str, Any]:
+    return {_KEYWORD_ALIASES.get(name, name): value for name, value in keywords.items()}
 
-    @wraps(method)
-    async def with_keywords(*arguments: Any, **keywords: Any) -> None:
-        if "quiet_errors" in keywords:
-            keywords["disable_error_reporting"] = keywords.pop("quiet_errors")
-        fields = {field: keywords.pop(field) for field in HoldOptions.__struct_fields__ if field in keywords}
-        await method(*arguments, **keywords, **({"options": HoldOptions(**fields)} if fields else {}))
 
-    setattr(HoldClient, name, with_keywords)
+def _gather_hold_options(keywords: dict[str, Any]) -> dict[str, Any]:
+    """Replace the fields of HoldOptions, which were released as keyword arguments, with one argument."""
+    keywords = _rename_keywords(keywords)
+    fields = {field: keywords.pop(field) for field in HoldOptions.__struct_fields__ if field in keywords}
+    return keywords | ({"options": HoldOptions(**fields)} if fields else {})
+
+
+def _translate_keywords(cls: type, name: str, translate: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
+    """Let a method take its released keyword arguments."""
+    method = getattr(cls, name)
+
+    def call(*arguments: Any, **keywords: Any) -> Any:
+        return method(*arguments, **translate(keywords))
+
+    async def call_async(*arguments: Any, **keywords: Any) -> Any:
+        return await call(*arguments, **keywords)
+
+    wrapper = wraps(method)(call_async if inspect.iscoroutinefunction(method) else call)
+    del wrapper.__wrapped__  # `create_autospec` would check calls against the current signature
+    setattr(cls, name, wrapper)
 
 
 def _add_alias(cls: type, released: str, current: str) -> None:
-    if isinstance(method := vars(cls).get(current), classmethod):  # called on the class, where a property has no effect
-        setattr(cls, released, method)
+    member = inspect.getattr_static(cls, current, None)
+    if isinstance(member, classmethod) or inspect.isfunction(member):  # a property cannot be called on the class
+        setattr(cls, released, member)
         return
 
     def get_value(instance: object) -> object:

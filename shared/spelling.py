@@ -5,6 +5,7 @@ from collections.abc import Collection
 from typing import Final
 
 _MIN_SIMILARITY: Final = 0.6
+_MIN_TYPO_SIMILARITY: Final = 0.8
 
 
 def unknown_name_message(kind: str, name: str, valid: Collection[str]) -> str:
@@ -13,3 +14,8 @@ def unknown_name_message(kind: str, name: str, valid: Collection[str]) -> str:
     nearest = difflib.get_close_matches(name.lower(), by_lowercase, n=1, cutoff=_MIN_SIMILARITY)
     hint = f"did you mean `{by_lowercase[nearest[0]]}`? Valid" if nearest else "valid"
     return f"unknown {kind} `{name}`; {hint} names: {', '.join(valid)}"
+
+
+def is_likely_typo(name: str, valid: Collection[str]) -> bool:
+    """Return whether a name is so close to a valid one that it was probably meant to be that one."""
+    return bool(difflib.get_close_matches(name.lower(), valid, n=1, cutoff=_MIN_TYPO_SIMILARITY))

@@ -61,11 +61,13 @@ def _replace_given_fields(struct: Any, fields: dict[str, Any]) -> Any:
     return msgspec.structs.replace(struct, **{name: value for name, value in fields.items() if value is not None})
 
 
-async def connect_to_nats(settings: Settings) -> Bus:
+async def connect_to_nats(settings: Settings, refused_timeout_s: float | None = None) -> Bus:
     """Connect within a few seconds. Raises BusUnreachable, BusAuthError."""
     from holdfast.shared.runtime import connect  # noqa: PLC0415 - `--local` does not need nats-py
 
-    return await connect(settings, "console", timeout_s=_CONNECT_TIMEOUT_S, create_streams=False)
+    return await connect(
+        settings, "console", timeout_s=_CONNECT_TIMEOUT_S, refused_timeout_s=refused_timeout_s, create_streams=False
+    )
 
 
 @asynccontextmanager

@@ -8,7 +8,7 @@ from typing import Any, Final, TypeGuard, TypeVar, cast, get_args
 import msgspec
 
 from holdfast.shared.pcie import Address, AddressError
-from holdfast.shared.spelling import unknown_name_message
+from holdfast.shared.spelling import is_likely_typo, unknown_name_message
 
 from ._base import PROTOCOL_VERSION, Message
 
@@ -74,15 +74,21 @@ def _is_message_type(message_type: Any) -> TypeGuard[type[Message]]:
     return isinstance(message_type, type) and issubclass(message_type, Message)
 
 
-def _validate_fields(raw_fields: dict[str, Any], message_type: type[Message]) -> dict[str, Any]:
-    """Return the fields with aliases replaced. Raises ProtocolError for an unknown field name or enum value."""
+def _validate_fields(
+    raw_fields: dict[str, Any], message_type: type[Message], *, allows_extra: bool = False
+) -> dict[str, Any]:
+    """Return the fields with aliases replaced. Raises ProtocolError for an unknown field name or enum value.
+
+    With `allows_extra`, an unknown name is an error only if it resembles a field.
+    """
     try:
         raw_fields = message_type.canonical_fields(raw_fields)
     except ValueError as error:
         raise ProtocolError(str(error)) from error
     fields = _field_types(message_type)
     for name, value in raw_fields.items():
-        if name not in fields and name != message_type.__struct_config__.tag_field:
+        is_unknown = name not in fields and name != message_type.__struct_config__.tag_field
+        if is_unknown and (not allows_extra or is_likely_typo(name, (*fields, *message_type.__struct_fields__))):
             raise ProtocolError(unknown_name_message("field", name, fields))
         for enum in _find_enum_types(fields.get(name)):
             for item in value if isinstance(value, list | tuple) else (value,):
@@ -113,8 +119,9 @@ def _check_enum_value(field: str, value: object, enum: type[StrEnum]) -> None:
 def decode(data: bytes, message_type: type[M] | Any, *, strict: bool = False) -> M:
     """Decode a message of `message_type`, a Message class or a union of them.
 
-    Unknown fields in msgpack are ignored, because the sender may be of a later release. In JSON, and with `strict`,
-    they are errors: a request with a mistyped option must not run without that option.
+    Unknown fields in msgpack are ignored, because the sender may be of a later release, or add a field of its own.
+    A request with a mistyped option must not run without that option, so in JSON they are errors, and with `strict` a
+    name that resembles a field is one too.
 
     Raises VersionError for an unknown version, and ProtocolError for any other fault.
     """
@@ -128,7 +135,8 @@ def decode(data: bytes, message_type: type[M] | Any, *, strict: bool = False) ->
         if _is_message_type(message_type) and (format_index or strict or message_type.always_strict):
             codec: Any = msgspec.json if format_index else msgspec.msgpack
             raw_fields = codec.decode(data, type=dict[str, Any])
-            if (fields := _validate_fields(raw_fields, message_type)) != raw_fields:
+            allows_extra = not (format_index or message_type.always_strict)
+            if (fields := _validate_fields(raw_fields, message_type, allows_extra=allows_extra)) != raw_fields:
                 data = codec.encode(fields)
         message: M = _get_decoders(cache_key)[format_index].decode(data)
     except (msgspec.MsgspecError, AddressError, UnicodeDecodeError, RecursionError, OverflowError) as error:

@@ -1,7 +1,9 @@
-"""Durations on the command line: `30s`, `5m`, `1h30m`, or a plain number of seconds."""
+"""Durations and times on the command line: `30s`, `5m`, `1h30m`, a plain number of seconds, or a date."""
 
 import math
 import re
+from contextlib import suppress
+from datetime import datetime, time, timedelta
 from typing import Any, Final
 
 from holdfast.shared.failures import UsageError
@@ -14,6 +16,9 @@ _NUMBER_WITH_UNIT: Final = re.compile(
     rf"\s*(\d+(?:\.\d*)?|\.\d+)\s*({'|'.join(sorted(_SECONDS_PER_UNIT, key=len, reverse=True))})"
 )
 _DURATION_REGEX: Final = re.compile(rf"(?:{_NUMBER_WITH_UNIT.pattern})+")
+_INFINITY_REGEX: Final = re.compile(r"\+?inf(inity)?", re.IGNORECASE)
+FOREVER_S: Final = 10 * 365 * 86400.0  # stands for `inf`: JSON, timers and dates need a finite number
+_MAX_AGE_S: Final = 100 * 365 * 86400.0  # a longer one would overflow the date
 
 
 def parse_duration(text: str) -> float:
@@ -30,10 +35,12 @@ def parse_duration(text: str) -> float:
     return seconds
 
 
-def duration_option(name: str, *, help: str, minimum_s: float = 0.0) -> Any:  # noqa: A002 - as in Option
+def duration_option(name: str, *, help: str, minimum_s: float = 0.0, may_be_infinite: bool = False) -> Any:  # noqa: A002 - as in Option
     """Return an option, for use in `Annotated[float, ...]`, that parses a duration to seconds."""
 
     def parse(value: str | float) -> float:
+        if may_be_infinite and _INFINITY_REGEX.fullmatch(str(value).strip()):
+            return FOREVER_S
         try:
             seconds = parse_duration(str(value))  # the default arrives as a number
         except ValueError as error:
@@ -43,3 +50,16 @@ def duration_option(name: str, *, help: str, minimum_s: float = 0.0) -> Any:  # 
         return seconds
 
     return Option(name, parser=parse, metavar="DURATION", help=help)
+
+
+def parse_past_time(text: str, now: datetime, option: str) -> datetime:
+    """Return the time that an age, a date or a time of today names. The default zone is local. Raises UsageError."""
+    with suppress(ValueError):
+        return now - timedelta(seconds=min(parse_duration(text), _MAX_AGE_S))
+    with suppress(ValueError, OverflowError):
+        return datetime.fromisoformat(text.strip()).astimezone()
+    with suppress(ValueError):
+        return datetime.combine(now.astimezone().date(), time.fromisoformat(text.strip())).astimezone()
+    raise UsageError(
+        f"{option} {text}: give an age or a time, such as 30m, 2d, 09:30, 2026-12-24 or '2026-12-24 09:30'"
+    )

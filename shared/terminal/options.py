@@ -34,12 +34,17 @@ PortArgument = Annotated[
 SimulateOption = Annotated[
     bool, Option("--simulate", help="Run in one process with virtual time, which skips all waits.")
 ]
-TimeoutOption = Annotated[float, duration_option("--timeout", minimum_s=0.1, help="How long to wait for the outcome.")]
+TimeoutOption = Annotated[
+    float, duration_option("--timeout", minimum_s=0.1, may_be_infinite=True, help="How long to wait for the outcome.")
+]
 NatsUrlOption = Annotated[
     str, Option("--nats", envvar="HOLDFAST_NATS_URL", metavar="URL", help="URL of the NATS server.")
 ]
 WaitOption = Annotated[
-    float, duration_option("--wait", help="How long to wait if the port is leased or a service is restarting.")
+    float,
+    duration_option(
+        "--wait", may_be_infinite=True, help="How long to wait if the port is leased or a service is restarting."
+    ),
 ]
 YesOption = Annotated[
     bool,

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -18,6 +19,7 @@ _UNIT_PREFIXES: Final = ("invocation:holdfast@", "invocation:holdfast-nats.", "i
 _PACKAGED_NATS_DIRECTORY: Final = Path("/var/lib/holdfast-nats")
 _MIN_FREE_BYTES: Final = 1 << 20
 _TIMEOUT_S: Final = 10.0
+_REFUSED_TIMEOUT_S: Final = 1.0  # node-problem-detector allows a plugin 5 s in all
 _READ_PATH: Final = frozenset({"NATS", "fabric", "machine", "kernel"})  # the devices cannot be read without these
 
 
@@ -68,7 +70,7 @@ def _query_services(target: BusTarget) -> tuple[list[Assessment], list[AuditFind
     """Return the health of the services, and the problems of the devices that they know."""
     import asyncio  # noqa: PLC0415 - slow, and not needed on a host without services
 
-    from holdfast.shared.client import assess_services, open_client, read_device_problems  # noqa: PLC0415
+    from holdfast.shared.client import assess_services, connect_to_nats, open_client, read_device_problems  # noqa: PLC0415
     from holdfast.shared.runtime import BusError  # noqa: PLC0415
 
     # Both are kept if closing the connection fails.
@@ -76,7 +78,8 @@ def _query_services(target: BusTarget) -> tuple[list[Assessment], list[AuditFind
     findings: list[AuditFinding] = []
 
     async def query() -> None:
-        async with asyncio.timeout(_TIMEOUT_S), open_client(target) as session:
+        connect = partial(connect_to_nats, refused_timeout_s=_REFUSED_TIMEOUT_S)
+        async with asyncio.timeout(_TIMEOUT_S), open_client(target, connect) as session:
             states.extend(await assess_services(session))
             if all(
                 state.health in {Health.HEALTHY, Health.DEGRADED} for state in states if state.component in _READ_PATH

@@ -77,16 +77,22 @@ M = TypeVar("M", bound=Message)
 
 
 async def connect(
-    settings: Settings, service: str, *, timeout_s: float | None = None, create_streams: bool = True
+    settings: Settings,
+    service: str,
+    *,
+    timeout_s: float | None = None,
+    refused_timeout_s: float | None = None,
+    create_streams: bool = True,
 ) -> NatsBus:
     """Connect to NATS and prepare the streams, retrying for `timeout_s` or indefinitely.
 
+    `refused_timeout_s` ends the retries sooner if the connection is refused; a slow server still gets `timeout_s`.
     Without `create_streams` the streams must already exist. Raises BusUnreachable or BusAuthError, whose message names
     the server and a remedy.
     """
     bus = NatsBus(settings, service, create_streams=create_streams)
     try:
-        await bus.open(timeout_s)
+        await bus.open(timeout_s, refused_timeout_s)
     except (asyncio.CancelledError, BusUnreachable, BusAuthError):
         await bus.close()
         raise
@@ -123,10 +129,19 @@ class NatsBus:
         # The reason to report if waiting for the streams times out.
         self._stream_problem = "JetStream does not respond (start nats-server with -js)"
 
-    async def open(self, timeout_s: float | None = None) -> None:
+    async def open(self, timeout_s: float | None = None, refused_timeout_s: float | None = None) -> None:
         """Connect and prepare the streams. Raises BusUnreachable or BusAuthError."""
+        timeout, loop = asyncio.timeout(timeout_s), asyncio.get_running_loop()
+
+        def give_up_if_refused() -> None:
+            error = self._client.last_error
+            is_refused = isinstance(error, OSError) and not isinstance(error, TimeoutError)
+            if is_refused and not self._client.is_connected and not timeout.expired():
+                timeout.reschedule(loop.time())
+
+        timer = None if refused_timeout_s is None else loop.call_later(refused_timeout_s, give_up_if_refused)
         try:
-            async with asyncio.timeout(timeout_s):
+            async with timeout:
                 name = f"{self._service}@{self._settings.instance}"
                 await self._client.open(self._settings, name)
                 if self._service in SERVICE_USERS:
@@ -139,6 +154,9 @@ class NatsBus:
                     await self._wait_for_streams()
         except TimeoutError as error:
             raise BusUnreachable(self._describe_connect_timeout()) from error
+        finally:
+            if timer is not None:
+                timer.cancel()
 
     def _describe_connect_timeout(self) -> str:
         """Return a message that says what `open` was waiting for, and how to fix it."""

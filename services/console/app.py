@@ -16,8 +16,10 @@ from typing import Annotated, Any, Final, Literal
 
 import click
 import msgspec
+from click.core import ParameterSource
 
 from holdfast.shared.failures import SIGNAL_EXIT_BASE
+from holdfast.shared.spelling import unknown_name_message
 from holdfast.shared.target import Credentials
 from holdfast.shared.terminal.options import TYPED_WORDS_KEY, WORDS_AFTER_DASHES_KEY, current_credentials
 from holdfast.shared.terminal.output import print_line
@@ -33,13 +35,17 @@ from .help import (
     write_examples,
     write_help_section,
 )
+from .usage_errors import CommandLineError, reword_parser_errors
 
 _COMMANDS_FILE_CONTENT: Final = msgspec.toml.decode((Path(__file__).parent / "data" / "commands.toml").read_bytes())
 COMMANDS: Final[dict[str, tuple[str, str]]] = _COMMANDS_FILE_CONTENT["commands"]  # name: module and function, summary
 GROUPS: Final[dict[str, str]] = _COMMANDS_FILE_CONTENT["groups"]
 HELP_SECTIONS: Final[dict[str, list[str]]] = _COMMANDS_FILE_CONTENT["sections"]
 EXAMPLES: Final[dict[str, list[str]]] = _COMMANDS_FILE_CONTENT["examples"]
+DEVELOPMENT_COMMANDS: Final[list[str]] = _COMMANDS_FILE_CONTENT["development"]
 _ALIASES: Final[dict[str, str]] = _COMMANDS_FILE_CONTENT["aliases"]
+_CREDENTIAL_FIELD_BY_OPTION: Final = {"credential": "seed_file", "ca": "ca_file", "tls": "tls"}
+_SHARED_OPTIONS_WITH_VALUE: Final = frozenset({"--nats", "--host", "--timeout", "--credential", "--ca", "--tls"})
 
 
 def get_examples(context: Any) -> list[str]:
@@ -83,10 +89,14 @@ class LazyCommand(click.Command):
         if not gc.isenabled():  # see `__main__`
             gc.freeze()  # later collections skip the imported modules
             gc.enable()
+        parameters = build_click_parameters(function)
+        is_client = any("--nats" in parameter.opts for parameter in parameters)
+        taken = {parameter.name for parameter in parameters}
+        added = [option for option in build_click_parameters(global_options) if is_client and option.name not in taken]
         command = LoadedCliCommand(
             self.name,
             callback=build_click_callback(function),
-            params=build_click_parameters(function),
+            params=[*parameters, *added],
             help=inspect.getdoc(function),
         )
         typed_words = tuple(args)
@@ -94,11 +104,38 @@ class LazyCommand(click.Command):
         context = command.make_context(info_name, args, parent, **extra)
         context.meta[WORDS_AFTER_DASHES_KEY] = words_after_dashes
         context.meta[TYPED_WORDS_KEY] = typed_words
+        _apply_credential_options(context, [str(option.name) for option in added])
         return context
+
+
+def _apply_credential_options(context: click.Context, names: list[str]) -> None:
+    """Apply the global options that follow the command. The command's function does not receive them."""
+    values = {name: context.params.pop(name, None) for name in names}
+    given = {
+        _CREDENTIAL_FIELD_BY_OPTION[name]: value
+        for name, value in values.items()
+        if context.get_parameter_source(name) is ParameterSource.COMMANDLINE
+    }
+    current_credentials.set(msgspec.structs.replace(current_credentials.get(), **given))
 
 
 class CommandGroup(click.Group):
     """A command with subcommands. `help [COMMAND]` is the same as `[COMMAND] --help`."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the group's own options. Those of the subcommand may precede it, and are passed on."""
+        own_names = {name for option in self.get_params(ctx) for name in option.opts}
+        own: list[str] = []
+        foreign: list[str] = []
+        for index, word in enumerate(args):
+            previous = args[index - 1] if index else ""
+            if word in self.commands and previous not in _SHARED_OPTIONS_WITH_VALUE:
+                return super().parse_args(ctx, [*own, word, *foreign, *args[index + 1 :]])
+            if word == "--" or not (word.startswith("-") or previous.startswith("-")):
+                break
+            is_own = word.partition("=")[0] in own_names or (previous in own_names & _SHARED_OPTIONS_WITH_VALUE)
+            (own if is_own else foreign).append(word)
+        return super().parse_args(ctx, args)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """Return the subcommand that `args` names."""
@@ -107,6 +144,9 @@ class CommandGroup(click.Group):
                 click.echo(ctx.get_help())
                 ctx.exit()
             args = [*args[1:], "--help"]
+        if args[0] not in self.commands and not args[0].startswith("-") and not ctx.resilient_parsing:
+            listed = [name for name, command in self.commands.items() if not command.hidden]
+            raise CommandLineError(unknown_name_message("command", args[0], listed))
         return super().resolve_command(ctx, args)
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
@@ -128,7 +168,9 @@ class RootCommand(CommandGroup):
             if second:
                 self.add_command(groups[first])
             groups.get(first, self).add_command(
-                LazyCommand(second or first, import_path, summary, hidden=name in _ALIASES)
+                LazyCommand(
+                    second or first, import_path, summary, hidden=name in _ALIASES or name in DEVELOPMENT_COMMANDS
+                )
             )
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
@@ -146,12 +188,12 @@ class RootCommand(CommandGroup):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the global options, and run those that act at once, such as --help."""
-        with _signal_exit_codes():
+        with _signal_exit_codes(), reword_parser_errors():
             return super().parse_args(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run the subcommand."""
-        with _signal_exit_codes():
+        with _signal_exit_codes(), reword_parser_errors():
             return super().invoke(ctx)
 
     def main(self, *args: Any, **settings: Any) -> Any:

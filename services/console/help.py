@@ -33,7 +33,7 @@ def usage_pieces(context: Any) -> list[str]:
     """Return the words that follow the command name in the usage line."""
     pieces = ["[OPTIONS]"]
     for argument in _visible_parameters(context, "argument"):
-        name = _argument_name(argument)
+        name = argument_name(argument)
         name += "..." if argument.nargs != 1 and "..." not in name else ""
         pieces.append(name if argument.required else f"[{name}]")
     return pieces
@@ -42,7 +42,7 @@ def usage_pieces(context: Any) -> list[str]:
 def argument_rows(context: Any) -> list[tuple[str, str]]:
     """Return the name and description of each positional argument."""
     arguments = _visible_parameters(context, "argument")
-    return [(_argument_name(argument).removeprefix("-- "), _describe_parameter(argument)) for argument in arguments]
+    return [(argument_name(argument).removeprefix("-- "), _describe_parameter(argument)) for argument in arguments]
 
 
 def option_rows(context: Any) -> list[tuple[str, str]]:
@@ -55,6 +55,13 @@ def option_rows(context: Any) -> list[tuple[str, str]]:
         value = "" if option.is_flag or option.count else f" {_value_placeholder(option)}"
         rows.append((spelling + value, _describe_parameter(option)))
     return rows
+
+
+def option_names(context: Any) -> list[str]:
+    """Return the first long name of each option."""
+    return [
+        next(name for name in option.opts if name.startswith("--")) for option in _visible_parameters(context, "option")
+    ]
 
 
 def write_help_section(formatter: Any, title: str, rows: Sequence[tuple[str, str]]) -> None:
@@ -76,7 +83,8 @@ def _visible_parameters(context: Any, kind: str) -> Iterator[Any]:
     return (parameter for parameter in parameters if parameter.param_type_name == kind and not parameter.hidden)
 
 
-def _argument_name(argument: Any) -> str:
+def argument_name(argument: Any) -> str:
+    """Return the name of a positional argument in the help."""
     return str(argument.metavar or argument.name.upper())
 
 

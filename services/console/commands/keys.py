@@ -1,4 +1,4 @@
-"""`holdfast keys init`, `keys show`, and `keys add` and `keys revoke` for personal keys."""
+"""`holdfast keys init`, `keys list`, and `keys add` and `keys revoke` for personal keys."""
 
 import datetime as dt
 import re
@@ -122,7 +122,7 @@ def revoke_key(directory: DirectoryArgument, name: UserNameArgument) -> None:
         return
     keys = _read_complete_keys(directory)
     if not (revoked := _find_personal_keys(name, keys)):
-        raise UsageError(f"{name} has no personal key in {directory}; see `holdfast keys show {quote(str(directory))}`")
+        raise UsageError(f"{name} has no personal key in {directory}; see `holdfast keys list {quote(str(directory))}`")
     store.write_keys(
         directory,
         msgspec.structs.replace(

@@ -28,6 +28,8 @@ from holdfast.shared.terminal.rich_output import get_console
 from .compare import compare_policies
 
 _MAX_EVENTS_PRINTED: Final = 30
+_DEFAULT_DIRECTORY: Final = Path("failed-runs")
+_RELEASED_DIRECTORY: Final = Path("failed-worlds")  # scripts may look for the runs under this name
 _SECONDS_PER_HOUR: Final = 3600.0
 
 
@@ -68,7 +70,7 @@ def explore(
         bool, Option("--compare", help="Compare Holdfast with models of Linux releases and proposed patches.")
     ] = False,
     plot: Annotated[Path | None, Option(help="With --compare: plot the result to an .svg or .png file.")] = None,
-    keep: Annotated[Path, Option(help="Directory in which failing runs are saved.")] = Path("failed-worlds"),
+    keep: Annotated[Path, Option(help="Directory in which failing runs are saved.")] = _DEFAULT_DIRECTORY,
     as_json: JsonOption = False,
 ) -> None:
     """Search for event orders that violate a guarantee.
@@ -120,8 +122,7 @@ def _print_summary(summary: ExplorationSummary, *, as_json: bool) -> None:
     else:
         print_line(
             f"{summary.seeds} runs, {len(summary.failures)} violated a guarantee; {summary.resets} resets in "
-            f"{summary.simulated_hours} simulated hours; {summary.seeds_per_second} runs per second; "
-            f"digest {summary.digest}"
+            f"{summary.simulated_hours} simulated hours; {summary.seeds_per_second} runs per second"
         )
 
 
@@ -129,9 +130,13 @@ def _save_failure(outcome: RunOutcome, directory: Path, *, as_json: bool) -> Non
     """Minimize a failing run, save it, and print it."""
     print_status(f"seed {outcome.plan.seed}: {outcome.violations[0]}; minimizing the failing run")
     smallest = minimize_failure(outcome, report=print_status)
+    if directory == _DEFAULT_DIRECTORY and _RELEASED_DIRECTORY.is_dir() and not _RELEASED_DIRECTORY.is_symlink():
+        directory = _RELEASED_DIRECTORY
     path = directory / f"seed-{outcome.plan.seed}.json"
     try:
         directory.mkdir(parents=True, exist_ok=True)
+        if directory == _DEFAULT_DIRECTORY and not _RELEASED_DIRECTORY.exists():
+            _RELEASED_DIRECTORY.symlink_to(directory)
     except OSError as error:
         raise UsageError(f"cannot create the --keep directory {directory}: {error.strerror}") from error
     write_output_file(path, encode_plan(smallest.plan))

@@ -1,4 +1,4 @@
-"""`holdfast keys add`, `keys revoke` and `keys show` for the directory of a hub, where a change takes effect at once."""
+"""`holdfast keys add`, `keys revoke` and `keys list` for the directory of a hub, where a change takes effect at once."""
 
 from pathlib import Path
 

@@ -1,0 +1,70 @@
+"""Report the errors of the command line parser as all others: in one line, with the valid choices."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import click
+from click.exceptions import NoArgsIsHelpError
+
+from holdfast.shared.failures import ExitCode
+from holdfast.shared.spelling import unknown_name_message
+from holdfast.shared.terminal.output import print_error
+
+from .help import argument_name, option_names, usage_pieces
+
+
+class CommandLineError(click.ClickException):
+    """An invalid command line."""
+
+    exit_code = ExitCode.USAGE
+
+    def show(self, file: Any = None) -> None:  # noqa: ARG002 - Click's signature
+        """Print the message."""
+        print_error(self.message)
+
+
+@contextmanager
+def reword_parser_errors() -> Iterator[None]:
+    """Replace Click's usage errors. A group without a subcommand still prints its help."""
+    try:
+        yield
+    except NoArgsIsHelpError:
+        raise
+    except click.UsageError as error:
+        raise CommandLineError(_describe(error)) from error
+
+
+def _describe(error: click.UsageError) -> str:
+    context, text = error.ctx, error.format_message().rstrip(".")
+    text = text[:1].lower() + text[1:]
+    if context is None:
+        return text
+    command = context.command_path
+    if isinstance(error, click.NoSuchOption):
+        return f"{context.info_name}: {unknown_name_message('option', error.option_name, option_names(context))}"
+    usage = f"usage: {command} {' '.join(usage_pieces(context))}"
+    if isinstance(context.command, click.Group):
+        usage = f"see `{command} --help`"
+    if not isinstance(error, click.BadParameter) or error.param is None:
+        return f"{text}; {usage}"
+    parameter = error.param
+    name = parameter.opts[0] if isinstance(parameter, click.Option) else argument_name(parameter)
+    expected = _describe_valid_values(parameter.type)
+    if isinstance(error, click.MissingParameter):
+        return f"{name} is missing; {f'give {expected}' if expected else usage}"
+    if expected is None:
+        return f"{name}: {error.message.rstrip('.')}"
+    return f"{name} {error.message.partition(' is not ')[0]}: give {expected}"
+
+
+def _describe_valid_values(value_type: Any) -> str | None:
+    if isinstance(value_type, click.Choice):
+        return f"one of {', '.join(map(str, value_type.choices))}"
+    noun = {"integer": "a whole number", "float": "a number"}.get(value_type.name)
+    lowest, highest = getattr(value_type, "min", None), getattr(value_type, "max", None)
+    if lowest is not None and highest is not None:
+        return f"{noun} from {lowest:g} to {highest:g}"
+    if lowest is not None:
+        return f"{noun} of at least {lowest:g}"
+    return noun if highest is None else f"{noun} of at most {highest:g}"

@@ -11,6 +11,7 @@ from holdfast.shared.pcie import Address, AddressError
 from holdfast.shared.spelling import is_likely_typo, unknown_name_message
 
 from ._base import PROTOCOL_VERSION, Message
+from ._validation_text import reword_validation_error
 
 _JSON_OPENING_BRACE: Final = b"{"
 _JSON_WHITESPACE: Final = b" \t\r\n"
@@ -156,4 +157,4 @@ def from_builtins(value: Any, target_type: type[M]) -> M:
     try:
         return msgspec.convert(value, target_type, dec_hook=_decode_custom_type)
     except (msgspec.ValidationError, AddressError) as error:
-        raise ProtocolError(str(error)) from error
+        raise ProtocolError(reword_validation_error(str(error), target_type)) from error

@@ -316,7 +316,7 @@ class Injection(StrEnum):
 # A name in braces is a field of Inject.
 INJECTION_HELP: Final = {
     Injection.ERROR: "AER error at a function ({names}; optional: {severity}, {header}, {count}, {for_s})",
-    Injection.DPC: "DPC triggers at a port (optional: {reason}, {names}, {source})",
+    Injection.DPC: "DPC triggers at a port (optional: {reason}, {names}, {source}, {severity}, {header})",
     Injection.EDR: "Firmware sends an EDR notification; needs a firmware-first topology",
     Injection.LINK_DOWN: "The link goes down, until link_up or for some time ({for_s})",
     Injection.LINK_UP: "The link comes back after link_down",

@@ -4,13 +4,14 @@ import textwrap
 import tomllib
 from collections.abc import Iterable
 from pathlib import Path
+from string import Formatter
 from typing import Annotated, Any, Final
 
 from holdfast.shared.client import HostClient, build_injection
 from holdfast.shared.command.connection import add_connection_options, run_and_exit
 from holdfast.shared.failures import UsageError
 from holdfast.shared.limits import LimitError, parse_toml
-from holdfast.shared.protocol.requests import INJECTION_HELP, Inject
+from holdfast.shared.protocol.requests import INJECTION_HELP, Inject, Injection
 from holdfast.shared.target import BusTarget
 from holdfast.shared.terminal.duration import duration_option
 from holdfast.shared.terminal.options import JsonOption
@@ -25,8 +26,11 @@ _DWORD_MAX: Final = 0xFFFF_FFFF
 _OPTION_BY_FIELD: Final = {field: f"--{field}" for field in Inject.__struct_fields__} | {
     "names": "--name",
     "for_s": "--for",
+    "after_s": "--after",
+    "overrides": "--override",
     "state": "--open or --closed",
 }
+_DEFAULTS: Final = {"after_s": (0.0,), "count": (1,)}
 _HELP_TEMPLATE: Final = """Inject a fault or hotplug event.
 
 The simulator accepts every event. A real host accepts dpc and error, for a device that is not in use, at the ports in
@@ -35,6 +39,18 @@ its setting HOLDFAST_INJECT.
 \b
 Events:
 {events}
+
+\b
+Fields of --driver; without the option, the driver is unbound:
+  name=TEXT
+  error_detected=VOTE, mmio_enabled=VOTE, slot_reset=VOTE
+                   VOTE: {votes}
+  delay_s=SECONDS  each callback takes this long
+  never=true       the callbacks never return
+  callbacks=false  the driver has no error callbacks
+  in_kernel=true   the driver is unbound for a reset
+
+The fields of --card are those of a [[function]] in a topology file, such as 0.device=0x1234.
 """
 
 
@@ -87,8 +103,12 @@ def inject(
         "width": width,
         "card": parse_card_fields(card or []), "driver": parse_driver_fields(driver or []), "count": count,
     } | ({"overrides": override} if override else {})  # fmt: skip
+    given = [field for field, value in fields.items() if value not in (None, [], (), {}, *_DEFAULTS.get(field, ()))]
     if what is not None:  # report a mistyped event without waiting for NATS
-        build_injection({"what": what, "target": "00:00.0"}, "inject")
+        event = build_injection({"what": what, "target": "00:00.0"}, "inject").what
+        _check_options_apply(event, given)
+    elif given:
+        raise UsageError(f"{_OPTION_BY_FIELD[given[0]]} does not apply to --file; put it into the file's tables")
     injections = () if file is None else read_injection_toml(file)
 
     async def run(session: HostClient) -> None:
@@ -105,7 +125,18 @@ def inject(
     run_and_exit(target, run)
 
 
-inject.__doc__ = _HELP_TEMPLATE.format(events=_format_event_list())
+inject.__doc__ = _HELP_TEMPLATE.format(
+    events=_format_event_list(), votes="can_recover, need_reset, recovered, disconnect"
+)
+
+
+def _check_options_apply(event: Injection, given: Iterable[str]) -> None:
+    """Raise UsageError for a field that the event would ignore. The help of each event names its fields."""
+    fields = [field for _, field, _, _ in Formatter().parse(INJECTION_HELP[event]) if field]
+    fields += ("after_s", "overrides") if event in {Injection.ERROR, Injection.DPC} else ("after_s",)
+    if unused := [field for field in given if field not in fields]:
+        options = ", ".join(_OPTION_BY_FIELD[field] for field in fields)
+        raise UsageError(f"{_OPTION_BY_FIELD[unused[0]]} does not apply to `inject {event}`, which takes {options}")
 
 
 def read_injection_toml(path: Path) -> tuple[Inject, ...]:

@@ -103,7 +103,7 @@ async def test_scenario_31_stale_status_is_latched_and_nothing_was_sent() -> Non
         ({"stale": ["Nonsense"]}, "01:00.0: stale: unknown AER error .Nonsense"),
         ({"stale": ["MalfTLP"], "aer": False}, "01:00.0: stale names AER errors, and the function has no aer"),
         ({"quirks": ["reports_both"]}, "01:00.0: reports_both is a quirk of ports with dpc"),
-        ({"quirks": ["sleeps"]}, "Invalid enum value 'sleeps'"),
+        ({"quirks": ["sleeps"]}, "unknown value `sleeps`"),
     ],
 )
 def test_impossible_topology_is_refused(fields: dict[str, Any], match: str) -> None:

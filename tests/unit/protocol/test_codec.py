@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from holdfast.services.machine.topology.specs import DriverSpec
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import (
     ProtocolError,
@@ -96,3 +97,37 @@ def test_unknown_version_error_names_the_supported_version() -> None:
 def test_p9_arbitrary_bytes_raise_only_protocol_error(data: bytes) -> None:
     with pytest.raises(ProtocolError):
         decode(data, fabric.Execute)
+
+
+def test_msgpack_request_may_have_a_field_of_the_senders_own():
+    data = msgpack.packb({"function": "3b:00.0", "trace_id": "7", "request_id": 1})
+    assert decode(data, requests.Reset, strict=True) == requests.Reset(function=PORT)
+
+
+@pytest.mark.parametrize(
+    ("message_type", "fields"),
+    [
+        (requests.Reset, {"function": "3b:00.0", "methd": "flr"}),
+        (requests.Reset, {"function": "3b:00.0", "whole_subtree": True}),
+        (requests.Inject, {"what": "remove", "target": "3b:00.0", "trace_id": "7"}),
+    ],
+)
+def test_msgpack_request_with_a_typo_and_an_injection_with_any_extra_field_are_refused(message_type, fields):
+    with pytest.raises(ProtocolError, match="unknown field"):
+        decode(msgpack.packb(fields), message_type, strict=True)
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"name": "x", "slot_reset": "banana"}, "`slot_reset`: unknown value `banana`; valid names: .*need_reset"),
+        ({"name": "x", "never": ["probes"]}, r"`never\[0\]`: unknown value `probes`; .*slot_reset"),
+        ({"name": "x", "slot_rest": "none"}, "unknown field `slot_rest`; did you mean `slot_reset`"),
+        ({"name": 3}, "`name`: give text"),
+        ({"name": "x", "delay_s": "soon"}, "`delay_s`: give a number or a table"),
+        ({}, "the field `name` is missing"),
+    ],
+)
+def test_invalid_table_is_described_with_the_valid_choices(fields, message):
+    with pytest.raises(ProtocolError, match=f"^{message}"):
+        from_builtins(fields, DriverSpec)

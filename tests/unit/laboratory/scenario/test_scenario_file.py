@@ -80,7 +80,7 @@ def test_all_unknown_names_are_reported_together() -> None:
         ("[settings]\nready = 1\n", "unknown setting 'ready'"),
         ('[[kill]]\nservice = "hotplugs"\n', "unknown service 'hotplugs'"),
         ("[[run]]\nargv = []\n", "[[run]] 1"),
-        ('[[expect]]\nwhat = "device.vanished"\n', "Invalid enum value 'device.vanished'"),
+        ('[[expect]]\nwhat = "device.vanished"\n', "unknown value `device.vanished`"),
         ('[[expect]]\nwhat = "device.removed"\nport = "00:09.0"\n', "there is no 0000:00:09.0 in the topology"),
         ('[[expect]]\nwhat = "slot.state"\ndata = {state = "off"}\n', "event slot.state has no field 'state'"),
         ('[[expect]]\nwhat = "slot.state"\ndata = {to = "gone"}\n', "field to of event slot.state cannot be 'gone'"),

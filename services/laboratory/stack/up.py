@@ -19,9 +19,10 @@ from holdfast.shared.limits import LimitError, parse_toml, read_document
 from holdfast.shared.processes.process import ProcessError
 from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.runtime import Settings, cancel_and_wait
+from holdfast.shared.runtime.logs import format_console_fields
 from holdfast.shared.target import DEFAULT_HOST
 from holdfast.shared.terminal.options import HostOption, JsonOption
-from holdfast.shared.terminal.output import format_field_value, print_json, print_line, print_status
+from holdfast.shared.terminal.output import print_json, print_line, print_status
 from holdfast.shared.terminal.parameters import Option
 from holdfast.shared.version import __version__
 
@@ -34,7 +35,7 @@ _RESTART_PAUSE_S: Final = 1.0
 # The exit codes with which a service rejects its input: settings, a topology, or a ledger that is damaged, not
 # writable, or in use by another fabric.
 _INPUT_ERROR_EXIT_CODES: Final = frozenset({ExitCode.USAGE, os.EX_DATAERR, os.EX_IOERR, os.EX_TEMPFAIL})
-_LOG_HEADER_KEYS: Final = frozenset({"at", "timestamp", "level", "service", "event"})
+_LOG_HEADER_KEYS: Final = frozenset({"at", "timestamp", "level", "service"})
 _NATS_PROBLEM_TAGS: Final = ("[WRN]", "[ERR]", "[FTL]")  # nats-server's other log lines are routine
 _STYLE_BY_PROCESS: Final = {
     "machine": "magenta",
@@ -221,9 +222,7 @@ def print_text_line(name: str, line: str) -> None:
         if name != NATS_PROCESS_NAME or any(mark in line for mark in _NATS_PROBLEM_TAGS):
             print_line(prefix, line)
         return
-    rest = "  ".join(
-        f"{key}={format_field_value(value)}" for key, value in fields.items() if key not in _LOG_HEADER_KEYS
-    )
+    rest = format_console_fields({key: value for key, value in fields.items() if key not in _LOG_HEADER_KEYS})
     event = Text(str(fields.get("event", "")), style=_LEVEL_STYLES.get(str(fields.get("level")), ""))
     print_line(prefix, (f"{str(fields.get('at', ''))[11:23]} ", "dim"), event, (f"  {rest}", "dim"))
 

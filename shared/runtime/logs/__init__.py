@@ -3,6 +3,7 @@
 The log is not the audit trail: events are published through `service`. Start with `_logs`.
 """
 
+from ._console import format_console_fields
 from ._devices import register_topology
 from ._events import RECOVERY_OBSERVED_LOG_EVENT, RECOVERY_REQUESTED_LOG_EVENT, event_log_level
 from ._log_file import log_file_path
@@ -14,6 +15,7 @@ __all__ = [
     "RECOVERY_REQUESTED_LOG_EVENT",
     "configure_logging",
     "event_log_level",
+    "format_console_fields",
     "log_file_path",
     "register_topology",
     "set_log_level",

@@ -140,11 +140,14 @@ def test_json_keeps_register_values_as_numbers_and_adds_them_in_hex(capfd: pytes
 def test_console_format_is_one_line_with_registers_in_hex(capfd: pytest.CaptureFixture[str]) -> None:
     configure_logging("dpc", log_format=LogFormat.CONSOLE)
     log = structlog.get_logger().bind(host="h", lease="l1", port="0000:00:02.0")
-    log.error("containment.entered", status=9, errors=[], text=["DPC: containment event"])
-    assert capfd.readouterr().out.split(maxsplit=1)[1] == (
-        'ERROR   dpc         containment.entered  0000:00:02.0 status=0x0009 text="DPC: '
-        'containment event" lease=l1 host=h\n'
-    )
+    log.error("containment.entered", status=9, errors=[])
+    log.error("containment.entered", status=9, text=["DPC: status:0x0009"])
+    log.info("lease.unmasked", row="H2", verdict="restore", because="unchanged")
+    assert [line.split(maxsplit=1)[1] for line in capfd.readouterr().out.splitlines()] == [
+        "ERROR   dpc         containment.entered  0000:00:02.0 status=0x0009 lease=l1 host=h",
+        'ERROR   dpc         containment.entered  0000:00:02.0 text="DPC: status:0x0009" lease=l1 host=h',
+        "INFO    dpc         lease.unmasked       0000:00:02.0 because=unchanged lease=l1 host=h",
+    ]
 
 
 def test_console_format_escapes_control_codes_and_prints_tracebacks(capfd: pytest.CaptureFixture[str]) -> None:

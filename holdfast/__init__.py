@@ -5,6 +5,8 @@ In a script, mask hotplug while a tool takes the link down:
     with holdfast.hold("5e:00.0", check=True):
         subprocess.run(["./load-bitstream.sh"], check=True)
 
+`holdfast.status()` and `holdfast.reset("3b:00.0")` are plain calls too.
+
 With asyncio, `connect` returns a HostClient with `status`, `reset`, `hold`, `events` and `inject`:
 
     async with holdfast.connect() as host:
@@ -29,6 +31,8 @@ if TYPE_CHECKING:
         ResetMethodName,
         ServiceState,
         hold,
+        reset,
+        status,
     )
     from holdfast.shared.client import connect_to_host as connect
     from holdfast.shared.failures import ExitCode, Failure, UsageError
@@ -76,4 +80,6 @@ __all__ = [
     "__version__",
     "connect",
     "hold",
+    "reset",
+    "status",
 ]

@@ -35,6 +35,7 @@ from ._root_keys import advertise_root_keys
 from ._services import ServicesReport, ServiceState, assess_services, list_instances, report_services
 from ._session import Session, requester_name
 from ._status import HostStatus, PortRow
+from ._sync_calls import reset, status
 from ._sync_hold import hold
 
 __all__ = [
@@ -81,10 +82,12 @@ __all__ = [
     "report_services",
     "requester_name",
     "require_lease_port",
+    "reset",
     "reset_target_of",
     "resolve_device",
     "resolve_lease_id",
     "run_recovery_request",
+    "status",
     "summarize_host",
     "wait_for_outcome",
 ]

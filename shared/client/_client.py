@@ -33,7 +33,13 @@ class HostClient(Session):
 
     Devices are named as on the command line: "3b:00.0", "slot:4", a serial number, "eth2" or "nvme3n1". A request that
     is refused or not answered raises Failure.
+
+    Its interface is `status`, `reset`, `hold`, `events` and `inject`. The other members serve the command line.
     """
+
+    def __dir__(self) -> list[str]:
+        """List the interface only, for completion in an interactive session."""
+        return ["events", "hold", "host", "inject", "reset", "status", "timeout_s"]
 
     async def status(self, device: str | None = None) -> HostStatus:
         """Return the state of all ports and services, or only of the ports at and below `device`."""

@@ -101,9 +101,9 @@ def check_lease_loss_terms(timeout_s: object, *, kills: bool, names: tuple[str, 
 
 def parse_hold_terms(terms: HoldTerms) -> HoldOptions:
     """Validate the keyword arguments of `hold`, which a caller without a type checker may get wrong. Raises UsageError."""
-    known = list(HoldTerms.__annotations__)
+    known = [name for name in HoldTerms.__annotations__ if name not in {"despite", "quiet_errors"}]  # without aliases
     for name in terms:
-        if name not in known:
+        if name not in HoldTerms.__annotations__:
             raise UsageError(f"hold: {unknown_name_message('argument', name, known)}")
     drivers, wait_s = terms.get("drivers"), terms.get("wait_s", 0.0)
     if drivers is not None and drivers not in tuple(HoldDriverPolicy):

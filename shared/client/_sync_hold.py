@@ -6,11 +6,13 @@ import signal
 import threading
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import AbstractAsyncContextManager, contextmanager
+from pathlib import Path
 from typing import Final, Unpack
 
 from holdfast.shared.failures import UsageError
 
+from ._client import HostClient
 from ._connection import connect_to_host
 from ._hold_terms import DeviceNames, HoldTerms, flatten_device_names, parse_hold_terms
 from ._holds import HoldClient
@@ -63,6 +65,8 @@ def hold(
     *devices: DeviceNames,
     url: str | None = None,
     host: str | None = None,
+    credential: Path | str | None = None,
+    ca: Path | str | None = None,
     check: bool = False,
     **terms: Unpack[HoldTerms],
 ) -> Iterator[HoldClient]:
@@ -73,14 +77,15 @@ def hold(
     afterwards, `check=True` raises Failure; the default logs a warning. Child processes such as `holdfast reset` run
     inside the hold. A process can have one such hold at a time.
 
-    See `connect` for `url` and `host`, and HoldTerms for the other arguments.
+    See `connect` for `url`, `host`, `credential` and `ca`, and HoldTerms for the other arguments.
     """
     names = flatten_device_names(*devices)
     parse_hold_terms(terms)  # report a mistake before connecting
     if not _single_hold_lock.acquire(blocking=False):
         raise UsageError("this process already has another hold; pass all devices to one hold()")
     try:
-        with _hold_in_thread(names, url, host, terms, check=check) as hold_client:
+        connection = connect_to_host(url, host, credential=credential, ca=ca)
+        with _hold_in_thread(names, connection, terms, check=check) as hold_client:
             yield hold_client
     finally:
         _single_hold_lock.release()
@@ -88,7 +93,7 @@ def hold(
 
 @contextmanager
 def _hold_in_thread(
-    devices: tuple[str, ...], url: str | None, host: str | None, terms: HoldTerms, *, check: bool
+    devices: tuple[str, ...], connection: AbstractAsyncContextManager[HostClient], terms: HoldTerms, *, check: bool
 ) -> Iterator[HoldClient]:
     started: Future[HoldClient | None] = Future()  # None: it failed
     interrupter = _BlockInterrupter()
@@ -96,7 +101,7 @@ def _hold_in_thread(
     block_ended = asyncio.Event()
 
     async def keep_hold() -> None:
-        async with connect_to_host(url, host) as client, client.hold(*devices, check=check, **terms) as client_hold:
+        async with connection as client, client.hold(*devices, check=check, **terms) as client_hold:
             started.set_result(client_hold)
             try:
                 await block_ended.wait()

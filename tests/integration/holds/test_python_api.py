@@ -130,3 +130,22 @@ async def test_asyncio_api_matches_the_cli(bench: Bench) -> None:
     async with assert_kept(bench, PORT):
         code, out, err = await wait_for_command(await start_script(bench, ASYNCIO_SCRIPT))
     assert (code, out.split()) == (0, ["nvme", "kept", "kept"]), err
+
+
+PLAIN_SCRIPT: Final = f"""
+import os
+import holdfast
+
+keys = {{name: os.environ.pop(f"HOLDFAST_NATS_{{name.upper()}}", None) for name in ("credential", "ca")}}
+with holdfast.hold("{CARD}", **keys):
+    print(holdfast.reset("{CARD}", check=True, **keys).verdicts["{CARD}"])
+print(holdfast.status("{CARD}", **keys).ports[0].port)
+"""
+
+
+async def test_status_and_reset_need_no_event_loop(bench: Bench) -> None:
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", PLAIN_SCRIPT, env=Cli(bench).environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+    )
+    code, out, err = await wait_for_command(process)
+    assert (code, out.split()) == (0, ["kept", PORT]), err

@@ -1,6 +1,7 @@
 """Programs written for earlier releases can still use the attribute names of those releases."""
 
 from typing import Any, cast
+from unittest.mock import create_autospec
 
 import pytest
 
@@ -130,3 +131,37 @@ def test_released_methods_can_be_called() -> None:
 )
 def test_enumerations_have_their_released_member_names(enumeration: Any, released: str, value: str) -> None:
     assert getattr(enumeration, released) is enumeration(value)
+
+
+async def test_released_methods_work_on_the_class_and_in_a_mock(host: Any) -> None:
+    assert Topology.below(Topology(), PORT) == Topology().descendants(PORT)
+    client, hold = (create_autospec(cls, instance=True) for cls in (holdfast.HostClient, holdfast.HoldClient))
+    await client.enumerated()
+    await hold.beat_on(heard=print)
+    await hold.take([PORT], wait_s=1)
+    hold.beat_on.assert_awaited_once_with(heard=print)
+
+
+async def test_released_keyword_arguments_reach_the_current_ones(monkeypatch) -> None:
+    client = holdfast.HostClient(cast("Any", None), BusTarget("nats://nowhere", "lab"), tell=print, complain=repr)
+    assert (client.on_progress, client.on_warning) == (print, repr)
+    hold = holdfast.HoldClient(client, RecoveryEventBuffer(client))
+
+    async def acknowledge():
+        return 7.0
+
+    def stop(sent):
+        raise LookupError(sent)
+
+    monkeypatch.setattr(hold, "_send_heartbeats", acknowledge)
+    with pytest.raises(LookupError, match="7"):
+        await hold.beat_on(heard=stop)
+
+
+def test_only_the_current_interface_is_advertised(host: Any) -> None:
+    assert (
+        {"status", "reset", "hold", "events", "inject"} < set(dir(host)) < {"host", "timeout_s", "x", *vars(type(host))}
+    )
+    with pytest.raises(holdfast.UsageError, match="override") as raised, holdfast.hold("3b:00.0", colour=1):
+        pass
+    assert "despite" not in str(raised.value)

@@ -31,7 +31,9 @@ def test_p2_ctrl_c_while_the_hold_is_being_granted_releases_it(monkeypatch):
     join = threading.Thread.join
     monkeypatch.setattr(threading.Thread, "join", lambda thread: (cancel_is_queued.set(), join(thread)))
     monkeypatch.setattr(_sync_hold, "Future", InterruptedFuture)
-    monkeypatch.setattr(_sync_hold, "connect_to_host", lambda *_: contextlib.nullcontext(SimpleNamespace(hold=hold)))
+    monkeypatch.setattr(
+        _sync_hold, "connect_to_host", lambda *_, **__: contextlib.nullcontext(SimpleNamespace(hold=hold))
+    )
     with pytest.raises(KeyboardInterrupt), _sync_hold.hold("00:01.0"):
         steps.append("block")
     assert steps == ["released"]

@@ -9,18 +9,10 @@ import msgspec
 from holdfast.shared.evaluator.observation import HostPort
 from holdfast.shared.evaluator.ports import AssessedPort
 from holdfast.shared.health import Health
-from holdfast.shared.pcie import Address, Identity, Topology
+from holdfast.shared.pcie import Address, Topology, class_name
 from holdfast.shared.protocol.fabric import HostTopology, Lease, Priority
 from holdfast.shared.protocol.records import Device
 
-# Base class and sub-class (PCI Code and ID Assignment 1.7), or the base class alone.
-_DEVICE_CLASS_NAMES: Final = {
-    0x0101: "IDE disk controller", 0x0104: "RAID controller", 0x0106: "SATA controller", 0x0107: "SAS controller",
-    0x0108: "NVMe drive", 0x01: "storage controller", 0x0200: "network card", 0x0207: "InfiniBand card",
-    0x02: "network card", 0x03: "GPU", 0x04: "multimedia card", 0x0604: "switch", 0x0C03: "USB controller",
-    0x12: "accelerator",
-}  # fmt: skip
-_CLASS_BITS: Final = 8
 _LEASE_LABELS: Final = {
     Priority.RECOVERY: "In recovery",
     Priority.HOLD: "Held",
@@ -107,7 +99,7 @@ def build_port_rows(
             cards=tuple(
                 CardView(
                     card.function,
-                    device_class_name(card.identity),
+                    class_name(card.identity.class_code),
                     card.driver,
                     not card.present,
                     tuple(names.get(card.function, ())),
@@ -138,9 +130,3 @@ def _classify_port(port: HostPort, health: Health, cards: Iterable[Device]) -> P
 
 def _make_lease_view(lease: Lease, since: float) -> LeaseView:
     return LeaseView(lease.id, _LEASE_LABELS[lease.priority], lease.holder.removeprefix("hold "), since)
-
-
-def device_class_name(identity: Identity) -> str:
-    """Return the common name of a device's class, such as "NVMe drive"."""
-    sub_class = identity.class_code >> _CLASS_BITS
-    return _DEVICE_CLASS_NAMES.get(sub_class) or _DEVICE_CLASS_NAMES.get(sub_class >> _CLASS_BITS) or "device"

@@ -218,7 +218,7 @@ def _format_progress(data: events.RecoveryProgress, _: Event) -> str:
             f", {data.waited_s:.1f} s so far" if data.waited_s else ""
         )
     elif data.method:
-        text = f"reset method: {_RESET_METHOD_NAMES.get(data.method, data.method)}"
+        text = f"reset method: {RESET_METHOD_NAMES.get(data.method, data.method)}"
     elif data.retrain:
         text = "retraining the link"
     elif data.state:
@@ -280,7 +280,7 @@ _DPC_TRIGGER_NAMES: Final = {
     "rp_pio": "an RP PIO error",
     "software": "software",
 }
-_RESET_METHOD_NAMES: Final = {
+RESET_METHOD_NAMES: Final = {
     ResetMethod.KERNEL: "chosen by the kernel",
     ResetMethod.DEVICE_SPECIFIC: "device-specific",
     ResetMethod.FLR: "Function Level Reset",

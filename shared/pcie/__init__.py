@@ -23,6 +23,7 @@ from ._capabilities import (
     walk_capabilities,
     walk_extended_capabilities,
 )
+from ._classes import class_name
 from ._config import SimulatedConfigSpace, format_hex_dump, parse_hex_dump
 from ._control import Control, Owner
 from ._cxl import (
@@ -83,6 +84,7 @@ __all__ = [
     "Topology",
     "aer_registers",
     "all_ones",
+    "class_name",
     "decode_aer",
     "enabled_vf_addresses",
     "error_wording",

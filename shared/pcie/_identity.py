@@ -7,6 +7,8 @@ from typing import Final
 
 import msgspec
 
+from ._classes import class_name
+
 _DISPLAY_BASE_CLASS: Final = 0x03  # base class (PCI Code and ID Assignment r1.11 §1.4)
 _BRIDGE_BASE_CLASS: Final = 0x06  # §1.7
 
@@ -53,4 +55,4 @@ class Identity(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         serial = "" if self.serial is None else f" serial {self.serial:016x}"
-        return f"[{self.vendor:04x}:{self.device:04x}] class {self.class_code:06x} rev {self.revision:02x}{serial}"
+        return f"[{self.vendor:04x}:{self.device:04x}] {class_name(self.class_code)} rev {self.revision:02x}{serial}"

@@ -22,7 +22,7 @@ _URL_SCHEMES: Final = ("nats", "tls")
 _WEBSOCKET_SCHEMES: Final = ("ws", "wss")
 # Variables of the `holdfast` command and of the compose files, which are not service settings.
 _NON_SERVICE_VARIABLES: Final = frozenset(
-    {"HOLDFAST_HOST", "HOLDFAST_LEASE", "HOLDFAST_LEASE_KEY", "HOLDFAST_LEASE_SESSION"}
+    {"HOLDFAST_HOST", "HOLDFAST_LEASE", "HOLDFAST_LEASE_KEY", "HOLDFAST_LEASE_SESSION", "HOLDFAST_REQUIRE_YES"}
 ) | {f"HOLDFAST_{name}" for name in ("IMAGE", "KEYS", "MONITOR_PORT", "PAGE_PORT", "PORT", "PORT_2", "PORT_3")}
 # The default port on which each service serves health checks and metrics.
 DEFAULT_HEALTH_PORTS: Final = {

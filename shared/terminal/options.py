@@ -52,7 +52,7 @@ YesOption = Annotated[
         "--yes",
         "-y",
         help="Skip the confirmation prompt. If stdin is not a terminal, the command never prompts and proceeds even "
-        "without --yes.",
+        "without --yes, unless HOLDFAST_REQUIRE_YES=1.",
     ),
 ]
 

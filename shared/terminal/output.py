@@ -3,7 +3,7 @@
 import os
 import re
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from datetime import datetime
 from io import TextIOWrapper
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 STDIN_PATH: Final = Path("-")
 _MAX_VALUE_CHARS: Final = 160  # `--json` prints the whole value
 _YES_ANSWERS: Final = frozenset({"y", "yes"})
+_OFF_VALUES: Final = frozenset({"", "0", "false", "no", "off"})
 _ANSI_CODE_BY_STYLE: Final = {"dim": "2", "bold red": "1;31"}  # ANSI codes for `print_status` and `print_error`
 _NO_COLOR_SGR_BY_STYLE: Final = {"dim": "2", "bold red": "1"}
 _STRIPPED_CONTROL_CHARS: Final = dict.fromkeys(b"\a\b\v\f\r")  # as rich omits them
@@ -130,17 +131,20 @@ def write_output_file(path: Path, text: str) -> None:
         raise UsageError(f"{path} cannot be written: {error.strerror}") from error
 
 
-def confirm(question: str, *, yes: bool) -> None:
+def confirm(question: str | Callable[[], str], *, yes: bool) -> None:
     """Prompt on stderr before a change. Raises UsageError if the user declines.
 
-    Without a terminal the command proceeds and prints a notice, because released scripts rely on that.
+    A function is called for the question only if there is a prompt. Without a terminal the command proceeds and prints
+    a notice, because released scripts rely on that, unless HOLDFAST_REQUIRE_YES is set.
     """
     if yes:
         return
     if sys.stdin is None or not sys.stdin.isatty():
+        if os.environ.get("HOLDFAST_REQUIRE_YES", "").lower() not in _OFF_VALUES:
+            raise UsageError("stdin is not a terminal and HOLDFAST_REQUIRE_YES is set: add --yes; nothing was changed")
         print_status("stdin is not a terminal: proceeding without confirmation (--yes hides this notice)")
         return
-    sys.stderr.write(f"{escape_unprintable(question)} [y/N]: ")
+    sys.stderr.write(f"{escape_unprintable(question() if callable(question) else question)} [y/N]: ")
     sys.stderr.flush()
     if sys.stdin.readline().strip().lower() not in _YES_ANSWERS:
         raise UsageError("cancelled; nothing was changed")

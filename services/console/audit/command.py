@@ -95,7 +95,7 @@ def _print_report(report: AuditReport, *, as_json: bool) -> ExitCode:
     )
     for entry in report.explained:
         print_status(
-            f"{entry.finding.function} {entry.finding.check.replace('_', ' ')}: expected during {entry.explanation}"
+            f"{entry.finding.function}: {entry.finding.description.partition('; ')[0]}; expected during {entry.explanation}"
         )
     return code
 

@@ -89,6 +89,7 @@ _STATUS_BY_HEALTH: Final = {
     Health.FAILED: CheckStatus.BAD,
     Health.UNKNOWN: CheckStatus.UNKNOWN,
 }
+_STATUS_LABELS: Final = {CheckStatus.BAD: "failed"}  # as `status` says it; JSON keeps the released value
 _STATUS_STYLES: Final = {
     CheckStatus.OK: "green",
     CheckStatus.WARNING: "yellow",
@@ -135,7 +136,7 @@ async def doctor(session: Session, *, as_json: JsonOption = False) -> ExitCode:
         rows = [
             (
                 _CHECK_LABELS.get(check.name, check.name),
-                Text(check.status, style=_STATUS_STYLES[check.status]),
+                Text(_STATUS_LABELS.get(check.status, check.status), style=_STATUS_STYLES[check.status]),
                 check.details,
             )
             for check in checks

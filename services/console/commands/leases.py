@@ -7,7 +7,7 @@ from typing import Annotated, Final
 import msgspec
 from rich.text import Text
 
-from holdfast.services.console.outcome import request_and_print_recovery
+from holdfast.services.console.outcome import StepsOption, request_and_print_recovery
 from holdfast.shared.client import Session, requester_name, resolve_lease_id
 from holdfast.shared.command.connection import add_connection_options, call_with_client, run_and_exit, session_command
 from holdfast.shared.failures import ExitCode, Failure, UsageError
@@ -40,7 +40,9 @@ _ENABLE_BIT_NAMES: Final = {
 _TOOL_EXIT_POLLS: Final = 20
 _TOOL_EXIT_POLL_S: Final = 0.25
 
-LeaseArgument = Annotated[str, Argument(help="The lease ID, or a unique part of it.")]
+_LEASE_HELP: Final = "The lease ID or a unique part of it; or a device, port or slot, for its lease."
+
+LeaseArgument = Annotated[str, Argument(metavar="LEASE|DEVICE", help=_LEASE_HELP)]
 
 
 @session_command
@@ -79,7 +81,7 @@ async def list_leases(session: Session, *, as_json: JsonOption = False) -> None:
 async def show_lease(
     session: Session,
     lease: Annotated[
-        str | None, Argument(help="The lease ID, or a unique part of it. Default: the most recent.")
+        str | None, Argument(metavar="LEASE|DEVICE", help=f"{_LEASE_HELP} Default: the most recent.")
     ] = None,
     *,
     as_json: JsonOption = False,
@@ -89,6 +91,7 @@ async def show_lease(
     For a closed lease, show the outcome for each function.
     """
     lease_list = await session.leases()
+    lease = lease and await _resolve_device_to_lease(session, lease_list, lease)
     match = (
         find_latest_lease(lease_list, session.host) if lease is None else find_lease(lease_list, lease, session.host)
     )
@@ -104,7 +107,7 @@ async def show_lease(
         print_status(f"{match.lease.description} is closed{successor_note}")
         if verdicts is None:
             print_status("the coordinator has not finished the recovery, so the drivers may not have resumed")
-        labels = {FunctionResult.RECOVERED: "responds"} if verdicts is None else {}
+        labels = {FunctionResult.RECOVERED: "responds" if verdicts is None else Verdict.KEPT}
         rows = [
             (
                 outcome.function,
@@ -142,6 +145,31 @@ def apply_verdicts(retired: RetiredLease, verdicts: Mapping[str, Verdict]) -> Re
         for outcome in retired.outcomes
     )
     return msgspec.structs.replace(retired, outcomes=outcomes)
+
+
+async def _resolve_device_to_lease(session: Session, lease_list: LeaseList, text: str) -> str:
+    """Return the ID of the open or latest lease of the device that `text` names. Any other text is returned as it is."""
+    lease_ids = (*(lease.id for lease in lease_list.leases), *(retired.lease.id for retired in lease_list.retired))
+    if not text.strip() or any(text in lease_id for lease_id in lease_ids):
+        return text
+    try:
+        address, topology = await session.resolve(text)
+    except Failure as failure:
+        if failure.code not in {ExitCode.ABSENT, ExitCode.USAGE}:
+            raise
+        return text
+    ports = {address, *topology.path_to_root(address)}
+    candidates = (
+        *(lease.id for lease in lease_list.leases if lease.port in ports),
+        *(
+            retired.lease.id
+            for retired in lease_list.retired
+            if any(item.function == address for item in retired.outcomes)
+        ),
+    )
+    if not candidates:
+        raise Failure(ExitCode.ABSENT, f"{text} has no open or recently closed lease; see `holdfast history {address}`")
+    return candidates[0]
 
 
 def find_latest_lease(lease_list: LeaseList, host: str) -> Lease | RetiredLease:
@@ -219,7 +247,13 @@ def _format_saved_reporting(saved: SavedReporting) -> str:
 
 
 @add_connection_options
-def break_lease(target: BusTarget, lease: LeaseArgument, yes: YesOption = False, as_json: JsonOption = False) -> None:
+def break_lease(
+    target: BusTarget,
+    lease: LeaseArgument,
+    yes: YesOption = False,
+    verbose: StepsOption = False,
+    as_json: JsonOption = False,
+) -> None:
     """Revoke a lease and restore its port.
 
     The command of a hold is killed. Holdfast completes any reset in progress, verifies the devices and unmasks hotplug,
@@ -227,14 +261,19 @@ def break_lease(target: BusTarget, lease: LeaseArgument, yes: YesOption = False,
     """
 
     async def find(session: Session) -> Lease:
-        return find_open_lease(await session.leases(), lease, session.host)
+        lease_list = await session.leases()
+        return find_open_lease(lease_list, await _resolve_device_to_lease(session, lease_list, lease), session.host)
 
     match = call_with_client(target, find)
-    confirm(f"Break {match.ref.description}?", yes=yes)
+    confirm(
+        f"Break {match.ref.description}{', and kill its command' if match.priority is Priority.HOLD else ''}?", yes=yes
+    )
     request, what = BreakLease(lease=match.id, requested_by=requester_name()), f"break {match.id}"
 
     async def break_and_confirm(session: Session) -> ExitCode:
-        code = await request_and_print_recovery(session, "break", request, match.port, what=what, as_json=as_json)
+        code = await request_and_print_recovery(
+            session, "break", request, match.port, what=what, as_json=as_json, verbose=verbose
+        )
         if match.priority is Priority.HOLD:
             await _confirm_tool_has_stopped(session, match)
         return code

@@ -2,20 +2,22 @@
 
 import asyncio
 import contextlib
+from functools import partial
 from typing import Annotated, Final, Literal
 
+from holdfast.services.console.questions import ask_about_port, describe_endpoints_below
 from holdfast.shared.client import Session, require_lease_port
-from holdfast.shared.command.connection import add_connection_options, run_and_exit
+from holdfast.shared.command.connection import add_connection_options, call_with_client, run_and_exit
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.history.text import format_event
-from holdfast.shared.pcie import Address
+from holdfast.shared.pcie import Address, Function, Topology
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.protocol.requests import SlotReport, SlotRequest, SlotState
 from holdfast.shared.target import BusTarget
 from holdfast.shared.terminal.options import JsonOption, PortArgument, YesOption
-from holdfast.shared.terminal.output import confirm, print_json, print_status
-from holdfast.shared.terminal.parameters import Argument
+from holdfast.shared.terminal.output import confirm, print_json, print_line, print_status
+from holdfast.shared.terminal.parameters import Argument, Option
 
 _POLL_INTERVAL_S: Final = 0.1
 _PROGRESS_EVENT_TYPES: Final = (
@@ -34,6 +36,7 @@ def power(
         Literal["on", "off"], Argument(metavar="STATE", case_sensitive=False, help="The requested power state.")
     ],
     port: PortArgument,
+    dry_run: Annotated[bool, Option("--dry-run", help="Show the slot's state and devices; change nothing.")] = False,
     yes: YesOption = False,
     as_json: JsonOption = False,
 ) -> None:
@@ -41,16 +44,36 @@ def power(
 
     Powering off removes the devices in the slot, and asks for confirmation on a terminal.
     """
+    if dry_run:
+        run_and_exit(target, lambda session: _print_dry_run(session, which, port, as_json=as_json))
     if which == "off":
-        confirm(f"Power off {port}?", yes=yes)
+        ask = partial(ask_about_port, action="Power off the slot of", device=port, effect="remove")
+        confirm(lambda: call_with_client(target, ask), yes=yes)
     run_and_exit(target, lambda session: _set_power(session, which, port, as_json=as_json))
 
 
-async def _set_power(session: Session, power_state: str, name: str, *, as_json: bool) -> ExitCode:
+async def _resolve_slot(session: Session, name: str) -> tuple[Function, Topology]:
     address, topology = await session.resolve(name)
     port = require_lease_port(address, topology)
     if not port.hotplug_capable:
         raise Failure(ExitCode.POLICY, f"{port.address} has no hotplug slot, so it cannot be powered on or off")
+    return port, topology
+
+
+async def _print_dry_run(session: Session, power_state: str, name: str, *, as_json: bool) -> None:
+    port, topology = await _resolve_slot(session, name)
+    report = await _send_slot_request(session, port.address, "status")
+    if as_json:
+        print_json(report)
+        return
+    effect = "nothing would change" if report.state is SlotState(power_state) else f"it would be powered {power_state}"
+    print_line(f"slot {report.slot_number} ({port.address}) is {report.state}; {effect} (dry run)")
+    for device in await describe_endpoints_below(session, topology, port.address) if power_state == "off" else ():
+        print_line(f"{device} would be removed")
+
+
+async def _set_power(session: Session, power_state: str, name: str, *, as_json: bool) -> ExitCode:
+    port, _ = await _resolve_slot(session, name)
     messages: list[str] = []
 
     def print_event(event: Event) -> None:

@@ -1,10 +1,13 @@
 """`holdfast quarantine list` and `quarantine release`."""
 
+from functools import partial
+
 import msgspec
 
-from holdfast.services.console.outcome import request_and_print_recovery
+from holdfast.services.console.outcome import StepsOption, request_and_print_recovery
+from holdfast.services.console.questions import ask_about_port
 from holdfast.shared.client import Session, requester_name
-from holdfast.shared.command.connection import add_connection_options, run_and_exit, session_command
+from holdfast.shared.command.connection import add_connection_options, call_with_client, run_and_exit, session_command
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.pcie import Address, PortView, Topology
 from holdfast.shared.protocol.fabric import Quarantine
@@ -76,13 +79,18 @@ def _describe_quarantine(quarantine: Quarantine, port: PortView | None) -> Quara
 
 @add_connection_options
 def release_quarantine(
-    target: BusTarget, port: PortArgument, yes: YesOption = False, as_json: JsonOption = False
+    target: BusTarget,
+    port: PortArgument,
+    yes: YesOption = False,
+    verbose: StepsOption = False,
+    as_json: JsonOption = False,
 ) -> None:
     """Return a quarantined port to service.
 
     Holdfast resets the port, verifies its devices, unmasks hotplug and resumes the drivers.
     """
-    confirm(f"Release {port} from quarantine?", yes=yes)
+    ask = partial(ask_about_port, action="End the quarantine of", device=port, effect="reset")
+    confirm(lambda: call_with_client(target, ask), yes=yes)
 
     async def run(session: Session) -> ExitCode:
         address, topology = await session.resolve(port)
@@ -91,7 +99,13 @@ def release_quarantine(
             raise Failure(ExitCode.ABSENT, f"{address} is not quarantined; see `holdfast quarantine list`")
         request = ReleaseQuarantine(port=quarantined_port, requested_by=requester_name())
         return await request_and_print_recovery(
-            session, "lift", request, quarantined_port, what=f"release {quarantined_port}", as_json=as_json
+            session,
+            "lift",
+            request,
+            quarantined_port,
+            what=f"release {quarantined_port}",
+            as_json=as_json,
+            verbose=verbose,
         )
 
     run_and_exit(target, run)

@@ -1,9 +1,11 @@
 """`holdfast reset`: request a reset, print its steps, and print the outcome for each function."""
 
+from functools import partial
 from typing import Annotated
 
-from holdfast.services.console.local import LocalOption, run_remote_or_local
-from holdfast.services.console.outcome import make_step_printer, print_outcome
+from holdfast.services.console.local import LocalOption, call_remote_or_local, run_remote_or_local
+from holdfast.services.console.outcome import StepsOption, make_step_printer, print_outcome
+from holdfast.services.console.questions import ask_about_reset
 from holdfast.shared.client import HostClient
 from holdfast.shared.command.connection import add_connection_options
 from holdfast.shared.failures import ExitCode
@@ -23,7 +25,10 @@ def reset(
     ],
     method: Annotated[
         ResetMethod | None,
-        Option(case_sensitive=False, help="Reset method. Default: the first one that the device supports."),
+        Option(
+            case_sensitive=False,
+            help="Reset method. Default: the first of these that the device supports; kernel needs a real host.",
+        ),
     ] = None,
     domain: Annotated[
         bool,
@@ -36,6 +41,7 @@ def reset(
         bool, Option("--dry-run", help="List the affected functions and drivers; do not reset.")
     ] = False,
     yes: YesOption = False,
+    verbose: StepsOption = False,
     as_json: JsonOption = False,
 ) -> None:
     """Reset a device without hotplug removing it.
@@ -44,18 +50,19 @@ def reset(
     outcome for each affected function.
     """
     if not dry_run:
-        confirm(f"Reset {function}?", yes=yes)
+        ask = partial(ask_about_reset, device=function, method=method, subtree=domain, wait_s=wait)
+        confirm(lambda: call_remote_or_local(target, ask, local=local, wait_s=wait), yes=yes)
 
     async def run(session: HostClient) -> ExitCode:
         if dry_run:
             from .dry_run import dry_run_reset  # noqa: PLC0415 - it imports rich
 
             return await dry_run_reset(session, function, method, despite or (), subtree=domain, as_json=as_json)
-        steps = make_step_printer(session, quiet=as_json)
+        steps = make_step_printer(session, quiet=as_json, verbose=verbose)
         outcome = await session.reset(
             function, method=method, domain=domain, despite=despite or (), wait_s=wait, steps=steps
         )
-        print_outcome(outcome, as_json=as_json)
+        print_outcome(outcome, as_json=as_json, verbose=verbose)
         return outcome.exit_code
 
     run_remote_or_local(target, run, local=local, wait_s=wait, dry_run=dry_run)

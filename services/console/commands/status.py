@@ -3,20 +3,19 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Annotated, Final
 
+import msgspec
 from rich.text import Text
 
 from holdfast.shared.client import HostClient, PortRow, ServiceState, format_serial
 from holdfast.shared.command.connection import session_command
 from holdfast.shared.health import Health
-from holdfast.shared.pcie import Address
+from holdfast.shared.pcie import Address, class_name
 from holdfast.shared.protocol.records import Device
 from holdfast.shared.protocol.requests import ChannelState
 from holdfast.shared.terminal.options import JsonOption
 from holdfast.shared.terminal.output import print_json, print_line, print_status
 from holdfast.shared.terminal.parameters import Argument, Option
 from holdfast.shared.terminal.rich_output import get_console, print_table
-
-from .device_classes import class_name
 
 _HEALTH_STYLES: Final = {
     Health.HEALTHY: "green",
@@ -46,6 +45,11 @@ async def status(
         print_json(host)
         return
     detailed = verbose or device is not None
+    if device is not None:  # for a port, the row of the port above it shows only its neighbours
+        address, _ = await session.resolve(device)
+        if any(row.port == str(address) for row in host.ports):
+            rows = (row for row in host.ports if address not in (card.function for card in row.devices))
+            host = msgspec.structs.replace(host, ports=tuple(rows))
     # Only on request: for GPU names the fabric calls into the driver, which may block if the GPU has failed.
     names = await session.device_names() if detailed else {}
     print_table(

@@ -19,7 +19,7 @@ from holdfast.shared.history.text import is_verbose_only
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.events import Event, FindingMade
 from holdfast.shared.runtime import wall_clock
-from holdfast.shared.terminal.duration import duration_option
+from holdfast.shared.terminal.duration import parse_past_time
 from holdfast.shared.terminal.options import JsonOption, VerboseOption
 from holdfast.shared.terminal.output import (
     format_date_time,
@@ -38,14 +38,14 @@ _WRAP_WIDTH: Final = 100
 # Events are stored slightly out of order: a service may have been disconnected, and clocks differ.
 _SORT_WINDOW_EVENTS: Final = 10_000  # events
 _MAX_TIMESTAMP_DISORDER: Final = timedelta(seconds=10)
-_MAX_SINCE_S: Final = 100 * 365 * 86400.0  # a longer --since would overflow the date
 
 PortFilterArgument = Annotated[str | None, Argument(help="Show only the events of this port, slot or device.")]
 ExplainOption = Annotated[bool, Option("--explain", help="Print the details of each diagnosis, and what to do.")]
 AllHostsOption = Annotated[bool, Option("--all-hosts", help="Show the events of every host, each with its name.")]
 SinceOption = Annotated[
-    float | None, duration_option("--since", help="Show only events newer than this, such as 30m or 1h.")
+    str | None, Option(metavar="WHEN", help="Show only later events. An age or a time: 30m, 09:30, 2026-12-24.")
 ]
+UntilOption = Annotated[str | None, Option(metavar="WHEN", help="Show only earlier events. A date means its start.")]
 
 
 @partial(session_command, timeout=False)
@@ -75,6 +75,7 @@ async def history(
     port: PortFilterArgument = None,
     lease: Annotated[str | None, Option(help="Show only the events of this lease; give its full id.")] = None,
     since: SinceOption = None,
+    until: UntilOption = None,
     limit: Annotated[int | None, Option(min=1, metavar="N", help="Show only the last N events.")] = None,
     all_hosts: AllHostsOption = False,
     explain: ExplainOption = False,
@@ -85,9 +86,13 @@ async def history(
 
     With --json, events keep the order in which they were stored.
     """
-    after = None if since is None else wall_clock() - timedelta(seconds=min(since, _MAX_SINCE_S))
+    now = wall_clock()
+    after = None if since is None else parse_past_time(since, now, "--since")
+    before = None if until is None else parse_past_time(until, now, "--until")
+    if after is not None and before is not None and before <= after:
+        raise UsageError(f"--until {until} is not later than --since {since}")
     ports, printed_any = await _select_events(session, port, all_hosts=all_hosts), False
-    stored = _read_stored_events(session, ports, lease, limit, after=after, details=verbose or as_json)
+    stored = _read_stored_events(session, ports, lease, limit, after=after, before=before, details=verbose or as_json)
     print_event = _make_printer(
         format_date_time, all_hosts=all_hosts, explain=explain, verbose=verbose, as_json=as_json
     )
@@ -96,7 +101,7 @@ async def history(
         printed_any = True
     if not printed_any and not all_hosts and (unknown := await describe_unknown_host(session)):
         raise Failure(ExitCode.ABSENT, unknown)
-    if not printed_any and lease is not None and since is None:
+    if not printed_any and lease is not None and since is None and until is None:
         where = f"host {session.host!r}" if port is None else port
         hint = "give the full id, or use `holdfast logs`, which accepts a part of it"
         raise Failure(ExitCode.ABSENT, f"{where}: no events for lease {lease!r}; {hint}")
@@ -168,6 +173,7 @@ async def _read_stored_events(
     limit: int | None,
     *,
     after: datetime | None = None,
+    before: datetime | None = None,
     details: bool = True,
 ) -> AsyncIterator[Event]:
     """Yield the matching stored events. With `limit` or `after`, only the end of the audit log is read."""
@@ -176,6 +182,7 @@ async def _read_stored_events(
         return (
             lease in {None, event.lease}
             and (after is None or event.at >= after)
+            and (before is None or event.at < before)
             and (details or not is_verbose_only(event))
         )
 

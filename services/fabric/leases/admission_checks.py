@@ -112,12 +112,21 @@ async def check_maskable(candidate: Candidate) -> Refused | None:
     return find_error_reporting_refusal(state, request) or await find_coverage_refusal(state, request, candidate.port)
 
 
+_ACTIVITY_BY_PRIORITY: Final = {
+    Priority.RECOVERY: "a recovery",
+    Priority.HOLD: "a hold of {holder}",
+    Priority.USER: "a reset",
+    Priority.SLOT_OPERATION: "a slot operation",
+}
+
+
 async def check_other_leases(candidate: Candidate) -> Refused | None:
     """Refuse while an overlapping lease comes first."""
     other = candidate.overlap.waits_for
     if other is None:
         return None
-    message = f"lease {other.id} ({other.priority.name.lower()}, held by {other.holder}) on {other.port} comes first"
+    activity = _ACTIVITY_BY_PRIORITY[other.priority].format(holder=other.holder.removeprefix("hold "))
+    message = f"{other.port} is busy with {activity} (lease {other.id})"
     return make_refusal(Reason.LEASE_CONFLICT, message, other.ref)
 
 

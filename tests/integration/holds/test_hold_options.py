@@ -88,7 +88,7 @@ async def test_lease_break_prompt_names_holder_and_no_changes_nothing(bench: Ben
         for answer in ("n\n", "\x04"):  # the latter is the end of input
             code, out, err = await run_on_terminal(bench, answer, "lease", "break", lease.id[-10:], "--json")
             assert (code, out) == (ExitCode.USAGE, ""), err  # the prompt must not go to the JSON output
-            assert f"Break {lease.id} on {PORT} (hold, held by {lease.holder})?" in err
+            assert f"Break {lease.id} on {PORT} (hold, held by {lease.holder}), and kill its command?" in err
             assert "nothing was changed" in err
         assert [item.id for item in (await bench.leases()).leases] == [lease.id]
         code, _, err = await run_on_terminal(bench, "y\n", "lease", "break", lease.id)

@@ -9,7 +9,7 @@ from typing import get_args, get_type_hints
 import pytest
 from click.testing import CliRunner
 
-from holdfast.services.console.app import COMMANDS, EXAMPLES, GROUPS, HELP_SECTIONS, app
+from holdfast.services.console.app import COMMANDS, DEVELOPMENT_COMMANDS, EXAMPLES, GROUPS, HELP_SECTIONS, app
 from holdfast.services.laboratory.stack import up
 from holdfast.shared.failures import ExitCode
 from holdfast.shared.history.printing import format_event_verbose
@@ -82,8 +82,8 @@ def test_a_wrong_command_line_is_a_usage_error_without_a_traceback(arguments: tu
 def test_the_help_lists_the_commands_and_the_exit_codes() -> None:
     result = holdfast("--help")
     assert result.returncode == 0
-    for command in ("up", "status", "topology", "watch", "leases", "reset", "hold", "power", "inject", "history",
-                    "dump", "doctor", "replay", "demo", "timeline", "logs", "asyncapi", "audit", "lease",
+    for command in ("up", "status", "topology", "watch", "reset", "hold", "power", "inject", "history",
+                    "dump", "doctor", "replay", "demo", "timeline", "logs", "audit", "lease",
                     "quarantine"):  # fmt: skip
         assert f" {command} " in result.stdout
     assert "8 NATS or a service unreachable" in " ".join(result.stdout.split())
@@ -91,7 +91,7 @@ def test_the_help_lists_the_commands_and_the_exit_codes() -> None:
 
 def test_every_command_is_under_exactly_one_heading():
     listed = [name for names in HELP_SECTIONS.values() for name in names]
-    assert sorted(listed) == sorted({name.split()[0] for name in COMMANDS})
+    assert sorted([*listed, *DEVELOPMENT_COMMANDS]) == sorted({name.split()[0] for name in COMMANDS})
     assert {name.split()[0] for name in COMMANDS if " " in name} == set(GROUPS)
 
 
@@ -179,7 +179,7 @@ def test_up_formats_json_lines_and_passes_other_lines_through(capsys: pytest.Cap
     up.print_text_line("nats", "[1] 2026/01/01 [INF] Server is ready")
     up.print_text_line("nats", "[1] 2026/01/01 [WRN] slow")
     assert capsys.readouterr().out.splitlines() == [
-        "fabric      10:11:12.131 ready  host=lab  n=1",
+        "fabric      10:11:12.131 ready  n=1 host=lab",
         "aer         Traceback (most recent call last):",
         "nats        [1] 2026/01/01 [WRN] slow",
     ]

@@ -1,5 +1,6 @@
 """Durations on the command line."""
 
+from datetime import UTC, datetime
 from typing import Annotated
 
 import click
@@ -7,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from holdfast.shared.failures import UsageError
-from holdfast.shared.terminal.duration import duration_option, parse_duration
+from holdfast.shared.terminal.duration import FOREVER_S, duration_option, parse_duration, parse_past_time
 from holdfast.shared.terminal.parameters import build_click_callback, build_click_parameters
 
 
@@ -48,3 +49,32 @@ def test_option_parses_its_value_and_keeps_its_default():
 def test_invalid_value_is_a_usage_error_that_names_the_option(value, message):
     with pytest.raises(UsageError, match=f"--wait {value}: {message}"):
         run("--wait", value)
+
+
+@pytest.mark.parametrize("text", ["inf", "Infinity", "+inf"])
+def test_an_option_may_allow_infinity(text):
+    assert duration_option("--wait", may_be_infinite=True, help="").parser(text) == FOREVER_S
+
+
+NOW = datetime(2026, 12, 27, 12, tzinfo=UTC)
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("90m", datetime(2026, 12, 27, 10, 30, tzinfo=UTC)),
+        ("3600", datetime(2026, 12, 27, 11, tzinfo=UTC)),
+        ("2026-12-24T09:30Z", datetime(2026, 12, 24, 9, 30, tzinfo=UTC)),
+        ("2026-12-24 09:30+01:00", datetime(2026, 12, 24, 8, 30, tzinfo=UTC)),
+        ("2026-12-24", datetime(2026, 12, 24).astimezone()),
+        ("09:30", NOW.astimezone().replace(hour=9, minute=30)),
+    ],
+)
+def test_past_time_is_an_age_a_date_or_a_time_of_today(text, expected):
+    assert parse_past_time(text, NOW, "--since") == expected
+
+
+@pytest.mark.parametrize("text", ["", "yesterday", "2026-13-01", "25:00", "-1h"])
+def test_malformed_time_shows_the_valid_forms(text):
+    with pytest.raises(UsageError, match="give an age or a time, such as 30m"):
+        parse_past_time(text, NOW, "--since")

@@ -10,7 +10,7 @@ from typing import Annotated, Final
 import click
 
 from holdfast.services.console.local import LocalOption, run_remote_or_local
-from holdfast.services.console.outcome import make_step_printer, print_outcome
+from holdfast.services.console.outcome import StepsOption, make_step_printer, print_outcome
 from holdfast.shared.client import (
     HoldClient,
     HoldOptions,
@@ -73,7 +73,9 @@ AfterOption = Annotated[str | None, Option(metavar="CMD", help="Shell command to
 DriversOption = Annotated[
     HoldDriverPolicy | None,
     Option(
-        metavar="ACTION", case_sensitive=False, help="Unbind the drivers during the hold, or leave them to COMMAND."
+        metavar="ACTION",
+        case_sensitive=False,
+        help="Unbind the drivers during the hold, or leave them to COMMAND. A real host requires it if a driver is bound.",
     ),
 ]
 KillOnLeaseLossOption = Annotated[
@@ -116,6 +118,7 @@ def hold(
     wait: WaitOption = 0.0,
     local: LocalOption = False,
     dry_run: DryRunOption = False,
+    verbose: StepsOption = False,
     as_json: JsonOption = False,
 ) -> None:
     """Run a command with hotplug masked for a device.
@@ -152,7 +155,7 @@ def hold(
 
         make_runner = partial(HoldRunner, max_s=max_s, detached_wait_s=daemon_wait_s)
         run = partial(HoldRunner.run_before_command_after, command=words, before=before, after=after)
-        return await _run_under_hold(session, devices, options, make_runner, run, as_json=as_json)
+        return await _run_under_hold(session, devices, options, make_runner, run, as_json=as_json, verbose=verbose)
 
     run_remote_or_local(target, hold_and_run, local=local, wait_s=wait)
 
@@ -232,9 +235,10 @@ async def _run_under_hold(
     run: Callable[[HoldRunner], Awaitable[int]],
     *,
     as_json: bool,
+    verbose: bool,
 ) -> int:
     """Hold the ports of `devices` while `run` executes. Return the exit code for the shell."""
-    async with make_step_printer(session, quiet=as_json) as steps:
+    async with make_step_printer(session, quiet=as_json, verbose=verbose) as steps:
         client = HoldClient(session, steps)
         # Under nohup the tool must inherit the ignored SIGHUP.
         handled = [
@@ -247,19 +251,19 @@ async def _run_under_hold(
             if begin_task.cancelled():
                 return SIGNAL_EXIT_BASE + signals.next_signal.result()
             begin_task.result()
-            for lease, port in client.leases.items():
-                print_status(f"{port} is held by lease {lease}")
+            if client.leases:
+                print_status(f"holding {', '.join(devices)} under lease {', '.join(client.leases)}")
             runner = make_runner(client, signals)
             try:
                 code = await run(runner)
             finally:
-                release_code = await _release_hold(client, as_json=as_json)
+                release_code = await _release_hold(client, as_json=as_json, verbose=verbose)
                 if runner.command_failure:  # last, because a final "kept" reads as success
                     print_error(runner.command_failure)
         return code or release_code
 
 
-async def _release_hold(client: HoldClient, *, as_json: bool) -> int:
+async def _release_hold(client: HoldClient, *, as_json: bool, verbose: bool) -> int:
     """Release the hold and print the outcome. Return its exit code, which must not hide a failure of the command."""
     try:
         outcomes = await client.release()
@@ -267,5 +271,5 @@ async def _release_hold(client: HoldClient, *, as_json: bool) -> int:
         print_error(str(failure))
         return failure.code
     for outcome in outcomes:
-        print_outcome(outcome, as_json=as_json)
+        print_outcome(outcome, as_json=as_json, verbose=verbose)
     return max((outcome.exit_code for outcome in outcomes), default=0)

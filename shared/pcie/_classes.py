@@ -4,6 +4,7 @@ from typing import Final
 
 _SUBCLASS_NAMES: Final = {
     0x0100: "SCSI controller",
+    0x0101: "IDE controller",
     0x0104: "RAID controller",
     0x0106: "SATA controller",
     0x0107: "SAS controller",

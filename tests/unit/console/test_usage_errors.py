@@ -1,0 +1,106 @@
+"""An option works on either side of the command. A wrong command line gets one line with the valid choices."""
+
+import pytest
+from click.testing import CliRunner
+
+from holdfast.services.console.app import DEVELOPMENT_COMMANDS, app
+from holdfast.shared.command.connection import CommandRuntime, current_runtime
+from holdfast.shared.failures import ExitCode, UsageError
+
+
+class Connecting(Exception):
+    """Carries the settings with which a command was about to connect."""
+
+
+class StopAtConnect(CommandRuntime):
+    async def connect(self, settings):
+        raise Connecting(settings)
+
+
+def settings_of(line):
+    token = current_runtime.set(StopAtConnect())
+    try:
+        with pytest.raises(Connecting) as raised:
+            CliRunner().invoke(app, line.split(), catch_exceptions=False)
+    finally:
+        current_runtime.reset(token)
+    return raised.value.args[0]
+
+
+@pytest.mark.parametrize("command", ["status", "lease list", "leases", "history"])
+@pytest.mark.parametrize(
+    "layout",
+    ["{keys} {command} {rest}", "{keys} {rest} {command}", "{command} {rest} {keys}", "{rest} {command} {keys}"],
+)
+def test_options_work_before_and_after_the_command(command, layout):
+    line = layout.format(
+        command=command, keys="--credential a.nk --ca=ca.pem --tls on", rest="--json --host hub --nats=nats://n"
+    )
+    settings = settings_of(line)
+    assert (settings.nats_url, settings.hosts) == ("nats://n", ("hub",)), "`hub` is also the name of a command"
+    assert (settings.nats_credential.name, settings.nats_ca.name, settings.tls) == ("a.nk", "ca.pem", "on")
+
+
+def test_option_between_a_group_and_its_command_works():
+    assert settings_of("lease --host a --tls off list").hosts == ("a",)
+
+
+def test_option_before_the_command_overrides_the_environment(monkeypatch):
+    monkeypatch.setenv("HOLDFAST_TLS", "on")
+    assert settings_of("--tls off status").tls == "off"
+
+
+def test_timeout_and_wait_may_be_infinite():
+    assert settings_of("hold 3b:00.0 --timeout inf --wait inf -- true")
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("stats", "unknown command `stats`; did you mean `status`? Valid names: status, "),
+        ("lease brake", "did you mean `break`? Valid names: list, show, break"),
+        ("status --jsno", "status: unknown option `--jsno`; did you mean `--json`? Valid names: --verbose, "),
+        ("--nats x explain", "explain: unknown option `--nats`"),
+        ("reset", "DEVICE is missing; usage: holdfast reset [OPTIONS] DEVICE"),
+        ("power", "STATE is missing; give one of on, off"),
+        ("reset 3b:00.0 --method kick", "--method 'kick': give one of kernel, "),
+        ("history --limit 0", "--limit 0: give a whole number of at least 1"),
+        ("history --limit many", "--limit 'many': give a whole number of at least 1"),
+        ("status a b", "usage: holdfast status [OPTIONS] [DEVICE]"),
+        ("status --host", "--host"),
+    ],
+)
+def test_parser_error_is_one_line_with_the_valid_choices(line, message):
+    result = CliRunner().invoke(app, line.split(), prog_name="holdfast")
+    assert result.exit_code == ExitCode.USAGE
+    assert (result.stderr.startswith("holdfast: "), result.stderr.count("\n")) == (True, 1)
+    assert message in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("inject dpc slot:1 --speed 3", "--speed does not apply to `inject dpc`, which takes --reason, --name"),
+        ("inject remove slot:1 --for 1s", "--for does not apply to `inject remove`, which takes --after$"),
+        ("inject link_flap slot:1 --count 2", "--count does not apply"),
+        ("inject link_up slot:1 --closed", "--open or --closed does not apply"),
+        ("inject --file events.toml --after 1s", "--after does not apply to --file"),
+    ],
+)
+def test_inject_refuses_an_option_that_the_event_would_ignore(line, message):
+    with pytest.raises(UsageError, match=message):
+        CliRunner().invoke(app, line.split(), catch_exceptions=False)
+
+
+@pytest.mark.parametrize("line", ["reset 3b:00.0", "power off slot:1", "quarantine release slot:1"])
+def test_a_setting_requires_yes_without_a_terminal(line, monkeypatch):
+    monkeypatch.setenv("HOLDFAST_REQUIRE_YES", "1")
+    with pytest.raises(UsageError, match="add --yes; nothing was changed"):
+        CliRunner().invoke(app, line.split(), catch_exceptions=False)
+
+
+@pytest.mark.parametrize("line", [*DEVELOPMENT_COMMANDS, "leases", "keys show"])
+def test_unlisted_command_still_works(line):
+    *group, name = line.split()
+    assert CliRunner().invoke(app, [*group, name, "--help"]).exit_code == 0
+    assert f"\n  {name} " not in CliRunner().invoke(app, [*group, "--help"]).stdout

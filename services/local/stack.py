@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import os
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +19,7 @@ from holdfast.services.kernel.__main__ import serve_host as kernel_host
 from holdfast.shared.failures import ExitCode, Failure, UsageError
 from holdfast.shared.keeper.watch import HoldProcesses
 from holdfast.shared.protocol.fabric import Lease, Mode
+from holdfast.shared.protocol.requests import Level
 from holdfast.shared.runtime import (
     Bus,
     FatalError,
@@ -199,8 +200,14 @@ def _open_ledger_and_log(settings: Settings) -> Iterator[Ledger]:
     with fabric.open_exclusive_ledger(settings) as ledger:
         if ledger.failure is not None:
             raise ledger.failure
-        configure_logging("local", settings.log_level, _log_path(settings), to_stdout=False)
+        _open_log(_log_path(settings), settings.log_level)
         yield ledger
+
+
+@lru_cache(maxsize=1)
+def _open_log(path: Path, level: Level) -> None:
+    """Open the log once. A command may start the services again, and would then find its own lock on the file."""
+    configure_logging("local", level, path, to_stdout=False)
 
 
 def _log_path(settings: Settings) -> Path:

@@ -137,11 +137,11 @@ def test_it_names_what_is_not_restored(bed, selftest, damage, repair, finding):
 DEEPEST = {
     "hold": f"[ $(setpci -s {NIC.port} CAP_EXP+10.b) = 10 ] || [ ! -e /sys/bus/pci/devices/{NIC.function}/driver ]",
     "bus-reset": f"[ ! -e /sys/bus/pci/devices/{NIC.function}/driver ]",
-    "dpc": "dmesg | /run/busybox tail -n 12 | /run/busybox grep -q 'containment event'",
-    "fatal-error": "dmesg | /run/busybox tail -n 12 | /run/busybox grep -q 'Injecting errors'",
+    "dpc": "dmesg | /run/busybox grep -q 'containment event'",
+    "fatal-error": "dmesg | /run/busybox grep -q 'Injecting errors'",
     "killed-client": f"[ ! -e /sys/bus/pci/devices/{NIC.function}/driver ]",
     "pull": "sleep 5",
-    "linux-alone": "dmesg | /run/busybox tail -n 12 | /run/busybox grep -q 'containment event'",
+    "linux-alone": "[ $(dmesg | /run/busybox grep -c 'containment event') -ge 2 ]",
 }
 
 
@@ -152,8 +152,9 @@ DEEPEST = {
 def test_killed_at_a_step_the_port_is_restored_and_the_next_run_names_the_step(bed, selftest, step, number):
     guest = bed.guest
     before = port_state(guest, NIC)
+    guest.run("dmesg -C")
     process = selftest.begin(NIC.function, f"--{step}" if step in {"pull", "linux-alone"} else "")
-    wait = f"{at_step(step)}; dmesg -C; until {DEEPEST[step]}; do :; done"
+    wait = f"{at_step(step)}; until {DEEPEST[step]}; do :; done"
     guest.start(f"{wait}; kill -{number:d} {process.pid}").wait(RUN_S)
     assert process.wait()[0] == 128 + number
     guest.eventually(lambda: not guest.run("pgrep -f '[s]ervices\\.(local|selftest)|[J]ANITOR' || true"), "the cleanup")

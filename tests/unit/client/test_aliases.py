@@ -133,7 +133,8 @@ def test_enumerations_have_their_released_member_names(enumeration: Any, release
     assert getattr(enumeration, released) is enumeration(value)
 
 
-async def test_released_methods_work_on_the_class_and_in_a_mock(host: Any) -> None:
+async def test_released_methods_work_on_the_class_and_in_a_mock() -> None:
+    assert holdfast.HostClient  # installs the aliases
     assert Topology.below(Topology(), PORT) == Topology().descendants(PORT)
     client, hold = (create_autospec(cls, instance=True) for cls in (holdfast.HostClient, holdfast.HoldClient))
     await client.enumerated()

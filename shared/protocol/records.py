@@ -20,11 +20,16 @@ BROKEN_BY_HOLDFAST: Final = "holdfast"  # in `broken_by`: aborted after repeated
 
 
 class OwnershipRecord(Message, frozen=True):
-    """The instance that serves a host in one role. A standby takes over when `heartbeat` stops increasing."""
+    """The instance that serves a host in one role. A standby takes over when `heartbeat` stops increasing.
+
+    With `renews_by_reading` the owner may be alive although the record does not change. A standby must first store the
+    record without that field.
+    """
 
     owner: str
     heartbeat: int = msgspec.field(name="beat")
     released: bool = False
+    renews_by_reading: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class RecoveryState(StrEnum):

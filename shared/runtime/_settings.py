@@ -37,6 +37,7 @@ DEFAULT_HEALTH_PORTS: Final = {
 }
 MONITOR_SERVICE: Final = "monitor"  # listens at HOLDFAST_METRICS, so that a shared file can set its address alone
 _DEFAULT_HEALTH_HOST: Final = "127.0.0.1"
+_LOOPBACK_HOSTS: Final = ("127.0.0.1", "::1", "localhost")
 _DISABLED_VALUE: Final = "off"
 _MAX_TCP_PORT: Final = 65535
 _VALID_REPLICA_COUNTS: Final = (1, 3, 5)  # an even number tolerates no more failures than the odd one below
@@ -70,6 +71,14 @@ class OnOffSetting(StrEnum):
 
     ON = "on"
     OFF = "off"
+
+
+class OwnerRenewal(StrEnum):
+    """How an instance that has no standby renews its ownership of a host."""
+
+    AUTO = "auto"  # by reading on a Linux host with its own NATS server, otherwise by writing
+    READ = "read"
+    WRITE = "write"
 
 
 class LogFormat(StrEnum):
@@ -106,6 +115,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     link_s: float = timing.LINK_ACTIVE_MAX_S  # timeout for a link to come up
     vendor_id_s: float = timing.VENDOR_ID_MAX_S  # timeout for a new card to respond after link up
     owner_s: float = 5.0  # heartbeat timeout after which a standby instance takes over a host
+    # how an instance without a standby renews its ownership; `auto` reads on a Linux host with a local NATS server
+    owner_renewal: OwnerRenewal = OwnerRenewal.AUTO
     reconcile_s: float = timing.RECONCILE_INTERVAL_S  # interval at which each service polls its registers
     removal_grace_s: float = timing.REMOVAL_GRACE_S  # debounce time for link and presence changes
     button_s: float = timing.BUTTON_GRACE_S  # time in which a second press of the attention button cancels
@@ -174,6 +185,14 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     def nats_url_shown(self) -> str:
         """The NATS URLs without user and password, for logging."""
         return ",".join(_redact_url(url) for url in self.servers)
+
+    @property
+    def renews_by_reading(self) -> bool:
+        """Whether an owner without a standby may renew by reading. Never with replicas: a read can be stale there."""
+        if self.owner_renewal is OwnerRenewal.AUTO:
+            is_local = all(urlsplit(url).hostname in _LOOPBACK_HOSTS for url in self.servers)
+            return self.replicas == 1 and is_local and self.hardware is HardwareKind.LINUX
+        return self.replicas == 1 and self.owner_renewal is OwnerRenewal.READ
 
     @property
     def own_ports(self) -> tuple[Address, ...]:

@@ -1,7 +1,7 @@
 """The readiness and the health of a service, for /readyz, the metrics and replies to pings.
 
 A service is ready if NATS is connected, each host's owner is known, its registers were read, and it can write its
-records. An owner proves the last with each heartbeat, which is a write to the bucket that also has the journals.
+records. An owner proves the last with its heartbeats, which are writes to the bucket that also has the journals.
 
 Both are computed for each request and never cached. An expired ownership or a connection that was just lost therefore
 cannot be reported as healthy.

@@ -10,6 +10,13 @@ A standby takes over when the record has not changed for `heartbeat_timeout_s` b
 if the record was released, or if it names an earlier ownership of the same process, which no longer acts (a NATS leader
 election can outlast the timeout). Neither the wall clock nor server-side expiry is involved.
 
+Each heartbeat is a synced write, which is wasted if no standby reads it. With `may_renew_by_reading` the owner therefore
+marks its record, and renews by reading that the record is still its own last write. A standby never counts the timeout
+on a marked record: it first removes the mark with a conditional write. Every read that renewed the ownership was sent
+before that write, so the timeout expires for the owner first, as it does after a written heartbeat. The owner sees
+the change and writes every heartbeat from then on. Releases up to 0.3.0 ignore the mark, and as a new standby take over
+once from a live owner, which is fenced as usual.
+
 Several hosts are distributed by one rule: an unowned host is taken at once by the instance that lists it first, and by
 the others only at their second poll, so that the first has its chance if it is alive. With HOLDFAST_HOSTS=a,b on one
 instance and b,a on the other, each takes one. A lone instance has all hosts one poll later, and a takeover from a dead
@@ -21,6 +28,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
+import msgspec
 import structlog
 
 from holdfast.shared.protocol import Message
@@ -39,6 +47,7 @@ from holdfast.shared.runtime.bus import (
 )
 
 _HEARTBEATS_PER_TIMEOUT: Final = 3
+_WRITE_INTERVAL_S: Final = 30.0  # while renewing by reading; only a write shows that NATS can store records
 _NONCE_BYTES: Final = 4
 _RETRIES_PER_TIMEOUT: Final = 20
 _IGNORED_WRITES_UNTIL_REPORTED: Final = 2  # one may only have been slow
@@ -59,6 +68,7 @@ class HostOwnership:
         *,
         preferred: bool = True,
         previous_owner: str | None = None,
+        may_renew_by_reading: bool = False,
     ) -> None:
         """Create a claim. `heartbeat_timeout_s` must be the same for all instances that share the key.
 
@@ -79,6 +89,8 @@ class HostOwnership:
         self._heartbeat_timeout_s = heartbeat_timeout_s
         self._preferred = preferred
         self._previous_owner = previous_owner
+        self._may_renew_by_reading = may_renew_by_reading  # until another instance is seen
+        self._write_due_at = 0.0  # until then a read renews; 0 unless the last heartbeat is known to be stored
         self._revision = 0
         self._heartbeat_count = 0
         self._ownership_deadline = 0.0
@@ -119,7 +131,12 @@ class HostOwnership:
                 if revision != last_revision:
                     if last_revision is not None:
                         self.store_error, self._ignored_write_count = "", 0
+                        self._may_renew_by_reading = False
                     last_revision = revision
+                    unchanged_since = loop.time()
+                if entry and record and record.renews_by_reading and not self._is_ours(record):
+                    unmarked = msgspec.structs.replace(record, renews_by_reading=msgspec.UNSET)
+                    last_revision = await self._put_record(unmarked, revision, entry.note)
                     unchanged_since = loop.time()
                 free = entry is None or (record is not None and record.released)
                 if self._may_claim(record, polled_at - unchanged_since, free=free):
@@ -202,8 +219,10 @@ class HostOwnership:
         """Return whether the host may be claimed. `unchanged_s` is not positive at the first poll of a record."""
         if free:
             return self._preferred or unchanged_s > 0
-        ours = record is not None and record.owner in {self.owner, self._previous_owner}
-        return ours or unchanged_s >= self._heartbeat_timeout_s
+        return self._is_ours(record) or unchanged_s >= self._heartbeat_timeout_s
+
+    def _is_ours(self, record: OwnershipRecord | None) -> bool:
+        return record is not None and record.owner in {self.owner, self._previous_owner}
 
     async def _claim(self, revision: int, heartbeat: int) -> None:
         self._revision = revision
@@ -215,7 +234,8 @@ class HostOwnership:
         """Send one heartbeat. Return False if its outcome is unknown. Raises WrongRevision if fenced."""
         async with self._write_lock:
             try:
-                await self._write_with_resync(self._write_heartbeat)
+                if not await self._renew_by_reading():
+                    await self._write_with_resync(self._write_heartbeat)
             except WrongRevision:
                 raise
             except BusError as error:
@@ -223,11 +243,30 @@ class HostOwnership:
                 return False
             return True
 
+    async def _renew_by_reading(self) -> bool:
+        """Renew the ownership without a write. Return False if a write is needed."""
+        sent_at = asyncio.get_running_loop().time()
+        is_write_due = sent_at >= self._write_due_at or self._write_in_flight
+        if (
+            not self._may_renew_by_reading
+            or is_write_due
+            or self._queued_revision not in {None, self.published_revision}
+        ):
+            return False
+        entry = await self._bus.get(self.key)
+        record = _decode_owner(entry)
+        if record is None or record.owner != self.owner or not record.renews_by_reading:
+            return False
+        self._ownership_deadline = sent_at + self._heartbeat_timeout_s * (1 - _MAX_CLOCK_DRIFT)
+        return True
+
     async def _write_heartbeat(self) -> int:
         sent_at = asyncio.get_running_loop().time()
+        self._write_due_at = 0.0
         self._heartbeat_count += 1
         self._revision = await self._put_owner_record()
         self._ownership_deadline = sent_at + self._heartbeat_timeout_s * (1 - _MAX_CLOCK_DRIFT)
+        self._write_due_at = sent_at + _WRITE_INTERVAL_S
         self._write_in_flight = False
         return self._revision
 
@@ -254,6 +293,8 @@ class HostOwnership:
             if entry.revision == self._revision:
                 raise NoReply(f"{self.key}: an earlier write is still pending") from error
             self._revision = entry.revision
+            if not record.renews_by_reading:  # a standby has removed the mark
+                self._may_renew_by_reading = False
             return await write()
 
     async def _put_owner_record(self, *, released: bool = False) -> int:
@@ -263,10 +304,14 @@ class HostOwnership:
             and not self._bus.statistics().events_pending
         ):
             self.published_revision = self._queued_revision
-        record = OwnershipRecord(owner=self.owner, heartbeat=self._heartbeat_count, released=released)
+        mark = True if self._may_renew_by_reading and not released else msgspec.UNSET
+        record = OwnershipRecord(self.owner, self._heartbeat_count, released, renews_by_reading=mark)
         note = "" if self.published_revision is None else str(self.published_revision)
+        return await self._put_record(record, self._revision, note)
+
+    async def _put_record(self, record: OwnershipRecord, previous_revision: int, note: str) -> int:
         try:
-            revision = await self._bus.put(self.key, record, revision=self._revision, note=note)
+            revision = await self._bus.put(self.key, record, revision=previous_revision, note=note)
         except StoreRejected as error:
             self._set_store_error(str(error))
             raise

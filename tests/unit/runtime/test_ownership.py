@@ -33,10 +33,9 @@ class FakeBucket:
         return self.entries.get(key)
 
     async def put(self, key: str, message: Message, *, revision: int, note: str = "") -> int:
-        del note
         self._check_reachable()
         entry = self.entries.get(key)
-        return self._write(key, message, revision_matches=revision == (entry.revision if entry else 0))
+        return self._write(key, message, revision_matches=revision == (entry.revision if entry else 0), note=note)
 
     async def put_if_owner(
         self, key: str, message: Message, *, owner_key: str, owner_revision: int, note: str = ""
@@ -68,11 +67,11 @@ class FakeBucket:
         if self.down:
             raise BusUnreachable("down")
 
-    def _write(self, key: str, message: Message, *, revision_matches: bool) -> int:
+    def _write(self, key: str, message: Message, *, revision_matches: bool, note: str = "") -> int:
         if self.no_quorum or not revision_matches:
             raise WrongRevision(key)
         self.last_revision += 1
-        self.entries[key] = KvRecordEntry(key=key, value=encode(message), revision=self.last_revision)
+        self.entries[key] = KvRecordEntry(key=key, value=encode(message), revision=self.last_revision, note=note)
         if self.replies_to_lose:
             self.replies_to_lose -= 1
             raise NoReply(key)

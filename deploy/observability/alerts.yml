@@ -62,12 +62,12 @@ groups:
 
       # The 5 s of this rule and the next two outlast a restart. With prometheus.yml each fires within 15 s.
       - alert: HoldfastServiceDown
-        expr: up{job="holdfast"} == 0
+        expr: up{job="holdfast"} == 0 or holdfast_service_up == 0
         for: 5s
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.service }} at {{ $labels.instance }} is down"
-          description: Prometheus cannot scrape it. Check its log and exit code, and why it was not restarted.
+          description: Its metrics cannot be read. Check its log and exit code, and why it was not restarted.
 
       # Every service reports on NATS, so the reports are merged.
       - alert: HoldfastCannotRecover
@@ -105,10 +105,14 @@ groups:
           description: Instances are running, but none owns the host. Check NATS and JetStream.
 
       # More than one instance has served the host within a day, so a standby is expected. Prometheus identifies
-      # instances by address: one that returns at another address counts as missing for a day.
+      # instances by address: one that returns at another address counts as missing for a day. Series that came through
+      # a monitor have the label `endpoint`, and are counted apart, so that a change to that target raises no alert.
       - alert: HoldfastStandbyMissing
         expr: |
-          count by (host, service) (max_over_time(holdfast_owner[1d])) > 1
+          (
+            count by (host, service) (max_over_time(holdfast_owner{endpoint=""}[1d])) > 1
+            or count by (host, service) (max_over_time(holdfast_owner{endpoint!=""}[1d])) > 1
+          )
           unless on (host, service) sum by (host, service) (holdfast_standby) > 0
         for: 1m
         labels: {severity: warning}

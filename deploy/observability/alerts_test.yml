@@ -139,7 +139,7 @@ tests:
             exp_annotations:
               summary: aer at aer:9463 is down
               description: >-
-                Prometheus cannot scrape it. Check its log and exit code, and why it was not restarted.
+                Its metrics cannot be read. Check its log and exit code, and why it was not restarted.
 
   - name: NATS is stopped, is frozen or stores nothing, which the services notice within 5 s
     interval: 2s
@@ -349,3 +349,45 @@ tests:
             exp_annotations:
               summary: "node1: PCIe health is unknown, because the last check is too old"
               description: Check the timer that runs `holdfast check --textfile`, and the free space in its directory.
+
+  # --- Through the monitor, which is the only target of its host ---
+
+  - name: a service does not respond to the monitor, and another host's monitor is down
+    interval: 2s
+    input_series:
+      - {series: 'up{job="holdfast",instance="a:9468",host="a",service="monitor"}', values: "1x30"}
+      - {series: 'up{job="holdfast",instance="b:9468",host="b",service="monitor"}', values: "1x5 0x20"}
+      - {series: 'holdfast_service_up{instance="a:9468",host="a",service="aer",endpoint="e:1"}', values: "1x5 0x20"}
+      - {series: 'holdfast_service_up{instance="a:9468",host="a",service="dpc",endpoint="e:2"}', values: "1x5 0x1 1x20"}
+    alert_rule_test:
+      - {alertname: HoldfastServiceDown, eval_time: 15s, exp_alerts: []}
+      - alertname: HoldfastServiceDown
+        eval_time: 20s
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: "a:9468", host: a, service: aer, endpoint: "e:1"}
+            exp_annotations:
+              summary: aer at a:9468 is down
+              description: Its metrics cannot be read. Check its log and exit code, and why it was not restarted.
+          - exp_labels: {severity: critical, job: holdfast, instance: "b:9468", host: b, service: monitor}
+            exp_annotations:
+              summary: monitor at b:9468 is down
+              description: Its metrics cannot be read. Check its log and exit code, and why it was not restarted.
+
+  - name: a standby behind the monitor is lost, and another host changes from its old targets to the monitor
+    interval: 5s
+    input_series:
+      - {series: 'holdfast_owner{instance="a:9468",host="a",service="aer",endpoint="e:1"}', values: "1x60"}
+      - {series: 'holdfast_standby{instance="a:9468",host="a",service="aer",endpoint="e:1"}', values: "0x60"}
+      - {series: 'holdfast_owner{instance="a:9468",host="a",service="aer",endpoint="e:2"}', values: "0x19 stale"}
+      - {series: 'holdfast_standby{instance="a:9468",host="a",service="aer",endpoint="e:2"}', values: "1x19 stale"}
+      - {series: 'holdfast_owner{instance="b:9463",host="b",service="aer"}', values: "1x3 stale"}
+      - {series: 'holdfast_owner{instance="b:9468",host="b",service="aer",endpoint="e:1"}', values: "_x4 1x56"}
+    alert_rule_test:
+      - {alertname: HoldfastStandbyMissing, eval_time: 95s, exp_alerts: []}
+      - alertname: HoldfastStandbyMissing
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: warning, host: a, service: aer}
+            exp_annotations:
+              summary: "a: no aer standby"
+              description: If the active instance fails, no other instance can take over.

@@ -1,4 +1,4 @@
 """The monitor: reports the health of one host to a hub, and serves the metrics of all its services on one port.
 
-It is optional, only reads, and takes no part in a recovery. Start with `reporter`, which evaluates the host.
+It is optional, only reads, and takes no part in a recovery. `reporter` evaluates the host, and `exporter` answers scrapes.
 """

@@ -7,6 +7,7 @@ import asyncio
 
 import structlog
 
+from holdfast.services.monitor.exporter import SERVICE, Exporter
 from holdfast.services.monitor.reporter import HostReporter
 from holdfast.shared.client import Session
 from holdfast.shared.keys.link import fingerprint
@@ -24,7 +25,6 @@ from holdfast.shared.runtime import (
 from holdfast.shared.runtime.service import ServiceProcess, launch_process
 from holdfast.shared.target import BusTarget
 
-SERVICE = "monitor"
 _log = structlog.get_logger()
 
 
@@ -48,6 +48,7 @@ async def main(program: ServiceProcess) -> int:
     settings = program.settings
     bus = NatsBus(settings, SERVICE, create_streams=False, may_send_urgent=False)
     reporter = HostReporter(Session(bus, BusTarget(settings.nats_url, settings.hosts[0])), read_installation(settings))
+    program.merged_metrics = Exporter(settings, program.metrics, lambda: reporter.latest).render
     try:
         opening = await run_until_stopped(program.stopping.wait(), bus.open())
         if opening.cancelled():

@@ -33,7 +33,7 @@ class HostReporter:
         while True:
             await self._subscribe_once()
             self._event_arrived.clear()
-            started, previous = loop.time(), self.latest and self.latest.health
+            started, previous = loop.time(), None if self.latest is None else self.latest.health
             summary = await self._report()
             interval_s = next_interval_s(previous, summary.health, interval_s)
             await asyncio.sleep(MIN_PAUSE_S)

@@ -88,6 +88,14 @@ LEDGER_BYTES_GAUGE: Final = GaugeSpec(
 )
 QUARANTINED_GAUGE: Final = GaugeSpec("holdfast_quarantined", "1 for each quarantined port.", ("host", "port"))
 
+# --- The monitor ---
+
+HOST_HEALTH_GAUGE: Final = GaugeSpec(
+    "holdfast_host_health",
+    "1, with the current state of the whole host and, unless that is healthy, its worst component and the reason.",
+    ("host", "state", "component", "reason"),
+)
+
 
 def sample_findings(host: str, findings: Iterable[AuditFinding]) -> Iterator[GaugeSample]:
     """Yield a health sample for each finding. A device without one has no sample: no service knows all about it."""

@@ -9,7 +9,7 @@ of its startup time and a quarter of its memory (measured with aiohttp 3.14).
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from types import TracebackType
 from typing import Final, Self
 
@@ -38,13 +38,14 @@ class HealthServer:
     """Serves HTTP at `address`, or nothing if that is None. Port 0 picks a free port, which is logged.
 
     `readiness` and `metrics` (which returns body and content type) are called for each request and must not block.
+    `setting` is the variable that sets the address, for error messages.
     """
 
     def __init__(
         self,
         address: tuple[str, int] | None,
         readiness: Callable[[], ReadinessReport],
-        metrics: Callable[[], tuple[bytes, str]],
+        metrics: Callable[[], Awaitable[tuple[bytes, str]]],
         setting: str = "HOLDFAST_HEALTH",
     ) -> None:
         self._setting = setting
@@ -88,7 +89,7 @@ class HealthServer:
             async with asyncio.timeout(_REQUEST_TIMEOUT_S):
                 try:
                     request = await _read_request(connection, reader)
-                    response = self._route(request)
+                    response = await self._route(request)
                 except h11.RemoteProtocolError as error:
                     response = (error.error_status_hint, _PLAIN_TEXT, b"not a request\n")
                 writer.write(_serialize_response(connection, response))
@@ -96,7 +97,7 @@ class HealthServer:
         self._connections.pop(writer, None)
         writer.close()
 
-    def _route(self, request: h11.Request) -> HttpResponse:
+    async def _route(self, request: h11.Request) -> HttpResponse:
         if request.method != b"GET":
             return _HTTP_METHOD_NOT_ALLOWED, _PLAIN_TEXT, b"only GET\n"
         match request.target.partition(b"?")[0]:
@@ -107,7 +108,7 @@ class HealthServer:
                 body = msgspec.json.encode(readiness) + b"\n"
                 return _HTTP_OK if readiness.ready else _HTTP_UNAVAILABLE, "application/json", body
             case b"/metrics":
-                body, content_type = self._metrics()
+                body, content_type = await self._metrics()
                 return _HTTP_OK, content_type, body
             case _:
                 return _HTTP_NOT_FOUND, _PLAIN_TEXT, b"/healthz, /readyz or /metrics\n"

@@ -11,7 +11,7 @@ import contextlib
 import os
 import signal
 import sys
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
@@ -51,6 +51,11 @@ class ServiceProcess:
         self.stopping = asyncio.Event()
         self.health = ProcessHealth(service, settings.instance)
         self.metrics = Metrics(service, partial(process_gauges, self.health))
+        self.merged_metrics: Callable[[], Awaitable[tuple[bytes, str]]] | None = None  # served instead; the monitor's
+
+    async def render_metrics(self) -> tuple[bytes, str]:
+        """Return the body of /metrics and its content type."""
+        return self.metrics.render() if self.merged_metrics is None else await self.merged_metrics()
 
     @contextlib.asynccontextmanager
     async def connected_bus(self) -> AsyncIterator["NatsBus | None"]:
@@ -202,7 +207,7 @@ async def _run_main(program: ServiceProcess, main: ServiceMain, check: Prerequis
         if check is not None:
             check(settings)
         _log.info("starting", version=__version__, instance=settings.instance, hosts=settings.hosts)
-        async with HealthServer(address, health.readiness, program.metrics.render, address_setting):
+        async with HealthServer(address, health.readiness, program.render_metrics, address_setting):
             notifier = asyncio.create_task(notify_systemd_periodically(health), name="systemd")
             try:
                 code = await main(program)

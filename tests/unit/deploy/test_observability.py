@@ -12,6 +12,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from holdfast.services.console.audit.textfile import write_metrics
+from holdfast.services.monitor.merge import SERVICE_UP_METRIC
 from holdfast.shared.protocol.routes import SERVICE_USERS, SIMULATOR_SERVICES
 from holdfast.shared.runtime.metrics import Metrics
 from holdfast.shared.runtime.metrics import _gauges as gauges
@@ -37,7 +38,7 @@ _COLUMNS: Final = 24  # of Grafana's grid
 
 def known_metrics() -> frozenset[str]:
     """Return the name of every sample that a service can export."""
-    names = {"up"}
+    names = {"up", SERVICE_UP_METRIC}
     for service in SERVICE_USERS:
         body, _ = Metrics(service).render()
         for family in text_string_to_metric_families(body.decode()):
@@ -50,7 +51,7 @@ def known_labels() -> frozenset[str]:
     event_metrics = (*EVENT_COUNTER_SPECS, EVENTS_METRIC, RECOVERY_DURATION_HISTOGRAM, ERRORS_METRIC)
     labels = {name for measure in event_metrics for name in measure.label_names}
     labels |= {label for gauge in gauges.ALL_GAUGES for label in gauge.labels}
-    return frozenset({*labels, *_PROMETHEUS_LABELS, "service", "host", "state"})
+    return frozenset({*labels, *_PROMETHEUS_LABELS, "service", "host", "state", "endpoint"})
 
 
 def dashboard() -> dict[str, Any]:
@@ -167,6 +168,51 @@ def test_prometheus_can_read_every_expression_of_the_dashboard(tmp_path: Path) -
 # --- Grafana ---
 
 
+def test_first_panel_has_one_row_for_each_unhealthy_host(tmp_path: Path) -> None:
+    series = {
+        # Through a monitor.
+        'up{job="holdfast",instance="ok:1",host="ok",service="monitor"}': 1,
+        'holdfast_host_health{host="ok",state="healthy"}': 1,
+        'holdfast_health{host="ok",component="aer",state="failed"}': 0,
+        'holdfast_service_up{host="ok",service="aer"}': 1,
+        'holdfast_host_health{host="bad",state="failed",component="aer",reason="not running"}': 1,
+        'holdfast_health{host="bad",component="NATS",state="failed"}': 1,
+        'holdfast_health{host="bad",component="ledger",state="degraded"}': 1,
+        'holdfast_service_up{host="bad",service="aer"}': 0,
+        'holdfast_host_health{host="lagging",state="healthy"}': 1,
+        'holdfast_service_up{host="lagging",service="dpc"}': 0,
+        'up{job="holdfast",instance="off:1",host="off",service="monitor"}': 0,
+        'up{job="holdfast",instance="unnamed:1"}': 0,
+        'up{job="other",instance="other:1"}': 0,
+        # With a target for each service.
+        'up{job="holdfast",instance="aer:9463",service="aer"}': 0,
+        'holdfast_health{host="old",service="aer",component="NATS",state="degraded"}': 1,
+        'holdfast_health{host="old",service="dpc",component="NATS",state="degraded"}': 1,
+        'holdfast_quarantined{host="held",port="p"}': 1,
+    }
+    unread = 'reason="its metrics cannot be read"'
+    rows = {
+        '{host="bad",component="aer",reason="not running"}': 3,
+        '{host="held",component="p",reason="quarantined"}': 3,
+        f'{{host="lagging",component="dpc",{unread}}}': 2,
+        f'{{host="off",component="monitor",{unread}}}': 2,
+        f'{{host="unnamed:1",{unread}}}': 2,
+        f'{{host="aer:9463",component="aer",{unread}}}': 2,
+        '{host="old",component="NATS"}': 1,
+    }
+    table = dashboard()["panels"][0]
+    assert (table["type"], table["gridPos"]["y"]) == ("table", 0)
+    query = {
+        "expr": expand_variables(table["targets"][0]["expr"]),
+        "eval_time": "0s",
+        "exp_samples": [{"labels": labels, "value": value} for labels, value in rows.items()],
+    }
+    inputs = [{"series": name, "values": str(value)} for name, value in series.items()]
+    case = {"interval": "1m", "input_series": inputs, "promql_expr_test": [query]}
+    (file := tmp_path / "table.yml").write_text(json.dumps({"tests": [case]}))
+    promtool("test", "rules", file)
+
+
 def test_the_dashboard_finds_its_data_source_by_a_variable() -> None:
     """So it works whatever the Prometheus data source is called in a user's Grafana."""
     variables = {variable["name"]: variable for variable in dashboard()["templating"]["list"]}
@@ -192,7 +238,7 @@ def test_dashboard_uses_the_classic_grafana_schema() -> None:
     ids = [panel["id"] for panel in document["panels"]]
     assert len(set(ids)) == len(ids)
     for panel in panels():
-        assert panel["type"] in {"stat", "timeseries", "state-timeline"}
+        assert panel["type"] in {"stat", "timeseries", "state-timeline", "table"}
         assert panel["title"]
         references = [target["refId"] for target in panel["targets"]]
         assert len(set(references)) == len(references)

@@ -159,6 +159,10 @@ def test_was_ready_stays_set_after_the_runner_ends() -> None:
 # --- Over HTTP ---
 
 
+async def render_metrics() -> tuple[bytes, str]:
+    return b"x 1\n", "text/plain; version=1"
+
+
 class HealthProbe:
     """An HTTP client for the server under test, and the readiness that the server reports."""
 
@@ -188,7 +192,7 @@ class HealthProbe:
 async def running_server() -> AsyncIterator[HealthProbe]:
     server = HealthProbe("")
     with structlog.testing.capture_logs() as lines:
-        async with HealthServer(ANY_PORT, server.readiness, lambda: (b"x 1\n", "text/plain; version=1")):
+        async with HealthServer(ANY_PORT, server.readiness, render_metrics):
             server._url = lines[0]["url"]
             yield server
 
@@ -260,11 +264,11 @@ async def test_port_in_use_names_the_setting_and_has_its_own_exit_code() -> None
         other.listen()
         port = other.getsockname()[1]
         with pytest.raises(FatalError, match=rf"127\.0\.0\.1:{port}.*HOLDFAST_HEALTH") as caught:
-            await HealthServer(("127.0.0.1", port), HealthProbe("").readiness, lambda: (b"", "")).__aenter__()
+            await HealthServer(("127.0.0.1", port), HealthProbe("").readiness, render_metrics).__aenter__()
     assert caught.value.code == EXIT_CANNOT_LISTEN == 71
 
 
 async def test_health_server_can_be_disabled() -> None:
     with structlog.testing.capture_logs() as lines:
-        async with HealthServer(None, HealthProbe("").readiness, lambda: (b"", "")):
+        async with HealthServer(None, HealthProbe("").readiness, render_metrics):
             assert lines == []

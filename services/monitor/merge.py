@@ -1,0 +1,106 @@
+"""Choose the services to read, and merge their metrics into one document in Prometheus' text format. No I/O.
+
+The format allows each metric one block of lines, and each series one sample. Samples are therefore regrouped by metric,
+and get the label `endpoint`, which tells an instance from its standby. The parser of prometheus_client is not used,
+because no sample needs decoding, and it would run for every scrape.
+"""
+
+import re
+from collections.abc import Iterable, Mapping
+from typing import Final, TypeAlias
+
+import msgspec
+
+from holdfast.shared.protocol.fabric import Mode
+from holdfast.shared.protocol.routes import REAL_HOST_SERVICES, SIMULATOR_SERVICES, port_drivers_for_mode
+
+SERVICE_UP_METRIC: Final = "holdfast_service_up"
+_SERVICE_UP_HELP: Final = "1 if the monitor has read the metrics of this service, else 0."
+_OPTIONAL_SERVICE: Final = "page"
+_IDENTIFYING_METRIC: Final = "holdfast_bus_connected"  # every service of every release has it
+_LABEL: Final = re.compile(r'([a-zA-Z_]\w*)="((?:[^"\\]|\\[\\"n])*)"', re.ASCII)
+_SAMPLE: Final = re.compile(
+    rf"(?P<name>[a-z_]\w*)(?:\{{(?P<labels>{_LABEL.pattern}(?:,{_LABEL.pattern})*)\}})? "
+    r"(?P<value>-?\d+(?:\.\d+)?(?:e[+-]\d+)?|[+-]Inf|NaN)",
+    re.ASCII,
+)
+_HEADER: Final = re.compile(r"# (?:HELP ([a-z_]\w*) .*|TYPE ([a-z_]\w*) (?:counter|gauge|histogram))", re.ASCII)
+
+
+class Source(msgspec.Struct, frozen=True):
+    """The HTTP endpoint of one service instance. One that is not `is_expected` is omitted if it does not respond."""
+
+    service: str
+    host: str
+    port: int
+    is_expected: bool = True
+
+    @property
+    def endpoint(self) -> str:
+        """Its address, as host:port."""
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+class Family(msgspec.Struct):
+    """The lines of one metric. `headers` has its HELP and its TYPE line, by that word."""
+
+    headers: dict[str, str] = msgspec.field(default_factory=dict)
+    samples: list[str] = msgspec.field(default_factory=list)
+
+
+Families: TypeAlias = Mapping[str, Family]
+
+
+def select_default_sources(endpoints: Iterable[tuple[str, str, int]], mode: Mode | None) -> tuple[Source, ...]:
+    """Return those of the default endpoints that a host in this mode has. `mode` is None for the simulator."""
+    needed = SIMULATOR_SERVICES if mode is None else REAL_HOST_SERVICES | port_drivers_for_mode(mode)
+    return tuple(
+        Source(service, host, port, is_expected=service in needed)
+        for service, host, port in endpoints
+        if service in needed or service == _OPTIONAL_SERVICE
+    )
+
+
+def parse_metrics(text: str, service: str, endpoint: str, host: str) -> Families:
+    """Return a service's metrics with their new labels, without the samples of other hosts that it serves.
+
+    Raises ValueError if the text is not that service's, or is malformed, which would invalidate the merged document.
+    """
+    if f'\n{_IDENTIFYING_METRIC}{{service="{service}"}} ' not in text:
+        raise ValueError(f"these are not the metrics of the service {service}")
+    families: dict[str, Family] = {}
+    name, added = None, {"service": service, "endpoint": _escape(endpoint)}
+    for line in text.removesuffix("\n").split("\n"):
+        if header := _HEADER.fullmatch(line):
+            name = header[1] or header[2]
+            families.setdefault(name, Family()).headers[line.split()[1]] = line
+        elif name is not None and (sample := _SAMPLE.fullmatch(line)) and sample["name"].startswith(name):
+            labels = dict(_LABEL.findall(sample["labels"] or ""))
+            if labels.get("host", host) == host:
+                families[name].samples.append(_format_sample(sample["name"], labels | added, sample["value"]))
+        else:
+            raise ValueError(f"malformed line {line[:80]!r}")
+    return families
+
+
+def merge_metrics(host: str, own: Families, by_source: Mapping[Source, Families | None]) -> str:
+    """Return the document, with the monitor's `own` metrics. A source maps to None if it could not be read."""
+    up = Family({"HELP": f"# HELP {SERVICE_UP_METRIC} {_SERVICE_UP_HELP}", "TYPE": f"# TYPE {SERVICE_UP_METRIC} gauge"})
+    for source, families in by_source.items():
+        if families is not None or source.is_expected:
+            labels = {"host": host, "service": source.service, "endpoint": _escape(source.endpoint)}
+            up.samples.append(_format_sample(SERVICE_UP_METRIC, labels, "0.0" if families is None else "1.0"))
+    merged = {SERVICE_UP_METRIC: up}
+    for families in (own, *by_source.values()):
+        for name, family in (families or {}).items():
+            merged.setdefault(name, Family(family.headers)).samples.extend(family.samples)
+    return "".join(f"{line}\n" for family in merged.values() for line in (*family.headers.values(), *family.samples))
+
+
+def _format_sample(name: str, escaped_labels: Mapping[str, str], value: str) -> str:
+    labels = ",".join(f'{label}="{text}"' for label, text in escaped_labels.items())
+    return f"{name}{{{labels}}} {value}"
+
+
+def _escape(text: str) -> str:
+    return text.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")

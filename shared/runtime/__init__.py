@@ -23,7 +23,16 @@ from ._exit_codes import (
 )
 from ._failpoints import declare_failpoints, hit_failpoint, list_failpoints, observe_failpoints
 from ._nondeterminism import override_clock_and_ids, random_id, wall_clock
-from ._settings import DriverRecoveryPolicy, HardwareKind, LogFormat, OnOffSetting, Settings, SettingsError, TlsMode
+from ._settings import (
+    DriverRecoveryPolicy,
+    HardwareKind,
+    LogFormat,
+    OnOffSetting,
+    OwnerRenewal,
+    Settings,
+    SettingsError,
+    TlsMode,
+)
 from ._startup import StartupWaitLogger
 from ._tasks import cancel_and_wait, run_uncancellable, run_until_stopped, start_tracked_task, wait_for_first
 from .bus import (
@@ -84,6 +93,7 @@ __all__ = [
     "NoResponders",
     "NotPermitted",
     "OnOffSetting",
+    "OwnerRenewal",
     "ReceivedSummary",
     "Request",
     "Requester",

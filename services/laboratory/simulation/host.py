@@ -24,7 +24,7 @@ from holdfast.shared.health import Assessment, Health, InstanceHealth, health_me
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.protocol.requests import Inject
-from holdfast.shared.runtime import HardwareKind, MemoryBus, MemoryServer, Settings
+from holdfast.shared.runtime import HardwareKind, MemoryBus, MemoryServer, OwnerRenewal, Settings
 from holdfast.shared.runtime.service import HostRunner, ServiceContext
 
 from .disk import SimulatedDisk
@@ -77,7 +77,10 @@ class SimulatedHost:
     def enable_kernel_model(self, mode: Mode) -> SimulatedKernel:
         """Run the host in mode guard or protect, on a simulated kernel. Must be called before `start`."""
         self.services = SERVICES_BY_KERNEL_MODE[mode]
-        self._settings = msgspec.structs.replace(self._settings, hardware=HardwareKind.LINUX, mode=mode)
+        # A recorded plan reproduces its fault only with the same sequence of messages, heartbeats included.
+        self._settings = msgspec.structs.replace(
+            self._settings, hardware=HardwareKind.LINUX, mode=mode, owner_renewal=OwnerRenewal.WRITE
+        )
         self.kernel = SimulatedKernel(self.machine, self._loop.context_for(self._board))
         return self.kernel
 

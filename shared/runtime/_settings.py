@@ -35,7 +35,9 @@ DEFAULT_HEALTH_PORTS: Final = {
     "kernel": 9466,
     "page": 9467,
 }
+MONITOR_SERVICE: Final = "monitor"  # listens at HOLDFAST_METRICS, so that a shared file can set its address alone
 _DEFAULT_HEALTH_HOST: Final = "127.0.0.1"
+_LOOPBACK_HOSTS: Final = ("127.0.0.1", "::1", "localhost")
 _DISABLED_VALUE: Final = "off"
 _MAX_TCP_PORT: Final = 65535
 _VALID_REPLICA_COUNTS: Final = (1, 3, 5)  # an even number tolerates no more failures than the odd one below
@@ -69,6 +71,14 @@ class OnOffSetting(StrEnum):
 
     ON = "on"
     OFF = "off"
+
+
+class OwnerRenewal(StrEnum):
+    """How an instance that has no standby renews its ownership of a host."""
+
+    AUTO = "auto"  # by reading on a Linux host with its own NATS server, otherwise by writing
+    READ = "read"
+    WRITE = "write"
 
 
 class LogFormat(StrEnum):
@@ -105,6 +115,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     link_s: float = timing.LINK_ACTIVE_MAX_S  # timeout for a link to come up
     vendor_id_s: float = timing.VENDOR_ID_MAX_S  # timeout for a new card to respond after link up
     owner_s: float = 5.0  # heartbeat timeout after which a standby instance takes over a host
+    # how an instance without a standby renews its ownership; `auto` reads on a Linux host with a local NATS server
+    owner_renewal: OwnerRenewal = OwnerRenewal.AUTO
     reconcile_s: float = timing.RECONCILE_INTERVAL_S  # interval at which each service polls its registers
     removal_grace_s: float = timing.REMOVAL_GRACE_S  # debounce time for link and presence changes
     button_s: float = timing.BUTTON_GRACE_S  # time in which a second press of the attention button cancels
@@ -130,6 +142,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     failpoints: str = ""  # for tests: points at which the process is killed, stopped, fails or waits
     # host:port for health checks and metrics, or `off`; port 0 picks a free port; if empty, the service's default
     health: str = ""
+    # host:port at which the monitor serves the metrics of all services and its health checks, or `off`
+    metrics: str = "127.0.0.1:9468"
+    # endpoints that the monitor reads, as comma-separated service=host:port; if empty, the defaults on 127.0.0.1
+    metrics_sources: tuple[str, ...] = ()
     page: str = "127.0.0.1:9480"  # host:port of the web UI, or `off`; port 0 picks a free port
     page_password: Path | None = None  # file with the web UI's password
     page_certificate: Path | None = None  # PEM file with certificate and key; enables HTTPS for the web UI
@@ -171,6 +187,14 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         return ",".join(_redact_url(url) for url in self.servers)
 
     @property
+    def renews_by_reading(self) -> bool:
+        """Whether an owner without a standby may renew by reading. Never with replicas: a read can be stale there."""
+        if self.owner_renewal is OwnerRenewal.AUTO:
+            is_local = all(urlsplit(url).hostname in _LOOPBACK_HOSTS for url in self.servers)
+            return self.replicas == 1 and is_local and self.hardware is HardwareKind.LINUX
+        return self.replicas == 1 and self.owner_renewal is OwnerRenewal.READ
+
+    @property
     def own_ports(self) -> tuple[Address, ...]:
         """The root ports that Holdfast drives on a host with a kernel. Raises AddressError."""
         return tuple(Address.parse(port) for port in self.own)
@@ -182,9 +206,18 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     def health_address(self, service: str) -> tuple[str, int] | None:
         """Return the host and port for health checks and metrics, or None if they are disabled."""
+        if service == MONITOR_SERVICE:
+            return None if self.metrics == _DISABLED_VALUE else _parse_host_port(self.metrics)
         if self.health == _DISABLED_VALUE:
             return None
         return _parse_host_port(self.health) if self.health else (_DEFAULT_HEALTH_HOST, DEFAULT_HEALTH_PORTS[service])
+
+    @property
+    def metrics_endpoints(self) -> tuple[tuple[str, str, int], ...]:
+        """The service, host and port of each endpoint that the monitor reads. Raises ValueError."""
+        if not self.metrics_sources:
+            return tuple((service, _DEFAULT_HEALTH_HOST, port) for service, port in DEFAULT_HEALTH_PORTS.items())
+        return tuple(dict.fromkeys(map(_parse_metrics_source, self.metrics_sources)))
 
     @property
     def page_address(self) -> tuple[str, int] | None:
@@ -218,7 +251,20 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             problems.append(
                 "HOLDFAST_REMOVAL_GRACE_S must be below HOLDFAST_RECONCILE_S, or no removal is ever confirmed"
             )
-        for name, address, port in (("HEALTH", self.health or _DISABLED_VALUE, 9460), ("PAGE", self.page, 9480)):
+        return problems + self._address_problems()
+
+    def _address_problems(self) -> list[str]:
+        problems = []
+        for source in self.metrics_sources:
+            try:
+                _parse_metrics_source(source)
+            except ValueError as error:
+                problems.append(f"{ENV_PREFIX}METRICS_SOURCES: {source!r}: {error}; write it as fabric=127.0.0.1:9461")
+        for name, address, port in (
+            ("HEALTH", self.health or _DISABLED_VALUE, 9460),
+            ("METRICS", self.metrics, 9468),
+            ("PAGE", self.page, 9480),
+        ):
             try:
                 address == _DISABLED_VALUE or _parse_host_port(address)
             except ValueError as error:
@@ -304,6 +350,14 @@ def _parse_host_port(text: str) -> tuple[str, int]:
     if not port.isdecimal() or int(port) > _MAX_TCP_PORT:
         raise ValueError(f"{port!r} is not a port number")
     return host.removeprefix("[").removesuffix("]"), int(port)
+
+
+def _parse_metrics_source(text: str) -> tuple[str, str, int]:
+    """Parse `service=host:port`. Raises ValueError."""
+    service, _, address = text.partition("=")
+    if service not in DEFAULT_HEALTH_PORTS:
+        raise ValueError(f"expected one of the services {', '.join(DEFAULT_HEALTH_PORTS)}")
+    return service, *_parse_host_port(address)
 
 
 def _url_problems(url: str) -> list[str]:

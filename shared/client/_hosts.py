@@ -18,7 +18,7 @@ from holdfast.shared.protocol.routes import User
 from holdfast.shared.runtime import Bus, BusError, ReceivedSummary, wall_clock
 from holdfast.shared.target import BusTarget
 
-from ._observation import read_device_problems
+from ._observation import read_recorded_problems
 from ._services import report_services
 from ._session import Session
 
@@ -56,7 +56,7 @@ async def summarize_host(session: Session) -> HostSummary:
             host = await session.call("fabric.topology", GetTopology(only_trees_of=()), HostTopology)
             mode = str(host.mode) if host.kernel_release else SIMULATOR_MODE_NAME
             leases = len((await session.leases()).leases)
-            findings = await read_device_problems(session)
+            findings = await read_recorded_problems(session)
             assessments += (Assessment(item.function, item.health, item.description) for item in findings)
     except (Failure, BusError, ProtocolError) as error:
         assessments.append(Assessment("devices", Health.UNKNOWN, str(error)))

@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from holdfast.shared.config_access import read_op
-from holdfast.shared.evaluator.devices import DRIVER_STOPPED_CHECK, make_driver_failure
+from holdfast.shared.evaluator.devices import DRIVER_STOPPED_CHECK, evaluate_losses, make_driver_failure
 from holdfast.shared.evaluator.evaluate import Evaluation, confirm, evaluate, needs_second_reading
 from holdfast.shared.evaluator.findings import AuditFinding
 from holdfast.shared.evaluator.image import ConfigImage
@@ -75,6 +75,16 @@ async def read_device_problems(session: Session) -> tuple[AuditFinding, ...]:
     )
     stopped = (finding for finding in evaluate(observation).findings if finding.check == DRIVER_STOPPED_CHECK)
     return (*map(make_driver_failure, states.failed), *stopped)
+
+
+async def read_recorded_problems(session: Session) -> tuple[AuditFinding, ...]:
+    """Return all problems that can be found without waking a device: also quarantines, expired leases and lost cards."""
+    findings, topology = await read_device_problems(session), await session.topology()
+    if not topology.has_kernel:
+        return findings
+    leases, devices = await session.leases(), await session.devices()
+    of_leases = evaluate(HostObservation(functions={}, leases=LeaseWindow(leases, leases))).findings
+    return (*findings, *of_leases, *evaluate_losses(devices.values(), topology.boot_id))
 
 
 async def _read_with_retry(session: Session) -> HostReading:

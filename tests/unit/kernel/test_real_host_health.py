@@ -4,16 +4,18 @@
 
 import asyncio
 import signal
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 
 from holdfast.services.kernel.drivers import SysfsDriverBinder
 from holdfast.services.kernel.events import KernelEvent, KernelEventType
-from holdfast.shared.client import Session, read_device_problems, read_host
+from holdfast.shared.client import Session, _hosts, read_device_problems, read_host, summarize_host
 from holdfast.shared.failures import Failure
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import subjects
+from holdfast.shared.protocol.fabric import LeaseList, Quarantine
 from holdfast.shared.target import BusTarget
 from tests.simulated import simulated
 
@@ -109,3 +111,27 @@ async def test_driver_that_was_left_unbound_is_a_problem_once_no_lease_accounts_
     assert [(item.function, item.check) for item in problems] == [(str(CARD), "driver_stopped")]
     await emit(rig, KernelEventType.CONTAINED, address=PORT)
     assert await read_device_problems(open_session(rig)) == ()
+
+
+# --- What a hub learns ---
+
+
+async def test_summary_has_a_quarantine_and_a_lost_card(rig, monkeypatch):
+    session = open_session(rig)
+    card, boot_id = (await session.devices())[CARD], (await session.topology()).boot_id
+
+    async def read_devices():
+        return {CARD: msgspec.structs.replace(card, present=False, outage_boot_id=boot_id)}
+
+    async def read_leases():
+        return LeaseList(leases=(), quarantines=(Quarantine(port=PORT, why="storm", lease="r-1"),))
+
+    async def no_services(_session):
+        return SimpleNamespace(assessments=(), services=(SimpleNamespace(service="fabric", alive=True, version="0"),))
+
+    monkeypatch.setattr(_hosts, "report_services", no_services)
+    assert (await summarize_host(session)).problems == ()
+    session.devices, session.leases = read_devices, read_leases
+    first, second = (await summarize_host(session)).problems
+    assert (first.health, first.reason) == ("failed", "quarantined (storm)")
+    assert (second.health, "disappeared" in second.reason) == ("degraded", True)

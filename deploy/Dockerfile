@@ -24,7 +24,7 @@ COPY --from=builder /opt/holdfast /opt/holdfast
 ENV PATH=/opt/holdfast/bin:$PATH
 # The filesystem is read-only at run time, so compile everything that a service imports now (the slim images leave the
 # standard library uncompiled). This also checks that every service starts with the installed packages.
-RUN for service in machine fabric hotplug aer dpc coordinator page; do python -m holdfast.services.$service --print-config >/dev/null || exit; done \
+RUN for service in machine fabric hotplug aer dpc coordinator page monitor; do python -m holdfast.services.$service --print-config >/dev/null || exit; done \
  && holdfast --help >/dev/null && python -c "import http.client" \
  && install -d -o 10001 -g 10001 -m 0750 /run/holdfast /var/lib/holdfast
 # A new volume takes its owner from these directories.

@@ -81,6 +81,7 @@ services:
       HOLDFAST_HOSTS: ${HOLDFAST_HOST:?set it to the host name that the keys were created for}
       HOLDFAST_INSTANCE: coordinator
       HOLDFAST_HEALTH: 0.0.0.0:9465
+    ports: ["127.0.0.1:9465:9465"]
     secrets: [ca, {source: coordinator-host, target: credential}]
     depends_on: *above-the-fabric
 
@@ -92,6 +93,7 @@ services:
       <<: *of-the-host
       HOLDFAST_INSTANCE: hotplug
       HOLDFAST_HEALTH: 0.0.0.0:9462
+    ports: ["127.0.0.1:9462:9462"]
     secrets: [ca, {source: hotplug-host, target: credential}]
     depends_on: *above-the-fabric
 
@@ -103,6 +105,7 @@ services:
       <<: *of-the-host
       HOLDFAST_INSTANCE: aer
       HOLDFAST_HEALTH: 0.0.0.0:9463
+    ports: ["127.0.0.1:9463:9463"]
     secrets: [ca, {source: aer-host, target: credential}]
     depends_on: *above-the-fabric
 
@@ -114,7 +117,22 @@ services:
       <<: *of-the-host
       HOLDFAST_INSTANCE: dpc
       HOLDFAST_HEALTH: 0.0.0.0:9464
+    ports: ["127.0.0.1:9464:9464"]
     secrets: [ca, {source: dpc-host, target: credential}]
+    depends_on: *above-the-fabric
+
+  # Publishes the host's summary, and serves the metrics of all services at 127.0.0.1:9468. It is on the host's network, to
+  # reach the fabric and the kernel service. The other services publish their ports for it.
+  monitor:
+    extends: {file: common.yaml, service: service}
+    command: [python, -m, holdfast.services.monitor]
+    network_mode: host
+    environment:
+      HOLDFAST_NATS_URL: nats://127.0.0.1:${HOLDFAST_PORT:-4222}
+      HOLDFAST_HOSTS: ${HOLDFAST_HOST:?set it to the host name that the keys were created for}
+      HOLDFAST_INSTANCE: monitor
+    healthcheck: {test: [CMD, probe, "9468"]}
+    secrets: [ca, {source: monitor, target: credential}]
     depends_on: *above-the-fabric
 
   # The web UI, at http://127.0.0.1:9480. Log in with any user name and the password in keys/page.password.
@@ -127,7 +145,7 @@ services:
       HOLDFAST_HEALTH: 0.0.0.0:9467
       HOLDFAST_PAGE: 0.0.0.0:9480
       HOLDFAST_PAGE_PASSWORD: /run/secrets/password
-    ports: ["127.0.0.1:${HOLDFAST_PAGE_PORT:-9480}:9480"]
+    ports: ["127.0.0.1:${HOLDFAST_PAGE_PORT:-9480}:9480", "127.0.0.1:9467:9467"]
     secrets: [ca, {source: viewer, target: credential}, {source: page-password, target: password}]
     depends_on: *above-the-fabric
 
@@ -155,6 +173,7 @@ secrets:
   aer-host: {file: "${HOLDFAST_KEYS:-./keys}/aer-${HOLDFAST_HOST}.nk"}
   dpc-host: {file: "${HOLDFAST_KEYS:-./keys}/dpc-${HOLDFAST_HOST}.nk"}
   coordinator-host: {file: "${HOLDFAST_KEYS:-./keys}/coordinator-${HOLDFAST_HOST}.nk"}
+  monitor: {file: "${HOLDFAST_KEYS:-./keys}/monitor.nk"}
   operator: {file: "${HOLDFAST_KEYS:-./keys}/operator.nk"}
   viewer: {file: "${HOLDFAST_KEYS:-./keys}/viewer.nk"}
   page-password: {file: "${HOLDFAST_KEYS:-./keys}/page.password"}

@@ -1,5 +1,5 @@
 #!/usr/bin/env -S python -IS
-"""The compose files' health check: query /readyz of the service in this container.
+"""The compose files' health check: query /readyz at the given ports, or at that of HOLDFAST_HEALTH.
 
 The reply goes to the container's health log, so `docker inspect` shows why a service is not ready. The check runs every
 few seconds beside each service, so it imports nothing from Holdfast.
@@ -14,8 +14,13 @@ READY = 200
 
 
 def main() -> int:
-    """Return 0 if the service is ready, else 1."""
-    port = int(os.environ["HOLDFAST_HEALTH"].rpartition(":")[2])
+    """Return 0 if every service is ready, else 1."""
+    ports = sys.argv[1:] or [os.environ["HOLDFAST_HEALTH"].rpartition(":")[2]]
+    return 0 if all(is_ready(int(port)) for port in ports) else 1
+
+
+def is_ready(port: int) -> bool:
+    """Query one service, and print its reply."""
     service = http.client.HTTPConnection("127.0.0.1", port, timeout=ANSWER_S)
     try:
         service.request("GET", "/readyz")
@@ -23,8 +28,8 @@ def main() -> int:
         sys.stdout.write(answer.read().decode())
     except (OSError, http.client.HTTPException) as error:
         sys.stdout.write(f"port {port} does not answer: {error}\n")
-        return 1
-    return 0 if answer.status == READY else 1
+        return False
+    return answer.status == READY
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ def test_functions_of_this_host_are_listed_and_doctor_passes(deploy: Deployments
     deployment = deploy("compose.host.yaml", HOLDFAST_HOST=THIS_HOST)
     deployment.up()
     host = Host(deployment, THIS_HOST)
-    assert deployment.services() == ("coordinator", "fabric", "kernel", "nats", "page")
+    assert deployment.services() == ("coordinator", "fabric", "kernel", "monitor", "nats", "page")
     (functions,) = host.run_json("topology")
     addresses = {function["address"] for function in functions}
     assert addresses == {file.name for file in Path("/sys/bus/pci/devices").iterdir()}

@@ -1,4 +1,4 @@
-# Container definitions that compose.yaml and compose.cluster.yaml share. This file is not started directly.
+# Container definitions that the compose files share. This file is not started directly.
 services:
   # Every container of Holdfast's image: read-only except for volumes, and without any privileges.
   holdfast:
@@ -44,17 +44,13 @@ services:
 
   # Third-party images use their minor release's tag, so `docker-compose pull` gets security fixes. Prometheus has no
   # such tag, and is pinned to a release with long-term support.
-  nats:
+  nats-server:
     image: ${NATS_IMAGE:-nats:2.15-alpine}
     command: [nats-server, --config, /etc/nats/nats.conf]
     environment: {GOMAXPROCS: 16}  # with one thread per core, heartbeats queue behind a flood
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
-    # The long mount syntax fails if the file is missing. The short one would create a directory in its place.
-    volumes:
-      - {type: bind, source: "./nats/tls-${HOLDFAST_TLS:-on}.conf", target: /etc/nats/tls.conf, read_only: true}
-      - {type: bind, source: "${HOLDFAST_KEYS:-./keys}/users.conf", target: /etc/nats/users.conf, read_only: true}
     healthcheck:
       test: [CMD, wget, -q, -O, /dev/null, "http://127.0.0.1:8222/healthz?js-enabled-only=true"]
       interval: 2s
@@ -64,6 +60,14 @@ services:
     restart: unless-stopped
     stop_grace_period: 20s
     logging: *logging
+
+  # A NATS server with the users of the key directory.
+  nats:
+    extends: {service: nats-server}
+    # The long mount syntax fails if the file is missing. The short one would create a directory in its place.
+    volumes:
+      - {type: bind, source: "./nats/tls-${HOLDFAST_TLS:-on}.conf", target: /etc/nats/tls.conf, read_only: true}
+      - {type: bind, source: "${HOLDFAST_KEYS:-./keys}/users.conf", target: /etc/nats/users.conf, read_only: true}
 
   # The profile `observability`. Both services listen on this machine only.
   prometheus:

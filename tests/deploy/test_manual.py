@@ -38,7 +38,8 @@ def shell(tmp_path, variables, image):
     )
     yield reader
     reader.run_script(
-        "for file in deploy/compose{,.cluster}.yaml; do docker-compose -f $file down -v --remove-orphans; done"
+        "for file in deploy/compose{,.cluster}.yaml; do docker-compose -f $file down -v --remove-orphans; done\n"
+        "deploy/compose fleet down --volumes"
     )
 
 

@@ -22,4 +22,6 @@ def test_missing_docker_is_reported_in_one_line_with_an_alternative(tmp_path):
 
 
 def test_help_needs_no_docker(tmp_path):
-    assert "deploy/compose down" in run(tmp_path).stdout
+    printed = run(tmp_path).stdout
+    assert "deploy/compose down" in printed
+    assert "deploy/compose fleet up" in printed

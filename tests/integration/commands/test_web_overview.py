@@ -126,6 +126,7 @@ async def test_host_opens_from_the_overview_and_back_returns_to_the_search(conso
     await tab.wait_until(f"{HOSTS_OF_ITEMS}.then((hosts) => hosts.length === 1)")
 
 
+@pytest.mark.campaign
 async def test_deep_links(fleet, console):
     await fleet.on_hub("inject", "dpc", PORT, "--host", RUNNING)
     await console.open(f"{RUNNING}/{PORT}")

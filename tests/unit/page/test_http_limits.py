@@ -6,15 +6,14 @@ import contextlib
 import pytest
 from starlette.responses import StreamingResponse
 
-from holdfast.services.page import http_server, site, uploads
-from holdfast.services.page.view_state import ViewState
+from holdfast.services.page import hosts, http_server, site, uploads
 
 TIMEOUT_S = 60.0  # for a heavily loaded machine
 FORM = "Content-Type: multipart/form-data; boundary=x"
 
 
 def make_app():
-    return site.Site(ViewState(), {}, None).build_app(scheme="http", password=None)
+    return site.Site(hosts.Hosts(None, "", ("lab",)), None).build_app(scheme="http", password=None)
 
 
 @contextlib.asynccontextmanager

@@ -9,11 +9,11 @@ import signal
 import ssl
 
 import msgspec
+import nats
 import pytest
 import pytest_asyncio
 
 from holdfast.services.console.commands.hub.commands import write_and_apply
-from holdfast.services.console.commands.hub.server import _connect
 from holdfast.services.laboratory.stack.subprocess_stack import WEB_UI_PROCESS
 from holdfast.shared.health import Assessment, Health
 from holdfast.shared.keys import hub_store
@@ -44,18 +44,21 @@ HOSTS_OF_ITEMS = "import('/state.js').then(({items}) => [...new Set([...items.ke
 
 
 async def publish_summaries(hub, ca):
-    """Store summaries as if the hosts had sent them, until cancelled."""
+    """Store summaries as if the hosts had sent them."""
+    url, seed = f"tls://{hub.servers[0].address()}", hub.derive_seed(SUMMARIES_ACCOUNT).decode()
+    async with await nats.connect(url, nkeys_seed_str=seed, tls=ssl.create_default_context(cadata=ca)) as client:
+        for host in set(NAMES) - {SILENT}:
+            problems = PROBLEMS.get(host, ())
+            health = problems[0].health if problems else Health.HEALTHY
+            summary = HostSummary(wall_clock(), health, problems, "protect", "0.4.0", int(host == "node-4"))
+            await client.publish(subjects.summary(host), encode(summary))
+        await client.flush()
+
+
+async def repeat_summaries(hub, ca):
     while True:
-        async with _connect(
-            hub.servers, ssl.create_default_context(cadata=ca), hub.derive_seed(SUMMARIES_ACCOUNT)
-        ) as client:
-            for host in set(NAMES) - {SILENT}:
-                problems = PROBLEMS.get(host, ())
-                health = problems[0].health if problems else Health.HEALTHY
-                summary = HostSummary(wall_clock(), health, problems, "protect", "0.4.0", int(host == "node-4"))
-                await client.publish(subjects.summary(host), encode(summary))
-            await client.flush()
         await asyncio.sleep(SUMMARY_INTERVAL_S)
+        await publish_summaries(hub, ca)
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -68,7 +71,9 @@ async def fleet(tmp_path_factory):
         hub = hub_store.read_hub(directory)
         hub = msgspec.structs.replace(hub, hosts=hub.hosts | {name: JoinedHost(full_name=name) for name in NAMES})
         await asyncio.to_thread(write_and_apply, directory, hub)
-        publisher = asyncio.create_task(publish_summaries(hub, (directory / "ca.pem").read_text()))
+        ca = (directory / "ca.pem").read_text()
+        await publish_summaries(hub, ca)
+        publisher = asyncio.create_task(repeat_summaries(hub, ca))
         yield fleet
         await cancel_and_wait(publisher)
 

@@ -28,6 +28,7 @@ def docker_commands(page):
 def shell(tmp_path, variables, image):
     shutil.copytree(ROOT / "deploy", tmp_path / "deploy", ignore=shutil.ignore_patterns("keys", ".env"))
     (tmp_path / "services").symlink_to(ROOT / "services")
+    (tmp_path / "shared").symlink_to(ROOT / "shared")  # has the default topology
     (tmp_path / ".venv").symlink_to(Path(sys.executable).parents[1])
     ports = {name: str(_free_port()) for name in PORTS}
     reader = DocShell(

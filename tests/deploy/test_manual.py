@@ -28,6 +28,7 @@ def docker_commands(page):
 def shell(tmp_path, variables, image):
     shutil.copytree(ROOT / "deploy", tmp_path / "deploy", ignore=shutil.ignore_patterns("keys", ".env"))
     (tmp_path / "services").symlink_to(ROOT / "services")
+    (tmp_path / "shared").symlink_to(ROOT / "shared")  # has the default topology
     (tmp_path / ".venv").symlink_to(Path(sys.executable).parents[1])
     ports = {name: str(_free_port()) for name in PORTS}
     reader = DocShell(
@@ -38,7 +39,8 @@ def shell(tmp_path, variables, image):
     )
     yield reader
     reader.run_script(
-        "for file in deploy/compose{,.cluster}.yaml; do docker-compose -f $file down -v --remove-orphans; done"
+        "for file in deploy/compose{,.cluster}.yaml; do docker-compose -f $file down -v --remove-orphans; done\n"
+        "deploy/compose fleet down --volumes"
     )
 
 

@@ -47,6 +47,8 @@ export function renderSimulator({ host, port: selected }) {
   const card = port?.cards[0];
   const names = card ? server.buttons.filter((name) => isApplicable(name, port, card)) : [];
   setText(byId("simulator-title"), names.length ? `Try it: ${portName(host, port.port)}, ${card.kind}` : "Simulator");
+  byId("with-buttons").hidden = !server.buttons.length;
+  byId("without-buttons").hidden = server.buttons.length > 0;
   const requests = names.map((button) => ({ host, button, port: port.port, card: card.function }));
   renderList(byId("buttons"), requests, (request) => {
     const [label, title] = BUTTONS[request.button] ?? [request.button, ""];

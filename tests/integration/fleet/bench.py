@@ -101,10 +101,11 @@ async def open_web_ui(fleet):
         await page.wait()
 
 
-async def time_of(work):
-    started = time.monotonic()
-    await work
-    return time.monotonic() - started
+async def time_of(command):
+    """Return the elapsed time of a command, and its CPU time, which other work on the machine does not change."""
+    started, cpu_s = time.monotonic(), sum(os.times()[2:4])
+    await command
+    return time.monotonic() - started, sum(os.times()[2:4]) - cpu_s
 
 
 async def measure(directory, count):
@@ -124,8 +125,9 @@ async def measure(directory, count):
         results = await measure_window(fleet.servers[0])
         async with open_web_ui(fleet):
             results |= {f"{name}, web UI": value for name, value in (await measure_window(fleet.servers[0])).items()}
-            results["`hosts`, s"] = statistics.median([await time_of(fleet.on_hub("hosts")) for _ in range(5)])
-        results["`hub add`, s"] = await time_of(fleet.add("one-more"))
+            times = [await time_of(fleet.on_hub("hosts")) for _ in range(5)]
+            results["`hosts`, s"], results["`hosts`, CPU s"] = map(statistics.median, zip(*times, strict=True))
+        results["`hub add`, s"], _ = await time_of(fleet.add("one-more"))
         return results
 
 

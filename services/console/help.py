@@ -12,7 +12,7 @@ from holdfast.shared.failures import ExitCode
 EXIT_CODE_DESCRIPTIONS: Final = {
     ExitCode.OK: "success",
     ExitCode.INTERNAL: "internal error",
-    ExitCode.USAGE: "invalid command line or input file",
+    ExitCode.USAGE: "invalid command line or input file; for `check`, unknown health",
     ExitCode.POLICY: "refused by policy or an interlock",
     ExitCode.HELD: "port covered by another lease, or lease lost",
     ExitCode.ABSENT: "device not found or removed",
@@ -98,7 +98,7 @@ def _value_placeholder(option: Any) -> str:
 def _describe_parameter(parameter: Any) -> str:
     notes = []
     choices = getattr(parameter.type, "choices", None)
-    if choices and parameter.show_choices:
+    if choices and parameter.show_choices and "|" not in (parameter.metavar or ""):
         notes.append(f"one of: {', '.join(map(_format_value, choices))}")
     if parameter.show_default and parameter.default:
         notes.append(f"default: {_format_value(parameter.default)}{'s' if parameter.metavar == 'DURATION' else ''}")

@@ -63,7 +63,7 @@ def _needs_attention(event: Event) -> bool:
     return event.what in {EventType.RECOVERY_WAITING, EventType.RECOVERY_ESCALATED}
 
 
-def print_outcome(outcome: Outcome, *, as_json: bool, verbose: bool = False) -> None:
+def print_outcome(outcome: Outcome, *, as_json: bool, verbose: bool = False, is_hold: bool = False) -> None:
     """Print the verdict for each device. That of the port is printed only if it adds something, or with `verbose`."""
     if as_json:
         print_json(outcome)
@@ -74,9 +74,8 @@ def print_outcome(outcome: Outcome, *, as_json: bool, verbose: bool = False) -> 
             continue
         degraded_note = ", but its link is degraded; see `holdfast status`" if function in outcome.degraded else ""
         fields = outcome.differs.get(function, ()) if verdict is Verdict.REPLACED else ()
-        identity_note = (
-            f": {', '.join(fields)} changed; `hold --accept {','.join(fields)}` would keep it" if fields else ""
-        )
+        identity_note = f": {', '.join(fields)} changed" if fields else ""
+        identity_note += f"; `hold --accept {','.join(fields)}` would keep it" if fields and is_hold else ""
         print_status(f"{function} {verdict}{degraded_note}{identity_note}")
     if outcome.unmasked:
         print_status(f"not masked: {', '.join(reaction.name for reaction in outcome.unmasked)}")

@@ -140,6 +140,8 @@ def describe_benefit(state: HostState, port: Function, conditions: Conditions) -
         return "see the hotplug slots below this port" if has_slots else "nothing: not a hotplug slot"
     if why := conditions.find_protect_obstacle(port.address):
         return f"nothing: {why}"
+    if not state.topology.children(port.address):
+        return "nothing while the slot is empty"
     contains = any(state.topology.get(above).capabilities.dpc for above in state.topology.path_to_root(port.address))
     if not contains:
         return "no DPC here; it rebinds drivers after a failed AER recovery"

@@ -17,12 +17,18 @@ OverrideOption = Annotated[
         "--override",
         "--despite",
         metavar="NAME",
-        help="Accept I/O errors on NAME, which is in use: a mount point, volume, interface or device node. For a hold, "
-        "also `hotplug` or `surprise-down` if that cannot be masked. Repeatable.",
+        help="Accept I/O errors on NAME, which is in use: a mount point, volume, interface or device node; or on all "
+        "uses of a kind, such as `mounted`, `open` or `network`. For a hold, also `hotplug` or `surprise-down` if that cannot be masked. Repeatable.",
     ),
 ]
 HostOption = Annotated[
-    str, Option("--host", envvar="HOLDFAST_HOST", metavar="NAME", help="Name of the host in NATS subjects.")
+    str,
+    Option(
+        "--host",
+        envvar="HOLDFAST_HOST",
+        metavar="NAME",
+        help="Name of the host. The package sets it to this host's short name.",
+    ),
 ]
 JsonOption = Annotated[bool, Option("--json", help="Print JSON, one document per line.")]
 VerboseOption = Annotated[

@@ -296,7 +296,7 @@ def _check_quarantines(lease_list: LeaseList) -> Iterator[CheckResult]:
     for quarantine in lease_list.quarantines:
         details = (
             f"quarantined {quarantine.age_s:.0f} s ago: {quarantine.why}; "
-            f"to release it, run `{quarantine.release_command}`"
+            f"reseat or replace the card, then run `{quarantine.release_command}`"
         )
         yield CheckResult(f"quarantine of {quarantine.port}", CheckStatus.BAD, details, ExitCode.FAILED)
 

@@ -196,8 +196,9 @@ def _print_reset_plan(plan: ResetDryRun, other_device_label: str) -> None:
         for hit in plan.affected
     ]
     print_table(("FUNCTION", "DRIVER", "DEVICE", "OTHER DEVICE"), rows, empty="no function would be affected")
+    why = ", because the link stays up" if plan.method in {ResetMethod.FLR, ResetMethod.AF_FLR, ResetMethod.PM} else ""
     print_status(
-        f"hotplug would be masked on {', '.join(plan.masked)}" if plan.masked else "hotplug would not be masked"
+        f"hotplug would be masked on {', '.join(plan.masked)}" if plan.masked else f"hotplug would not be masked{why}"
     )
     for reaction in plan.unmasked:
         print_status(reaction.description)

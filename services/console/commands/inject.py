@@ -44,7 +44,7 @@ Events:
 Fields of --driver; without the option, the driver is unbound:
   name=TEXT
   error_detected=VOTE, mmio_enabled=VOTE, slot_reset=VOTE
-                   VOTE: {votes}
+                   VOTE: for example need_reset, recovered or disconnect
   delay_s=SECONDS  each callback takes this long
   never=true       the callbacks never return
   callbacks=false  the driver has no error callbacks
@@ -103,12 +103,7 @@ def inject(
         "width": width,
         "card": parse_card_fields(card or []), "driver": parse_driver_fields(driver or []), "count": count,
     } | ({"overrides": override} if override else {})  # fmt: skip
-    given = [field for field, value in fields.items() if value not in (None, [], (), {}, *_DEFAULTS.get(field, ()))]
-    if what is not None:  # report a mistyped event without waiting for NATS
-        event = build_injection({"what": what, "target": "00:00.0"}, "inject").what
-        _check_options_apply(event, given)
-    elif given:
-        raise UsageError(f"{_OPTION_BY_FIELD[given[0]]} does not apply to --file; put it into the file's tables")
+    _check_options_apply(what, fields)
     injections = () if file is None else read_injection_toml(file)
 
     async def run(session: HostClient) -> None:
@@ -125,13 +120,17 @@ def inject(
     run_and_exit(target, run)
 
 
-inject.__doc__ = _HELP_TEMPLATE.format(
-    events=_format_event_list(), votes="can_recover, need_reset, recovered, disconnect"
-)
+inject.__doc__ = _HELP_TEMPLATE.format(events=_format_event_list())
 
 
-def _check_options_apply(event: Injection, given: Iterable[str]) -> None:
-    """Raise UsageError for a field that the event would ignore. The help of each event names its fields."""
+def _check_options_apply(what: str | None, values: dict[str, Any]) -> None:
+    """Raise UsageError for a mistyped event, or a field that it would ignore. The help of each event names its fields."""
+    given = [field for field, value in values.items() if value not in (None, [], (), {}, *_DEFAULTS.get(field, ()))]
+    if what is None:
+        if given:
+            raise UsageError(f"{_OPTION_BY_FIELD[given[0]]} does not apply to --file; put it into the file's tables")
+        return
+    event = build_injection({"what": what, "target": "00:00.0"}, "inject").what
     fields = [field for _, field, _, _ in Formatter().parse(INJECTION_HELP[event]) if field]
     fields += ("after_s", "overrides") if event in {Injection.ERROR, Injection.DPC} else ("after_s",)
     if unused := [field for field in given if field not in fields]:

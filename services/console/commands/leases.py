@@ -147,7 +147,7 @@ def apply_verdicts(retired: RetiredLease, verdicts: Mapping[str, Verdict]) -> Re
     return msgspec.structs.replace(retired, outcomes=outcomes)
 
 
-async def _resolve_device_to_lease(session: Session, lease_list: LeaseList, text: str) -> str:
+async def _resolve_device_to_lease(session: Session, lease_list: LeaseList, text: str, *, is_open: bool = False) -> str:
     """Return the ID of the open or latest lease of the device that `text` names. Any other text is returned as it is."""
     lease_ids = (*(lease.id for lease in lease_list.leases), *(retired.lease.id for retired in lease_list.retired))
     if not text.strip() or any(text in lease_id for lease_id in lease_ids):
@@ -159,16 +159,14 @@ async def _resolve_device_to_lease(session: Session, lease_list: LeaseList, text
             raise
         return text
     ports = {address, *topology.path_to_root(address)}
-    candidates = (
-        *(lease.id for lease in lease_list.leases if lease.port in ports),
-        *(
-            retired.lease.id
-            for retired in lease_list.retired
-            if any(item.function == address for item in retired.outcomes)
-        ),
+    closed = (
+        retired.lease.id for retired in lease_list.retired if address in (item.function for item in retired.outcomes)
     )
+    candidates = (*(lease.id for lease in lease_list.leases if lease.port in ports), *(() if is_open else closed))
     if not candidates:
-        raise Failure(ExitCode.ABSENT, f"{text} has no open or recently closed lease; see `holdfast history {address}`")
+        raise Failure(
+            ExitCode.ABSENT, f"{text} has no {'open' if is_open else 'recent'} lease; see `holdfast history {address}`"
+        )
     return candidates[0]
 
 
@@ -262,7 +260,9 @@ def break_lease(
 
     async def find(session: Session) -> Lease:
         lease_list = await session.leases()
-        return find_open_lease(lease_list, await _resolve_device_to_lease(session, lease_list, lease), session.host)
+        return find_open_lease(
+            lease_list, await _resolve_device_to_lease(session, lease_list, lease, is_open=True), session.host
+        )
 
     match = call_with_client(target, find)
     confirm(

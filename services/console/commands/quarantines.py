@@ -14,7 +14,7 @@ from holdfast.shared.protocol.fabric import Quarantine
 from holdfast.shared.protocol.requests import ReleaseQuarantine
 from holdfast.shared.target import BusTarget
 from holdfast.shared.terminal.options import JsonOption, PortArgument, YesOption
-from holdfast.shared.terminal.output import confirm, print_json
+from holdfast.shared.terminal.output import confirm, print_json, print_status
 from holdfast.shared.terminal.rich_output import print_table
 
 
@@ -98,7 +98,7 @@ def release_quarantine(
         if quarantined_port is None:
             raise Failure(ExitCode.ABSENT, f"{address} is not quarantined; see `holdfast quarantine list`")
         request = ReleaseQuarantine(port=quarantined_port, requested_by=requester_name())
-        return await request_and_print_recovery(
+        code = await request_and_print_recovery(
             session,
             "lift",
             request,
@@ -107,6 +107,9 @@ def release_quarantine(
             as_json=as_json,
             verbose=verbose,
         )
+        if not as_json and all(item.port != quarantined_port for item in (await session.leases()).quarantines):
+            print_status(f"{quarantined_port} is no longer quarantined")
+        return code
 
     run_and_exit(target, run)
 

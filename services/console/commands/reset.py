@@ -46,8 +46,8 @@ def reset(
 ) -> None:
     """Reset a device without hotplug removing it.
 
-    Holdfast takes a lease, masks hotplug, resets the function, verifies its identity and unmasks hotplug. It prints the
-    outcome for each affected function.
+    Holdfast takes a lease, resets the function and verifies its identity. If the method takes the link down, hotplug is
+    masked meanwhile. It prints the result for each function of the slot.
     """
     if not dry_run:
         ask = partial(ask_about_reset, device=function, method=method, subtree=domain, wait_s=wait)

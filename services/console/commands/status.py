@@ -6,7 +6,7 @@ from typing import Annotated, Final
 import msgspec
 from rich.text import Text
 
-from holdfast.shared.client import HostClient, PortRow, ServiceState, format_serial
+from holdfast.shared.client import HostClient, HostStatus, PortRow, ServiceState, format_serial
 from holdfast.shared.command.connection import session_command
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address, class_name
@@ -45,11 +45,8 @@ async def status(
         print_json(host)
         return
     detailed = verbose or device is not None
-    if device is not None:  # for a port, the row of the port above it shows only its neighbours
-        address, _ = await session.resolve(device)
-        if any(row.port == str(address) for row in host.ports):
-            rows = (row for row in host.ports if address not in (card.function for card in row.devices))
-            host = msgspec.structs.replace(host, ports=tuple(rows))
+    if device is not None:
+        host = _without_parent_port(host, (await session.resolve(device))[0])
     # Only on request: for GPU names the fabric calls into the driver, which may block if the GPU has failed.
     names = await session.device_names() if detailed else {}
     print_table(
@@ -74,6 +71,14 @@ async def status(
     print_line((f"host {host.host}: {host.health}", _HEALTH_STYLES[host.health]))
     for problem in host.problems:
         print_line((f"  {problem.component} {problem.health}: {problem.reason}", _HEALTH_STYLES[problem.health]))
+
+
+def _without_parent_port(host: HostStatus, address: Address) -> HostStatus:
+    """If `address` is a port, drop the row of the port above it, which shows only its neighbours."""
+    if all(row.port != str(address) for row in host.ports):
+        return host
+    rows = (row for row in host.ports if address not in (card.function for card in row.devices))
+    return msgspec.structs.replace(host, ports=tuple(rows))
 
 
 def _format_service_state(state: ServiceState) -> Text:

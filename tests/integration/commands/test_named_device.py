@@ -43,7 +43,7 @@ async def test_lease_show_takes_a_device_and_says_kept(bench):
     code, out, _ = await Cli(bench).run("lease", "show", "01:00.0")
     assert (code, [CARD, "kept", "-"] in map(str.split, out.splitlines())) == (0, True), out
     code, _, err = await Cli(bench).run("lease", "break", "01:00.0", "--yes")
-    assert (code, "already closed" in err) == (ExitCode.ABSENT, True)
+    assert (code, "01:00.0 has no open lease" in err) == (ExitCode.ABSENT, True)
 
 
 @pytest.mark.usefixtures("answer_no")

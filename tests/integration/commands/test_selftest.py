@@ -69,7 +69,7 @@ async def test_a_fabric_that_does_not_respond_is_no_reason_to_test_this_machine(
     monkeypatch.setattr(command.LinuxHost, "__init__", lambda *_: pytest.fail("it has opened the real host"))
     monkeypatch.setattr(command.socket, "gethostname", lambda: "server")
     code, _, err = await Cli(bench).run("selftest", "--host", "server")
-    assert (code, "no response from fabric" in err) == (ExitCode.UNREACHABLE, True), err
+    assert (code, "there is no host 'server'" in err) == (ExitCode.UNREACHABLE, True), err
 
 
 async def test_a_port_without_dpc_skips_that_step_and_claims_nothing_about_it(bench):

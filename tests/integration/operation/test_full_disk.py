@@ -289,7 +289,8 @@ async def test_supervisor_of_the_package_restarts_nats_when_the_disk_fills_and_w
     try:
         assert await store_on_next_server() == ("holdfast", 1)
         disk.fill()
-        assert await store_on_next_server() == (DISK_FULL_SERVER_NAME, 2)
+        name, count = await store_on_next_server()
+        assert (name.rpartition("-")[0], count) == (DISK_FULL_SERVER_NAME, 2)
         disk.free()
         assert await store_on_next_server() == ("holdfast", 3)
         supervisor.send_signal(signal.SIGTERM)

@@ -271,5 +271,5 @@ async def _release_hold(client: HoldClient, *, as_json: bool, verbose: bool) -> 
         print_error(str(failure))
         return failure.code
     for outcome in outcomes:
-        print_outcome(outcome, as_json=as_json, verbose=verbose)
+        print_outcome(outcome, as_json=as_json, verbose=verbose, is_hold=True)
     return max((outcome.exit_code for outcome in outcomes), default=0)

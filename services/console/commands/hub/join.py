@@ -41,7 +41,9 @@ def join(
     credential = _read_credential(file)
     own_name = parse_host_name(os.environ.get("HOLDFAST_HOST") or socket.gethostname())
     if own_name != credential.host:
-        advice = f"get its own with `holdfast hub add {own_name}`"
+        advice = (
+            f"get its own with `holdfast hub add {own_name}`, or set HOLDFAST_HOST if its services use another name"
+        )
         raise Failure(
             ExitCode.POLICY, f"this credential is for {credential.host}, but this host is {own_name}; {advice}"
         )

@@ -88,7 +88,7 @@ def test_all_unknown_names_are_reported_together() -> None:
         (EXPECT + "at_least = 0\n", "at_least"),
         (EXPECT + "unknown = 0\n", "unknown field `unknown`"),
         ('[outcome]\n"00:09.0" = "kept"\n', "there is no 0000:00:09.0 in the topology"),
-        ('[outcome]\n"3b:00.0" = "fine"\n', "'fine'"),
+        ('[outcome]\n"3b:00.0" = "fine"\n', "`fine`"),
         ('[outcome]\n"nonsense" = "kept"\n', "nonsense"),
         (EXPECT + '[[inject]]\nwhat = "explode"\ntarget = "00:02.0"\n', "unknown value `explode`"),
         (EXPECT + '[[inject]]\nat = nan\nwhat = "remove"\ntarget = "00:02.0"\n', "[[inject]] 1"),

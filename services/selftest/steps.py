@@ -237,15 +237,22 @@ class StepRunner:
         return Observed(summary, Survival.BINDING, _describe_failed_recovery(closed, before), injected_errors=1)
 
     async def linux_alone(self, session: HostClient, before: HostState) -> Observed:
-        """Trigger a containment in mode guard, in which the kernel handles it alone. Losing the device is no failure."""
-        closed = await self._trigger_dpc(session)
+        """Trigger containments in mode guard, in which the kernel handles them alone. Losing the device is no failure.
+
+        Only pciehp clears the kernel's flag PCI_DPC_RECOVERED, so a protected recovery leaves it set. pciehp then
+        waits twice as long in the next one, and only the second containment shows what Linux does alone.
+        """
 
         async def is_removed() -> bool:
             return was_removed(before, await self._host.read_state(self._address), self._address)
 
-        if await _poll(is_removed, _IN_USE_RETRY_S):
-            return Observed("Linux alone removed the device, and added it again", Survival.IDENTITY, device_lost=True)
-        faults = _describe_failed_recovery(closed, before)
+        for _ in range(2):
+            closed = await self._trigger_dpc(session)
+            if await _poll(is_removed, _IN_USE_RETRY_S):
+                summary = "Linux alone removed the device, and added it again"
+                return Observed(summary, Survival.IDENTITY, device_lost=True)
+            if faults := _describe_failed_recovery(closed, before):
+                break
         return Observed("Linux alone kept the device", Survival.BINDING, faults, device_lost=bool(faults))
 
     async def _trigger_dpc(self, session: HostClient) -> list[Event]:

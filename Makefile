@@ -7,7 +7,7 @@ REQUIRE_QEMU := tests/require qemu-system-x86_64=qemu-system-x86
 # The tests start hundreds of processes. Cache their bytecode, even if the environment disables that.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test test-system test-deploy test-guest demo-guest compare-guest campaign chaos nightly mutants soak check format constraints clean setup deb
+.PHONY: run test test-system test-deploy test-guest demo-guest compare-guest campaign chaos nightly mutants soak check format constraints clean setup deb packages
 
 run: $(VENV)/.run
 	$(BIN)/holdfast demo
@@ -20,7 +20,7 @@ test: check
 # worker. Files with stacks run first, so that no worker starts a long file at the end.
 test-system: setup
 	@tests/require chromium,chromium-browser,google-chrome=chromium lspci=pciutils promtool=prometheus \
-		docker-compose,docker=docker-compose
+		docker-compose,docker=docker-compose rpmbuild=rpm rpmlint=rpmlint lintian=lintian
 	$(BIN)/pytest --tier system -n 3 --dist loadfile --no-loadscope-reorder
 
 # A real Linux kernel with hotplug slots, emulated by QEMU; GUEST_KERNEL=7.3 selects another. GUEST_TESTS=short: as in CI.
@@ -75,9 +75,13 @@ compare-guest: setup
 	@$(REQUIRE_QEMU)
 	$(BIN)/python -m tests.guest.server $(COMPARE)
 
-# Builds a package for the Debian release of this machine; see deploy/deb/build.
+# Builds the .deb and the RPM for x86-64 and arm64 into dist/; see docs/install.md.
+packages: setup
+	$(BIN)/python -m deploy.packages.build
+
+# Only the .deb for this machine's architecture.
 deb: setup
-	deploy/deb/build $(BIN)/pip
+	$(BIN)/python -m deploy.packages.build --format deb --architecture $$(dpkg --print-architecture)
 
 check: setup
 	$(BIN)/ruff format --check .

@@ -3,24 +3,58 @@
 import shutil
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 from typing import Final
 
 from holdfast.shared.protocol.fabric import Mode
 
 from .guest import Guest
+from .packages import CACHE, UnavailableError
 
 UNITS: Final = ("holdfast-nats", *(f"holdfast@{name}" for name in ("fabric", "kernel", "coordinator")))
 _REPOSITORY: Final = Path(__file__).parents[2]
 _INSTALL_S: Final = 600.0
 _START_S: Final = 400  # on a busy machine a start can exceed systemd's timeout, and is then repeated
+_BUILD_RELEASE: Final = """
+tar -xf tree.tar
+"$0" -m pip download --quiet --dest installer pip
+mount --bind "$1/usr" /usr
+/usr/bin/python3 -m venv --without-pip .venv
+.venv/bin/python "$(echo installer/*.whl)/pip" install --quiet --no-compile --constraint constraints.txt pip .
+DPKG_DEB_COMPRESSOR_TYPE=none deploy/deb/build .venv/bin/pip
+"""
+
+
+def build_packages(directory: Path, *options: str) -> list[Path]:
+    """Build uncompressed packages with these options of deploy/packages/build.py, and return them."""
+    command = [sys.executable, "-m", "deploy.packages.build", "--uncompressed", f"--output={directory}", *options]
+    return list(map(Path, subprocess.check_output(command, cwd=_REPOSITORY, text=True).splitlines()))
+
+
+def build_release(commit: str, root: Path) -> Path:
+    """Return the package of a release before 0.4.0, built by its own script with the Python of a root from roots.py.
+
+    Raises UnavailableError.
+    """
+    package = CACHE / "releases" / f"{commit}-{root.name}.deb"
+    if not package.exists():
+        package.parent.mkdir(exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=package.parent) as scratch:
+            if subprocess.run(
+                ["git", "archive", f"-o{scratch}/tree.tar", commit], cwd=_REPOSITORY, check=False
+            ).returncode:
+                raise UnavailableError(f"there is no commit {commit} here; `git fetch --unshallow` gets it")
+            subprocess.run(
+                ["unshare", "--mount", "sh", "-ec", _BUILD_RELEASE, sys.executable, root], cwd=scratch, check=True
+            )
+            next(Path(scratch, "dist").glob("*.deb")).rename(package)
+    return package
 
 
 def build(directory: Path) -> Path:
     """Build the package without compression, which costs an emulated CPU minutes. Its files stay in `root`."""
-    command = ["env", "DPKG_DEB_COMPRESSOR_TYPE=none", "deploy/deb/build", str(Path(sys.executable).with_name("pip"))]
-    subprocess.run(command, cwd=_REPOSITORY, check=True)
-    built = max((_REPOSITORY / "dist").glob("holdfast_*.deb"), key=lambda file: file.stat().st_mtime)
+    (built,) = build_packages(directory, "--format=deb", "--architecture=amd64")
     subprocess.run(["dpkg-deb", "-R", built, directory / "root"], check=True)
     return Path(shutil.move(built, directory / "holdfast.deb"))
 
@@ -39,11 +73,16 @@ def set_up(guest: Guest, package: Path, mode: Mode) -> None:
 
 def prepare_and_install(guest: Guest, package: Path) -> None:
     """Install the package for the first time."""
+    prepare(guest)
+    install(guest, package)
+
+
+def prepare(guest: Guest) -> None:
+    """Make the guest ready for a package of either format."""
     for directory in ("/usr/lib/holdfast", "/var/lib/private"):  # JetStream requires free disk space
         guest.run(f"mkdir -p {directory}; mount -t tmpfs -o size=8G,mode=755 none {directory}")
     # The guest's root is an overlay on ours. If that is a container image, it has a policy that a server does not.
     guest.run("chmod go= /var/lib/private; rm -f /usr/sbin/policy-rc.d")
-    install(guest, package)
 
 
 def start(guest: Guest, mode: Mode) -> None:

@@ -31,11 +31,12 @@ class Suite:
         self._options = [
             f"--option=Dir::Etc::SourceList={self._directory / 'sources.list'}",
             "--option=Dir::Etc::SourceParts=/dev/null",
+            "--option=Dir::State::status=/dev/null",  # apt would prefer a newer version that is installed here
             f"--option=Dir::State::Lists={self._directory / 'lists'}",
             f"--option=Dir::Cache={self._directory}",
             "--option=APT::Sandbox::User=",  # the test user may be unable to switch users
         ]
-        with _locked(self._directory / "lists.lock"):
+        with locked(self._directory / "lists.lock"):
             if not any((self._directory / "lists").glob("*Release")):
                 self._fetch_list(name)
 
@@ -51,7 +52,7 @@ class Suite:
     def unpack(self, package: str) -> Path:
         """Download and unpack a package unless it is cached, and return its directory. Raises UnavailableError."""
         target = self._directory / "unpacked" / package
-        with _locked(self._directory / "locks" / package):
+        with locked(self._directory / "locks" / package):
             if not target.exists():
                 with tempfile.TemporaryDirectory(dir=self._directory) as scratch:
                     _run(["apt-get", *self._options, "download", package], cwd=scratch)
@@ -61,17 +62,22 @@ class Suite:
         return target
 
     def _fetch_list(self, suite: str) -> None:
-        mirrors = _run(["apt-get", "indextargets", "--format=$(REPO_URI)", "Created-By: Packages", "Origin: Debian"])
-        if not mirrors:
-            raise UnavailableError("apt knows no Debian mirror here: run apt-get update")
         for directory in ("lists/partial", "archives/partial", "unpacked"):
             (self._directory / directory).mkdir(parents=True, exist_ok=True)
-        (self._directory / "sources.list").write_text(f"deb {mirrors.split()[0]} {suite} main\n")
+        (self._directory / "sources.list").write_text(f"deb {find_mirror()} {suite} main\n")
         _run(["apt-get", *self._options, "update"])
 
 
+def find_mirror() -> str:
+    """Return the URL of this machine's Debian mirror. Raises UnavailableError."""
+    mirrors = _run(["apt-get", "indextargets", "--format=$(REPO_URI)", "Created-By: Packages", "Origin: Debian"])
+    if not mirrors:
+        raise UnavailableError("apt knows no Debian mirror here: run apt-get update")
+    return mirrors.split()[0]
+
+
 @contextmanager
-def _locked(path: Path) -> Iterator[None]:
+def locked(path: Path) -> Iterator[None]:
     """Hold a lock file. All checkouts and test workers of a user share the cache."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with path.open("w") as file:

@@ -77,7 +77,7 @@ def unit_environment(name: str, url: str, *credential_files: tuple[str, Path]) -
     assignments = " ".join(read_unit(name)["Environment"]).replace("HOLDFAST_HARDWARE=linux", f"HOLDFAST_HOSTS={HOST}")
     assignments = assignments.replace("127.0.0.1:4222", urlsplit(url).netloc)
     for credential_name, file in credential_files:
-        assignments = assignments.replace(f"%d/{credential_name}", str(file))
+        assignments = assignments.replace(f"/run/credentials/%n/{credential_name}", str(file))
     return dict(assignment.split("=", 1) for assignment in assignments.split())
 
 
@@ -125,7 +125,9 @@ async def test_packaged_web_ui_requires_its_password(tmp_path: Path, bus: str) -
 
 def read_script(name: str, keys: Path) -> str:
     text = (DEPLOY / "deb" / name).read_text().replace("/etc/holdfast/keys", str(keys))
-    return text.replace("/run/systemd/system", "/nowhere").replace("exec /usr/lib/holdfast/bin/python", "env; exit #")
+    text = text.replace("/run/systemd/system", "/nowhere").replace("exec /usr/lib/holdfast/bin/python", "env; exit #")
+    text = text.replace("/usr/lib/holdfast/lib", str(keys.parent)).replace("/usr/lib/holdfast/bin/bytecode", "true")
+    return text.replace("/usr/share/holdfast", str(DEPLOY / "deb")).replace("/etc/holdfast", str(keys.parent))
 
 
 @pytest.mark.parametrize(
@@ -168,10 +170,10 @@ def test_cli_and_services_keep_the_first_host_name(tmp_path: Path) -> None:
         command = ("sh", "-c", text, name, *arguments)
         return subprocess.check_output(command, env={"PATH": os.environ["PATH"]}, text=True).splitlines()
 
-    run("pin-host-name", "at-boot")
+    run("pin-host-name", "at-boot.example.com")
     run("pin-host-name", "named-by-dhcp")
     assert "HOLDFAST_HOST=at-boot" in run("holdfast")
     assert (tmp_path / "environment").read_text() == "HOLDFAST_HOSTS=at-boot\n"
     assert (tmp_path / "fabric.nk").readlink().name == "fabric-at-boot.nk"
-    units_with_host_name = [file.name for file in (DEPLOY / "systemd").glob("*.service") if "%l" in file.read_text()]
+    units_with_host_name = [file.name for file in (DEPLOY / "systemd").glob("*.service") if "%H" in file.read_text()]
     assert units_with_host_name == ["holdfast-name.service"]

@@ -1,0 +1,93 @@
+# Packs the tree that deploy/packages/build.py has assembled in the directory `tree`.
+# The settings make the result independent of the distribution that builds it, and readable for rpm 4.14 (RHEL 8).
+%global __os_install_post %{nil}
+%global debug_package %{nil}
+%global _build_id_links none
+%global _binary_filedigest_algorithm 8
+%global home /usr/lib/holdfast
+%global units holdfast.target holdfast-page.service holdfast-hub.service holdfast-check.timer
+
+Name: holdfast
+Version: %{holdfast_version}
+Release: %{holdfast_release}
+Summary: Stops PCIe hotplug from removing a device during a reset or recovery
+License: Apache-2.0
+Group: System/Monitoring
+Packager: %{maintainer}
+# The libraries are private, and only one of the Pythons that they fit is needed.
+AutoReqProv: no
+Requires: (python3.12 or python3.13 or python3.14 or python3.11)
+Requires: glibc >= 2.28
+Requires: libgcc_s.so.1()(64bit)
+Requires: systemd >= 239
+Requires(post): (python3.12 or python3.13 or python3.14 or python3.11)
+Requires(post): coreutils, sed, systemd
+Requires(pre): findutils
+Requires(preun): coreutils, findutils, sed, systemd
+Recommends: kmod
+
+%description
+Coordinates hotplug, AER, DPC and resets of PCI Express ports: a lease masks
+hotplug before a reset and unmasks it after, whichever process dies.
+
+%install
+cp -a %{tree}/. %{buildroot}
+
+%pre
+if [ "$1" -gt 1 ]; then
+    %{home}/bin/bytecode remove
+fi
+
+# No service is started automatically. To start them, run `systemctl enable --now holdfast.target`.
+%post
+%{home}/systemd-239/link-drop-ins
+
+%preun
+if [ "$1" -eq 0 ]; then
+    if [ -d /run/systemd/system ]; then
+        systemctl stop %{units} holdfast-check.service
+        # It returns when all ports are back with the kernel. Once the files are gone, nothing could return them.
+        systemctl stop holdfast-ports.service || exit 1
+    fi
+    systemctl --quiet --no-reload disable %{units} || :
+    %{home}/systemd-239/link-drop-ins --remove
+    %{home}/bin/bytecode remove
+fi
+
+%postun
+if [ "$1" -eq 0 ] && [ -d /run/systemd/system ]; then
+    systemctl daemon-reload || :
+fi
+
+# Only now are the files of the previous release gone. Open leases continue through the restart.
+%posttrans
+%{home}/bin/bytecode compile
+if [ -d /run/systemd/system ]; then
+    systemctl daemon-reload
+    systemctl try-restart holdfast-nats.service 'holdfast@*' holdfast-page.service holdfast-monitor.service \
+        holdfast-hub.service || :
+    if systemctl --quiet is-active holdfast.target; then
+        systemctl start holdfast.target || : # the services that the previous release did not have
+    fi
+fi
+
+%files
+%dir /etc/holdfast
+%config(noreplace) /etc/holdfast/*.conf
+%dir /etc/nhc
+%dir /etc/nhc/scripts
+%config(noreplace) /etc/nhc/scripts/holdfast.nhc
+/usr/bin/holdfast*
+%{home}
+/usr/lib/systemd/system/holdfast*
+/usr/share/holdfast
+/usr/share/bash-completion/completions/holdfast
+/usr/share/fish/vendor_completions.d/holdfast.fish
+/usr/share/zsh/site-functions/_holdfast
+%doc /usr/share/doc/holdfast
+%doc /usr/share/man/man1/holdfast*
+%license /usr/share/licenses/holdfast
+
+%changelog
+* %{release_date} %{maintainer} - %{version}-%{release}
+- See changelog.gz for the changes.

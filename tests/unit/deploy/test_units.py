@@ -1,0 +1,85 @@
+"""The units need nothing that systemd 239 (RHEL 8) lacks, and the files of the packages agree with each other."""
+
+import re
+import subprocess
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from deploy.packages.wheels import PYTHONS
+
+DEPLOY: Final = Path(__file__).parents[3] / "deploy"
+UNITS: Final = sorted(file for file in (DEPLOY / "systemd").rglob("*") if file.is_file())
+DROP_INS: Final = sorted((DEPLOY / "packages/systemd-239").glob("*.conf"))
+# systemd 239 ignores these. The drop-ins replace the first two, and the others only restrict a service.
+AFTER_SYSTEMD_239: Final = (
+    *("LoadCredential", "ExecCondition"),
+    *("OOMPolicy", "ProtectClock", "ProtectHostname", "ProtectKernelLogs", "ProtectProc", "RestrictSUIDSGID"),
+)
+# Before you add a directive, find the version that introduced it in its manual page.
+IN_SYSTEMD_239: Final = """
+    AccuracySec After Before BindReadOnlyPaths CapabilityBoundingSet ConditionPathExists Description DeviceAllow
+    Documentation DynamicUser Environment EnvironmentFile ExecReload ExecStart ExecStartPre ExecStopPost KillMode
+    LimitNOFILE LockPersonality MemoryMax NoNewPrivileges OnActiveSec OnUnitActiveSec PartOf PrivateDevices
+    ProtectControlGroups ProtectHome ProtectKernelModules ProtectKernelTunables ProtectSystem ReadWritePaths
+    RemainAfterExit Requires Restart RestartPreventExitStatus RestartSec RestrictAddressFamilies RestrictNamespaces
+    RestrictRealtime RuntimeDirectory RuntimeDirectoryMode StartLimitIntervalSec StateDirectory StopWhenUnneeded
+    SuccessExitStatus SystemCallArchitectures SystemCallFilter TimeoutStartSec TimeoutStopSec Type UMask WantedBy Wants
+    WatchdogSec WorkingDirectory
+"""
+
+
+def read(file):
+    return re.sub(r"(?m)^#.*", "", file.read_text())
+
+
+@pytest.mark.parametrize("file", UNITS + DROP_INS, ids=lambda file: str(file.relative_to(DEPLOY)))
+def test_systemd_239_knows_every_directive_and_specifier_or_can_ignore_it(file):
+    text = read(file)
+    assert set(re.findall(r"(?m)^(\w+)=", text)) <= {*IN_SYSTEMD_239.split(), *AFTER_SYSTEMD_239}
+    assert set(re.findall(r"%.", text)) <= {"%i", "%n", "%H"}
+    assert "Type=exec" not in text
+
+
+@pytest.mark.parametrize("unit", [file for file in UNITS if "LoadCredential" in read(file)], ids=lambda file: file.name)
+def test_a_drop_in_copies_the_same_credentials_and_redirects_their_variables(unit):
+    text, drop_in = read(unit), read(DEPLOY / f"packages/systemd-239/{unit.name}.conf")
+    copied = re.findall(r"(?m)^ExecStartPre=\+.* (\S+) /run/%n\.credentials/(\S+)$", drop_in)
+    assert {(name, source) for source, name in copied} == set(re.findall(r"LoadCredential=(.+):(.+)", text))
+    assert set(re.findall(r"(\w+)=/run/%n\.credentials/(\w+)", drop_in)) == set(
+        re.findall(r"(\w+)=/run/credentials/%n/(\w+)", text)
+    )
+    assert "RuntimeDirectoryMode=0700" in drop_in
+
+
+@pytest.mark.parametrize(
+    ("mode", "optional"), [("observe", ""), ("guard", ""), ("protect", "hotplug"), ("own", "hotplug aer dpc")]
+)
+def test_the_mode_selects_the_services(mode, optional):
+    def is_needed(service):
+        command = (DEPLOY / "packages/bin/is-needed", service)
+        return subprocess.run(command, env={"HOLDFAST_MODE": mode}, check=False).returncode == 0
+
+    services = re.findall(r"holdfast@(\w+)", read(DEPLOY / "systemd/holdfast.target"))
+    assert set(filter(is_needed, services)) == {"fabric", "kernel", "coordinator", *optional.split()}
+
+
+@pytest.mark.parametrize("file", ["packages/bin/python", "deb/control", "rpm/holdfast.spec"])
+def test_the_packages_accept_the_pythons_whose_wheels_they_contain(file):
+    assert set(re.findall(r"\b(?:python)?(3\.1\d)\b", read(DEPLOY / file))) == set(PYTHONS)
+
+
+@pytest.mark.parametrize(
+    ("present", "default", "selected"),
+    [(("3.11", "3.13"), "3.11", "3.11"), (("3.6", "3.11", "3.12"), "3.6", "3.12"), (("3.10",), "3.10", None)],
+)
+def test_the_default_python_is_used_if_it_is_supported(tmp_path, present, default, selected):
+    for version in present:
+        (tmp_path / f"python{version}").write_text(f"#!/bin/sh\necho {version} $1")
+        (tmp_path / f"python{version}").chmod(0o755)
+    (tmp_path / "python3").symlink_to(f"python{default}")
+    script = re.sub(r"/usr(/lib/holdfast)?/bin", str(tmp_path), (DEPLOY / "packages/bin/python").read_text())
+    result = subprocess.run(("sh", "-c", script, "python", "-P"), capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stdout) == ((0, f"{selected} -P\n") if selected else (127, ""))
+    assert selected or "Install one" in result.stderr

@@ -24,6 +24,12 @@ mount -t 9p -o ro,trans=virtio,version=9p2000.L,msize=512000,cache=loose root /l
 mount -t tmpfs none /upper
 mkdir /upper/files /upper/work
 mount -t overlay -o lowerdir=/lower,upperdir=/upper/files,workdir=/upper/work none /new
+# system=DIRECTORY selects another distribution (roots.py). The checkout and the tests' files stay visible.
+for directory in ${system:+usr etc var}; do
+    mkdir /upper/$directory /upper/$directory.work
+    layers=lowerdir=/lower$system/$directory,upperdir=/upper/$directory,workdir=/upper/$directory.work
+    mount -t overlay -o $layers none /new/$directory
+done
 for directory in proc sys dev; do mount --move /$directory /new/$directory; done
 mount -t tmpfs none /new/run
 mount -t tmpfs none /new/dev/shm -o mode=1777 2>/dev/null
@@ -33,11 +39,13 @@ mount -t securityfs none /new/sys/kernel/security
 ifconfig lo 127.0.0.1 up
 ifconfig eth0 10.0.2.15 netmask 255.255.255.0 up
 cp /bin/qemu-ga /bin/busybox /new/run/
+[ -z "$system" ] || cp /new/usr/sbin/qemu-ga /new/run/  # it matches that system's libraries
 agent='/run/qemu-ga --method virtio-serial --path /dev/vport0p1 --statedir /run'
 if [ "$boot" = systemd ]; then
     rm -f /new/.dockerenv  # the root may come from a container, but the guest is not one
     mkdir -p /new/run/systemd/system
     ln -s /dev/null /new/run/systemd/system/systemd-tmpfiles-setup.service  # it would empty /tmp file by file
+    ln -s /dev/null /new/run/systemd/system/tmp.mount  # on Debian 13 it would hide the tests' files
     unit=/new/run/systemd/system/agent.service
     printf '[Unit]\nDefaultDependencies=no\nAfter=basic.target\n[Service]\nExecStart=%s\n' "$agent" > $unit
     exec switch_root /new /lib/systemd/systemd --unit=agent.service

@@ -1,0 +1,161 @@
+"""Checks of an installed package that apply to both formats, and to every version of systemd."""
+
+import json
+from pathlib import Path
+from typing import Final
+
+from holdfast.shared.protocol.fabric import Mode
+
+from . import debian
+from .guest import Guest
+from .recovery.bed import RecoveryBed
+from .recovery.model import PORTS, Fault
+
+SETTINGS: Final = "/etc/holdfast/holdfast.conf"
+_NATS_SETTINGS: Final = "/etc/holdfast/nats.conf"
+_KEYS: Final = "/etc/holdfast/keys"
+_HUB: Final = "/etc/holdfast/hub/server"
+_HUB_SETTINGS: Final = """
+listen: "127.0.0.1:4223"
+http: "127.0.0.1:8222"
+jetstream { domain: hub }
+leafnodes { listen: "127.0.0.1:7422", tls { cert_file: "server.pem", key_file: "server-key.pem", timeout: 30 } }
+include "limits.conf"
+"""
+# The certificate of `keys init` is valid for the name `nats`.
+_LINK: Final = """
+leafnodes { remotes: [{ url: "tls://nats:7422", account: SERVICES, first_info_timeout: "30s",
+                        tls { ca_file: "/etc/holdfast/hub-ca.pem", timeout: 30 } }] }
+"""
+# Answers every query for an IPv4 address with 127.0.0.1.
+_NAME_SERVER: Final = r"""
+import socket
+server = socket.socket(type=socket.SOCK_DGRAM)
+server.bind(("127.0.0.1", 53))
+while True:
+    query, client = server.recvfrom(512)
+    question = query[12 : query.index(0, 12) + 5]
+    answers = [bytes.fromhex("c00c 0001 0001 00000000 0004 7f000001")] * question.endswith(b"\0\1\0\1")
+    header = query[:2] + bytes.fromhex(f"8180 0001 000{len(answers)} 0000 0000")
+    server.sendto(header + question + b"".join(answers), client)
+"""
+SLOW_S: Final = 600.0
+
+
+def run_slow(guest: Guest, command: str) -> str:
+    """Run a command that must succeed, and may take minutes."""
+    code, output = guest.start(command).wait(SLOW_S)
+    assert code == 0, f"{command}: {output}\n{journal(guest)}"
+    return output.strip()
+
+
+def journal(guest: Guest) -> str:
+    return guest.run("journalctl -n 60 -u 'holdfast*' --no-pager")
+
+
+def show(guest: Guest, unit: str, name: str) -> str:
+    """Return a property of a unit."""
+    return guest.run(f"systemctl show --property {name} --value {unit}")
+
+
+def start_protecting(guest: Guest) -> None:
+    """Start the services in mode protect, with heartbeat timeouts that an emulated CPU can meet."""
+    guest.run(f"printf 'HOLDFAST_ALLOWED_S=40\\nHOLDFAST_OWNER_S=40\\n' >> {SETTINGS}")
+    debian.start(guest, Mode.PROTECT)
+    run_slow(guest, "systemctl enable --now holdfast.target")
+
+
+def check_protected_recovery(bed: RecoveryBed) -> None:
+    """Three cards in use survive DPC. Linux alone loses the slow one."""
+    guest = bed.guest
+
+    def are_all_slots_protected() -> bool:
+        checks = map(json.loads, guest.run("holdfast doctor --json 2>/dev/null || true").splitlines())
+        return {f"port {port}" for port in PORTS} <= {c["name"] for c in checks if c["says"].startswith("protected")}
+
+    guest.eventually(lambda: not guest.pciehp_ports(), "the unbinding of pciehp")
+    guest.eventually(are_all_slots_protected, "the protection of the slots")
+    outcomes = bed.run_fault(Fault.DPC)
+    assert [(outcome.intact, outcome.recovery) for outcome in outcomes.values()] == [(True, "successful")] * 3, outcomes
+    assert "containment.entered" in guest.run(f"holdfast history {PORTS[-1]} --json")
+
+
+def check_only_needed_services_run(guest: Guest) -> None:
+    """In mode protect, aer and dpc neither run nor fail."""
+    states = {name: show(guest, f"holdfast@{name}", "ActiveState") for name in ("hotplug", "aer", "dpc")}
+    assert states == {"hotplug": "active", "aer": "inactive", "dpc": "inactive"}, journal(guest)
+
+
+def check_keys_are_secret(guest: Guest) -> None:
+    """The services have copies of their keys. An unprivileged user can read neither those nor the originals."""
+    variable = f"grep -z ^HOLDFAST_NATS_CREDENTIAL= /proc/{show(guest, 'holdfast@coordinator', 'MainPID')}/environ"
+    key = Path(guest.run(variable).strip("\0").partition("=")[2])
+    server_key = str(key.with_name("server-key.pem")).replace("holdfast@coordinator", "holdfast-nats")
+    for file in (key, server_key, f"{_KEYS}/operator.nk"):
+        guest.run(f"test -s {file}")
+        code, output = guest.start(f"setpriv --reuid=nobody --regid=nogroup --clear-groups cat {file}").wait()
+        assert (code, "Permission denied" in output) == (1, True), file
+    for unit in ("holdfast-nats", "holdfast@coordinator"):
+        assert guest.run(f"stat -c %u /proc/{show(guest, unit, 'MainPID')}") != "0"
+
+
+def check_timer(guest: Guest) -> None:
+    """The timer writes the metrics of `holdfast check`, readable for node_exporter."""
+    metrics = "/var/lib/prometheus/node-exporter/holdfast.prom"
+    guest.run("systemctl enable --now holdfast-check.timer")
+    guest.eventually(lambda: guest.start(f"test -e {metrics}").wait()[0] == 0, "the metrics file")
+    guest.run("systemctl stop holdfast-check.timer")
+    guest.eventually(lambda: show(guest, "holdfast-check", "ActiveState") != "activating", "the end of the check")
+    assert show(guest, "holdfast-check", "Result") == "success", journal(guest)
+    assert "holdfast_pcie_health{" in guest.run(f"setpriv --reuid=nobody cat {metrics}")
+
+
+def check_web_ui(guest: Guest) -> None:
+    """The web UI finds its key and its password."""
+    run_slow(guest, "systemctl start holdfast-page")
+    guest.eventually(lambda: " 401 " in _get(guest, 9480, "/"), "the request for a password")
+    guest.run("systemctl stop holdfast-page")
+
+
+def check_hub(guest: Guest) -> None:
+    """The hub runs unprivileged and reloads its files. The local server finds it through DNS, and verifies it."""
+    guest.run(
+        f"mkdir -p {_HUB}; chmod 700 {_HUB}/..; chmod 755 {_HUB}; cp {_KEYS}/server.pem {_KEYS}/server-key.pem {_HUB}; "
+        f'echo "$TEXT" > {_HUB}/nats.conf; echo max_payload: 65536 > {_HUB}/limits.conf; chmod 644 {_HUB}/*; '
+        "systemctl enable --now holdfast-hub",
+        TEXT=_HUB_SETTINGS,
+    )
+    assert guest.run("stat -c %a /etc/holdfast/hub") == "700"
+    guest.eventually(lambda: '"max_payload":65536' in _get(guest, 8222, "/varz").replace(" ", ""), "the hub")
+    pid = show(guest, "holdfast-hub", "MainPID")
+    assert guest.run(f"stat -c %u /proc/{pid}") != "0"
+    guest.run("test -d /var/lib/holdfast-hub/jetstream")
+    guest.run(
+        f"cd {_HUB}; echo max_payload: 99999 > new; chmod 644 new; mv new limits.conf; systemctl reload holdfast-hub"
+    )
+    guest.eventually(lambda: '"max_payload":99999' in _get(guest, 8222, "/varz").replace(" ", ""), "the reload")
+    assert show(guest, "holdfast-hub", "MainPID") == pid
+
+    name_server = guest.start('exec python3 -I -S -c "$PROGRAM"', PROGRAM=_NAME_SERVER)
+    guest.run(
+        "rm -f /etc/resolv.conf; echo nameserver 127.0.0.1 > /etc/resolv.conf; chmod 644 /etc/resolv.conf; "
+        f'install -m 644 {_KEYS}/ca.pem /etc/holdfast/hub-ca.pem; echo "$TEXT" >> {_NATS_SETTINGS}; '
+        "systemctl restart holdfast-nats",
+        TEXT=_LINK,
+    )
+    guest.eventually(lambda: '"leafnodes":1' in _get(guest, 8222, "/leafz").replace(" ", ""), "the link to the hub")
+    guest.run(f"kill {name_server.pid}")
+
+
+def check_removed(guest: Guest) -> None:
+    """Nothing runs, is enabled or is left in /usr, and pciehp has its slots back. Keys and history are kept."""
+    assert guest.run("pgrep -af '[/]usr/lib/holdfast' || true") == ""
+    assert guest.pciehp_ports() == set(PORTS)
+    assert guest.run("find /etc/systemd /usr/lib/systemd /usr/bin -name 'holdfast*'; ls -A /usr/lib/holdfast") == ""
+    guest.run(f"test -s {_KEYS}/operator.nk && test -d /var/lib/private/holdfast-nats/jetstream")
+
+
+def _get(guest: Guest, port: int, path: str) -> str:
+    """Return the response to an HTTP request in the guest, or the error."""
+    request = f"GET {path} HTTP/1.0\\r\\nHost: 127.0.0.1:{port}\\r\\n\\r\\n"
+    return guest.start(f"bash -c 'exec 3<>/dev/tcp/127.0.0.1/{port} && printf \"{request}\" >&3 && cat <&3'").wait()[1]

@@ -1,0 +1,38 @@
+"""Minimal Debian systems that a guest can run instead of this machine's. They are built once, in the cache."""
+
+import hashlib
+import os
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Final
+
+from .packages import CACHE, UnavailableError, find_mirror, locked
+
+# What a server has, and what the tests use.
+_PACKAGES: Final = ("python3", "init-system-helpers", "pciutils", "procps", "iproute2", "qemu-guest-agent")
+# The suites and the further packages of each system. Debian 11 has no Python 3.11, so only its systemd is used.
+_SYSTEMS: Final = {
+    "debian-12": (("bookworm",), ("systemd",)),
+    "debian-13": (("trixie",), ("systemd",)),
+    "systemd-247": (("bookworm", "bullseye"), ("systemd/bullseye", "libsystemd0/bullseye", "rpm")),
+}
+
+
+def build_root(system: str) -> Path:
+    """Return the root directory of a system. Raises UnavailableError."""
+    suites, further = _SYSTEMS[system]
+    packages = ",".join((*_PACKAGES, *further))
+    root = CACHE / "roots" / f"{system}-{hashlib.sha256(packages.encode()).hexdigest()[:8]}"
+    with locked(root.with_suffix(".lock")):
+        if not root.exists():
+            if shutil.which("mmdebstrap") is None or os.geteuid() != 0:
+                raise UnavailableError(f"building the root of {system} needs mmdebstrap, and root")
+            partial = root.with_suffix(".partial")
+            shutil.rmtree(partial, ignore_errors=True)
+            sources = (f"deb {find_mirror()} {suite} main" for suite in suites)
+            options = ("--variant=apt", f"--include={packages}", '--aptopt=APT::Get::allow-downgrades "true"')
+            # Without the mounts of /dev, /proc and /sys, an interrupted build leaves only files.
+            subprocess.run(["mmdebstrap", *options, "--skip=chroot/mount", suites[0], partial, *sources], check=True)
+            partial.rename(root)
+    return root

@@ -1,0 +1,119 @@
+"""The .deb from installation to removal, on minimal Debian 12 and 13 systems. A system's tests run in order."""
+
+from typing import Final
+
+import pytest
+
+from holdfast import __version__
+from holdfast.shared.protocol.fabric import Mode
+
+from . import debian, installed
+from .installed import SETTINGS, run_slow
+from .kernels import Kernel
+from .packages import UnavailableError
+from .recovery.bed import boot_recovery_bed
+from .recovery.model import Card
+from .roots import build_root
+from .test_package_hold import HeldTool
+
+pytestmark = [pytest.mark.long_guest, pytest.mark.campaign, pytest.mark.timeout(3600)]
+RELEASE_0_3_0: Final = "1116da47"
+# The versions of Linux, systemd and Python.
+VERSIONS: Final = {"debian-12": ("6.1", "252", "3.11"), "debian-13": ("6.12", "257", "3.13")}
+CONFIGURATION: Final = f"cat {SETTINGS} /etc/holdfast/nats.conf /etc/holdfast/keys/operator.nk"
+
+
+@pytest.fixture(scope="module")
+def package(tmp_path_factory):
+    return debian.build(tmp_path_factory.mktemp("package"))
+
+
+@pytest.fixture(scope="module", params=VERSIONS)
+def system(request):
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def old_package(system):
+    try:
+        return debian.build_release(RELEASE_0_3_0, build_root(system))
+    except UnavailableError as missing:
+        pytest.skip(str(missing))
+
+
+@pytest.fixture(scope="module")
+def bed(system, tmp_path_factory):
+    linux, systemd, python = VERSIONS[system]
+    try:
+        parameters = f"boot=systemd system={build_root(system)}"
+        with boot_recovery_bed(Kernel(linux), tmp_path_factory.mktemp("bed"), parameters=parameters) as booted:
+            assert booted.guest.run("systemctl show --property Version --value").startswith(systemd)
+            assert booted.guest.run("python3 --version").startswith(f"Python {python}.")
+            debian.prepare(booted.guest)
+            yield booted
+    except UnavailableError as missing:
+        pytest.skip(str(missing))
+
+
+@pytest.fixture
+def guest(package, old_package, bed):  # noqa: ARG001 - the guest caches directories, so build before it boots
+    return bed.guest
+
+
+def test_an_upgrade_from_0_3_0_keeps_changed_settings_and_an_open_hold(guest, package, old_package):
+    debian.install(guest, old_package)
+    guest.run("sed -i '1i max_connections: 500' /etc/holdfast/nats.conf")
+    debian.start(guest, Mode.GUARD)
+    tool = HeldTool(guest, Card.NIC.port, Card.NIC.function)
+    configuration, pids = guest.run(CONFIGURATION), debian.main_pids(guest)
+
+    debian.install(guest, package)  # without a terminal, so a question about a conffile would fail
+    debian.wait_for_services(guest)
+    assert not pids & debian.main_pids(guest)
+    assert guest.run(CONFIGURATION) == configuration
+    tool.finish()
+    assert tool.client.wait()[0] == 0, tool.output()
+    status = guest.run("holdfast status --json")
+    assert (f'"{__version__}"' in status, '"0.3.0"' in status) == (True, False), status
+
+
+def test_a_rollback_to_0_3_0_runs_with_the_same_settings(guest, old_package):
+    configuration = guest.run(CONFIGURATION)
+    debian.install(guest, old_package)
+    debian.wait_for_services(guest)
+    assert guest.run(CONFIGURATION) == configuration
+    assert '"0.3.0"' in guest.run("holdfast status --json")
+
+
+def test_a_new_installation_starts_nothing(guest, package):
+    run_slow(guest, "dpkg --no-triggers --purge holdfast")
+    debian.install(guest, package)
+    assert "HOLDFAST_MODE=observe" in guest.run(f"cat {SETTINGS}").splitlines()
+    assert debian.main_pids(guest) == {"0"}
+    assert guest.run("ls /usr/lib/holdfast/lib/*/site-packages/holdfast/__pycache__/__init__.*")
+
+
+def test_a_recovery_is_protected(guest, bed):
+    installed.start_protecting(guest)
+    installed.check_protected_recovery(bed)
+
+
+@pytest.mark.parametrize(
+    "check",
+    [
+        installed.check_only_needed_services_run,
+        installed.check_keys_are_secret,
+        installed.check_timer,
+        installed.check_hub,
+    ],
+    ids=lambda check: check.__name__.removeprefix("check_"),
+)
+def test_units(guest, check):
+    check(guest)
+
+
+def test_removal_returns_the_slots_and_a_purge_leaves_nothing(guest):
+    run_slow(guest, "dpkg --no-triggers --remove holdfast")
+    installed.check_removed(guest)
+    run_slow(guest, "dpkg --no-triggers --purge holdfast")
+    assert guest.run("find /etc /var/lib /var/lib/private -maxdepth 1 -name 'holdfast*'") == ""

@@ -12,9 +12,9 @@ from deploy.packages.wheels import PYTHONS
 DEPLOY: Final = Path(__file__).parents[3] / "deploy"
 UNITS: Final = sorted(file for file in (DEPLOY / "systemd").rglob("*") if file.is_file())
 DROP_INS: Final = sorted((DEPLOY / "packages/systemd-239").glob("*.conf"))
-# systemd 239 ignores these. The drop-ins replace the first two, and the others only restrict a service.
+# systemd 239 ignores these. The drop-ins replace the first, and the others only restrict a service.
 AFTER_SYSTEMD_239: Final = (
-    *("LoadCredential", "ExecCondition"),
+    "LoadCredential",
     *("OOMPolicy", "ProtectClock", "ProtectHostname", "ProtectKernelLogs", "ProtectProc", "RestrictSUIDSGID"),
 )
 # Before you add a directive, find the version that introduced it in its manual page.
@@ -25,8 +25,8 @@ IN_SYSTEMD_239: Final = """
     ProtectControlGroups ProtectHome ProtectKernelModules ProtectKernelTunables ProtectSystem ReadWritePaths
     RemainAfterExit Requires Restart RestartPreventExitStatus RestartSec RestrictAddressFamilies RestrictNamespaces
     RestrictRealtime RuntimeDirectory RuntimeDirectoryMode StartLimitIntervalSec StateDirectory StopWhenUnneeded
-    SuccessExitStatus SystemCallArchitectures SystemCallFilter TimeoutStartSec TimeoutStopSec Type UMask WantedBy Wants
-    WatchdogSec WorkingDirectory
+    SuccessExitStatus SyslogIdentifier SystemCallArchitectures SystemCallFilter TimeoutStartSec TimeoutStopSec Type UMask
+    WantedBy Wants WatchdogSec WorkingDirectory
 """
 
 
@@ -57,9 +57,13 @@ def test_a_drop_in_copies_the_same_credentials_and_redirects_their_variables(uni
     ("mode", "optional"), [("observe", ""), ("guard", ""), ("protect", "hotplug"), ("own", "hotplug aer dpc")]
 )
 def test_the_mode_selects_the_services(mode, optional):
+    script = (DEPLOY / "packages/bin/start-service").read_text().replace("/usr/lib/holdfast/bin/python", "/bin/echo")
+
     def is_needed(service):
-        command = (DEPLOY / "packages/bin/is-needed", service)
-        return subprocess.run(command, env={"HOLDFAST_MODE": mode}, check=False).returncode == 0
+        output = subprocess.check_output(
+            ("/bin/sh", "-c", script, "sh", service), env={"HOLDFAST_MODE": mode}, text=True
+        )
+        return f"-m holdfast.services.{service}" in output
 
     services = re.findall(r"holdfast@(\w+)", read(DEPLOY / "systemd/holdfast.target"))
     assert set(filter(is_needed, services)) == {"fabric", "kernel", "coordinator", *optional.split()}

@@ -79,6 +79,7 @@ def test_an_upgrade_from_0_3_0_keeps_changed_settings_and_an_open_hold(guest, pa
 
 def test_a_rollback_to_0_3_0_runs_with_the_same_settings(guest, old_package):
     configuration = guest.run(CONFIGURATION)
+    guest.run("systemctl disable --now holdfast-monitor.service holdfast-hub.service holdfast-check.timer")
     debian.install(guest, old_package)
     debian.wait_for_services(guest)
     assert guest.run(CONFIGURATION) == configuration

@@ -12,21 +12,8 @@ from .recovery.bed import RecoveryBed
 from .recovery.model import PORTS, Fault
 
 SETTINGS: Final = "/etc/holdfast/holdfast.conf"
-_NATS_SETTINGS: Final = "/etc/holdfast/nats.conf"
 _KEYS: Final = "/etc/holdfast/keys"
-_HUB: Final = "/etc/holdfast/hub/server"
-_HUB_SETTINGS: Final = """
-listen: "127.0.0.1:4223"
-http: "127.0.0.1:8222"
-jetstream { domain: hub }
-leafnodes { listen: "127.0.0.1:7422", tls { cert_file: "server.pem", key_file: "server-key.pem", timeout: 30 } }
-include "limits.conf"
-"""
-# The certificate of `keys init` is valid for the name `nats`.
-_LINK: Final = """
-leafnodes { remotes: [{ url: "tls://nats:7422", account: SERVICES, first_info_timeout: "30s",
-                        tls { ca_file: "/etc/holdfast/hub-ca.pem", timeout: 30 } }] }
-"""
+_HUB: Final = "/etc/holdfast/hub"
 # Answers every query for an IPv4 address with 127.0.0.1.
 _NAME_SERVER: Final = r"""
 import socket
@@ -118,32 +105,20 @@ def check_web_ui(guest: Guest) -> None:
 
 
 def check_hub(guest: Guest) -> None:
-    """The hub runs unprivileged and reloads its files. The local server finds it through DNS, and verifies it."""
-    guest.run(
-        f"mkdir -p {_HUB}; chmod 700 {_HUB}/..; chmod 755 {_HUB}; cp {_KEYS}/server.pem {_KEYS}/server-key.pem {_HUB}; "
-        f'echo "$TEXT" > {_HUB}/nats.conf; echo max_payload: 65536 > {_HUB}/limits.conf; chmod 644 {_HUB}/*; '
-        "systemctl enable --now holdfast-hub",
-        TEXT=_HUB_SETTINGS,
-    )
-    assert guest.run("stat -c %a /etc/holdfast/hub") == "700"
-    guest.eventually(lambda: '"max_payload":65536' in _get(guest, 8222, "/varz").replace(" ", ""), "the hub")
-    pid = show(guest, "holdfast-hub", "MainPID")
-    assert guest.run(f"stat -c %u /proc/{pid}") != "0"
-    guest.run("test -d /var/lib/holdfast-hub/jetstream")
-    guest.run(
-        f"cd {_HUB}; echo max_payload: 99999 > new; chmod 644 new; mv new limits.conf; systemctl reload holdfast-hub"
-    )
-    guest.eventually(lambda: '"max_payload":99999' in _get(guest, 8222, "/varz").replace(" ", ""), "the reload")
-    assert show(guest, "holdfast-hub", "MainPID") == pid
-
+    """The commands of the manual set up an unprivileged hub. The host finds it through DNS, and needs no restart of it."""
     name_server = guest.start('exec python3 -I -S -c "$PROGRAM"', PROGRAM=_NAME_SERVER)
-    guest.run(
-        "rm -f /etc/resolv.conf; echo nameserver 127.0.0.1 > /etc/resolv.conf; chmod 644 /etc/resolv.conf; "
-        f'install -m 644 {_KEYS}/ca.pem /etc/holdfast/hub-ca.pem; echo "$TEXT" >> {_NATS_SETTINGS}; '
-        "systemctl restart holdfast-nats",
-        TEXT=_LINK,
-    )
-    guest.eventually(lambda: '"leafnodes":1' in _get(guest, 8222, "/leafz").replace(" ", ""), "the link to the hub")
+    guest.run("rm -f /etc/resolv.conf; echo nameserver 127.0.0.1 > /etc/resolv.conf; chmod 644 /etc/resolv.conf")
+    run_slow(guest, "holdfast hub init hub.example.com")
+    pid = show(guest, "holdfast-hub", "MainPID")
+    assert (guest.run(f"stat -c %a {_HUB}"), guest.run(f"stat -c %u /proc/{pid}") != "0") == ("700", True)
+
+    join = 'holdfast hub add "$(hostname)" | holdfast join --json -'
+    assert '"changed":true' in run_slow(guest, join)
+    assert '"changed":false' in run_slow(guest, join)
+    on_hub = f". {_HUB}/operator.env; holdfast"
+    guest.eventually(lambda: '"mode":"protect"' in run_slow(guest, f"{on_hub} hosts --json || true"), "the summary")
+    assert PORTS[0] in run_slow(guest, f'{on_hub} status --host "$(hostname)"')
+    assert show(guest, "holdfast-hub", "MainPID") == pid
     guest.run(f"kill {name_server.pid}")
 
 

@@ -3,7 +3,7 @@
 #   deploy/compose up      creates the keys, builds the image and starts the services
 #   deploy/compose down
 #
-# To call Compose directly, first run `holdfast keys init deploy/keys`. docs/deploy.md lists the variables.
+# To call Compose directly, first run `holdfast keys init deploy/keys`. docs/reference/containers.md lists the variables.
 services:
   nats:
     extends: {file: common.yaml, service: nats}

@@ -38,7 +38,7 @@ class ErrorAction(StrEnum):
     """The action for an error group that is not ignored. While it waits, its status bits stay set."""
 
     RECOVER = "recover"
-    AWAIT_LEASE = "await_lease"  # wait for the lease of the recovery that will read the status (docs/leases.md)
+    AWAIT_LEASE = "await_lease"  # wait for the lease of the recovery that will read the status (docs/design/leases.md)
     AWAIT_REMOVAL = "await_removal"  # the slot appears empty: wait for the removal grace period
 
 

@@ -1,4 +1,4 @@
-"""The fabric: the service that owns one host's config space and grants its leases (docs/leases.md).
+"""The fabric: the service that owns one host's config space and grants its leases (docs/design/leases.md).
 
 It runs as one process next to the hardware, and syncs its state to disk. It admits leases, issues fencing tokens,
 executes fenced register transactions, resets, rolls forward, publishes interrupt notifications, and closes leases. It

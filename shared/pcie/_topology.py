@@ -282,7 +282,7 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
         return next((bridge for bridge in self.ancestors(address) if bridge.is_port), None)
 
     def lease_port(self, address: Address) -> Function | None:
-        """Return the port or bridge on which a lease for `address` is opened (docs/leases.md#subtrees).
+        """Return the port or bridge on which a lease for `address` is opened (docs/design/leases.md#subtrees).
 
         That is the nearest one whose Secondary Bus Reset reaches `address`: a downstream port itself, the port above an
         endpoint, upstream port or bridge, and the bridge above a device on conventional PCI. Return None for a root

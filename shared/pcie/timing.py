@@ -38,9 +38,9 @@ COMMAND_COMPLETED_MAX_S: Final = 1.0  # §6.7.3.2: a hot-plug command completes 
 BUTTON_GRACE_S: Final = 5.0  # §6.7.1.5: 5 s in which a second press cancels
 POWER_OFF_SETTLE_S: Final = 1.0  # §6.7.1.8: at least 1 s after power off
 REMOVAL_GRACE_S: Final = 0.1  # chosen by Holdfast: lets AER or DPC report before a link change is acted on
-RECONCILE_INTERVAL_S: Final = 30.0  # chosen by Holdfast: every service reads its registers again (docs/architecture.md)
+RECONCILE_INTERVAL_S: Final = 30.0  # chosen by Holdfast: every service reads its registers again (docs/design/architecture.md)
 
-# --- Leases (docs/failure-modes.md#heartbeats) ---
+# --- Leases (docs/design/guarantees.md#heartbeats) ---
 LEASE_HEARTBEAT_TIMEOUT_S: Final = 5.0  # after which a holder counts as dead
 LEASE_EXPIRY_GRACE_S: Final = 5.0  # then until the fabric closes the lease; a coordinator may take it over before
 LEASE_HEARTBEAT_TIMEOUT_REPLICATED_S: Final = 15.0  # a NATS leader election takes 4.5 to 7.5 s

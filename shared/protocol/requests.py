@@ -172,7 +172,7 @@ PlanReply = ResetPlan | Refused
 
 
 class SlotState(StrEnum):
-    """States of a slot (docs/architecture.md#hotplug)."""
+    """States of a slot (docs/design/architecture.md#hotplug)."""
 
     OFF = "off"
     BLINKING_ON = "blinking_on"

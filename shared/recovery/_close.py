@@ -49,7 +49,7 @@ from ._identity import IdentityCheckResult, verify_functions
 from ._reactions import DPC_TRIGGER_ENABLES
 from ._restore import restore_reporting_ops
 
-MAX_CLEAR_ROUNDS: Final = 5  # of clearing and reading again (docs/leases.md#closing)
+MAX_CLEAR_ROUNDS: Final = 5  # of clearing and reading again (docs/design/leases.md#closing)
 _SURPRISE_DOWN: Final = int(reg.Uncorrectable.SURPRISE_DOWN)
 _BUTTON_PRESSED: Final = int(reg.SlotStatus.ATTENTION_BUTTON_PRESSED)
 

@@ -269,7 +269,7 @@ def _has_other_vendor_device_id(target: RestoreTarget, ids: int) -> bool:
 # --- Holding a link down for a quarantine ---
 #
 # Containment and Link Disable both keep the link down through everything that follows, including the death of any
-# process, until the fabric releases the quarantine (docs/leases.md#storms). On a firmware-first host Link Disable is
+# process, until the fabric releases the quarantine (docs/design/leases.md#storms). On a firmware-first host Link Disable is
 # always used: containment may be cleared only while its EDR event is open, and a quarantine is released later.
 
 

@@ -176,7 +176,7 @@ async def drop_moved_capabilities(target: RestoreTarget) -> RestoreTarget:
 async def restore_config(targets: tuple[RestoreTarget, ...]) -> None:
     """Write back the registers that differ, function by function, in the order in which they were saved.
 
-    The caller must have verified the identity of every target (docs/leases.md#rolling-forward).
+    The caller must have verified the identity of every target (docs/design/leases.md#rolling-forward).
     """
     registers = tuple((target, register) for target in targets for register in _restorable_registers(target))
     for _ in range(MAX_RESTORE_ATTEMPTS):

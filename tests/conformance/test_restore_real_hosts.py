@@ -52,9 +52,12 @@ MAY_DIFFER: Final = {
     "0023": (_ALL, "the vendor's own: its driver knows them"),
     "002e": (_ALL, "Data Object Exchange: a mailbox, whose driver begins anew"),
     "0030": (_ALL, "Link Encryption: its keys are lost in the reset, so both ends must agree on new ones"),
-    "0002 tables": (_ALL, "arbitration of virtual channels: hardware must be told to load it (docs/real-host.md)"),
-    "0008": (_ALL, "channels inside a device of several functions: not restored (docs/real-host.md)"),
-    "0009": (_ALL, "channels inside a device of several functions: not restored (docs/real-host.md)"),
+    "0002 tables": (
+        _ALL,
+        "arbitration of virtual channels: hardware must be told to load it (docs/do-you-need-it.md#modes)",
+    ),
+    "0008": (_ALL, "channels inside a device of several functions: not restored (docs/do-you-need-it.md#modes)"),
+    "0009": (_ALL, "channels inside a device of several functions: not restored (docs/do-you-need-it.md#modes)"),
 }
 # The bits that the simulator does not copy from the dump.
 NOT_IMPORTED: Final = MAY_DIFFER | {

@@ -15,7 +15,8 @@ PAGES: Final = (
     ROOT / "README.md",
     ROOT / "CONTRIBUTING.md",
     ROOT / "CHANGELOG.md",
-    *sorted((ROOT / "docs").glob("*.md")),
+    *sorted((ROOT / "docs").rglob("*.md")),
+    *sorted((ROOT / "contributing").glob("*.md")),
 )
 _BLOCK: Final = re.compile(r"(?:<!-- needs: ([^>]+) -->\n)?^```(console|python)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _PROMPT: Final = re.compile(r"^\$ ", re.MULTILINE)
@@ -67,3 +68,7 @@ def holdfast_invocations(line: str) -> Iterator[list[str]]:
             arguments = []
     if arguments is not None:
         yield arguments
+
+
+def page_id(page: Path) -> str:
+    return str(page.relative_to(ROOT))

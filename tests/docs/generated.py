@@ -20,6 +20,7 @@ from holdfast.shared.failures import ExitCode
 from holdfast.shared.protocol.routes import ROUTES
 from holdfast.shared.protocol.subjects import is_urgent
 from holdfast.shared.runtime import Settings, _exit_codes
+from holdfast.shared.runtime.metrics import _counters, _gauges
 
 DOCS: Final = Path(__file__).parents[2] / "docs"
 _PART: Final = re.compile(r"(<!-- (\w+): written by [^>]*-->\n).*?(<!-- end -->)", re.DOTALL)
@@ -109,8 +110,21 @@ def facts() -> str:
     ))  # fmt: skip
 
 
+def metrics() -> str:
+    counters = (_counters.EVENTS_METRIC, _counters.ERRORS_METRIC, *_counters.EVENT_COUNTER_SPECS)
+    histogram = _counters.RECOVERY_DURATION_HISTOGRAM
+    rows = [
+        *((gauge.name, gauge.labels, gauge.description) for gauge in _gauges.ALL_GAUGES),
+        *((f"{item.name}_total", ("host", *item.label_names), item.description) for item in counters),
+        (histogram.name, ("host", *histogram.label_names), histogram.description),
+    ]
+    return table(
+        "metric | labels | meaning", ((f"`{name}`", ", ".join(labels), text) for name, labels, text in sorted(rows))
+    )
+
+
 PARTS: Final[dict[str, Callable[[], str]]] = {
-    item.__name__: item for item in (settings, commands, services, requests, facts)
+    item.__name__: item for item in (settings, commands, services, requests, facts, metrics)
 }
 
 
@@ -120,5 +134,5 @@ def regenerate(page: str) -> str:
 
 
 if __name__ == "__main__":
-    for path in DOCS.glob("*.md"):
+    for path in DOCS.rglob("*.md"):
         path.write_text(regenerate(path.read_text()))

@@ -11,16 +11,16 @@ from _pytest.mark import ParameterSet
 
 from holdfast.services.console.app import app
 from tests.conftest import _free_port
-from tests.docs.blocks import PAGES, ROOT, Block, holdfast_invocations, read_blocks
+from tests.docs.blocks import PAGES, ROOT, Block, holdfast_invocations, page_id, read_blocks
 from tests.docs.shell import PAGE_TIMEOUT_S, DocShell
 
 # Tools that only some machines have, each with a command that detects it. tests/deploy runs the blocks that need
 # Docker. For other blocks only the options are checked. A stand-in for `nats` is next to this file.
 TOOLS: Final = {"dmesg": "dmesg | grep -q .", "lspci": "lspci", "nats": "true"}
-ALWAYS_RUN: Final = frozenset({"commands.md", "nats.md", "python.md"})  # the others run in `make campaign`
+ALWAYS_RUN: Final = frozenset({"simulator.md", "troubleshooting.md", "nats.md", "python.md"})  # others: `make campaign`
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", PAGES, ids=page_id)
 def test_every_command_and_every_option_exists(page: Path) -> None:
     for block in read_blocks(page):
         for command in block.commands:
@@ -79,7 +79,7 @@ def pages() -> Iterator[ParameterSet]:
     for page in PAGES:
         marks = () if page.name in ALWAYS_RUN else (pytest.mark.campaign,)
         if any(map(can_run, read_blocks(page))):
-            yield pytest.param(page, id=page.name, marks=marks)
+            yield pytest.param(page, id=page_id(page), marks=marks)
 
 
 @pytest.mark.parametrize("page", tuple(pages()))

@@ -9,8 +9,9 @@ from typing import Final
 import pytest
 
 from holdfast.services.console.app import COMMANDS
+from holdfast.services.machine.topology.loader import load_topology
 from holdfast.shared.runtime._settings import _unknown_variable_problems
-from tests.docs.blocks import PAGES, ROOT
+from tests.docs.blocks import PAGES, ROOT, page_id
 from tests.docs.generated import regenerate
 
 MAX_PAGE_BYTES: Final = 10_000
@@ -19,9 +20,9 @@ _WALKTHROUGH_ROW: Final = re.compile(r"\| `([\w/.]+\.py)` \| ((?:`\w+`(?:, )?)+)
 _PATH: Final = re.compile(r"`((?:shared|services|deploy|tests)/[\w/.-]+)`")
 _GENERATED: Final = "deploy/keys"
 _LINK: Final = re.compile(r"\]\((?!https?:)([^)#]*)(?:#([\w-]+))?\)")
-_REFERENCE: Final = re.compile(r"\b(docs/[\w-]+\.md)(?:#([\w-]+))?")
+_REFERENCE: Final = re.compile(r"\b((?:docs|contributing)/[\w/-]+\.md)(?:#([\w-]+))?")
 
-every_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+every_page = pytest.mark.parametrize("page", PAGES, ids=page_id)
 
 
 def defined_names(path: Path) -> set[str]:
@@ -38,7 +39,7 @@ def is_broken_link(page: Path, heading: str) -> bool:
 
 
 def test_every_function_in_the_walkthrough_is_in_its_file() -> None:
-    rows = _WALKTHROUGH_ROW.findall((ROOT / "docs" / "code.md").read_text())
+    rows = _WALKTHROUGH_ROW.findall((ROOT / "contributing" / "code.md").read_text())
     assert len(rows) > 15, "the walk is a table"
     wrong = [
         f"{path}: {name}"
@@ -76,13 +77,26 @@ def test_a_page_is_short(page: Path) -> None:
     assert max(map(len, parts)) < (MAX_README_BYTES if page.name == "README.md" else MAX_PAGE_BYTES)
 
 
-def test_the_readme_names_every_page() -> None:
-    readme = PAGES[0].read_text()
-    assert not [page.name for page in PAGES[1:] if f"({page.relative_to(ROOT)})" not in readme]
+def test_every_page_is_in_a_table_of_contents() -> None:
+    contents = (ROOT / "README.md", ROOT / "docs" / "README.md", ROOT / "CONTRIBUTING.md")
+    linked = {(page.parent / file).resolve() for page in contents for file, _ in _LINK.findall(page.read_text())}
+    assert not [page_id(page) for page in PAGES if page.resolve() not in linked]
+
+
+def test_every_alert_is_explained() -> None:
+    rules = re.findall(r"- alert: (\w+)", (ROOT / "deploy/observability/alerts.yml").read_text())
+    explained = re.findall(r"^\| `(Holdfast\w+)` \|", (ROOT / "docs/alerts.md").read_text(), re.MULTILINE)
+    assert sorted(explained) == sorted(set(rules))
+
+
+def test_the_example_of_a_topology_file_loads(tmp_path: Path) -> None:
+    (example,) = re.findall(r"```toml\n(.*?)```", (ROOT / "docs/simulator.md").read_text(), re.DOTALL)
+    (tmp_path / "example.toml").write_text(example)
+    assert len(load_topology(tmp_path / "example.toml").functions) == 2
 
 
 def test_every_command_is_in_the_page_of_commands() -> None:
-    page = (ROOT / "docs" / "commands.md").read_text()
+    page = (ROOT / "docs" / "reference" / "commands.md").read_text()
     named = {
         word
         for quoted in re.findall(r"`([^`\n]+)`|^\$ holdfast (.*)$", page, re.MULTILINE)
@@ -98,7 +112,7 @@ def references() -> Iterator[tuple[str, str]]:
 
 
 def test_doc_references_in_the_code_exist() -> None:
-    """The code contains references such as `docs/leases.md#storms`."""
+    """The code contains references such as `docs/design/leases.md#storms`."""
     targets = set(references())
     assert targets
     assert not [item for item in targets if is_broken_link(ROOT / item[0], item[1])]

@@ -20,7 +20,7 @@ def test_documented_commands_work_on_a_real_host(holdfast: Holdfast, tmp_path: P
     tool = tmp_path / "load-bitstream.sh"
     tool.write_text("#!/bin/sh\nsleep 1\n")
     tool.chmod(0o755)
-    page = [block for name in ("real-host.md", "resets.md") for block in read_blocks(ROOT / "docs" / name)]
+    page = read_blocks(ROOT / "docs" / "holds.md")
     commands = [command for block in page if block.needs == "a real host" for command in block.commands]
     reader = DocShell(tmp_path, HOLDFAST_NATS_URL=holdfast.url, HOLDFAST_HOST=holdfast.host)
-    reader.run_commands(command for command in commands if not command.line.startswith("holdfast up"))
+    reader.run_commands(commands)

@@ -41,7 +41,7 @@ def is_before(step: Step, other: Step) -> bool:
 
 
 def is_joinable(step: Step) -> bool:
-    """Return whether another error may still join, which it may until verification (docs/leases.md)."""
+    """Return whether another error may still join, which it may until verification (docs/design/leases.md)."""
     return is_before(step, Step.VERIFY)
 
 

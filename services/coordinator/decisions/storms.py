@@ -1,4 +1,4 @@
-"""Quarantine ports that do not come up or that fail too often (docs/leases.md#storms). No I/O.
+"""Quarantine ports that do not come up or that fail too often (docs/design/leases.md#storms). No I/O.
 
 After each roll forward, its result decides which ports are reset again. A port that does not come up is retried after 1
 s and 2 s, under the same lease so that hotplug never sees the attempts. The third failure quarantines it.

@@ -1,4 +1,4 @@
-"""A session's write-ahead journal: the state that the fabric lacks (docs/failure-modes.md#the-journal).
+"""A session's write-ahead journal: the state that the fabric lacks (docs/design/guarantees.md#the-journal).
 
 There is one key per port, and each write is conditional on this instance owning the host. Driver votes are recorded in
 memory at once and saved with the next write. If a vote is lost in a crash, the successor calls the driver again under a

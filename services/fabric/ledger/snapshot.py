@@ -1,7 +1,7 @@
 """Snapshots of each function's registers as software configured them, updated at every write by software.
 
 After containment everything below the port reads all ones, and a hot reset clears Slot Control and the bus numbers. The
-snapshot is then the only record of the values to restore (docs/leases.md#opening).
+snapshot is then the only record of the values to restore (docs/design/leases.md#opening).
 
 It holds each slot's enables as software set them. Neither a lease's mask nor the writes of a restore appear in it.
 """

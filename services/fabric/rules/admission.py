@@ -1,6 +1,6 @@
 """Decide whether a lease is granted, which leases it preempts, and which it must wait for. No I/O.
 
-Priority decides first, then ancestry (docs/leases.md#priority). Two leases overlap if the port of one is, or is above,
+Priority decides first, then ancestry (docs/design/leases.md#priority). Two leases overlap if the port of one is, or is above,
 the port of the other. Leases that do not overlap never conflict.
 """
 

@@ -65,7 +65,7 @@ class ReplayResult(msgspec.Struct, frozen=True):
     real_host_results: tuple[RealHostResult, ...] = ()
 
     def as_json(self) -> dict[str, Any]:
-        """Return the JSON form that docs/diagnosis.md describes."""
+        """Return the JSON form that docs/reference/diagnosis.md describes."""
         return {
             "log": self.log,
             "devices": [

@@ -16,7 +16,7 @@ from holdfast.shared.protocol.requests import DriverStep
 
 
 class DeviceResult(StrEnum):
-    """The final result for a device (docs/diagnosis.md)."""
+    """The final result for a device (docs/reference/diagnosis.md)."""
 
     KEPT = "kept"
     ADDED = "added"

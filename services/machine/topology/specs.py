@@ -99,7 +99,7 @@ class DriverSpec(_TopologyTable, frozen=True):
     delay_s: float | dict[DriverStep, float] = 0.0
     hangs: bool | tuple[DriverStep, ...] = msgspec.field(default=False, name="never")  # the callback never returns
     has_error_callbacks: bool = msgspec.field(default=True, name="callbacks")
-    in_kernel: bool = False  # not callable from user space: unbound for a reset (docs/real-host.md)
+    in_kernel: bool = False  # not callable from user space: unbound for a reset (docs/do-you-need-it.md#modes)
 
 
 class SriovSpec(_TopologyTable, frozen=True):

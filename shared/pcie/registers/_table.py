@@ -47,7 +47,7 @@ _UNCORRECTABLE_BITS: Final = 0xFFFF_F030  # every bit that §7.8.4.2 defines
 _CORRECTABLE_BITS: Final = 0x0000_F1C1  # every bit that §7.8.4.5 defines
 _RP_PIO_BITS: Final = 0x0007_0707  # every bit that §7.9.14.6 defines
 
-# The phases of a restore (docs/leases.md#rolling-forward). Bus numbers and windows come first, so that the devices
+# The phases of a restore (docs/design/leases.md#rolling-forward). Bus numbers and windows come first, so that the devices
 # below can be reached. Resizable BAR precedes the BARs, and a capability is configured before it is enabled. Then come
 # the features that depend on others: ATS after PASID (§10.5.1.3), ASPM after the L1 PM Substates (§5.5.4). The Command
 # register comes last.

@@ -24,7 +24,7 @@ class Role(StrEnum):
 
 
 class Priority(IntEnum):
-    """The priority of a lease (docs/leases.md#priority)."""
+    """The priority of a lease (docs/design/leases.md#priority)."""
 
     SLOT_OPERATION = 0
     USER = 1
@@ -260,7 +260,7 @@ class FunctionResult(StrEnum):
 class FunctionOutcome(msgspec.Struct, frozen=True, kw_only=True):
     """The outcome of a lease for one function. `changed_fields` names the identity fields that differ.
 
-    `degraded`: it recovered, but the link above is slower or narrower than before (docs/leases.md#rolling-forward).
+    `degraded`: it recovered, but the link above is slower or narrower than before (docs/design/leases.md#rolling-forward).
     """
 
     function: Address

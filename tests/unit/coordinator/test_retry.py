@@ -1,4 +1,4 @@
-"""Which ports are reset again under the same lease, after what delay, and how often (docs/leases.md#storms)."""
+"""Which ports are reset again under the same lease, after what delay, and how often (docs/design/leases.md#storms)."""
 
 from itertools import product
 

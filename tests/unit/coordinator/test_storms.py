@@ -1,4 +1,4 @@
-"""Detection of error storms: too many recoveries in a minute (docs/leases.md#storms)."""
+"""Detection of error storms: too many recoveries in a minute (docs/design/leases.md#storms)."""
 
 from holdfast.services.coordinator.decisions.storms import RecoveryStormDetector
 from holdfast.shared.pcie import Address

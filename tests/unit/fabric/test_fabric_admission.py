@@ -41,7 +41,7 @@ def make_lease(port: Address, priority: Priority, name: str = "other") -> Lease:
 
 
 def _reference_verdict(priority: Priority, scope: Scope, other: Priority, other_port: Address) -> str:
-    """Implement docs/leases.md#priority sentence by sentence."""
+    """Implement docs/design/leases.md#priority sentence by sentence."""
     if other_port == ASIDE:
         return "nothing"
     if priority is Priority.SLOT_OPERATION:

@@ -225,7 +225,7 @@ def test_vf_identity_comes_from_its_pf() -> None:
 
 
 def test_resizable_bars_precede_bars_and_num_vfs_precedes_vf_enable() -> None:
-    """docs/leases.md#rolling-forward: resizable BAR before BARs, SR-IOV, ..., command last."""
+    """docs/design/leases.md#rolling-forward: resizable BAR before BARs, SR-IOV, ..., command last."""
     image = card_image()
     function = parse_function(ADDRESS, image, None)
     assert function is not None

@@ -57,7 +57,7 @@ TREE = Topology(
     ids=str,
 )
 def test_lease_port_of_each_kind_of_function(asked: Address, port: Address | None) -> None:
-    """docs/leases.md#subtrees."""
+    """docs/design/leases.md#subtrees."""
     result = TREE.lease_port(asked)
     assert (None if result is None else result.address) == port
 

@@ -29,7 +29,7 @@ ENABLES = int(reg.MASKED_SLOT_ENABLES)
 
 
 def _expected_decision(condition: SlotCloseConditions) -> SlotCloseAction:
-    """Restate docs/leases.md#closing, sentence by sentence."""
+    """Restate docs/design/leases.md#closing, sentence by sentence."""
     if not condition.port_responds:
         return SlotCloseAction.SKIP
     if not condition.is_unchanged or (condition.out_of_band and condition.presence_latched):

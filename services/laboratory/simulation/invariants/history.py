@@ -92,7 +92,7 @@ def check_p2_close_order(history: Iterable[Event], topology: Topology) -> list[s
     """Check that each lease closed after `resume`, and restored the enables that it had saved.
 
     A slot may be unmasked with a latched event that is deliberately left, or after its events were cleared and stayed
-    clear, but never with one that arrived in between (docs/leases.md#closing). Events are sorted by timestamp, because
+    clear, but never with one that arrived in between (docs/design/leases.md#closing). Events are sorted by timestamp, because
     each service stores its own, late if its server has died. A quarantined subtree is restored by the lease that
     releases it.
     """

@@ -1,4 +1,4 @@
-"""The replay plan: its injections, its topology, and the source of each premise (docs/diagnosis.md)."""
+"""The replay plan: its injections, its topology, and the source of each premise (docs/reference/diagnosis.md)."""
 
 import tomllib
 from pathlib import Path

@@ -38,7 +38,7 @@ COMMAND_COMPLETED_MAX_S: Final = 1.0  # §6.7.3.2: a hot-plug command completes 
 BUTTON_GRACE_S: Final = 5.0  # §6.7.1.5: 5 s in which a second press cancels
 POWER_OFF_SETTLE_S: Final = 1.0  # §6.7.1.8: at least 1 s after power off
 REMOVAL_GRACE_S: Final = 0.1  # chosen by Holdfast: lets AER or DPC report before a link change is acted on
-RECONCILE_INTERVAL_S: Final = 30.0  # chosen by Holdfast: every service reads its registers again (docs/design/architecture.md)
+RECONCILE_INTERVAL_S: Final = 30.0  # chosen by Holdfast: every service reads its registers again
 
 # --- Leases (docs/design/guarantees.md#heartbeats) ---
 LEASE_HEARTBEAT_TIMEOUT_S: Final = 5.0  # after which a holder counts as dead

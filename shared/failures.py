@@ -15,12 +15,12 @@ class ExitCode(IntEnum):
 
     OK = 0  # success
     INTERNAL = 1  # internal error, or a service exited unexpectedly
-    USAGE = 2  # invalid command line, input file or topology
+    USAGE = 2  # invalid command line, input file or topology; for `check`, unknown health
     POLICY = 3  # refused by policy or an interlock
     HELD = 4  # another lease covers the port, or the command lost its own lease
     ABSENT = 5  # no such port or device, or the device was removed
     REPLACED = 6  # the device's identity changed
-    FAILED = 7  # the recovery failed, or `doctor`, `audit` or `check` found a problem
+    FAILED = 7  # the recovery failed, or `doctor`, `audit`, `check`, `hosts` or `selftest` found a problem
     UNREACHABLE = 8  # NATS or a service did not respond, or `--timeout` expired before the outcome was known
     OVERDUE = 124  # `hold --max` or `--daemon-wait` expired; as timeout(1) has it
     UNTRUSTED = os.EX_PROTOCOL  # 76: the NATS server's certificate is missing or untrusted

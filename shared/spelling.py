@@ -18,4 +18,7 @@ def unknown_name_message(kind: str, name: str, valid: Collection[str]) -> str:
 
 def is_likely_typo(name: str, valid: Collection[str]) -> bool:
     """Return whether a name is so close to a valid one that it was probably meant to be that one."""
-    return bool(difflib.get_close_matches(name.lower(), valid, n=1, cutoff=_MIN_TYPO_SIMILARITY))
+    words = {word for word in name.lower().split("_") if word != "id"}  # as in `reset_method`, but not `trace_id`
+    return not words.isdisjoint(valid) or bool(
+        difflib.get_close_matches(name.lower(), valid, n=1, cutoff=_MIN_TYPO_SIMILARITY)
+    )

@@ -40,7 +40,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.host }} {{ $labels.port }}: quarantined"
-          description: Recovery failed or ran too often. Replace the card, or run `holdfast quarantine release`.
+          description: Recovery failed or ran too often. Reseat or replace the card, then run `holdfast quarantine release`.
 
       - alert: HoldfastRecoveryFailed
         expr: sum by (host, cause) (increase(holdfast_recoveries_total{outcome="failed"}[10m])) > 0

@@ -87,7 +87,7 @@ tests:
           - exp_labels: {severity: critical, host: lab, port: p}
             exp_annotations:
               summary: "lab p: quarantined"
-              description: Recovery failed or ran too often. Replace the card, or run `holdfast quarantine release`.
+              description: Recovery failed or ran too often. Reseat or replace the card, then run `holdfast quarantine release`.
       - {alertname: HoldfastQuarantine, eval_time: 30s, exp_alerts: []}
 
   - name: a recovery failed

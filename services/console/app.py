@@ -45,6 +45,7 @@ EXAMPLES: Final[dict[str, list[str]]] = _COMMANDS_FILE_CONTENT["examples"]
 DEVELOPMENT_COMMANDS: Final[list[str]] = _COMMANDS_FILE_CONTENT["development"]
 _ALIASES: Final[dict[str, str]] = _COMMANDS_FILE_CONTENT["aliases"]
 _CREDENTIAL_FIELD_BY_OPTION: Final = {"credential": "seed_file", "ca": "ca_file", "tls": "tls"}
+_SHARED_FLAGS: Final = frozenset({"--json", "--verbose", "--yes", "-y", "--dry-run", "--local"})
 _SHARED_OPTIONS_WITH_VALUE: Final = frozenset({"--nats", "--host", "--timeout", "--credential", "--ca", "--tls"})
 
 
@@ -129,11 +130,13 @@ class CommandGroup(click.Group):
         foreign: list[str] = []
         for index, word in enumerate(args):
             previous = args[index - 1] if index else ""
-            if word in self.commands and previous not in _SHARED_OPTIONS_WITH_VALUE:
-                return super().parse_args(ctx, [*own, word, *foreign, *args[index + 1 :]])
-            if word == "--" or not (word.startswith("-") or previous.startswith("-")):
+            may_be_value = previous.startswith("-") and "=" not in previous and previous not in _SHARED_FLAGS
+            is_value = previous in _SHARED_OPTIONS_WITH_VALUE or (may_be_value and word not in {*self.commands, "help"})
+            if word == "--":
                 break
-            is_own = word.partition("=")[0] in own_names or (previous in own_names & _SHARED_OPTIONS_WITH_VALUE)
+            if not is_value and not word.startswith("-"):
+                return super().parse_args(ctx, [*own, word, *(() if word == "help" else foreign), *args[index + 1 :]])
+            is_own = (previous if is_value and not word.startswith("-") else word.partition("=")[0]) in own_names
             (own if is_own else foreign).append(word)
         return super().parse_args(ctx, args)
 

@@ -17,7 +17,7 @@ EXIT_CODE_DESCRIPTIONS: Final = {
     ExitCode.HELD: "port covered by another lease, or lease lost",
     ExitCode.ABSENT: "device not found or removed",
     ExitCode.REPLACED: "device replaced",
-    ExitCode.FAILED: "recovery failed, or `doctor`, `audit` or `check` found a problem",
+    ExitCode.FAILED: "recovery failed, or a command such as `doctor` found a problem",
     ExitCode.UNREACHABLE: "NATS or a service unreachable, or --timeout expired",
     ExitCode.UNTRUSTED: "NATS server certificate missing or untrusted",
     ExitCode.DENIED: "permission denied",

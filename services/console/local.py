@@ -2,13 +2,13 @@
 
 import os
 from collections.abc import Awaitable, Callable
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 from click.exceptions import Exit
 
 from holdfast.shared import client
 from holdfast.shared.client import HostClient
-from holdfast.shared.command.connection import call_with_client, run_coroutine
+from holdfast.shared.command.connection import run_and_exit, run_coroutine
 from holdfast.shared.failures import ExitCode, Failure, UsageError
 from holdfast.shared.runtime import Bus, BusUnreachable
 from holdfast.shared.target import DEFAULT_NATS_URL, LOCAL_MODE_HOST_NAME, BusTarget
@@ -18,7 +18,6 @@ from holdfast.shared.terminal.parameters import Option
 LocalOption = Annotated[
     bool, Option("--local", help="Act on this host's hardware without NATS or the services. Needs root.")
 ]
-R = TypeVar("R")
 ClientCoroutine = Callable[[HostClient], Awaitable[int | None]]
 
 
@@ -26,22 +25,10 @@ def run_remote_or_local(
     target: BusTarget, work: ClientCoroutine, *, local: bool, wait_s: float = 0.0, dry_run: bool = False
 ) -> None:
     """Run a command against the services, or in this process if `local`, and exit with its code."""
-    raise Exit(call_remote_or_local(target, work, local=local, wait_s=wait_s, dry_run=dry_run) or ExitCode.OK)
-
-
-def call_remote_or_local(
-    target: BusTarget,
-    work: Callable[[HostClient], Awaitable[R]],
-    *,
-    local: bool,
-    wait_s: float = 0.0,
-    dry_run: bool = False,
-) -> R:
-    """Run `work` against the services, or in this process if `local`, and return its result."""
     if local:
-        return run_coroutine(_run_locally(target, work, wait_s, dry_run=dry_run))
+        raise Exit(run_coroutine(_run_locally(target, work, wait_s, dry_run=dry_run)) or ExitCode.OK)
     try:
-        return call_with_client(target, work)
+        run_and_exit(target, work)
     except Failure as failure:
         never_connected = isinstance(failure.__cause__, BusUnreachable) and str(failure) == str(failure.__cause__)
         if never_connected and target.url.endswith(DEFAULT_NATS_URL.partition("://")[2]):
@@ -49,9 +36,7 @@ def call_remote_or_local(
         raise
 
 
-async def _run_locally(
-    target: BusTarget, work: Callable[[HostClient], Awaitable[R]], wait_s: float, *, dry_run: bool
-) -> R:
+async def _run_locally(target: BusTarget, work: ClientCoroutine, wait_s: float, *, dry_run: bool) -> int | None:
     from holdfast.services.local.stack import local_settings, run_local_stack  # noqa: PLC0415 - other commands must not load the services
 
     if client.enclosing_leases():

@@ -42,7 +42,8 @@ def _describe(error: click.UsageError) -> str:
         return text
     command = context.command_path
     if isinstance(error, click.NoSuchOption):
-        return f"{context.info_name}: {unknown_name_message('option', error.option_name, option_names(context))}"
+        prefix = "" if context.parent is None else f"{command.partition(' ')[2]}: "
+        return prefix + unknown_name_message("option", error.option_name, option_names(context))
     usage = f"usage: {command} {' '.join(usage_pieces(context))}"
     if isinstance(context.command, click.Group):
         usage = f"see `{command} --help`"

@@ -37,10 +37,6 @@ class HostClient(Session):
     Its interface is `status`, `reset`, `hold`, `events` and `inject`. The other members serve the command line.
     """
 
-    def __dir__(self) -> list[str]:
-        """List the interface only, for completion in an interactive session."""
-        return ["events", "hold", "host", "inject", "reset", "status", "timeout_s"]
-
     async def status(self, device: str | None = None) -> HostStatus:
         """Return the state of all ports and services, or only of the ports at and below `device`."""
         if device is None:

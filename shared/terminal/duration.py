@@ -56,10 +56,12 @@ def parse_past_time(text: str, now: datetime, option: str) -> datetime:
     """Return the time that an age, a date or a time of today names. The default zone is local. Raises UsageError."""
     with suppress(ValueError):
         return now - timedelta(seconds=min(parse_duration(text), _MAX_AGE_S))
+    padded = re.sub(r"(^| )(\d:)", r"\g<1>0\2", text.strip())  # 9:30
     with suppress(ValueError, OverflowError):
-        return datetime.fromisoformat(text.strip()).astimezone()
+        return datetime.fromisoformat(padded).astimezone()
     with suppress(ValueError):
-        return datetime.combine(now.astimezone().date(), time.fromisoformat(text.strip())).astimezone()
+        today = datetime.combine(now.astimezone().date(), time.fromisoformat(padded)).astimezone()
+        return today - timedelta(days=1) if today > now and option == "--since" else today
     raise UsageError(
         f"{option} {text}: give an age or a time, such as 30m, 2d, 09:30, 2026-12-24 or '2026-12-24 09:30'"
     )

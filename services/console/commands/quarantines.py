@@ -1,7 +1,5 @@
 """`holdfast quarantine list` and `quarantine release`."""
 
-from functools import partial
-
 import msgspec
 
 from holdfast.services.console.outcome import StepsOption, request_and_print_recovery
@@ -89,14 +87,21 @@ def release_quarantine(
 
     Holdfast resets the port, verifies its devices, unmasks hotplug and resumes the drivers.
     """
-    ask = partial(ask_about_port, action="End the quarantine of", device=port, effect="reset")
+
+    async def ask(session: Session) -> str:
+        return await ask_about_port(session, "End the quarantine of", str(await find_port(session)), "reset")
+
+    async def find_port(session: Session) -> Address:
+        address, topology = await session.resolve(port)
+        found = find_quarantined_port((await session.leases()).quarantines, address, topology)
+        if found is None:
+            raise Failure(ExitCode.ABSENT, f"{address} is not quarantined; see `holdfast quarantine list`")
+        return found
+
     confirm(lambda: call_with_client(target, ask), yes=yes)
 
     async def run(session: Session) -> ExitCode:
-        address, topology = await session.resolve(port)
-        quarantined_port = find_quarantined_port((await session.leases()).quarantines, address, topology)
-        if quarantined_port is None:
-            raise Failure(ExitCode.ABSENT, f"{address} is not quarantined; see `holdfast quarantine list`")
+        quarantined_port = await find_port(session)
         request = ReleaseQuarantine(port=quarantined_port, requested_by=requester_name())
         code = await request_and_print_recovery(
             session,

@@ -3,11 +3,11 @@
 from functools import partial
 from typing import Annotated
 
-from holdfast.services.console.local import LocalOption, call_remote_or_local, run_remote_or_local
+from holdfast.services.console.local import LocalOption, run_remote_or_local
 from holdfast.services.console.outcome import StepsOption, make_step_printer, print_outcome
 from holdfast.services.console.questions import ask_about_reset
 from holdfast.shared.client import HostClient
-from holdfast.shared.command.connection import add_connection_options
+from holdfast.shared.command.connection import add_connection_options, call_with_client
 from holdfast.shared.failures import ExitCode
 from holdfast.shared.protocol.requests import ResetMethod
 from holdfast.shared.target import BusTarget
@@ -51,7 +51,8 @@ def reset(
     """
     if not dry_run:
         ask = partial(ask_about_reset, device=function, method=method, subtree=domain, wait_s=wait)
-        confirm(lambda: call_remote_or_local(target, ask, local=local, wait_s=wait), yes=yes)
+        # Local services may have to clean up after an earlier run, which must not happen before the answer.
+        confirm(f"Reset {function}?" if local else lambda: call_with_client(target, ask), yes=yes)
 
     async def run(session: HostClient) -> ExitCode:
         if dry_run:

@@ -159,10 +159,7 @@ async def test_released_keyword_arguments_reach_the_current_ones(monkeypatch) ->
         await hold.beat_on(heard=stop)
 
 
-def test_only_the_current_interface_is_advertised(host: Any) -> None:
-    assert (
-        {"status", "reset", "hold", "events", "inject"} < set(dir(host)) < {"host", "timeout_s", "x", *vars(type(host))}
-    )
+def test_errors_do_not_advertise_aliases() -> None:
     with pytest.raises(holdfast.UsageError, match="override") as raised, holdfast.hold("3b:00.0", colour=1):
         pass
     assert "despite" not in str(raised.value)

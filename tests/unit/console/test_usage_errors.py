@@ -58,6 +58,9 @@ def test_timeout_and_wait_may_be_infinite():
     ("line", "message"),
     [
         ("stats", "unknown command `stats`; did you mean `status`? Valid names: status, "),
+        ("--host a statsu", "unknown command `statsu`"),
+        ("--json statsu", "unknown command `statsu`"),
+        ("lease list --jsno", "lease list: unknown option"),
         ("lease brake", "did you mean `break`? Valid names: list, show, break"),
         ("status --jsno", "status: unknown option `--jsno`; did you mean `--json`? Valid names: --verbose, "),
         ("--nats x explain", "explain: unknown option `--nats`"),
@@ -104,3 +107,10 @@ def test_unlisted_command_still_works(line):
     *group, name = line.split()
     assert CliRunner().invoke(app, [*group, name, "--help"]).exit_code == 0
     assert f"\n  {name} " not in CliRunner().invoke(app, [*group, "--help"]).stdout
+
+
+@pytest.mark.parametrize(
+    "line", ["--tls=on help reset", "--tls on help reset", "--json help reset", "--host=a help reset"]
+)
+def test_help_after_an_option_is_not_taken_for_a_device(line):
+    assert CliRunner().invoke(app, line.split()).stdout.startswith("Usage: holdfast reset")

@@ -108,6 +108,7 @@ def test_msgpack_request_may_have_a_field_of_the_senders_own():
     ("message_type", "fields"),
     [
         (requests.Reset, {"function": "3b:00.0", "methd": "flr"}),
+        (requests.Reset, {"function": "3b:00.0", "reset_method": "flr"}),
         (requests.Reset, {"function": "3b:00.0", "whole_subtree": True}),
         (requests.Inject, {"what": "remove", "target": "3b:00.0", "trace_id": "7"}),
     ],

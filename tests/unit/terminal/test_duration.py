@@ -67,7 +67,9 @@ NOW = datetime(2026, 12, 27, 12, tzinfo=UTC)
         ("2026-12-24T09:30Z", datetime(2026, 12, 24, 9, 30, tzinfo=UTC)),
         ("2026-12-24 09:30+01:00", datetime(2026, 12, 24, 8, 30, tzinfo=UTC)),
         ("2026-12-24", datetime(2026, 12, 24).astimezone()),
-        ("09:30", NOW.astimezone().replace(hour=9, minute=30)),
+        ("2026-12-24 9:30Z", datetime(2026, 12, 24, 9, 30, tzinfo=UTC)),
+        ("9:30Z", datetime(2026, 12, 27, 9, 30, tzinfo=UTC)),
+        ("23:00Z", datetime(2026, 12, 26, 23, tzinfo=UTC)),
     ],
 )
 def test_past_time_is_an_age_a_date_or_a_time_of_today(text, expected):

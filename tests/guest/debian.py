@@ -14,7 +14,7 @@ from .packages import CACHE, UnavailableError
 
 UNITS: Final = ("holdfast-nats", *(f"holdfast@{name}" for name in ("fabric", "kernel", "coordinator")))
 _REPOSITORY: Final = Path(__file__).parents[2]
-_INSTALL_S: Final = 600.0
+_INSTALL_S: Final = 1500.0  # an emulated CPU needs minutes to compile the bytecode
 _START_S: Final = 400  # on a busy machine a start can exceed systemd's timeout, and is then repeated
 _BUILD_RELEASE: Final = """
 tar -xf tree.tar

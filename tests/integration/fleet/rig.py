@@ -252,7 +252,8 @@ class BareHost:
     async def __aenter__(self):
         with (self._directory / "log").open("ab") as log:
             command = (find_nats_binary(), "-c", str(self._directory / "nats.conf"))
-            self.process = subprocess.Popen(command, stdout=log, stderr=log)  # noqa: ASYNC220
+            environment = os.environ | {"GOMAXPROCS": "1"}  # the benchmark runs hundreds of these
+            self.process = subprocess.Popen(command, stdout=log, stderr=log, env=environment)  # noqa: ASYNC220
 
         async def ignore(_error):
             pass

@@ -113,7 +113,7 @@ async def check_maskable(candidate: Candidate) -> Refused | None:
 
 
 _ACTIVITY_BY_PRIORITY: Final = {
-    Priority.RECOVERY: "a recovery",
+    Priority.RECOVERY: "a recovery by {holder}",
     Priority.HOLD: "a hold of {holder}",
     Priority.USER: "a reset",
     Priority.SLOT_OPERATION: "a slot operation",

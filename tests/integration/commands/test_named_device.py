@@ -90,6 +90,6 @@ async def test_conflict_names_the_activity_and_break_takes_the_device(bench):
 
     await bench.eventually(find_lease, "the recovery")
     code, _, err = await Cli(bench).run("reset", "03:00.0", "--yes")
-    assert (code, "0000:00:03.0 is busy with a recovery (lease " in err) == (ExitCode.HELD, True), err
+    assert (code, "0000:00:03.0 is busy with a recovery by coordinator" in err) == (ExitCode.HELD, True), err
     await Cli(bench).run("lease", "break", "03:00.0", "--yes")
     await wait_quiet(bench, "0000:00:03.0")

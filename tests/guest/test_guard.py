@@ -153,5 +153,5 @@ def test_p6_a_slot_that_the_kernel_is_working_on_is_not_held(guest: Guest, holdf
     code, output = holdfast.run("hold", SLOT_2, "--drivers", "unbind", "--", "true")
 
     assert code == ExitCode.HELD, output
-    assert "slot_operation" in output
-    assert "held by kernel" in output
+    assert "slot operation" in output
+    assert "by kernel" in output

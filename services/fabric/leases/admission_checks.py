@@ -116,7 +116,7 @@ _ACTIVITY_BY_PRIORITY: Final = {
     Priority.RECOVERY: "a recovery by {holder}",
     Priority.HOLD: "a hold of {holder}",
     Priority.USER: "a reset",
-    Priority.SLOT_OPERATION: "a slot operation",
+    Priority.SLOT_OPERATION: "a slot operation by {holder}",
 }
 
 

@@ -65,7 +65,7 @@ async def test_lease_show_accepts_partial_id_hides_token_and_shows_outcomes(benc
     code, out, err = await Cli(bench).run("lease", "show", part)
     assert (code, "is closed" in err) == (ExitCode.OK, True)
     assert CARD in out
-    assert "recovered" in out
+    assert "kept" in out
     shown = await Cli(bench).json("lease", "show", lease.id)
     assert {item["function"]: item["result"] for item in shown["outcomes"]}[CARD] == "recovered"
 

@@ -76,7 +76,8 @@ def can_run(block: Block) -> bool:
 
 
 def pages() -> Iterator[ParameterSet]:
-    for page in PAGES:
+    # Its `doctor` and `audit` need a healthy host, and other pages pull cards.
+    for page in sorted(PAGES, key=lambda page: page.name != "troubleshooting.md"):
         marks = () if page.name in ALWAYS_RUN else (pytest.mark.campaign,)
         if any(map(can_run, read_blocks(page))):
             yield pytest.param(page, id=page_id(page), marks=marks)

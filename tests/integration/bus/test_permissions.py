@@ -41,6 +41,7 @@ REPLIES_TO = {
     User.KERNEL: (User.COORDINATOR, User.HOTPLUG),
     User.COORDINATOR: (User.AER, User.DPC, User.HOTPLUG, User.KERNEL),
 }
+OUTSIDE_USERS = HUMAN_USERS | {User.MONITOR}  # each has an account of its own
 USER_NAMES = (
     *(user for user in User if user not in PER_HOST_USERS),
     *(f"{user}-{host}" for user in sorted(SERVICE_USERS) for host in ("lab", "other")),
@@ -79,9 +80,10 @@ def route_permissions(name: str) -> dict[str, tuple[bool, bool]]:
     """Return, for every routed subject of both hosts, whether the user may publish and whether it may subscribe."""
     user, hosts = parse_user_name(name)
     service = user if user in PER_HOST_USERS | set(OWNERS) else "aer"
+    senders = {user, User.VIEWER} if user is User.MONITOR else {user}
     return {
         example_subject(route, host, service): (
-            user in route.senders and (host in hosts or "{host}" not in route.subject),
+            not senders.isdisjoint(route.senders) and (host in hosts or "{host}" not in route.subject),
             user in route.receivers and (host in hosts or "{host}" not in route.subject),
         )
         for route in ROUTES
@@ -92,7 +94,7 @@ def route_permissions(name: str) -> dict[str, tuple[bool, bool]]:
 def jetstream_permissions(name: str) -> dict[str, bool]:
     """Return, for the subjects of records, streams and discovery, whether the user may publish."""
     user, hosts = parse_user_name(name)
-    is_human = user in HUMAN_USERS
+    is_human = user in OUTSIDE_USERS
     keys: dict[str, bool] = {}
     for host in ("lab", "other"):
         keys |= {f"owner.{host}.{owner}": owner is user and host in hosts for owner in OWNERS}
@@ -101,7 +103,7 @@ def jetstream_permissions(name: str) -> dict[str, bool]:
     table = {f"$KV.PCIE.{key}": allowed for key, allowed in keys.items()}
     for stream in STREAMS:
         table[f"$JS.API.STREAM.INFO.{stream}"] = True
-        table[f"$JS.API.STREAM.CREATE.{stream}"] = user in STREAM_CREATORS
+        table[f"$JS.API.STREAM.CREATE.{stream}"] = user in STREAM_CREATORS and not is_human
         for verb in ("STREAM.UPDATE", "STREAM.DELETE", "STREAM.PURGE", "STREAM.MSG.DELETE", "CONSUMER.CREATE"):
             table[f"$JS.API.{verb}.{stream}"] = False
     table["$JS.API.STREAM.CREATE.MINE"] = False
@@ -129,7 +131,7 @@ async def test_each_user_may_publish_exactly_its_routes(server: SecuredServer, n
         assert await user.permitted_publishes(expected) == {subject for subject, allowed in expected.items() if allowed}
 
 
-@pytest.mark.parametrize("name", [name for name in USER_NAMES if name not in HUMAN_USERS])
+@pytest.mark.parametrize("name", [name for name in USER_NAMES if name not in OUTSIDE_USERS])
 async def test_each_service_may_subscribe_only_to_its_subjects(server: SecuredServer, name: str) -> None:
     expected = {subject: allowed for subject, (_, allowed) in route_permissions(name).items()}
     async with connect_as(server, name) as user:
@@ -141,7 +143,7 @@ async def test_each_service_may_subscribe_only_to_its_subjects(server: SecuredSe
         }
 
 
-@pytest.mark.parametrize("name", ["operator", "viewer"])
+@pytest.mark.parametrize("name", ["operator", "viewer", "monitor"])
 @pytest.mark.parametrize("pattern", [">", "pcie.>", "pcie.lab.>", "*.*.*", "pcie.lab.*.*.*"])
 async def test_wildcard_shows_users_no_request_with_a_lease_key(server: SecuredServer, name: str, pattern: str) -> None:
     async with (

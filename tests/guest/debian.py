@@ -15,7 +15,7 @@ from .packages import CACHE, UnavailableError
 UNITS: Final = ("holdfast-nats", *(f"holdfast@{name}" for name in ("fabric", "kernel", "coordinator")))
 _REPOSITORY: Final = Path(__file__).parents[2]
 _INSTALL_S: Final = 1500.0  # an emulated CPU needs minutes to compile the bytecode
-_START_S: Final = 400  # on a busy machine a start can exceed systemd's timeout, and is then repeated
+_START_S: Final = 400
 _BUILD_RELEASE: Final = """
 tar -xf tree.tar
 "$0" -m pip download --quiet --dest installer pip
@@ -83,6 +83,11 @@ def prepare(guest: Guest) -> None:
         guest.run(f"mkdir -p {directory}; mount -t tmpfs -o size=8G,mode=755 none {directory}")
     # The guest's root is an overlay on ours. If that is a container image, it has a policy that a server does not.
     guest.run("chmod go= /var/lib/private; rm -f /usr/sbin/policy-rc.d")
+    # On a busy machine, an emulated CPU needs longer than systemd's 90 s to start all services of mode protect.
+    guest.run(
+        "directory=/run/systemd/system/holdfast@.service.d; mkdir -p $directory; "
+        f"printf '[Service]\\nTimeoutStartSec={_START_S}\\n' > $directory/slow.conf"
+    )
 
 
 def start(guest: Guest, mode: Mode) -> None:

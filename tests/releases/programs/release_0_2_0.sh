@@ -12,7 +12,7 @@ holdfast hold 5e:00.0 -- sh -c 'exit 9' || [ $? = 9 ]
 holdfast hold 5e:00.0 -- sh -c 'env -u HOLDFAST_LEASE holdfast reset 5e:00.0 --yes' && exit 1 || [ $? = 4 ]
 holdfast power off 'Slot(42)' </dev/null
 holdfast power on 'Slot(42)' --yes
-holdfast quarantine lift 'Slot(42)' --yes && exit 1 || [ $? = 5 ]
+holdfast quarantine release 'Slot(42)' --yes && exit 1 || [ $? = 5 ]
 holdfast keys init keys-0.2.0 --hosts lab
 holdfast keys add keys-0.2.0 alice --may look
 holdfast keys show keys-0.2.0 --json | grep alice

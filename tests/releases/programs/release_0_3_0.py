@@ -15,7 +15,7 @@ async def main():
             await host.inject("link_flap", "5e:00.0", for_s=0.1)
         assert "lease.masked" in {event.what async for event in host.events("5e:00.0")}
         try:
-            await host.reset("7f:00.0")
+            await host.reset("ee:00.0")
         except holdfast.Failure as failure:
             code = failure.code
         assert code is holdfast.ExitCode.ABSENT

@@ -12,7 +12,7 @@ holdfast logs "$lease" --json | grep lease.masked
 holdfast reset 3b:00.0 --subtree --method bus --yes
 holdfast history 3b:00.0 --since 1h --json | grep recovery.closed
 holdfast history --since 3600 --limit 1
-holdfast status 7f:00.0 && exit 1 || [ $? = 5 ]
+holdfast status ee:00.0 && exit 1 || [ $? = 5 ]
 holdfast reset 3b:00.0 --method kick && exit 1 || [ $? = 2 ]
 holdfast explore --seeds 1 --json | field '["digest"]'
 holdfast inject link_flap 04:00.0 --for 50ms

@@ -8,7 +8,7 @@ from typing import Final
 
 import pytest
 
-from holdfast.services.console.app import COMMANDS
+from holdfast.services.console.app import COMMANDS, DEVELOPMENT_COMMANDS
 
 pytestmark = pytest.mark.system
 
@@ -33,7 +33,7 @@ def render_page(page: Path) -> str:
 
 def test_every_command_has_a_page(share: Path) -> None:
     pages = {page.name for page in (share / "man/man1").iterdir()}
-    assert {f"holdfast-{name.replace(' ', '-')}.1" for name in COMMANDS} < pages
+    assert {f"holdfast-{name.replace(' ', '-')}.1" for name in COMMANDS if name not in DEVELOPMENT_COMMANDS} < pages
 
 
 def test_man_page_matches_the_help(share: Path) -> None:

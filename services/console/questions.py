@@ -9,15 +9,17 @@ from holdfast.shared.protocol.requests import PlanReset, ResetMethod, ResetPlan
 
 
 async def describe_functions(session: Session, topology: Topology, addresses: Iterable[Address]) -> list[str]:
-    """Return a text such as `0000:03:00.0 (NVMe drive nvme0n1, driver nvme)` for each function."""
+    """Return a text such as `0000:03:00.0 (NVMe drive, driver nvme)` for each function.
+
+    Linux names are left out: the query for them calls into GPU drivers, and may block if a GPU has failed.
+    """
     addresses = tuple(addresses)
-    devices, names = await session.devices_at(addresses), await session.device_names()
+    devices = await session.devices_at(addresses)
 
     def describe(address: Address) -> str:
         function, device = topology.find(address), devices.get(address)
         kind = "device" if function is None else class_name(function.identity.class_code)
-        name = " ".join((kind, *sorted(names.get(address, ()), key=len)[:1]))
-        return f"{address} ({name}, {f'driver {device.driver}' if device and device.driver else 'no driver'})"
+        return f"{address} ({kind}, {f'driver {device.driver}' if device and device.driver else 'no driver'})"
 
     return [describe(address) for address in addresses]
 

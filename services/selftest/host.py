@@ -1,4 +1,4 @@
-"""What the steps need of a host, besides its services."""
+"""The interface between the test steps and the host under test."""
 
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol

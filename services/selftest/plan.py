@@ -50,7 +50,7 @@ STEP_DESCRIPTIONS: Final = {
 
 
 class Conditions(msgspec.Struct, frozen=True, kw_only=True):
-    """What decides the steps, besides the port's registers."""
+    """The host's configuration and the user's options, which select the steps together with the port's registers."""
 
     support: HostSupport | None = None  # None on the simulator
     running_mode: Mode | None = None  # of a real host's services; None if the test starts its own

@@ -111,7 +111,7 @@ def answer(
     passed = _list_passed(steps)
     skipped = [step.step for step in steps if step.result is Result.SKIPPED and step.step is not Step.LINUX_ALONE]
     failed = [step for step in steps if step.result is Result.FAIL]
-    # A device that Linux alone has lost for good also fails `restored`. Holdfast has no part in either.
+    # If the device does not return after `linux-alone`, `restored` fails too. Neither failure is caused by Holdfast.
     is_lost_by_linux = bool(failed and passed and failed[0].device_lost)
     if failed and not is_lost_by_linux:
         return (

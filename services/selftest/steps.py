@@ -33,7 +33,7 @@ _AFTER_FAILURE_REASON: Final = "an earlier step has failed"
 
 
 class Observed(NamedTuple):
-    """What a step has seen, and how its device is to be compared."""
+    """The observations of a step, and the rule for comparing its device afterwards."""
 
     summary: str
     survival: Survival

@@ -1,4 +1,4 @@
-"""What a hub costs as its fleet grows: `python -m tests.integration.fleet.bench [HOSTS...]`.
+"""Benchmark of a hub by number of hosts: `python -m tests.integration.fleet.bench [HOSTS...]`.
 
 Each host is a real NATS server that is joined as a leaf node. In place of its services, one client subscribes to their
 subjects and publishes the summary. An idle host sends nothing else to its hub. 500 hosts need about 8 GB.

@@ -1,4 +1,4 @@
-"""What the web UI reads and sends with several hosts: nothing without a browser, and only what a browser shows."""
+"""With several hosts, the web UI reads only the data that a connected browser shows."""
 
 import asyncio
 import contextlib

@@ -94,8 +94,9 @@ def init_hub(
 
 
 def _make_hub(servers: tuple[HubServer, ...]) -> Hub:
-    limits = {"history_gb": _DEFAULT_HISTORY_GB, "history_days": _DEFAULT_HISTORY_DAYS}
-    return Hub(secret=secrets.token_hex(), servers=servers, **limits)  # type: ignore[arg-type]
+    return Hub(
+        secret=secrets.token_hex(), servers=servers, history_gb=_DEFAULT_HISTORY_GB, history_days=_DEFAULT_HISTORY_DAYS
+    )
 
 
 def _start_and_apply(directory: Path, hub: Hub) -> str:

@@ -26,7 +26,8 @@ from .server import HubUnreachable, apply_configuration, run_systemctl
 DEFAULT_DIRECTORY: Final = Path("/etc/holdfast/hub")
 _DEFAULT_HISTORY_GB: Final = 16
 _DEFAULT_HISTORY_DAYS: Final = 90
-_SERVER_WAIT_S: Final = 20.0  # for a server that is starting, or a cluster that is electing its leader
+_SERVER_WAIT_S: Final = 20.0  # for a server that is starting
+_CLUSTER_WAIT_S: Final = 60.0  # during an election a request is dropped, so this must allow several timeouts
 _SERVER_REGEX: Final = re.compile(
     r"(?:\[(?P<v6>[0-9a-f:]+)\]|(?P<name>[a-z0-9][a-z0-9._-]*))(?::(?P<port>\d+))?", re.IGNORECASE
 )
@@ -204,8 +205,9 @@ def _require_hub(directory: Path) -> Path:
 def write_and_apply(directory: Path, hub: Hub, *, forget: str = "") -> None:
     """Save a change, and apply it to the running server. Raises Failure."""
     hub_store.write_hub(directory, hub, wall_clock())
+    wait_s = _CLUSTER_WAIT_S if len(hub.servers) > 1 else _SERVER_WAIT_S
     try:
-        apply_to_server(directory, hub, forget=forget, wait_s=_SERVER_WAIT_S)
+        apply_to_server(directory, hub, forget=forget, wait_s=wait_s)
     except HubUnreachable as error:
         raise HubUnreachable(f"{error}. The change is saved; start the hub, and repeat the command") from error
 

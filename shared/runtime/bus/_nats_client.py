@@ -263,7 +263,9 @@ class PatchedNatsClient(Client):
         """Mark the asyncio stream as TLS. nats-py does not, so asyncio would warn whenever TLS ends."""
         writer = getattr(self._transport, "_io_writer", None)
         if writer is not None and self._is_encrypted:
-            writer.transport.get_protocol()._over_ssl = True  # noqa: SLF001 - no public way
+            if (protocol := writer.transport.get_protocol()) is None:
+                raise ConnectionResetError("the server closed the connection after the TLS handshake")
+            protocol._over_ssl = True  # noqa: SLF001 - no public way
 
     async def _on_error(self, error: Exception) -> None:
         if self._opening:

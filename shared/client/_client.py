@@ -138,7 +138,10 @@ class HostClient(Session):
         )
 
     async def inject(self, what: str, where: str, **fields: Any) -> Injected:
-        """Inject an event into the simulator, or an error into a real port. `fields` are further request fields, such as `for_s`."""
+        """Inject an event into the simulator, or an error into a real port.
+
+        `fields` are further request fields, such as `for_s`.
+        """
         return await self.send_injection(await self.resolve_injection(what, where, **fields))
 
     async def resolve_injection(self, what: str, where: str, **fields: Any) -> Inject:

@@ -348,7 +348,8 @@ _INJECTION_NAME_ALIASES: Final = {"aer": "error"}
 class Inject(Message, frozen=True):
     """Inject one event, at once or after `after_s` seconds. The reply does not wait for the delay.
 
-    A real host accepts only `dpc` and `error`, without a delay, at the ports in HOLDFAST_INJECT. Over NATS, `target` may also be a slot, such as `slot:41`.
+    A real host accepts only `dpc` and `error`, without a delay, at the ports in HOLDFAST_INJECT. Over NATS, `target` may
+    also be a slot, such as `slot:41`.
     """
 
     always_strict: ClassVar[bool] = True

@@ -25,7 +25,7 @@ async def hosts(
 ) -> ExitCode:
     """List every host with its health, mode, version, open leases and when it was last heard from, the worst first.
 
-    On a hub, a host that has been silent for 90 s is unknown. Exits with 7 unless every host is healthy.
+    On a hub, a host that has been silent for 90 s is unknown. Exits with 7 if there is no host, or one is not healthy.
     """
     rows = await list_hosts(session.bus)
     shown = [row for row in rows if not unhealthy or row.health is not Health.HEALTHY]
@@ -37,7 +37,7 @@ async def hosts(
         if len(rows) > 1:
             counts = Counter(row.health for row in rows)
             print_status(f"{len(rows)} hosts: {', '.join(f'{count} {health}' for health, count in counts.items())}")
-    return ExitCode.OK if all(row.health is Health.HEALTHY for row in rows) else ExitCode.FAILED
+    return ExitCode.OK if {row.health for row in rows} == {Health.HEALTHY} else ExitCode.FAILED
 
 
 def _format_row(row: HostRow) -> tuple[object, ...]:

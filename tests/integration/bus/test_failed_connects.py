@@ -18,7 +18,9 @@ def hang_up_after_the_handshake(keys):
     """Yield the port of a server that does what an overloaded NATS server does when its TLS timeout expires."""
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(keys / "server.pem", keys / "server-key.pem")
-    tls.maximum_version = ssl.TLSVersion.TLSv1_2  # the server sends the last message, and the close can follow it at once
+    tls.maximum_version = (
+        ssl.TLSVersion.TLSv1_2
+    )  # the server sends the last message, and the close can follow it at once
 
     class Handler(socketserver.BaseRequestHandler):
         def handle(self):

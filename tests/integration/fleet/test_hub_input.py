@@ -31,6 +31,13 @@ async def test_a_mistake_creates_no_hub(tmp_path, arguments, text):
     assert not list(tmp_path.iterdir())
 
 
+async def test_a_hub_without_hosts_is_not_reported_as_healthy(tmp_path):
+    async with Fleet(tmp_path) as fleet:
+        await run("hub", "init", "--directory", fleet.servers[0].directory)
+        out, _ = await fleet.on_hub("hosts", code=ExitCode.FAILED)
+    assert "holdfast hub add" in out
+
+
 def make_credential(directory):
     hub = Hub(secret="s", servers=(HubServer("127.0.0.1", free_ports()),), history_gb=1, history_days=1)  # noqa: S106
     directory.mkdir()

@@ -36,9 +36,9 @@ _PASSWORD_BYTES: Final = 12
 
 
 def is_hub_directory(directory: Path) -> bool:
-    """Return whether `hub init` has written this directory. That of a joined host has a hub.json too."""
+    """Return whether `hub init` has written this directory."""
     with store.os_errors_as_usage_errors(directory):
-        return (directory / _STATE_FILE_NAME).exists() and not (directory / store.USERS_FILE_NAME).exists()
+        return (directory / _STATE_FILE_NAME).exists()
 
 
 @contextlib.contextmanager

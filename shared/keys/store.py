@@ -5,7 +5,7 @@
     users.conf                   for the NATS servers: the public key and permissions of each user
     <user>.nk                    a user's NKey seed; <user>-<host>.nk for one host, <user>-<name>.nk for one person
     page.password                the password of the web UI
-    hub.json                     the link to a hub, if the host has joined one
+    link.json                    the link to a hub, if the host has joined one
 
 Each file is replaced atomically. users.conf is written last, so it never lists a key that does not exist.
 """
@@ -33,7 +33,7 @@ CA_FILE_NAMES: Final = ("ca.pem", "ca-key.pem")
 SERVER_CERTIFICATE_FILE_NAMES: Final = ("server.pem", "server-key.pem")
 USERS_FILE_NAME: Final = "users.conf"
 SEED_FILE_SUFFIX: Final = ".nk"
-LINK_FILE_NAME: Final = "hub.json"
+LINK_FILE_NAME: Final = "link.json"
 PASSWORD_FILE_NAME: Final = "page.password"  # noqa: S105 - a file name
 _NON_SEED_FILES: Final = frozenset(
     {*CA_FILE_NAMES, *SERVER_CERTIFICATE_FILE_NAMES, USERS_FILE_NAME, PASSWORD_FILE_NAME, LINK_FILE_NAME}
@@ -149,6 +149,8 @@ def write_keys(directory: Path, keys: KeyDirectoryContents) -> tuple[str, ...]:
         directory.chmod(DIRECTORY_MODE)
         if not (directory / _GITIGNORE_FILE_NAME).exists():
             write_if_changed(directory / _GITIGNORE_FILE_NAME, b"*\n", MOUNTED_FILE_MODE)
+        if (link := keys.active_link) is not None:  # nats-server does not start without it
+            write_if_changed(Path(link.ca_file), link.credential.ca.encode(), MOUNTED_FILE_MODE)
         changed = [name for name, (text, mode) in files.items() if write_if_changed(directory / name, text, mode)]
         for name in list_key_files(directory):
             if name not in files:
@@ -174,7 +176,7 @@ def read_keys_to_keep(directory: Path, *, if_missing: bool, force: bool) -> KeyD
         raise UsageError(f"{directory} is not a key directory: it contains {others[0]}; use an empty or new directory")
     if existing_names and not (if_missing or force):
         raise UsageError(f"{directory} already has keys; --if-missing completes them, --force replaces them")
-    existing = read_keys(directory) if if_missing else KeyDirectoryContents((), {})
+    existing = read_keys(directory) if if_missing else KeyDirectoryContents((), {}, link=_read_link(directory))
     if existing.seed_by_user and existing.ca is None:  # every client would need the new CA
         missing = " and ".join(CA_FILE_NAMES)
         raise UsageError(f"{directory}: {missing} are missing or do not match; restore them, or use --force")

@@ -112,6 +112,7 @@ def check_hub(guest: Guest) -> None:
     pid = show(guest, "holdfast-hub", "MainPID")
     assert (guest.run(f"stat -c %a {_HUB}"), guest.run(f"stat -c %u /proc/{pid}") != "0") == ("700", True)
 
+    guest.run("chmod 750 /etc/holdfast")  # as a hardening role does
     join = 'holdfast hub add "$(hostname)" | holdfast join --json -'
     assert '"changed":true' in run_slow(guest, join)
     assert '"changed":false' in run_slow(guest, join)

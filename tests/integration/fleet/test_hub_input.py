@@ -61,13 +61,35 @@ async def test_a_join_that_fails_writes_nothing(tmp_path, host, cut, code, text)
     assert not (tmp_path / "host").exists()
 
 
-async def test_a_clone_of_a_joined_host_does_not_use_its_link(tmp_path):
-    keys = store.ensure_keys(tmp_path / "keys", "a")
-    link = HubLink(credential=make_credential(tmp_path / "hub"), ca_file="ca", machine=store.read_machine_fingerprint())
+def make_joined_keys(directory):
+    keys, ca_file = store.ensure_keys(directory / "keys", "a"), str(directory / "hub-ca.pem")
+    link = HubLink(
+        credential=make_credential(directory / "hub"), ca_file=ca_file, machine=store.read_machine_fingerprint()
+    )
     store.write_keys(keys, msgspec.structs.replace(store.read_keys(keys), link=link))
+    return keys, link
+
+
+@pytest.mark.parametrize("lost", ["hub-ca.pem", "keys/users.conf"])
+async def test_keys_init_restores_what_the_server_of_a_joined_host_reads(tmp_path, lost):
+    keys, _ = make_joined_keys(tmp_path)
+    content = (tmp_path / lost).read_bytes()
+    (tmp_path / lost).unlink()
+    await run("keys", "init", keys, "--if-missing")
+    assert (tmp_path / lost).read_bytes() == content
+
+
+async def test_replacing_the_keys_keeps_the_link(tmp_path):
+    keys, link = make_joined_keys(tmp_path)
+    await run("keys", "init", keys, "--force", "--hosts", "a")
+    assert store.read_keys(keys).link == link
+
+
+async def test_a_clone_of_a_joined_host_does_not_use_its_link(tmp_path):
+    keys, link = make_joined_keys(tmp_path)
     await run("keys", "init", keys, "--if-missing")
     assert "leafnodes" in (keys / "users.conf").read_text()
-    (keys / "hub.json").write_bytes(msgspec.json.encode(msgspec.structs.replace(link, machine="another")))
+    (keys / store.LINK_FILE_NAME).write_bytes(msgspec.json.encode(msgspec.structs.replace(link, machine="another")))
     _, err = await run("keys", "init", keys, "--if-missing")
     assert "copied from another machine" in err
     assert "leafnodes" not in (keys / "users.conf").read_text()

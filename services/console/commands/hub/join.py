@@ -21,7 +21,9 @@ from .commands import parse_host_name
 from .server import read_last_summary, run_systemctl
 
 DEFAULT_KEYS: Final = Path("/etc/holdfast/keys")
-_HUB_CA_FILE_NAME: Final = "hub-ca.pem"  # beside the key directory, which the server's user cannot enter
+# The server's user cannot enter the key directory, and perhaps not /etc/holdfast. `keys init` restores either file.
+_HUB_CA_FILE_NAME: Final = "hub-ca.pem"  # beside the key directory
+_PACKAGED_HUB_CA_FILE: Final = Path("/run/holdfast-hub-ca.pem")
 _NATS_UNIT: Final = "holdfast-nats.service"
 _PENDING_RESTART_FILE_NAME: Final = ".holdfast-keys-restart"
 
@@ -56,10 +58,8 @@ def join(
             f"another machine has joined as {own_name}. If this one replaces it or was reinstalled, join with the "
             f"output of `holdfast hub add {own_name} --replace`; otherwise give this one another name",
         )
-    ca_file = keys.absolute().parent / _HUB_CA_FILE_NAME
+    ca_file = _PACKAGED_HUB_CA_FILE if keys == DEFAULT_KEYS else keys.absolute().parent / _HUB_CA_FILE_NAME
     link = HubLink(credential=credential, ca_file=str(ca_file), machine=store.read_machine_fingerprint())
-    with store.os_errors_as_usage_errors(ca_file):
-        store.write_if_changed(ca_file, credential.ca.encode(), store.MOUNTED_FILE_MODE)
     changed = _store_link(keys, existing, link)
     if as_json:
         print_json({"host": own_name, "changed": changed})

@@ -29,7 +29,7 @@ _MAX_CONCURRENT_HOSTS: Final = 16
 _MAX_HOSTS_LISTED: Final = 8  # in an error message
 _HOST_COMPONENT: Final = "host"
 _NEVER_HEARD_REASON: Final = (
-    "no summary has arrived: the host has not run `holdfast join`, cannot reach the hub, or runs a release before 0.4.0"
+    "no summary has arrived: the host has not run `holdfast join`, or runs a release before 0.4.0"
 )
 
 

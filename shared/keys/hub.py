@@ -7,7 +7,7 @@ Each host has its own NATS server, which is a leaf node of the hub. No service r
     HOSTS     one user for each host, limited to that host's subjects
     EVENTS    a stream with a copy of each host's events (a source)
     SUMMARIES a stream with the last summaries
-    JOINING   one user for each host, with which `holdfast join` reads that host's last summary
+    JOINING   one user for each host, with which `holdfast join` reads that host's last summary, and sends its first
     people    an account for each key, as on a host. Requests go to HOSTS, and reads to EVENTS and SUMMARIES
 
 A source answers flow control with an empty message on any subject that its host names, with no check of permissions.
@@ -168,6 +168,7 @@ def _render_accounts(hub: Hub, people: Mapping[str, str]) -> dict[str, Any]:
         SUMMARIES_ACCOUNT: _render_stream_account(hub, SUMMARIES_ACCOUNT, summaries),
         _JOINING: {
             "users": [_render_check_user(hub, host) for host in hub.active_hosts],
+            "exports": [{"stream": summaries}],
             "imports": [
                 {"service": {"account": SUMMARIES_ACCOUNT, "subject": last_summaries}, "to": last_summary_subject("*")}
             ],
@@ -175,6 +176,7 @@ def _render_accounts(hub: Hub, people: Mapping[str, str]) -> dict[str, Any]:
         SYSTEM_ACCOUNT: {"users": [{"nkey": public_key(hub.derive_seed(SYSTEM_ACCOUNT))}]},
     }
     accounts[EVENTS_ACCOUNT]["imports"] += _imports("service", HOSTS_ACCOUNT, sources)
+    accounts[SUMMARIES_ACCOUNT]["imports"] += _imports("stream", _JOINING, (summaries,))
     accounts[SUMMARIES_ACCOUNT]["exports"].append(_export_read(last_summaries, streamed=False))
     imports = [
         *(
@@ -238,7 +240,9 @@ def _render_link_user(hub: Hub, host: str) -> dict[str, Any]:
 
 def _render_check_user(hub: Hub, host: str) -> dict[str, Any]:
     key = public_key(hub.derive_seed("check", host))
-    granted = Permissions(publish=(last_summary_subject(host),), subscribe=(f"{permissions.inbox_prefix(key)}.>",))
+    granted = Permissions(
+        publish=(last_summary_subject(host), subjects.summary(host)), subscribe=(f"{permissions.inbox_prefix(key)}.>",)
+    )
     return users.render_user(key, granted) | {"allowed_connection_types": ["STANDARD"]}
 
 

@@ -31,7 +31,7 @@ class HubServer(msgspec.Struct, frozen=True):
 class JoinCredential(msgspec.Struct, frozen=True, kw_only=True):
     """All that one host needs to join a hub, as `holdfast hub add` prints it.
 
-    `link_seed` is for the leaf node connection. `check_seed` can only read this host's last summary.
+    `link_seed` is for the leaf node connection. `check_seed` can only read and send this host's summary.
     """
 
     host: str

@@ -31,6 +31,14 @@ class AdminConnection:
         except nats.errors.Error as error:
             raise NoReply(str(error)) from error
 
+    async def publish(self, subject: str, payload: bytes) -> None:
+        """Return when the server has received the message. Raises NoReply."""
+        try:
+            await self._client.publish(subject, payload)
+            await self._client.flush(_TIMEOUT_S)
+        except nats.errors.Error as error:
+            raise NoReply(str(error)) from error
+
 
 @contextlib.asynccontextmanager
 async def connect_admin(url: str, tls: ssl.SSLContext, seed: bytes) -> AsyncIterator[AdminConnection]:

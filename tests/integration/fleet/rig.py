@@ -92,6 +92,7 @@ class Cable:
     def __init__(self, hub_port):
         self.port, self._hub_port = free_ports(), hub_port
         self.connected = asyncio.Event()
+        self.connections_to_drop = 0
         self._servers, self._tasks = [], set()
 
     async def __aenter__(self):
@@ -117,6 +118,9 @@ class Cable:
     async def _forward(self, port, reader, writer):
         self._tasks.add(asyncio.current_task())
         with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.CancelledError):
+            if self.connections_to_drop:
+                self.connections_to_drop -= 1
+                return
             await self.connected.wait()
             hub_reader, hub_writer = await asyncio.open_connection("127.0.0.1", port)
             await asyncio.gather(self._copy(reader, hub_writer), self._copy(hub_reader, writer))

@@ -153,7 +153,7 @@ async def test_the_credential_of_one_host_cannot_read_forge_or_command_another(f
             assert await stored_sequences(fleet, "b", 1) == [1003]
             assert [event.seq for event in live if event.seq > 1000] == [1003]
         await fleet.assert_hub_has_every_event_once("a")
-        assert (await fleet.hosts())["a"]["last_heard"] is None
+        assert (await fleet.hosts())["a"]["mode"] is None  # a has no monitor
 
         # JetStream answers a source's flow control on whichever subject the host names.
         creations = (json.loads(item.data) for item in received if ".CONSUMER.CREATE." in item.subject)
@@ -169,7 +169,7 @@ async def test_the_credential_of_one_host_cannot_read_forge_or_command_another(f
             await have_the_hub_publish(subject)
         await b.store_event(1004)
         assert await stored_sequences(fleet, "b", 2) == [1003, 1004]
-        assert {name: bool(row["last_heard"]) for name, row in (await fleet.hosts()).items()} == {"a": False, "b": True}
+        assert {name: row["mode"] for name, row in (await fleet.hosts()).items()} == {"a": None, "b": "protect"}
         async with fleet.connect("a") as viewer:
             assert (await viewer.status()).ports[0].state == "on"
 

@@ -11,7 +11,7 @@ from holdfast.shared.keys.hub import Hub, JoinedHost
 from holdfast.shared.keys.link import HubLink, HubServer
 from holdfast.shared.runtime import wall_clock
 
-from .rig import Fleet, free_ports, run
+from .rig import Cable, Fleet, free_ports, run
 
 
 @pytest.mark.parametrize(
@@ -59,6 +59,32 @@ async def test_a_join_that_fails_writes_nothing(tmp_path, host, cut, code, text)
     _, err = await run("join", tmp_path / "a.json", "--keys", tmp_path / "host/keys", code=code, HOLDFAST_HOST=host)
     assert text in err
     assert not (tmp_path / "host").exists()
+
+
+async def test_a_second_machine_is_refused_before_the_first_has_started(tmp_path):
+    async with Fleet(tmp_path) as fleet:
+        credential = await fleet.add("a")
+        await fleet.join(credential, "a", machine="first")
+        _, err = await fleet.join(credential, "a", machine="second", code=ExitCode.POLICY)
+        assert "another machine has joined as a" in err
+        await fleet.join(credential, "a", machine="first")
+        assert (await fleet.hosts())["a"]["health"] == "unknown"
+
+
+async def test_join_repeats_a_connection_that_the_hub_has_dropped(tmp_path):
+    """A hub does that while it reloads for another host."""
+
+    async with Fleet(tmp_path) as fleet, Cable(fleet.servers[0].port) as cable:
+        cable.connections_to_drop = 3
+        await fleet.join(cable.reroute(await fleet.add("a")), "a")
+        assert cable.connections_to_drop == 0
+
+
+async def test_join_says_how_to_move_from_a_central_server(tmp_path):
+    (tmp_path / "a.json").write_bytes(msgspec.json.encode(make_credential(tmp_path / "hub")))
+    (store.ensure_keys(tmp_path / "keys", "a") / "ca-key.pem").unlink()
+    _, err = await run("join", tmp_path / "a.json", "--keys", tmp_path / "keys", code=ExitCode.USAGE, HOLDFAST_HOST="a")
+    assert "move from a central server" in err
 
 
 def make_joined_keys(directory):

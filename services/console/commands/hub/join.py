@@ -3,6 +3,7 @@
 import os
 import socket
 import ssl
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -10,15 +11,17 @@ import msgspec
 
 from holdfast.shared.command.connection import run_coroutine
 from holdfast.shared.failures import ExitCode, Failure, UsageError
+from holdfast.shared.health import Assessment, Health
 from holdfast.shared.keys import store
 from holdfast.shared.keys.link import HubLink, JoinCredential, fingerprint
-from holdfast.shared.runtime import public_key
+from holdfast.shared.protocol.hosts import HostSummary
+from holdfast.shared.runtime import public_key, wall_clock
 from holdfast.shared.terminal.options import JsonOption
 from holdfast.shared.terminal.output import print_json, print_status, read_input_file
 from holdfast.shared.terminal.parameters import Argument, Option
 
 from .commands import parse_host_name
-from .server import read_last_summary, run_systemctl
+from .server import claim_name, run_systemctl
 
 DEFAULT_KEYS: Final = Path("/etc/holdfast/keys")
 # The server's user cannot enter the key directory, and perhaps not /etc/holdfast. `keys init` restores either file.
@@ -49,10 +52,13 @@ def join(
         raise Failure(
             ExitCode.POLICY, f"this credential is for {credential.host}, but this host is {own_name}; {advice}"
         )
-    last = run_coroutine(read_last_summary(credential))
-    existing = store.read_keys(store.ensure_keys(keys, own_name))
-    assert existing.ca is not None
-    if last is not None and last.installation != fingerprint(existing.ca.certificate_pem):
+    found = store.read_keys(keys)
+    if found.seed_by_user and found.ca is None:
+        raise UsageError(
+            f"{keys} has no CA key, so it is not that of this host's own NATS server. To move from a central server to a "
+            "hub, move this directory away, remove HOLDFAST_NATS_URL from the services' settings, and join again"
+        )
+    if not run_coroutine(claim_name(credential, partial(_make_first_summary, keys, own_name))):
         raise Failure(
             ExitCode.POLICY,
             f"another machine has joined as {own_name}. If this one replaces it or was reinstalled, join with the "
@@ -60,10 +66,20 @@ def join(
         )
     ca_file = _PACKAGED_HUB_CA_FILE if keys == DEFAULT_KEYS else keys.absolute().parent / _HUB_CA_FILE_NAME
     link = HubLink(credential=credential, ca_file=str(ca_file), machine=store.read_machine_fingerprint())
-    changed = _store_link(keys, existing, link)
+    changed = _store_link(keys, store.read_keys(keys), link)
     if as_json:
         print_json({"host": own_name, "changed": changed})
     print_status(f"{own_name} has {'' if changed else 'already '}joined {credential.servers[0].name}")
+
+
+def _make_first_summary(keys: Path, host: str) -> HostSummary:
+    """Create the host's keys if they are missing, and return a summary that identifies them."""
+    ca = store.read_keys(store.ensure_keys(keys, host)).ca
+    assert ca is not None
+    waiting = Assessment("host", Health.UNKNOWN, "it has joined, but its monitor has not reported yet")
+    return HostSummary(
+        at=wall_clock(), health=waiting.health, problems=(waiting,), installation=fingerprint(ca.certificate_pem)
+    )
 
 
 def leave(keys: KeysOption = DEFAULT_KEYS) -> None:

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import ssl
 import subprocess
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from pathlib import Path
 from typing import Any, Final
 
@@ -13,12 +13,13 @@ import msgspec
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.keys import hub as layout
 from holdfast.shared.keys.link import HubServer, JoinCredential
-from holdfast.shared.protocol import ProtocolError, decode, subjects
+from holdfast.shared.protocol import ProtocolError, decode, encode, subjects
 from holdfast.shared.protocol.hosts import HostSummary
 from holdfast.shared.runtime import BusAuthError, BusUnreachable, NoReply, public_key
 from holdfast.shared.runtime.bus import AdminConnection, connect_admin
 
 _RETRY_S: Final = 0.5
+_JOIN_RETRIES: Final = 3
 _X509_NO_CHECK_TIME: Final = 0x200000  # X509_V_FLAG_NO_CHECK_TIME of OpenSSL
 _MAX_CONNECTIONS: Final = 1 << 16
 _STREAM_NOT_FOUND: Final = 10059
@@ -31,6 +32,13 @@ class HubUnreachable(Failure):
 
     def __init__(self, message: str) -> None:
         super().__init__(ExitCode.UNREACHABLE, message)
+
+
+class CredentialRefused(Failure):
+    """The hub does not know a key."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(ExitCode.DENIED, message)
 
 
 @contextlib.asynccontextmanager
@@ -51,7 +59,7 @@ async def _connect(servers: Iterable[HubServer], tls: ssl.SSLContext, seed: byte
                 advice = "check this machine's clock; if it is right, run `holdfast hub init` on the hub"
                 raise Failure(ExitCode.UNTRUSTED, f"{hub} is not trusted: {error}; {advice}") from error
             advice = "it was revoked or replaced; get the current one with `holdfast hub add`"
-            raise Failure(ExitCode.DENIED, f"{hub} does not accept this credential: {advice}") from error
+            raise CredentialRefused(f"{hub} does not accept this credential: {advice}") from error
         else:
             return
     raise HubUnreachable("; ".join(problems))
@@ -109,17 +117,29 @@ async def _call(client: AdminConnection, subject: str, request: dict[str, Any] |
     return result if error is None else None
 
 
-async def read_last_summary(credential: JoinCredential) -> HostSummary | None:
-    """Check a credential against its hub, and return the last summary under its host name. Raises Failure."""
-    async with _connect(
-        credential.servers, ssl.create_default_context(cadata=credential.ca), credential.check_seed.encode()
-    ) as client:
-        reply = await client.request(layout.last_summary_subject(credential.host))
-    try:
-        summary: HostSummary = decode(reply, HostSummary)
-    except ProtocolError:  # a status without a payload: there is none
-        return None
-    return summary
+async def claim_name(credential: JoinCredential, make_summary: Callable[[], HostSummary]) -> bool:
+    """Check a credential against its hub, and return whether its host name is this installation's. Raises Failure.
+
+    `make_summary` is called once the hub has accepted the credential. If the hub has no summary under that name, it gets
+    this one, so that a second machine is refused even before the services of the first have started.
+    """
+    for _ in range(_JOIN_RETRIES):
+        # While a hub reloads for another host, it drops or refuses the connections that are being set up.
+        with contextlib.suppress(HubUnreachable, CredentialRefused):
+            return await _claim_name_once(credential, make_summary)
+        await asyncio.sleep(_RETRY_S)
+    return await _claim_name_once(credential, make_summary)
+
+
+async def _claim_name_once(credential: JoinCredential, make_summary: Callable[[], HostSummary]) -> bool:
+    tls = ssl.create_default_context(cadata=credential.ca)
+    async with _connect(credential.servers, tls, credential.check_seed.encode()) as client:
+        reply, own = await client.request(layout.last_summary_subject(credential.host)), make_summary()
+        try:
+            last: HostSummary = decode(reply, HostSummary)
+        except ProtocolError:  # a status without a payload: there is none
+            await client.publish(subjects.summary(credential.host), encode(last := own))
+    return last.installation == own.installation
 
 
 def run_systemctl(*arguments: str) -> bool:

@@ -73,7 +73,7 @@ class CertificateWithKey(NamedTuple):
         return True
 
 
-def create_ca(now: dt.datetime) -> CertificateWithKey:
+def create_ca(now: dt.datetime, days: int = CA_VALIDITY_DAYS) -> CertificateWithKey:
     """Create a self-signed CA."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "Holdfast")])
@@ -82,7 +82,7 @@ def create_ca(now: dt.datetime) -> CertificateWithKey:
         key_agreement=False, key_cert_sign=True, crl_sign=True, encipher_only=False, decipher_only=False,
     )  # fmt: skip
     certificate = (
-        _make_certificate_builder(name, name, key, now, CA_VALIDITY_DAYS)
+        _make_certificate_builder(name, name, key, now, days)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(key_usage, critical=True)
         .sign(key, hashes.SHA256())

@@ -32,6 +32,7 @@ SETTINGS_FILE_NAME: Final = "operator.env"
 _STATE_FILE_NAME: Final = "hub.json"
 _SERVER_DIRECTORY_MODE: Final = 0o755  # the server runs as another user, and sees only this directory
 _CLOCK_TOLERANCE: Final = dt.timedelta(days=2)  # a host whose clock is hours off must still connect, and be reported
+_CA_VALIDITY_DAYS: Final = 40 * 365  # it is in the credential of every host, so it cannot be renewed
 _PASSWORD_BYTES: Final = 12
 
 
@@ -82,7 +83,7 @@ def write_hub(directory: Path, hub: Hub, now: dt.datetime, days: int = certifica
     ca = store.read_certificate_pair(directory, store.CA_FILE_NAMES)
     if ca is None and hub.hosts:
         raise UsageError(f"{directory}: ca.pem or ca-key.pem is missing or damaged; restore them from a backup")
-    ca = ca or certificates.create_ca(now - _CLOCK_TOLERANCE)
+    ca = ca or certificates.create_ca(now - _CLOCK_TOLERANCE, _CA_VALIDITY_DAYS)
     names = [server.name for server in hub.servers]
     server = store.read_certificate_pair(server_directory, store.SERVER_CERTIFICATE_FILE_NAMES)
     is_usable = server is not None and ca.is_issuer_of(server) and {*names} <= {*server.subject_alt_names}

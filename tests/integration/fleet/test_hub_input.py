@@ -87,6 +87,32 @@ async def test_join_says_how_to_move_from_a_central_server(tmp_path):
     assert "move from a central server" in err
 
 
+async def test_an_interrupted_replacement_skips_no_credential(tmp_path):
+    async with Fleet(tmp_path) as fleet:
+        (server,) = fleet.servers
+        await fleet.add("a")
+        server.kill()
+        await run("hub", "add", "a", "--replace", "--directory", server.directory, code=ExitCode.UNREACHABLE)
+        await server.start()
+        await fleet.add("a", "--replace")
+        assert hub_store.read_hub(server.directory).hosts["a"].generation == 2
+
+
+async def test_a_copied_directory_of_a_cluster_needs_its_member_number(tmp_path):
+    names = ",".join(f"127.0.0.1:{free_ports()}" for _ in range(3))
+    await run("hub", "init", names, "--member", 1, "--directory", tmp_path)
+    _, err = await run("hub", "init", "--directory", tmp_path, code=ExitCode.USAGE)
+    assert "add --member" in err
+
+
+def test_the_ca_outlasts_the_renewed_certificate_of_a_hub(tmp_path):
+    make_credential(hub := tmp_path / "hub")
+    hub_store.write_hub(hub, hub_store.read_hub(hub), later := wall_clock() + dt.timedelta(days=3660))
+    ca = store.read_certificate_pair(hub, store.CA_FILE_NAMES).certificate
+    server = store.read_certificate_pair(hub / "server", store.SERVER_CERTIFICATE_FILE_NAMES).certificate
+    assert later < server.not_valid_after_utc < ca.not_valid_after_utc
+
+
 def make_joined_keys(directory):
     keys, ca_file = store.ensure_keys(directory / "keys", "a"), str(directory / "hub-ca.pem")
     link = HubLink(

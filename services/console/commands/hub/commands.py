@@ -86,7 +86,7 @@ def init_hub(
                 )
             hub = msgspec.structs.replace(hub, servers=given)
         limits = {"history_gb": history_gb or hub.history_gb, "history_days": history_days or hub.history_days}
-        hub = msgspec.structs.replace(hub, member=_choose_member(hub, member, is_new=is_new), **limits)
+        hub = msgspec.structs.replace(hub, member=_choose_member(hub, member), **limits)
         changed = hub_store.write_hub(directory, hub, wall_clock())
         message = _start_and_apply(directory, hub)
     if as_json:
@@ -131,7 +131,7 @@ def _parse_servers(text: str) -> tuple[HubServer, ...]:
     return tuple(servers)
 
 
-def _choose_member(hub: Hub, given: int | None, *, is_new: bool) -> int:
+def _choose_member(hub: Hub, given: int | None) -> int:
     """Return the index of this machine among the servers."""
     if given is not None and given > len(hub.servers):
         raise UsageError(f"--member {given}: the hub has only {len(hub.servers)} servers")
@@ -139,9 +139,9 @@ def _choose_member(hub: Hub, given: int | None, *, is_new: bool) -> int:
         return (given or 1) - 1
     own = socket.gethostname().partition(".")[0]
     matching = [index for index, server in enumerate(hub.servers) if server.name.partition(".")[0] == own]
-    if len(matching) != 1 and is_new:
+    if len(matching) != 1:  # the stored index may have been copied from another server
         raise UsageError(f"cannot tell which of the servers is this machine ({own}); add --member N, counting from 1")
-    return matching[0] if len(matching) == 1 else hub.member
+    return matching[0]
 
 
 def add_host(
@@ -153,8 +153,8 @@ def add_host(
 ) -> None:
     """Add a host to this hub, and print its credential for `holdfast join`.
 
-    The credential is a secret, and is valid for that host alone. Repeating the command prints the same one. Nothing is
-    restarted. In a cluster, run it on every server.
+    The credential is a secret, and is valid for that host alone. Without --replace, a repetition prints the same one.
+    Nothing is restarted. In a cluster, run it on every server.
     """
     host = parse_host_name(name)
     with hub_store.lock_directory(_require_hub(directory)):
@@ -168,8 +168,13 @@ def add_host(
             full_name=name if "." in name or is_new_machine else entry.full_name,
             generation=entry.generation + is_new_machine,
         )
-        hub = msgspec.structs.replace(hub, hosts=hub.hosts | {host: entry})
-        write_and_apply(directory, hub, forget=host if is_new_machine else "")
+        before, hub = hub, msgspec.structs.replace(hub, hosts=hub.hosts | {host: entry})
+        try:
+            write_and_apply(directory, hub, forget=host if is_new_machine else "")
+        except BaseException:
+            # Otherwise a repetition would skip a generation, and the servers of a cluster would issue different keys.
+            hub_store.write_hub(directory, before, wall_clock())
+            raise
     print_json(hub.make_credential(host, (directory / store.CA_FILE_NAMES[0]).read_bytes()))
 
 
@@ -209,7 +214,7 @@ def write_and_apply(directory: Path, hub: Hub, *, forget: str = "") -> None:
     try:
         apply_to_server(directory, hub, forget=forget, wait_s=wait_s)
     except HubUnreachable as error:
-        raise HubUnreachable(f"{error}. The change is saved; start the hub, and repeat the command") from error
+        raise HubUnreachable(f"{error}. Check that the hub is running, and repeat the command") from error
 
 
 def apply_to_server(directory: Path, hub: Hub, *, forget: str = "", wait_s: float = 0.0) -> None:

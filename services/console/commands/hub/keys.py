@@ -38,10 +38,10 @@ def revoke_key(directory: Path, person: str) -> None:
     with hub_store.lock_directory(directory), store.os_errors_as_usage_errors(directory):
         for file in (files := _find_keys(directory, person)):
             file.unlink()
-        write_and_apply(directory, hub_store.read_hub(directory))
+        write_and_apply(directory, hub := hub_store.read_hub(directory))
     if not files:
         raise UsageError(f"{person} has no personal key in {directory}")
-    print_status(f"{files[0].name} is revoked")
+    print_status(f"{files[0].name} is revoked{' here; repeat this on the other servers' * (len(hub.servers) > 1)}")
 
 
 def show_keys(directory: Path, *, as_json: bool) -> None:

@@ -76,7 +76,9 @@ async def history(
     lease: Annotated[str | None, Option(help="Show only the events of this lease; give its full id.")] = None,
     since: SinceOption = None,
     until: UntilOption = None,
-    limit: Annotated[int | None, Option(min=1, metavar="N", help="Show only the last N events.")] = None,
+    limit: Annotated[
+        int | None, Option(min=1, metavar="N", help="Show only the N events that were stored last.")
+    ] = None,
     all_hosts: AllHostsOption = False,
     explain: ExplainOption = False,
     verbose: VerboseOption = False,
@@ -189,10 +191,11 @@ async def _read_stored_events(
     first, count = 1, 0
     if limit is not None or after is not None:
         first = 0
-        async for sequence, event in session.read_events_newest_first(ports=ports):
-            # On a hub, the backlog of one host follows the newer events of the others.
-            is_past = after is not None and event.at < after - _MAX_TIMESTAMP_DISORDER and session.host != _ALL_HOSTS
-            if count == limit or is_past:
+        oldest = None if after is None else after - _MAX_TIMESTAMP_DISORDER
+        # On a hub, the backlog of one host follows the newer events of the others. Only the hub's own times are in order.
+        stored_after, created_after = (oldest, None) if session.host == _ALL_HOSTS else (None, oldest)
+        async for sequence, event in session.read_events_newest_first(ports=ports, stored_after=stored_after):
+            if count == limit or (created_after is not None and event.at < created_after):
                 break
             if matches(event):
                 first, count = sequence, count + 1

@@ -242,9 +242,16 @@ class Bus(Protocol):
         """
 
     def read_events_newest_first(
-        self, subjects: tuple[str, ...] = (), *, before_sequence: int | None = None
+        self,
+        subjects: tuple[str, ...] = (),
+        *,
+        before_sequence: int | None = None,
+        stored_after: datetime | None = None,
     ) -> AsyncIterator[tuple[int, Event]]:
-        """Iterate lazily over stored events and their sequence numbers, newest first."""
+        """Iterate lazily over stored events and their sequence numbers, newest first.
+
+        With `stored_after`, it may end at the first event that the server has stored before that time.
+        """
 
     async def watch_events(self, subject: str, handler: Callable[[Event], object]) -> Subscription:
         """Deliver events as they are published, without history or any delivery guarantee (core NATS)."""

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import re
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from datetime import datetime
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -308,10 +309,14 @@ class NatsBus:
         return self._reader.read(subjects, since_sequence, follow=follow)
 
     def read_events_newest_first(
-        self, subjects: tuple[str, ...] = (), *, before_sequence: int | None = None
+        self,
+        subjects: tuple[str, ...] = (),
+        *,
+        before_sequence: int | None = None,
+        stored_after: datetime | None = None,
     ) -> AsyncIterator[tuple[int, Event]]:
         """Iterate over stored events, newest first."""
-        return self._reader.read_backwards(subjects, before_sequence)
+        return self._reader.read_backwards(subjects, before_sequence, stored_after)
 
     async def list_joined_hosts(self) -> tuple[str, ...]:
         """Return the hosts that have been added to the hub."""

@@ -8,6 +8,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
+from datetime import datetime
 from math import inf
 from typing import Final
 
@@ -158,7 +159,9 @@ class EventReader:
                 return current, 1
         return stream, first
 
-    async def read_backwards(self, filters: tuple[str, ...], before: int | None) -> AsyncIterator[tuple[int, Event]]:
+    async def read_backwards(
+        self, filters: tuple[str, ...], before: int | None, stored_after: datetime | None = None
+    ) -> AsyncIterator[tuple[int, Event]]:
         """Iterate backwards from the end, or from before a sequence number. Sparse windows grow."""
         fetcher = BatchFetcher(self._streams, filters)
         try:
@@ -176,6 +179,8 @@ class EventReader:
                     messages += (message for message in batch if stream_sequence(message) < end)
                     first = stream_sequence(batch[-1]) + 1 if batch else end
                 for message in reversed(messages):
+                    if stored_after is not None and stored_at(message) < stored_after:
+                        return
                     if (event := self._decode_if_matching(message, filters)) is not None:
                         yield stream_sequence(message), event
                 end = begin
@@ -284,6 +289,12 @@ def check_event_host(event: Event, subject: str) -> None:
     """Raise ProtocolError unless an event names the host of its subject. NATS authorises only the subject."""
     if subject.split(".")[1:2] != [event.host]:
         raise ProtocolError(f"it claims to be from host {event.host!r}")
+
+
+def stored_at(message: Msg) -> datetime:
+    """Return when the server stored a message from a direct get, by its own clock."""
+    assert message.headers is not None
+    return datetime.fromisoformat(message.headers["Nats-Time-Stamp"])
 
 
 def stream_sequence(message: Msg) -> int:

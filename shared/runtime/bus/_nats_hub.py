@@ -11,7 +11,7 @@ from holdfast.shared.runtime import timeouts
 
 from ._bus import BusError, ReceivedSummary
 from ._nats_errors import translate_errors
-from ._nats_events import BatchFetcher, stream_sequence
+from ._nats_events import BatchFetcher, stored_at, stream_sequence
 from ._nats_streams import StreamManager
 
 
@@ -48,7 +48,7 @@ async def read_summaries(streams: StreamManager) -> tuple[ReceivedSummary, ...]:
     summaries = []
     for message in messages:
         assert message.headers is not None
-        received = datetime.fromisoformat(message.headers["Nats-Time-Stamp"])
+        received = stored_at(message)
         summary: HostSummary | None
         try:
             summary = decode(message.data, HostSummary)

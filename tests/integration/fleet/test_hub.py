@@ -243,3 +243,12 @@ async def test_hosts_lists_the_worst_first_and_reports_a_wrong_clock(fleet, tmp_
 async def test_history_across_hosts_names_each_host(fleet):
     out, _ = await fleet.on_hub("history", "--all-hosts", "--since", "1h")
     assert {line.split()[2] for line in out.splitlines() if line[:4].isdigit()} >= {"a", "b", "d"}
+
+
+async def test_a_search_by_time_does_not_read_the_older_history(fleet):
+    async with fleet.connect("a") as session:
+        assert [
+            item async for item in session.bus.read_events_newest_first(stored_after=wall_clock() - timedelta(days=1))
+        ]
+        later = wall_clock() + timedelta(days=1)
+        assert not [item async for item in session.bus.read_events_newest_first(stored_after=later)]

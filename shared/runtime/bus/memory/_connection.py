@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import contextvars
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from datetime import datetime
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -155,7 +156,11 @@ class MemoryBus:
             await wait_for_first(event_stored.wait(), timeout_s=timeouts.JETSTREAM_REPLY_TIMEOUT_S)
 
     async def read_events_newest_first(
-        self, subjects: tuple[str, ...] = (), *, before_sequence: int | None = None
+        self,
+        subjects: tuple[str, ...] = (),
+        *,
+        before_sequence: int | None = None,
+        stored_after: datetime | None = None,  # noqa: ARG002 - this server records no times
     ) -> AsyncIterator[tuple[int, Event]]:
         """Iterate over stored events, newest first."""
         stored = self._server.events

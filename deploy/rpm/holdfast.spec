@@ -66,9 +66,6 @@ if [ -d /run/systemd/system ]; then
     systemctl daemon-reload
     systemctl try-restart holdfast-nats.service 'holdfast@*' holdfast-page.service holdfast-monitor.service \
         holdfast-hub.service || :
-    if systemctl --quiet is-active holdfast.target; then
-        systemctl start holdfast.target || : # the services that the previous release did not have
-    fi
 fi
 
 %files

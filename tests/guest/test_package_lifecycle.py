@@ -71,6 +71,7 @@ def test_an_upgrade_from_0_3_0_keeps_changed_settings_and_an_open_hold(guest, pa
     debian.wait_for_services(guest)
     assert not pids & debian.main_pids(guest)
     assert guest.run(CONFIGURATION) == configuration
+    assert debian.is_active(guest, "holdfast-monitor")
     tool.finish()
     assert tool.client.wait()[0] == 0, tool.output()
     status = guest.run("holdfast status --json")

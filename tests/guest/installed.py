@@ -26,6 +26,14 @@ while True:
     header = query[:2] + bytes.fromhex(f"8180 0001 000{len(answers)} 0000 0000")
     server.sendto(header + question + b"".join(answers), client)
 """
+_WEB_UI_PAGE: Final = Path(__file__).parents[2] / "docs/reference/web-ui.md"
+# Reads the web UI's stream until it has the row of a host. Only the overview has such rows.
+_AWAIT_OVERVIEW: Final = """
+import base64, http.client, sys
+connection = http.client.HTTPConnection("127.0.0.1", 9480)
+connection.request("GET", "/events", headers={"Authorization": b"Basic " + base64.b64encode(b"a:" + sys.argv[1].encode())})
+sys.exit(not any(b"summary//" in line for line in connection.getresponse()))
+"""
 SLOW_S: Final = 600.0
 
 
@@ -120,7 +128,22 @@ def check_hub(guest: Guest) -> None:
     guest.eventually(lambda: '"mode":"protect"' in run_slow(guest, f"{on_hub} hosts --json || true"), "the summary")
     assert PORTS[0] in run_slow(guest, f'{on_hub} status --host "$(hostname)"')
     assert show(guest, "holdfast-hub", "MainPID") == pid
+    _check_web_ui_of_hub(guest)
     guest.run(f"kill {name_server.pid}")
+
+
+def _check_web_ui_of_hub(guest: Guest) -> None:
+    """With the drop-in of the manual, the unit shows the hub's hosts to a user with the hub's password."""
+    drop_in, directory = _WEB_UI_PAGE.read_text().split("```ini\n")[1].partition("```")[0], "/run/systemd/system"
+    write = f'mkdir {directory}/holdfast-page.service.d; echo "$TEXT" > {directory}/holdfast-page.service.d/hub.conf'
+    assert guest.start(write, TEXT=drop_in).wait()[0] == 0
+    run_slow(
+        guest, "systemctl add-wants holdfast-hub holdfast-page; systemctl daemon-reload; systemctl start holdfast-page"
+    )
+    program = f'timeout 300 python3 -I -c "$PROGRAM" "$(cat {_HUB}/page.password)"'
+    code, output = guest.start(program, PROGRAM=_AWAIT_OVERVIEW).wait(SLOW_S)
+    assert code == 0, f"{output}\n{journal(guest)}"
+    run_slow(guest, f"systemctl stop holdfast-page; rm -r {directory}/holdfast-page.service.d; systemctl daemon-reload")
 
 
 def check_removed(guest: Guest) -> None:

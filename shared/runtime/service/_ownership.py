@@ -89,7 +89,7 @@ class HostOwnership:
         self._heartbeat_timeout_s = heartbeat_timeout_s
         self._preferred = preferred
         self._previous_owner = previous_owner
-        self._may_renew_by_reading = may_renew_by_reading  # until another instance is seen
+        self.may_renew_by_reading = may_renew_by_reading  # until another instance is seen
         self._write_due_at = 0.0  # until then a read renews; 0 unless the last heartbeat is known to be stored
         self._revision = 0
         self._heartbeat_count = 0
@@ -131,7 +131,7 @@ class HostOwnership:
                 if revision != last_revision:
                     if last_revision is not None:
                         self.store_error, self._ignored_write_count = "", 0
-                        self._may_renew_by_reading = False
+                        self.may_renew_by_reading = False
                     last_revision = revision
                     unchanged_since = loop.time()
                 if entry and record and record.renews_by_reading and not self._is_ours(record):
@@ -248,7 +248,7 @@ class HostOwnership:
         sent_at = asyncio.get_running_loop().time()
         is_write_due = sent_at >= self._write_due_at or self._write_in_flight
         if (
-            not self._may_renew_by_reading
+            not self.may_renew_by_reading
             or is_write_due
             or self._queued_revision not in {None, self.published_revision}
         ):
@@ -294,7 +294,7 @@ class HostOwnership:
                 raise NoReply(f"{self.key}: an earlier write is still pending") from error
             self._revision = entry.revision
             if not record.renews_by_reading:  # a standby has removed the mark
-                self._may_renew_by_reading = False
+                self.may_renew_by_reading = False
             return await write()
 
     async def _put_owner_record(self, *, released: bool = False) -> int:
@@ -304,7 +304,7 @@ class HostOwnership:
             and not self._bus.statistics().events_pending
         ):
             self.published_revision = self._queued_revision
-        mark = True if self._may_renew_by_reading and not released else msgspec.UNSET
+        mark = True if self.may_renew_by_reading and not released else msgspec.UNSET
         record = OwnershipRecord(self.owner, self._heartbeat_count, released, renews_by_reading=mark)
         note = "" if self.published_revision is None else str(self.published_revision)
         return await self._put_record(record, self._revision, note)

@@ -140,7 +140,7 @@ class _HostSupervisor:
             self._settings.owner_s,
             preferred=host == self._settings.hosts[0],
             previous_owner=None if last is None else last.owner,
-            may_renew_by_reading=self._settings.renews_by_reading,
+            may_renew_by_reading=self._settings.renews_by_reading if last is None else last.may_renew_by_reading,
         )
         ownership.store_error = self._served_host_by_name[host].store_error  # until a write succeeds
         self._served_host_by_name[host].ownership = ownership

@@ -5,11 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast.shared.protocol import encode
+from holdfast.shared.protocol import encode, subjects
 from holdfast.shared.protocol.records import OwnershipRecord
-from holdfast.shared.runtime import NoReply, Settings, WrongRevision
-from holdfast.shared.runtime.bus import StoreRejected
-from holdfast.shared.runtime.service import HostOwnership
+from holdfast.shared.runtime import NoReply, OwnerRenewal, Settings, WrongRevision
+from holdfast.shared.runtime.bus import MemoryBus, MemoryServer, StoreRejected
+from holdfast.shared.runtime.service import HostOwnership, ServiceProcess, serve_hosts
 
 from .test_ownership import KEY, OWNER_TIMEOUT_S, FakeBucket, record
 
@@ -203,3 +203,26 @@ async def test_former_standby_writes_every_heartbeat(run):
 async def test_setting(variables, expected):
     environment = {f"HOLDFAST_{name}": value for name, value in variables.items()}
     assert Settings.from_env("kernel", environment).renews_by_reading is expected
+
+
+async def test_a_service_that_has_had_a_standby_still_writes_after_an_outage():
+    """The outage ends the ownership. A mark on the next one would make a standby of release 0.3.0 take over."""
+    server = MemoryServer()
+    process = ServiceProcess("dpc", Settings(owner_renewal=OwnerRenewal.READ, owner_s=OWNER_TIMEOUT_S))
+    key, bus = subjects.owner_key(process.settings.hosts[0], "dpc"), MemoryBus(server)
+    service = asyncio.create_task(serve_hosts(process, MemoryBus(server), lambda context: context.stopping.wait()))
+    await asyncio.sleep(1)
+    assert b"renews_by_reading" in (await bus.get(key)).value
+    standby = asyncio.create_task(HostOwnership(bus, key, "b", OWNER_TIMEOUT_S).acquire())
+    await asyncio.sleep(OWNER_TIMEOUT_S)
+    standby.cancel()
+    first = process.health.hosts[process.settings.hosts[0]].ownership
+    server.stop()
+    await asyncio.sleep(3 * OWNER_TIMEOUT_S)
+    server.start()
+    await asyncio.sleep(3 * OWNER_TIMEOUT_S)
+    second = process.health.hosts[process.settings.hosts[0]].ownership
+    assert (second is not first, second.is_held) == (True, True)
+    assert b"renews_by_reading" not in (await bus.get(key)).value
+    process.stopping.set()
+    await service

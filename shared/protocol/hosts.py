@@ -1,7 +1,9 @@
 """The summary that each host sends to a hub."""
 
 from datetime import datetime
-from typing import Final
+from typing import Annotated, Final
+
+import msgspec
 
 from holdfast.shared.health import Assessment, Health
 
@@ -18,7 +20,7 @@ class HostSummary(Message, frozen=True):
     apart.
     """
 
-    at: datetime
+    at: Annotated[datetime, msgspec.Meta(tz=True)]
     health: Health
     problems: tuple[Assessment, ...] = ()  # the worst few, the worst first
     mode: str | None = None

@@ -6,7 +6,7 @@ import pytest
 
 from holdfast.shared.client._hosts import assess_summaries
 from holdfast.shared.health import Assessment, Health
-from holdfast.shared.protocol import subjects
+from holdfast.shared.protocol import ProtocolError, decode, encode, subjects
 from holdfast.shared.protocol.hosts import HostSummary
 from holdfast.shared.runtime import ReceivedSummary
 from holdfast.shared.target import is_remote_server
@@ -52,3 +52,9 @@ def test_a_qualified_name_stands_for_its_first_label(name, short):
 def test_a_server_is_remote_unless_one_url_is_local():
     assert is_remote_server("tls://nats-1:4222,tls://nats-2:4222")
     assert not is_remote_server("tls://nats-1:4222, tls://[::1]:4222")
+
+
+def test_a_summary_without_a_time_zone_is_malformed():
+    """Its time could not be compared, which would end `hosts` for the whole fleet."""
+    with pytest.raises(ProtocolError):
+        decode(encode(HostSummary(at=NOW.replace(tzinfo=None), health=Health.HEALTHY)), HostSummary)

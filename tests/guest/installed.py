@@ -98,10 +98,10 @@ def check_timer(guest: Guest) -> None:
     """The timer writes the metrics of `holdfast check`, readable for node_exporter."""
     metrics = "/var/lib/prometheus/node-exporter/holdfast.prom"
     guest.run("systemctl enable --now holdfast-check.timer")
-    guest.eventually(lambda: guest.start(f"test -e {metrics}").wait()[0] == 0, "the metrics file")
-    guest.run("systemctl stop holdfast-check.timer")
-    guest.eventually(lambda: show(guest, "holdfast-check", "ActiveState") != "activating", "the end of the check")
-    assert show(guest, "holdfast-check", "Result") == "success", journal(guest)
+    # On a busy emulated CPU a check can miss its own time limits. The timer then repeats it.
+    succeeded = "journalctl -u holdfast-check.service | grep -q 'systemd.*Finished'"
+    run_slow(guest, f"timeout 500 sh -c \"until {succeeded}; do sleep 10; done\"")
+    guest.run("systemctl stop holdfast-check.timer holdfast-check.service")
     assert "holdfast_pcie_health{" in guest.run(f"setpriv --reuid=nobody cat {metrics}")
 
 

@@ -116,7 +116,7 @@ def add_key(
 
 
 def revoke_key(directory: DirectoryArgument, name: UserNameArgument) -> None:
-    """Revoke a personal key."""
+    """Revoke a personal key. For a hub that is a cluster, run it on every server."""
     if hub_store.is_hub_directory(directory):
         hub_keys.revoke_key(directory, name)
         return

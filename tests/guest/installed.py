@@ -100,7 +100,7 @@ def check_timer(guest: Guest) -> None:
     guest.run("systemctl enable --now holdfast-check.timer")
     # On a busy emulated CPU a check can miss its own time limits. The timer then repeats it.
     succeeded = "journalctl -u holdfast-check.service | grep -q 'systemd.*Finished'"
-    run_slow(guest, f"timeout 500 sh -c \"until {succeeded}; do sleep 10; done\"")
+    run_slow(guest, f'timeout 500 sh -c "until {succeeded}; do sleep 10; done"')
     guest.run("systemctl stop holdfast-check.timer holdfast-check.service")
     assert "holdfast_pcie_health{" in guest.run(f"setpriv --reuid=nobody cat {metrics}")
 

@@ -98,7 +98,7 @@ def as_auth_error(error: Exception, redacted_url: str, settings: Settings) -> Bu
     else:
         message = (
             f"the NATS server at {redacted_url} does not know the credential {settings.nats_credential}: "
-            "is it in the server's users.conf, and has the server been restarted since?"
+            "it was revoked, or is not in the server's users.conf. A host's server must be restarted after `keys add`"
         )
     return BusAuthError(message, EXIT_BAD_CREDENTIAL)
 

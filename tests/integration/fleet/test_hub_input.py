@@ -50,7 +50,7 @@ def make_credential(directory):
     ("host", "cut", "code", "text"),
     [
         ("b", None, ExitCode.POLICY, "this credential is for a, but this host is b"),
-        ("a", 200, ExitCode.USAGE, "is not a credential"),
+        ("a", 200, ExitCode.USAGE, "not a credential"),
         ("a.example.com", None, ExitCode.UNREACHABLE, "cannot connect to the hub"),
     ],
 )
@@ -111,6 +111,16 @@ def test_the_ca_outlasts_the_renewed_certificate_of_a_hub(tmp_path):
     ca = store.read_certificate_pair(hub, store.CA_FILE_NAMES).certificate
     server = store.read_certificate_pair(hub / "server", store.SERVER_CERTIFICATE_FILE_NAMES).certificate
     assert later < server.not_valid_after_utc < ca.not_valid_after_utc
+
+
+async def test_a_mistyped_name_revokes_and_replaces_nothing(tmp_path):
+    async with Fleet(tmp_path) as fleet:
+        hub = fleet.servers[0].directory
+        await fleet.add("a.east.example.com")
+        before = hub_store.read_hub(hub)
+        for arguments in (("revoke", "a.west.example.com"), ("revoke", "b"), ("add", "b", "--replace")):
+            await run("hub", *arguments, "--directory", hub, code=ExitCode.ABSENT)
+        assert hub_store.read_hub(hub) == before
 
 
 def make_joined_keys(directory):

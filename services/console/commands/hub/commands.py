@@ -16,7 +16,6 @@ from holdfast.shared.keys.hub import DEFAULT_PORT, ROUTE_PORT_OFFSET, Hub, Joine
 from holdfast.shared.keys.link import HubServer
 from holdfast.shared.protocol import subjects
 from holdfast.shared.runtime import wall_clock
-from holdfast.shared.spelling import unknown_name_message
 from holdfast.shared.terminal.options import JsonOption
 from holdfast.shared.terminal.output import print_json, print_status
 from holdfast.shared.terminal.parameters import Argument, Option
@@ -159,8 +158,10 @@ def add_host(
     host = parse_host_name(name)
     with hub_store.lock_directory(_require_hub(directory)):
         hub = hub_store.read_hub(directory)
-        entry, is_new_machine = hub.hosts.get(host, JoinedHost(full_name=name)), host in hub.hosts and replace
-        if "." in name and "." in entry.full_name and name != entry.full_name and not (replace or entry.is_revoked):
+        if replace and host not in hub.hosts:
+            raise Failure(ExitCode.ABSENT, f"there is no host {host} to replace; check the name, or omit --replace")
+        entry, is_new_machine = hub.hosts.get(host, JoinedHost(full_name=name)), replace
+        if _is_other_machine(name, entry) and not (replace or entry.is_revoked):
             advice = f"rename one of them, or add --replace if {name} is its successor and should continue its history"
             raise Failure(ExitCode.POLICY, f"the name {host} belongs to {entry.full_name}; {advice}")
         is_new_machine |= entry.is_revoked
@@ -169,12 +170,8 @@ def add_host(
             generation=entry.generation + is_new_machine,
         )
         before, hub = hub, msgspec.structs.replace(hub, hosts=hub.hosts | {host: entry})
-        try:
-            write_and_apply(directory, hub, forget=host if is_new_machine else "")
-        except BaseException:
-            # Otherwise a repetition would skip a generation, and the servers of a cluster would issue different keys.
-            hub_store.write_hub(directory, before, wall_clock())
-            raise
+        # A repetition must not skip a generation, or the servers of a cluster would issue different keys.
+        write_and_apply(directory, hub, forget=host if is_new_machine else "", on_failure=before)
     print_json(hub.make_credential(host, (directory / store.CA_FILE_NAMES[0]).read_bytes()))
 
 
@@ -187,10 +184,17 @@ def revoke_host(name: HostArgument, directory: DirectoryOption = DEFAULT_DIRECTO
     with hub_store.lock_directory(_require_hub(directory)):
         hub = hub_store.read_hub(directory)
         if host not in hub.hosts:
-            raise Failure(ExitCode.ABSENT, unknown_name_message("host", host, hub.active_hosts))
+            raise Failure(ExitCode.ABSENT, f"there is no host {host} on this hub; see `holdfast hosts`")
+        if _is_other_machine(name, hub.hosts[host]):
+            raise Failure(ExitCode.ABSENT, f"{name} is not on this hub; {host} is {hub.hosts[host].full_name}")
         revoked = msgspec.structs.replace(hub.hosts[host], is_revoked=True)
         write_and_apply(directory, msgspec.structs.replace(hub, hosts=hub.hosts | {host: revoked}), forget=host)
     print_status(f"{host} is revoked")
+
+
+def _is_other_machine(name: str, entry: JoinedHost) -> bool:
+    """Return whether two names with the same first label are known to differ."""
+    return "." in name and "." in entry.full_name and name != entry.full_name
 
 
 def parse_host_name(name: str) -> str:
@@ -207,14 +211,23 @@ def _require_hub(directory: Path) -> Path:
     return directory
 
 
-def write_and_apply(directory: Path, hub: Hub, *, forget: str = "") -> None:
-    """Save a change, and apply it to the running server. Raises Failure."""
+def write_and_apply(directory: Path, hub: Hub, *, forget: str = "", on_failure: Hub | None = None) -> None:
+    """Save a change, and apply it to the running server. If that fails, save `on_failure`, if given. Raises Failure."""
     hub_store.write_hub(directory, hub, wall_clock())
     wait_s = _CLUSTER_WAIT_S if len(hub.servers) > 1 else _SERVER_WAIT_S
     try:
         apply_to_server(directory, hub, forget=forget, wait_s=wait_s)
-    except HubUnreachable as error:
-        raise HubUnreachable(f"{error}. Check that the hub is running, and repeat the command") from error
+    except BaseException as error:
+        if on_failure is not None:
+            hub_store.write_hub(directory, on_failure, wall_clock())
+        if not isinstance(error, HubUnreachable):
+            raise
+        advice = (
+            "The change is saved; start the hub, and run `holdfast hub init` to apply all of it"
+            if on_failure is None
+            else "Nothing is saved; start the hub, and repeat the command"
+        )
+        raise HubUnreachable(f"{error}. {advice}") from error
 
 
 def apply_to_server(directory: Path, hub: Hub, *, forget: str = "", wait_s: float = 0.0) -> None:

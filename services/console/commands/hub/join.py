@@ -115,5 +115,7 @@ def _read_credential(file: Path) -> JoinCredential:
         ssl.create_default_context(cadata=credential.ca)
         public_key(credential.link_seed.encode()), public_key(credential.check_seed.encode())
     except (ValueError, ssl.SSLError, msgspec.DecodeError) as error:
-        raise UsageError(f"{name} is not a credential; create one on the hub with `holdfast hub add HOST`") from error
+        raise UsageError(
+            f"{name} is empty, incomplete or not a credential; create one on the hub with `holdfast hub add HOST`"
+        ) from error
     return credential

@@ -26,7 +26,7 @@ from holdfast.shared.target import BusTarget, Credentials, target_from_environme
 from . import _root_keys
 from ._client import HostClient
 from ._hosts import describe_unknown_host
-from ._session import OTHER_CREDENTIAL_ADVICE, requester_name
+from ._session import denied_failure, requester_name
 
 _CONNECT_TIMEOUT_S: Final = 5.0  # usually tenths of a second, but seconds during a recovery storm
 
@@ -106,7 +106,7 @@ async def open_client(
     except BusAuthError as error:
         raise Failure(ExitCode(error.code), str(error)) from error
     except NotPermitted as error:
-        raise Failure(ExitCode.DENIED, f"{error}; {OTHER_CREDENTIAL_ADVICE}") from error
+        raise denied_failure(target.host, error) from error
     except BusError as error:
         raise Failure(ExitCode.UNREACHABLE, f"NATS at {settings.nats_url_shown} did not respond: {error}") from error
     except ProtocolError as error:

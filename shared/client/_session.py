@@ -38,7 +38,6 @@ from . import _names
 from ._refusals import refusal_to_failure
 
 REPLY_TIMEOUT_S: Final = 10.0  # a long operation replies at once, and is then followed through its journal
-OTHER_CREDENTIAL_ADVICE: Final = "use another credential: holdfast --credential FILE COMMAND"
 # The delay between two requests for a leased port. It grows, because each refusal is stored as an event.
 _FIRST_RETRY_DELAY_S: Final = 0.5
 _MAX_RETRY_DELAY_S: Final = 5.0
@@ -69,6 +68,12 @@ class ServiceUnavailable(Failure):
         self.problem = problem
         self.is_listening = is_listening
         self.is_harmless = is_harmless
+
+
+def denied_failure(host: str, error: NotPermitted) -> Failure:
+    """Return the failure for a request that the key does not permit. The cause comes first, and NATS's detail last."""
+    advice = "use one that does, with --credential FILE"
+    return Failure(ExitCode.DENIED, f"your key does not permit this on host {host!r}; {advice} ({error})")
 
 
 class Session:
@@ -182,7 +187,7 @@ class Session:
                 self.subject_for_host(subject) if instance else subject, message, route.reply, timeout_s=timeout_s
             )
         except NotPermitted as error:
-            raise Failure(ExitCode.DENIED, f"{what}: {error}; {OTHER_CREDENTIAL_ADVICE}") from error
+            raise denied_failure(self.host, error) from error
         except NoResponders as error:
             problem = f"no response from {receiver} on host {self.host!r}"
             advice = "check --host, or run `holdfast doctor`"

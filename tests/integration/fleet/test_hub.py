@@ -56,7 +56,8 @@ async def test_commands_reach_a_host_through_the_hub_under_the_operators_name(fl
     await fleet.on_hub("hold", CARD, "--host", "a.example.com", "--drivers", "unbind", "--", "true", key=alice)
     await fleet.on_hub("log-level", "dpc", "info", "--host", "a")
     await fleet.on_hub("doctor", "--host", "a", key="viewer")
-    await fleet.on_hub("reset", CARD, "--yes", "--host", "a", key="viewer", code=ExitCode.DENIED)
+    _, err = await fleet.on_hub("reset", CARD, "--yes", "--host", "a", key="viewer", code=ExitCode.DENIED)
+    assert "your key does not permit this on host 'a'" in err
     started = [event for event in await fleet.events("a", on_hub=False) if event.what is EventType.RECOVERY_STARTED]
     assert started[-1].data["holder"].startswith("alice ")
     await run("keys", "revoke", hub, "alice")

@@ -123,6 +123,11 @@ async def test_a_mistyped_name_revokes_and_replaces_nothing(tmp_path):
         assert hub_store.read_hub(hub) == before
 
 
+async def test_the_case_of_a_domain_does_not_make_another_machine(tmp_path):
+    async with Fleet(tmp_path) as fleet:
+        assert (await fleet.add("a.example.com")).read_text() == (await fleet.add("a.EXAMPLE.com")).read_text()
+
+
 def make_joined_keys(directory):
     keys, ca_file = store.ensure_keys(directory / "keys", "a"), str(directory / "hub-ca.pem")
     link = HubLink(

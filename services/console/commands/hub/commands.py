@@ -194,7 +194,7 @@ def revoke_host(name: HostArgument, directory: DirectoryOption = DEFAULT_DIRECTO
 
 def _is_other_machine(name: str, entry: JoinedHost) -> bool:
     """Return whether two names with the same first label are known to differ."""
-    return "." in name and "." in entry.full_name and name != entry.full_name
+    return "." in name and "." in entry.full_name and name.lower() != entry.full_name.lower()
 
 
 def parse_host_name(name: str) -> str:

@@ -8,7 +8,7 @@ from holdfast import __version__
 from holdfast.shared.protocol.fabric import Mode
 
 from . import debian, installed
-from .installed import SETTINGS, run_slow
+from .installed import PORTS, SETTINGS, SLOW_S, run_slow
 from .kernels import Kernel
 from .packages import UnavailableError
 from .recovery.bed import boot_recovery_bed
@@ -114,8 +114,23 @@ def test_units(guest, check):
     check(guest)
 
 
-def test_removal_returns_the_slots_and_a_purge_leaves_nothing(guest):
-    run_slow(guest, "dpkg --no-triggers --remove holdfast")
+def test_removal_waits_for_a_hold_and_returns_the_slots_and_a_purge_leaves_nothing(guest):
+    card, driver = Card.NIC.function, guest.driver(Card.NIC.function)
+    tool = "touch /run/started; until [ -e /run/finish ]; do sleep 1; done"
+    options = "--drivers unbind --override network --wait 60"
+    client = guest.start(f"exec holdfast hold {card} {options} -- sh -c '{tool}' > /run/hold.log 2>&1")
+    run_slow(guest, f"until [ -e /run/started ]; do kill -0 {client.pid} || ! cat /run/hold.log || exit; sleep 1; done")
+    guest.run(f"kill -KILL {client.pid}")  # it would wait for an outcome that no service can report
+
+    removal = guest.start("dpkg --no-triggers --remove holdfast")
+    guest.eventually(lambda: debian.main_pids(guest) == {"0"}, "the stop of the services")
+    guest.eventually(lambda: guest.pciehp_ports() == set(PORTS) - {Card.NIC.port}, "the return of the other slots")
+    guest.run("test -x /usr/bin/holdfast && touch /run/finish")
+    code, output = removal.wait(SLOW_S)
+    assert code == 0, output
     installed.check_removed(guest)
+    guest.run(f"echo {card} > /sys/bus/pci/drivers_probe")  # as docs/install.md says
+    assert guest.driver(card) == driver is not None
+
     run_slow(guest, "dpkg --no-triggers --purge holdfast")
     assert guest.run("find /etc /var/lib /var/lib/private -maxdepth 1 -name 'holdfast*'") == ""

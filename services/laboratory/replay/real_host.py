@@ -90,7 +90,7 @@ def _classify_survivor(device: _SurvivorConditions) -> tuple[tuple[Mode, ...], s
         (logged.result is DeviceResult.KEPT, _KERNEL_MODES,
             "Linux alone gives this result too: the log shows that its recovery succeeded."),
         (device.is_contained_surprise_down, (),
-            (f"{_SIMULATOR_ONLY_TEXT}: since Linux 6.12 the kernel runs no recovery if Surprise Down has triggered DPC "
+            (f"{_SIMULATOR_ONLY_TEXT}: since Linux 6.9 the kernel runs no recovery if Surprise Down has triggered DPC "
             "in a hotplug slot, so in mode protect the card is removed and added again.")),
         (logged.reset_failed, (),
             (f"{_SIMULATOR_ONLY_TEXT}: the kernel's reset failed in the log. Mode protect defers hotplug, but relies "

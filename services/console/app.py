@@ -260,7 +260,7 @@ def global_options(
             envvar="HOLDFAST_TLS",
             metavar="MODE",
             case_sensitive=False,
-            help="Use TLS. auto: only for a remote NATS server.",
+            help="Require TLS. auto: unless the NATS server is local.",
         ),
     ] = "auto",
 ) -> None:

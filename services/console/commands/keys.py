@@ -116,7 +116,10 @@ def add_key(
 
 
 def revoke_key(directory: DirectoryArgument, name: UserNameArgument) -> None:
-    """Revoke a personal key. For a hub that is a cluster, run it on every server."""
+    """Revoke a personal key.
+
+    On a host, the key works until its NATS server is restarted. For a hub that is a cluster, run it on every server.
+    """
     if hub_store.is_hub_directory(directory):
         hub_keys.revoke_key(directory, name)
         return

@@ -64,8 +64,8 @@ def init_hub(
 ) -> None:
     """Set up a hub, which collects the events of many hosts and relays commands to them.
 
-    With the package it also starts the hub. It listens on PORT for people, on the next port for hosts, and in a cluster
-    on the one after that. Repeat it to change a limit, to renew the certificate, or after an upgrade.
+    With the package it also starts the hub. It listens on PORT for people and `join`, on the next port for hosts, and
+    in a cluster on the one after that. Repeat it to change a limit, to renew the certificate, or after an upgrade.
     """
     given = None if servers is None else _parse_servers(servers)
     is_new = not hub_store.is_hub_directory(directory)

@@ -50,6 +50,11 @@ class RunningHold:
         self._finish.touch()
 
 
+def take_terminal() -> None:
+    fcntl.ioctl(0, termios.TIOCSCTTY, 0)
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)  # the tests may run under nohup, which `hold` respects
+
+
 @asynccontextmanager
 async def start_hold(bench: Bench, directory: Path) -> AsyncIterator[RunningHold]:
     master, terminal = os.openpty()
@@ -64,7 +69,7 @@ async def start_hold(bench: Bench, directory: Path) -> AsyncIterator[RunningHold
         stdout=terminal,
         stderr=terminal,
         start_new_session=True,
-        preexec_fn=lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0),
+        preexec_fn=take_terminal,
     )
     os.close(terminal)
     try:

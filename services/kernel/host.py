@@ -263,9 +263,12 @@ class KernelEventActor(Actor[KernelEvent]):
         """End a recovery whose last log line was lost, once the kernel's threads are idle. It never times out."""
         if port not in self._recovery_start_times:
             return
-        self._schedule_recovery_check(port)
         gone = self._topology.find(port) is None
-        idle = gone or (await self._fabric.read_port_state(port, ()))[1].kernel_activity is KernelActivity.IDLE
+        try:
+            idle = gone or (await self._fabric.read_port_state(port, ()))[1].kernel_activity is KernelActivity.IDLE
+        finally:
+            # Only after the reply, so that the events of a kernel that is now idle reach the mailbox first.
+            self._schedule_recovery_check(port)
         self._idle_check_count_by_port[port] = self._idle_check_count_by_port[port] + 1 if idle else 0
         if self._idle_check_count_by_port[port] >= _IDLE_CHECKS_TO_END_RECOVERY:
             self._apply_tracker_update(abandon_recovery(self._tracker_state, port))

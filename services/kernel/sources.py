@@ -12,12 +12,11 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from pathlib import Path
 from typing import Final
 
-import msgspec
 import structlog
 
 from holdfast.shared.linux import SysfsError, configure_trace_buffer, receive_uevents, write_text
-from holdfast.shared.pcie import timing
 
+from .event_order import EventOrder
 from .events import KernelEvent, KernelEventType, kmsg_record_text, parse_log_line, parse_trace_line, parse_uevent
 from .interface import KernelEventHandler, LogLineHandler
 
@@ -26,18 +25,17 @@ _TRACE_INSTANCE_PATH: Final = "sys/kernel/tracing/instances/holdfast"
 _AER_TRACEPOINT_ENABLE: Final = "events/ras/aer_event/enable"
 _LINK_TRACEPOINT_ENABLE: Final = "events/pci/pcie_link_event/enable"  # since Linux 7.0
 _MAX_RECORD_BYTES: Final = 8192  # linux kernel/printk/printk.c, PRINTKRB_RECORD_MAX
-_UEVENT_DELAY_S: Final = 0.05  # the log gives a recovery's cause, up to 14 ms after the uevent that starts it
+_MAX_READS_PER_TURN: Final = 256  # a flood of messages must not stop the event loop
 
 _log = structlog.get_logger()
 
 
 async def listen_to_kernel(on_event: KernelEventHandler, on_log_line: LogLineHandler, root: Path = Path("/")) -> None:
     """Pass every kernel event to `on_event` and every log line to `on_log_line`, until cancelled."""
+    order = EventOrder(on_event)
     async with asyncio.TaskGroup() as sources:
-        sources.create_task(_forward_events("uevents", read_uevents(), with_uevent_delay(on_event)))
-        sources.create_task(
-            _forward_events("kernel log", read_kernel_log(root, on_log_line), with_recovery_timer(on_event))
-        )
+        sources.create_task(_forward_events("uevents", read_uevents(), order.on_uevent))
+        sources.create_task(_forward_events("kernel log", read_kernel_log(root, on_log_line), order.on_logged_event))
         sources.create_task(_forward_events("AER tracepoint", read_tracepoints(root), on_event))
 
 
@@ -48,23 +46,6 @@ async def _forward_events(name: str, source: AsyncGenerator[KernelEvent, None], 
                 on_event(event)
     except (OSError, SysfsError) as error:
         _log.warning("kernel event source unavailable", source=name, why=str(error))
-
-
-def with_uevent_delay(on_event: KernelEventHandler) -> KernelEventHandler:
-    """Wrap a handler so that a uevent arrives after the log lines that belong to it."""
-    return lambda event: asyncio.get_running_loop().call_later(_UEVENT_DELAY_S, on_event, event)
-
-
-def with_recovery_timer(on_event: KernelEventHandler) -> KernelEventHandler:
-    """Wrap a handler so that a logged error is delivered again after the minimum duration of a reset."""
-
-    def handle(event: KernelEvent) -> None:
-        on_event(event)
-        if event.kind is KernelEventType.UNCORRECTABLE_LOGGED:
-            follow_up = msgspec.structs.replace(event, kind=KernelEventType.RECOVERY_TIMER_EXPIRED)
-            asyncio.get_running_loop().call_later(timing.RESET_TO_FIRST_CONFIG_S, on_event, follow_up)
-
-    return handle
 
 
 async def read_uevents() -> AsyncGenerator[KernelEvent, None]:
@@ -126,7 +107,10 @@ async def _read_lines(descriptor: int) -> AsyncIterator[str]:
 
 
 async def _read_chunks(descriptor: int) -> AsyncGenerator[bytes | None, None]:
-    """Yield data as it becomes readable, or None if the kernel has overwritten unread records."""
+    """Yield data as it becomes readable, or None if the kernel has overwritten unread records.
+
+    A read returns one log record. A backlog is read in one turn of the event loop, or later uevents would overtake it.
+    """
     loop = asyncio.get_running_loop()
     readable = asyncio.Event()
     loop.add_reader(descriptor, readable.set)
@@ -134,15 +118,16 @@ async def _read_chunks(descriptor: int) -> AsyncGenerator[bytes | None, None]:
         while True:
             await readable.wait()
             readable.clear()
-            try:
-                chunk = os.read(descriptor, _MAX_RECORD_BYTES)
-            except BlockingIOError:
-                continue
-            except OSError as error:
-                if error.errno != errno.EPIPE:
-                    raise
-                yield None
-            else:
-                yield chunk
+            for _ in range(_MAX_READS_PER_TURN):
+                try:
+                    chunk = os.read(descriptor, _MAX_RECORD_BYTES)
+                except BlockingIOError:
+                    break
+                except OSError as error:
+                    if error.errno != errno.EPIPE:
+                        raise
+                    yield None
+                else:
+                    yield chunk
     finally:
         loop.remove_reader(descriptor)

@@ -82,15 +82,16 @@ def test_p3_three_cards_in_use_keep_their_drivers_through_dpc(bed: RecoveryBed, 
         history = holdfast.run_json("history", Card.SLOW.port)[earlier:]
         return Counter(event["what"] for event in history if event.get("cause") != "slot")
 
-    bed.guest.eventually(lambda: count_new_events()[EventType.RECOVERY_CLOSED], "the end of the recovery")
-    counts = count_new_events()
     once = (
         EventType.CONTAINMENT_ENTERED,
         EventType.CONTAINMENT_RELEASED,
         EventType.LEASE_OPENED,
         EventType.RECOVERY_CLOSED,
     )
-    assert [counts[event_type] for event_type in once] == [1] * len(once)
+    # Two services publish these, so any of them may be the last to be stored.
+    bed.guest.eventually(lambda: count_new_events().keys() >= {*once}, "the events of the recovery")
+    counts = count_new_events()
+    assert [counts[event_type] for event_type in once] == [1] * len(once), holdfast.run_json("history", Card.SLOW.port)
 
 
 def test_p4_p8_a_card_pulled_during_a_recovery_is_removed_and_the_next_comes_up(

@@ -14,7 +14,8 @@ from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.events import EventType
 from holdfast.shared.protocol.fabric import Mode, Role
 from holdfast.shared.protocol.requests import Inject, Injection, SlotReport, SlotRequest, SlotState
-from holdfast.shared.runtime.ports import DeviceRegistry
+from holdfast.shared.runtime import BusError
+from holdfast.shared.runtime.ports import DeviceRegistry, FabricReader
 from holdfast.shared.target import BusTarget
 from tests.simulated import simulated
 
@@ -119,6 +120,42 @@ async def test_button_press_that_pciehp_handles_is_published(rig):
     assert [(event.what, event.data["state"]) for event in rig.events] == [
         (EventType.SLOT_BUTTON, SlotState.BLINKING_OFF)
     ]
+
+
+async def test_slow_idle_check_does_not_overtake_the_end_of_a_recovery(rig, monkeypatch):
+    """The fabric reports an idle kernel while the events of the recovery's end still wait in the mailbox."""
+    read_port_state = FabricReader.read_port_state
+
+    async def read_slowly(reader, port, operations, **options):
+        await asyncio.sleep(0 if operations else 3)
+        return await read_port_state(reader, port, operations, **options)
+
+    monkeypatch.setattr(FabricReader, "read_port_state", read_slowly)
+    rig.emit_event(KernelEvent(kind=KernelEventType.CONTAINED, address=PORT, status_register=5))
+    await asyncio.sleep(3)
+    rig.emit_event(KernelEvent(kind=KernelEventType.RECOVERY_BEGUN, address=CARD))
+    rig.emit_event(KernelEvent(kind=KernelEventType.RECOVERED, address=CARD))
+    rig.emit_event(KernelEvent(kind=KernelEventType.RECOVERED, address=PORT))
+    await asyncio.sleep(20)
+    closed = [(event.cause, event.data["verdicts"]) for event in rig.events_of(EventType.RECOVERY_CLOSED)]
+    assert closed == [("dpc", {str(CARD): "kept"})]
+    assert len(rig.events_of(EventType.CONTAINMENT_RELEASED)) == 1
+
+
+async def test_recovery_without_a_reported_end_is_closed_also_after_a_failed_idle_check(rig, monkeypatch):
+    read_port_state = FabricReader.read_port_state
+    errors = [BusError("timed out")]
+
+    async def fail_once(reader, port, operations, **options):
+        if errors and not operations:
+            raise errors.pop()
+        return await read_port_state(reader, port, operations, **options)
+
+    monkeypatch.setattr(FabricReader, "read_port_state", fail_once)
+    rig.emit_event(KernelEvent(kind=KernelEventType.CONTAINED, address=PORT, status_register=5))
+    await wait_until(lambda: rig.events_of(EventType.RECOVERY_CLOSED))
+    assert not errors
+    assert rig.events_of(EventType.CONTAINMENT_RELEASED) == []
 
 
 async def test_only_hotplug_publishes_a_removal(rig):

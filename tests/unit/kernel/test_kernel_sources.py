@@ -1,7 +1,10 @@
 """Reading the kernel log and trace, here from pipes. A missing source is logged once."""
 
 import asyncio
+import fcntl
 import os
+import socket
+import time
 from pathlib import Path
 from typing import NoReturn
 
@@ -11,6 +14,7 @@ from structlog.testing import capture_logs
 from holdfast.services.kernel import sources
 from holdfast.services.kernel.events import KernelEvent, KernelEventType
 from holdfast.services.kernel.sources import listen_to_kernel
+from holdfast.shared.linux import receive_uevents
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie.errors import Severity
 from holdfast.shared.runtime import cancel_and_wait
@@ -85,3 +89,62 @@ async def test_p10_missing_source_is_logged_once_and_is_not_fatal(tmp_path: Path
         await asyncio.wait({listener}, timeout=0.2)
     assert sorted(line["source"] for line in lines) == ["AER tracepoint", "kernel log", "uevents"]
     assert listener.exception() is None
+
+
+def contained(port):
+    return f"pcieport {port}: DPC: containment event, status:0x0005 source:0x0100"
+
+
+def ended(port, result="successful"):
+    return f"pcieport {port}: AER: device recovery {result}"
+
+
+def uevent(function, name):
+    path = f"/devices/pci0000:00/{function}"
+    fields = ("ACTION=change", f"DEVPATH={path}", "SUBSYSTEM=pci", f"ERROR_EVENT={name}", f"PCI_SLOT_NAME={function}")
+    return "\0".join((f"change@{path}", *fields, "")).encode()
+
+
+@pytest.fixture
+async def read_backlog(tmp_path, monkeypatch):
+    """A function that lets log lines (str) and uevents (bytes) pile up, and returns the events of a slow reader."""
+    log = make_fifo(tmp_path / "dev/kmsg")
+    fcntl.fcntl(log, fcntl.F_SETFL, os.O_DIRECT)  # one record per read, as from /dev/kmsg
+    kernel, service = socket.socketpair(type=socket.SOCK_DGRAM)
+    monkeypatch.setattr(sources, "receive_uevents", lambda: receive_uevents(service))
+    events = asyncio.Queue()
+    listener = asyncio.create_task(listen_to_kernel(events.put_nowait, lambda _: time.sleep(0.03), tmp_path))
+
+    async def read(*messages):
+        await asyncio.sleep(0.01)
+        for message in messages:
+            if isinstance(message, str):
+                os.write(log, f"6,1,2,-;{message}\n".encode())
+            else:
+                kernel.send(message)
+        received = [await events.get() for _ in messages]
+        return [(event.kind.value, event.address) for event in received]
+
+    yield read
+    await cancel_and_wait(listener)
+    os.close(log)
+    kernel.close()
+
+
+async def test_a_containment_precedes_its_uevents_also_behind_other_log_lines(read_backlog):
+    others = [contained(f"0000:00:1{n}.0") for n in range(5)]
+    events = await read_backlog(*others, contained(PORT), uevent(CARD, "BEGIN_RECOVERY"))
+    assert events[-2:] == [("contained", PORT), ("begun", CARD)]
+
+
+@pytest.mark.parametrize("first", ["log", "uevents"])
+async def test_the_end_of_a_recovery_follows_its_uevents(read_backlog, first):
+    lines = [contained(PORT), ended(PORT)]
+    uevents = [uevent(CARD, "BEGIN_RECOVERY"), uevent(CARD, "SUCCESSFUL_RECOVERY")]
+    events = await read_backlog(*(lines + uevents if first == "log" else uevents + lines))
+    assert events == [("contained", PORT), ("begun", CARD), ("recovered", CARD), ("recovered", PORT)]
+
+
+async def test_the_end_of_a_recovery_precedes_the_next_containment(read_backlog):
+    events = await read_backlog(ended(PORT, "failed"), contained(PORT), uevent(CARD, "BEGIN_RECOVERY"))
+    assert events == [("failed", PORT), ("contained", PORT), ("begun", CARD)]

@@ -8,9 +8,9 @@ Virtual functions, VFIO, lockdown and tracepoints are not simulated.
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from holdfast.services.kernel.event_order import EventOrder
 from holdfast.services.kernel.events import parse_log_line, parse_uevent
 from holdfast.services.kernel.interface import KernelEventHandler, LogLineHandler
-from holdfast.services.kernel.sources import with_recovery_timer, with_uevent_delay
 from holdfast.shared.linux import RemovalBlocker
 from holdfast.shared.pcie import Address
 
@@ -27,16 +27,16 @@ class SimulatedHostKernel:
         self._kernel = kernel
 
     async def listen(self, on_event: KernelEventHandler, on_log_line: LogLineHandler) -> None:
-        on_uevent, on_logged_event = with_uevent_delay(on_event), with_recovery_timer(on_event)
+        order = EventOrder(on_event)
         with self._devices.messages.subscribe() as messages:
             while True:
                 message = await messages.get()
                 if isinstance(message, str):
                     on_log_line(message)
                     if (event := parse_log_line(message)) is not None:
-                        on_logged_event(event)
+                        order.on_logged_event(event)
                 elif (event := parse_uevent(message)) is not None:
-                    on_uevent(event)
+                    order.on_uevent(event)
 
     def list_functions(self) -> tuple[Address, ...]:
         return tuple(sorted(self._devices.by_address))

@@ -75,7 +75,7 @@ async def serve_kernel(context: ServiceContext, kernel: HostKernel) -> None:
         if event.kind is KernelEventType.LINK_CHANGED:
             links.notify_link_changed()
         else:
-            actor.enqueue(event)
+            actor.on_kernel_event(event)
 
     coroutines = [
         actor.run(),

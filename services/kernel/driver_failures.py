@@ -3,8 +3,10 @@
 Linux keeps no such state that user space could read: the driver stays bound, and the function may respond.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final
+
+import msgspec
 
 from holdfast.shared.pcie import Address, Topology
 from holdfast.shared.protocol.records import Verdict
@@ -48,10 +50,21 @@ class DriverFailures:
         stopped = (function for function in kernel.drivers.stopped_functions if not kernel.driver_name(function))
         return DriverStates(failed=tuple(failed), stopped=tuple(stopped))
 
-    def on_recovery_ended(self, recovery: KernelRecovery, topology: Topology) -> None:
-        """Record the result of a kernel recovery for every driver below its port. Most of them cause no uevent."""
+    def with_bindings(self, event: KernelEvent, topology: Topology) -> KernelEvent:
+        """Add the present bindings to a failure. By the time that it is handled, a card or driver may be new."""
+        if event.kind is not KernelEventType.RECOVERY_FAILED or event.address is None:
+            return event
+        below = (function.address for function in topology.descendants(event.address))
+        return msgspec.structs.replace(event, bindings={address: self._kernel.binding_id(address) for address in below})
+
+    def on_recovery_ended(self, recovery: KernelRecovery, topology: Topology, bindings: Mapping[Address, int]) -> None:
+        """Record the result of a kernel recovery for every driver below its port. Most of them cause no uevent.
+
+        `bindings`: those at the end of the recovery, where known. The result does not apply to a later one.
+        """
+        rebound = {function for function, binding in bindings.items() if self._kernel.binding_id(function) != binding}
         below = (function.address for function in topology.descendants(recovery.port) if not function.kind.is_bridge)
-        bound = [function for function in below if self._kernel.driver_name(function)]
+        bound = [function for function in below if self._kernel.driver_name(function) and function not in rebound]
         # A recovery that fails after a reset restores no function. After a non-fatal error it may have touched none.
         is_conclusive = recovery.result is Verdict.KEPT or recovery.cause is not Cause.AER_NONFATAL
         default = recovery.result if is_conclusive else None

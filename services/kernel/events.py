@@ -58,6 +58,7 @@ class KernelEvent(msgspec.Struct, frozen=True, kw_only=True):
     severity: Severity | None = None
     error_source: Address | None = None  # of a containment: the sender of the error message
     tlp_header: tuple[int, ...] | None = None
+    bindings: Mapping[Address, int] = {}  # of a failed recovery: the driver bindings below the port when it was read
 
 
 # --- Uevents ---

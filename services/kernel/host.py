@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Coroutine, Hashable
+from collections.abc import Callable, Coroutine, Hashable, Mapping
 from typing import Any, Final
 
 from holdfast.shared.backoff import Backoff
@@ -86,6 +86,10 @@ class KernelEventActor(Actor[KernelEvent]):
         self._initialized = False
         await self._run_or_schedule_rescan(self._initialize)
 
+    def on_kernel_event(self, event: KernelEvent) -> None:
+        """Queue an event that has just been read."""
+        self.enqueue(self.driver_failures.with_bindings(event, self._topology))
+
     async def receive(self, message: KernelEvent) -> None:
         """Publish a kernel event, and read again the devices and slots that it affects."""
         await self._run_or_schedule_rescan(lambda: self._handle_event(message))
@@ -137,7 +141,7 @@ class KernelEventActor(Actor[KernelEvent]):
             await self._end_recovery_if_kernel_idle(address)
             return
         update = apply_kernel_event(self._tracker_state, event, self._topology)
-        self._apply_tracker_update(update)
+        self._apply_tracker_update(update, event.bindings)
         self.driver_failures.on_event(event)
         if not self._initialized:  # the fabric was unreachable at startup
             await self._initialize()
@@ -231,7 +235,7 @@ class KernelEventActor(Actor[KernelEvent]):
             event_data = RecoveryClosed(verdicts={str(function): Verdict.KEPT})
         self._context.events.publish(event_data, port, cause=Cause.USER_RESET)
 
-    def _apply_tracker_update(self, update: TrackerUpdate) -> None:
+    def _apply_tracker_update(self, update: TrackerUpdate, bindings: Mapping[Address, int] | None = None) -> None:
         self._tracker_state = update.state
         for port, event_data in update.events:
             if isinstance(event_data, ErrorFatal | ErrorNonfatal | ContainmentEntered):
@@ -248,7 +252,7 @@ class KernelEventActor(Actor[KernelEvent]):
         if update.ended is not None:
             del self._recovery_start_times[update.ended.port]
             self._error_lines_by_port.pop(update.ended.port, None)
-            self.driver_failures.on_recovery_ended(update.ended, self._topology)
+            self.driver_failures.on_recovery_ended(update.ended, self._topology, bindings or {})
             self._leases.on_recovery_ended(update.ended)
 
     def _schedule_recovery_check(self, port: Address) -> None:

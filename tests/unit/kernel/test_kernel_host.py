@@ -362,3 +362,14 @@ async def test_failed_recovery_outlasts_the_service_until_the_driver_is_bound_ag
     link.symlink_to("../../drivers/nvme")
     await rig.start_kernel_service()
     assert await failed() == ()
+
+
+async def test_failure_that_is_handled_late_is_not_charged_to_a_new_driver(rig):
+    for line in ("DPC: containment event, status:0x1f01 source:0x0000", "AER: device recovery failed"):
+        rig.emit_event(parse_log_line(f"pcieport {PORT}: {line}"))
+    link = rig.sysfs_dir(CARD) / "driver"
+    link.rename(rig.root / "old")
+    link.symlink_to("../../drivers/nvme")
+    await asyncio.sleep(1)
+    assert len(rig.events_of(EventType.RECOVERY_CLOSED)) == 1
+    assert (await rig.send_request("drivers", ListDrivers(), DriverStatesReply)).failed == ()

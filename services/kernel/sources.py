@@ -8,13 +8,21 @@ import asyncio
 import contextlib
 import errno
 import os
+import socket
 from collections.abc import AsyncGenerator, AsyncIterator
 from pathlib import Path
 from typing import Final
 
 import structlog
 
-from holdfast.shared.linux import SysfsError, configure_trace_buffer, receive_uevents, write_text
+from holdfast.shared.linux import (
+    SysfsError,
+    configure_trace_buffer,
+    open_uevent_socket,
+    read_pending_uevents,
+    receive_uevents,
+    write_text,
+)
 
 from .event_order import EventOrder
 from .events import KernelEvent, KernelEventType, kmsg_record_text, parse_log_line, parse_trace_line, parse_uevent
@@ -25,17 +33,24 @@ _TRACE_INSTANCE_PATH: Final = "sys/kernel/tracing/instances/holdfast"
 _AER_TRACEPOINT_ENABLE: Final = "events/ras/aer_event/enable"
 _LINK_TRACEPOINT_ENABLE: Final = "events/pci/pcie_link_event/enable"  # since Linux 7.0
 _MAX_RECORD_BYTES: Final = 8192  # linux kernel/printk/printk.c, PRINTKRB_RECORD_MAX
-_MAX_READS_PER_TURN: Final = 256  # a flood of messages must not stop the event loop
+_MAX_LOG_RECORDS_PER_TURN: Final = 256  # a flood must neither stop the event loop nor fill a mailbox at once
 
 _log = structlog.get_logger()
 
 
 async def listen_to_kernel(on_event: KernelEventHandler, on_log_line: LogLineHandler, root: Path = Path("/")) -> None:
     """Pass every kernel event to `on_event` and every log line to `on_log_line`, until cancelled."""
-    order = EventOrder(on_event)
+    order, uevents = EventOrder(on_event), _UeventSource()
+
+    def on_logged_event(event: KernelEvent) -> None:
+        if event.kind is KernelEventType.RECOVERED:  # its uevents have been sent, but perhaps not read
+            for uevent in uevents.read_pending():
+                order.on_uevent(uevent)
+        order.on_logged_event(event)
+
     async with asyncio.TaskGroup() as sources:
-        sources.create_task(_forward_events("uevents", read_uevents(), order.on_uevent))
-        sources.create_task(_forward_events("kernel log", read_kernel_log(root, on_log_line), order.on_logged_event))
+        sources.create_task(_forward_events("uevents", uevents.read(), order.on_uevent))
+        sources.create_task(_forward_events("kernel log", read_kernel_log(root, on_log_line), on_logged_event))
         sources.create_task(_forward_events("AER tracepoint", read_tracepoints(root), on_event))
 
 
@@ -48,12 +63,27 @@ async def _forward_events(name: str, source: AsyncGenerator[KernelEvent, None], 
         _log.warning("kernel event source unavailable", source=name, why=str(error))
 
 
-async def read_uevents() -> AsyncGenerator[KernelEvent, None]:
-    """Yield the events from uevents. Raises OSError if the netlink socket is unavailable."""
-    async with contextlib.aclosing(receive_uevents()) as source:
-        async for uevent in source:
-            if (event := parse_uevent(uevent)) is not None:
-                yield event
+class _UeventSource:
+    """The events from uevents."""
+
+    def __init__(self) -> None:
+        self._socket: socket.socket | None = None  # while `read` runs
+
+    async def read(self) -> AsyncGenerator[KernelEvent, None]:
+        """Yield the events as they arrive. Raises OSError if the netlink socket is unavailable."""
+        self._socket = open_uevent_socket()
+        try:
+            async with contextlib.aclosing(receive_uevents(self._socket)) as source:
+                async for uevent in source:
+                    if (event := parse_uevent(uevent)) is not None:
+                        yield event
+        finally:
+            self._socket = None
+
+    def read_pending(self) -> list[KernelEvent]:
+        """Return the events that have arrived, and that `read` has not yielded yet."""
+        uevents = () if self._socket is None else read_pending_uevents(self._socket)
+        return [event for event in map(parse_uevent, uevents) if event is not None]
 
 
 async def read_kernel_log(root: Path, on_log_line: LogLineHandler) -> AsyncGenerator[KernelEvent, None]:
@@ -62,7 +92,8 @@ async def read_kernel_log(root: Path, on_log_line: LogLineHandler) -> AsyncGener
     try:
         with contextlib.suppress(OSError):  # tests use a pipe, which cannot seek
             os.lseek(descriptor, 0, os.SEEK_END)
-        async with contextlib.aclosing(_read_chunks(descriptor)) as records:
+        # A read returns one record. A backlog is read in one turn of the loop, or its uevents would overtake it.
+        async with contextlib.aclosing(_read_chunks(descriptor, _MAX_LOG_RECORDS_PER_TURN)) as records:
             async for record in records:
                 if record is None:
                     yield KernelEvent(kind=KernelEventType.EVENTS_LOST)
@@ -106,11 +137,8 @@ async def _read_lines(descriptor: int) -> AsyncIterator[str]:
                 yield line.decode(errors="replace")
 
 
-async def _read_chunks(descriptor: int) -> AsyncGenerator[bytes | None, None]:
-    """Yield data as it becomes readable, or None if the kernel has overwritten unread records.
-
-    A read returns one log record. A backlog is read in one turn of the event loop, or later uevents would overtake it.
-    """
+async def _read_chunks(descriptor: int, reads_per_turn: int = 1) -> AsyncGenerator[bytes | None, None]:
+    """Yield data as it becomes readable, or None if the kernel has overwritten unread records."""
     loop = asyncio.get_running_loop()
     readable = asyncio.Event()
     loop.add_reader(descriptor, readable.set)
@@ -118,7 +146,7 @@ async def _read_chunks(descriptor: int) -> AsyncGenerator[bytes | None, None]:
         while True:
             await readable.wait()
             readable.clear()
-            for _ in range(_MAX_READS_PER_TURN):
+            for _ in range(reads_per_turn):
                 try:
                     chunk = os.read(descriptor, _MAX_RECORD_BYTES)
                 except BlockingIOError:

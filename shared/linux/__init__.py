@@ -30,7 +30,14 @@ if TYPE_CHECKING:
     from ._device_users import describe_vfio_users, describe_vfio_users_by_slot, find_open_nodes, vfio_nodes
     from ._removals import RemovalBlocker, RemovalInspector
     from ._subprocess import run_in_subprocess, run_with_confirmation, write_in_subprocess
-    from ._uevents import ACTION_EVENTS_LOST, Uevent, parse_uevent_datagram, receive_uevents
+    from ._uevents import (
+        ACTION_EVENTS_LOST,
+        Uevent,
+        open_uevent_socket,
+        parse_uevent_datagram,
+        read_pending_uevents,
+        receive_uevents,
+    )
 else:  # `holdfast check` needs only the sysfs readers, and must start without importing asyncio
     __getattr__ = make_lazy_getattr(
         __name__,
@@ -39,7 +46,14 @@ else:  # `holdfast check` needs only the sysfs readers, and must start without i
             "._device_users": ("describe_vfio_users", "describe_vfio_users_by_slot", "find_open_nodes", "vfio_nodes"),
             "._removals": ("RemovalBlocker", "RemovalInspector"),
             "._subprocess": ("run_in_subprocess", "run_with_confirmation", "write_in_subprocess"),
-            "._uevents": ("ACTION_EVENTS_LOST", "Uevent", "parse_uevent_datagram", "receive_uevents"),
+            "._uevents": (
+                "ACTION_EVENTS_LOST",
+                "Uevent",
+                "open_uevent_socket",
+                "parse_uevent_datagram",
+                "read_pending_uevents",
+                "receive_uevents",
+            ),
         },
     )
 
@@ -62,9 +76,11 @@ __all__ = [
     "link_target_name",
     "list_directory",
     "list_port_services",
+    "open_uevent_socket",
     "parse_address_or_none",
     "parse_uevent_datagram",
     "raise_if_local_error",
+    "read_pending_uevents",
     "read_text",
     "receive_uevents",
     "resolve_links",

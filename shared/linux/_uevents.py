@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import errno
 import socket
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Iterator, Mapping
 from typing import Final
 
 import msgspec
@@ -59,20 +59,34 @@ def open_uevent_socket() -> socket.socket:
     return sock
 
 
+def read_pending_uevents(sock: socket.socket) -> Iterator[Uevent]:
+    """Yield the uevents that have arrived, without blocking. Raises OSError."""
+    while True:
+        try:
+            event = parse_uevent_datagram(sock.recv(_MAX_DATAGRAM_BYTES, socket.MSG_DONTWAIT))
+        except BlockingIOError:
+            return
+        except OSError as error:
+            if error.errno != errno.ENOBUFS:
+                raise
+            event = Uevent(ACTION_EVENTS_LOST)
+        if event is not None:
+            yield event
+
+
 async def receive_uevents(sock: socket.socket | None = None) -> AsyncGenerator[Uevent, None]:
     """Yield every uevent from now on, of all subsystems. Raises OSError if the socket is unavailable.
 
-    Use `contextlib.aclosing` to close the socket.
+    Use `contextlib.aclosing` to close the socket. Nothing is read ahead, so `read_pending_uevents` keeps the order.
     """
     loop = asyncio.get_running_loop()
     with contextlib.closing(sock or open_uevent_socket()) as source:
-        source.setblocking(False)
         while True:
-            try:
-                event = parse_uevent_datagram(await loop.sock_recv(source, _MAX_DATAGRAM_BYTES))
-            except OSError as error:
-                if error.errno != errno.ENOBUFS:
-                    raise
-                event = Uevent(ACTION_EVENTS_LOST)
-            if event is not None:
+            for event in read_pending_uevents(source):
                 yield event
+            readable = asyncio.Event()
+            loop.add_reader(source, readable.set)
+            try:
+                await readable.wait()
+            finally:
+                loop.remove_reader(source)

@@ -14,7 +14,6 @@ from structlog.testing import capture_logs
 from holdfast.services.kernel import sources
 from holdfast.services.kernel.events import KernelEvent, KernelEventType
 from holdfast.services.kernel.sources import listen_to_kernel
-from holdfast.shared.linux import receive_uevents
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie.errors import Severity
 from holdfast.shared.runtime import cancel_and_wait
@@ -30,7 +29,7 @@ def _no_uevents(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse() -> NoReturn:
         raise PermissionError("no uevents here")
 
-    monkeypatch.setattr(sources, "receive_uevents", refuse)
+    monkeypatch.setattr(sources, "open_uevent_socket", refuse)
 
 
 def make_fifo(path: Path) -> int:
@@ -111,18 +110,23 @@ async def read_backlog(tmp_path, monkeypatch):
     log = make_fifo(tmp_path / "dev/kmsg")
     fcntl.fcntl(log, fcntl.F_SETFL, os.O_DIRECT)  # one record per read, as from /dev/kmsg
     kernel, service = socket.socketpair(type=socket.SOCK_DGRAM)
-    monkeypatch.setattr(sources, "receive_uevents", lambda: receive_uevents(service))
+    monkeypatch.setattr(sources, "open_uevent_socket", lambda: service)
     events = asyncio.Queue()
     listener = asyncio.create_task(listen_to_kernel(events.put_nowait, lambda _: time.sleep(0.03), tmp_path))
 
-    async def read(*messages):
-        await asyncio.sleep(0.01)
+    def write(messages):
         for message in messages:
             if isinstance(message, str):
                 os.write(log, f"6,1,2,-;{message}\n".encode())
             else:
                 kernel.send(message)
-        received = [await events.get() for _ in messages]
+
+    async def read(*messages, unnoticed=()):
+        """`unnoticed`: further messages, which arrive after the event loop has polled for the first."""
+        await asyncio.sleep(0.01)
+        write(messages)
+        asyncio.get_running_loop().call_later(0, write, unnoticed)
+        received = [await events.get() for _ in (*messages, *unnoticed)]
         return [(event.kind.value, event.address) for event in received]
 
     yield read
@@ -137,14 +141,22 @@ async def test_a_containment_precedes_its_uevents_also_behind_other_log_lines(re
     assert events[-2:] == [("contained", PORT), ("begun", CARD)]
 
 
-@pytest.mark.parametrize("first", ["log", "uevents"])
-async def test_the_end_of_a_recovery_follows_its_uevents(read_backlog, first):
-    lines = [contained(PORT), ended(PORT)]
-    uevents = [uevent(CARD, "BEGIN_RECOVERY"), uevent(CARD, "SUCCESSFUL_RECOVERY")]
-    events = await read_backlog(*(lines + uevents if first == "log" else uevents + lines))
+@pytest.mark.parametrize("noticed", [1, 2, 3, 4])
+async def test_the_end_of_a_recovery_follows_its_uevents(read_backlog, noticed):
+    messages = [contained(PORT), uevent(CARD, "BEGIN_RECOVERY"), uevent(CARD, "SUCCESSFUL_RECOVERY"), ended(PORT)]
+    events = await read_backlog(*messages[:noticed], unnoticed=messages[noticed:])
     assert events == [("contained", PORT), ("begun", CARD), ("recovered", CARD), ("recovered", PORT)]
 
 
-async def test_the_end_of_a_recovery_precedes_the_next_containment(read_backlog):
-    events = await read_backlog(ended(PORT, "failed"), contained(PORT), uevent(CARD, "BEGIN_RECOVERY"))
-    assert events == [("failed", PORT), ("contained", PORT), ("begun", CARD)]
+async def test_a_success_precedes_the_start_of_the_next_recovery(read_backlog):
+    """AER logs all errors first, and then runs their recoveries without a pause."""
+    events = await read_backlog(uevent(CARD, "SUCCESSFUL_RECOVERY"), ended(PORT), uevent(CARD, "BEGIN_RECOVERY"))
+    assert events.index(("recovered", PORT)) < events.index(("begun", CARD))
+
+
+@pytest.mark.parametrize("functions", [[CARD], [CARD, Address.parse("01:00.1")]], ids=["one function", "two"])
+async def test_a_backlog_of_two_recoveries_keeps_its_order(read_backlog, functions):
+    uevents = [uevent(function, name) for name in ("BEGIN_RECOVERY", "SUCCESSFUL_RECOVERY") for function in functions]
+    events = await read_backlog(*[contained(PORT), *uevents, ended(PORT)] * 2)
+    of_drivers = [(kind, function) for kind in ("begun", "recovered") for function in functions]
+    assert events == [("contained", PORT), *of_drivers, ("recovered", PORT)] * 2

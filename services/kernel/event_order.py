@@ -55,7 +55,7 @@ class EventOrder:
 def _count_uevents_before_success(kinds: list[KernelEventType]) -> int:
     """Return how many delayed uevents must precede a logged success, because they would start its recovery again.
 
-    Every success has uevents of its own, so the first of those that are waiting is not younger than it.
+    Drivers resume before the kernel logs a success, so the oldest waiting resume is taken to precede it.
     """
     if KernelEventType.RECOVERED not in kinds:
         return 0

@@ -33,7 +33,7 @@ _TRACE_INSTANCE_PATH: Final = "sys/kernel/tracing/instances/holdfast"
 _AER_TRACEPOINT_ENABLE: Final = "events/ras/aer_event/enable"
 _LINK_TRACEPOINT_ENABLE: Final = "events/pci/pcie_link_event/enable"  # since Linux 7.0
 _MAX_RECORD_BYTES: Final = 8192  # linux kernel/printk/printk.c, PRINTKRB_RECORD_MAX
-_MAX_LOG_RECORDS_PER_TURN: Final = 256  # a flood must neither stop the event loop nor fill a mailbox at once
+_MAX_LOG_RECORDS_PER_WAKEUP: Final = 256  # a flood must neither stop the event loop nor fill a mailbox at once
 
 _log = structlog.get_logger()
 
@@ -92,8 +92,8 @@ async def read_kernel_log(root: Path, on_log_line: LogLineHandler) -> AsyncGener
     try:
         with contextlib.suppress(OSError):  # tests use a pipe, which cannot seek
             os.lseek(descriptor, 0, os.SEEK_END)
-        # A read returns one record. A backlog is read in one turn of the loop, or its uevents would overtake it.
-        async with contextlib.aclosing(_read_chunks(descriptor, _MAX_LOG_RECORDS_PER_TURN)) as records:
+        # A read returns one record. A backlog is read without a pause, or its uevents would overtake it.
+        async with contextlib.aclosing(_read_chunks(descriptor, _MAX_LOG_RECORDS_PER_WAKEUP)) as records:
             async for record in records:
                 if record is None:
                     yield KernelEvent(kind=KernelEventType.EVENTS_LOST)
@@ -137,7 +137,7 @@ async def _read_lines(descriptor: int) -> AsyncIterator[str]:
                 yield line.decode(errors="replace")
 
 
-async def _read_chunks(descriptor: int, reads_per_turn: int = 1) -> AsyncGenerator[bytes | None, None]:
+async def _read_chunks(descriptor: int, reads_per_wakeup: int = 1) -> AsyncGenerator[bytes | None, None]:
     """Yield data as it becomes readable, or None if the kernel has overwritten unread records."""
     loop = asyncio.get_running_loop()
     readable = asyncio.Event()
@@ -146,7 +146,7 @@ async def _read_chunks(descriptor: int, reads_per_turn: int = 1) -> AsyncGenerat
         while True:
             await readable.wait()
             readable.clear()
-            for _ in range(reads_per_turn):
+            for _ in range(reads_per_wakeup):
                 try:
                     chunk = os.read(descriptor, _MAX_RECORD_BYTES)
                 except BlockingIOError:

@@ -1,8 +1,11 @@
 """Publish the Linux kernel's own PCIe activity on NATS, and bind and unbind drivers for the coordinator.
 
-In the modes observe and guard, Linux drives the ports, and this service runs beside it as root without making
-decisions. It turns kernel messages (`events`, read by `sources`) into Holdfast events. While the kernel is working on a
-port, it holds a lease there in the name of `kernel` (`recovery_tracker`, `slots`). Start with `host`.
+This service runs as root beside the kernel, and makes no decisions about a port. While the kernel is working on one, it
+holds a lease there in the name of `kernel`. Start with `reader`, whose events `router` distributes:
+
+- `recoveries` follows the kernel's recoveries through its log, and waits for nothing. `recovery_tracker` is its fold,
+  `driver_failures` keeps the results, and `recovery_reporter` publishes each recovery and holds its lease.
+- `host` rereads devices and slots, for which it waits for the fabric.
 """
 
 __all__: list[str] = []

@@ -5,11 +5,10 @@ import contextlib
 from typing import Final
 
 from holdfast.services.kernel.endpoints import SERVICE_NAME, KernelEndpoints
-from holdfast.services.kernel.events import KernelEvent, KernelEventType
-from holdfast.services.kernel.host import KernelEventActor
 from holdfast.services.kernel.interface import DriverBinder, HostKernel
 from holdfast.services.kernel.link_monitor import LinkMonitor
 from holdfast.services.kernel.linux_host import LinuxHost
+from holdfast.services.kernel.router import KernelEventRouter
 from holdfast.shared.linux import PciSysfs
 from holdfast.shared.protocol.fabric import Role
 from holdfast.shared.protocol.requests import DriverCall, DriverStep
@@ -66,21 +65,13 @@ async def serve_host(context: ServiceContext) -> None:
 
 async def serve_kernel(context: ServiceContext, kernel: HostKernel) -> None:
     """Follow a kernel, and execute driver calls on it, until the service stops."""
-    actor = KernelEventActor(context, kernel)
-    endpoints = KernelEndpoints(context, actor, kernel.drivers)
     findings = FindingPublisher(context, from_kernel=True)
     links = LinkMonitor(context, kernel, lambda line: findings.add_lines((line,)))
-
-    def on_kernel_event(event: KernelEvent) -> None:
-        if event.kind is KernelEventType.LINK_CHANGED:
-            links.notify_link_changed()
-        else:
-            actor.on_kernel_event(event)
-
+    router = KernelEventRouter(context, kernel, links, lambda line: findings.add_lines((line,)))
+    endpoints = KernelEndpoints(context, router, kernel.drivers)
     coroutines = [
-        actor.run(),
+        router.run(),
         links.run(),
-        kernel.listen(on_kernel_event, lambda line: findings.add_lines((line,))),
         rebind_drivers_after_leases_close(context, kernel.drivers),
     ]
 

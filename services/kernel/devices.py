@@ -37,6 +37,10 @@ class DeviceReconciler:
         """Return the addresses of the registered devices below a port."""
         return tuple(device.function for device in self._registry.devices_below(port))
 
+    def endpoints_below(self, port: Function) -> tuple[Address, ...]:
+        """Return the addresses of the registered devices below a port that are no bridges."""
+        return tuple(device.function for device in self._registry.devices_below(port) if not device.identity.is_bridge)
+
     async def reconcile_all(self, topology: Topology, why: str) -> bool:
         """Register new functions and remove missing ones, except below the ports that Holdfast drives.
 

@@ -11,8 +11,8 @@ from holdfast.shared.runtime import BusError, Request, Subscription, cancel_and_
 from holdfast.shared.runtime.ports import DriverCallServer, RefusedError
 from holdfast.shared.runtime.service import ServiceContext
 
-from .host import KernelEventActor
 from .interface import DriverBinder
+from .router import KernelEventRouter
 
 SERVICE_NAME: Final = "kernel"
 _SLOT_REQUEST_NAMES: Final = ("power_on", "power_off", "status")
@@ -21,11 +21,12 @@ _SLOT_REQUEST_NAMES: Final = ("power_on", "power_off", "status")
 class KernelEndpoints:
     """The kernel service's request handlers: slot requests and driver calls."""
 
-    def __init__(self, context: ServiceContext, host: KernelEventActor, drivers: DriverBinder) -> None:
+    def __init__(self, context: ServiceContext, router: KernelEventRouter, drivers: DriverBinder) -> None:
         self._context = context
-        self._host = host
+        self._host = router.actor
         self._drivers = drivers
-        self.driver_calls = DriverCallServer(context.host, self._handle_driver_call, host.driver_failures.read_states)
+        self._router = router
+        self.driver_calls = DriverCallServer(context.host, self._handle_driver_call, router.read_driver_states)
         self._reply_tasks: set[asyncio.Task[Any]] = set()
 
     async def serve(self) -> Subscription:
@@ -43,7 +44,7 @@ class KernelEndpoints:
 
     async def _handle_driver_call(self, call: DriverCall) -> DriverReply:
         reply = await self._drivers.handle_call(call)
-        self._host.driver_failures.on_call_done(call, reply)
+        self._router.on_call_done(call, reply)
         return reply
 
     def _on_slot_request(self, request: Request) -> None:

@@ -1,8 +1,8 @@
-"""Translate uevents, kernel log lines and tracepoints into one event type. No I/O: `sources` reads them.
+"""Translate uevents, kernel log lines and tracepoints into one event type. No I/O: `reader` reads them.
 
-- Uevents: added and removed functions, driver binding, and the start and end of a recovery.
-- The kernel log: containment, uncorrectable errors, buttons, power faults, link changes that pciehp ignored, and the
-  result of a recovery. Since Linux 6.13 also requested resets of functions whose driver has no reset callback.
+- The kernel log: the cause and the result of each recovery, enumerations, buttons, power faults, and pciehp's decisions.
+  Since Linux 6.13 also requested resets of functions whose driver has no reset callback.
+- Uevents: added and removed functions, and driver binding. Those of a recovery only show that one has run.
 - The tracepoint `ras:aer_event`: every error. The log rate-limits them.
 - The tracepoint `pci:pcie_link_event` (Linux 7.0): links whose speed may have changed.
 
@@ -11,6 +11,7 @@ The hotplug tracepoint of Linux 7.0 adds nothing to the log, so it is not read.
 
 import re
 from collections.abc import Mapping
+from datetime import datetime
 from enum import StrEnum
 from typing import Final
 
@@ -26,25 +27,31 @@ from holdfast.shared.pcie.registers import Correctable, Uncorrectable
 class KernelEventType(StrEnum):
     """The kinds of event that are parsed from uevents, the kernel log and tracepoints."""
 
+    # Uevents
     DEVICES_CHANGED = "changed"  # a function was added, or a driver was bound
     EVENTS_LOST = "missed"  # a full rescan is needed
     DEVICE_REMOVED = "removed"
     DRIVER_UNBOUND = "unbound"
-    RECOVERY_BEGUN = "begun"  # a driver got error_detected
-    RECOVERED = "recovered"  # at a function: its driver resumes; at a port: the recovery has ended
-    RECOVERY_FAILED = "failed"
-    ERROR_TRACED = "error"
+    PORT_DRIVER_CHANGED = "owner"  # a port service driver was bound or unbound
+    RECOVERY_NOTIFIED = "notified"  # a recovery has reached this function or port
+    # The log
+    CONTAINED = "contained"
     UNCORRECTABLE_LOGGED = "reported"  # the kernel starts to recover from this error
-    RECOVERY_TIMER_EXPIRED = "recovering"  # timer: a recovery without a reset would have ended by now
+    FIRMWARE_ERROR_STATUS = "firmware_status"  # GHES: the unmasked errors of a function
+    FIRMWARE_ERROR_SEVERITY = "firmware_severity"  # GHES: which errors are fatal; the recovery starts next
+    NO_CALLBACK = "no_callback"  # a recovery has found no driver that it could notify
+    LINK_RESET = "link_reset"
+    RECOVERED = "recovered"
+    RECOVERY_FAILED = "failed"
+    FUNCTION_FOUND = "found"
     RESET_STARTED = "resetting"  # a process asked the kernel to reset a function
     RESET_DONE = "reset"
-    CONTAINED = "contained"
     BUTTON_PRESSED = "button"
     POWER_FAULT = "power_fault"
     LINK_CHANGE_IGNORED = "ignored"  # by pciehp
     SLOT_CHANGED = "slot"  # any other slot event
-    PORT_DRIVER_CHANGED = "owner"  # a port service driver was bound or unbound
-    RECOVERY_CHECK_DUE = "check"  # timer: check whether the kernel is still recovering
+    # Tracepoints
+    ERROR_TRACED = "error"
     LINK_CHANGED = "link"  # its speed or width may have changed
 
 
@@ -54,20 +61,18 @@ class KernelEvent(msgspec.Struct, frozen=True, kw_only=True):
     kind: KernelEventType
     address: Address | None = None
     text: str = ""
-    status_register: int = 0  # the status register of an error or a containment
+    status_register: int = 0  # the register of an error or a containment
     severity: Severity | None = None
     error_source: Address | None = None  # of a containment: the sender of the error message
     tlp_header: tuple[int, ...] | None = None
-    bindings: Mapping[Address, int] = {}  # of a failed recovery: the driver bindings below the port when it was read
+    removes_card: bool = False  # of a slot event: pciehp now removes the devices
+    sequence: int = 0  # of its log record
+    kernel_time_s: float = 0.0  # its timestamp in the log or the trace
+    at: datetime | None = None  # the same on the wall clock; None for a uevent, which has no timestamp
 
 
 # --- Uevents ---
 
-_TYPE_BY_ERROR_EVENT: Final = {  # linux drivers/pci/pci-driver.c, pci_uevent_ers
-    "BEGIN_RECOVERY": KernelEventType.RECOVERY_BEGUN,
-    "SUCCESSFUL_RECOVERY": KernelEventType.RECOVERED,
-    "FAILED_RECOVERY": KernelEventType.RECOVERY_FAILED,
-}
 _TYPE_BY_UEVENT_ACTION: Final = {
     "add": KernelEventType.DEVICES_CHANGED,
     "bind": KernelEventType.DEVICES_CHANGED,
@@ -82,8 +87,8 @@ def parse_uevent(event: Uevent) -> KernelEvent | None:
         return KernelEvent(kind=KernelEventType.EVENTS_LOST)
     kind = None
     if event.subsystem == "pci":
-        recovery_kind = _TYPE_BY_ERROR_EVENT.get(event.properties.get("ERROR_EVENT", ""))
-        kind = recovery_kind or _TYPE_BY_UEVENT_ACTION.get(event.action)
+        is_of_recovery = "ERROR_EVENT" in event.properties  # linux drivers/pci/pci-driver.c, pci_uevent_ers
+        kind = KernelEventType.RECOVERY_NOTIFIED if is_of_recovery else _TYPE_BY_UEVENT_ACTION.get(event.action)
     elif event.subsystem == "pci_express":
         kind = KernelEventType.PORT_DRIVER_CHANGED
     return None if kind is None or event.function is None else KernelEvent(kind=kind, address=event.function)
@@ -94,6 +99,8 @@ def parse_uevent(event: Uevent) -> KernelEvent | None:
 _TYPE_BY_LOG_OUTCOME: Final[Mapping[KernelOutcome, KernelEventType]] = {
     KernelOutcome.RECOVERED: KernelEventType.RECOVERED,
     KernelOutcome.FAILED: KernelEventType.RECOVERY_FAILED,
+    KernelOutcome.SLOT_RESET: KernelEventType.LINK_RESET,
+    KernelOutcome.RESET_FAILED: KernelEventType.LINK_RESET,
     KernelOutcome.IGNORED: KernelEventType.LINK_CHANGE_IGNORED,
     KernelOutcome.LINK_DOWN: KernelEventType.SLOT_CHANGED,
     KernelOutcome.LINK_UP: KernelEventType.SLOT_CHANGED,
@@ -101,26 +108,65 @@ _TYPE_BY_LOG_OUTCOME: Final[Mapping[KernelOutcome, KernelEventType]] = {
     KernelOutcome.CARD_NOT_PRESENT: KernelEventType.SLOT_CHANGED,
     KernelOutcome.NO_LINK: KernelEventType.SLOT_CHANGED,
 }
+_TYPE_BY_LOG_EVENT: Final[Mapping[type, KernelEventType]] = {
+    logged.NoCallback: KernelEventType.NO_CALLBACK,
+    logged.FunctionFound: KernelEventType.FUNCTION_FOUND,
+    logged.ButtonPressed: KernelEventType.BUTTON_PRESSED,
+    logged.PowerFault: KernelEventType.POWER_FAULT,
+}
+_REMOVAL_OUTCOMES: Final = frozenset({KernelOutcome.LINK_DOWN, KernelOutcome.CARD_NOT_PRESENT})
+# linux drivers/pci/pcie/aer.c, pci_print_aer. It logs the severity register only for an uncorrectable error.
+_FIRMWARE_ERROR_PATTERN: Final = re.compile(
+    r"\S+ (?P<function>[0-9a-f:.]+): (AER: )?aer_(uncor_severity: 0x(?P<severity>[0-9a-f]{8})"
+    r"|(uncor_)?status: 0x(?P<status>[0-9a-f]{8}), aer_(uncor_)?mask: 0x(?P<mask>[0-9a-f]{8}))"
+)
+_KMSG_RECORD_PATTERN: Final = re.compile(r"(?P<priority>\d+),(?P<sequence>\d+),(?P<microseconds>\d+)[^;]*;(?P<text>.*)")
+_LEVELS_PER_FACILITY: Final = 8
+_WARNING_LEVEL: Final = 4
 
 
-# The last line that pci_print_aer() logs for an uncorrectable error from the firmware, before the recovery begins.
-_GHES_UNCORRECTABLE_PATTERN: Final = re.compile(r"\S+ (?P<function>[0-9a-f:.]+): (AER: )?aer_uncor_severity: ")
+class LogRecord(msgspec.Struct, frozen=True):
+    """One record of /dev/kmsg (linux Documentation/ABI/testing/dev-kmsg)."""
+
+    priority: int  # the syslog facility and level
+    sequence: int
+    time_s: float
+    text: str
+
+    @property
+    def is_from_kernel(self) -> bool:
+        """Whether the kernel logged it. A record that user space writes never gets facility 0."""
+        return self.priority < _LEVELS_PER_FACILITY
 
 
-def kmsg_record_text(record: str) -> str:
-    """Return the message text of a /dev/kmsg record (linux Documentation/ABI/testing/dev-kmsg)."""
-    return record.partition(";")[2].partition("\n")[0]
+def parse_kmsg_record(line: str) -> LogRecord | None:
+    """Parse a line of /dev/kmsg. Return None for a continuation line."""
+    if (match := _KMSG_RECORD_PATTERN.match(line)) is None:
+        return None
+    return LogRecord(int(match["priority"]), int(match["sequence"]), int(match["microseconds"]) / 1e6, match["text"])
+
+
+def parse_log_record(record: LogRecord) -> KernelEvent | None:
+    """Translate a record that the kernel has logged. Return None if it is not relevant."""
+    if (event := parse_log_line(record.text)) is None:
+        return None
+    # Linux 7.3 logs an Advisory Non-Fatal Error like a non-fatal one, but as a warning. It runs no recovery for it.
+    is_nonfatal = event.severity is Severity.NONFATAL or event.kind is KernelEventType.FIRMWARE_ERROR_SEVERITY
+    if is_nonfatal and record.priority == _WARNING_LEVEL:
+        return None
+    return msgspec.structs.replace(event, sequence=record.sequence, kernel_time_s=record.time_s)
 
 
 def parse_log_line(line: str) -> KernelEvent | None:
     """Translate a kernel log line. Return None if it is not relevant."""
-    if (reported := _GHES_UNCORRECTABLE_PATTERN.match(line)) and (
-        function := parse_address_or_none(reported["function"])
-    ):
-        return KernelEvent(kind=KernelEventType.UNCORRECTABLE_LOGGED, address=function, text=line.partition(": ")[2])
-    event = parse_line(line)
     text = line.partition(": ")[2]
-    match event:
+    if (match := _FIRMWARE_ERROR_PATTERN.match(line)) and (function := parse_address_or_none(match["function"])):
+        if match["severity"]:
+            kind, bits = KernelEventType.FIRMWARE_ERROR_SEVERITY, int(match["severity"], 16)
+        else:
+            kind, bits = KernelEventType.FIRMWARE_ERROR_STATUS, int(match["status"], 16) & ~int(match["mask"], 16)
+        return KernelEvent(kind=kind, address=function, text=text, status_register=bits)
+    match event := parse_line(line):
         case logged.ErrorHeading() if event.severity is not Severity.CORRECTABLE:
             return KernelEvent(
                 kind=KernelEventType.UNCORRECTABLE_LOGGED, address=event.function, text=text, severity=event.severity
@@ -140,19 +186,18 @@ def parse_log_line(line: str) -> KernelEvent | None:
                 address=event.function,
                 text=text,
             )
-        case logged.ButtonPressed():
-            return KernelEvent(kind=KernelEventType.BUTTON_PRESSED, address=event.function, text=text)
-        case logged.PowerFault():
-            return KernelEvent(kind=KernelEventType.POWER_FAULT, address=event.function, text=text)
+        case logged.FunctionEvent() if type(event) in _TYPE_BY_LOG_EVENT:
+            return KernelEvent(kind=_TYPE_BY_LOG_EVENT[type(event)], address=event.function, text=text)
         case KernelDecision(what=outcome) if outcome in _TYPE_BY_LOG_OUTCOME:
-            return KernelEvent(kind=_TYPE_BY_LOG_OUTCOME[outcome], address=event.function, text=text)
+            kind, removes_card = _TYPE_BY_LOG_OUTCOME[outcome], outcome in _REMOVAL_OUTCOMES
+            return KernelEvent(kind=kind, address=event.function, text=text, removes_card=removes_card)
     return None
 
 
 # --- The tracepoint ---
 
 _AER_TRACE_PATTERN: Final = re.compile(
-    r"aer_event: (?P<function>[0-9a-f:.]+) "
+    r"(?P<seconds>\d+\.\d+): aer_event: (?P<function>[0-9a-f:.]+) "
     r"(?P<text>\w+ Bus Error: severity=(?P<severity>Corrected|Uncorrected, non-fatal|Fatal),"
     r" (?P<names>.*), TLP Header=(?P<header>.*))"
 )
@@ -217,6 +262,7 @@ def parse_trace_line(line: str) -> KernelEvent | None:
         ),
         severity=severity,
         tlp_header=header or None,
+        kernel_time_s=float(match["seconds"]),
     )
 
 

@@ -1,24 +1,17 @@
-"""The kernel service's actor: handles kernel events, rereads the affected state, and publishes events."""
+"""The kernel service's actor: after a kernel event, it rereads the affected devices and slots and publishes changes.
+
+It waits for the fabric, and its mailbox may overflow. Nothing depends on a single message, because a periodic rescan
+finds the same state. The kernel's recoveries are therefore followed elsewhere, in `recoveries`.
+"""
 
 import asyncio
-from collections import Counter
-from collections.abc import Callable, Coroutine, Hashable, Mapping
+from collections.abc import Callable, Coroutine, Hashable
 from typing import Any, Final
 
 from holdfast.shared.backoff import Backoff
 from holdfast.shared.config_access import read_op
 from holdfast.shared.pcie import Address, Function, Owner, PortView, Topology, port_view_registers
-from holdfast.shared.protocol.events import (
-    ContainmentEntered,
-    ErrorData,
-    ErrorFatal,
-    ErrorNonfatal,
-    EventData,
-    RecoveryClosed,
-    RecoveryStarted,
-    SlotButton,
-)
-from holdfast.shared.protocol.fabric import KernelActivity
+from holdfast.shared.protocol.events import EventData, RecoveryClosed, RecoveryStarted, SlotButton
 from holdfast.shared.protocol.records import Verdict
 from holdfast.shared.protocol.requests import Cause, SlotReport, SlotState
 from holdfast.shared.runtime import Actor, BusError
@@ -27,21 +20,18 @@ from holdfast.shared.runtime.service import ServiceContext
 
 from .deadlock_guard import DeadlockGuard
 from .devices import DeviceReconciler
-from .driver_failures import DriverFailures
-from .errors import ErrorRateLimiter
+from .event_data import make_slot_event
 from .events import KernelEvent, KernelEventType
 from .interface import HostKernel
 from .leases import KERNEL_HOLDER_NAME, KernelActivityLeases
-from .recovery_tracker import TrackerState, TrackerUpdate, abandon_recovery, apply_kernel_event
+from .recoveries import RecoveryFollower
 from .slots import POWERING_OFF_STATES, STEADY_STATES, SlotSnapshot, derive_slot_state, slot_change_events
 
 _BUSY_SLOT_POLL_S: Final = 0.25  # while the kernel is working on a slot
 _MAX_RESCAN_BACKOFF_S: Final = 5.0  # while the fabric is unreachable or has not found every function
-_RECOVERY_TIMEOUT_S: Final = 600.0  # a recovery whose end was never reported then counts as failed
-_RECOVERY_CHECK_INTERVAL_S: Final = 1.0  # mode protect: check that the kernel is still recovering
-_IDLE_CHECKS_TO_END_RECOVERY: Final = 2
 _RESCAN_EVENT: Final = KernelEvent(kind=KernelEventType.EVENTS_LOST)
 _RESET_EVENT_TYPES: Final = frozenset({KernelEventType.RESET_STARTED, KernelEventType.RESET_DONE})
+_SLOT_REPORT_TYPES: Final = frozenset({KernelEventType.LINK_CHANGE_IGNORED, KernelEventType.POWER_FAULT})
 _PCIEHP_EVENT_TYPES: Final = frozenset({KernelEventType.SLOT_CHANGED, KernelEventType.BUTTON_PRESSED})
 _DEVICE_EVENT_TYPES: Final = frozenset({KernelEventType.DEVICES_CHANGED, KernelEventType.DEVICE_REMOVED})
 
@@ -49,24 +39,20 @@ _DEVICE_EVENT_TYPES: Final = frozenset({KernelEventType.DEVICES_CHANGED, KernelE
 class KernelEventActor(Actor[KernelEvent]):
     """The actor that turns one host's kernel events into device records, leases and published events."""
 
-    def __init__(self, context: ServiceContext, kernel: HostKernel) -> None:
+    def __init__(
+        self, context: ServiceContext, kernel: HostKernel, leases: KernelActivityLeases, recoveries: RecoveryFollower
+    ) -> None:
         super().__init__(f"kernel {context.host}")
         self._context = context
         self._fabric = FabricReader(context.bus, context.host)
         self._devices = DeviceReconciler(context, kernel)
-        self.driver_failures = DriverFailures(kernel)
-        self._leases = KernelActivityLeases(context)
+        self._recoveries = recoveries
+        self._leases = leases
         self._deadlock_guard = DeadlockGuard(context, kernel, self._leases)
-        self._error_limiter = ErrorRateLimiter(lambda error: context.events.publish(error, error.function))
         self._initialized = False  # the registry is loaded and the first scan is done
         self._topology = Topology(owned_ports=())
-        self._error_lines_by_port: dict[Address, tuple[str, ...]] = {}  # the cause of the port's next recovery
-        self._tracker_state = TrackerState()
-        self._recovery_start_times: dict[Address, float] = {}  # by port, in loop time
         self._slot_snapshot_by_port: dict[Address, SlotSnapshot] = {}
         self._timers: dict[Hashable, asyncio.TimerHandle] = {}
-        # Counts consecutive checks, while a recovery has not reported its end.
-        self._idle_check_count_by_port: Counter[Address] = Counter()
         self._backoff = Backoff(max_s=_MAX_RESCAN_BACKOFF_S)
 
     async def run(self) -> None:
@@ -77,18 +63,12 @@ class KernelEventActor(Actor[KernelEvent]):
         finally:
             for timer in self._timers.values():
                 timer.cancel()
-            self._error_limiter.flush_and_close()
             await self._deadlock_guard.close()
-            await self._leases.close()
 
     async def on_start(self) -> None:
         """Load the registry and scan the whole host."""
         self._initialized = False
         await self._run_or_schedule_rescan(self._initialize)
-
-    def on_kernel_event(self, event: KernelEvent) -> None:
-        """Queue an event that has just been read."""
-        self.enqueue(self.driver_failures.with_bindings(event, self._topology))
 
     async def receive(self, message: KernelEvent) -> None:
         """Publish a kernel event, and read again the devices and slots that it affects."""
@@ -130,34 +110,49 @@ class KernelEventActor(Actor[KernelEvent]):
     async def _initialize(self) -> None:
         await self._leases.close_leftover_leases()
         await self._devices.load_registry()
+        await self._refresh_topology()
+        await self._record_channel_changes()
         await self._rescan_host("found at start")
         self._initialized = True
 
     async def _handle_event(self, event: KernelEvent) -> None:
         address = event.address
-        if address is not None and not self._topology.includes_domain_of(address):
-            return
-        if event.kind is KernelEventType.RECOVERY_CHECK_DUE and address is not None:
-            await self._end_recovery_if_kernel_idle(address)
-            return
-        update = apply_kernel_event(self._tracker_state, event, self._topology)
-        self._apply_tracker_update(update, event.bindings)
-        self.driver_failures.on_event(event)
+        if address is not None and event.kind in _SLOT_REPORT_TYPES:
+            slot = self._topology.find(address)
+            self._context.events.publish(
+                make_slot_event(event, 0 if slot is None else slot.slot_number), address, at=event.at
+            )
         if not self._initialized:  # the fabric was unreachable at startup
             await self._initialize()
             return
+        await self._record_channel_changes()
         if address is not None and event.kind in _RESET_EVENT_TYPES:
             await self._publish_kernel_reset(address, event)
         if self._topology.kernel_recovers and event.kind is KernelEventType.PORT_DRIVER_CHANGED:
             await self._follow_returned_slots()
         if address is not None and self.is_taken_from_kernel(address):
-            # The kernel's recoveries of such a port are still tracked here.
             if event.kind in _DEVICE_EVENT_TYPES and self._topology.kernel_recovers:
                 await self._refresh_topology()
             if event.kind in _PCIEHP_EVENT_TYPES and self._topology.kernel_recovers:
-                await self._follow_pciehp_at_chosen_slot(address, event.kind)
+                await self._follow_pciehp_at_chosen_slot(address, event)
             return
-        await self._sync_after_event(event, update)
+        await self._sync_after_event(event)
+
+    async def _record_channel_changes(self) -> None:
+        """Record the start and the end of each recovery in its devices, before any removal that followed them."""
+        changes = self._recoveries.channel_changes
+        while changes:
+            recovery = changes[0]
+            port = self._topology.find(recovery.port)
+            below = self._devices.endpoints_below(port) if port and port.kind.is_bridge else (recovery.port,)
+            channels = {
+                function: self._recoveries.find_channel_state(recovery, function)
+                for function in below
+                if not self.is_taken_from_kernel(function)
+            }
+            why = recovery.text if recovery.is_running else f"kernel recovery ended: {recovery.result or 'no result'}"
+            await self._devices.set_channel_states(channels, self._topology.boot_id, why)
+            changes.popleft()
 
     async def _follow_returned_slots(self) -> None:
         """Take over the records of slots that hotplug has given up. At a chosen slot, pciehp comes and goes often."""
@@ -166,15 +161,15 @@ class KernelEventActor(Actor[KernelEvent]):
         if not chosen <= {*(self._topology.owned_ports or ())}:
             await self._reconcile_devices("found when the slot returned to pciehp")
 
-    async def _follow_pciehp_at_chosen_slot(self, address: Address, kind: KernelEventType) -> None:
+    async def _follow_pciehp_at_chosen_slot(self, address: Address, event: KernelEvent) -> None:
         """Guard the removals that hotplug hands to pciehp, and publish the button presses that only pciehp sees."""
         slot = self._topology.find(address)
         if slot is None or not slot.hotplug_capable:
             self._leases.set_slot_operation(address, in_progress=False)
             return
-        if kind is KernelEventType.BUTTON_PRESSED:
+        if event.kind is KernelEventType.BUTTON_PRESSED:
             state = SlotState.BLINKING_OFF if self._topology.children(address) else SlotState.BLINKING_ON
-            self._context.events.publish(SlotButton(slot=slot.slot_number, state=state), address)
+            self._context.events.publish(SlotButton(slot=slot.slot_number, state=state), address, at=event.at)
             return
         # Only a VFIO driver can hang a removal. A lease for any other would wait for the disk that was just pulled.
         if not (self._deadlock_guard.has_vfio_driver(address) or self._leases.slot_lease_id(address)):
@@ -183,18 +178,15 @@ class KernelEventActor(Actor[KernelEvent]):
         is_blocked = self._deadlock_guard.guard_removal_in_progress(address)
         self._leases.set_slot_operation(address, in_progress=is_blocked)
         if is_blocked:
-            event = KernelEvent(kind=KernelEventType.SLOT_CHANGED, address=address)
-            self._schedule_delayed_event(address, event, _BUSY_SLOT_POLL_S)
+            poll = KernelEvent(kind=KernelEventType.SLOT_CHANGED, address=address)
+            self._schedule_delayed_event(address, poll, _BUSY_SLOT_POLL_S)
         view, _ = await self._read_port_and_lease(slot)
         self._deadlock_guard.set_slot_leaving(address, leaving=view is not None and not view.link_up)
 
-    async def _sync_after_event(self, event: KernelEvent, update: TrackerUpdate) -> None:
+    async def _sync_after_event(self, event: KernelEvent) -> None:
         """Update devices and slots after an event outside the slots that the hotplug service drives."""
         address = event.address
-        why = event.text or f"kernel recovery {event.kind}"
-        await self._devices.set_channel_states(update.channels, self._topology.boot_id, why)
         if address is None:
-            self._fail_timed_out_recoveries()
             await self._rescan_host("found by a rescan")
             return
         if event.kind is KernelEventType.DRIVER_UNBOUND:
@@ -207,7 +199,7 @@ class KernelEventActor(Actor[KernelEvent]):
             await self._reconcile_slot(slot, event.text or f"function {event.kind}")
             if event.kind is KernelEventType.BUTTON_PRESSED:
                 pressed = SlotButton(slot=slot.slot_number, state=self._slot_snapshot_by_port[slot.address].state)
-                self._context.events.publish(pressed, slot.address)
+                self._context.events.publish(pressed, slot.address, at=event.at)
 
     async def _update_registry_for_function(self, function: Address, kind: KernelEventType) -> bool:
         """Update the registry after a uevent. Return False if the fabric has not found a new function yet.
@@ -233,61 +225,7 @@ class KernelEventActor(Actor[KernelEvent]):
             )
         else:
             event_data = RecoveryClosed(verdicts={str(function): Verdict.KEPT})
-        self._context.events.publish(event_data, port, cause=Cause.USER_RESET)
-
-    def _apply_tracker_update(self, update: TrackerUpdate, bindings: Mapping[Address, int] | None = None) -> None:
-        self._tracker_state = update.state
-        for port, event_data in update.events:
-            if isinstance(event_data, ErrorFatal | ErrorNonfatal | ContainmentEntered):
-                self._error_lines_by_port[self._topology.lease_address(port)] = event_data.text
-            if isinstance(event_data, ErrorData):
-                self._error_limiter.add_error(event_data)
-            else:
-                self._context.events.publish(event_data, port)
-        if update.begun is not None:
-            self._recovery_start_times[update.begun.port] = asyncio.get_running_loop().time()
-            self._leases.on_recovery_begun(update.begun, self._error_lines_by_port.get(update.begun.port, ()))
-            self._idle_check_count_by_port.pop(update.begun.port, None)
-            self._schedule_recovery_check(update.begun.port)
-        if update.ended is not None:
-            del self._recovery_start_times[update.ended.port]
-            self._error_lines_by_port.pop(update.ended.port, None)
-            self.driver_failures.on_recovery_ended(update.ended, self._topology, bindings or {})
-            self._leases.on_recovery_ended(update.ended)
-
-    def _schedule_recovery_check(self, port: Address) -> None:
-        if self._topology.kernel_recovers:
-            self._schedule_delayed_event(
-                (port, KernelEventType.RECOVERY_CHECK_DUE),
-                KernelEvent(kind=KernelEventType.RECOVERY_CHECK_DUE, address=port),
-                _RECOVERY_CHECK_INTERVAL_S,
-            )
-
-    async def _end_recovery_if_kernel_idle(self, port: Address) -> None:
-        """End a recovery whose last log line was lost, once the kernel's threads are idle. It never times out."""
-        if port not in self._recovery_start_times:
-            return
-        gone = self._topology.find(port) is None
-        try:
-            idle = gone or (await self._fabric.read_port_state(port, ()))[1].kernel_activity is KernelActivity.IDLE
-        finally:
-            # Only after the reply, so that the events of a kernel that is now idle reach the mailbox first.
-            self._schedule_recovery_check(port)
-        self._idle_check_count_by_port[port] = self._idle_check_count_by_port[port] + 1 if idle else 0
-        if self._idle_check_count_by_port[port] >= _IDLE_CHECKS_TO_END_RECOVERY:
-            self._apply_tracker_update(abandon_recovery(self._tracker_state, port))
-
-    def _fail_timed_out_recoveries(self) -> None:
-        now = asyncio.get_running_loop().time()
-        for port, began in tuple(self._recovery_start_times.items()):
-            if now - began > _RECOVERY_TIMEOUT_S and not self._topology.control(port).is_protected:
-                self._apply_tracker_update(
-                    apply_kernel_event(
-                        self._tracker_state,
-                        KernelEvent(kind=KernelEventType.RECOVERY_FAILED, address=port),
-                        self._topology,
-                    )
-                )
+        self._context.events.publish(event_data, port, cause=Cause.USER_RESET, at=event.at)
 
     # --- Scanning ---
 

@@ -4,17 +4,27 @@ The implementations are Linux (`linux_host`) and the simulation's model of it. `
 one contract.
 """
 
-from collections.abc import Callable, Iterable, Mapping
-from typing import Protocol, TypeAlias
+from collections.abc import Iterable, Sequence
+from typing import Protocol, TypeVar
 
-from holdfast.shared.linux import RemovalBlocker
+from holdfast.shared.linux import RemovalBlocker, Uevent
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.requests import DriverCall, DriverReply
 
-from .events import KernelEvent
+T_co = TypeVar("T_co", covariant=True)
 
-KernelEventHandler: TypeAlias = Callable[[KernelEvent], object]
-LogLineHandler: TypeAlias = Callable[[str], object]
+
+class KernelStream(Protocol[T_co]):
+    """Messages that the kernel queues, in order, until they are read or its buffer overflows."""
+
+    def read(self) -> Sequence[T_co]:
+        """Return some of the oldest messages without blocking; none only if none is queued. Raises OSError."""
+
+    async def wait(self) -> None:
+        """Wait until a message may be queued. Raises OSError."""
+
+    def close(self) -> None:
+        """Release the stream."""
 
 
 class DriverBinder(Protocol):
@@ -39,8 +49,30 @@ class HostKernel(Protocol):
     def drivers(self) -> DriverBinder:
         """The drivers of its functions."""
 
-    async def listen(self, on_event: KernelEventHandler, on_log_line: LogLineHandler) -> None:
-        """Pass every kernel event to `on_event` and every log line to `on_log_line`, until cancelled."""
+    @property
+    def boot_id(self) -> str:
+        """A text that differs for each boot."""
+
+    def uptime_s(self) -> float:
+        """Return the time on a clock that is close to the one in the log and the trace."""
+
+    def open_log(self) -> KernelStream[str]:
+        """Return the lines of /dev/kmsg, from the oldest record that the kernel still has. Raises OSError."""
+
+    def open_uevents(self) -> KernelStream[Uevent]:
+        """Return the uevents from now on. Raises OSError."""
+
+    def open_trace(self) -> KernelStream[str]:
+        """Return the lines of the AER and link tracepoints from now on. Raises OSError, SysfsError."""
+
+    def find_recovery_port(self, function: Address) -> Address | None:
+        """Return the port that the kernel recovers after an error of this function; None if its bus is gone."""
+
+    def list_endpoints(self, top: Address | None = None) -> tuple[Address, ...]:
+        """Return the functions at and below `top` that are no bridges; with None, all that a recovery can reach."""
+
+    async def is_recovering(self) -> bool | None:
+        """Return whether a thread may be running a recovery; None if the threads cannot be inspected."""
 
     def list_functions(self) -> tuple[Address, ...]:
         """Return the functions that the kernel has enumerated."""
@@ -54,11 +86,14 @@ class HostKernel(Protocol):
     def binding_id(self, function: Address) -> int:
         """Return a number that changes whenever a driver is bound to a function; 0 if none is bound."""
 
-    def load_driver_failures(self) -> Mapping[Address, int]:
-        """Return what `store_driver_failures` has stored in this boot."""
+    def list_dead_functions(self) -> tuple[Address, ...]:
+        """Return the functions whose driver itself reports that it has given up."""
 
-    def store_driver_failures(self, bindings: Mapping[Address, int]) -> None:
-        """Store the binding id of each failed driver, for the next instance of the service."""
+    def load_state(self, name: str) -> bytes | None:
+        """Return what `store_state` has stored, usually in this boot; None if nothing. Raises OSError."""
+
+    def store_state(self, name: str, content: bytes) -> bool:
+        """Store data atomically, for the next instance of the service. Log a failure, and return False."""
 
     def is_suspended(self, function: Address) -> bool:
         """Return whether a config read would have to wake this function."""

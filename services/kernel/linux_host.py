@@ -3,29 +3,35 @@
 # ruff: noqa: D102 - the protocol documents the methods
 
 import asyncio
-from collections.abc import Iterable, Mapping
+import itertools
+import time
+from collections.abc import Iterable
 from typing import Final
 
-import msgspec
 import structlog
 
+from holdfast.shared.kernel_threads import KernelThreads
 from holdfast.shared.linux import (
     PciSysfs,
     RemovalBlocker,
     RemovalInspector,
+    Uevent,
     describe_vfio_users,
     is_runtime_suspended,
+    parse_address_or_none,
+    read_text,
+    resolve_links,
     write_in_subprocess,
 )
 from holdfast.shared.pcie import Address
 from holdfast.shared.runtime import Settings
 
 from .drivers import SysfsDriverBinder
-from .interface import KernelEventHandler, LogLineHandler
-from .sources import listen_to_kernel
+from .interface import KernelStream
+from .nvme import list_dead_controllers
+from .sources import LineStream, TraceStream, UeventStream
 
 _VFIO_NAME_PART: Final = "vfio"  # occurs in the name of every VFIO driver: vfio-pci, mlx5_vfio_pci
-_FAILED_DRIVERS_FILE_NAME: Final = "failed-drivers.json"
 
 _log = structlog.get_logger()
 
@@ -35,12 +41,51 @@ class LinuxHost:
 
     def __init__(self, settings: Settings, files: PciSysfs) -> None:
         self.drivers: Final = SysfsDriverBinder(settings.mode, settings.run_dir, settings.driver_s, files)
+        self.boot_id: Final = read_text(files.root / "proc/sys/kernel/random/boot_id") or ""
         self._files = files
-        self._failures_file = settings.run_dir / _FAILED_DRIVERS_FILE_NAME
+        self._run_dir = settings.run_dir
+        self._threads = KernelThreads(files.root)
         self._removals = RemovalInspector(files)
 
-    async def listen(self, on_event: KernelEventHandler, on_log_line: LogLineHandler) -> None:
-        await listen_to_kernel(on_event, on_log_line, self._files.root)
+    def uptime_s(self) -> float:
+        return time.clock_gettime(time.CLOCK_MONOTONIC_RAW)  # NTP does not adjust the log's clock either
+
+    def open_log(self) -> KernelStream[str]:
+        return LineStream(self._files.root / "dev/kmsg")
+
+    def open_uevents(self) -> KernelStream[Uevent]:
+        return UeventStream()
+
+    def open_trace(self) -> KernelStream[str]:
+        return TraceStream(self._files.root)
+
+    def find_recovery_port(self, function: Address) -> Address | None:
+        bus = self._files.root / "sys/class/pci_bus" / str(function).rpartition(":")[0]  # outlasts the function
+        if not bus.exists():
+            return None
+        names = reversed(resolve_links(bus).parts[:-2])
+        bridges = list(itertools.takewhile(bool, map(parse_address_or_none, names)))
+        # From the root down, bridges alternate between those that lead to a link and upstream ports.
+        is_port = self._is_bridge(function) and len(bridges) % 2 == 0
+        return function if is_port or not bridges else bridges[0]
+
+    def list_endpoints(self, top: Address | None = None) -> tuple[Address, ...]:
+        files = self._files
+        functions = filter(self._can_be_recovered, files.list_functions()) if top is None else files.list_subtree(top)
+        return tuple(sorted(found for found in functions if self.has_function(found) and not self._is_bridge(found)))
+
+    def _is_bridge(self, function: Address) -> bool:
+        return (self._files.function_directory(function) / "pci_bus").exists()
+
+    def _can_be_recovered(self, function: Address) -> bool:
+        has_aer = (self._files.function_directory(function) / "aer_dev_fatal").exists()
+        return has_aer or self._files.parent_bridge(function) is not None
+
+    async def is_recovering(self) -> bool | None:
+        try:
+            return await asyncio.to_thread(self._threads.is_any_recovering)
+        except OSError:
+            return None
 
     def list_functions(self) -> tuple[Address, ...]:
         return self._files.list_functions()
@@ -57,24 +102,26 @@ class LinuxHost:
         except FileNotFoundError:
             return 0
 
-    def load_driver_failures(self) -> Mapping[Address, int]:
-        try:
-            entries = msgspec.json.decode(self._failures_file.read_bytes(), type=dict[str, int])
-            return {Address.parse(address): binding for address, binding in entries.items()}
-        except FileNotFoundError:
-            return {}
-        except (OSError, ValueError) as error:
-            _log.error("cannot read the list of failed drivers", file=str(self._failures_file), why=str(error))
-            return {}
+    def list_dead_functions(self) -> tuple[Address, ...]:
+        return list_dead_controllers(self._files.root)
 
-    def store_driver_failures(self, bindings: Mapping[Address, int]) -> None:
-        temporary = self._failures_file.with_suffix(".new")
+    def load_state(self, name: str) -> bytes | None:
+        try:
+            return (self._run_dir / name).read_bytes()
+        except FileNotFoundError:
+            return None
+
+    def store_state(self, name: str, content: bytes) -> bool:
+        file = self._run_dir / name
+        temporary = file.with_suffix(".new")
         try:
             temporary.parent.mkdir(parents=True, exist_ok=True)
-            temporary.write_bytes(msgspec.json.encode({str(address): value for address, value in bindings.items()}))
-            temporary.replace(self._failures_file)
-        except OSError as error:  # this process still knows them
-            _log.error("cannot store the list of failed drivers", file=str(self._failures_file), why=str(error))
+            temporary.write_bytes(content)
+            temporary.replace(file)
+        except OSError as error:  # this process still knows the state
+            _log.error("cannot store the state for a restart", file=str(file), why=str(error))
+            return False
+        return True
 
     def is_suspended(self, function: Address) -> bool:
         return is_runtime_suspended(self._files.function_directory(function))

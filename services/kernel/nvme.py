@@ -1,17 +1,26 @@
-"""Restart an NVMe controller that was reset without its driver's knowledge.
+"""Read the state of an NVMe controller, and restart one that was reset without its driver's knowledge.
 
-The driver would notice only when a command times out. I/O stalls for 30 to 60 s until then.
+The driver would notice such a reset only when a command times out. I/O stalls for 30 to 60 s until then.
 """
 
 import time
 from pathlib import Path
 from typing import Final
 
-from holdfast.shared.linux import SysfsError, list_directory, read_text, write_text
+from holdfast.shared.linux import SysfsError, list_directory, parse_address_or_none, read_text, write_text
+from holdfast.shared.pcie import Address
 
 _STATE_POLL_INTERVAL_S: Final = 0.05
 # See Documentation/ABI/stable/sysfs-nvme.
 _STARTING_CONTROLLER_STATES: Final = frozenset({"new", "resetting", "connecting"})
+
+
+def list_dead_controllers(root: Path) -> tuple[Address, ...]:
+    """Return the functions whose driver has given up. The kernel logs a successful recovery even if its reset fails."""
+    directory = root / "sys/class/nvme"
+    dead = (name for name in list_directory(directory) if read_text(directory / name / "state") == "dead")
+    # The address of a controller on a network is no PCI address.
+    return tuple(filter(None, (parse_address_or_none(read_text(directory / name / "address") or "") for name in dead)))
 
 
 def restart_controller(function: Path, timeout_s: float) -> None:

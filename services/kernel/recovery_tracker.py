@@ -1,281 +1,235 @@
-"""Track the kernel's AER and DPC recoveries and derive events from them. No I/O.
+"""Fold the kernel log into recoveries. No I/O.
 
-A kernel recovery (linux drivers/pci/pcie/err.c, pcie_do_recovery) is visible through a uevent for each driver when it
-begins, another when it ends, and a final log line about the port. Before Linux 6.18 a driver that asks for a reset
-causes no uevent. In that case the logged error starts the recovery, unless the recovery ended too soon to have included
-a reset.
+A recovery (linux drivers/pci/pcie/err.c, pcie_do_recovery) has one result for all functions below its port. The thread
+that runs it logs the error first and the result last, so the fold is the same however late the log is read.
+
+The kernel never rate-limits a containment, a fatal error or a result. Since Linux 6.16 it rate-limits non-fatal errors,
+so a result counts even if its start was not logged.
 """
 
 from collections.abc import Mapping
-from enum import StrEnum
-from typing import Final
+from datetime import datetime
+from typing import Final, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
-from holdfast.shared.decision import DecisionRow, DecisionTable, when
-from holdfast.shared.pcie import Address, Topology, error_wording
-from holdfast.shared.pcie.errors import (
-    ErrorReport,
-    Severity,
-    correctable_error_names,
-    dpc_reason,
-    uncorrectable_error_names,
-)
-from holdfast.shared.pcie.registers import SlotStatus
-from holdfast.shared.protocol.events import (
-    ContainmentEntered,
-    ContainmentReleased,
-    ErrorCorrectable,
-    ErrorData,
-    ErrorFatal,
-    ErrorNonfatal,
-    EventData,
-    IgnoreReason,
-    SlotIgnored,
-    SlotPowerFault,
-)
+from holdfast.shared.pcie import Address
+from holdfast.shared.pcie.errors import Severity
+from holdfast.shared.protocol.events import ContainmentEntered
 from holdfast.shared.protocol.records import Verdict
-from holdfast.shared.protocol.requests import Cause, ChannelState
+from holdfast.shared.protocol.requests import Cause
 
+from .event_data import make_containment_event
 from .events import KernelEvent, KernelEventType
 
-_EVENT_CLASS_BY_SEVERITY: Final[Mapping[Severity, type[ErrorData]]] = {
-    Severity.CORRECTABLE: ErrorCorrectable,
-    Severity.NONFATAL: ErrorNonfatal,
-    Severity.FATAL: ErrorFatal,
-}
-_CAUSE_BY_SEVERITY: Final = {Severity.NONFATAL: Cause.AER_NONFATAL, Severity.FATAL: Cause.AER_FATAL}
-_VERDICT_BY_END_EVENT: Final = {
-    KernelEventType.RECOVERED: Verdict.KEPT,
-    KernelEventType.RECOVERY_FAILED: Verdict.FAILED,
-    KernelEventType.DEVICE_REMOVED: Verdict.REMOVED,
-}
-_CHANNEL_BY_END_EVENT: Final = {
-    KernelEventType.RECOVERED: ChannelState.NORMAL,
-    KernelEventType.RECOVERY_FAILED: ChannelState.PERM_FAILURE,
-}
+_CAUSES_WITH_RESET: Final = frozenset({Cause.DPC, Cause.AER_FATAL})
+_RESULT_BY_EVENT: Final = {KernelEventType.RECOVERED: Verdict.KEPT, KernelEventType.RECOVERY_FAILED: Verdict.FAILED}
+# These name the function that had the error. All other events name the port.
+ERROR_EVENT_TYPES: Final = frozenset({KernelEventType.UNCORRECTABLE_LOGGED, KernelEventType.FIRMWARE_ERROR_SEVERITY})
+# These need the endpoints below their port.
+SUBTREE_EVENT_TYPES: Final = frozenset(
+    {*ERROR_EVENT_TYPES, *_RESULT_BY_EVENT, KernelEventType.CONTAINED, KernelEventType.SLOT_CHANGED}
+)
 
 
-class KernelRecovery(msgspec.Struct, frozen=True):
+class KernelRecovery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A recovery that the kernel has started at a port."""
 
+    sequence: int  # of its first log record, which identifies it
     port: Address
-    cause: Cause
-    pending_functions: tuple[Address, ...] = ()  # their drivers were notified of the error, but not yet of its end
+    source: Address  # the function or port that its first record names
+    cause: Cause | None  # None if its start is not in the log
+    text: str
+    started_at: datetime
+    started_s: float  # on the clock of the log
+    functions: tuple[Address, ...]  # below the port
+    containment: ContainmentEntered | None = None
+    is_port_known: bool = True  # otherwise its bus was gone when the log was read, and `port` is the source
+    was_reset: bool = False
+    may_have_ended: bool = False  # records were lost while it ran
+    removed: frozenset[Address] = frozenset()  # by pciehp, while it ran
+    added: frozenset[Address] = frozenset()  # while it ran
+    ended_at: datetime | None = None
+    result: Verdict | None = None  # None while it runs, or if its result is not in the log
+    duration_s: float | None = None  # None unless both its start and its result are in the log
     verdicts: Mapping[Address, Verdict] = {}
-    result: Verdict | None = None  # of the whole recovery; None while it runs, or if its end was not observed
+    may_need_repair: bool = False  # it may have left the card unconfigured, and nothing has happened to it since
+    is_published: bool = False
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the log shows no end of it."""
+        return self.ended_at is None
+
+    @property
+    def is_done(self) -> bool:
+        """Whether it can be forgotten."""
+        return self.is_published and not self.may_need_repair
 
 
-class TrackerState(msgspec.Struct, frozen=True):
-    """The kernel's running recoveries, and the last error that each port reported."""
+class TrackerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The recoveries that run or have not been dealt with yet, oldest first, and what later records will need."""
 
-    recoveries: Mapping[Address, KernelRecovery] = {}
-    last_cause_by_port: Mapping[Address, Cause] = {}
-    ports_with_logged_error: frozenset[Address] = frozenset()  # and no end of a recovery since
+    recoveries: tuple[KernelRecovery, ...] = ()
+    unlogged_cause_by_port: Mapping[Address, Cause] = {}  # for a result that has no start of its own
+    without_callback: frozenset[Address] = frozenset()  # functions, until the result of their recovery
+    firmware_status_by_function: Mapping[Address, int] = {}
 
+    def find(self, sequence: int) -> KernelRecovery | None:
+        """Return a recovery, unless it has been forgotten."""
+        return next((recovery for recovery in self.recoveries if recovery.sequence == sequence), None)
 
-class TrackerUpdate(msgspec.Struct, frozen=True):
-    """The result of one kernel event: new state, events, a started or ended recovery, and channel changes."""
+    def with_recovery(self, new: KernelRecovery) -> "TrackerState":
+        """Return the state with a recovery added or replaced."""
+        by_sequence = {recovery.sequence: recovery for recovery in (*self.recoveries, new)}
+        return replace(self, recoveries=tuple(by_sequence.values()))
 
-    state: TrackerState
-    events: tuple[tuple[Address, EventData], ...] = ()
-    begun: KernelRecovery | None = None
-    ended: KernelRecovery | None = None
-    channels: Mapping[Address, ChannelState] = {}
-
-
-class TrackerAction(StrEnum):
-    """The effect of a kernel event on a recovery."""
-
-    BEGIN = "begin"
-    JOIN = "join"
-    END_FOR_FUNCTION = "note"  # the recovery has ended for one function
-    END = "end"
-    NOTHING = "nothing"
+    def without(self, sequence: int) -> "TrackerState":
+        """Return the state without a recovery."""
+        return replace(self, recoveries=tuple(other for other in self.recoveries if other.sequence != sequence))
 
 
-class TrackerConditions(msgspec.Struct, frozen=True):
-    """The inputs of the decision table for one kernel event about a recovery."""
+class Subtree(NamedTuple):
+    """The port that an event concerns (None if its bus is gone), and the endpoints that are below it now."""
 
-    is_end_event: bool  # the event reports an end, not a start
-    recovery_running: bool  # on this port
-    is_event_about_port: bool  # and so about all of its functions
-    driver_resumed: bool  # otherwise it failed or is gone, and the kernel may still be waiting
-    is_last_function: bool  # no other function is pending
+    port: Address | None
+    endpoints: tuple[Address, ...]
 
 
-_END_OF_ONE_FUNCTION: Final = when(is_end_event=True, recovery_running=True, is_event_about_port=False)
-
-TRACKER_TABLE: Final = DecisionTable(
-    TrackerConditions,
-    DecisionRow("R1", when(is_end_event=False, recovery_running=False), TrackerAction.BEGIN),
-    DecisionRow("R2", when(is_end_event=False, recovery_running=True), TrackerAction.JOIN),
-    DecisionRow("R3", when(is_end_event=True, recovery_running=False), TrackerAction.NOTHING),
-    DecisionRow("R4", when(is_end_event=True, recovery_running=True, is_event_about_port=True), TrackerAction.END),
-    DecisionRow("R5", _END_OF_ONE_FUNCTION | when(driver_resumed=False), TrackerAction.END_FOR_FUNCTION),
-    DecisionRow("R6", _END_OF_ONE_FUNCTION | when(driver_resumed=True, is_last_function=True), TrackerAction.END),
-    DecisionRow("R7", _END_OF_ONE_FUNCTION | when(driver_resumed=True, is_last_function=False),
-        TrackerAction.END_FOR_FUNCTION),
-)  # fmt: skip
-
-
-def apply_kernel_event(state: TrackerState, event: KernelEvent, topology: Topology) -> TrackerUpdate:
-    """Apply a kernel event to the state. A function that is not in the topology belongs to no known port."""
-    if event.address is None:
-        return TrackerUpdate(state)
+def apply_logged_event(state: TrackerState, event: KernelEvent, subtree: Subtree) -> TrackerState:
+    """Return the state after one event from the log."""
+    address = event.address
+    assert address is not None
     match event.kind:
-        case KernelEventType.ERROR_TRACED:
-            new_state = _with_cause(state, event, topology.lease_address(event.address))
-            return TrackerUpdate(new_state, ((event.address, make_error_event(event)),))
-        case KernelEventType.UNCORRECTABLE_LOGGED:
-            port = topology.lease_address(event.address)
-            return TrackerUpdate(
-                msgspec.structs.replace(
-                    _with_cause(state, event, port), ports_with_logged_error=state.ports_with_logged_error | {port}
-                )
-            )
-        case KernelEventType.RECOVERY_TIMER_EXPIRED if (
-            topology.lease_address(event.address) not in state.ports_with_logged_error
-        ):
-            return TrackerUpdate(state)
-        case (
-            KernelEventType.RECOVERY_TIMER_EXPIRED
-            | KernelEventType.RECOVERY_BEGUN
-            | KernelEventType.CONTAINED
-            | KernelEventType.RECOVERED
-            | KernelEventType.RECOVERY_FAILED
-            | KernelEventType.DEVICE_REMOVED
-        ):
-            return _track_recovery(state, event, event.address, topology)
-        case KernelEventType.LINK_CHANGE_IGNORED | KernelEventType.POWER_FAULT:
-            slot = topology.find(event.address)
-            return TrackerUpdate(state, ((event.address, _slot_event(event, 0 if slot is None else slot.slot_number)),))
-    return TrackerUpdate(state)
+        case KernelEventType.CONTAINED | KernelEventType.UNCORRECTABLE_LOGGED | KernelEventType.FIRMWARE_ERROR_SEVERITY:
+            return _start_or_join(state, _make_recovery(event, subtree, _find_cause(state, event)), event)
+        case KernelEventType.RECOVERED | KernelEventType.RECOVERY_FAILED:
+            return _end_with_result(state, event, subtree)
+        case KernelEventType.FIRMWARE_ERROR_STATUS:
+            return replace(state, firmware_status_by_function={address: event.status_register})
+        case KernelEventType.NO_CALLBACK:
+            return replace(state, without_callback=state.without_callback | {address})
+    return replace(state, recoveries=tuple(_note_event(recovery, event, subtree) for recovery in state.recoveries))
 
 
-def abandon_recovery(state: TrackerState, port: Address) -> TrackerUpdate:
-    """End a recovery that the kernel is no longer running, although its result was not observed."""
-    others = {other: recovery for other, recovery in state.recoveries.items() if other != port}
-    new_state = msgspec.structs.replace(
-        state, recoveries=others, ports_with_logged_error=state.ports_with_logged_error - {port}
-    )
-    return TrackerUpdate(new_state, ended=state.recoveries[port])
-
-
-def _with_cause(state: TrackerState, event: KernelEvent, port: Address) -> TrackerState:
-    """Return the state with the error recorded as the cause of the port's next recovery."""
-    if event.severity not in _CAUSE_BY_SEVERITY:
-        return state
-    return msgspec.structs.replace(
-        state, last_cause_by_port={**state.last_cause_by_port, port: _CAUSE_BY_SEVERITY[event.severity]}
+def apply_gap(state: TrackerState) -> TrackerState:
+    """Return the state after records were lost."""
+    return TrackerState(
+        recoveries=tuple(replace(recovery, may_have_ended=recovery.is_running) for recovery in state.recoveries)
     )
 
 
-def make_error_event(event: KernelEvent) -> ErrorData:
-    """Build the event for a traced error. The kernel reports neither the mask nor the first error pointer."""
+def end_without_result(state: TrackerState, recovery: KernelRecovery, at: datetime) -> TrackerState:
+    """End a recovery that the kernel is no longer running, although the log has no result."""
+    verdicts = dict.fromkeys(recovery.removed.intersection(recovery.functions), Verdict.REMOVED)
+    return _with_end(state, replace(recovery, ended_at=at, verdicts=verdicts))
+
+
+def _find_cause(state: TrackerState, event: KernelEvent) -> Cause | None:
+    if event.kind is KernelEventType.CONTAINED:
+        return Cause.DPC
+    is_fatal = event.severity is Severity.FATAL
+    if event.kind is KernelEventType.FIRMWARE_ERROR_SEVERITY:
+        if event.address is None or event.address not in state.firmware_status_by_function:
+            return None
+        is_fatal = bool(state.firmware_status_by_function[event.address] & event.status_register)
+    return Cause.AER_FATAL if is_fatal else Cause.AER_NONFATAL
+
+
+def _make_recovery(event: KernelEvent, subtree: Subtree, cause: Cause | None) -> KernelRecovery:
     assert event.address is not None
-    assert event.severity is not None
-    decode = correctable_error_names if event.severity is Severity.CORRECTABLE else uncorrectable_error_names
-    report = ErrorReport(
-        severity=event.severity, status=event.status_register, mask=0, names=decode(event.status_register)
-    )
-    has_status = event.status_register != 0  # zero if the function did not respond to the kernel
-    return _EVENT_CLASS_BY_SEVERITY[event.severity](
-        function=event.address,
-        text=(event.text,),
-        status=event.status_register if has_status else None,
-        names=report.names,
-        layer=report.layer if has_status else None,
-        agent=error_wording.error_agent_name(report) if has_status else None,
-        header=event.tlp_header,
-    )
-
-
-def _track_recovery(state: TrackerState, event: KernelEvent, address: Address, topology: Topology) -> TrackerUpdate:
-    if event.kind in _VERDICT_BY_END_EVENT:
-        state = msgspec.structs.replace(
-            state, ports_with_logged_error=state.ports_with_logged_error - {topology.lease_address(address)}
-        )
-    running = next(
-        (
-            recovery
-            for recovery in state.recoveries.values()
-            if address in recovery.pending_functions or recovery.port in topology.path_to_root(address)
-        ),
-        None,
-    )
-    remaining = (
-        () if running is None else tuple(function for function in running.pending_functions if function != address)
-    )
-    conditions = TrackerConditions(
-        is_end_event=event.kind in _VERDICT_BY_END_EVENT,
-        recovery_running=running is not None,
-        is_event_about_port=running is not None and address == running.port,
-        driver_resumed=event.kind is KernelEventType.RECOVERED,
-        is_last_function=not remaining,
-    )
-    action = TRACKER_TABLE.evaluate(conditions).result
-    if action in {TrackerAction.BEGIN, TrackerAction.JOIN}:
-        return _begin_or_join(state, event, address, running, topology)
-    return (
-        TrackerUpdate(state)
-        if running is None
-        else _end_recovery(state, event, address, running, is_finished=action is TrackerAction.END)
+    assert event.at is not None
+    return KernelRecovery(
+        sequence=event.sequence,
+        port=subtree.port or event.address,
+        source=event.address,
+        cause=cause,
+        text=event.text,
+        started_at=event.at,
+        started_s=event.kernel_time_s,
+        functions=subtree.endpoints,
+        containment=make_containment_event(event) if event.kind is KernelEventType.CONTAINED else None,
+        is_port_known=subtree.port is not None,
+        was_reset=cause in _CAUSES_WITH_RESET,
     )
 
 
-def _begin_or_join(
-    state: TrackerState, event: KernelEvent, address: Address, running: KernelRecovery | None, topology: Topology
-) -> TrackerUpdate:
-    """Start a recovery of the port, or add the event to the one that is running there or upstream."""
-    contained = event.kind is KernelEventType.CONTAINED
-    port = topology.lease_address(address)
-    cause = Cause.DPC if contained else state.last_cause_by_port.get(port, Cause.AER_FATAL)
-    recovery = KernelRecovery(port, cause) if running is None else running
-    port_itself = (function := topology.find(address)) is not None and function.is_port
-    notified = () if contained or port_itself else (address,)  # a port has no driver to notify
-    recovery = msgspec.structs.replace(
-        recovery, pending_functions=tuple(dict.fromkeys((*recovery.pending_functions, *notified)))
+def _list_running(state: TrackerState, port: Address) -> list[KernelRecovery]:
+    return [recovery for recovery in state.recoveries if recovery.is_running and recovery.port == port]
+
+
+def _start_or_join(state: TrackerState, new: KernelRecovery, event: KernelEvent) -> TrackerState:
+    """Start a recovery, unless the one that runs at the port may be the only one for this error."""
+    for earlier in _list_running(state, new.port):
+        if earlier.may_have_ended or earlier.cause is new.cause is Cause.DPC:  # a port has one DPC thread
+            state = end_without_result(state, earlier, new.started_at)
+    running, is_error_of_port = _list_running(state, new.port), new.source == new.port and new.cause is not Cause.DPC
+    if is_error_of_port and any(recovery.cause is Cause.DPC for recovery in running):
+        return state  # the error that has triggered DPC
+    # AER logs the errors of all functions first. It then recovers each one whose status is still set, which it does
+    # not check for a fatal error of an endpoint.
+    is_certain = new.cause is Cause.DPC or (event.severity is Severity.FATAL and not is_error_of_port)
+    is_joined = bool(running) and not is_certain
+    if new.cause is not None and (is_joined or new.cause is Cause.AER_NONFATAL):
+        state = replace(state, unlogged_cause_by_port={**state.unlogged_cause_by_port, new.port: new.cause})
+    return state if is_joined else state.with_recovery(new)
+
+
+def _end_with_result(state: TrackerState, event: KernelEvent, subtree: Subtree) -> TrackerState:
+    """End the oldest recovery of the port. Linux 4.18 and 4.19 name the source instead of the port."""
+    port, result = event.address, _RESULT_BY_EVENT[event.kind]
+    assert port is not None
+    running = [recovery for recovery in state.recoveries if recovery.is_running]
+    candidates = (
+        *(recovery for recovery in running if port in {recovery.port, recovery.source}),
+        *(recovery for recovery in running if not recovery.is_port_known),
     )
-    return TrackerUpdate(
-        msgspec.structs.replace(state, recoveries={**state.recoveries, recovery.port: recovery}),
-        events=((address, _containment_event(event)),) if contained else (),
-        begun=recovery if running is None else None,
-        channels=dict.fromkeys(notified, ChannelState.FROZEN),
+    if candidates:
+        recovery = replace(candidates[0], duration_s=round(event.kernel_time_s - candidates[0].started_s, 3))
+    else:
+        causes = dict(state.unlogged_cause_by_port)
+        recovery = _make_recovery(event, subtree, causes.get(port))
+        if recovery.cause is not Cause.AER_NONFATAL:  # only those are rate-limited, and so may repeat
+            causes.pop(port, None)
+            state = replace(state, unlogged_cause_by_port=causes)
+    functions = sorted({*subtree.endpoints, *(recovery.functions if recovery.port == port else ())})
+    # Without a callback a driver was not stopped, so only a reset harms it. It was not resumed either.
+    is_harmed = result is Verdict.FAILED and recovery.was_reset
+    verdicts = {
+        function: Verdict.REMOVED if function in recovery.removed or function not in subtree.endpoints else result
+        for function in functions
+        if is_harmed or function not in state.without_callback
+        if function in recovery.removed or function not in recovery.added
+    }
+    ended = replace(
+        recovery,
+        functions=tuple(functions),
+        ended_at=event.at,
+        result=result,
+        verdicts=verdicts or ({port: result} if is_harmed else {}),
     )
+    return _with_end(replace(state, without_callback=state.without_callback.difference(functions)), ended)
 
 
-def _end_recovery(
-    state: TrackerState, event: KernelEvent, address: Address, running: KernelRecovery, *, is_finished: bool
-) -> TrackerUpdate:
-    """End the recovery for one function, or for all pending ones if the event is about the port."""
-    ended = running.pending_functions if address == running.port else (address,)
-    recovery = msgspec.structs.replace(
-        running,
-        pending_functions=tuple(function for function in running.pending_functions if function not in ended),
-        verdicts={**running.verdicts, **dict.fromkeys(ended, _VERDICT_BY_END_EVENT[event.kind])},
-        result=_VERDICT_BY_END_EVENT[event.kind] if is_finished else None,
-    )
-    others = {port: other for port, other in state.recoveries.items() if port != running.port}
-    released = is_finished and running.cause is Cause.DPC and event.kind is KernelEventType.RECOVERED
-    return TrackerUpdate(
-        msgspec.structs.replace(state, recoveries=others if is_finished else {**others, running.port: recovery}),
-        events=((running.port, ContainmentReleased(released="dpc")),) if released else (),
-        ended=recovery if is_finished else None,
-        channels=dict.fromkeys(ended, _CHANNEL_BY_END_EVENT[event.kind]) if event.kind in _CHANNEL_BY_END_EVENT else {},
-    )
+def _with_end(state: TrackerState, ended: KernelRecovery) -> TrackerState:
+    """Store an ended recovery. It takes over the repair that an earlier one of the port may need."""
+    # After a non-fatal error the kernel may give up without a reset, and the card is as it was.
+    may_be_unconfigured = ended.result is not Verdict.KEPT and (ended.was_reset or ended.cause is None)
+    is_pending = any(other.may_need_repair for other in state.recoveries if other.port == ended.port)
+    others = (replace(item, may_need_repair=False) if item.port == ended.port else item for item in state.recoveries)
+    ended = replace(ended, may_need_repair=may_be_unconfigured or is_pending)
+    return replace(state, recoveries=tuple(others)).with_recovery(ended)
 
 
-def _containment_event(event: KernelEvent) -> ContainmentEntered:
-    reason = dpc_reason(event.status_register)
-    name = None if reason is None else reason.name.lower()
-    return ContainmentEntered(
-        text=(event.text,), status=event.status_register, reason=name, source=event.error_source, errors=()
-    )
-
-
-def _slot_event(event: KernelEvent, slot: int) -> EventData:
-    if event.kind is KernelEventType.POWER_FAULT:
-        return SlotPowerFault(slot=slot, persistent=False, why=event.text)
-    latched = int(SlotStatus.LINK_STATE_CHANGED)
-    return SlotIgnored(slot=slot, latched=latched, reason=IgnoreReason.SAME_DEVICE, why=event.text)
+def _note_event(recovery: KernelRecovery, event: KernelEvent, subtree: Subtree) -> KernelRecovery:
+    if event.kind is KernelEventType.FUNCTION_FOUND and event.address is not None:
+        if recovery.is_running:
+            return replace(recovery, added=recovery.added | {event.address})
+        return replace(recovery, may_need_repair=False) if event.address in recovery.functions else recovery
+    if not recovery.is_running:
+        return recovery
+    if event.removes_card:
+        return replace(recovery, removed=recovery.removed.union(subtree.endpoints))
+    is_reset = event.kind is KernelEventType.LINK_RESET and event.address == recovery.port
+    return replace(recovery, was_reset=True) if is_reset else recovery

@@ -8,33 +8,29 @@ from holdfast.shared.backoff import Backoff
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Reason, Refused, subjects
 from holdfast.shared.protocol.requests import Accepted, AcceptReply, SecondStage
-from holdfast.shared.runtime import BusError, OnOffSetting, timeouts
+from holdfast.shared.runtime import BusError, timeouts
 from holdfast.shared.runtime.ports import FabricReader, LeaseHandle
 from holdfast.shared.runtime.service import ServiceContext
 
-_MAX_UNANSWERED_ATTEMPTS: Final = 3  # after that hotplug enumerates the card again, as pciehp would
-_COORDINATOR_UNAVAILABLE_REASONS: Final = frozenset({Reason.STOPPING, Reason.NOT_OWNER})
+_MAX_UNANSWERED_ATTEMPTS: Final = 3  # the lease keeps hotplug from enumerating the card again, as pciehp would
+_COORDINATOR_UNAVAILABLE_REASONS: Final = frozenset({Reason.STOPPING, Reason.NOT_OWNER, Reason.UNKNOWN_LEASE})
 _MAX_RETRY_DELAY_S: Final = 1.0
 
 
-async def request_second_stage(
-    context: ServiceContext, lease: LeaseHandle, resumed: tuple[Address, ...], superseded: Callable[[], bool]
-) -> bool:
-    """Return whether the coordinator has taken over the lease. If not, the caller must close it.
+async def request_second_stage(context: ServiceContext, lease: LeaseHandle, is_due: Callable[[], bool]) -> bool:
+    """Return whether the coordinator has decided, from the card's registers. If it takes the lease, that is lost.
 
-    The request is repeated while the kernel is busy, until `superseded` reports a new recovery of the port.
+    The request is repeated while the kernel is busy, for as long as `is_due` returns True. Raises BusError, RefusedError.
     """
-    settings = context.settings
     port = lease.lease.port
-    selected = not settings.own or await _is_port_selected(context, port)
-    if settings.second_stage is OnOffSetting.OFF or not selected:
-        return False
-    request = SecondStage(port=port, lease=lease.id, resumed=resumed)
+    if context.settings.own and not await _is_port_selected(context, port):
+        return True
+    request = SecondStage(port=port, lease=lease.id)
     subject = subjects.coordinator(context.host, "second_stage")
     backoff = Backoff(max_s=_MAX_RETRY_DELAY_S)
-    unanswered = 0
-    why = "the kernel started another recovery"
-    while unanswered < _MAX_UNANSWERED_ATTEMPTS and not superseded() and not lease.lost.is_set():
+    unanswered, is_decided = 0, False
+    why = "the kernel has started another recovery, or enumerated the card again"
+    while unanswered < _MAX_UNANSWERED_ATTEMPTS and is_due() and not lease.lost.is_set():
         try:
             reply: Accepted | Refused = await context.bus.request(
                 subject, request, AcceptReply, timeout_s=timeouts.COORDINATOR_REPLY_TIMEOUT_S
@@ -43,16 +39,20 @@ async def request_second_stage(
             unanswered += 1
             why = f"no reply from the coordinator: {error}"
         else:
-            if isinstance(reply, Accepted):
+            if isinstance(reply, Accepted) and not reply.joined:
+                lease.lost.set()
                 return True
-            why = reply.message
-            if reply.reason in _COORDINATOR_UNAVAILABLE_REASONS:
-                unanswered += 1
-            elif reply.reason is not Reason.LEASE_CONFLICT:
-                break
+            if isinstance(reply, Accepted):  # possibly that of an earlier recovery, which does not repair this one
+                why = f"second-stage recovery {reply.lease} is running"
+            elif reply.reason in _COORDINATOR_UNAVAILABLE_REASONS:
+                why, unanswered = reply.message, unanswered + 1
+            else:
+                why, is_decided = reply.message, reply.reason is not Reason.LEASE_CONFLICT
+                if is_decided:
+                    break
         await asyncio.sleep(backoff.next_delay_s())
     context.log.info("second-stage recovery not started", port=str(port), lease=lease.id, why=why)
-    return False
+    return is_decided
 
 
 async def _is_port_selected(context: ServiceContext, port: Address) -> bool:

@@ -7,9 +7,15 @@ from typing import Final
 import msgspec
 
 from holdfast.shared.config_access import read_op
-from holdfast.shared.evaluator.devices import DRIVER_STOPPED_CHECK, evaluate_losses, make_driver_failure
+from holdfast.shared.evaluator.devices import (
+    DRIVER_STOPPED_CHECK,
+    DRIVER_UNREAD_CHECK,
+    evaluate_losses,
+    make_driver_failure,
+    make_unknown_result,
+)
 from holdfast.shared.evaluator.evaluate import Evaluation, confirm, evaluate, needs_second_reading
-from holdfast.shared.evaluator.findings import AuditFinding
+from holdfast.shared.evaluator.findings import AuditFinding, make_unknown
 from holdfast.shared.evaluator.image import ConfigImage
 from holdfast.shared.evaluator.observation import HostObservation, HostPort, LeaseWindow
 from holdfast.shared.evaluator.ports import AssessedHost, assess_host
@@ -74,7 +80,8 @@ async def read_device_problems(session: Session) -> tuple[AuditFinding, ...]:
         drivers=states,
     )
     stopped = (finding for finding in evaluate(observation).findings if finding.check == DRIVER_STOPPED_CHECK)
-    return (*map(make_driver_failure, states.failed), *stopped)
+    unread = (make_unknown("drivers", DRIVER_UNREAD_CHECK, states.source_error),) if states.source_error else ()
+    return (*map(make_driver_failure, states.failed), *stopped, *map(make_unknown_result, states.unknown), *unread)
 
 
 async def read_recorded_problems(session: Session) -> tuple[AuditFinding, ...]:

@@ -13,19 +13,25 @@ from .observation import HostObservation, HostPort
 
 if TYPE_CHECKING:
     from holdfast.shared.protocol.records import Device
+    from holdfast.shared.protocol.requests import UnknownDriver
 
 DRIVER_FAILED_CHECK: Final = "driver_failed"
 DRIVER_STOPPED_CHECK: Final = "driver_stopped"
+RESULT_UNKNOWN_CHECK: Final = "recovery_result_unknown"
+DRIVER_UNREAD_CHECK: Final = "driver_unread"
 FROZEN_CHECK: Final = "frozen"
 _NO_DEVICE_CHECK: Final = "no_device"
 _LOSS_ADVICE: Final = "see `holdfast history {0} --explain`; if the slot is meant to be unused: holdfast power off {0}"
 _RESTART_ADVICE: Final = "see `holdfast history {0} --explain`, then run `holdfast reset {0}`"
+_FORGET_ADVICE: Final = "delete unknown-drivers.json in HOLDFAST_RUN_DIR (/run/holdfast)"
 
 
 def evaluate_drivers(observation: HostObservation) -> Iterator[AuditFinding]:
     """Yield a finding for each function that its driver is not using."""
     states = observation.drivers
-    failed, stopped = ((), ()) if states is None else (states.failed, states.stopped)
+    failed, stopped, recovering = ((), (), ()) if states is None else (states.failed, states.stopped, states.recovering)
+    unknown = {} if states is None else {entry.function: entry for entry in states.unknown}
+    error = observation.drivers_error or ("" if states is None else states.source_error)
     # Those of a removed function do not matter. It still responds in a slot that is off, but has no power controller.
     unregistered = observation.views.keys() - observation.devices.keys()
     listed = unregistered | {address for address, device in observation.devices.items() if device.present}
@@ -34,13 +40,21 @@ def evaluate_drivers(observation: HostObservation) -> Iterator[AuditFinding]:
         # The record is only a substitute: it outlasts a reset that has restarted the driver.
         if address in failed or (observation.drivers_error and device is not None and device.has_failed):
             yield make_driver_failure(address)
-        elif device is not None and device.present and device.is_frozen:
+        elif address in unknown:
+            yield make_unknown_result(unknown[address])
+        elif address in recovering or (device is not None and device.present and device.is_frozen):
             yield make_finding(address, FROZEN_CHECK, Health.DEGRADED, "it is waiting for the end of a recovery")
         elif address in stopped:
             why = "its driver was stopped for a recovery, reset or hold, and has not started again"
             yield make_finding(address, DRIVER_STOPPED_CHECK, Health.FAILED, why, _RESTART_ADVICE.format(address))
-        elif observation.drivers_error and device is not None and device.driver:
-            yield make_unknown(address, "driver_unread", f"its driver's state is unknown: {observation.drivers_error}")
+        elif error and device is not None and device.driver:
+            yield make_unknown(address, DRIVER_UNREAD_CHECK, f"its driver's state is unknown: {error}")
+
+
+def make_unknown_result(driver: UnknownDriver) -> AuditFinding:
+    """Return the finding for a driver that a recovery may have left failed."""
+    advice = f"if it does not work, run `holdfast reset {driver.function}`; if it does, {_FORGET_ADVICE}"
+    return make_unknown(driver.function, RESULT_UNKNOWN_CHECK, f"its driver may have failed: {driver.why}", advice)
 
 
 def make_driver_failure(function: Address) -> AuditFinding:

@@ -8,7 +8,14 @@ import msgspec
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address
 
-from .devices import DRIVER_FAILED_CHECK, FROZEN_CHECK, evaluate_drivers, evaluate_occupancy
+from .devices import (
+    DRIVER_FAILED_CHECK,
+    DRIVER_UNREAD_CHECK,
+    FROZEN_CHECK,
+    RESULT_UNKNOWN_CHECK,
+    evaluate_drivers,
+    evaluate_occupancy,
+)
 from .findings import AuditFinding, make_finding
 from .leases import (
     ABANDONED_LEASE_CHECK,
@@ -23,8 +30,11 @@ from .register_rules import evaluate_registers
 from .views import index_ports_by_bus
 
 UNANSWERED_CHECK: Final = "unanswered"
-# A service has recorded these, so they cannot be an artefact of the moment at which a register was read.
-_RECORDED_CHECKS: Final = frozenset({QUARANTINE_CHECK, ABANDONED_LEASE_CHECK, DRIVER_FAILED_CHECK})
+_DRIVER_RESULT_CHECKS: Final = frozenset({DRIVER_FAILED_CHECK, RESULT_UNKNOWN_CHECK})
+# These come from a service, so they cannot be an artefact of the moment at which a register was read.
+_RECORDED_CHECKS: Final = frozenset({QUARANTINE_CHECK, ABANDONED_LEASE_CHECK, *_DRIVER_RESULT_CHECKS})
+# These are transient, but the first reading may have had the fault at the port instead.
+_SECOND_READING_CHECKS: Final = frozenset({FROZEN_CHECK, DRIVER_UNREAD_CHECK})
 
 
 class ExplainedFinding(msgspec.Struct, frozen=True):
@@ -54,7 +64,9 @@ def evaluate(observation: HostObservation) -> Evaluation:
     for finding in _list_findings(observation):
         address = Address.parse(finding.function)
         ports = (port for port in covers if is_at_or_below(address, port, observation.functions))
-        port = next((port for port in ports if finding.check != DRIVER_FAILED_CHECK or str(port) in quarantines), None)
+        port = next(
+            (port for port in ports if finding.check not in _DRIVER_RESULT_CHECKS or str(port) in quarantines), None
+        )
         if port is None:
             findings.append(finding)
         elif finding.check != FROZEN_CHECK:  # any lease freezes its devices, even without a recovery
@@ -97,7 +109,10 @@ def confirm(current: Evaluation, previous: Evaluation) -> Evaluation:
     confirmed = (
         finding
         for finding in current.findings
-        if finding.health is Health.HEALTHY or finding.check in _RECORDED_CHECKS or finding.function in troubled
+        if finding.health is Health.HEALTHY
+        or finding.check in _RECORDED_CHECKS
+        or finding.function in troubled
+        or (finding.check in _SECOND_READING_CHECKS and troubled)
     )
     return msgspec.structs.replace(current, findings=tuple(confirmed))
 

@@ -125,7 +125,7 @@ _TLP_HEADER_REGEX: Final = r"(?P<header>(?:0x)?[0-9a-f]{8}(?: (?:0x)?[0-9a-f]{8}
 _CARD_ADDRESS_REGEX: Final = r"(?P<function>[0-9a-f]{4}:[0-9a-f]{2}:[0-9a-f]{2})"
 _BUS_RANGE_REGEX: Final = r"\[bus (?P<first>[0-9a-f]{2})(?:-(?P<last>[0-9a-f]{2}))?\]"
 _CONTAINMENT_REGEX: Final = (
-    r"DPC: containment event, status:0x(?P<status>[0-9a-f]{4})"
+    r"DPC:? containment event, status:0x(?P<status>[0-9a-f]{4})"
     rf"(?:(?: source:0x|, ERR_(?:NON)?FATAL received from )(?P<source>[0-9a-f]{{4}}|{ADDRESS_REGEX})|: "
     r"[A-Za-z ]+ detected)?"
 )
@@ -158,6 +158,7 @@ _SLOT_RESET_STEP: Final = {"step": DriverStep.SLOT_RESET}
 _MESSAGE_PATTERNS: Final = (
     # errors
     MessagePattern("DPC: containment event", _CONTAINMENT_REGEX, logged.ContainmentEvent),
+    MessagePattern("DPC containment event", _CONTAINMENT_REGEX, logged.ContainmentEvent, marker_is_ambiguous=True),
     MessagePattern("DPC: TLP Header", rf"DPC: TLP Header(?: \(Flit\))?: {_TLP_HEADER_REGEX}", logged.ContainmentHeader),
     MessagePattern("Bus Error: severity", _BUS_ERROR_REGEX, logged.ErrorHeading),
     MessagePattern("error status/mask", _ERROR_STATUS_REGEX, logged.ErrorStatus),
@@ -303,10 +304,19 @@ _MESSAGE_PATTERNS: Final = (
         "Automatic recovery", r"Automatic recovery failed.*", KernelDecision, {"what": KernelOutcome.FAILED}
     ),
     MessagePattern(
+        "Device recovery from fatal error s",
+        r"Device recovery from fatal error successful",
+        KernelDecision,
+        {"what": KernelOutcome.RECOVERED},
+    ),
+    MessagePattern(
         "device recovery f", r"(?:AER: )?device recovery failed", KernelDecision, {"what": KernelOutcome.FAILED}
     ),
     MessagePattern(
-        "Device recovery f", r"(?:AER: )?Device recovery failed", KernelDecision, {"what": KernelOutcome.FAILED}
+        "Device recovery f",
+        r"(?:AER: )?Device recovery (?:from fatal error )?failed",
+        KernelDecision,
+        {"what": KernelOutcome.FAILED},
     ),
     MessagePattern(
         "pciehp_unconfigure",

@@ -276,11 +276,22 @@ class ListDrivers(Message, frozen=True):
     """Request the functions whose driver is not running."""
 
 
+class UnknownDriver(msgspec.Struct, frozen=True):
+    """A function whose driver may have failed, and the reason why that is not known."""
+
+    function: Address
+    why: str
+
+
 class DriverStates(Message, frozen=True, tag="drivers"):
     """The functions whose driver is not running, which no register shows."""
 
     failed: tuple[Address, ...] = ()  # their recovery or reset has failed, and no driver has started them since
     stopped: tuple[Address, ...] = ()  # their driver was stopped or unbound for a lease
+    recovering: tuple[Address, ...] = ()  # the kernel has logged the start of a recovery, and no result yet
+    unknown: tuple[UnknownDriver, ...] = ()  # the kernel log does not show whether a recovery has left them failed
+    source: str = ""  # from which the results of the kernel's recoveries are read; empty on the simulator
+    source_error: str = ""  # why it has not been read to its end; the state of every driver is then unknown
 
 
 DriverStatesReply = DriverStates | Refused

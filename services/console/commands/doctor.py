@@ -25,6 +25,7 @@ from holdfast.shared.health import Assessment, Health, describe_dead_service, wo
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.events import FindingMade
 from holdfast.shared.protocol.fabric import HostTopology, LeaseList, Mode, PortService, PortSupport
+from holdfast.shared.protocol.requests import DriverStates
 from holdfast.shared.protocol.routes import User
 from holdfast.shared.runtime import wall_clock
 from holdfast.shared.terminal.options import JsonOption
@@ -117,6 +118,7 @@ async def doctor(session: Session, *, as_json: JsonOption = False) -> ExitCode:
         assessments += assessed.problems
         checks += [
             *_report_host_mode(host, reading.bound_services),
+            *_check_recovery_source(reading.observation.drivers),
             *_check_mode_support(host),
             *_check_orphan_masks(assessed.ports),
             *_check_expired_leases(lease_list),
@@ -223,6 +225,14 @@ def _report_host_mode(host: HostTopology, bound: Mapping[Address, PortService]) 
         if addresses:
             driven.append(f"{(service.name or '').lower()} of {', '.join(addresses)}")
     yield CheckResult("port services", CheckStatus.OK, f"the kernel drives {'; '.join(driven) or 'none'}")
+
+
+def _check_recovery_source(drivers: DriverStates | None) -> Iterator[CheckResult]:
+    """Report from where the kernel service reads the results of the kernel's recoveries."""
+    if drivers is not None and drivers.source_error:
+        yield CheckResult("recovery results", CheckStatus.UNKNOWN, f"no source: {drivers.source_error}")
+    elif drivers is not None and drivers.source:
+        yield CheckResult("recovery results", CheckStatus.OK, f"read from {drivers.source}")
 
 
 def _check_mode_support(host: HostTopology) -> Iterator[CheckResult]:

@@ -74,14 +74,16 @@ class SimulatedHost:
         self.services: tuple[str, ...] = SIMULATED_SERVICES
         self.kernel: SimulatedKernel | None = None
 
-    def enable_kernel_model(self, mode: Mode) -> SimulatedKernel:
+    def enable_kernel_model(self, mode: Mode, *, has_new_uevents: bool = False) -> SimulatedKernel:
         """Run the host in mode guard or protect, on a simulated kernel. Must be called before `start`."""
         self.services = SERVICES_BY_KERNEL_MODE[mode]
         # A recorded plan reproduces its fault only with the same sequence of messages, heartbeats included.
         self._settings = msgspec.structs.replace(
             self._settings, hardware=HardwareKind.LINUX, mode=mode, owner_renewal=OwnerRenewal.WRITE
         )
-        self.kernel = SimulatedKernel(self.machine, self._loop.context_for(self._board))
+        self.kernel = SimulatedKernel(
+            self.machine, self._loop.context_for(self._board), has_new_uevents=has_new_uevents
+        )
         return self.kernel
 
     async def start(self) -> None:

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from typing import Any, Final, TypeAlias, cast
 
-from holdfast.shared.evaluator.devices import make_driver_failure
+from holdfast.shared.evaluator.devices import make_driver_failure, make_unknown_result
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Message, Reason, Refused, subjects
 from holdfast.shared.protocol.requests import DriverCall, DriverReply, DriverStates, ListDrivers
@@ -49,8 +49,10 @@ class DriverCallServer:
         }
 
     def read_gauges(self) -> Iterator[GaugeSample]:
-        """Yield a health sample for each function whose driver has failed."""
-        return sample_findings(self._host, map(make_driver_failure, self._read_states().failed))
+        """Yield a health sample for each function whose driver has failed, or may have."""
+        states = self._read_states()
+        findings = (*map(make_driver_failure, states.failed), *map(make_unknown_result, states.unknown))
+        return sample_findings(self._host, findings)
 
     async def close(self) -> None:
         """Cancel all running calls, including hung ones. They stay unanswered, as with a dead kernel."""

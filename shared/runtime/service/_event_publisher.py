@@ -26,9 +26,23 @@ class EventPublisher:
         self._count_event = None if metrics is None else metrics.make_event_counter(host)
         self._log = structlog.get_logger().bind(service=service, host=host)
 
-    def publish(self, data: EventData, port: Address, *, lease: str | None = None, cause: str | None = None) -> Event:
-        """Publish an event about `port`. Never blocks: the event waits in the outbox until NATS is reachable."""
-        return self.publish_raw(data.event_type, to_builtins(data), port, lease=lease, cause=cause)
+    def publish(
+        self,
+        data: EventData,
+        port: Address,
+        *,
+        lease: str | None = None,
+        cause: str | None = None,
+        at: datetime | None = None,
+        dedup_id: str = "",
+    ) -> Event:
+        """Publish an event about `port`. Never blocks: the event waits in the outbox until NATS is reachable.
+
+        `at` is its time, if not now. Of two events with the same `dedup_id`, the stream keeps the first.
+        """
+        return self.publish_raw(
+            data.event_type, to_builtins(data), port, lease=lease, cause=cause, at=at, dedup_id=dedup_id
+        )
 
     def publish_raw(
         self,
@@ -41,10 +55,7 @@ class EventPublisher:
         at: datetime | None = None,
         dedup_id: str = "",
     ) -> Event:
-        """Publish an event whose data is already plain values, as the fabric's ledger stores it.
-
-        `at` is its time, if not now. Of two events with the same `dedup_id`, the stream keeps the first.
-        """
+        """Publish an event whose data is already plain values, as the fabric's ledger stores it. See `publish`."""
         event = self._next_event(event_type, data, port, lease, cause, at)
         self.publish_prepared(event, dedup_id)
         return event

@@ -50,6 +50,8 @@ async def test_ports_have_their_services_and_cards_their_drivers(bed):
         assert PortService.HOTPLUG | PortService.AER | PortService.DPC in await bed.kernel.bound_services(slot.port)
         assert {slot.port, slot.card} <= {*await bed.hardware.enumerate(slot.port)}
         assert bed.host.driver_name(slot.card) == slot.driver
+        assert bed.host.find_recovery_port(slot.card) == bed.host.find_recovery_port(slot.port) == slot.port
+        assert bed.host.list_endpoints(slot.port) == (slot.card,)
         uses = await bed.kernel.find_device_uses((slot.port, slot.card))
         assert [use.name for use in uses if use.kind is UseKind.DRIVER_BOUND] == [slot.driver]
 
@@ -74,12 +76,13 @@ async def test_pciehp_removes_a_pulled_card_and_enumerates_the_next(bed):
     bed.act("pull", SLOW)
     await bed.wait_for_event(SLOW.card, Kind.DEVICE_REMOVED)
     assert bed.event_kinds(SLOW.card) == [Kind.DRIVER_UNBOUND, Kind.DEVICE_REMOVED]
-    assert Kind.SLOT_CHANGED in bed.event_kinds(SLOW.port)
+    await bed.wait_for_event(SLOW.port, Kind.SLOT_CHANGED)
     assert not bed.host.has_function(SLOW.card)
 
     bed.act("seat", SLOW)
     await bed.wait_for_card(SLOW)
     await bed.wait_for_event(SLOW.card, Kind.DEVICES_CHANGED)
+    await bed.wait_for_event(SLOW.card, Kind.FUNCTION_FOUND)
     assert await read_bar(bed, SLOW)
 
 
@@ -205,9 +208,10 @@ async def test_without_pciehp_a_slow_recovery_is_visible_and_keeps_the_card(bed)
         return await bed.activity(SLOW) is KernelActivity.RECOVERING
 
     await until(is_recovering)
+    assert await bed.host.is_recovering()
     assert await bed.activity(NIC) is KernelActivity.IDLE
     await bed.wait_for_event(SLOW.port, Kind.RECOVERED)
-    await bed.wait_for_event(SLOW.card, Kind.RECOVERED)
+    await bed.wait_for_event(SLOW.card, Kind.RECOVERY_NOTIFIED)
     kinds = [kind for kind in bed.event_kinds(SLOW.port) if kind is not Kind.PORT_DRIVER_CHANGED]
     assert kinds == [Kind.CONTAINED, Kind.RECOVERED]
     assert (bed.registration(SLOW), await read_bar(bed, SLOW)) == before

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from holdfast.services.fabric.hardware.interface import ConfigSpan, ConfigWrite
 from holdfast.services.fabric.linux.linux_hardware import LinuxHardware
+from holdfast.services.kernel.events import parse_kmsg_record, parse_log_record, parse_uevent
 from holdfast.services.kernel.linux_host import LinuxHost
 from holdfast.services.laboratory.simulation.hardware import HardwareWithKernel, SimulatedHardware
 from holdfast.services.laboratory.simulation.kernel.host_kernel import SimulatedHostKernel
@@ -67,10 +68,15 @@ class KernelUnderTest:
 
     @contextlib.asynccontextmanager
     async def listening(self):
-        connected = asyncio.Event()
+        connected, log = asyncio.Event(), self.host.open_log()
+        while log.read():
+            pass
         tasks = [
             asyncio.create_task(self.hardware.run(lambda _: connected.set())),
-            asyncio.create_task(self.host.listen(self.events.append, lambda _: None)),
+            asyncio.create_task(
+                self._collect(log, lambda line: (record := parse_kmsg_record(line)) and parse_log_record(record))
+            ),
+            asyncio.create_task(self._collect(self.host.open_uevents(), parse_uevent)),
         ]
         await connected.wait()
         functions = []
@@ -83,6 +89,12 @@ class KernelUnderTest:
             yield self
         finally:
             await cancel_and_wait(*tasks)
+
+    async def _collect(self, stream, parse):
+        with contextlib.closing(stream):
+            while True:
+                await stream.wait()
+                self.events.extend(filter(None, map(parse, stream.read())))
 
     async def read(self, address, register):
         offset = self.topology.get(address).register_offset(register)

@@ -7,50 +7,25 @@ import pytest
 
 from holdfast.services.console.audit.live import audit_host
 from holdfast.services.kernel import linux_host
-from holdfast.services.kernel.events import KernelEvent, KernelEventType
-from holdfast.shared.client import Session, read_host
+from holdfast.shared.client import read_host
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.events import EventType
-from holdfast.shared.protocol.fabric import Mode, Role
+from holdfast.shared.protocol.fabric import Role
 from holdfast.shared.protocol.requests import Inject, Injection, SlotReport, SlotRequest, SlotState
-from holdfast.shared.runtime import BusError
-from holdfast.shared.runtime.ports import DeviceRegistry, FabricReader
-from holdfast.shared.target import BusTarget
+from holdfast.shared.runtime.ports import DeviceRegistry
 from tests.simulated import simulated
 
+from .rig import CARD, OTHER_PORT, PORT, has_pciehp, wait_until
 from .test_deadlock_guard import IDLE, WAITING_FOR_LOCK
-from .test_kernel_host import CARD, PORT, KernelRig
 
 pytestmark = simulated()
-OTHER_PORT = Address.parse("00:02.0")
-SLOT_CHANGED = KernelEvent(kind=KernelEventType.SLOT_CHANGED, address=PORT)
-
-
-async def wait_until(condition):
-    """Wait for at most a minute of virtual time."""
-    async with asyncio.timeout(60):
-        while not condition():  # noqa: ASYNC110 - the kernel model signals nothing
-            await asyncio.sleep(0.05)
-
-
-def has_pciehp(rig, port=PORT):
-    return rig.host.kernel.slots[port].is_bound
+SLOT_CHANGED = "pciehp: Slot(1): Card not present"
 
 
 @pytest.fixture
-async def rig(tmp_path):
-    rig = KernelRig(tmp_path, mode=Mode.PROTECT)
-    rig.host.enable_kernel_model(Mode.PROTECT)
-    rig.session = Session(rig.bus, BusTarget("memory", "lab"))
-    await rig.start()
-    await rig.host.launch_service("hotplug").wait_ready()
-    await wait_until(lambda: not (has_pciehp(rig) or has_pciehp(rig, OTHER_PORT)))
-    rig.emit_event(KernelEvent(kind=KernelEventType.PORT_DRIVER_CHANGED, address=PORT))
-    await asyncio.sleep(1)
-    rig.events.clear()
-    yield rig
-    asyncio.get_running_loop().begin_shutdown()
+def rig(protected):
+    return protected
 
 
 @pytest.fixture
@@ -67,9 +42,7 @@ def unbinds(monkeypatch):
 
 def block_removal(rig, driver):
     """Show a removal by pciehp that waits for the kernel's lock. Return the file with its stack."""
-    (rig.sysfs_dir(CARD) / "driver").unlink()
-    (rig.sysfs_dir(CARD) / "driver").symlink_to(f"../../drivers/{driver}")
-    (rig.sysfs_dir(PORT) / str(CARD)).mkdir()
+    rig.bind(driver=driver)
     (rig.sysfs_dir(PORT) / "msi_irqs").mkdir()
     (rig.sysfs_dir(PORT) / "msi_irqs/26").write_text("msi\n")
     thread = rig.root / "proc/61"
@@ -88,7 +61,7 @@ async def list_problems(rig):
 
 async def test_removal_of_a_vfio_card_is_guarded_under_a_lease_until_it_ends(rig, unbinds):
     stack = block_removal(rig, "vfio-pci")
-    rig.emit_event(SLOT_CHANGED)
+    rig.log(SLOT_CHANGED)
     await asyncio.sleep(1)
     assert unbinds == [CARD]
     assert [lease.role for lease in (await rig.fabric.list_leases()).leases] == [Role.KERNEL]
@@ -102,70 +75,32 @@ async def test_removal_of_a_vfio_card_is_guarded_while_the_fabric_is_dead(rig, u
     """The watchdog hands over a pulled card without the fabric."""
     rig.host.processes["fabric"].send_signal(signal.SIGKILL)
     block_removal(rig, "vfio-pci")
-    rig.emit_event(SLOT_CHANGED)
+    rig.log(SLOT_CHANGED)
     await asyncio.sleep(1)
     assert unbinds == [CARD]
 
 
 async def test_removal_of_any_other_card_opens_no_lease(rig, unbinds):
     block_removal(rig, "nvme")
-    rig.emit_event(SLOT_CHANGED)
+    rig.log(SLOT_CHANGED)
     await asyncio.sleep(1)
     assert (unbinds, rig.events) == ([], [])
 
 
 async def test_button_press_that_pciehp_handles_is_published(rig):
-    rig.emit_event(KernelEvent(kind=KernelEventType.BUTTON_PRESSED, address=PORT))
+    rig.log("pciehp: Slot(1): Button press: will power off in 5 sec")
     await asyncio.sleep(1)
     assert [(event.what, event.data["state"]) for event in rig.events] == [
         (EventType.SLOT_BUTTON, SlotState.BLINKING_OFF)
     ]
 
 
-async def test_slow_idle_check_does_not_overtake_the_end_of_a_recovery(rig, monkeypatch):
-    """The fabric reports an idle kernel while the events of the recovery's end still wait in the mailbox."""
-    read_port_state = FabricReader.read_port_state
-
-    async def read_slowly(reader, port, operations, **options):
-        await asyncio.sleep(0 if operations else 3)
-        return await read_port_state(reader, port, operations, **options)
-
-    monkeypatch.setattr(FabricReader, "read_port_state", read_slowly)
-    rig.emit_event(KernelEvent(kind=KernelEventType.CONTAINED, address=PORT, status_register=5))
-    await asyncio.sleep(3)
-    rig.emit_event(KernelEvent(kind=KernelEventType.RECOVERY_BEGUN, address=CARD))
-    rig.emit_event(KernelEvent(kind=KernelEventType.RECOVERED, address=CARD))
-    rig.emit_event(KernelEvent(kind=KernelEventType.RECOVERED, address=PORT))
-    await asyncio.sleep(20)
-    closed = [(event.cause, event.data["verdicts"]) for event in rig.events_of(EventType.RECOVERY_CLOSED)]
-    assert closed == [("dpc", {str(CARD): "kept"})]
-    assert len(rig.events_of(EventType.CONTAINMENT_RELEASED)) == 1
-
-
-async def test_recovery_without_a_reported_end_is_closed_also_after_a_failed_idle_check(rig, monkeypatch):
-    read_port_state = FabricReader.read_port_state
-    errors = [BusError("timed out")]
-
-    async def fail_once(reader, port, operations, **options):
-        if errors and not operations:
-            raise errors.pop()
-        return await read_port_state(reader, port, operations, **options)
-
-    monkeypatch.setattr(FabricReader, "read_port_state", fail_once)
-    rig.emit_event(KernelEvent(kind=KernelEventType.CONTAINED, address=PORT, status_register=5))
-    await wait_until(lambda: rig.events_of(EventType.RECOVERY_CLOSED))
-    assert not errors
-    assert rig.events_of(EventType.CONTAINMENT_RELEASED) == []
-
-
 async def test_only_hotplug_publishes_a_removal(rig):
     rig.host.inject(Inject(what=Injection.REMOVE, target=PORT))
     await wait_until(lambda: has_pciehp(rig))
-    (rig.sysfs_dir(CARD) / "driver").unlink()
-    rig.sysfs_dir(CARD).rmdir()
-    rig.emit_event(KernelEvent(kind=KernelEventType.PORT_DRIVER_CHANGED, address=PORT))
-    rig.emit_event(SLOT_CHANGED)
-    rig.emit_event(KernelEvent(kind=KernelEventType.DEVICE_REMOVED, address=CARD))
+    rig.messages.send_service_uevent("bind", PORT)
+    rig.log(SLOT_CHANGED)
+    rig.remove()
     await asyncio.sleep(5)
     assert [event.service for event in rig.events_of(EventType.DEVICE_REMOVED)] == ["hotplug"]
     assert rig.events_of(EventType.LEASE_OPENED) == []

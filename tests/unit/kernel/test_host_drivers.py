@@ -302,7 +302,7 @@ async def test_rebind_that_ends_after_its_timeout_ends_the_failure(
     sysfs: FakeSysfs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kernel = LinuxHost(Settings(mode=Mode.GUARD, run_dir=sysfs.root / "run", driver_s=0.5), PciSysfs(sysfs.root))
-    failures, may_return = DriverFailures(kernel), threading.Event()
+    failures, may_return = DriverFailures(kernel, {}, is_new_boot=False), threading.Event()
 
     def probe_slowly(file: Path, text: str) -> bool:
         return sysfs.write(file, text) and may_return.wait(30)  # sysfs has the driver's link during the probe

@@ -12,12 +12,14 @@ from holdfast.services.laboratory.simulation.invariants.kernel import (
     check_drivers_work,
     check_kernel_matches_hardware,
     check_no_needless_removal,
+    check_recoveries_recorded,
     check_registry_matches_kernel,
     check_slot_owners,
     find_slots_with_pciehp,
 )
 from holdfast.services.laboratory.simulation.invariants.registers import ConfigWriteMonitor
 from holdfast.services.laboratory.simulation.kernel.devices import KernelPciDevice
+from holdfast.services.laboratory.simulation.kernel.messages import BUFFER_MESSAGES
 from holdfast.services.laboratory.simulation.loop import SimulatedLoop
 from holdfast.services.machine.topology.specs import InvalidHardwareError
 from holdfast.shared.linux import Uevent
@@ -26,11 +28,12 @@ from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.protocol.requests import Inject, Injection
 from holdfast.shared.runtime import cancel_and_wait
 
-from .plan import ClockRateFault, HardwareInjection, OperatorRequest, SimulationPlan
+from .plan import ClockRateFault, HardwareInjection, OperatorRequest, PlannedAction, SimulationPlan, StreamFault
 from .simulation_run import SimulationRun
 
 _SAMPLE_INTERVAL_S: Final = 0.25
 _POLL_INTERVAL_S: Final = 0.5
+_NOISE_INTERVAL_S: Final = 0.05
 _QUIET_PERIOD_S: Final = 4.0  # longer than hotplug's debounce of a link change
 _SETTLE_TIMEOUT_S: Final = 200.0
 _DISRUPTIVE_INJECTIONS: Final = frozenset({Injection.REMOVE, Injection.SWAP, Injection.LINK_FLAP})
@@ -41,7 +44,7 @@ class KernelModeRun(SimulationRun):
 
     def __init__(self, loop: SimulatedLoop, plan: SimulationPlan) -> None:
         super().__init__(loop, plan)
-        self._kernel = self._host.enable_kernel_model(plan.mode)
+        self._kernel = self._host.enable_kernel_model(plan.mode, has_new_uevents=plan.kernel_config.has_new_uevents)
         self._has_faults = not all(
             isinstance(action, HardwareInjection | OperatorRequest | ClockRateFault) for action in plan.actions
         )
@@ -77,11 +80,14 @@ class KernelModeRun(SimulationRun):
             *check_no_needless_removal(self._kernel, faults=self._has_faults),
             *self._monitor.violations.values(),
             *self._expiry_violations,
-            *(unsettled or await self._check_health(self._kernel)),
+            *(unsettled or await self._check_health(self._kernel, self._list_inconclusive_functions())),
         ]
 
     async def _inject(self, inject: Inject) -> bool:
         """Inject directly, not through NATS, so that the ground truth changes in the same instant as the hardware."""
+        if inject.what is Injection.DRIVER:  # in the kernel model a driver can only give up in slot_reset
+            self._kernel.recovery.failing_functions.add(inject.target)
+            return True
         try:
             self._host.inject(inject)
         except InvalidHardwareError:
@@ -112,6 +118,21 @@ class KernelModeRun(SimulationRun):
             for device in affected:
                 device.was_disturbed = True
 
+    async def _perform_action(self, action: PlannedAction) -> None:
+        if not isinstance(action, StreamFault):
+            await super()._perform_action(action)
+            return
+        await asyncio.sleep(action.at)
+        messages, end = self._kernel.devices.messages, self.loop.now + action.for_s
+        buffer = messages.buffers[action.stream]
+        buffer.wakeup_delay_s, buffer.frozen_until = action.delay_s, end if action.frozen else 0.0
+        while action.noise_per_s and self.loop.now < end:
+            for _ in range(round(action.noise_per_s * _NOISE_INTERVAL_S)):
+                messages.send_noise(action.stream, self.functions[0].address)
+            await asyncio.sleep(_NOISE_INTERVAL_S)
+        await asyncio.sleep(end - self.loop.now)
+        buffer.wakeup_delay_s = 0.0
+
     async def _watch_additions(self) -> None:
         devices = self._kernel.devices
         with devices.messages.subscribe() as messages:
@@ -121,6 +142,23 @@ class KernelModeRun(SimulationRun):
                         device = devices.by_address[function]
                         path = (above.address for above in devices.path_to_root(device))
                         device.was_added_under_lease = not self._host.leased_ports().isdisjoint(path)
+
+    def _may_log_have_overflowed(self) -> bool:
+        """Return whether the log was flooded in a run in which it may not have been read for a while."""
+        is_flooded = self._kernel.devices.messages.kmsg.count > BUFFER_MESSAGES
+        return is_flooded and (self._has_fault_in("kernel") or self._has_nats_fault())
+
+    def _list_inconclusive_functions(self) -> list[Address]:
+        """Return the functions that a gap in the log may concern, or that were bound anew around a failed recovery."""
+        devices = self._kernel.devices
+        ports = {recovery.port for recovery in self._kernel.recovery.finished if not recovery.succeeded}
+        below = (device.address for port in ports for device in devices.devices_below(port))
+        rebound = [
+            function
+            for function in below
+            if devices.bind_count_by_address[function] or not devices.by_address[function].driver
+        ]
+        return list(devices.by_address) if self._may_log_have_overflowed() else rebound
 
     async def _watch_slot_deadlines(self) -> None:
         last_fabric = self._host.processes["fabric"], True
@@ -161,5 +199,6 @@ class KernelModeRun(SimulationRun):
             *check_kernel_matches_hardware(self._kernel),
             *check_drivers_work(self._kernel),
             *check_registry_matches_kernel(self._kernel, state.registry),
+            *(() if self._may_log_have_overflowed() else check_recoveries_recorded(self._kernel, self.iter_events())),
             *(() if self._kernel.is_idle else ("progress: the kernel is still busy",)),
         ]

@@ -11,6 +11,7 @@ from typing import Final, Literal, TypeAlias
 import msgspec
 
 from holdfast.services.laboratory.simulation.host import SERVICES_BY_KERNEL_MODE
+from holdfast.services.laboratory.simulation.kernel.messages import StreamName
 from holdfast.shared.limits import LimitError, parse_json
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import ProtocolError, from_builtins, to_builtins
@@ -26,6 +27,7 @@ _SERVICES: Final = ("fabric", "hotplug", "aer", "dpc", "coordinator")
 _FAULT_PRONE_SERVICES: Final = ("fabric", "coordinator")  # others must finish their work, so they fail more often
 _WORKLOAD_COUNT_RANGE: Final = (1, 5)  # injections and operator requests in a run
 _FAILING_DRIVER_PROBABILITY: Final = 0.3
+_RECOVERY_SERIES_PROBABILITY: Final = 0.4
 _SAME_SUBTREE_PROBABILITY: Final = 0.8  # that an action targets the chosen root port's subtree
 _FAULT_COUNT_RANGE: Final = (0, 3)
 _MAX_FREEZE_S: Final = 20.0  # longer than the heartbeat timeout plus the grace period
@@ -98,8 +100,18 @@ class MessageFaults(_TimedAction, frozen=True, tag="travel"):
     max_delay_s: float = msgspec.field(default=3.0, name="late_s")
 
 
+class StreamFault(_TimedAction, frozen=True, tag="stream"):
+    """For `for_s` seconds, one of the kernel's streams is read `delay_s` late or not at all, or gets unrelated messages."""
+
+    stream: StreamName
+    for_s: float
+    delay_s: float = 0.0
+    frozen: bool = False
+    noise_per_s: int = 0
+
+
 PlannedAction: TypeAlias = (
-    HardwareInjection | OperatorRequest | ServiceFault | NatsFault | ClockRateFault | MessageFaults
+    HardwareInjection | OperatorRequest | ServiceFault | NatsFault | ClockRateFault | MessageFaults | StreamFault
 )
 
 
@@ -107,6 +119,7 @@ class KernelConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The host of a run on the simulated kernel."""
 
     firmware_first: bool = False  # the kernel recovers containments in a kworker (EDR), and receives no AER interrupt
+    has_new_uevents: bool = False  # a recovery sends the uevents of Linux 6.18
 
 
 class SimulationPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -128,9 +141,14 @@ class SimulationPlan(msgspec.Struct, frozen=True, kw_only=True):
         return Mode.PROTECT if self.protect else Mode.GUARD if self.guard else Mode.OWN
 
     @property
+    def kernel_config(self) -> KernelConfig:
+        """The simulated kernel's configuration; the default one if the host has no kernel."""
+        return self.protect or self.guard or KernelConfig()
+
+    @property
     def firmware_first(self) -> bool:
         """Whether the firmware owns AER and DPC."""
-        return any(isinstance(host, KernelConfig) and host.firmware_first for host in (self.protect, self.guard))
+        return self.kernel_config.firmware_first
 
 
 def generate_plan(seed: int, *, faults: bool = True, mode: Mode = Mode.OWN) -> SimulationPlan:
@@ -152,7 +170,7 @@ def generate_plan(seed: int, *, faults: bool = True, mode: Mode = Mode.OWN) -> S
 
 
 def _generate_failing_driver(rng: random.Random, topology: tuple[FunctionTomlTable, ...]) -> Iterator[PlannedAction]:
-    """In some runs, make a driver give up during recoveries. With a kernel, a driver without callbacks does that."""
+    """In some runs, make a driver give up during recoveries."""
     candidates = [table["address"] for table in topology if table.get("driver", {}).get("callbacks", "driver" in table)]
     if candidates and random_chance(rng, _FAILING_DRIVER_PROBABILITY):
         target, callback = Address.parse(rng.choice(candidates)), rng.choice(("error_detected", "slot_reset"))
@@ -166,10 +184,51 @@ def _generate_kernel_plan(
 ) -> SimulationPlan:
     work = _WorkloadGenerator(_make_seeded_rng(seed, f"{mode} work"), topology).generate(_KERNEL_MODE_MIX)
     fault_actions = _generate_kernel_mode_faults(_make_seeded_rng(seed, f"{mode} faults"), mode) if faults else ()
-    actions = tuple(sorted((*work, *fault_actions), key=lambda action: action.at))
-    host = KernelConfig(firmware_first=random_chance(_make_seeded_rng(seed, "firmware"), 0.3))
+    streams_rng = _make_seeded_rng(seed, f"{mode} streams")
+    has_new_uevents = random_chance(streams_rng, 0.5)
+    series = tuple(_generate_recovery_series(streams_rng, topology))
+    late_reads = _generate_late_reads(streams_rng, series[0].at if series else 0.0) if faults else ()
+    actions = tuple(sorted((*work, *fault_actions, *series, *late_reads), key=lambda action: action.at))
+    firmware_first = random_chance(_make_seeded_rng(seed, "firmware"), 0.3)
+    host = KernelConfig(firmware_first=firmware_first, has_new_uevents=has_new_uevents)
     plan = SimulationPlan(seed=seed, topology=topology, actions=actions)
     return msgspec.structs.replace(plan, **{mode.value: host})
+
+
+def _generate_recovery_series(rng: random.Random, topology: tuple[FunctionTomlTable, ...]) -> Iterator[PlannedAction]:
+    """In some runs, let one card have up to three recoveries. Its driver may give up in the last one."""
+    cards = [table for table in topology if table.get("driver", {}).get("callbacks", "driver" in table)]
+    if not cards or not random_chance(rng, _RECOVERY_SERIES_PROBABILITY):
+        return
+    function = Address.parse(rng.choice(cards)["address"])
+    above = [table for table in topology if _has_dpc(table) and table["bus"][0] <= function.bus <= table["bus"][1]]
+    at = rng.uniform(0.0, ACTION_WINDOW_S / 2)
+    for remaining in reversed(range(rng.randint(1, 3))):
+        if not remaining and random_chance(rng, 0.7):
+            failing = Inject(what=Injection.DRIVER, target=function, driver={"slot_reset": "disconnect"})
+            yield HardwareInjection(at=at, inject=failing)
+        error = Inject(what=Injection.ERROR, target=function, names=("MalfTLP",))
+        if above and random_chance(rng, 0.5):
+            error = Inject(what=Injection.DPC, target=Address.parse(above[-1]["address"]), reason="uncorrectable")
+        yield HardwareInjection(at=at, inject=error)
+        at += rng.choice((0.3, 1.0, 2.0))
+
+
+def _generate_late_reads(rng: random.Random, around_s: float) -> Iterator[PlannedAction]:
+    """Delay, freeze or flood each of the kernel's streams independently, and sometimes stop a service meanwhile."""
+    at, for_s = max(0.0, around_s + rng.uniform(-1.0, 0.5)), rng.uniform(1.0, 8.0)
+    for stream in StreamName:
+        fault = StreamFault(at=at, stream=stream, for_s=for_s * rng.uniform(0.5, 1.0))
+        match rng.choice(("none", "none", "none", "delay", "freeze", "flood")):
+            case "delay":
+                yield msgspec.structs.replace(fault, delay_s=rng.choice((0.01, 0.1, 1.0)))
+            case "freeze":
+                yield msgspec.structs.replace(fault, frozen=True)
+            case "flood":
+                yield msgspec.structs.replace(fault, noise_per_s=rng.choice((300, 1000)))
+    if random_chance(rng, 0.4):
+        service = rng.choice(("kernel", "kernel", "fabric"))
+        yield ServiceFault(at=at, service=service, frozen=random_chance(rng, 0.6), for_s=for_s)
 
 
 class PlanError(ValueError):

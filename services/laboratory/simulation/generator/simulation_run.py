@@ -3,7 +3,7 @@
 import asyncio
 import random
 import signal
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from datetime import datetime
 from typing import Final
 
@@ -26,7 +26,6 @@ from holdfast.services.laboratory.simulation.invariants.final_state import (
 from holdfast.services.laboratory.simulation.invariants.health import (
     check_health,
     list_working_functions,
-    omit_unobserved_drivers,
 )
 from holdfast.services.laboratory.simulation.invariants.history import check_history
 from holdfast.services.laboratory.simulation.invariants.registers import ConfigWriteMonitor
@@ -153,14 +152,14 @@ class SimulationRun:
             *await self._check_health(None),
         ]
 
-    async def _check_health(self, kernel: SimulatedKernel | None) -> list[str]:
+    async def _check_health(
+        self, kernel: SimulatedKernel | None, may_be_unknown: Collection[Address] = ()
+    ) -> list[str]:
         for process in self._host.processes.values():  # one that was restarted may not have updated its records yet
             await process.wait_ready()
         session = Session(MemoryBus(self._server), BusTarget("memory", _HOST_NAME))
         works = list_working_functions(self._host.machine, kernel)
-        if kernel is not None and self._has_fault_in("kernel"):
-            works = omit_unobserved_drivers(works, kernel)
-        return await check_health(session, works)
+        return await check_health(session, works, may_be_unknown)
 
     def iter_events(self) -> Iterator[Event]:
         """Iterate over all events that were ever stored, each once."""

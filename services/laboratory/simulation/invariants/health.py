@@ -1,11 +1,12 @@
 """The health of a quiet host, as the commands report it, must agree with the simulated machine."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
 from holdfast.services.machine.machine import Machine
 from holdfast.shared.client import HostReading, Session, read_host
+from holdfast.shared.evaluator.devices import RESULT_UNKNOWN_CHECK
 from holdfast.shared.evaluator.dump import observe_dump
 from holdfast.shared.evaluator.evaluate import evaluate
 from holdfast.shared.evaluator.findings import AuditFinding
@@ -48,28 +49,22 @@ def list_working_functions(machine: Machine, kernel: SimulatedKernel | None) -> 
     return works
 
 
-def omit_unobserved_drivers(works: Mapping[Address, bool], kernel: SimulatedKernel) -> dict[Address, bool]:
-    """Omit the functions whose state only a kernel service that was running all the time could know.
+async def check_health(
+    session: Session, works: Mapping[Address, bool], may_be_unknown: Collection[Address] = ()
+) -> list[str]:
+    """Compare the evaluator's result with the truth, and with its result for a dump of the same host.
 
-    It misses the result of a recovery, or charges a failure that it reads late to a new card. The registers still show
-    a function that does not respond or has lost its BARs.
+    `may_be_unknown`: the functions about which the kernel log, as far as it was read in time, is not conclusive.
     """
-    devices = kernel.devices
-    unobserved = {
-        address
-        for address, device in devices.by_address.items()
-        if (device.hot_added or device.was_recovered) and device.driver is not None
-        if devices.function_responds(address) and not devices.has_lost_bars(device)
-    }
-    return {address: state for address, state in works.items() if address not in unobserved}
-
-
-async def check_health(session: Session, works: Mapping[Address, bool]) -> list[str]:
-    """Compare the evaluator's result with the truth, and with its result for a dump of the same host."""
     reading = await read_host(session)
     addresses = list(reading.observation.views)
     dump = HostDump(tuple(map(ConfigImage, addresses, await session.dump(addresses))))
-    return [*_compare_with_machine(reading, works), *_compare_with_dump(reading, dump)]
+    needlessly_unknown = (
+        f"health: {finding.function} has no reason to be unknown: {finding.description}"
+        for finding in reading.evaluation.findings
+        if finding.check == RESULT_UNKNOWN_CHECK and Address.parse(finding.function) not in may_be_unknown
+    )
+    return [*_compare_with_machine(reading, works), *needlessly_unknown, *_compare_with_dump(reading, dump)]
 
 
 def _compare_with_machine(reading: HostReading, works: Mapping[Address, bool]) -> Iterator[str]:

@@ -1,6 +1,7 @@
-"""Check P3, P4 and P8 against the simulated kernel, and that every slot has a hotplug driver."""
+"""Check P3, P4, P8 and P10 against the simulated kernel, and that every slot has a hotplug driver."""
 
-from collections.abc import Iterator, Mapping
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from holdfast.services.laboratory.simulation.kernel.devices import KernelPciDevice
@@ -8,8 +9,10 @@ from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKerne
 from holdfast.services.machine.functions.function import SimulatedFunction
 from holdfast.shared.pcie import Address, Topology, timing
 from holdfast.shared.pcie import registers as r
+from holdfast.shared.protocol.events import Event, RecoveryClosed
 from holdfast.shared.protocol.fabric import Mode
-from holdfast.shared.protocol.records import Device
+from holdfast.shared.protocol.records import Device, Verdict
+from holdfast.shared.protocol.requests import Cause
 
 # One second in which the link may still train, and one for the watchdog and this monitor to take their samples.
 _REMOVAL_DEADLINE_S: Final = 2.0
@@ -109,6 +112,25 @@ def check_drivers_work(kernel: SimulatedKernel) -> Iterator[str]:
             yield f"P3: {address} has been left without its driver"
         elif device.has_missed_reset:
             yield f"P3: {address} was reset, but its driver has not set it up again"
+
+
+def check_recoveries_recorded(kernel: SimulatedKernel, history: Iterable[Event]) -> Iterator[str]:
+    """Yield the differences between the kernel's recoveries and their records: one each, with its cause and result."""
+    records = [
+        (event, closed)
+        for event in history
+        if event.service == "kernel" and event.cause != Cause.USER_RESET and (closed := event.read(RecoveryClosed))
+    ]
+    ran = Counter((recovery.port, str(recovery.cause)) for recovery in kernel.recovery.finished)
+    recorded = Counter((event.port, str(event.cause)) for event, _ in records)
+    for port, cause in sorted((ran - recorded) | (recorded - ran)):
+        yield f"P10: {port} had {ran[port, cause]} recoveries with cause {cause}, and {recorded[port, cause]} records"
+    succeeded = Counter(recovery.port for recovery in kernel.recovery.finished if recovery.succeeded)
+    kept = Counter(event.port for event, closed in records if Verdict.KEPT in closed.verdicts.values())
+    yield from (f"P10: a failed recovery of {port} is recorded as successful" for port in sorted(kept - succeeded))
+    failures = Counter(recovery.port for recovery in kernel.recovery.finished if not recovery.succeeded)
+    failed = Counter(event.port for event, closed in records if Verdict.FAILED in closed.verdicts.values())
+    yield from (f"P10: a successful recovery of {port} is recorded as failed" for port in sorted(failed - failures))
 
 
 def check_registry_matches_kernel(kernel: SimulatedKernel, registry: Mapping[Address, Device]) -> Iterator[str]:

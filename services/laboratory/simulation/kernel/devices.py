@@ -68,9 +68,11 @@ class NeedlessRemoval(NamedTuple):
 class KernelDeviceList:
     """The functions that the kernel knows. `on_change` is called after one was added or removed."""
 
-    def __init__(self, machine: Machine, on_change: Callable[[KernelPciDevice], None]) -> None:
+    def __init__(
+        self, machine: Machine, on_change: Callable[[KernelPciDevice], None], clock: Callable[[], float]
+    ) -> None:
         self.machine = machine
-        self.messages = KernelMessages()
+        self.messages = KernelMessages(clock)
         self.bind_count_by_address: Counter[Address] = Counter()
         self.by_address = {
             function.address: _probe(KernelPciDevice(function, hot_added=False))
@@ -187,6 +189,7 @@ class KernelDeviceList:
                 self.restore_config_space(address)
                 self.bind_count_by_address[address] += address not in self.by_address
                 added.append(self.by_address.setdefault(address, KernelPciDevice(function, hot_added=True)))
+                self.messages.log(address, "[8086:0001] type 00 class 0x020000", None)
                 self.messages.send_uevent("add", address)
             if (device := self.by_address.get(address)) is not None and device.function.spec.is_bridge:
                 if device.function.spec.is_port and not self.is_link_active(address):

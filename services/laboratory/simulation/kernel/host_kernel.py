@@ -1,21 +1,20 @@
 """The simulated kernel behind the kernel service's `HostKernel` protocol. It stands in for `LinuxHost`.
 
-Virtual functions, VFIO, lockdown and tracepoints are not simulated.
+Virtual functions, VFIO and lockdown are not simulated.
 """
 
 # ruff: noqa: ARG002, D102 - the protocol names and documents the parameters
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Final
 
-from holdfast.services.kernel.event_order import EventOrder
-from holdfast.services.kernel.events import parse_log_line, parse_uevent
-from holdfast.services.kernel.interface import KernelEventHandler, LogLineHandler
-from holdfast.shared.linux import RemovalBlocker
+from holdfast.services.kernel.interface import KernelStream
+from holdfast.shared.linux import RemovalBlocker, Uevent
 from holdfast.shared.pcie import Address
 
 from .binder import DriverBinderModel
 from .kernel import SimulatedKernel
+from .messages import BufferReader
 
 
 class SimulatedHostKernel:
@@ -23,20 +22,36 @@ class SimulatedHostKernel:
 
     def __init__(self, kernel: SimulatedKernel) -> None:
         self.drivers: Final = DriverBinderModel(kernel)
+        self.boot_id: Final = "boot 1"
         self._devices = kernel.devices
         self._kernel = kernel
 
-    async def listen(self, on_event: KernelEventHandler, on_log_line: LogLineHandler) -> None:
-        order = EventOrder(on_event)
-        with self._devices.messages.subscribe() as messages:
-            while True:
-                message = await messages.get()
-                if isinstance(message, str):
-                    on_log_line(message)
-                    if (event := parse_log_line(message)) is not None:
-                        order.on_logged_event(event)
-                elif (event := parse_uevent(message)) is not None:
-                    order.on_uevent(event)
+    def uptime_s(self) -> float:
+        return self._devices.messages.clock()
+
+    def open_log(self) -> KernelStream[str]:
+        return BufferReader(self._devices.messages.kmsg, from_oldest=True)
+
+    def open_uevents(self) -> KernelStream[Uevent]:
+        return BufferReader(self._devices.messages.uevents)
+
+    def open_trace(self) -> KernelStream[str]:
+        return BufferReader(self._devices.messages.trace)
+
+    def find_recovery_port(self, function: Address) -> Address | None:
+        devices = self._devices.by_address
+        if function in devices and devices[function].function.spec.is_port:
+            return function
+        bridges = (device.function.spec for device in devices.values())
+        return next((spec.address for spec in bridges if spec.bus and spec.bus[0] == function.bus), None)
+
+    def list_endpoints(self, top: Address | None = None) -> tuple[Address, ...]:
+        devices = self._devices.by_address
+        found = devices.values() if top is None else filter(None, (devices.get(top), *self._devices.devices_below(top)))
+        return tuple(sorted(device.address for device in found if not device.function.spec.is_bridge))
+
+    async def is_recovering(self) -> bool | None:
+        return not self._kernel.recovery.is_idle
 
     def list_functions(self) -> tuple[Address, ...]:
         return tuple(sorted(self._devices.by_address))
@@ -52,11 +67,15 @@ class SimulatedHostKernel:
         device = self._devices.by_address.get(function)
         return 0 if device is None or device.driver is None else self._devices.bind_count_by_address[function] + 1
 
-    def load_driver_failures(self) -> Mapping[Address, int]:
-        return self._kernel.driver_failures
+    def list_dead_functions(self) -> tuple[Address, ...]:
+        return ()
 
-    def store_driver_failures(self, bindings: Mapping[Address, int]) -> None:
-        self._kernel.driver_failures = bindings
+    def load_state(self, name: str) -> bytes | None:
+        return self._kernel.state_files.get(name)
+
+    def store_state(self, name: str, content: bytes) -> bool:
+        self._kernel.state_files[name] = content
+        return True
 
     def is_suspended(self, function: Address) -> bool:
         return False

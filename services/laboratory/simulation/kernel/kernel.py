@@ -49,9 +49,10 @@ class UnboundDriver(NamedTuple):
 class SimulatedKernel:
     """One host's kernel. Its threads run in `context`, so they go on while a service is dead or frozen."""
 
-    def __init__(self, machine: Machine, context: contextvars.Context) -> None:
-        self.devices = KernelDeviceList(machine, self._on_device_change)
-        self.recovery = ErrorRecoveryModel(self.devices)
+    def __init__(self, machine: Machine, context: contextvars.Context, *, has_new_uevents: bool = False) -> None:
+        """Boot the kernel. `has_new_uevents`: a recovery sends the uevents of Linux 6.18."""
+        self.devices = KernelDeviceList(machine, self._on_device_change, self._kernel_time)
+        self.recovery = ErrorRecoveryModel(self.devices, has_new_uevents=has_new_uevents)
         self.slots = {
             address: PciehpModel(device, self.devices, self.recovery)
             for address, device in self.devices.by_address.items()
@@ -59,7 +60,7 @@ class SimulatedKernel:
         }
         self.driver_core = DriverCoreModel(self.devices, self.slots)
         self.unbound_drivers: dict[Address, UnboundDriver] = {}  # a file in /run, which outlives the kernel service
-        self.driver_failures: Mapping[Address, int] = {}
+        self.state_files: dict[str, bytes] = {}  # its other files there
         self.blocked: set[Address] = set()  # functions with a config access that waits for a reset
         self.crashes: list[str] = []  # exceptions in this model
         self._context = context

@@ -2,11 +2,11 @@
 
 import asyncio
 from collections import Counter, defaultdict
-from typing import Final
+from typing import Final, NamedTuple
 
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as r
-from holdfast.shared.protocol.requests import DriverStep
+from holdfast.shared.protocol.requests import Cause, DriverStep
 
 from .devices import KernelDeviceList, KernelPciDevice
 
@@ -14,10 +14,20 @@ _EDR_NOTIFICATION_DELAY_S: Final = 0.05  # from containment to the EDR notificat
 _ALL_BITS: Final = 0xFFFF_FFFF
 
 
+class FinishedRecovery(NamedTuple):
+    """The ground truth about one recovery."""
+
+    port: Address
+    cause: Cause
+    succeeded: bool
+
+
 class ErrorRecoveryModel:
     """The AER and DPC threads of all ports, and the kworker that handles EDR on a firmware-first host."""
 
-    def __init__(self, devices: KernelDeviceList) -> None:
+    def __init__(self, devices: KernelDeviceList, *, has_new_uevents: bool) -> None:
+        self.finished: list[FinishedRecovery] = []
+        self.failing_functions: set[Address] = set()  # their driver gives up in slot_reset, after the restore
         self.handlers_by_port: Counter[Address] = Counter()  # running or queued in the port's threads
         self.kworker_count = 0
         self.in_dpc: set[Address] = set()  # containment is being handled, and the link has not been reset yet
@@ -25,6 +35,7 @@ class ErrorRecoveryModel:
         self.failed_at_by_port: dict[Address, float] = {}
         self.reset_count = 0
         self._devices = devices
+        self._has_new_uevents = has_new_uevents
         self._thread_locks: defaultdict[tuple[str, Address | None], asyncio.Lock] = defaultdict(asyncio.Lock)
 
     @property
@@ -57,7 +68,8 @@ class ErrorRecoveryModel:
                 severity = "Fatal" if fatal else "Non-Fatal"
                 heading = f"PCIe Bus Error: severity=Uncorrected ({severity}), type=Transaction Layer, (Receiver ID)"
                 self._devices.messages.log(source, heading, device.driver)
-                await self._recover(bridge, frozen=fatal, contained=False)
+                self._devices.messages.trace_error(source, "Fatal" if fatal else "Uncorrected, non-fatal", "")
+                await self._recover(bridge, Cause.AER_FATAL if fatal else Cause.AER_NONFATAL)
                 self._devices.write_register(source, r.UNCORRECTABLE_STATUS, _ALL_BITS)
         self.handlers_by_port[root.address] -= 1
 
@@ -67,17 +79,18 @@ class ErrorRecoveryModel:
             status = self._devices.read_register(port.address, r.DPC_STATUS)
             self._devices.messages.log(port.address, f"DPC: containment event, status:{status:#06x} source:0x0000")
             self._devices.write_register(port.address, r.UNCORRECTABLE_STATUS, _ALL_BITS)
-            await self._recover(port, frozen=True, contained=True)
+            await self._recover(port, Cause.DPC)
 
-    async def _recover(self, bridge: KernelPciDevice, *, frozen: bool, contained: bool) -> None:
+    async def _recover(self, bridge: KernelPciDevice, cause: Cause) -> None:
         """Run one recovery. The link is reset even if a driver has no handlers, but nothing is restored then."""
+        frozen, messages = cause is not Cause.AER_NONFATAL, self._devices.messages
         affected = self._devices.devices_below(bridge.address)
         for device in affected:
             device.was_recovered |= frozen
             device.is_stopped |= frozen
-        succeeded = await self._call_drivers_below(bridge, DriverStep.ERROR_DETECTED)
+        succeeded = await self._call_drivers_below(bridge, DriverStep.ERROR_DETECTED, frozen=frozen)
         if frozen:
-            succeeded &= await self._reset_link(bridge, contained=contained)
+            succeeded &= await self._reset_link(bridge, contained=cause is Cause.DPC)
         if succeeded:
             succeeded = await self._call_drivers_below(
                 bridge, DriverStep.SLOT_RESET if frozen else DriverStep.MMIO_ENABLED
@@ -89,29 +102,37 @@ class ErrorRecoveryModel:
             for device in (*affected, *self._devices.devices_below(bridge.address)):
                 device.recovery_failed |= frozen
                 device.was_left_waiting |= not frozen
+            for device in self._devices.devices_below(bridge.address) if self._has_new_uevents else (bridge,):
+                messages.send_uevent("change", device.address, ERROR_EVENT="FAILED_RECOVERY")
         for device in self._devices.devices_below(bridge.address):  # pciehp may have added it meanwhile
             device.was_recovered |= frozen
-        self._devices.messages.log(bridge.address, f"AER: device recovery {'successful' if succeeded else 'failed'}")
+        messages.log(bridge.address, f"AER: device recovery {'successful' if succeeded else 'failed'}")
+        self.finished.append(FinishedRecovery(bridge.address, cause, succeeded))
 
-    async def _call_drivers_below(self, bridge: KernelPciDevice, step: DriverStep) -> bool:
+    async def _call_drivers_below(self, bridge: KernelPciDevice, step: DriverStep, *, frozen: bool = False) -> bool:
         """Call the drivers below a bridge in sequence. Return whether all of them succeeded."""
         succeeded = True
         for device in self._devices.devices_below(bridge.address):
             async with device.device_lock:
                 if self._devices.is_registered(device):
-                    succeeded &= await self._call_driver(device, step)
+                    succeeded &= await self._call_driver(device, step, frozen=frozen)
         return succeeded
 
-    async def _call_driver(self, device: KernelPciDevice, step: DriverStep) -> bool:
-        spec = device.function.spec
+    async def _call_driver(self, device: KernelPciDevice, step: DriverStep, *, frozen: bool) -> bool:
+        spec, messages = device.function.spec, self._devices.messages
         if not spec.is_bridge:
             if device.driver is None or spec.driver is None or not spec.driver.has_error_callbacks:
+                if step is DriverStep.ERROR_DETECTED:
+                    messages.log(device.address, "AER: can't recover (no error_detected callback)", device.driver)
                 return False  # PCI_ERS_RESULT_NO_AER_DRIVER
             delay_s = spec.driver.delay_s
             await asyncio.sleep(delay_s.get(step, 0.0) if isinstance(delay_s, dict) else delay_s)
+            # Before Linux 6.18 a driver that asks for a reset causes no uevent.
+            if step is DriverStep.ERROR_DETECTED and (self._has_new_uevents or not frozen):
+                messages.send_uevent("change", device.address, ERROR_EVENT="BEGIN_RECOVERY")
             if step is DriverStep.RESUME:
-                device.is_stopped = False
-                self._devices.messages.send_uevent("change", device.address, ERROR_EVENT="SUCCESSFUL_RECOVERY")
+                device.is_stopped = device.recovery_failed = False
+                messages.send_uevent("change", device.address, ERROR_EVENT="SUCCESSFUL_RECOVERY")
         if step is not DriverStep.SLOT_RESET:
             return True
         if not await self._devices.wait_device_ready(device.address):
@@ -120,7 +141,7 @@ class ErrorRecoveryModel:
         device.set_up()
         if spec.is_port and self._devices.devices_below(device.address):
             await self._devices.wait_for_link(device.address)
-        return True
+        return device.address not in self.failing_functions
 
     async def _reset_link(self, bridge: KernelPciDevice, *, contained: bool) -> bool:
         """Release containment or reset the secondary bus; return whether the link and the first device came back."""

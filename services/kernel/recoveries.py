@@ -1,0 +1,174 @@
+"""Follow the kernel's recoveries: fold each log event at once, store the result, and then have it reported.
+
+The checkpoint has the position in the log together with every recovery that has not been dealt with. It is stored before
+anything is published, so the next instance of the service neither misses a recovery nor reads one again.
+
+Without a checkpoint of this boot, the log that the kernel still has is read for the state of the drivers only. An
+earlier release may have published those recoveries.
+"""
+
+import asyncio
+import hashlib
+from collections import deque
+from collections.abc import Callable, Collection, Mapping
+from typing import Final, Literal
+
+import msgspec
+import structlog
+
+from holdfast.shared.pcie import Address
+from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.requests import ChannelState
+from holdfast.shared.runtime import random_id, wall_clock
+
+from . import recovery_tracker as tracker
+from .driver_failures import DriverFailures
+from .events import KernelEvent, KernelEventType
+from .interface import HostKernel
+from .recovery_tracker import KernelRecovery, Subtree, TrackerState
+from .state_files import load_state, store_state
+
+_CHECKPOINT_FILE: Final = "recoveries.json"
+_POSITION_STORE_DELAY_S: Final = 1.0  # for records that change nothing else; reading them again does no harm
+_SALT_BYTES: Final = 12
+_GAP_REASON: Final = "the kernel log has overflowed, so the result of a recovery may have been lost"
+
+_log = structlog.get_logger()
+
+
+class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of the checkpoint file."""
+
+    version: Literal[1] = 1
+    boot_id: str
+    salt: str  # makes the ids of leases and events repeatable, but not predictable
+    next_sequence: int | None = None
+    tracker: TrackerState = TrackerState()
+    confirmed_bindings: Mapping[Address, int] = {}
+
+
+class RecoveryFollower:
+    """The recoveries of one host's kernel, and their results. No method blocks or waits for another service."""
+
+    def __init__(self, kernel: HostKernel) -> None:
+        self.on_change: Callable[[KernelRecovery], object] = lambda _: None  # called for a start or an end
+        self.channel_changes: deque[KernelRecovery] = deque()  # each start and end, until the actor has recorded it
+        self._kernel = kernel
+        self._changed: dict[int, KernelRecovery] = {}  # by sequence number, since the checkpoint was stored
+        self._is_dirty = False
+        self._store_timer: asyncio.TimerHandle | None = None
+        stored, is_damaged = None, False
+        try:
+            stored = load_state(kernel, _CHECKPOINT_FILE, Checkpoint)
+        except (OSError, ValueError) as error:
+            _log.error("cannot read the position in the kernel log", file=_CHECKPOINT_FILE, why=str(error))
+            is_damaged = True
+        is_new_boot = stored is not None and stored.boot_id != kernel.boot_id
+        self.is_looking_back = stored is None or is_new_boot
+        if stored is None or is_new_boot:
+            stored = Checkpoint(boot_id=kernel.boot_id, salt=random_id(_SALT_BYTES))
+        self.state, self.next_sequence, self._salt = stored.tracker, stored.next_sequence, stored.salt
+        self.failures = DriverFailures(kernel, stored.confirmed_bindings, is_new_boot=is_new_boot)
+        if is_damaged:
+            self.failures.on_results_lost(None, "the kernel service could not read its position in the kernel log")
+        self.channel_changes.extend(self.state.recoveries)
+
+    def close(self) -> None:
+        """Store the position in the log."""
+        if self._store_timer is not None:
+            self._store()
+
+    def make_id(self, recovery: KernelRecovery, purpose: str, size: int) -> str:
+        """Return `size` bytes as hexadecimal digits, which are the same in every instance of the service."""
+        return hashlib.sha256(f"{self._salt} {recovery.sequence} {purpose}".encode()).digest()[:size].hex()
+
+    def find_channel_state(self, recovery: KernelRecovery, function: Address) -> ChannelState:
+        """Return the channel state of a function at the start or at the end of a recovery."""
+        if recovery.is_running:
+            return ChannelState.FROZEN
+        if recovery.result is Verdict.KEPT:
+            return ChannelState.NORMAL
+        is_lost = self.failures.may_have_failed(function) or not self._kernel.has_function(function)
+        return ChannelState.PERM_FAILURE if is_lost else ChannelState.NORMAL
+
+    def on_logged_event(self, event: KernelEvent) -> None:
+        """Fold one event."""
+        address, kernel = event.address, self._kernel
+        assert address is not None
+        if event.kind is KernelEventType.FUNCTION_FOUND:
+            self.failures.on_function_found(address)
+        port = kernel.find_recovery_port(address) if event.kind in tracker.ERROR_EVENT_TYPES else address
+        endpoints = kernel.list_endpoints(port) if port and event.kind in tracker.SUBTREE_EVENT_TYPES else ()
+        self._set_state(tracker.apply_logged_event(self.state, event, Subtree(port, endpoints)))
+        self._is_dirty = True
+
+    def on_log_gap(self, suspects: Collection[Address] | None) -> None:
+        """Record that the result of any recovery at these functions or ports may be lost; with None, anywhere."""
+        kernel = self._kernel
+        ports = {kernel.find_recovery_port(suspect) or suspect for suspect in suspects or ()}
+        functions = (function for port in sorted(ports) for function in kernel.list_endpoints(port))
+        self.failures.on_results_lost(None if suspects is None else functions, _GAP_REASON)
+        self._set_state(tracker.apply_gap(self.state))
+        self._is_dirty = True
+
+    def on_log_read(self, next_sequence: int | None, *, is_complete: bool) -> None:
+        """Store what has been folded, and then report it."""
+        has_moved, self.next_sequence = next_sequence != self.next_sequence, next_sequence
+        has_moved |= is_complete and self.failures.confirm_bindings()
+        if self.is_looking_back:
+            if not is_complete:
+                return
+            self.is_looking_back, self._is_dirty = False, True
+        if self._is_dirty:
+            self._store_and_report()
+        elif has_moved and self._store_timer is None:
+            self._store_timer = asyncio.get_running_loop().call_later(_POSITION_STORE_DELAY_S, self._store)
+
+    def end_without_result(self, sequence: int) -> None:
+        """End a recovery that the kernel is no longer running, unless its result has been read."""
+        if (recovery := self.state.find(sequence)) is not None and recovery.is_running:
+            self._set_state(tracker.end_without_result(self.state, recovery, wall_clock()))
+            self._store_and_report()
+
+    def mark_done(self, sequence: int, **fields: bool) -> None:
+        """Record that an ended recovery has been published, or needs no repair. Forget it after both."""
+        if (recovery := self.state.find(sequence)) is not None:
+            recovery = msgspec.structs.replace(recovery, **fields)
+            self.state = self.state.without(sequence) if recovery.is_done else self.state.with_recovery(recovery)
+            self._store()
+
+    def _set_state(self, state: TrackerState) -> None:
+        was_running = {recovery.sequence: recovery.is_running for recovery in self.state.recoveries}
+        self.state = state
+        for recovery in state.recoveries:
+            if was_running.get(recovery.sequence) is recovery.is_running:
+                continue
+            if not recovery.is_running:
+                self.failures.on_recovery_ended(recovery)
+            if self.is_looking_back and not recovery.is_running:
+                self.state = self.state.with_recovery(msgspec.structs.replace(recovery, is_published=True))
+            elif not self.is_looking_back:
+                self.channel_changes.append(recovery)
+            self._changed[recovery.sequence] = recovery
+        if self.is_looking_back:
+            pending = tuple(recovery for recovery in self.state.recoveries if not recovery.is_done)
+            self.state = msgspec.structs.replace(self.state, recoveries=pending)
+
+    def _store_and_report(self) -> None:
+        self._store()
+        changed, self._changed = self._changed, {}
+        for recovery in filter(None, map(self.state.find, changed)):
+            self.on_change(recovery)
+
+    def _store(self) -> None:
+        if self._store_timer is not None:
+            self._store_timer.cancel()
+        self._store_timer, self._is_dirty = None, False
+        checkpoint = Checkpoint(
+            boot_id=self._kernel.boot_id,
+            salt=self._salt,
+            next_sequence=self.next_sequence,
+            tracker=self.state,
+            confirmed_bindings=self.failures.confirmed_bindings,
+        )
+        store_state(self._kernel, _CHECKPOINT_FILE, checkpoint)

@@ -1,0 +1,225 @@
+"""Report each kernel recovery: publish its start and its end, hold its lease, and request its second stage.
+
+A recovery is known from the log before any of this begins, so nothing here can lose one. Each step may be repeated after
+a restart: an event has the same id then, and the coordinator decides about a second stage from the card's registers.
+"""
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+from holdfast.shared.backoff import Backoff
+from holdfast.shared.pcie import Address
+from holdfast.shared.protocol import Reason, Refused
+from holdfast.shared.protocol.events import ContainmentReleased, EventData, RecoveryClosed, RecoveryStarted
+from holdfast.shared.protocol.fabric import Mode, Opened, Priority
+from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.requests import Cause
+from holdfast.shared.runtime import OnOffSetting, wait_for_first, wall_clock
+from holdfast.shared.runtime.logs import RECOVERY_OBSERVED_LOG_EVENT
+from holdfast.shared.runtime.service import ServiceContext
+
+from .interface import HostKernel
+from .leases import KERNEL_HOLDER_NAME, LEASE_ID_SUFFIX_BYTES, KernelActivityLeases, make_lease_id
+from .recoveries import RecoveryFollower
+from .recovery_tracker import KernelRecovery
+from .second_stage import request_second_stage
+
+_UNKNOWN_CAUSE: Final = "unknown"
+_DEDUP_ID_BYTES: Final = 12
+_RECENT_S: Final = 2.0  # an older recovery may have run before the lease that covers its port now
+_POLL_S: Final = 0.25
+_MAX_RETRY_DELAY_S: Final = 2.0
+_IDLE_CHECK_INTERVAL_S: Final = 2.0
+_IDLE_CHECKS_TO_END: Final = 2  # consecutive
+_BLIND_TIMEOUT_S: Final = 600.0  # if the kernel's threads cannot be inspected
+
+
+@dataclass
+class _Progress:
+    """How far the report of one recovery has got in this process."""
+
+    sequence: int
+    lease_id: str  # in its events
+    is_resumed: bool  # an earlier process may have used that id for a lease
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+    first_reply: asyncio.Future[Opened | Refused | None] = field(default_factory=asyncio.Future)
+
+
+class RecoveryReporter:
+    """Runs the tasks of each recovery. `catch_up` reads the log, and returns why it could not read to its end."""
+
+    def __init__(
+        self,
+        context: ServiceContext,
+        kernel: HostKernel,
+        leases: KernelActivityLeases,
+        recoveries: RecoveryFollower,
+        catch_up: Callable[[], str],
+    ) -> None:
+        self._context = context
+        self._kernel = kernel
+        self._leases = leases
+        self._recoveries = recoveries
+        self._catch_up = catch_up
+        self._progress_by_sequence: dict[int, _Progress] = {}
+        self._new: asyncio.Queue[_Progress] = asyncio.Queue()
+        settings = context.settings
+        self._has_second_stage = settings.mode is Mode.PROTECT and settings.second_stage is not OnOffSetting.OFF
+        for recovery in recoveries.state.recoveries:
+            self.on_change(recovery, is_resumed=True)
+
+    def on_change(self, recovery: KernelRecovery, *, is_resumed: bool = False) -> None:
+        """Handle the start or the end of a recovery."""
+        if recovery.sequence not in self._progress_by_sequence:
+            suffix = self._recoveries.make_id(recovery, "lease", LEASE_ID_SUFFIX_BYTES)
+            progress = _Progress(recovery.sequence, make_lease_id(recovery.port, suffix), is_resumed)
+            self._progress_by_sequence[recovery.sequence] = progress
+            self._new.put_nowait(progress)
+            if not (is_resumed or recovery.is_published):
+                self._context.log.info(
+                    RECOVERY_OBSERVED_LOG_EVENT,
+                    port=str(recovery.port),
+                    lease=progress.lease_id,
+                    cause=recovery.cause or _UNKNOWN_CAUSE,
+                    text=(recovery.text,),
+                )
+            if recovery.containment is not None and not recovery.is_published:
+                self._publish(recovery, recovery.containment)
+        if not recovery.is_running:
+            self._progress_by_sequence[recovery.sequence].ended.set()
+
+    async def run(self) -> None:
+        """Report recoveries until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                tasks.create_task(self._report(await self._new.get()))
+
+    async def _report(self, progress: _Progress) -> None:
+        recovery = self._recoveries.state.find(progress.sequence)
+        assert recovery is not None
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._hold_leases(progress, recovery))
+            if not recovery.is_published:
+                tasks.create_task(self._publish_start_and_end(progress, recovery))
+            await self._wait_for_end(progress)
+        self._recoveries.mark_done(progress.sequence, may_need_repair=False)
+        del self._progress_by_sequence[progress.sequence]
+
+    async def _wait_for_end(self, progress: _Progress) -> None:
+        """Wait for the result. If its record was lost, end the recovery once the kernel's threads are idle."""
+        idle_checks, blind_s = 0, 0.0
+        while not progress.ended.is_set():
+            await wait_for_first(progress.ended.wait(), timeout_s=_IDLE_CHECK_INTERVAL_S)
+            is_recovering = progress.ended.is_set() or await self._kernel.is_recovering()
+            idle_checks = idle_checks + 1 if is_recovering is False else 0
+            blind_s += _IDLE_CHECK_INTERVAL_S if is_recovering is None else 0.0
+            # An idle kernel has logged the result by now, if it ever does.
+            if (idle_checks >= _IDLE_CHECKS_TO_END and not self._catch_up()) or blind_s >= _BLIND_TIMEOUT_S:
+                self._recoveries.end_without_result(progress.sequence)
+
+    # --- Events ---
+
+    async def _publish_start_and_end(self, progress: _Progress, recovery: KernelRecovery) -> None:
+        reply = await progress.first_reply
+        blocker = reply.lease if isinstance(reply, Refused) and not _is_temporary(reply) else None
+        inside = blocker.id if blocker is not None and (recovery.is_running or _is_recent(recovery)) else None
+        started = RecoveryStarted(functions=recovery.functions, holder=KERNEL_HOLDER_NAME, enclosing_lease=inside)
+        self._publish(recovery, started, progress.lease_id)
+        await progress.ended.wait()
+        recovery = self._recoveries.state.find(progress.sequence) or recovery
+        if recovery.cause is Cause.DPC and recovery.result is Verdict.KEPT:
+            self._publish(recovery, ContainmentReleased(released="dpc"))
+        closed = RecoveryClosed(
+            verdicts={str(function): verdict for function, verdict in recovery.verdicts.items()},
+            duration_s=recovery.duration_s,
+            why=None if recovery.result else "its result is not in the kernel log",
+        )
+        self._publish(recovery, closed, progress.lease_id)
+        # Until the events are stored and the device records are written, a successor would have to repeat that.
+        while self._context.bus.statistics().events_pending or self._recoveries.channel_changes:  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_S)
+        self._recoveries.mark_done(progress.sequence, is_published=True)
+
+    def _publish(self, recovery: KernelRecovery, data: EventData, lease: str | None = None) -> None:
+        self._context.events.publish(
+            data,
+            recovery.port,
+            lease=lease,
+            cause=lease and (recovery.cause or _UNKNOWN_CAUSE),
+            at=recovery.ended_at if isinstance(data, ContainmentReleased | RecoveryClosed) else recovery.started_at,
+            dedup_id=self._recoveries.make_id(recovery, data.event_type, _DEDUP_ID_BYTES),
+        )
+
+    # --- Leases ---
+
+    async def _hold_leases(self, progress: _Progress, recovery: KernelRecovery) -> None:
+        """Hold a lease while the recovery runs, and until the coordinator has decided about its second stage."""
+        lease_id = "" if progress.is_resumed else progress.lease_id
+        backoff = Backoff(_POLL_S, _MAX_RETRY_DELAY_S)
+
+        def is_needed() -> bool:
+            # Closing a lease makes the fabric read the port again, which must follow the last recovery of a series.
+            others = (other.sequence for other in self._recoveries.state.recoveries if other.port == recovery.port)
+            return self._needs_lease(progress) or max(others, default=0) <= recovery.sequence
+
+        while is_needed():
+            cause = recovery.cause or _UNKNOWN_CAUSE
+            command = self._leases.make_open_command(recovery.port, Priority.RECOVERY, cause, lease_id)
+            reply = await self._leases.try_open(command)
+            if not progress.first_reply.done():
+                progress.first_reply.set_result(reply)
+            lease_id = command.id
+            if isinstance(reply, Opened):
+                lease_id = ""
+                if await self._hold_until_decided(progress, recovery.port, reply):
+                    return
+                # Hotplug gets time to enumerate the card again, which any lease of the kernel defers.
+                await self._pause(progress, self._context.settings.reconcile_s if progress.ended.is_set() else _POLL_S)
+            elif reply is None or _is_temporary(reply):
+                await self._pause(progress, backoff.next_delay_s())
+                if reply is None and not is_needed():
+                    await self._leases.abandon(command.id)
+            else:  # as a rule inside a hold or a reset, whose holder restores the card
+                return
+        if not progress.first_reply.done():
+            progress.first_reply.set_result(None)
+
+    async def _hold_until_decided(self, progress: _Progress, port: Address, opened: Opened) -> bool:
+        """Return whether the recovery needs no further lease."""
+
+        def is_due() -> bool:
+            self._catch_up()
+            running = (other.port for other in self._recoveries.state.recoveries if other.is_running)
+            return self._needs_lease(progress) and port not in running
+
+        is_decided = False
+        async with self._leases.hold(opened) as handle:
+            await wait_for_first(progress.ended.wait(), handle.lost.wait())
+            if progress.ended.is_set() and is_due():
+                is_decided = await request_second_stage(self._context, handle, is_due)
+        return is_decided or not self._needs_lease(progress)
+
+    def _needs_lease(self, progress: _Progress) -> bool:
+        recovery = self._recoveries.state.find(progress.sequence)
+        return recovery is not None and (recovery.is_running or (recovery.may_need_repair and self._has_second_stage))
+
+    async def _pause(self, progress: _Progress, duration_s: float) -> None:
+        """Wait before the next attempt, but not beyond the end of the recovery."""
+        if progress.ended.is_set():
+            await asyncio.sleep(duration_s)
+        else:
+            await wait_for_first(progress.ended.wait(), timeout_s=duration_s)
+
+
+def _is_recent(recovery: KernelRecovery) -> bool:
+    return (wall_clock() - recovery.started_at).total_seconds() < _RECENT_S
+
+
+def _is_temporary(refusal: Refused) -> bool:
+    """Return whether the fabric is stopping, or another kernel recovery or its second stage is in the way."""
+    if (blocker := refusal.lease) is None:
+        return refusal.reason in {Reason.STOPPING, Reason.NOT_OWNER}
+    is_recovery = blocker.holder == KERNEL_HOLDER_NAME and blocker.cause != Cause.SLOT_OPERATION
+    return is_recovery or blocker.cause == Cause.SECOND_STAGE

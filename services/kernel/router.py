@@ -1,0 +1,117 @@
+"""Distribute the kernel's events as they are read. Only the rereading of state goes through a mailbox."""
+
+import asyncio
+from collections.abc import Callable, Collection
+from typing import Final
+
+import msgspec
+
+from holdfast.shared.pcie import Address
+from holdfast.shared.protocol.fabric import Mode
+from holdfast.shared.protocol.requests import DriverCall, DriverReply, DriverStates
+from holdfast.shared.runtime.service import ServiceContext
+
+from .errors import ErrorRateLimiter
+from .event_data import make_error_event
+from .events import KernelEvent, KernelEventType
+from .host import KernelEventActor
+from .interface import HostKernel
+from .leases import KernelActivityLeases
+from .link_monitor import LinkMonitor
+from .reader import KernelReader
+from .recoveries import RecoveryFollower
+from .recovery_reporter import RecoveryReporter
+from .recovery_tracker import KernelRecovery
+
+_SOURCE_NAME: Final = "the kernel log (/dev/kmsg)"
+_ACTOR_LOG_EVENT_TYPES: Final = frozenset({
+    KernelEventType.RESET_STARTED, KernelEventType.RESET_DONE, KernelEventType.BUTTON_PRESSED,
+    KernelEventType.POWER_FAULT, KernelEventType.LINK_CHANGE_IGNORED, KernelEventType.SLOT_CHANGED,
+})  # fmt: skip
+
+
+class KernelEventRouter:
+    """The parts of the service that consume the kernel's events. It is the reader's `KernelEventSink`."""
+
+    def __init__(
+        self, context: ServiceContext, kernel: HostKernel, links: LinkMonitor, on_log_line: Callable[[str], object]
+    ) -> None:
+        self._leases = KernelActivityLeases(context)
+        self._recoveries = recoveries = RecoveryFollower(kernel)
+        self.actor: Final = KernelEventActor(context, kernel, self._leases, recoveries)
+        self._reader = KernelReader(kernel, self, recoveries.next_sequence)
+        self._reporter = RecoveryReporter(context, kernel, self._leases, recoveries, self._reader.catch_up)
+        recoveries.on_change = self._on_recovery_changed
+        self._errors = ErrorRateLimiter(lambda error, at: context.events.publish(error, error.function, at=at))
+        self._links = links
+        self._on_log_line = on_log_line
+        self._reads_vmd = context.settings.mode is Mode.OBSERVE  # as the fabric does
+
+    async def run(self) -> None:
+        """Follow the kernel until cancelled."""
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                for part in (self._reader, self._reporter, self.actor):
+                    tasks.create_task(part.run())
+        finally:
+            self._recoveries.close()
+            self._errors.flush_and_close()
+            await self._leases.close()
+
+    def read_driver_states(self) -> DriverStates:
+        """Return the state of the drivers, including all that the kernel has logged up to now."""
+        obstacle = self._reader.catch_up()
+        running = (recovery for recovery in self._recoveries.state.recoveries if recovery.is_running)
+        states = self._recoveries.failures.read_states()
+        return msgspec.structs.replace(
+            states,
+            recovering=tuple(sorted({function for recovery in running for function in recovery.functions})),
+            unknown=tuple(entry for entry in states.unknown if not self._is_ignored(entry.function)),
+            source=_SOURCE_NAME,
+            source_error=obstacle,
+        )
+
+    def on_call_done(self, call: DriverCall, reply: DriverReply) -> None:
+        """Record the result of a driver call, after the older results in the log."""
+        self._reader.catch_up()
+        self._recoveries.failures.on_call_done(call, reply)
+
+    def on_event(self, event: KernelEvent) -> None:
+        """Handle an event from a uevent or a tracepoint."""
+        if event.kind is KernelEventType.LINK_CHANGED:
+            self._links.notify_link_changed()
+        elif self._is_ignored(event.address):
+            return
+        elif event.kind is KernelEventType.ERROR_TRACED:
+            self._errors.add_error(make_error_event(event), event.at)
+        else:
+            self._recoveries.failures.on_uevent(event)
+            self.actor.enqueue(event)
+
+    def on_log_line(self, line: str, event: KernelEvent | None) -> None:
+        """Handle a line that the kernel has logged, and its event if it has one."""
+        is_new = not self._recoveries.is_looking_back
+        if is_new:
+            self._on_log_line(line)
+        if event is not None and not self._is_ignored(event.address):
+            self._recoveries.on_logged_event(event)
+            if is_new and event.kind in _ACTOR_LOG_EVENT_TYPES:
+                self.actor.enqueue(event)
+
+    def on_log_gap(self, suspects: Collection[Address] | None) -> None:
+        """Handle lost records, which may also have been about a slot."""
+        self._recoveries.on_log_gap(suspects)
+        self.actor.enqueue(KernelEvent(kind=KernelEventType.EVENTS_LOST))
+
+    def on_log_read(self, next_sequence: int | None, *, is_complete: bool) -> None:
+        """Handle the end of a series of records."""
+        self._recoveries.on_log_read(next_sequence, is_complete=is_complete)
+
+    def _on_recovery_changed(self, recovery: KernelRecovery) -> None:
+        self._reporter.on_change(recovery)
+        self.actor.enqueue(
+            KernelEvent(kind=KernelEventType.RECOVERY_NOTIFIED, address=recovery.port, text=recovery.text)
+        )
+
+    def _is_ignored(self, address: Address | None) -> bool:
+        return address is not None and address.is_behind_vmd and not self._reads_vmd

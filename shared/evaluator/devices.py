@@ -9,11 +9,12 @@ from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address, PortView
 
 from .findings import AuditFinding, make_finding, make_unknown
-from .observation import HostObservation, HostPort
 
 if TYPE_CHECKING:
     from holdfast.shared.protocol.records import Device
     from holdfast.shared.protocol.requests import UnknownDriver
+
+    from .observation import HostObservation, HostPort
 
 DRIVER_FAILED_CHECK: Final = "driver_failed"
 DRIVER_STOPPED_CHECK: Final = "driver_stopped"

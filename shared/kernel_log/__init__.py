@@ -5,23 +5,46 @@ The parser reports the contents of a log and never diagnoses them. Start with `l
 (journal records) and `_log_line` (timestamps and the driver prefix).
 """
 
+from typing import TYPE_CHECKING
+
+from holdfast.shared.lazy import make_lazy_getattr
+
 from . import logged
-from ._boots import Boot
-from ._line_parser import LineClassifier, LineParser
+from ._line_parser import LineClassifier, LineParser, parse_line
 from ._log_line import PCI_CORE_PREFIXES, LogLine, parse_logged_address
-from ._reader import (
-    EXPECTED_INPUT_HINT,
-    HEADLESS_LINE_REASON,
-    KernelLog,
-    LogError,
-    has_pager_cuts,
-    parse_line,
-    parse_log,
-    read_logs,
-    strip_prefix,
-)
-from ._source import DECOMPRESSION_ERRORS, unpack_files
 from .logged import KernelDecision, KernelOutcome, LogEvent, find_event, select_events
+
+if TYPE_CHECKING:
+    from ._boots import Boot
+    from ._reader import (
+        EXPECTED_INPUT_HINT,
+        HEADLESS_LINE_REASON,
+        KernelLog,
+        LogError,
+        has_pager_cuts,
+        parse_log,
+        read_logs,
+        strip_prefix,
+    )
+    from ._source import DECOMPRESSION_ERRORS, unpack_files
+else:  # the kernel service runs as root and parses only single lines, so it must not load the readers of files
+    __getattr__ = make_lazy_getattr(
+        __name__,
+        {
+            "._boots": ("Boot",),
+            "._reader": (
+                "EXPECTED_INPUT_HINT",
+                "HEADLESS_LINE_REASON",
+                "KernelLog",
+                "LogError",
+                "has_pager_cuts",
+                "parse_log",
+                "read_logs",
+                "strip_prefix",
+            ),
+            "._source": ("DECOMPRESSION_ERRORS", "unpack_files"),
+        },
+    )
 
 __all__ = [
     "DECOMPRESSION_ERRORS",

@@ -42,6 +42,15 @@ class ParsedLine(msgspec.Struct, frozen=True):
 _IRRELEVANT_LINE: Final = ParsedLine(has_prefix=True)
 
 
+def parse_line(text: str) -> LogEvent | None:
+    """Parse one line without a timestamp. Return None if it is unknown or truncated."""
+    try:
+        line = split_prefix(text)
+        return None if line is None else match_event(line)
+    except TruncatedLineError:
+        return None
+
+
 class LineParser:
     """Parses the lines of one log."""
 

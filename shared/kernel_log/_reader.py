@@ -27,7 +27,6 @@ from ._interfaces import InterfaceTracker
 from ._levels import LevelTracker
 from ._line_parser import LineClassifier, LineParser, ParsedLine
 from ._log_line import TruncatedLineError, order_oldest_first, split_prefix, split_timestamp
-from ._patterns import match_event
 from ._report import (
     ReportPart,
     assemble_aer_report,
@@ -70,15 +69,6 @@ class LogError(ValueError):
 def has_pager_cuts(broken_lines: Iterable[logged.BrokenLine]) -> bool:
     """Return whether a pager has cut a line, whose lost end may have reported a failure."""
     return any(broken.why == _CUT_BY_PAGER_REASON for broken in broken_lines)
-
-
-def parse_line(text: str) -> LogEvent | None:
-    """Parse one line without a timestamp. Return None if it is unknown or truncated."""
-    try:
-        line = split_prefix(text)
-        return None if line is None else match_event(line)
-    except TruncatedLineError:
-        return None
 
 
 def strip_prefix(raw: str) -> str:

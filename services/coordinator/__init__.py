@@ -14,5 +14,6 @@ The coordinator never sends a request to hotplug (P5), never writes a register w
 driver on a device that has not been verified.
 
 Start with `decisions` (pure policy), then `sessions` (the work done under a lease) and `commands` (operator requests).
-`host` dispatches messages to `port_actor`, which opens the leases for recoveries.
+`host` dispatches messages to `port_actor`, which opens the leases for recoveries. `diagnosis` takes no part in a
+recovery: it evaluates the kernel log for the kernel service.
 """

@@ -16,6 +16,7 @@ from holdfast.shared.pcie import Address, timing
 from holdfast.shared.protocol import Message, Reason, Refused, make_refusal, subjects
 from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.protocol.fabric import LeaseList, Role
+from holdfast.shared.protocol.log_diagnosis import DiagnoseLog
 from holdfast.shared.protocol.records import RecoveryRecord, RecoveryState
 from holdfast.shared.protocol.requests import (
     BreakLease,
@@ -43,6 +44,7 @@ from holdfast.shared.runtime.ports import FabricClient, RefusedError
 from holdfast.shared.runtime.service import ServiceContext, actor_gauges
 
 from .commands import find_breakable_lease
+from .diagnosis import DiagnosisActor
 from .port_actor import STOPPING_REFUSAL, PortTask, RecoveryActor, refusal_from_error
 from .sessions.registry import SessionTable
 from .sessions.start import finish_pending_callbacks, restore_storm_count, resume_under_new_lease, take_over_lease
@@ -51,7 +53,6 @@ from .sessions.start import finish_pending_callbacks, restore_storm_count, resum
 # `commands` all others.
 _REQUEST_TYPE_BY_SUBJECT_TOKEN: Final[dict[str, type[Message]]] = {
     "recover": Recover,
-    "second_stage": SecondStage,
     "reset": Reset,
     "plan": PlanReset,
     "hold": Hold,
@@ -97,6 +98,7 @@ class HostCoordinator(Actor[Request]):
         self._fabric = sessions.fabric
         self._actor_and_task_by_port: dict[Address, tuple[RecoveryActor, asyncio.Task[None]]] = {}
         self._takeover_count_by_lease: Counter[str] = Counter()
+        self._diagnosis = DiagnosisActor(sessions.context.host)
         self._is_first_scan = True
         self._lease_ended = False
         self._next_journal_read_time = 0.0  # loop time
@@ -109,6 +111,7 @@ class HostCoordinator(Actor[Request]):
         subscriptions = await self._subscribe_endpoints()
         routing = asyncio.create_task(self.run(), name=self.name)
         scanning = asyncio.create_task(self._scan_for_orphans_periodically(), name=f"orphan scan {self._context.host}")
+        diagnosing = asyncio.create_task(self._diagnosis.run(), name=self._diagnosis.name)
         self._context.set_ready()
         try:
             with self._context.metrics.temporary_gauge_source(self._read_gauges):
@@ -119,7 +122,8 @@ class HostCoordinator(Actor[Request]):
         finally:
             for subscription in subscriptions:
                 await subscription.close()
-            await cancel_and_wait(routing, scanning, *(task for _, task in self._actor_and_task_by_port.values()))
+            port_tasks = (task for _, task in self._actor_and_task_by_port.values())
+            await cancel_and_wait(routing, scanning, diagnosing, *port_tasks)
             await self._sessions.shut_down(0.0)
 
     def _read_gauges(self) -> Iterator[GaugeSample]:
@@ -134,10 +138,14 @@ class HostCoordinator(Actor[Request]):
             subjects.coordinator(name, request): (kind, self.enqueue)
             for request, kind in _REQUEST_TYPE_BY_SUBJECT_TOKEN.items()
         }
+        from_kernel = {subjects.diagnose_log(name): ((DiagnoseLog, SecondStage), self._on_kernel_request)}
         return (
-            await bus.serve(f"coordinator-{name}", endpoints),
+            await bus.serve(f"coordinator-{name}", {**endpoints, **from_kernel}),
             await bus.watch_events(subjects.event(name, "*", EventType.LEASE_CLOSED), self._on_lease_closed),
         )
+
+    def _on_kernel_request(self, request: Request) -> None:
+        (self._diagnosis if isinstance(request.message, DiagnoseLog) else self).enqueue(request)
 
     def _on_lease_closed(self, event: Event) -> None:
         """Note that a closed lease may have left an open journal. `_on_session_ended` covers our own leases."""

@@ -5,6 +5,7 @@ import contextlib
 from typing import Final
 
 from holdfast.services.kernel.endpoints import SERVICE_NAME, KernelEndpoints
+from holdfast.services.kernel.findings import LogForwarder
 from holdfast.services.kernel.interface import DriverBinder, HostKernel
 from holdfast.services.kernel.link_monitor import LinkMonitor
 from holdfast.services.kernel.linux_host import LinuxHost
@@ -21,7 +22,6 @@ from holdfast.shared.runtime import (
     cancel_and_wait,
     wait_for_first,
 )
-from holdfast.shared.runtime.findings import FindingPublisher
 from holdfast.shared.runtime.ports import FabricReader, RefusedError
 from holdfast.shared.runtime.service import ServiceContext, run_service
 
@@ -43,7 +43,7 @@ def check_real_host(settings: Settings) -> None:
 async def rebind_drivers_after_leases_close(context: ServiceContext, drivers: DriverBinder) -> None:
     """Rebind the drivers that an earlier process has unbound, once no lease is left, except in quarantine.
 
-    The coordinator may have given up waiting for this service. In mode observe none runs at all.
+    The coordinator may have given up waiting for this service, or may not be running.
     """
     fabric = FabricReader(context.bus, context.host)
     leftovers = list(drivers.unbound_functions)
@@ -65,13 +65,14 @@ async def serve_host(context: ServiceContext) -> None:
 
 async def serve_kernel(context: ServiceContext, kernel: HostKernel) -> None:
     """Follow a kernel, and execute driver calls on it, until the service stops."""
-    findings = FindingPublisher(context, from_kernel=True)
-    links = LinkMonitor(context, kernel, lambda line: findings.add_lines((line,)))
-    router = KernelEventRouter(context, kernel, links, lambda line: findings.add_lines((line,)))
+    findings = LogForwarder(context)
+    links = LinkMonitor(context, kernel, findings.add_line)
+    router = KernelEventRouter(context, kernel, links, findings.add_line)
     endpoints = KernelEndpoints(context, router, kernel.drivers)
     coroutines = [
         router.run(),
         links.run(),
+        findings.run(),
         rebind_drivers_after_leases_close(context, kernel.drivers),
     ]
 
@@ -88,7 +89,6 @@ async def serve_kernel(context: ServiceContext, kernel: HostKernel) -> None:
     finally:
         await subscription.close()
         await cancel_and_wait(task)
-        findings.close()
         await endpoints.close()
 
 

@@ -12,14 +12,51 @@ does not reset a card that is being unbound.
 
 from collections.abc import Mapping
 from enum import StrEnum
-from typing import Final
+from typing import Final, NamedTuple
 
-from holdfast.shared.diagnosis import FINDING_KINDS, Certainty
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.events import FindingMade
 
-_FINDING_REMOVAL_WAITS: Final = "removal_waits_for_program"
-_FINDING_ABOUT_TO_HANG: Final = "removals_about_to_hang"
+
+class _FindingText(NamedTuple):
+    kind: str
+    title: str
+    cause: str
+    advice: tuple[str, ...]
+
+
+# Copies from `shared/diagnosis/findings.toml`, which this service does not load. A test compares them.
+_REMOVAL_WAITS: Final = _FindingText(
+    kind="removal_waits_for_program",
+    title="Removal is waiting for a process that has the device open",
+    cause=(
+        "A process has {device} open through VFIO. Its removal blocks until the process closes it, and other "
+        "hotplug operations may wait behind it."
+    ),
+    advice=(
+        "Detach the device from its VM, or stop the process. `fuser -v /dev/vfio/*` lists it.",
+        (
+            "If another device of that process is being removed too, unbind that one first: `echo ADDRESS > "
+            "/sys/bus/pci/drivers/vfio-pci/unbind`. Otherwise the exit can deadlock the host."
+        ),
+    ),
+)
+_ABOUT_TO_HANG: Final = _FindingText(
+    kind="removals_about_to_hang",
+    title="Two removals are pending; the exit of a VFIO process may deadlock the host",
+    cause=(
+        "One removal waits for a process that has the device open, and a second one waits for the first. If the "
+        "process also holds the second device, the reset at its exit deadlocks with that removal."
+    ),
+    advice=(
+        (
+            "Do not stop the process yet. First unbind the second device: `echo ADDRESS > "
+            "/sys/bus/pci/drivers/vfio-pci/unbind`. That command blocks; leave it in the background, then stop the "
+            "process."
+        ),
+        "`fuser -v /dev/vfio/*` lists the process.",
+    ),
+)
 _ADVICE_AFTER_UNBIND: Final = (
     "You can stop the program at any time; the host will not hang.",
     "Until then no device of this host can be added or removed.",
@@ -45,10 +82,9 @@ def make_deadlock_finding(
     action: DeadlockAction, vfio_drivers: Mapping[Address, str], programs: tuple[str, ...]
 ) -> FindingMade:
     """Build the finding for an action. `vfio_drivers` maps each waiting function to its VFIO driver."""
-    name = _FINDING_REMOVAL_WAITS if action is DeadlockAction.REPORT_WAIT else _FINDING_ABOUT_TO_HANG
-    kind = FINDING_KINDS[name]
+    text = _REMOVAL_WAITS if action is DeadlockAction.REPORT_WAIT else _ABOUT_TO_HANG
     device = str(next(iter(vfio_drivers)))
-    advice = tuple(text.replace("{device}", device) for text in kind.advice)
+    advice = tuple(step.replace("{device}", device) for step in text.advice)
     commands = tuple(f"echo {card} > /sys/bus/pci/drivers/{driver}/unbind" for card, driver in vfio_drivers.items())
     details = {
         DeadlockAction.WARN_OF_DEADLOCK: (f"run this before that program exits: {'; '.join(commands)}",),
@@ -57,11 +93,11 @@ def make_deadlock_finding(
         ),
     }
     return FindingMade(
-        kind=name,
-        title=kind.title,
-        certainty=Certainty.CERTAIN,
+        kind=text.kind,
+        title=text.title,
+        certainty="certain",
         devices=tuple(map(str, vfio_drivers)),
-        why=kind.cause.replace("{device}", device),
+        why=text.cause.replace("{device}", device),
         advice=_ADVICE_AFTER_UNBIND if action is DeadlockAction.UNBIND else advice,
         details=(*programs, *details.get(action, ())),
     )

@@ -3,21 +3,26 @@
 import re
 from collections import deque
 from collections.abc import Iterable
+from itertools import takewhile
 from typing import Final
 
 from holdfast.shared.diagnosis import FINDING_KINDS, FunctionState, LogFinding, classify_line, diagnose
 from holdfast.shared.kernel_log import LineParser, LogEvent, logged, parse_log
 from holdfast.shared.pcie import Address, AddressError
 from holdfast.shared.protocol import events
+from holdfast.shared.protocol.log_diagnosis import DiagnoseLog, LogDiagnosed, LogEpisode
 
 from ._states import Signal
 from ._unrecognised import UNRECOGNISED_KINDS
 from .kinds import ContextLineKind
 
+MAX_CPU_SHARE: Final = 0.05  # a long episode is slow to evaluate, and each new line triggers an evaluation
 # Later lines may still show a cause, and an episode is too short to distinguish a failure from the noise of a probe.
 _UNPUBLISHED_KINDS: Final = frozenset({"cause_unknown", *UNRECOGNISED_KINDS})
 _MAX_EPISODE_LINES: Final = 500  # relevant lines; a longer episode keeps the last ones
 _EPISODE_GAP_S: Final = 60.0  # after this long without one, a new episode begins
+_MAX_REQUEST_SPAN_S: Final = 10.0  # a backlog is evaluated in steps, or its later lines would displace the earlier ones
+_UNSPECIFIC_FINDING_KIND: Final = "port_contained"
 _HOST_BRIDGE_ADDRESS: Final = Address(0, 0, 0, 0)  # for a finding whose device has only a driver's name
 
 
@@ -33,7 +38,7 @@ class LiveDiagnosis:
 
     def add_line(self, line: str, at: float) -> bool:
         """Add a kernel message without its prefix, logged at `at` seconds. Return whether it may be evidence."""
-        if not any(map(_may_be_evidence, self._line_parser.parse_unless_known_irrelevant(line).events)):
+        if not self._is_relevant(line):
             return False
         if at - self._last_line_time > _EPISODE_GAP_S:
             self._lines.clear()
@@ -54,7 +59,31 @@ class LiveDiagnosis:
                         self._reported_kinds_and_devices |= _list_kind_and_device_keys(finding)
                         findings.append(finding)
                 self._reported_kinds_and_devices |= _list_kind_and_device_keys(merged)
-        return tuple((_first_address(finding), _to_event_data(finding)) for finding in findings)
+        made = [(_first_address(finding), _to_event_data(finding)) for finding in findings]
+        return tuple(entry for entry in made if not any(_explains(other, entry[1]) for _, other in made))
+
+    def diagnose_request(self, request: DiagnoseLog) -> LogDiagnosed:
+        """Continue the request's episode with its first lines. The result does not depend on earlier calls.
+
+        Leading irrelevant lines are only skipped. The sender's delay then starts at the first line of evidence.
+        """
+        lines, episode = request.lines, request.episode
+        skipped = next((index for index, (_, line) in enumerate(lines) if self._is_relevant(line)), len(lines))
+        if skipped or not lines:
+            is_over = skipped > 0 and lines[skipped - 1][0] - episode.last_line_time > _EPISODE_GAP_S
+            return LogDiagnosed(line_count=skipped, episode=LogEpisode() if is_over else episode)
+        self._lines = deque(episode.lines, maxlen=_MAX_EPISODE_LINES)
+        self._reported_kinds_and_devices = set(episode.reported)
+        self._last_line_time = episode.last_line_time
+        step = tuple(takewhile(lambda entry: entry[0] - lines[0][0] <= _MAX_REQUEST_SPAN_S, lines))
+        for at, line in step:
+            self.add_line(line, at)
+        findings = self.new_findings()
+        episode = LogEpisode(tuple(self._lines), tuple(sorted(self._reported_kinds_and_devices)), self._last_line_time)
+        return LogDiagnosed(line_count=len(step), episode=episode, findings=findings)
+
+    def _is_relevant(self, line: str) -> bool:
+        return any(map(_may_be_evidence, self._line_parser.parse_unless_known_irrelevant(line).events))
 
     def _split_per_device(self, merged: LogFinding) -> list[LogFinding]:
         """Split a finding whose devices each have evidence of their own.
@@ -84,6 +113,15 @@ def _may_be_evidence(event: LogEvent) -> bool:
     if not isinstance(event, logged.ClassifiedLine) or event.is_pcie_evidence:
         return True
     return not {ContextLineKind.ROUTINE, ContextLineKind.FRAME}.issuperset(event.kinds)
+
+
+def _explains(finding: events.FindingMade, containment: events.FindingMade) -> bool:
+    """Return whether `finding` diagnoses the error behind a finding that only advises to investigate that error."""
+    return (
+        containment.kind == _UNSPECIFIC_FINDING_KIND != finding.kind
+        and any("PCIe Bus Error" in line for line in finding.evidence)
+        and any(device in line for device in finding.devices for line in containment.evidence)
+    )
 
 
 def _diagnose_lines(lines: Iterable[str]) -> tuple[LogFinding, ...]:

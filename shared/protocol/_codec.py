@@ -1,6 +1,7 @@
 """Encode and decode messages: msgpack between services, JSON for other clients. JSON starts with `{`."""
 
 from collections.abc import Hashable, Iterator
+from contextlib import suppress
 from enum import StrEnum
 from functools import cache, lru_cache
 from typing import Any, Final, TypeGuard, TypeVar, cast, get_args
@@ -120,12 +121,19 @@ def _check_enum_value(field: str, value: object, enum: type[StrEnum]) -> None:
 def decode(data: bytes, message_type: type[M] | Any, *, strict: bool = False) -> M:
     """Decode a message of `message_type`, a Message class or a union of them.
 
+    For untagged requests that share a subject it is a tuple of classes, of which the first that fits is used.
+
     Unknown fields in msgpack are ignored, because the sender may be of a later release, or add a field of its own.
     A request with a mistyped option must not run without that option, so in JSON they are errors, and with `strict` a
     name that resembles a field is one too.
 
     Raises VersionError for an unknown version, and ProtocolError for any other fault.
     """
+    if isinstance(message_type, tuple):
+        *others, message_type = message_type
+        for other in others:
+            with suppress(ProtocolError):
+                return cast("M", decode(data, other, strict=strict))
     format_index = 1 if is_json(data) else 0
     cache_key: Any = message_type  # types and their unions are hashable, which mypy cannot know
     format_name = "JSON" if format_index else "msgpack"

@@ -17,6 +17,7 @@ from ._base import Message
 from .events import Event, EventType, Interrupt
 from .fabric import Mode, Role
 from .hosts import HostSummary
+from .log_diagnosis import DiagnoseLog, DiagnoseLogReply
 from .procedures import ApplyReset, ResetReply, RollForward, RollForwardReply
 
 
@@ -257,6 +258,17 @@ _LOG_LEVEL_ROUTE: Final = Route(
 )
 
 
+_DIAGNOSE_LOG_ROUTE: Final = Route(
+    name="diagnose_log",
+    subject=subjects.diagnose_log(_HOST),
+    description="Diagnose lines of the kernel log.",
+    message=DiagnoseLog,
+    reply=DiagnoseLogReply,
+    senders=frozenset({User.KERNEL}),
+    receivers=frozenset({User.COORDINATOR}),
+)
+
+
 _SUMMARY_ROUTE: Final = Route(
     name="summary",
     subject=subjects.summary(_HOST),
@@ -288,6 +300,7 @@ ROUTES: Final = (
     *_event_routes(),
     *_REQUEST_ROUTES,
     *map(_urgent_route, _ROUTES_WITH_URGENT_VARIANT),
+    _DIAGNOSE_LOG_ROUTE,
     _LOG_LEVEL_ROUTE,
     _SUMMARY_ROUTE,
 )

@@ -109,6 +109,15 @@ def coordinator(host: str, request: str) -> str:
     return f"pcie.{host}.{request}"
 
 
+def diagnose_log(host: str) -> str:
+    """Return the subject for the diagnosis of the kernel log.
+
+    It is that of the second stage: the NATS permissions of earlier releases allow the kernel service no other request to
+    the coordinator, and an upgrade does not always regenerate them.
+    """
+    return coordinator(host, "second_stage")
+
+
 def slot(host: str, port: Address | str, request: str) -> str:
     """Return the subject of a slot request: `power_on`, `power_off` or `status`."""
     return f"pcie.{host}.{_address_token(port)}.slot.{request}"

@@ -22,7 +22,7 @@ from ._exit_codes import (
     FatalError,
 )
 from ._failpoints import declare_failpoints, hit_failpoint, list_failpoints, observe_failpoints
-from ._nondeterminism import override_clock_and_ids, random_id, wall_clock
+from ._nondeterminism import cpu_time_s, override_clock_and_ids, random_id, wall_clock
 from ._settings import (
     DriverRecoveryPolicy,
     HardwareKind,
@@ -106,6 +106,7 @@ __all__ = [
     "cancel_and_wait",
     "configure_logging",
     "connect",
+    "cpu_time_s",
     "declare_failpoints",
     "hit_failpoint",
     "list_failpoints",

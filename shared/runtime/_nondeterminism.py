@@ -1,11 +1,12 @@
-"""The sources of nondeterminism outside the event loop: the wall clock and random ids.
+"""The sources of nondeterminism outside the event loop: the wall clock, random ids and CPU time.
 
-No decision depends on them. The wall clock only timestamps events, and random ids only need to be unique. A simulation
-replaces both, so that a seed reproduces a run exactly.
+No decision depends on them. The wall clock only timestamps events, random ids only need to be unique, and CPU time only
+paces the diagnosis. A simulation replaces them, so that a seed reproduces a run exactly.
 """
 
 import contextlib
 import secrets
+import time
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 
@@ -25,6 +26,11 @@ def wall_clock() -> datetime:
 def random_id(size: int) -> str:
     """Return `size` random bytes as hexadecimal digits."""
     return _clock_and_id_sources[-1][1](size)
+
+
+def cpu_time_s() -> float:
+    """Return the CPU time of this thread. In a simulation it is always 0."""
+    return time.thread_time() if len(_clock_and_id_sources) == 1 else 0.0
 
 
 @contextlib.contextmanager

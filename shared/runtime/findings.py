@@ -1,37 +1,33 @@
-"""Run the diagnosis on a live host, and publish its findings as events.
+"""Run the diagnosis on the events of Holdfast's own services, and publish its findings as events.
 
-Only the services that handle errors import this module, because it loads the whole diagnosis package.
+Only the aer service imports this module, because it loads the whole diagnosis package.
 """
 
 import asyncio
 import contextlib
-import time
 from collections.abc import AsyncIterator, Iterable
 from typing import Final
 
-from holdfast.shared.diagnosis.live import DIAGNOSED_EVENT_TYPES, LiveDiagnosis, to_kernel_messages
+from holdfast.shared.diagnosis.live import DIAGNOSED_EVENT_TYPES, MAX_CPU_SHARE, LiveDiagnosis, to_kernel_messages
 from holdfast.shared.pcie import Address, error_wording
 from holdfast.shared.protocol import subjects
-from holdfast.shared.protocol.events import ContainmentEntered, Event, FindingMade, RecoveryErrors
+from holdfast.shared.protocol.events import ContainmentEntered, Event, RecoveryErrors
 
+from . import timeouts
+from ._nondeterminism import cpu_time_s
 from .service import ServiceContext
 
-# The delay from the first line of evidence to its evaluation: an error report has many lines, and more reports follow.
-_MIN_EVALUATION_DELAY_S: Final = 1.0
-_MAX_CPU_SHARE: Final = 0.05  # a long episode is slow to evaluate, and each new line triggers an evaluation
 _SENDER_STATUS_WAIT_S: Final = 10.0  # for the recovery to read the error that a contained function has sent
-_UNSPECIFIC_FINDING_KIND: Final = "port_contained"
 
 
 class FindingPublisher:
     """Feeds log lines to the live diagnosis and publishes the resulting findings."""
 
-    def __init__(self, context: ServiceContext, *, from_kernel: bool) -> None:
-        """Create a publisher. `from_kernel`: the lines come from Linux, not from Holdfast's own events."""
+    def __init__(self, context: ServiceContext) -> None:
         self._context = context
-        self._diagnosis = LiveDiagnosis(kernel_drives_ports=from_kernel)
+        self._diagnosis = LiveDiagnosis(kernel_drives_ports=False)
         self._timer: asyncio.TimerHandle | None = None
-        self._evaluation_delay_s = _MIN_EVALUATION_DELAY_S
+        self._evaluation_delay_s = timeouts.DIAGNOSIS_DELAY_S
 
     def add_lines(self, lines: Iterable[str]) -> None:
         """Add kernel log lines, without their timestamps, and schedule an evaluation if any is relevant."""
@@ -47,21 +43,10 @@ class FindingPublisher:
 
     def _evaluate(self) -> None:
         self._timer = None
-        started = time.thread_time()
-        findings = self._diagnosis.new_findings()
-        for function, finding in findings:
-            if not any(_explains(other, finding) for _, other in findings):
-                self._context.events.publish(finding, function)
-        self._evaluation_delay_s = max(_MIN_EVALUATION_DELAY_S, (time.thread_time() - started) / _MAX_CPU_SHARE)
-
-
-def _explains(finding: FindingMade, containment: FindingMade) -> bool:
-    """Return whether `finding` diagnoses the error behind a finding that only advises to investigate that error."""
-    return (
-        containment.kind == _UNSPECIFIC_FINDING_KIND != finding.kind
-        and any("PCIe Bus Error" in line for line in finding.evidence)
-        and any(device in line for device in finding.devices for line in containment.evidence)
-    )
+        started = cpu_time_s()
+        for function, finding in self._diagnosis.new_findings():
+            self._context.events.publish(finding, function)
+        self._evaluation_delay_s = max(timeouts.DIAGNOSIS_DELAY_S, (cpu_time_s() - started) / MAX_CPU_SHARE)
 
 
 class _EventFeed:
@@ -77,7 +62,7 @@ class _EventFeed:
         self._waiting_lines_by_sender: dict[Address, tuple[str, ...]] = {}
 
     def add_event(self, event: Event) -> None:
-        """Pass an event on, unless the kernel service has diagnosed it already."""
+        """Pass an event on, unless it is from the kernel log, which is diagnosed separately."""
         if event.service == "kernel":
             return
         containment, status = event.read(ContainmentEntered), event.read(RecoveryErrors)
@@ -111,9 +96,9 @@ class _EventFeed:
 async def diagnose_service_events(context: ServiceContext) -> AsyncIterator[None]:
     """Diagnose the events of Holdfast's own services while the block runs.
 
-    The kernel service diagnoses the kernel's messages itself.
+    The kernel service publishes the findings in the kernel log.
     """
-    publisher = FindingPublisher(context, from_kernel=False)
+    publisher = FindingPublisher(context)
     feed = _EventFeed(publisher)
     async with contextlib.AsyncExitStack() as stack:
         stack.callback(publisher.close)

@@ -26,6 +26,9 @@ NATS_FIRST_CONNECT_S: Final = 20.0  # a starting server needs a few seconds; the
 # --- Backoff before a crashed actor or service restarts, or an unreadable port is read again ---
 MAX_RESTART_DELAY_S: Final = 5.0
 
+# --- From the first line of evidence to its diagnosis: an error report has many lines, and more reports follow ---
+DIAGNOSIS_DELAY_S: Final = 1.0
+
 # --- Shutdown: each inner layer must finish before the one around it ---
 SERVICE_SHUTDOWN_S: Final = 6.0  # all work on one host, including running recoveries and resets
 SERVICE_CANCEL_S: Final = 2.0  # the same, after it has been cancelled

@@ -1,5 +1,6 @@
 """A daemon imports only what it runs. Each unneeded module costs startup time and memory on every host."""
 
+import json
 import subprocess
 import sys
 from pathlib import Path
@@ -9,6 +10,27 @@ import pytest
 IN_MEMORY_NATS = "holdfast.shared.runtime.bus.memory"
 LABORATORY = "holdfast.services.laboratory"
 RECOVERY_LOGIC = "holdfast.shared.recovery"
+MAX_LINES_AS_ROOT = 37_000
+# Imports both root daemons, and then executes every import inside a function of a loaded module, until none is left.
+# Only the package itself is exempt: its function loads the Python API for users.
+LOAD_ROOT_DAEMONS = """
+import ast, json, pathlib, sys
+import holdfast.services.fabric.__main__, holdfast.services.kernel.__main__
+
+lines = {}
+while names := [name for name in sys.modules if name.partition(".")[0] == "holdfast" and name not in lines]:
+    for name in names:
+        source = pathlib.Path(sys.modules[name].__file__).read_text()
+        lines[name] = source.count("\\n")
+        functions = (n for n in ast.walk(ast.parse(source)) if isinstance(n, ast.FunctionDef | ast.AsyncFunctionDef))
+        for node in (node for function in functions for node in ast.walk(function)):
+            if isinstance(node, ast.Import | ast.ImportFrom) and name != "holdfast":
+                try:
+                    exec(ast.unparse(node), {"__package__": sys.modules[name].__package__})
+                except ModuleNotFoundError as error:
+                    assert error.name == "uvloop", error
+print(json.dumps({name: lines.get(name, 0) for name in sys.modules}))
+"""
 
 
 def imported_by(*modules: str) -> set[str]:
@@ -38,3 +60,12 @@ def test_daemon_does_not_import_what_it_does_not_use(service: str, also_unused: 
 
 def test_client_does_not_import_the_recovery_logic() -> None:
     assert not imported_by("holdfast.shared.client") & {IN_MEMORY_NATS, RECOVERY_LOGIC}
+
+
+def test_root_daemons_load_few_lines_and_no_diagnosis() -> None:
+    output = subprocess.check_output([sys.executable, "-c", LOAD_ROOT_DAEMONS], cwd=Path(__file__).parents[2])
+    lines_by_module = json.loads(output)
+    print(f"{sum(lines_by_module.values())} lines are loaded as root")  # noqa: T201 - shown by `pytest -s`
+    assert "holdfast.shared.runtime.bus._nkeys" in lines_by_module  # behind two lazy imports
+    assert not {"holdfast.shared.diagnosis", "tarfile", "zstandard"} & {*lines_by_module}
+    assert sum(lines_by_module.values()) <= MAX_LINES_AS_ROOT

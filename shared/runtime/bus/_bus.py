@@ -103,8 +103,9 @@ class Request(Protocol):
         """Reply in the request's encoding (msgpack or JSON). Never raises; a failure is only logged."""
 
 
+RequestType: TypeAlias = type[Message] | tuple[type[Message], ...]  # several, if they share a subject
 # Subject -> (request type, handler). A handler's return value is ignored, here and in subscriptions.
-EndpointTable: TypeAlias = Mapping[str, tuple[type[Message], Callable[[Request], object]]]
+EndpointTable: TypeAlias = Mapping[str, tuple[RequestType, Callable[[Request], object]]]
 
 
 class KvRecordEntry(msgspec.Struct, frozen=True):

@@ -48,6 +48,7 @@ from ._bus import (
     ReceivedSummary,
     Request,
     Requester,
+    RequestType,
     Subscription,
     malformed_request_refusal,
 )
@@ -364,7 +365,7 @@ class NatsBus:
         self._malformed_count += 1
         library_log.warning("malformed message", subject=subject, malformed=self._malformed_count, error=str(error))
 
-    def _make_endpoint_handler(self, subject: str, kind: type[Message], handler: Callable[[Request], object]) -> Any:
+    def _make_endpoint_handler(self, subject: str, kind: RequestType, handler: Callable[[Request], object]) -> Any:
         is_read_only = self._read_only_client.handles_subject(subject)
 
         async def handle(arrived: MicroRequest) -> None:

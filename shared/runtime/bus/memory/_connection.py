@@ -32,6 +32,7 @@ from holdfast.shared.runtime.bus._bus import (
     ReceivedSummary,
     Request,
     Requester,
+    RequestType,
     Subscription,
     malformed_request_refusal,
     write_and_confirm,
@@ -249,7 +250,7 @@ class MemoryBus:
             raise NoReply(f"{subject}: timed out") from error
 
     def _dispatch_request(
-        self, kind: type[Message], handler: Callable[[Request], object], delivered: DeliveredMessage
+        self, kind: RequestType, handler: Callable[[Request], object], delivered: DeliveredMessage
     ) -> None:
         request = _MemoryRequest(delivered)
         try:

@@ -20,7 +20,7 @@ from holdfast.shared.processes.process import ChildProcess
 from holdfast.shared.protocol.fabric import Mode
 
 from .service import TRACE
-from .tree import HostTree, card_address, port_address
+from .tree import KERNEL_LOG, HostTree, card_address, port_address
 
 REPOSITORY: Final = Path(__file__).parents[2]
 _TMPFS: Final = Path("/dev/shm")  # noqa: S108 - a private directory is created in it
@@ -85,6 +85,7 @@ class LargeHost(SubprocessStack):
         self.log: list[str] = []
         self._checkout = checkout
         self._commands: list[Command] = []
+        self._kernel_log = (tree.root / KERNEL_LOG).open("r+b", buffering=0)
         self._cost = Cost()
         self._requests: dict[str, str] = {}  # subjects, by reply subject
         self._heartbeats: dict[str, float] = {}  # when each unanswered one was sent, by reply subject
@@ -165,6 +166,7 @@ class LargeHost(SubprocessStack):
     async def stop(self, grace_s: float = 10.0) -> None:
         await asyncio.gather(*(command.process.stop(grace_s) for command in self._commands))
         await super().stop(grace_s)
+        self._kernel_log.close()
 
     @contextlib.asynccontextmanager
     async def measure(self) -> AsyncIterator[Cost]:

@@ -20,6 +20,7 @@ FUNCTIONS: Final = range(32, 14_001)  # every slot needs a card, and a bus of it
 SMALL_SLOTS: Final = 10  # the first slots hold one NVMe drive each, so an operation on them is the same on every host
 BLOCKED: Final = "blocked"  # while a function's directory has this file, access to its config space blocks
 UEVENT_PORTS: Final = "uevent-ports"  # a directory with an empty file for each listener, named after its UDP port
+KERNEL_LOG: Final = "dev/kmsg"  # a FIFO, which reads as an empty log for as long as it has a writer
 _FIRST_IRQ: Final = 100
 _FIRST_THREAD, _FIRST_PROCESS = 100_000, 1000
 _FILES_PER_PROCESS: Final = 500
@@ -174,6 +175,8 @@ class HostTree:
         self._add_thread(2, "kthreadd")
         self._write(self.root / "proc/2/task/2/children")
         (self.root / UEVENT_PORTS).mkdir()
+        (self.root / KERNEL_LOG).parent.mkdir()
+        os.mkfifo(self.root / KERNEL_LOG)
 
     def _add_driver(self, driver: str) -> None:
         for name in ("bind", "unbind"):

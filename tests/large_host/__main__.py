@@ -13,7 +13,7 @@ from typing import Final
 
 from holdfast.shared.protocol.fabric import Mode
 
-from .stack import REPOSITORY, Cost, LargeHost, large_host
+from .stack import REPOSITORY, Cost, LargeHost, large_host, parse_checkout
 from .tree import FUNCTIONS
 
 _SMALL: Final = 100
@@ -71,15 +71,9 @@ async def reset_at_once(checkout: Path, options: argparse.Namespace) -> None:
     _print(f"    exit code of the hold on another port: {hold.process.exit_code}")
 
 
-def _checkout(text: str) -> Path:
-    if not text or not Path(text, "services/fabric").is_dir():
-        raise argparse.ArgumentTypeError(f"{text!r} is not a checkout of Holdfast; create one with `git worktree add`")
-    return Path(text).resolve()
-
-
 async def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.large_host", description=__doc__)
-    parser.add_argument("--against", type=_checkout, metavar="CHECKOUT")
+    parser.add_argument("--against", type=parse_checkout, metavar="CHECKOUT")
     parser.add_argument("--mode", type=Mode, choices=(Mode.GUARD, Mode.PROTECT, Mode.OWN), default=Mode.GUARD)
     parser.add_argument("--functions", type=int, default=3000, help="of the large host (default: %(default)s)")
     parser.add_argument("--open-files", type=int, default=500_000, help="during the resets (default: %(default)s)")

@@ -1,18 +1,25 @@
-"""`python -m tests.large_host.idle`: print what an idle host costs in mode protect, on this machine's processor.
+"""`python -m tests.large_host.idle`: print what an idle host costs in mode protect, and how soon it notices a pull.
 
-Each way to renew an ownership is measured for a minute, in which the monitor is scraped every 15 s. The bytes that
-Linux charges to a process exclude the file system's journal. Those of the block device include it, and the writes of
-other programs, so put TMPDIR on a file system of its own, such as a loop device.
+With `--against CHECKOUT`, that checkout runs at the same time, so that other load affects both alike. The monitor is
+scraped every 15 s. The bytes that Linux charges to a process exclude the file system's journal. `--loop-devices` gives
+each host an ext4 file system of its own, and counts all writes at its block device.
 """
 
+import argparse
 import asyncio
+import contextlib
 import json
 import os
+import random
+import statistics
+import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import AsyncIterator, Iterator, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import psutil
 
@@ -21,13 +28,47 @@ from holdfast.shared.processes.process import ChildProcess
 from holdfast.shared.protocol.fabric import Mode
 from tests.http_client import get
 
-from .stack import REPOSITORY, LargeHost, wait_until
+from .service import UNTRACED
+from .stack import REPOSITORY, LargeHost, parse_checkout, read_cpu_s, wait_until
 from .tree import HostTree
 
 _FUNCTIONS: Final = 100
 _SETTLE_S: Final = 10.0
-_SCRAPES, _SCRAPE_INTERVAL_S = 4, 15.0
+_SCRAPE_INTERVAL_S: Final = 15
+_PULL_PAUSE_S: Final = 1.5, 1.7  # until the fabric polls at its idle rate again, at a random phase
+_PULL_POLL_S: Final = 0.001
+_DISK_BYTES: Final = 1 << 30
 _DAY_S: Final = 86_400
+
+
+class Usage(NamedTuple):
+    """The counters of a service and its child processes."""
+
+    cpu_s: float
+    written_bytes: int
+    pss_bytes: int
+
+
+@dataclass
+class Result:
+    """The measurements of one checkout. Each row has % of a core, MB written per day, and PSS in MB."""
+
+    rows: dict[str, tuple[float, ...]] = field(default_factory=dict)
+    device_mb_per_day: float = 0.0
+    health: str = ""
+    pulls_ms: list[float] = field(default_factory=list)
+
+    def summarize(self) -> dict[str, float]:
+        """Return the values to compare. One that was not measured is 0."""
+        pulls_ms = self.pulls_ms or [0.0]
+        return {
+            "CPU, % of a core": self.rows["total"][0],
+            "charged to the processes, MB per day": self.rows["total"][1],
+            "written to the block device, MB per day": self.device_mb_per_day,
+            "pull to hand-over, mean, ms": statistics.mean(pulls_ms),
+            "  standard error of the mean, ms": statistics.pstdev(pulls_ms) / len(pulls_ms) ** 0.5,
+            "pull to hand-over, worst, ms": max(pulls_ms),
+        }
 
 
 class IdleHost(LargeHost):
@@ -41,60 +82,132 @@ class IdleHost(LargeHost):
         lines = (line.partition(" ") for line in self.log if '"health served"' in line)
         return {name: json.loads(record)["url"].removeprefix("http://") for name, _, record in lines}
 
-    def read_counters(self) -> dict[str, tuple[float, int, int]]:
-        """Return the CPU seconds, the written bytes and the PSS of each service, with its child processes."""
-        counters = {}
+    def read_usage(self) -> dict[str, Usage]:
+        """Return the usage of each service. That of the fabric includes its watchdog."""
+        usage = {}
         for name, child in self.processes.items():
             family = [process := psutil.Process(child.pid), *process.children(recursive=True)]
-            counters[name] = (
-                sum(sum(member.cpu_times()[:4]) for member in family),
+            usage[name] = Usage(
+                sum(read_cpu_s(member.pid) + sum(member.cpu_times()[2:4]) for member in family),
                 sum(member.io_counters().write_bytes for member in family),
                 sum(member.memory_full_info().pss for member in family),
             )
-        return counters
+        return usage
 
+    def read_device_bytes(self) -> int:
+        """Return the bytes written to the host's loop device (Documentation/block/stat.rst); 0 if it has none."""
+        if not self.state_dir.is_mount():
+            return 0
+        device = self.state_dir.stat().st_dev
+        return 512 * int(Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").read_text().split()[6])
 
-def read_device_bytes() -> int:
-    """Return the bytes written to the block device of TMPDIR (Documentation/block/stat.rst); 0 if it has none."""
-    device = Path(tempfile.gettempdir()).stat().st_dev
-    statistics = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")
-    return 512 * int(statistics.read_text().split()[6]) if statistics.exists() else 0
-
-
-async def measure(root: Path, renewal: str) -> None:
-    tree = HostTree(root)
-    await asyncio.to_thread(tree.generate, _FUNCTIONS)
-    settings = {"HOLDFAST_OWNER_RENEWAL": renewal, "HOLDFAST_RECONCILE_S": "30", "HOLDFAST_METRICS": "127.0.0.1:0"}
-    async with IdleHost(tree, Mode.PROTECT, REPOSITORY, settings) as host:
-        await wait_until(lambda: not any(root.glob("proc/irq/*/pciehp")))
-        sources = ",".join(f"{name}={address}" for name, address in host.endpoints().items())
-        host.service_environments["monitor"] = {"HOLDFAST_METRICS_SOURCES": sources}
-        await (await host.spawn("monitor")).wait_ready(60)
-        await asyncio.sleep(_SETTLE_S)
-        before, device_bytes, started = host.read_counters(), read_device_bytes(), time.monotonic()
-        for _ in range(_SCRAPES):
-            _, _, text = await get(f"http://{host.endpoints()['monitor']}/metrics")
+    async def measure_idle(self, seconds: int) -> Result:
+        before, device_bytes, started = self.read_usage(), self.read_device_bytes(), time.monotonic()
+        for _ in range(seconds // _SCRAPE_INTERVAL_S):
+            _, _, text = await get(f"http://{self.endpoints()['monitor']}/metrics")
             await asyncio.sleep(_SCRAPE_INTERVAL_S)
-        after, elapsed_s = host.read_counters(), time.monotonic() - started
-        device_bytes = read_device_bytes() - device_bytes
-    rows = {
-        name: (
-            100 * (cpu_s - before[name][0]) / elapsed_s,
-            pss / 1e6,
-            (written - before[name][1]) / elapsed_s * _DAY_S / 1e6,
-        )
-        for name, (cpu_s, written, pss) in after.items()
+        after, elapsed_s = self.read_usage(), time.monotonic() - started
+        to_mb_per_day = _DAY_S / elapsed_s / 1e6
+        rows: dict[str, tuple[float, ...]] = {
+            name: (
+                100 * (usage.cpu_s - before[name].cpu_s) / elapsed_s,
+                (usage.written_bytes - before[name].written_bytes) * to_mb_per_day,
+                usage.pss_bytes / 1e6,
+            )
+            for name, usage in after.items()
+        }
+        rows["total"] = tuple(map(sum, zip(*rows.values(), strict=True)))
+        health = next(line for line in text.splitlines() if line.startswith("holdfast_host_health"))
+        return Result(rows, (self.read_device_bytes() - device_bytes) * to_mb_per_day, health)
+
+    async def measure_pull(self, slot: int) -> float:
+        """Return the ms from a pull until the fabric has bound pciehp, which removes the device on a real host."""
+        await wait_until(lambda: not self.tree.has_pciehp(slot))
+        await asyncio.sleep(random.uniform(*_PULL_PAUSE_S))  # noqa: S311 - no secret
+        with self.tree.pulled(slot):
+            started = time.monotonic()
+            await wait_until(lambda: self.tree.has_pciehp(slot), _PULL_POLL_S)
+            return (time.monotonic() - started) * 1e3
+
+
+@contextlib.contextmanager
+def _state_directory(*, on_loop_device: bool) -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(prefix="holdfast-idle-") as directory, contextlib.ExitStack() as mounts:
+        state, image = Path(directory, "state"), Path(directory, "image")
+        state.mkdir()
+        if on_loop_device:
+            image.touch()
+            os.truncate(image, _DISK_BYTES)
+            subprocess.run(["mkfs.ext4", "-q", "-E", "lazy_itable_init=0,lazy_journal_init=0", image], check=True)
+            subprocess.run(["mount", "-o", "loop", image, state], check=True)
+            mounts.callback(subprocess.run, ["umount", "--lazy", state], check=True)
+        yield state
+
+
+@contextlib.asynccontextmanager
+async def _idle_host(checkout: Path, options: argparse.Namespace) -> AsyncIterator[IdleHost]:
+    settings = {
+        "HOLDFAST_OWNER_RENEWAL": options.renewal,
+        "HOLDFAST_RECONCILE_S": "30",
+        "HOLDFAST_METRICS": "127.0.0.1:0",
+        UNTRACED: "1",
     }
-    rows["total"] = tuple(map(sum, zip(*rows.values(), strict=True)))
-    health = next(line for line in text.splitlines() if line.startswith("holdfast_host_health"))
-    sys.stdout.write(f"\nrenewal by {renewal}, {tree.slots} slots, {len(text) >> 10} KiB per scrape\n{health}\n")
-    sys.stdout.write("             % OF A CORE   PSS, MB   MB WRITTEN PER DAY\n")
-    for name, (cpu, memory, written) in rows.items():
-        sys.stdout.write(f"{name:12} {cpu:11.2f} {memory:9.0f} {written:20.0f}\n")
-    sys.stdout.write(f"{'block device':34} {device_bytes / elapsed_s * _DAY_S / 1e6:20.0f}\n")
+    with (
+        tempfile.TemporaryDirectory(prefix="holdfast-idle-", dir="/dev/shm") as root,
+        _state_directory(on_loop_device=options.loop_devices) as state_dir,
+    ):
+        tree = HostTree(Path(root))
+        await asyncio.to_thread(tree.generate, _FUNCTIONS)
+        async with IdleHost(tree, Mode.PROTECT, checkout, settings, state_dir) as host:
+            await wait_until(lambda: not any(tree.root.glob("proc/irq/*/pciehp")))
+            sources = ",".join(f"{name}={address}" for name, address in host.endpoints().items())
+            host.service_environments["monitor"] = {"HOLDFAST_METRICS_SOURCES": sources}
+            await (await host.spawn("monitor")).wait_ready(60)
+            yield host
+
+
+async def measure(checkouts: Sequence[Path], options: argparse.Namespace) -> list[Result]:
+    async with contextlib.AsyncExitStack() as stack:
+        hosts = [await stack.enter_async_context(_idle_host(checkout, options)) for checkout in checkouts]
+        await asyncio.sleep(_SETTLE_S)
+        os.sync()  # the writes of the start
+        results = await asyncio.gather(*(host.measure_idle(options.seconds) for host in hosts))
+        for number in range(options.pulls):
+            pulls_ms = await asyncio.gather(*(host.measure_pull(1 + number % host.tree.slots) for host in hosts))
+            for result, pull_ms in zip(results, pulls_ms, strict=True):
+                result.pulls_ms.append(pull_ms)
+    return results
+
+
+def report(checkouts: Sequence[Path], results: Sequence[Result]) -> Iterator[str]:
+    for checkout, result in zip(checkouts, results, strict=True):
+        yield f"{checkout}\n{result.health}\n             % OF A CORE   MB WRITTEN PER DAY   PSS, MB"
+        for name, (cpu, written, memory) in result.rows.items():
+            yield f"{name:12} {cpu:11.2f} {written:20.0f} {memory:9.0f}"
+        yield ""
+    summaries = [result.summarize() for result in results]
+    is_comparison = len(results) > 1
+    if is_comparison:
+        yield f"{'':40}{'BASELINE':>10}{'THIS':>10}{'RATIO':>8}"
+    for name, first in summaries[0].items():
+        if first:
+            ratio = f"{summaries[-1][name] / first:8.2f}" if is_comparison else ""
+            yield f"{name:40}{''.join(f'{summary[name]:10.2f}' for summary in summaries)}{ratio}"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m tests.large_host.idle", description=__doc__)
+    parser.add_argument("--against", type=parse_checkout, metavar="CHECKOUT")
+    parser.add_argument("--loop-devices", action="store_true", help="needs root")
+    parser.add_argument("--renewal", choices=("read", "write"), default="read", help="`write` is as with a standby")
+    parser.add_argument("--seconds", type=int, default=120, help="of idle time (default: %(default)s)")
+    parser.add_argument("--pulls", type=int, default=50, help="(default: %(default)s)")
+    options = parser.parse_args()
+    if options.seconds < _SCRAPE_INTERVAL_S:
+        parser.error(f"--seconds must be at least {_SCRAPE_INTERVAL_S}")
+    checkouts = [checkout for checkout in (options.against, REPOSITORY) if checkout]
+    sys.stdout.writelines(f"{line}\n" for line in report(checkouts, asyncio.run(measure(checkouts, options))))
 
 
 if __name__ == "__main__":
-    for method in ("write", "read"):
-        with tempfile.TemporaryDirectory(prefix="holdfast-idle-", dir="/dev/shm") as directory:
-            asyncio.run(measure(Path(directory), method))
+    main()

@@ -24,6 +24,7 @@ from .kernel import StandInKernel
 from .tree import UEVENT_PORTS
 
 TRACE: Final = "trace"  # lines of "read FUNCTION BYTES" and "ledger - BYTES"
+UNTRACED: Final = "LARGE_HOST_UNTRACED"  # with this variable, reads are not wrapped: the wrapper costs more than a read
 _FORBIDDEN: Final = ("/sys/", "/dev/kmsg", "of=/sys/", "if=/sys/")
 _PATH_EVENTS: Final = frozenset({"open", "os.listdir", "os.scandir", "os.mkdir"})
 _DWORD_S: Final = 1e-6  # a typical config read
@@ -73,7 +74,8 @@ def _wrap_config_space(kernel: StandInKernel, trace: int) -> None:
         kernel.wait_until_accessible(file)
         write_config(file, offset, kernel.config_written(file, offset, data))
 
-    _replace(read_config, read)
+    if UNTRACED not in os.environ:
+        _replace(read_config, read)
     _replace(write_config, write)
     access_pool._ConfigAccessBatch.is_blocked_in_kernel = lambda access: access._thread_id in kernel.blocked_threads
 

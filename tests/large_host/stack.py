@@ -1,5 +1,6 @@
 """Start NATS and the services over a generated host, run commands against them, and measure what the commands cost."""
 
+import argparse
 import asyncio
 import contextlib
 import os
@@ -71,16 +72,18 @@ class Command:
         assert await self.process.wait_exited() == 0, self.output
 
 
-async def wait_until(condition: Callable[[], object]) -> None:
+async def wait_until(condition: Callable[[], object], interval_s: float = _POLL_S) -> None:
     async with asyncio.timeout(_TIMEOUT_S):
         while not condition():  # noqa: ASYNC110 - other processes change the condition
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(interval_s)
 
 
 class LargeHost(SubprocessStack):
     """The services of one checkout over one generated tree."""
 
-    def __init__(self, tree: HostTree, mode: Mode, checkout: Path, settings: dict[str, str]) -> None:
+    def __init__(
+        self, tree: HostTree, mode: Mode, checkout: Path, settings: dict[str, str], state_dir: Path | None = None
+    ) -> None:
         self.tree = tree
         self.log: list[str] = []
         self._checkout = checkout
@@ -102,7 +105,12 @@ class LargeHost(SubprocessStack):
             "HOLDFAST_RECONCILE_S": "3000",  # the periodic comparison of the whole host is no part of an operation
             **settings,
         }
-        super().__init__(None, environment=environment, on_line=lambda name, line: self.log.append(f"{name} {line}"))
+        super().__init__(
+            None,
+            state_dir=state_dir,
+            environment=environment,
+            on_line=lambda name, line: self.log.append(f"{name} {line}"),
+        )
 
     def python_executable(self, name: str) -> str:
         """Return the interpreter of the checkout if it has one, because its dependencies may differ."""
@@ -225,8 +233,19 @@ class LargeHost(SubprocessStack):
         return text[: text.rfind("\n") + 1]
 
     def _cpu_s(self) -> dict[str, float]:
-        # The clock id is that of clock_getcpuclockid(3), which Python does not offer.
-        return {name: time.clock_gettime(~process.pid << 3 | 2) for name, process in self.processes.items()}
+        return {name: read_cpu_s(process.pid) for name, process in self.processes.items()}
+
+
+def read_cpu_s(pid: int) -> float:
+    """Return the CPU time of a process, from the clock of clock_getcpuclockid(3), which Python does not offer."""
+    return time.clock_gettime(~pid << 3 | 2)
+
+
+def parse_checkout(text: str) -> Path:
+    """Parse the argument of `--against`."""
+    if not text or not Path(text, "services/fabric").is_dir():
+        raise argparse.ArgumentTypeError(f"{text!r} is not a checkout of Holdfast; create one with `git worktree add`")
+    return Path(text).resolve()
 
 
 def _is_runnable(pid: int) -> bool:

@@ -52,6 +52,17 @@ def _templates() -> tuple[bytes, bytes]:
     return asyncio.run(read())  # the simulator needs an event loop, and `generate` runs in a thread
 
 
+@contextlib.contextmanager
+def _overwritten(config: Path, offset: int, data: bytes) -> Iterator[None]:
+    with config.open("r+b", buffering=0) as file:
+        original = os.pread(file.fileno(), len(data), offset)
+        os.pwrite(file.fileno(), data, offset)
+        try:
+            yield
+        finally:
+            os.pwrite(file.fileno(), original, offset)
+
+
 class HostTree:
     """The files of one host. `root` stands for `/`."""
 
@@ -142,6 +153,25 @@ class HostTree:
             yield
         finally:
             marker.unlink()
+
+    @contextlib.contextmanager
+    def pulled(self, number: int) -> Iterator[None]:
+        """Make the registers show that a slot's card was pulled. Afterwards they are as if it had never been."""
+        port = self.directory(port_address(number))
+        express = parse_capabilities((port / "config").read_bytes()).express
+        events = reg.SlotStatus.PRESENCE_CHANGED | reg.SlotStatus.LINK_STATE_CHANGED
+        with contextlib.ExitStack() as undo:
+            for config in port.glob("????:??:??.?/config"):
+                undo.enter_context(_overwritten(config, 0, b"\xff" * reg.CONFIG_SPACE_SIZE))
+            for register, value in ((reg.LINK_STATUS, 0), (reg.SLOT_STATUS, events)):
+                undo.enter_context(
+                    _overwritten(port / "config", express + register.offset, value.to_bytes(2, "little"))
+                )
+            yield
+
+    def has_pciehp(self, number: int) -> bool:
+        port = port_address(number)
+        return (self.directory(port) / f"{port}:pcie004/driver").is_symlink()
 
     def send_uevent(self, action: str, device: Path, subsystem: str = "pci") -> None:
         """Send a uevent about a directory below /sys to every listening service."""

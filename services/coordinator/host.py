@@ -37,6 +37,7 @@ from holdfast.shared.runtime import (
     StartupWaitLogger,
     Subscription,
     cancel_and_wait,
+    sleep_until_tick,
     wait_for_first,
 )
 from holdfast.shared.runtime.metrics import GaugeSample
@@ -253,7 +254,7 @@ class HostCoordinator(Actor[Request]):
 
     async def _scan_for_orphans_periodically(self) -> None:
         while True:
-            await asyncio.sleep(self._context.settings.allowed_s / timing.HEARTBEATS_PER_TIMEOUT)
+            await sleep_until_tick(self._context.settings.allowed_s / timing.HEARTBEATS_PER_TIMEOUT)
             if await self._scan_for_orphans():
                 self._context.set_ready()
 

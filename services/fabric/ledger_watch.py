@@ -1,7 +1,9 @@
 """Prove periodically that the ledger can be written, and keep a reserve of disk space for it.
 
-An idle fabric writes nothing, so it would notice a failed disk only when a recovery needs the ledger. The probe writes
-a separate file, because a failed write to the ledger is final.
+An idle fabric writes nothing, so it would notice a failed disk only when a recovery needs the ledger. A full or
+read-only disk shows without a write, and is checked for often. A failing one shows only in a synced write, which costs
+a commit of the file system's journal. That probe is therefore rare, unless the last one or the ledger has failed. It
+writes a separate file, because a failed write to the ledger is final.
 """
 
 import asyncio
@@ -20,7 +22,8 @@ from holdfast.shared.runtime.service import ServiceContext
 from .ledger.ledger import Ledger
 from .ledger.storage import LedgerFile
 
-_PROBE_INTERVAL_S: Final = 2.0
+_CHECK_INTERVAL_S: Final = 2.0
+_CHECKS_PER_WRITE: Final = 15  # with the timeout, a failing disk is reported within 37 s
 _PROBE_TIMEOUT_S: Final = 5.0  # the default heartbeat timeout: a slower sync makes holders lose their leases
 _NO_SPACE_ERRORS: Final = (errno.ENOSPC, errno.EDQUOT)
 _MIN_RESERVE_BYTES: Final = 64 << 10  # with less, a lease and its snapshots may not fit
@@ -34,10 +37,14 @@ async def watch_ledger(context: ServiceContext, ledger: Ledger, file: LedgerFile
     """Keep `context.ledger_health` current until cancelled."""
     directory, runner = file.path.parent, BlockingCallRunner()
     context.ledger_health = Assessment(LEDGER_COMPONENT, Health.UNKNOWN, "not probed yet")
+    checks_until_write = 0
     while True:
         is_unlinked, error, had_failed = False, None, ledger.failure is not None
+        must_write = had_failed or checks_until_write <= 0
+        checks_until_write = (_CHECKS_PER_WRITE if must_write else checks_until_write) - 1
         try:
-            space, error = await runner.run("ledger", partial(_probe, directory), timeout_s=_PROBE_TIMEOUT_S)
+            probe = partial(_probe, directory, must_write=must_write)
+            space, error = await runner.run("ledger", probe, timeout_s=_PROBE_TIMEOUT_S)
             reserved_bytes = file.reserve(0 if space.is_low() else space.reserve_bytes)
             is_unlinked = file.is_unlinked()
         except CallTimeoutError:
@@ -46,6 +53,8 @@ async def watch_ledger(context: ServiceContext, ledger: Ledger, file: LedgerFile
             health, reason = Health.FAILED, f"cannot access {directory}: {failure.strerror}"
         else:
             health, reason = evaluate_ledger(directory, space, error, reserved_bytes)
+        if error is not None or health is Health.FAILED:
+            checks_until_write = 0  # only a write shows that the fault has cleared
         ledger.is_disk_full = health is not Health.HEALTHY
         ledger.is_disk_writable = had_failed and error is None and health is not Health.FAILED
         if is_unlinked and health is Health.HEALTHY:
@@ -55,7 +64,7 @@ async def watch_ledger(context: ServiceContext, ledger: Ledger, file: LedgerFile
         if health is not context.ledger_health.health and health is not Health.HEALTHY:
             context.log.error("ledger is not healthy", health=health, why=reason)
         context.ledger_health = Assessment(LEDGER_COMPONENT, health, reason)
-        await asyncio.sleep(_PROBE_INTERVAL_S)
+        await asyncio.sleep(_CHECK_INTERVAL_S)
 
 
 def evaluate_ledger(
@@ -75,9 +84,11 @@ def evaluate_ledger(
     )
 
 
-def _probe(directory: Path) -> tuple[DiskSpace, OSError | None]:
-    """Write and sync an unnamed file. Return the free space, and the error of the write if it failed."""
+def _probe(directory: Path, *, must_write: bool) -> tuple[DiskSpace, OSError | None]:
+    """Return the free space, and the error of a synced write to an unnamed file; None if it succeeded or was skipped."""
     space = read_disk_space(directory)
+    if not must_write and os.access(directory, os.W_OK, effective_ids=True):
+        return space, None
     try:
         with tempfile.TemporaryFile(dir=directory, buffering=0) as probe:
             probe.write(b"\n")

@@ -41,10 +41,6 @@ class FabricLocks:
         root = self._topology().root_port(address)
         return None if root is None else root.address
 
-    def is_subtree_locked(self, address: Address) -> bool:
-        """Return whether `lock_subtree_of` would have to wait."""
-        return self._subtree_locks[self.subtree_of(address)].locked() or not self._subtree_locks_allowed.is_set()
-
     def is_lock_stuck(self, *addresses: Address) -> bool:
         """Return whether a lock of these functions, or by default any lock, has been held for too long."""
         subtrees = [*map(self.subtree_of, addresses)] or self._held_since

@@ -3,28 +3,26 @@
 A status bit that was clear and is set now counts as an interrupt, as with MSI. A bit that stays set is notified again
 at growing intervals, because it may have been cleared and latched again between two polls.
 
-Every notification makes a service send requests to the fabric, and a poll takes CPU time. Both are bounded, so that
-polling cannot starve those requests on a slow CPU.
+Every notification makes a service send requests to the fabric. Their rate is bounded, so that polling cannot starve
+those requests on a slow CPU. While nothing is latched, the hardware layer polls without waking the event loop.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
-from holdfast.shared.pcie import Function, Owner, Topology, is_answered
+from holdfast.shared.pcie import Function, Owner, Topology, all_ones
 from holdfast.shared.pcie.registers import SLOT_STATUS, SlotStatus
 from holdfast.shared.runtime import cancel_and_wait, start_tracked_task
 
 from .executor import EffectExecutor
-from .hardware.interface import ConfigSpan
+from .hardware.interface import ConfigSpan, Hardware
 from .hardware.vectors import HOTPLUG_SERVICE, STATUS_REGISTER_BY_SERVICE, services_on_vector
 
 _FAST_POLL_INTERVAL_S: Final = 0.02  # after a change, and while a lease masks or resets
 _IDLE_POLL_INTERVAL_S: Final = 0.2
 _PROTECT_POLL_INTERVAL_S: Final = 0.1  # one register per slot, not three; only polling detects a removal
 _FAST_POLL_DURATION_S: Final = 1.0  # after a change
-_PAUSE_TO_POLL_TIME_RATIO: Final = 4  # the pause is at least this many times as long as the poll took ...
-_MAX_PAUSE_S: Final = 1.0  # ... unless a read was blocked by a reset
 _FIRST_REPEAT_DELAY_S: Final = 0.2
 _MAX_REPEAT_DELAY_S: Final = 3.2
 _STATUS_REGISTER_BY_SERVICE: Final = {HOTPLUG_SERVICE: SLOT_STATUS, **STATUS_REGISTER_BY_SERVICE}
@@ -43,8 +41,9 @@ class _LastNotification(NamedTuple):
 class InterruptPoller:
     """Notifies the services of a port of latched events. A simulated port raises interrupts itself."""
 
-    def __init__(self, executor: EffectExecutor, publish: PublishNotification) -> None:
+    def __init__(self, executor: EffectExecutor, hardware: Hardware, publish: PublishNotification) -> None:
         self._executor = executor
+        self._hardware = hardware
         self._publish = publish
         self._last_notification_by_source: dict[_PortAndService, _LastNotification] = {}
         self._fast_poll_until = 0.0  # loop time
@@ -52,25 +51,21 @@ class InterruptPoller:
         self._notify_tasks: set[asyncio.Task[None]] = set()
         self._topology = Topology()
         self._status_register_by_source: dict[_PortAndService, ConfigSpan] = {}
+        self._quiet_data: tuple[bytes, ...] | None = None  # of the last poll, if only a change needs another
 
     async def run(self, hardware_available: asyncio.Event) -> None:
         """Poll until cancelled."""
-        loop = asyncio.get_running_loop()
         while True:
             await hardware_available.wait()
             self._executor.host_info_changed.clear()
-            if not self._executor.state.owned_ports:
+            if self._executor.state.owned_ports:
+                await self.poll_once()
+            else:
                 await self._executor.host_info_changed.wait()
-                continue
-            started = loop.time()
-            busy = await self.poll_once()
-            min_pause_s = min((loop.time() - started) * _PAUSE_TO_POLL_TIME_RATIO, _MAX_PAUSE_S)
-            idle_s = _PROTECT_POLL_INTERVAL_S if self._topology.kernel_recovers else _IDLE_POLL_INTERVAL_S
-            await asyncio.sleep(max(_FAST_POLL_INTERVAL_S if busy else idle_s, min_pause_s))
 
-    async def poll_once(self) -> bool:
-        """Poll once; return whether the next poll should follow soon."""
-        latched = await self._read_latched_events()
+    async def poll_once(self) -> None:
+        """Poll after one interval, or on an idle host until something changes, and notify the services."""
+        latched = await self._poll_latched_events()
         now = asyncio.get_running_loop().time()
         state = self._executor.state
         previous, self._last_notification_by_source = self._last_notification_by_source, {}
@@ -93,13 +88,10 @@ class InterruptPoller:
                 continue
             services_to_notify.setdefault(source[0], []).append(source[1])
         for port, services in services_to_notify.items():
-            if self._executor.locks.is_subtree_locked(port.address):  # the other ports must not wait for it
-                start_tracked_task(self._notify_tasks, self._notify_services(port, tuple(services)))
-            else:
-                await self._notify_services(port, tuple(services))
-        return now < self._fast_poll_until or any(not lease_state.lease.is_passive for lease_state in state.leases)
+            start_tracked_task(self._notify_tasks, self._notify_services(port, tuple(services)))
 
     async def _notify_services(self, port: Function, services: tuple[str, ...]) -> None:
+        """Publish a notification. This waits for the port's lock and reads the port, so it must not delay the poll."""
         async with self._executor.locks.lock_subtree_of(port.address):
             await self._publish(port, services)
 
@@ -107,20 +99,33 @@ class InterruptPoller:
         """Cancel the notifications that are waiting for a lock."""
         await cancel_and_wait(*self._notify_tasks)
 
-    async def _read_latched_events(self) -> dict[_PortAndService, int]:
+    async def _poll_latched_events(self) -> dict[_PortAndService, int]:
         """Return the latched events of each service that has any. A port that does not respond has none (P9).
 
         Presence Detect State is included, because it can change while Presence Detect Changed is latched already.
         """
-        if (topology := self._executor.state.topology) is not self._topology:
-            self._topology, self._status_register_by_source = topology, _find_status_registers(topology)
-        values = await self._executor.registers.read_registers(self._status_register_by_source.values())
+        executor, state, quiet_data = self._executor, self._executor.state, self._quiet_data
+        interval_s = _PROTECT_POLL_INTERVAL_S if state.topology.kernel_recovers else _IDLE_POLL_INTERVAL_S
+        is_lease_active = any(not lease_state.lease.is_passive for lease_state in state.leases)
+        if is_lease_active or asyncio.get_running_loop().time() < self._fast_poll_until:
+            interval_s, quiet_data = _FAST_POLL_INTERVAL_S, None
+        if state.topology is not self._topology:
+            self._topology, registers = state.topology, _find_status_registers(state.topology)
+            if registers != self._status_register_by_source:  # the last poll has missed any new port
+                self._status_register_by_source, interval_s, quiet_data = registers, 0.0, None
+        data = await self._hardware.poll(
+            tuple(self._status_register_by_source.values()),
+            interval_s,
+            lambda data: data != quiet_data or executor.state is not state,
+        )
         latched = {}
-        for source, value in zip(self._status_register_by_source, values, strict=True):
+        for source, raw in zip(self._status_register_by_source, data, strict=True):
+            value = int.from_bytes(raw, "little")
             is_slot = source[1] == HOTPLUG_SERVICE
             events = _STATUS_REGISTER_BY_SERVICE[source[1]].rw1c & ~(_COMMAND_COMPLETED if is_slot else 0)
-            if is_answered(value) and value & events:
+            if value != all_ones(len(raw)) and value & events:
                 latched[source] = value & (events | (int(SlotStatus.PRESENCE) if is_slot else 0))
+        self._quiet_data = None if latched else data
         return latched
 
 

@@ -263,7 +263,7 @@ class SlotProtection:
         slots = {
             port: state.topology.children(port)
             for port in taken - self._kernel.ignored_ports()
-            if all(lease.is_passive for lease in state.leases_covering(port))
+            if not state.leases or all(lease.is_passive for lease in state.leases_covering(port))
         }
         # The fabric gets one more timeout in which to return the slots of a failed hotplug service by itself.
         timeout_s = min(self._timeout_s, 2 * self._timeout_s - self._progress_age_s)

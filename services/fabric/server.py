@@ -80,7 +80,7 @@ class FabricServer(Actor[FabricMessage]):
         self._interrupts = InterruptNotifier(context, executor, self._enqueue_interrupt)
         self._protection = SlotProtection(executor, context.settings, self._interrupts.notify_topology_change)
         self.port_owner = PortOwnershipReconciler(executor, self._protection)
-        self._polling = InterruptPoller(executor, self._interrupts.publish_notification)
+        self._polling = InterruptPoller(executor, hardware, self._interrupts.publish_notification)
         self._rescan_retries = RescanRetries(self.on_hardware_event)
         self._changes = HardwareChangeHandler(executor, self.port_owner, self._interrupts, self._rescan_retries)
         self._requests = RequestHandler(

@@ -12,7 +12,7 @@ from holdfast.shared.protocol.events import EventType
 from holdfast.shared.protocol.fabric import Role
 from holdfast.shared.protocol.records import Device
 from holdfast.shared.protocol.requests import SlotReport, SlotReports, SlotRequest
-from holdfast.shared.runtime import BusError, Request, cancel_and_wait, start_tracked_task
+from holdfast.shared.runtime import BusError, Request, cancel_and_wait, sleep_until_tick, start_tracked_task
 from holdfast.shared.runtime.metrics import GaugeSample
 from holdfast.shared.runtime.ports import FabricClient, PortActor, PortActorSupervisor, RefusedError
 from holdfast.shared.runtime.service import ServiceContext
@@ -88,7 +88,7 @@ class HotplugHost:
             if self._actors.topology.kernel_recovers and not late:
                 with contextlib.suppress(BusError, RefusedError):
                     await self._fabric.report_hotplug_progress()
-            await asyncio.sleep(_PROGRESS_INTERVAL_S)
+            await sleep_until_tick(_PROGRESS_INTERVAL_S)
 
     def _is_late(self, port: Address) -> bool:
         actor = self._by_port[port]

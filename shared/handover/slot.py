@@ -1,7 +1,8 @@
 """Read a port and its card from sysfs. A read of config space blocks while the kernel resets the function."""
 
 import os
-from collections.abc import Iterator, Mapping
+import weakref
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
@@ -116,6 +117,28 @@ class ConfigSpace:
         return 0
 
 
+class OpenRegister:
+    """A register whose config file stays open while this object exists: an `open` costs several times a read."""
+
+    def __init__(self, config: Path, offset: int, width: int) -> None:
+        self._config, self._offset, self._width = config, offset, width
+        self._descriptor: int | None = None
+        self._close: Callable[[], object] = lambda: None
+
+    def read(self) -> bytes | None:
+        """Read the register; None after any failure. A function that was removed and added again fails once."""
+        try:
+            if self._descriptor is None:
+                self._descriptor = os.open(self._config, os.O_RDONLY | os.O_CLOEXEC)
+                self._close = weakref.finalize(self, os.close, self._descriptor)
+            data = os.pread(self._descriptor, self._width, self._offset)
+        except OSError:
+            self._close()
+            self._descriptor = None
+            return None
+        return data if len(data) == self._width else None
+
+
 class _SlotRegisters(NamedTuple):
     status: int
     control: int
@@ -139,6 +162,7 @@ class SysfsSlot:
         self.root = root
         self.directory = root / "sys/bus/pci/devices" / port
         self.config = ConfigSpace(self.directory)
+        self._slot_status: OpenRegister | None = None
 
     @property
     def service(self) -> Path | None:
@@ -164,7 +188,11 @@ class SysfsSlot:
     def is_presence_detected(self) -> bool:
         """Return Presence Detect State, with one read. It is True for a port that does not respond."""
         express = self.config.express
-        return not express or bool(self.config.read(express + _SLOT_STATUS) & _PRESENCE)
+        if not express:
+            return True
+        self._slot_status = self._slot_status or OpenRegister(self.directory / "config", express + _SLOT_STATUS, 2)
+        data = self._slot_status.read()
+        return bool((data[0] if data else self.config.read(express + _SLOT_STATUS)) & _PRESENCE)
 
     def is_empty(self) -> bool:
         """Return whether neither a card nor a link is detected, and no reset or containment accounts for that."""

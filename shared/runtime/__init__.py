@@ -34,7 +34,14 @@ from ._settings import (
     TlsMode,
 )
 from ._startup import StartupWaitLogger
-from ._tasks import cancel_and_wait, run_uncancellable, run_until_stopped, start_tracked_task, wait_for_first
+from ._tasks import (
+    cancel_and_wait,
+    run_uncancellable,
+    run_until_stopped,
+    sleep_until_tick,
+    start_tracked_task,
+    wait_for_first,
+)
 from .bus import (
     UNAUTHENTICATED_SERVER_WARNING,
     Bus,
@@ -117,6 +124,7 @@ __all__ = [
     "random_id",
     "run_uncancellable",
     "run_until_stopped",
+    "sleep_until_tick",
     "start_tracked_task",
     "timeouts",
     "wait_for_first",

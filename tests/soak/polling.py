@@ -53,8 +53,8 @@ async def polling_host(files: Path, count: int, mode: Mode) -> AsyncIterator[tup
         """Discard the notification."""
 
     locks = FabricLocks(lambda: state.topology)
-    executor: Any = SimpleNamespace(locks=locks, registers=registers, state=state)
-    yield InterruptPoller(executor, ignore), device_dir / "config", snapshots[-1].function
+    executor: Any = SimpleNamespace(locks=locks, host_info_changed=asyncio.Event(), state=state)
+    yield InterruptPoller(executor, hardware, ignore), device_dir / "config", snapshots[-1].function
 
 
 def latch(config: Path, port: Function) -> None:

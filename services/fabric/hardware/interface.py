@@ -8,7 +8,8 @@ that an interrupt is delivered, or that any function exists. A read that is not 
 §2.3.2).
 """
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+import asyncio
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import msgspec
@@ -216,6 +217,14 @@ class Hardware(Protocol):
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:
         """Read the spans in order, as one step. A read that is not completed returns all ones."""
 
+    async def poll(
+        self, spans: Sequence[ConfigSpan], interval_s: float, is_done: Callable[[tuple[bytes, ...]], bool]
+    ) -> tuple[bytes, ...]:
+        """Read the spans after each interval, until `is_done` accepts the data. It may be called in another thread.
+
+        A function whose config space is blocked must not delay the others.
+        """
+
     async def write(self, *writes: ConfigWrite) -> None:
         """Perform the writes in order, as one step."""
 
@@ -230,3 +239,13 @@ class Hardware(Protocol):
 
     async def run(self, listener: HardwareEventListener) -> None:
         """Keep the connection to the hardware until cancelled, and report its events, HardwareAvailable first."""
+
+
+async def poll_by_reading(
+    hardware: Hardware, spans: Sequence[ConfigSpan], interval_s: float, is_done: Callable[[tuple[bytes, ...]], bool]
+) -> tuple[bytes, ...]:
+    """Implement `Hardware.poll` for hardware whose reads never block."""
+    while True:
+        await asyncio.sleep(interval_s)
+        if is_done(data := await hardware.read(*spans)):
+            return data

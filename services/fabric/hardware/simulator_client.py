@@ -28,6 +28,7 @@ from .interface import (
     HardwareLost,
     HostInfo,
     InterruptRaised,
+    poll_by_reading,
 )
 from .no_kernel import NoKernel
 
@@ -49,6 +50,8 @@ class SimulatorRequestError(Exception):
 
 class SimulatorClient:
     """The simulator as `Hardware`. `run` maintains the connection, and reports when it is made and lost."""
+
+    poll = poll_by_reading
 
     def __init__(self, path: str) -> None:
         self.kernel: Final = NoKernel()

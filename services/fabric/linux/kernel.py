@@ -85,6 +85,7 @@ class LinuxKernel:
         self._get_blocked = get_blocked
         self.recoveries: Final = RecoveryMonitor(files)
         self._watchdog = None if run_dir is None else WatchdogController(run_dir, files.root)
+        self._watched_slots: Mapping[Address, Collection[Function]] = {}
         self._files = files
         self._claims = DiskClaimProbe(files.root)
         self._open_files = OpenFileScanner(files.root)
@@ -193,7 +194,12 @@ class LinuxKernel:
 
     def arm_pciehp_watchdog(self, slots: Mapping[Address, Collection[Function]], timeout_s: float) -> None:
         """Have pciehp bound to these slots unless this is called again within `timeout_s`. Raises OSError."""
-        if self._watchdog is not None:
+        if self._watchdog is None:
+            return
+        if slots == self._watched_slots:
+            self._watchdog.renew(timeout_s)
+        else:
+            self._watched_slots = dict(slots)
             identities = {function.address: function.identity_dwords for card in slots.values() for function in card}
             self._watchdog.arm(slots, timeout_s, identities)
 

@@ -12,7 +12,7 @@ enumerated again once it responds.
 import asyncio
 import contextlib
 import os
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -29,7 +29,7 @@ from holdfast.services.fabric.hardware.interface import (
     HotplugIgnored,
     PortServiceBound,
 )
-from holdfast.shared.handover.slot import is_locked_down
+from holdfast.shared.handover.slot import OpenRegister, is_locked_down
 from holdfast.shared.linux import (
     ACTION_EVENTS_LOST,
     HostUnreadableError,
@@ -50,6 +50,7 @@ from .bus_resets import BusResetQuirks
 from .config_space import ConfigAccessError, can_read_full_config, read_config, write_config
 from .kernel import LinuxKernel
 from .native_control import detect_firmware_first, find_acpiphp_bridges, find_blocking_parameter, find_own_mode_obstacle
+from .poll_threads import PolledRead, PollThreads
 from .reset_inhibit import DisabledResetMap
 
 _UEVENT_SETTLE_S: Final = 0.1  # each function of a card has its own uevent
@@ -123,6 +124,7 @@ class LinuxHardware:
         self._files = PciSysfs(root)
         self._config_files: dict[Address, Path] = {}
         self._accesses = ConfigAccessPool(self._on_unblocked)
+        self._poll_threads = PollThreads()
         self._wake = asyncio.Event()
         self._needs_full_rescan = False  # more has changed than the set of functions
         self._responded_after_reset: set[Address] = set()  # functions that have responded after a long reset
@@ -150,6 +152,17 @@ class LinuxHardware:
         return tuple(
             make_rrs_response(span) if data is None else data for span, data in zip(spans, results, strict=True)
         )
+
+    @retry_while_unreadable
+    async def poll(
+        self, spans: Sequence[ConfigSpan], interval_s: float, is_done: Callable[[tuple[bytes, ...]], bool]
+    ) -> tuple[bytes, ...]:
+        """Read the spans in threads until `is_done` accepts the data. A read that is blocked returns RRS at once."""
+        return await asyncio.wrap_future(self._poll_threads.poll([*map(self._polled_read, spans)], interval_s, is_done))
+
+    def _polled_read(self, span: ConfigSpan) -> PolledRead[bytes]:
+        register = OpenRegister(self._config_path(span.address), span.offset, span.length)
+        return PolledRead(span.address, lambda: register.read() or self._read(span), make_rrs_response(span))
 
     def _read(self, span: ConfigSpan) -> bytes:
         if span.offset >= CONFIG_SPACE_SIZE and self._is_read_only():

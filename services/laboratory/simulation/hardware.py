@@ -1,7 +1,7 @@
 """The fabric's access to the simulator in a simulation: direct calls, without a socket."""
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import Final
 
@@ -17,6 +17,7 @@ from holdfast.services.fabric.hardware.interface import (
     HostInfo,
     InterruptRaised,
     PortServiceBound,
+    poll_by_reading,
 )
 from holdfast.services.fabric.hardware.no_kernel import NoKernel
 from holdfast.services.fabric.linux.linux_hardware import make_rrs_response
@@ -36,6 +37,8 @@ _ACCESS_S: Final = 0.001  # of a batch on a real host; other commands can run me
 
 class SimulatedHardware:
     """Config access for one fabric process. Writes that a killed fabric makes in its last callback are dropped."""
+
+    poll = poll_by_reading
 
     def __init__(
         self,
@@ -149,10 +152,22 @@ class HardwareWithKernel:
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:
         """Read config space: all ones for a function that the kernel does not know, and RRS while it resets one."""
         await self._wait_for_access(spans)
+        return await self._read_at_once(spans, self.kernel.blocked)
+
+    async def poll(
+        self, spans: Sequence[ConfigSpan], interval_s: float, is_done: Callable[[tuple[bytes, ...]], bool]
+    ) -> tuple[bytes, ...]:
+        """Read until `is_done` accepts the data. Like `PollThreads`, skip the functions that the kernel is resetting."""
+        while True:
+            await asyncio.sleep(interval_s + _ACCESS_S)
+            if is_done(data := await self._read_at_once(spans, self.kernel.driver_core.in_reset)):
+                return data
+
+    async def _read_at_once(self, spans: Sequence[ConfigSpan], blocked: Collection[Address]) -> tuple[bytes, ...]:
         results, known = await self._raw.read(*spans), self.kernel.devices.by_address
         return tuple(
             make_rrs_response(span)
-            if span.address in self.kernel.blocked
+            if span.address in blocked
             else (data if span.address in known else b"\xff" * len(data))
             for span, data in zip(spans, results, strict=True)
         )

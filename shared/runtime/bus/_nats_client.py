@@ -1,6 +1,6 @@
 """A nats-py client tuned for a control system: it fails fast, buffers nothing and reconnects forever.
 
-It makes ten changes to nats-py (2.16 and 2.17), each in the only place where it can be made:
+It makes eleven changes to nats-py (2.16 and 2.17), each in the only place where it can be made:
 
 - Data that was unsent when the connection broke is discarded, so that a command is not executed seconds later.
 - A reconnect does not wait for a frozen peer to accept the bytes that are still in the socket.
@@ -14,6 +14,7 @@ It makes ten changes to nats-py (2.16 and 2.17), each in the only place where it
 - An operation that the server does not permit fails at once instead of timing out.
 - Several requests can be sent in one write, without a task for each.
 - Reply subjects cannot be guessed. Otherwise any client could name one and make a service reply to it.
+- All connections of a machine send their PINGs at the same time, so that an idle server wakes up once for them.
 """
 
 import asyncio
@@ -33,6 +34,7 @@ from nats.nuid import NUID
 from holdfast.shared.protocol.subjects import is_urgent
 from holdfast.shared.runtime._library_log import library_log
 from holdfast.shared.runtime._settings import Settings, TlsMode
+from holdfast.shared.runtime._tasks import sleep_until_tick
 
 from . import _nats_security as security
 from ._bus import UNAUTHENTICATED_SERVER_WARNING, BusAuthError
@@ -228,6 +230,17 @@ class PatchedNatsClient(Client):
         # reconnects. uvloop raises RuntimeError for a closed socket.
         with contextlib.suppress(OSError, RuntimeError):
             return await super()._flush_pending(force_flush)
+
+    async def _ping_interval(self) -> None:
+        with contextlib.suppress(asyncio.CancelledError, RuntimeError, AttributeError):  # as in nats-py
+            while True:
+                await sleep_until_tick(self.options["ping_interval"])
+                if self.is_connected:
+                    self._pings_outstanding += 1
+                    if self._pings_outstanding > self.options["max_outstanding_pings"]:
+                        await self._process_op_err(nats.errors.StaleConnectionError())
+                        return
+                    await self._send_ping()
 
     async def _send_ping(self, future: asyncio.Future[bool] | None = None) -> None:
         self._pongs.append(future or asyncio.get_running_loop().create_future())

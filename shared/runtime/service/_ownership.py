@@ -34,6 +34,7 @@ import structlog
 from holdfast.shared.protocol import Message
 from holdfast.shared.protocol.records import OwnershipRecord
 from holdfast.shared.runtime._nondeterminism import random_id
+from holdfast.shared.runtime._tasks import sleep_until_tick
 from holdfast.shared.runtime.bus import (
     Bus,
     BusError,
@@ -161,7 +162,8 @@ class HostOwnership:
             delay_s = self._heartbeat_timeout_s / _HEARTBEATS_PER_TIMEOUT
             while True:
                 async with asyncio.timeout_at(self._ownership_deadline):
-                    await asyncio.sleep(delay_s)
+                    # Writes stay spread out: a remote server may have those of many hosts to sync.
+                    await (sleep_until_tick if self.may_renew_by_reading else asyncio.sleep)(delay_s)
                     confirmed = await self._try_heartbeat()
                 delay_s = self._heartbeat_timeout_s / (_HEARTBEATS_PER_TIMEOUT if confirmed else _RETRIES_PER_TIMEOUT)
         except TimeoutError:

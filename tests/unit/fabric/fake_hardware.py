@@ -9,7 +9,7 @@ from typing import Any
 
 import structlog
 
-from holdfast.services.fabric.hardware.interface import ConfigSpan, ConfigWrite, HostInfo
+from holdfast.services.fabric.hardware.interface import ConfigSpan, ConfigWrite, HostInfo, poll_by_reading
 from holdfast.services.fabric.hardware.no_kernel import NoKernel
 from holdfast.services.fabric.leases.procedures import ProcedureAborted, run_procedure_step
 from holdfast.services.fabric.ledger.ledger import Ledger
@@ -128,6 +128,8 @@ class FakeHardware:
 
     async def enumerate(self, _below=None) -> tuple[Address, ...]:
         return tuple(sorted(set(self.spaces) - self.unresponsive))
+
+    poll = poll_by_reading
 
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:
         return tuple(self._read(*span) for span in spans)

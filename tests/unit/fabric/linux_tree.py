@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import os
 import shutil
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -102,6 +103,19 @@ class LinuxTree:
         with (self.directory(function) / "config").open("r+b") as config:
             config.seek(offset)
             config.write(value.to_bytes(width, "little"))
+
+    @contextlib.contextmanager
+    def blocked_config(self, function: Address) -> Iterator[None]:
+        """Block in the kernel every thread that opens a function's config file, by making it a FIFO without a writer."""
+        config = self.directory(function) / "config"
+        original = config.rename(config.with_name("original"))
+        os.mkfifo(config)
+        try:
+            yield
+        finally:
+            fifo = config.rename(config.with_name("fifo"))
+            original.rename(config)
+            os.close(os.open(fifo, os.O_RDWR))
 
     def pull_card(self, port: Address) -> None:
         """Clear presence and link. The kernel keeps the card's devices."""

@@ -17,6 +17,7 @@ from .fake_hardware import (
     DSN,
     HOTPLUG,
     LINK_STATUS,
+    OTHER,
     ROOT,
     SLOT_CONTROL,
     UP,
@@ -150,6 +151,26 @@ def test_the_process_hands_over_a_pulled_card(tree, controller) -> None:
     controller.arm((ROOT,), FAR_S, {})
     tree.pull_card(ROOT)
     assert wait_for_write(controller, tree.root / PCIEHP_BIND) == BIND[1]
+
+
+@pytest.mark.parametrize("timeout_s", [FAR_S, 0.0], ids=["pulled", "overdue"])
+def test_p5_a_blocked_port_does_not_keep_the_process_from_other_slots(tree, controller, timeout_s) -> None:
+    tree.add(OTHER, (tree.directory(ROOT) / "config").read_bytes())
+    tree.add_service(OTHER, PCIEHP, bound=False)
+    with tree.blocked_config(OTHER):
+        controller.arm((ROOT, OTHER), timeout_s, {})
+        if timeout_s:
+            tree.pull_card(ROOT)
+        assert wait_for_write(controller, tree.root / PCIEHP_BIND) == BIND[1]
+
+
+def test_only_a_change_ends_an_idle_poll(stepped) -> None:
+    needs_attention = stepped._watchdog._needs_attention
+    stepped.poll(1)
+    assert [needs_attention((vacancy,)) for vacancy in (False, None, True)] == [False, False, True]
+    for slots, timeout_s, expected in (((ROOT,), 5.0, False), ((ROOT,), 0.0, True), ((ROOT, OTHER), FAR_S, True)):
+        stepped.arm(slots, timeout_s, {})
+        assert needs_attention((False,)) is expected
 
 
 def test_p4_the_process_has_a_swapped_card_replaced_and_then_exits(tree, controller) -> None:

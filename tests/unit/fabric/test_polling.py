@@ -1,11 +1,12 @@
 """Owned ports are polled if the kernel keeps their interrupt vectors. Latched status is published like an interrupt."""
 
 import asyncio
+import contextlib
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
-from holdfast.services.fabric.hardware.interface import ConfigSpan
 from holdfast.shared.pcie.registers import SLOT_STATUS, SlotStatus
 from holdfast.shared.protocol.events import Interrupt
 from holdfast.shared.protocol.fabric import Mode
@@ -20,20 +21,40 @@ pytestmark = pytest.mark.virtual_time
 
 async def start_fabric(path: Path) -> FabricRig:
     rig = await FabricRig(path / "ledger", KernelHost(Mode.OWN, (ROOT,))).start()
-    await rig.fabric._polling.poll_once()
+    await poll(rig)
     rig.context.bus.published.clear()
     return rig
+
+
+async def poll(rig: FabricRig) -> None:
+    await rig.fabric._polling.poll_once()
+    await asyncio.sleep(0.01)  # notifications are published by tasks
+
+
+@contextlib.asynccontextmanager
+async def polling(rig: FabricRig, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[float]]:
+    """Run the poller. Yield the interval of each poll that it has started."""
+    intervals, original = list[float](), rig.hardware.poll
+
+    async def record(spans, interval_s, is_done):
+        intervals.append(interval_s)
+        return await original(spans, interval_s, is_done)
+
+    monkeypatch.setattr(rig.hardware, "poll", record)
+    task = asyncio.create_task(rig.fabric._polling.run(rig.fabric.enumerated))
+    yield intervals
+    await cancel_and_wait(task)
 
 
 async def test_latched_status_is_published_once_to_its_service(tmp_path: Path) -> None:
     rig = await start_fabric(tmp_path)
     rig.hardware.set_bits(DOWN, SLOT_STATUS, SlotStatus.PRESENCE_CHANGED)
 
-    assert await rig.fabric._polling.poll_once()
+    await poll(rig)
     ((subject, notification),) = rig.context.bus.published
     assert isinstance(notification, Interrupt)
     assert (subject, notification.services) == ("pcie.lab.0000-02-00-0.irq", ("hotplug",))
-    await rig.fabric._polling.poll_once()
+    await poll(rig)
     assert len(rig.context.bus.published) == 1
 
 
@@ -42,34 +63,46 @@ async def test_kernel_ports_and_command_completed_are_not_published(tmp_path: Pa
     rig.hardware.set_bits(OTHER, SLOT_STATUS, SlotStatus.PRESENCE_CHANGED)
     rig.hardware.set_bits(DOWN, SLOT_STATUS, SlotStatus.COMMAND_COMPLETED)
 
-    assert not await rig.fabric._polling.poll_once()
+    await poll(rig)
     assert rig.context.bus.published == []
 
 
-async def test_a_status_that_stays_latched_cannot_flood_the_fabric(tmp_path: Path) -> None:
+async def test_a_status_that_stays_latched_cannot_flood_the_fabric(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Each notification makes services send requests. At five a second, three contained ports saturated a slow CPU."""
     rig = await start_fabric(tmp_path)
     rig.hardware.set_bits(DOWN, SLOT_STATUS, SlotStatus.LINK_STATE_CHANGED)
-    polling = asyncio.create_task(rig.fabric._polling.run(rig.fabric.enumerated))
-    await asyncio.sleep(30)
-    await cancel_and_wait(polling)
+    async with polling(rig, monkeypatch):
+        await asyncio.sleep(30)
 
     assert 5 < len(rig.context.bus.published) < 15
 
 
-async def test_slow_polls_leave_most_of_the_time_to_requests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    rig, polls = await start_fabric(tmp_path), []
-    await acquire_lease(rig, ROOT)  # a lease asks for the fastest polling
-    read = rig.hardware.read
+async def test_an_idle_poller_is_woken_only_by_a_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    rig = await start_fabric(tmp_path)
+    async with polling(rig, monkeypatch) as intervals:
+        await asyncio.sleep(30)
+        assert intervals == [0.2]
+        rig.hardware.set_bits(DOWN, SLOT_STATUS, SlotStatus.PRESENCE_CHANGED)
+        await asyncio.sleep(0.25)
+    assert len(rig.context.bus.published) == 1
 
-    async def slow_read(*spans: ConfigSpan) -> tuple[bytes, ...]:
-        polls.append(spans)
-        await asyncio.sleep(0.05)
-        return await read(*spans)
 
-    monkeypatch.setattr(rig.hardware, "read", slow_read)
-    polling = asyncio.create_task(rig.fabric._polling.run(rig.fabric.enumerated))
-    await asyncio.sleep(10)
-    await cancel_and_wait(polling)
+async def test_a_lease_ends_the_idle_poll(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    rig = await start_fabric(tmp_path)
+    async with polling(rig, monkeypatch) as intervals:
+        await asyncio.sleep(1)
+        await acquire_lease(rig, OTHER)  # no polled register changes
+        await asyncio.sleep(0.25)
+    assert intervals[-1] == 0.02
 
-    assert 0 < len(polls) * 0.05 <= 10 / 4
+
+async def test_a_notification_that_waits_does_not_delay_the_poll(tmp_path: Path) -> None:
+    rig = await start_fabric(tmp_path)
+    rig.hardware.set_bits(DOWN, SLOT_STATUS, SlotStatus.PRESENCE_CHANGED)
+    async with rig.fabric._locks.lock_subtree_of(DOWN), asyncio.timeout(1):
+        await poll(rig)
+        assert rig.context.bus.published == []
+    await asyncio.sleep(0.01)
+    assert len(rig.context.bus.published) == 1

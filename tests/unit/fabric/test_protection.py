@@ -309,7 +309,7 @@ async def test_a_slow_search_for_vfio_users_holds_no_lock(host: ProtectedHost, m
     locks, busy = host.rig.fabric._locks, []
 
     async def search(*_: object) -> dict[Address, str]:
-        busy.append(locks.is_subtree_locked(ROOT))
+        busy.append(bool(locks._held_since) or not locks._subtree_locks_allowed.is_set())
         return {}
 
     monkeypatch.setattr(host.kernel, "find_protect_obstacles", search)

@@ -18,10 +18,12 @@ import sys
 import syslog
 import threading
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
+from holdfast.services.fabric.linux.poll_threads import PolledRead, PollThreads
 from holdfast.shared.handover.execute import hand_over
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.handover.slot import Identities, SysfsSlot
@@ -39,29 +41,39 @@ _RETRY_DELAY_S: Final = 5.0
 _STATE_FILE_NAME: Final = "watchdog.json"
 _LOCK_FILE_NAME: Final = "watchdog.lock"
 
+# For each slot, whether it is empty and lacks pciehp; None while the kernel blocks its config space.
+_Vacancies: TypeAlias = tuple[bool | None, ...]
+
 
 class WatchdogController:
     """The fabric's side of the watchdog."""
 
     def __init__(self, run_dir: Path, root: Path) -> None:
         self._run_dir = run_dir
+        self._state = run_dir / _STATE_FILE_NAME
+        self._draft = self._state.with_suffix(".new")
         self._root = root
         self._process: subprocess.Popen[bytes] | None = None
+        self._encoded_slots = ""  # the members of the file other than the deadline; empty without slots
 
     def arm(self, slots: Collection[object], timeout_s: float, identities: Mapping[Any, Mapping[int, int]]) -> None:
         """Set the slots and the deadline, and start the process if none is running. Raises OSError.
 
         `identities`: for each function in these slots, the expected config space dwords by offset.
         """
-        state = self._run_dir / _STATE_FILE_NAME
-        draft = state.with_suffix(".new")
         content = {
-            "deadline": time.monotonic() + timeout_s,
             "slots": sorted(map(str, slots)),
             "identities": {str(function): dwords for function, dwords in identities.items()},
         }
-        draft.write_text(json.dumps(content))  # also without slots, to show whether the watchdog could be armed
-        if not slots:
+        self._encoded_slots = json.dumps(content)[1:-1] if slots else ""
+        self.renew(timeout_s)
+
+    def renew(self, timeout_s: float) -> None:
+        """Repeat the last `arm` with a new deadline. Raises OSError."""
+        state, draft = self._state, self._draft
+        # Also without slots, to show whether the watchdog could be armed.
+        draft.write_bytes(f'{{"deadline": {time.monotonic() + timeout_s}, {self._encoded_slots}}}'.encode())
+        if not self._encoded_slots:
             draft.unlink()
             state.unlink(missing_ok=True)  # the process exits
             return
@@ -79,7 +91,7 @@ class WatchdogController:
             packages = Path(__file__).parents[__name__.count(".")]
             program = f"import sys; sys.path.append(sys.argv[1]); from {__name__} import main; main()"
             self._process = subprocess.Popen(  # noqa: S603 - this very module
-                [sys.executable, "-I", "-S", "-c", program, packages, self._run_dir / _STATE_FILE_NAME, self._root],
+                [sys.executable, "-I", "-S", "-c", program, packages, self._state, self._root],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
@@ -93,18 +105,21 @@ class _Orders(NamedTuple):
 
     deadline: float
     slots: tuple[str, ...]
-    identities: Identities
+    encoded_identities: Mapping[str, Mapping[str, int]]
+
+    @property
+    def identities(self) -> Identities:
+        return {
+            function: {int(offset): value for offset, value in dwords.items()}
+            for function, dwords in self.encoded_identities.items()
+        }
 
 
 def _parse_orders(data: bytes) -> _Orders:
     if not data:
         return _Orders(float("inf"), (), {})
     content = json.loads(data)
-    identities = {
-        function: {int(offset): value for offset, value in dwords.items()}
-        for function, dwords in content["identities"].items()
-    }
-    return _Orders(content["deadline"], tuple(content["slots"]), identities)
+    return _Orders(content["deadline"], tuple(content["slots"]), content["identities"])
 
 
 class Watchdog:
@@ -115,6 +130,7 @@ class Watchdog:
         self._root = root
         self._kernel_threads = KernelThreads(root)
         self._data_and_orders = b"", _parse_orders(b"")
+        self._poll_threads = PollThreads()
         self._slots: dict[str, SysfsSlot] = {}
         self._empty_since: dict[str, float] = {}
         self._idle_since: float | None = None  # while the deadline has passed
@@ -124,10 +140,8 @@ class Watchdog:
     def run(self) -> None:
         """Run until the watchdog is disarmed, or pciehp has every slot after the deadline."""
         while True:
-            time.sleep(POLL_INTERVAL_S)
-            self._threads = {port: thread for port, thread in self._threads.items() if thread.is_alive()}
             try:
-                is_needed = self._poll()
+                is_needed = self._poll(POLL_INTERVAL_S, self._needs_attention)
             except OSError as error:
                 syslog.syslog(syslog.LOG_ERR, f"holdfast: the watchdog cannot read the slots: {error}")
                 time.sleep(_RETRY_DELAY_S)
@@ -141,19 +155,32 @@ class Watchdog:
                 data = file.readall()
         except FileNotFoundError:
             data = b""
-        if data != self._data_and_orders[0]:
-            self._data_and_orders = data, _parse_orders(data)
-        return self._data_and_orders[1]
+        known, orders = self._data_and_orders
+        if data != known:
+            self._data_and_orders = data, (orders := _parse_orders(data))
+        return orders
 
-    def _poll(self) -> bool:
-        """Start the hand-overs that are due. Return whether any slot still depends on the watchdog."""
-        orders, now = self._read_orders(), time.monotonic()
-        self._slots = {port: self._slots.get(port) or SysfsSlot(self._root, port) for port in orders.slots}
-        self._empty_since = {
-            port: self._empty_since.get(port, now)
-            for port, slot in self._slots.items()
-            if not slot.is_presence_detected() and _lacks_pciehp(slot) and slot.is_empty()
-        }
+    def _read_vacancies(self, interval_s: float, is_done: Callable[[_Vacancies], bool]) -> dict[str, bool | None]:
+        reads = [PolledRead[bool | None](port, partial(_is_vacant, slot), None) for port, slot in self._slots.items()]
+        return dict(zip(self._slots, self._poll_threads.poll(reads, interval_s, is_done).result(), strict=True))
+
+    def _needs_attention(self, vacancies: _Vacancies) -> bool:
+        """Return whether `_poll` may have anything to do. This runs in a thread, while `_poll` waits."""
+        if any(vacancies) or self._empty_since or self._idle_since is not None or not self._slots:
+            return True
+        orders = self._read_orders()
+        return orders.slots != tuple(self._slots) or time.monotonic() >= orders.deadline
+
+    def _poll(self, interval_s: float = 0.0, is_done: Callable[[_Vacancies], bool] = lambda _: True) -> bool:
+        """Poll until `is_done`, and start the hand-overs that are due. Return whether any slot needs the watchdog."""
+        vacancies = self._read_vacancies(interval_s, is_done)
+        orders = self._read_orders()
+        if orders.slots != tuple(self._slots):
+            self._slots = {port: self._slots.get(port) or SysfsSlot(self._root, port) for port in orders.slots}
+            vacancies = self._read_vacancies(0.0, lambda _: True)
+        self._threads = {port: thread for port, thread in self._threads.items() if thread.is_alive()}
+        now = time.monotonic()
+        self._empty_since = {port: self._empty_since.get(port, now) for port in vacancies if vacancies[port]}
         for port, since in self._empty_since.items():
             if self._is_pulled(self._slots[port], now - since):
                 self._start_hand_over(port, was_pulled=True)
@@ -165,7 +192,7 @@ class Watchdog:
         # Bus numbers grow downwards. The deepest go first, because pciehp above them may remove them.
         remaining = [port for port in reversed(orders.slots) if _lacks_pciehp(self._slots[port])]
         if self._idle_since is not None and now - self._idle_since >= OVERDUE_IDLE_S:
-            for port in remaining:
+            for port in (port for port in remaining if vacancies[port] is not None):
                 self._start_hand_over(port, was_pulled=False)
         return bool(remaining)
 
@@ -202,6 +229,10 @@ class Watchdog:
         else:
             why = "its card was pulled" if was_pulled else "the services have stopped making progress"
             syslog.syslog(syslog.LOG_WARNING, f"holdfast: {port}: the watchdog returned the slot to pciehp: {why}")
+
+
+def _is_vacant(slot: SysfsSlot) -> bool:
+    return not slot.is_presence_detected() and _lacks_pciehp(slot) and slot.is_empty()
 
 
 def _lacks_pciehp(slot: SysfsSlot) -> bool:

@@ -7,7 +7,7 @@ The kernel never rate-limits a containment, a fatal error or a result. Since Lin
 so a result counts even if its start was not logged.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from datetime import datetime
 from typing import Final, NamedTuple
 
@@ -194,22 +194,24 @@ def _end_with_result(state: TrackerState, event: KernelEvent, subtree: Subtree) 
             causes.pop(port, None)
             state = replace(state, unlogged_cause_by_port=causes)
     functions = sorted({*subtree.endpoints, *(recovery.functions if recovery.port == port else ())})
-    # Without a callback a driver was not stopped, so only a reset harms it. It was not resumed either.
-    is_harmed = result is Verdict.FAILED and recovery.was_reset
-    verdicts = {
-        function: Verdict.REMOVED if function in recovery.removed or function not in subtree.endpoints else result
-        for function in functions
-        if is_harmed or function not in state.without_callback
-        if function in recovery.removed or function not in recovery.added
-    }
-    ended = replace(
-        recovery,
-        functions=tuple(functions),
-        ended_at=event.at,
-        result=result,
-        verdicts=verdicts or ({port: result} if is_harmed else {}),
-    )
+    ended = replace(recovery, functions=tuple(functions), ended_at=event.at, result=result)
+    ended = replace(ended, verdicts=_decide_verdicts(ended, port, subtree.endpoints, state.without_callback))
     return _with_end(replace(state, without_callback=state.without_callback.difference(functions)), ended)
+
+
+def _decide_verdicts(
+    ended: KernelRecovery, port: Address, present: Collection[Address], without_callback: Collection[Address]
+) -> dict[Address, Verdict]:
+    assert ended.result is not None
+    # Without a callback a driver was not stopped, so only a reset harms it. It was not resumed either.
+    is_harmed = ended.result is Verdict.FAILED and ended.was_reset
+    verdicts = {
+        function: Verdict.REMOVED if function in ended.removed or function not in present else ended.result
+        for function in ended.functions
+        if is_harmed or function not in without_callback
+        if function in ended.removed or function not in ended.added
+    }
+    return verdicts or ({port: ended.result} if is_harmed else {})
 
 
 def _with_end(state: TrackerState, ended: KernelRecovery) -> TrackerState:

@@ -33,23 +33,26 @@ def evaluate_drivers(observation: HostObservation) -> Iterator[AuditFinding]:
     failed, stopped, recovering = ((), (), ()) if states is None else (states.failed, states.stopped, states.recovering)
     unknown = {} if states is None else {entry.function: entry for entry in states.unknown}
     error = observation.drivers_error or ("" if states is None else states.source_error)
-    # Those of a removed function do not matter. It still responds in a slot that is off, but has no power controller.
-    unregistered = observation.views.keys() - observation.devices.keys()
-    listed = unregistered | {address for address, device in observation.devices.items() if device.present}
-    for address in sorted(listed):
+    for address in _list_present_functions(observation):
         device = observation.devices.get(address)
         # The record is only a substitute: it outlasts a reset that has restarted the driver.
         if address in failed or (observation.drivers_error and device is not None and device.has_failed):
             yield make_driver_failure(address)
         elif address in unknown:
             yield make_unknown_result(unknown[address])
-        elif address in recovering or (device is not None and device.present and device.is_frozen):
+        elif address in recovering or (device is not None and device.is_frozen):
             yield make_finding(address, FROZEN_CHECK, Health.DEGRADED, "it is waiting for the end of a recovery")
         elif address in stopped:
             why = "its driver was stopped for a recovery, reset or hold, and has not started again"
             yield make_finding(address, DRIVER_STOPPED_CHECK, Health.FAILED, why, _RESTART_ADVICE.format(address))
         elif error and device is not None and device.driver:
             yield make_unknown(address, DRIVER_UNREAD_CHECK, f"its driver's state is unknown: {error}")
+
+
+def _list_present_functions(observation: HostObservation) -> list[Address]:
+    """Leave out removed functions: one still responds in a slot that is off, but has no power controller."""
+    unregistered = observation.views.keys() - observation.devices.keys()
+    return sorted(unregistered | {address for address, device in observation.devices.items() if device.present})
 
 
 def make_unknown_result(driver: UnknownDriver) -> AuditFinding:

@@ -12,6 +12,7 @@ from holdfast.services.fabric.leases import procedures
 from holdfast.services.fabric.protection import SlotProtection
 from holdfast.services.fabric.rescan_retries import RescanRetries
 from holdfast.services.fabric.takeovers import SlotTakeovers
+from holdfast.services.kernel.leases import KernelActivityLeases
 from holdfast.services.laboratory.simulation.generator import plan as plan_types
 from holdfast.services.laboratory.simulation.generator.campaign import run_seeds
 from holdfast.services.laboratory.simulation.generator.execute import run_plan
@@ -75,8 +76,15 @@ def test_p3_slow_recovery_keeps_the_card(monkeypatch: pytest.MonkeyPatch, firmwa
     async def always_idle(_: object, ports: Collection[Address], __: object) -> dict[Address, KernelActivity]:
         return dict.fromkeys(ports, KernelActivity.IDLE)
 
+    async def no_reply(*_: object) -> None:
+        return None
+
     plan = one_slot(CONTAIN, firmware_first=firmware_first)
     assert not broken_guarantees(plan)
+
+    # The lease of the kernel service defers hotplug too, but may come late.
+    monkeypatch.setattr(KernelActivityLeases, "try_open", no_reply)
+    assert "P3" not in broken_guarantees(plan)
 
     monkeypatch.setattr(SimulatedKernel, "get_recovery_activity", always_idle)
     assert "P3" in broken_guarantees(plan)

@@ -74,9 +74,11 @@ class KernelEventActor(Actor[KernelEvent]):
         """Publish a kernel event, and read again the devices and slots that it affects."""
         await self._run_or_schedule_rescan(lambda: self._handle_event(message))
 
-    def is_taken_from_kernel(self, port: Address) -> bool:
-        """Return whether Holdfast's own services drive the port and publish its events."""
-        return self._topology.control(port).hotplug is Owner.HOLDFAST
+    def is_taken_from_kernel(self, address: Address) -> bool:
+        """Return whether Holdfast's own services drive a port or the slot of a function, and publish its events."""
+        if self._topology.find(address) is None and (slot := self._find_slot_above(address)) is not None:
+            address = slot.address  # a late uevent must not change the record that hotplug keeps for the next function
+        return self._topology.control(address).hotplug is Owner.HOLDFAST
 
     async def read_slot_report(self, port: Address) -> SlotReport | None:
         """Read a slot's status; None if it is no slot or does not respond. Raises BusError, RefusedError."""

@@ -58,6 +58,10 @@ def one_slot(
     return SimulationPlan(seed=0, topology=machine, actions=actions, protect=protect)
 
 
+async def refuse(*_):
+    return make_refusal(Reason.POLICY, "sabotaged")
+
+
 def broken_guarantees(plan: SimulationPlan) -> set[str]:
     return {line.partition(":")[0] for line in run_plan(plan).violations}
 
@@ -76,14 +80,11 @@ def test_p3_slow_recovery_keeps_the_card(monkeypatch: pytest.MonkeyPatch, firmwa
     async def always_idle(_: object, ports: Collection[Address], __: object) -> dict[Address, KernelActivity]:
         return dict.fromkeys(ports, KernelActivity.IDLE)
 
-    async def no_reply(*_: object) -> None:
-        return None
-
     plan = one_slot(CONTAIN, firmware_first=firmware_first)
     assert not broken_guarantees(plan)
 
     # The lease of the kernel service defers hotplug too, but may come late.
-    monkeypatch.setattr(KernelActivityLeases, "try_open", no_reply)
+    monkeypatch.setattr(KernelActivityLeases, "try_open", refuse)
     assert "P3" not in broken_guarantees(plan)
 
     monkeypatch.setattr(SimulatedKernel, "get_recovery_activity", always_idle)
@@ -101,9 +102,6 @@ def test_p4_swapped_card_is_replaced(monkeypatch):
 
 @pytest.mark.parametrize("actions", [(PULL,), (CONTAIN, PULL)], ids=["idle", "during a recovery"])
 def test_p8_hotplug_hands_over_a_pulled_card(monkeypatch, actions):
-    async def refuse(*_):
-        return make_refusal(Reason.POLICY, "sabotaged")
-
     monkeypatch.setattr(WatchdogModel, "_is_pulled", lambda *_: False)
     plan = one_slot(*actions)
     assert not broken_guarantees(plan)
@@ -193,8 +191,8 @@ def test_p7_repeated_hand_over_is_not_applied_to_the_next_card(monkeypatch):
 def test_p2_card_that_did_not_respond_to_the_fabrics_rescan_is_protected_later(monkeypatch):
     insert = plan_types.HardwareInjection(at=5.0, inject=Inject(what=Injection.INSERT, target=PORT))
     contain_after_enumeration = msgspec.structs.replace(CONTAIN, at=5.16)
-    no_kernel_lease = plan_types.ServiceFault(at=0.0, service="kernel", for_s=20.0)  # its close would rescan
-    plan = one_slot(no_kernel_lease, PULL, insert, contain_after_enumeration, driver_delay_s=0.3)
+    monkeypatch.setattr(KernelActivityLeases, "try_open", refuse)  # the close of that lease would rescan
+    plan = one_slot(PULL, insert, contain_after_enumeration, driver_delay_s=0.3)
     assert not broken_guarantees(plan)
 
     monkeypatch.setattr(RescanRetries, "update", lambda *_: None)

@@ -108,7 +108,7 @@ class _Poll(Generic[V]):
         with self._lock:
             self._waiting -= 1
             if not self._waiting:
-                interval_s = self._interval_s if self._round is None else _RELIEF_INTERVAL_S
+                interval_s = max(self._interval_s if self._round is None else 0.0, _RELIEF_INTERVAL_S)
                 self._threads.executor.submit(self._run_thread, self._schedule_turn(interval_s))
             current = self._round = self._round or _Round(iter(self._reads), self._blocked_values.copy())
         started = time.thread_time()

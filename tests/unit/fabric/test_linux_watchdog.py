@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from holdfast.services.fabric.linux import poll_threads
 from holdfast.services.fabric.linux.protect import watchdog
 from holdfast.services.fabric.linux.protect.watchdog import Watchdog, WatchdogController
 from holdfast.shared.handover.slot import SysfsSlot
@@ -38,13 +39,14 @@ class SteppedWatchdog:
         monkeypatch.setattr(watchdog, "time", SimpleNamespace(monotonic=lambda: self._now))
         monkeypatch.setattr(watchdog.syslog, "syslog", lambda *_: None)
         monkeypatch.setattr(WatchdogController, "_start_process", lambda _: None)
+        monkeypatch.setattr(poll_threads, "_RELIEF_INTERVAL_S", FAR_S)  # a slow read is no blocked one
         self.arm = WatchdogController(tree.root, tree.root).arm
         self._watchdog = Watchdog(tree.root / "watchdog.json", tree.root)
 
     def poll(self, times: int) -> None:
         for _ in range(times):
             self._now += watchdog.POLL_INTERVAL_S
-            self._watchdog._poll()
+            self._watchdog._poll(0.0, lambda _: True)
             while self._watchdog._threads:
                 self._watchdog._threads.popitem()[1].join()
 

@@ -74,7 +74,7 @@ def test_several_blocked_functions_do_not_cost_an_interval_each(functions: Funct
     monkeypatch.setattr(poll_threads._Poll, "_schedule_turn", schedule)
     functions.blocked = {0, 1, 2, 3, 4}
     functions.threads.poll(functions.reads, 1000, lambda _: True).result(TIMEOUT_S)
-    assert intervals.count(1000) == 2
+    assert intervals[:7] == [1000, 1000] + [poll_threads._RELIEF_INTERVAL_S] * 5
 
 
 def test_slow_reads_lengthen_the_interval(functions: Functions, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -171,7 +171,7 @@ class Watchdog:
         orders = self._read_orders()
         return orders.slots != tuple(self._slots) or time.monotonic() >= orders.deadline
 
-    def _poll(self, interval_s: float = 0.0, is_done: Callable[[_Vacancies], bool] = lambda _: True) -> bool:
+    def _poll(self, interval_s: float, is_done: Callable[[_Vacancies], bool]) -> bool:
         """Poll until `is_done`, and start the hand-overs that are due. Return whether any slot needs the watchdog."""
         vacancies = self._read_vacancies(interval_s, is_done)
         orders = self._read_orders()
@@ -187,6 +187,10 @@ class Watchdog:
         if now < orders.deadline:
             self._idle_since = None
             return bool(orders.slots)
+        return self._return_overdue_slots(orders, vacancies, now)
+
+    def _return_overdue_slots(self, orders: _Orders, vacancies: Mapping[str, bool | None], now: float) -> bool:
+        """Start the hand-overs once the kernel is idle. Return whether any slot still lacks pciehp."""
         is_busy = now - orders.deadline < MAX_UNATTRIBUTED_WAIT_S and self._kernel_threads.is_any_recovering()
         self._idle_since = None if is_busy else self._idle_since or now
         # Bus numbers grow downwards. The deepest go first, because pciehp above them may remove them.

@@ -217,6 +217,7 @@ def _generate_recovery_series(rng: random.Random, topology: tuple[FunctionTomlTa
 def _generate_late_reads(rng: random.Random, around_s: float) -> Iterator[PlannedAction]:
     """Delay, freeze or flood each of the kernel's streams independently, and sometimes stop a service meanwhile."""
     at, for_s = max(0.0, around_s + rng.uniform(-1.0, 0.5)), rng.uniform(1.0, 8.0)
+    is_flooded = False
     for stream in StreamName:
         fault = StreamFault(at=at, stream=stream, for_s=for_s * rng.uniform(0.5, 1.0))
         match rng.choice(("none", "none", "none", "delay", "freeze", "flood")):
@@ -226,7 +227,10 @@ def _generate_late_reads(rng: random.Random, around_s: float) -> Iterator[Planne
                 yield msgspec.structs.replace(fault, frozen=True)
             case "flood":
                 yield msgspec.structs.replace(fault, noise_per_s=rng.choice((300, 1000)))
-    if random_chance(rng, 0.4):
+                is_flooded = True
+    if is_flooded and random_chance(rng, 0.4):  # a queue fills only while its consumer waits
+        yield ServiceFault(at=at, service="fabric", frozen=True, for_s=for_s)
+    elif random_chance(rng, 0.4):
         service = rng.choice(("kernel", "kernel", "fabric"))
         yield ServiceFault(at=at, service=service, frozen=random_chance(rng, 0.6), for_s=for_s)
 

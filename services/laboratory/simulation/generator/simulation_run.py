@@ -155,8 +155,12 @@ class SimulationRun:
     async def _check_health(
         self, kernel: SimulatedKernel | None, may_be_unknown: Collection[Address] = ()
     ) -> list[str]:
-        for process in self._host.processes.values():  # one that was restarted may not have updated its records yet
-            await process.wait_ready()
+        for name, process in self._host.processes.items():  # a restarted one may not have updated its records yet
+            try:
+                async with asyncio.timeout(_SETTLE_TIMEOUT_S):
+                    await process.wait_ready()
+            except TimeoutError:
+                return [f"progress: {name} does not become ready"]
         session = Session(MemoryBus(self._server), BusTarget("memory", _HOST_NAME))
         works = list_working_functions(self._host.machine, kernel)
         return await check_health(session, works, may_be_unknown)

@@ -11,11 +11,12 @@ enumerated again once it responds.
 
 import asyncio
 import contextlib
+import itertools
 import os
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeAlias
 
 import structlog
 
@@ -52,6 +53,8 @@ from .kernel import LinuxKernel
 from .native_control import detect_firmware_first, find_acpiphp_bridges, find_blocking_parameter, find_own_mode_obstacle
 from .poll_threads import PolledRead, PollThreads
 from .reset_inhibit import DisabledResetMap
+
+_SpanData: TypeAlias = Sequence[tuple[ConfigSpan, bytes]]
 
 _UEVENT_SETTLE_S: Final = 0.1  # each function of a card has its own uevent
 _DRIVER_UEVENT_ACTIONS: Final = frozenset({"bind", "unbind", "change"})  # they add or remove no function
@@ -158,11 +161,25 @@ class LinuxHardware:
         self, spans: Sequence[ConfigSpan], interval_s: float, is_done: Callable[[tuple[bytes, ...]], bool]
     ) -> tuple[bytes, ...]:
         """Read the spans in threads until `is_done` accepts the data. A read that is blocked returns RRS at once."""
-        return await asyncio.wrap_future(self._poll_threads.poll([*map(self._polled_read, spans)], interval_s, is_done))
+        spans_by_function: dict[Address, list[ConfigSpan]] = {}
+        for span in spans:
+            spans_by_function.setdefault(span.address, []).append(span)
+        blocked = {span: make_rrs_response(span) for span in spans}
+        last: tuple[tuple[_SpanData, ...] | None, tuple[bytes, ...]] = None, ()
 
-    def _polled_read(self, span: ConfigSpan) -> PolledRead[bytes]:
-        register = OpenRegister(self._config_path(span.address), span.offset, span.length)
-        return PolledRead(span.address, lambda: register.read() or self._read(span), make_rrs_response(span))
+        def join(values: tuple[_SpanData, ...]) -> tuple[bytes, ...]:
+            nonlocal last
+            if values != last[0]:  # rare on an idle host
+                data = blocked | dict(itertools.chain.from_iterable(values))
+                last = values, tuple(data[span] for span in spans)
+            return last[1]
+
+        reads = [self._make_polled_read(*item) for item in spans_by_function.items()]
+        return join(await asyncio.wrap_future(self._poll_threads.poll(reads, interval_s, lambda v: is_done(join(v)))))
+
+    def _make_polled_read(self, function: Address, spans: Sequence[ConfigSpan]) -> PolledRead[_SpanData]:
+        registers = [(span, OpenRegister(self._config_path(function), span.offset, span.length)) for span in spans]
+        return PolledRead(function, lambda: [(span, file.read() or self._read(span)) for span, file in registers], ())
 
     def _read(self, span: ConfigSpan) -> bytes:
         if span.offset >= CONFIG_SPACE_SIZE and self._is_read_only():

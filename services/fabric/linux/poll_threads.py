@@ -8,7 +8,8 @@ compares the values, and the caller is woken only for the result.
 A read blocks for up to a minute while the kernel resets the function, and a timer to detect that would be a second
 wake-up. Instead two threads take turns. One that finds the previous round unfinished continues it with the next read,
 and no thread starts a round before another is waiting behind it. A function is skipped while a read of it is in
-progress. So a blocked function ties up one thread, and the others miss at most one round.
+progress. So a blocked function ties up one thread, and the others miss at most one round. The value of a read that
+outlasts its round is used in the next one, so that a function that is always slow is still polled.
 
 The watchdog uses this module, so it imports only the standard library.
 """
@@ -20,7 +21,7 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 _MAX_THREADS: Final = 256  # created on demand, so about as many as there are blocked functions
 _RELIEF_INTERVAL_S: Final = 0.02  # in an unfinished round: a bus reset blocks all ports of a switch
@@ -32,7 +33,7 @@ V = TypeVar("V")
 
 
 class PolledRead(NamedTuple, Generic[V]):
-    """One read of a round."""
+    """The read of one function in a round."""
 
     function: Hashable
     call: Callable[[], V]
@@ -45,6 +46,7 @@ class PollThreads:
     def __init__(self) -> None:
         self.executor = ThreadPoolExecutor(_MAX_THREADS, thread_name_prefix="poll")
         self.lock_by_function = defaultdict[Hashable, threading.Lock](threading.Lock)
+        self.late_value_by_function: dict[Hashable, Any] = {}
         self.min_interval_s = 0.0
 
     def poll(
@@ -59,7 +61,7 @@ class PollThreads:
 
 @dataclass
 class _Round(Generic[V]):
-    pending: Iterator[tuple[int, threading.Lock, Callable[[], V]]]
+    pending: Iterator[tuple[int, threading.Lock, PolledRead[V]]]
     values: list[V]
     cpu_s: float = 0.0
 
@@ -78,8 +80,7 @@ class _Poll(Generic[V]):
         self._ended = ended = threading.Event()
         self.result.add_done_callback(lambda _: ended.set())
         self._threads, self._interval_s, self._is_done = threads, interval_s, is_done
-        self._reads = [(index, threads.lock_by_function[read.function], read.call) for index, read in enumerate(reads)]
-        self._blocked_values = [read.if_blocked for read in reads]
+        self._reads = [(index, threads.lock_by_function[read.function], read) for index, read in enumerate(reads)]
         self._lock = threading.Lock()  # for the following
         self._round: _Round[V] | None = None  # until its values are complete
         self._waiting = 0  # threads that have a turn scheduled
@@ -103,6 +104,10 @@ class _Poll(Generic[V]):
             with contextlib.suppress(InvalidStateError):
                 self.result.set_exception(error)
 
+    def _start_round(self) -> _Round[V]:
+        late = self._threads.late_value_by_function
+        return _Round(iter(self._reads), [late.pop(read.function, read.if_blocked) for _, _, read in self._reads])
+
     def _take_turn(self) -> float | None:
         """Start a round, or continue one. Return the time of this thread's next turn; None if it is not needed."""
         with self._lock:
@@ -110,12 +115,14 @@ class _Poll(Generic[V]):
             if not self._waiting:
                 interval_s = max(self._interval_s if self._round is None else 0.0, _RELIEF_INTERVAL_S)
                 self._threads.executor.submit(self._run_thread, self._schedule_turn(interval_s))
-            current = self._round = self._round or _Round(iter(self._reads), self._blocked_values.copy())
+            current = self._round = self._round or self._start_round()
         started = time.thread_time()
-        for index, lock, call in current.pending:
+        for index, lock, read in current.pending:
             if lock.acquire(blocking=False):
                 try:
-                    current.values[index] = call()
+                    current.values[index] = read.call()
+                    if self._round is not current:
+                        self._threads.late_value_by_function[read.function] = current.values[index]
                 finally:
                     lock.release()
         with self._lock:

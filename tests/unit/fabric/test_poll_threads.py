@@ -77,6 +77,21 @@ def test_several_blocked_functions_do_not_cost_an_interval_each(functions: Funct
     assert intervals[:7] == [1000, 1000] + [poll_threads._RELIEF_INTERVAL_S] * 5
 
 
+def test_p8_a_read_that_outlasts_every_round_is_delivered(functions: Functions) -> None:
+    def read_slowly() -> int:
+        round_ended.clear()
+        round_ended.wait()
+        return -1
+
+    round_ended = threading.Event()
+    functions.reads.append(PolledRead("slow", read_slowly, 0))
+    try:
+        assert functions.poll_until(lambda values: round_ended.set() or values[-1])[-1] == -1
+    finally:
+        round_ended.clear = round_ended.set
+        round_ended.set()
+
+
 def test_slow_reads_lengthen_the_interval(functions: Functions, monkeypatch: pytest.MonkeyPatch) -> None:
     cpu_clock = count(step=0.01)
     monkeypatch.setattr(poll_threads.time, "thread_time", lambda: next(cpu_clock))

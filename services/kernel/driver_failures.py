@@ -43,6 +43,7 @@ class DriverFailures:
     def __init__(self, kernel: HostKernel, confirmed_bindings: Mapping[Address, int], *, is_new_boot: bool) -> None:
         """Load the stored failures. `is_new_boot`: they are known to be those of an earlier boot."""
         self.confirmed_bindings = dict(confirmed_bindings)
+        self.stored_at: Final = kernel.state_stored_at(_FAILED_FILE)  # by an earlier process
         self._kernel = kernel
         self._seen_bindings: dict[Address, int] = {}  # not confirmed yet
         self._slow_rebinds: set[Address] = set()  # their call has timed out, but the kernel continues with it
@@ -55,6 +56,7 @@ class DriverFailures:
         except (OSError, ValueError) as error:
             _log.error("cannot read the list of failed drivers", why=str(error))
             self.on_results_lost(None, "the kernel service could not read its list of failed drivers")
+            store_state(kernel, _FAILED_FILE, self._failed)
         if is_new_boot:
             self._update(cleared=(*self._failed, *self._unknown))
         self._reread_bindings(None)

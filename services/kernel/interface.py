@@ -5,6 +5,7 @@ one contract.
 """
 
 from collections.abc import Iterable, Sequence
+from datetime import datetime
 from typing import Protocol, TypeVar
 
 from holdfast.shared.linux import RemovalBlocker, Uevent
@@ -91,6 +92,9 @@ class HostKernel(Protocol):
 
     def load_state(self, name: str) -> bytes | None:
         """Return what `store_state` has stored, usually in this boot; None if nothing. Raises OSError."""
+
+    def state_stored_at(self, name: str, /) -> datetime | None:
+        """Return when that was stored; None if it was not, or if the time is unknown."""
 
     def store_state(self, name: str, content: bytes) -> bool:
         """Store data atomically, for the next instance of the service. Log a failure, and return False."""

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import time
 from collections.abc import Iterable
+from datetime import UTC, datetime
 from typing import Final
 
 import structlog
@@ -109,6 +110,12 @@ class LinuxHost:
         try:
             return (self._run_dir / name).read_bytes()
         except FileNotFoundError:
+            return None
+
+    def state_stored_at(self, name: str) -> datetime | None:
+        try:
+            return datetime.fromtimestamp((self._run_dir / name).stat().st_mtime, UTC)
+        except OSError:
             return None
 
     def store_state(self, name: str, content: bytes) -> bool:

@@ -4,13 +4,14 @@ The checkpoint has the position in the log together with every recovery that has
 anything is published, so the next instance of the service neither misses a recovery nor reads one again.
 
 Without a checkpoint of this boot, the log that the kernel still has is read for the state of the drivers only. An
-earlier release may have published those recoveries.
+earlier release may have published those recoveries, and its list of failed drivers is newer than the records before it.
 """
 
 import asyncio
 import hashlib
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
+from datetime import datetime
 from typing import Final, Literal
 
 import msgspec
@@ -95,7 +96,7 @@ class RecoveryFollower:
         """Fold one event."""
         address, kernel = event.address, self._kernel
         assert address is not None
-        if event.kind is KernelEventType.FUNCTION_FOUND:
+        if event.kind is KernelEventType.FUNCTION_FOUND and not self._is_superseded(event.at):
             self.failures.on_function_found(address)
         port = kernel.find_recovery_port(address) if event.kind in tracker.ERROR_EVENT_TYPES else address
         endpoints = kernel.list_endpoints(port) if port and event.kind in tracker.SUBTREE_EVENT_TYPES else ()
@@ -131,11 +132,19 @@ class RecoveryFollower:
             self._store_and_report()
 
     def mark_done(self, sequence: int, **fields: bool) -> None:
-        """Record that an ended recovery has been published, or needs no repair. Forget it after both."""
+        """Record that an ended recovery has been published, or needs no repair."""
         if (recovery := self.state.find(sequence)) is not None:
-            recovery = msgspec.structs.replace(recovery, **fields)
-            self.state = self.state.without(sequence) if recovery.is_done else self.state.with_recovery(recovery)
+            self.state = self.state.with_recovery(msgspec.structs.replace(recovery, **fields))
             self._store()
+
+    def forget(self, sequence: int) -> None:
+        """Forget a recovery for which the next instance of the service would have nothing to do."""
+        self.state = self.state.without(sequence)
+        self._store()
+
+    def _is_superseded(self, logged_at: datetime | None) -> bool:
+        stored_at = self.failures.stored_at
+        return self.is_looking_back and stored_at is not None and logged_at is not None and logged_at < stored_at
 
     def _set_state(self, state: TrackerState) -> None:
         was_running = {recovery.sequence: recovery.is_running for recovery in self.state.recoveries}
@@ -143,7 +152,7 @@ class RecoveryFollower:
         for recovery in state.recoveries:
             if was_running.get(recovery.sequence) is recovery.is_running:
                 continue
-            if not recovery.is_running:
+            if not (recovery.is_running or self._is_superseded(recovery.ended_at)):
                 self.failures.on_recovery_ended(recovery)
             if self.is_looking_back and not recovery.is_running:
                 self.state = self.state.with_recovery(msgspec.structs.replace(recovery, is_published=True))

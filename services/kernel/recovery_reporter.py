@@ -5,6 +5,7 @@ a restart: an event has the same id then, and the coordinator decides about a se
 """
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
@@ -64,6 +65,8 @@ class RecoveryReporter:
         self._recoveries = recoveries
         self._catch_up = catch_up
         self._progress_by_sequence: dict[int, _Progress] = {}
+        self._last_sequence_by_port: dict[Address, int] = {}
+        self._open_locks = defaultdict[Address, asyncio.Lock](asyncio.Lock)
         self._new: asyncio.Queue[_Progress] = asyncio.Queue()
         settings = context.settings
         self._has_second_stage = settings.mode is Mode.PROTECT and settings.second_stage is not OnOffSetting.OFF
@@ -76,6 +79,7 @@ class RecoveryReporter:
             suffix = self._recoveries.make_id(recovery, "lease", LEASE_ID_SUFFIX_BYTES)
             progress = _Progress(recovery.sequence, make_lease_id(recovery.port, suffix), is_resumed)
             self._progress_by_sequence[recovery.sequence] = progress
+            self._last_sequence_by_port[recovery.port] = recovery.sequence
             self._new.put_nowait(progress)
             if not (is_resumed or recovery.is_published):
                 self._context.log.info(
@@ -105,6 +109,10 @@ class RecoveryReporter:
                 tasks.create_task(self._publish_start_and_end(progress, recovery))
             await self._wait_for_end(progress)
         self._recoveries.mark_done(progress.sequence, may_need_repair=False)
+        # Until the device records are written, a successor would have to write them.
+        while self._recoveries.channel_changes and self._is_last_at_port(recovery):  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_S)
+        self._recoveries.forget(progress.sequence)
         del self._progress_by_sequence[progress.sequence]
 
     async def _wait_for_end(self, progress: _Progress) -> None:
@@ -137,8 +145,7 @@ class RecoveryReporter:
             why=None if recovery.result else "its result is not in the kernel log",
         )
         self._publish(recovery, closed, progress.lease_id)
-        # Until the events are stored and the device records are written, a successor would have to repeat that.
-        while self._context.bus.statistics().events_pending or self._recoveries.channel_changes:  # noqa: ASYNC110
+        while self._context.bus.statistics().events_pending:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
         self._recoveries.mark_done(progress.sequence, is_published=True)
 
@@ -161,13 +168,15 @@ class RecoveryReporter:
 
         def is_needed() -> bool:
             # Closing a lease makes the fabric read the port again, which must follow the last recovery of a series.
-            others = (other.sequence for other in self._recoveries.state.recoveries if other.port == recovery.port)
-            return self._needs_lease(progress) or max(others, default=0) <= recovery.sequence
+            return self._needs_lease(progress) or self._is_last_at_port(recovery)
 
         while is_needed():
             cause = recovery.cause or _UNKNOWN_CAUSE
             command = self._leases.make_open_command(recovery.port, Priority.RECOVERY, cause, lease_id)
-            reply = await self._leases.try_open(command)
+            async with self._open_locks[recovery.port]:  # or a series would queue up while the fabric is down
+                if not is_needed():
+                    break
+                reply = await self._leases.try_open(command)
             if not progress.first_reply.done():
                 progress.first_reply.set_result(reply)
             lease_id = command.id
@@ -200,6 +209,9 @@ class RecoveryReporter:
             if progress.ended.is_set() and is_due():
                 is_decided = await request_second_stage(self._context, handle, is_due)
         return is_decided or not self._needs_lease(progress)
+
+    def _is_last_at_port(self, recovery: KernelRecovery) -> bool:
+        return self._last_sequence_by_port[recovery.port] == recovery.sequence
 
     def _needs_lease(self, progress: _Progress) -> bool:
         recovery = self._recoveries.state.find(progress.sequence)

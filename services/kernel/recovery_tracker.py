@@ -64,7 +64,7 @@ class KernelRecovery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
     @property
     def is_done(self) -> bool:
-        """Whether it can be forgotten."""
+        """Whether it has been published, and needs no repair."""
         return self.is_published and not self.may_need_repair
 
 

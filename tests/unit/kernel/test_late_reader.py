@@ -2,6 +2,8 @@
 
 import asyncio
 import itertools
+import json
+import os
 import signal
 
 import pytest
@@ -265,3 +267,67 @@ async def test_nvme_controller_that_died_after_a_successful_recovery_is_failed(r
     for state, health in (("live", "healthy"), ("dead", "failed")):
         (controller / "state").write_text(f"{state}\n")
         assert await rig.read_health() == health
+
+
+def store_failures_of_an_earlier_release(rig, *functions):
+    file = rig.settings.run_dir / "failed-drivers.json"
+    file.parent.mkdir()
+    file.write_text(json.dumps({str(one): (rig.sysfs_dir(one) / "driver").lstat().st_ino for one in functions}))
+    os.utime(file, (wall_clock().timestamp(),) * 2)
+
+
+@pytest.mark.parametrize("result", [None, "failed", "successful"])
+async def test_upgrade_keeps_a_failure_that_is_newer_than_the_log(stopped_rig, result):
+    stopped_rig.messages.printk(f"pci {CARD}: [144d:a808] type 00 class 0x010802")
+    if result:
+        stopped_rig.log(CONTAINED, f"AER: device recovery {result}")
+    await asyncio.sleep(1)
+    store_failures_of_an_earlier_release(stopped_rig, CARD)
+    await stopped_rig.start()
+    assert await stopped_rig.read_health() == "failed"
+
+
+@pytest.mark.parametrize(("fails_again", "health"), [(False, "healthy"), (True, "unknown")])
+async def test_upgrade_of_a_repaired_host_reads_only_later_failures(stopped_rig, fails_again, health):
+    await recover(stopped_rig)
+    stopped_rig.bind()
+    await asyncio.sleep(1)
+    store_failures_of_an_earlier_release(stopped_rig)
+    await asyncio.sleep(1)
+    if fails_again:
+        await recover(stopped_rig)
+    await stopped_rig.start()
+    assert await stopped_rig.read_health() == health
+
+
+async def test_series_of_recoveries_does_not_queue_up_while_the_fabric_is_down(rig):
+    await rig.host.processes["fabric"].stop(10)
+    for _ in range(150):
+        rig.log(CONTAINED, RECOVERED)
+        await asyncio.sleep(0.1)
+    await asyncio.sleep(15)
+    assert len(list_recorded(rig)) == 150
+    assert len(json.loads((rig.settings.run_dir / "recoveries.json").read_text())["tracker"]["recoveries"]) == 1
+
+
+async def test_recovery_is_not_published_again_although_its_devices_were_not_recorded(rig):
+    await rig.process.stop(10)
+    await rig.host.processes["fabric"].stop(10)
+    rig.spawn_kernel_service()
+    await recover(rig)
+    await asyncio.sleep(30)
+    await rig.process.stop(10)
+    await rig.host.launch_service("fabric").wait_ready()
+    await rig.start_kernel_service()
+    await asyncio.sleep(10)
+    assert len(rig.events_of(EventType.RECOVERY_CLOSED)) == 1
+
+
+async def test_damaged_list_of_failures_is_replaced(rig):
+    await rig.process.stop(10)
+    (rig.settings.run_dir / "failed-drivers.json").write_text("")
+    await rig.start_kernel_service()
+    (rig.settings.run_dir / "unknown-drivers.json").unlink()
+    await rig.process.stop(10)
+    await rig.start_kernel_service()
+    assert await rig.read_health() == "healthy"

@@ -73,6 +73,9 @@ class SimulatedHostKernel:
     def load_state(self, name: str) -> bytes | None:
         return self._kernel.state_files.get(name)
 
+    def state_stored_at(self, _name: str, /) -> None:
+        return None  # only an upgrade needs it
+
     def store_state(self, name: str, content: bytes) -> bool:
         self._kernel.state_files[name] = content
         return True

@@ -8,7 +8,6 @@ that an interrupt is delivered, or that any function exists. A read that is not 
 §2.3.2).
 """
 
-import asyncio
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
@@ -239,13 +238,3 @@ class Hardware(Protocol):
 
     async def run(self, listener: HardwareEventListener) -> None:
         """Keep the connection to the hardware until cancelled, and report its events, HardwareAvailable first."""
-
-
-async def poll_by_reading(
-    hardware: Hardware, spans: Sequence[ConfigSpan], interval_s: float, is_done: Callable[[tuple[bytes, ...]], bool]
-) -> tuple[bytes, ...]:
-    """Implement `Hardware.poll` for hardware whose reads never block."""
-    while True:
-        await asyncio.sleep(interval_s)
-        if is_done(data := await hardware.read(*spans)):
-            return data

@@ -28,9 +28,9 @@ from .interface import (
     HardwareLost,
     HostInfo,
     InterruptRaised,
-    poll_by_reading,
 )
 from .no_kernel import NoKernel
+from .simple_poll import poll_by_reading
 
 _READ_CHUNK_BYTES: Final = 1 << 16
 _IRQ_MESSAGE_TYPE: Final = "irq"

@@ -17,9 +17,9 @@ from holdfast.services.fabric.hardware.interface import (
     HostInfo,
     InterruptRaised,
     PortServiceBound,
-    poll_by_reading,
 )
 from holdfast.services.fabric.hardware.no_kernel import NoKernel
+from holdfast.services.fabric.hardware.simple_poll import poll_by_reading
 from holdfast.services.fabric.linux.linux_hardware import make_rrs_response
 from holdfast.services.machine.machine import Machine
 from holdfast.shared.linux import Uevent

@@ -9,8 +9,9 @@ from typing import Any
 
 import structlog
 
-from holdfast.services.fabric.hardware.interface import ConfigSpan, ConfigWrite, HostInfo, poll_by_reading
+from holdfast.services.fabric.hardware.interface import ConfigSpan, ConfigWrite, HostInfo
 from holdfast.services.fabric.hardware.no_kernel import NoKernel
+from holdfast.services.fabric.hardware.simple_poll import poll_by_reading
 from holdfast.services.fabric.leases.procedures import ProcedureAborted, run_procedure_step
 from holdfast.services.fabric.ledger.ledger import Ledger
 from holdfast.services.fabric.ledger.storage import LedgerFile

@@ -29,7 +29,7 @@ from .interface import HostKernel
 from .recovery_tracker import KernelRecovery, Subtree, TrackerState
 from .state_files import load_state, store_state
 
-_CHECKPOINT_FILE: Final = "recoveries.json"
+CHECKPOINT_FILE: Final = "recoveries.json"
 _POSITION_STORE_DELAY_S: Final = 1.0  # for records that change nothing else; reading them again does no harm
 _SALT_BYTES: Final = 12
 _GAP_REASON: Final = "the kernel log has overflowed, so the result of a recovery may have been lost"
@@ -60,9 +60,9 @@ class RecoveryFollower:
         self._store_timer: asyncio.TimerHandle | None = None
         stored, is_damaged = None, False
         try:
-            stored = load_state(kernel, _CHECKPOINT_FILE, Checkpoint)
+            stored = load_state(kernel, CHECKPOINT_FILE, Checkpoint)
         except (OSError, ValueError) as error:
-            _log.error("cannot read the position in the kernel log", file=_CHECKPOINT_FILE, why=str(error))
+            _log.error("cannot read the position in the kernel log", file=CHECKPOINT_FILE, why=str(error))
             is_damaged = True
         is_new_boot = stored is not None and stored.boot_id != kernel.boot_id
         self.is_looking_back = stored is None or is_new_boot
@@ -180,4 +180,4 @@ class RecoveryFollower:
             tracker=self.state,
             confirmed_bindings=self.failures.confirmed_bindings,
         )
-        store_state(self._kernel, _CHECKPOINT_FILE, checkpoint)
+        store_state(self._kernel, CHECKPOINT_FILE, checkpoint)

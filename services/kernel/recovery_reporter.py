@@ -186,7 +186,7 @@ class RecoveryReporter:
                     return
                 # Hotplug gets time to enumerate the card again, which any lease of the kernel defers.
                 await self._pause(progress, self._context.settings.reconcile_s if progress.ended.is_set() else _POLL_S)
-            elif reply is None or _is_temporary(reply):
+            elif reply is None or _is_temporary(reply) or (_is_below(reply, recovery) and self._needs_lease(progress)):
                 await self._pause(progress, backoff.next_delay_s())
                 if reply is None and not is_needed():
                     await self._leases.abandon(command.id)
@@ -227,6 +227,11 @@ class RecoveryReporter:
 
 def _is_recent(recovery: KernelRecovery) -> bool:
     return (wall_clock() - recovery.started_at).total_seconds() < _RECENT_S
+
+
+def _is_below(refusal: Refused, recovery: KernelRecovery) -> bool:
+    """Return whether the lease in the way has only a part of the subtree, so that its holder does not restore the rest."""
+    return refusal.lease is not None and Address.parse(refusal.lease.port).bus > recovery.port.bus
 
 
 def _is_temporary(refusal: Refused) -> bool:

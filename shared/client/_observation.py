@@ -120,12 +120,14 @@ async def _read_once(session: Session) -> HostReading:
 
     def make_view(function: Function) -> FunctionView:
         address, record = function.address, devices.get(function.address)
-        is_kernel_slot = topology.control(address).hotplug is not Owner.HOLDFAST
+        control, has_pciehp = topology.control(address), PortService.HOTPLUG in bound.get(address, PortService(0))
+        is_kernel_slot = control.hotplug is not Owner.HOLDFAST
+        is_polled = control.is_protected and not has_pciehp  # a recovery may restore enable bits, which have no effect
         is_asleep = topology.has_kernel and values[address].get(PM_CONTROL, 0) & PM_POWER_STATE != 0
         image = ConfigImage(
             address,
             b"",
-            has_hotplug_driver=PortService.HOTPLUG in bound.get(address, PortService(0)) if is_kernel_slot else None,
+            has_hotplug_driver=has_pciehp if is_kernel_slot or is_polled else None,
             driver=None if record is None else record.driver,
             hotplug_driver_unbound=address in unbound,
             is_suspended=is_asleep and address not in unbound,  # pciehp stays unbound when the port resumes

@@ -5,6 +5,9 @@ import contextlib
 from functools import partial
 from typing import Final
 
+import msgspec
+
+from holdfast.services.kernel.recoveries import CHECKPOINT_FILE, Checkpoint
 from holdfast.services.laboratory.simulation.invariants.final_state import list_open_work
 from holdfast.services.laboratory.simulation.invariants.history import check_history
 from holdfast.services.laboratory.simulation.invariants.kernel import (
@@ -24,6 +27,7 @@ from holdfast.services.laboratory.simulation.loop import SimulatedLoop
 from holdfast.services.machine.topology.specs import InvalidHardwareError
 from holdfast.shared.linux import Uevent
 from holdfast.shared.pcie import Address
+from holdfast.shared.protocol import from_builtins
 from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.protocol.requests import Inject, Injection
 from holdfast.shared.runtime import cancel_and_wait
@@ -201,4 +205,11 @@ class KernelModeRun(SimulationRun):
             *check_registry_matches_kernel(self._kernel, state.registry),
             *(() if self._may_log_have_overflowed() else check_recoveries_recorded(self._kernel, self.iter_events())),
             *(() if self._kernel.is_idle else ("progress: the kernel is still busy",)),
+            *self._list_unfinished_recoveries(),
         ]
+
+    def _list_unfinished_recoveries(self) -> list[str]:
+        """Return those for which the kernel service may still open a lease."""
+        stored = self._kernel.state_files.get(CHECKPOINT_FILE)
+        recoveries = () if stored is None else from_builtins(msgspec.json.decode(stored), Checkpoint).tracker.recoveries
+        return [f"progress: the kernel service has not finished the recovery of {item.port}" for item in recoveries]

@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
+from holdfast.services.laboratory.simulation.kernel.devices import KernelPciDevice
 from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
 from holdfast.services.machine.machine import Machine
 from holdfast.shared.client import HostReading, Session, read_host
@@ -24,8 +25,9 @@ def list_working_functions(machine: Machine, kernel: SimulatedKernel | None) -> 
     """Return for each installed endpoint function whether it works: it responds, and its driver is using it.
 
     The kernel model leaves open whether a bound driver copes with a swapped card, with a reset that it was not notified
-    of although the config space was restored, or with a non-fatal error whose recovery failed. Those are omitted, and so is a
-    function below a switch port that the kernel has never enumerated, because nothing on the host shows it.
+    of although the config space was restored, with a non-fatal error whose recovery failed, or with being resumed by one
+    recovery while another one fails. Those are omitted, and so is a function below a switch port that the kernel has never
+    enumerated, because nothing on the host shows it.
     """
     reachable = frozenset(machine.enumerate_addresses())
     works = {}
@@ -44,9 +46,13 @@ def list_working_functions(machine: Machine, kernel: SimulatedKernel | None) -> 
                 works[address] = True
         elif device.driver is None or device.is_stopped or kernel.devices.has_lost_bars(device):
             works[address] = False
-        elif device.function is function and not (device.has_missed_reset or device.was_left_waiting):
+        elif device.function is function and not _is_undecided(device):
             works[address] = True
     return works
+
+
+def _is_undecided(device: KernelPciDevice) -> bool:
+    return device.has_missed_reset or device.was_left_waiting or device.recovery_failed
 
 
 async def check_health(
@@ -107,6 +113,8 @@ def _compare_with_dump(reading: HostReading, dump: HostDump) -> Iterator[str]:
     evaluation = reading.evaluation
     live = _select_comparable((*evaluation.findings, *(entry.finding for entry in evaluation.explained)))
     dumped = _select_comparable(evaluate(observe_dump(dump)).findings)
+    # Nor does it show that a slot is polled, and so needs no interrupt.
+    dumped -= {(str(port.function.address), "masked") for port in reading.observation.ports if port.is_protected}
     yield from (f"health: only the live host has {check} at {function}" for function, check in sorted(live - dumped))
     yield from (f"health: only the dump has {check} at {function}" for function, check in sorted(dumped - live))
 

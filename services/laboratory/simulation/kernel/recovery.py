@@ -96,7 +96,7 @@ class ErrorRecoveryModel:
                 bridge, DriverStep.SLOT_RESET if frozen else DriverStep.MMIO_ENABLED
             )
         if succeeded:
-            await self._call_drivers_below(bridge, DriverStep.RESUME)
+            await self._call_drivers_below(bridge, DriverStep.RESUME, frozen=frozen)
         else:
             self.failed_at_by_port[bridge.address] = asyncio.get_running_loop().time()
             for device in (*affected, *self._devices.devices_below(bridge.address)):
@@ -131,7 +131,8 @@ class ErrorRecoveryModel:
             if step is DriverStep.ERROR_DETECTED and (self._has_new_uevents or not frozen):
                 messages.send_uevent("change", device.address, ERROR_EVENT="BEGIN_RECOVERY")
             if step is DriverStep.RESUME:
-                device.is_stopped = device.recovery_failed = False
+                device.is_stopped = False
+                device.recovery_failed &= not frozen  # otherwise slot_reset has restored it
                 messages.send_uevent("change", device.address, ERROR_EVENT="SUCCESSFUL_RECOVERY")
         if step is not DriverStep.SLOT_RESET:
             return True

@@ -12,6 +12,7 @@ The client is revoked before the lease is changed, so a frozen client that resum
 """
 
 import asyncio
+from collections.abc import Callable
 from typing import Final
 
 import structlog
@@ -46,12 +47,14 @@ class LeaseExpiry:
         activity: HeartbeatTracker,
         clients: HoldClientTracker,
         grace_s: float,
+        on_closed: Callable[[], None],
     ) -> None:
         self._executor = executor
         self._procedures = procedures
         self._activity = activity
         self._clients = clients
         self._grace_s = grace_s
+        self._on_closed = on_closed
         self._expiry_tasks: dict[str, asyncio.Task[None]] = {}
 
     async def run(self, hardware_available: asyncio.Event) -> None:
@@ -125,6 +128,7 @@ class LeaseExpiry:
         async with self._executor.locks.lock_subtree_of(lease.port):
             closed = await self._executor.run_command(close_lease(self._executor.state, Close(token=token), lease.role))
             self._executor.sync_and_publish()
+            self._on_closed()
         if isinstance(closed, Refused):
             _log.warning(
                 "cannot close an expired lease; will retry", lease=lease.id, reason=closed.reason, why=closed.message

@@ -17,7 +17,7 @@ from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.pcie import registers as r
 from holdfast.shared.protocol import Reason, make_refusal
 from holdfast.shared.protocol.events import IgnoreReason, LinkUp, SlotDeferred, SlotNotReady
-from holdfast.shared.protocol.fabric import Role
+from holdfast.shared.protocol.fabric import KernelActivity, Role
 from holdfast.shared.protocol.requests import Cause, SlotState
 
 from .kernel_recovery import apply_kernel_recovery_table, find_outdated_devices, next_sample_delay_s
@@ -94,8 +94,24 @@ def _decide_blocked_slot(context: SlotDecisionInputs) -> SlotDecision | None:
         return None
     if not context.observation.is_taken_from_pciehp:  # pciehp defers nothing
         return _replace(decision, events=tuple(e for e in decision.events if not isinstance(e, SlotDeferred)))
+    if _is_vacant_and_held_down(context):
+        return _return_to_pciehp(decision, context)
     delay_s = next_sample_delay_s(context.slot, context.observation)
     return decision if delay_s is None else _replace(decision, reconcile_at=context.now + delay_s)
+
+
+def _is_vacant_and_held_down(context: SlotDecisionInputs) -> bool:
+    """Return whether a slot has no device to protect, and stays contained or disabled. A lease may have left it so."""
+    observation, port = context.observation, context.observation.port.address
+    is_in_use = (
+        observation.covering_lease(port) or observation.covering_quarantine(port) or observation.lease_list.delays
+    )
+    return (
+        context.row.result is SlotAction.DEFER
+        and bool(observation.held_down_reasons)
+        and observation.lease_list.kernel_activity is KernelActivity.IDLE
+        and not (is_in_use or context.slot.is_occupied or observation.topology.children(port))
+    )
 
 
 def _decide_free_slot(context: SlotDecisionInputs) -> SlotDecision:

@@ -250,14 +250,15 @@ class KernelEventActor(Actor[KernelEvent]):
         return complete
 
     async def _refresh_topology(self) -> None:
-        """Read the topology, and follow slots that have moved between pciehp and the hotplug service."""
+        """Read the topology, and follow slots that are gone, or have moved between pciehp and the hotplug service."""
         topology = await self._fabric.read_topology()
         if not {*(self._topology.owned_ports or ())} <= {*(topology.owned_ports or ())}:
             await self._devices.reload_registry()
         self._topology = topology
-        for port in [slot for slot in self._slot_snapshot_by_port if topology.control(slot).hotplug is Owner.HOLDFAST]:
-            del self._slot_snapshot_by_port[port]
-            self._leases.set_slot_operation(port, in_progress=False)
+        for port in tuple(self._slot_snapshot_by_port):
+            if topology.find(port) is None or topology.control(port).hotplug is Owner.HOLDFAST:
+                del self._slot_snapshot_by_port[port]
+                self._leases.set_slot_operation(port, in_progress=False)
 
     def _find_slot_above(self, address: Address) -> Function | None:
         """Return the port itself or the nearest slot above it, by bus number since the function may be gone."""

@@ -75,11 +75,12 @@ class RecoveryReporter:
 
     def on_change(self, recovery: KernelRecovery, *, is_resumed: bool = False) -> None:
         """Handle the start or the end of a recovery."""
+        last = self._last_sequence_by_port
+        last[recovery.port] = max(recovery.sequence, last.get(recovery.port, 0))
         if recovery.sequence not in self._progress_by_sequence:
             suffix = self._recoveries.make_id(recovery, "lease", LEASE_ID_SUFFIX_BYTES)
             progress = _Progress(recovery.sequence, make_lease_id(recovery.port, suffix), is_resumed)
             self._progress_by_sequence[recovery.sequence] = progress
-            self._last_sequence_by_port[recovery.port] = recovery.sequence
             self._new.put_nowait(progress)
             if not (is_resumed or recovery.is_published):
                 self._context.log.info(
@@ -131,7 +132,9 @@ class RecoveryReporter:
 
     async def _publish_start_and_end(self, progress: _Progress, recovery: KernelRecovery) -> None:
         reply = await progress.first_reply
-        blocker = reply.lease if isinstance(reply, Refused) and not _is_temporary(reply) else None
+        blocker = None
+        if isinstance(reply, Refused) and not (_is_temporary(reply) or _is_below(reply, recovery)):
+            blocker = reply.lease
         inside = blocker.id if blocker is not None and (recovery.is_running or _is_recent(recovery)) else None
         started = RecoveryStarted(functions=recovery.functions, holder=KERNEL_HOLDER_NAME, enclosing_lease=inside)
         self._publish(recovery, started, progress.lease_id)

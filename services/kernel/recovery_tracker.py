@@ -187,6 +187,7 @@ def _end_with_result(state: TrackerState, event: KernelEvent, subtree: Subtree) 
     )
     if candidates:
         recovery = replace(candidates[0], duration_s=round(event.kernel_time_s - candidates[0].started_s, 3))
+        recovery = recovery if recovery.is_port_known else replace(recovery, port=port)
     else:
         causes = dict(state.unlogged_cause_by_port)
         recovery = _make_recovery(event, subtree, causes.get(port))

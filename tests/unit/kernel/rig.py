@@ -77,7 +77,6 @@ class KernelRig:
         """Start new streams."""
         started = self.loop.now
         self.messages = KernelMessages(lambda: self.loop.now - started)
-        self.messages.printk("Linux version 6.1.0")
         (self.root / "proc/sys/kernel/random").mkdir(parents=True, exist_ok=True)
         (self.root / "proc/sys/kernel/random/boot_id").write_text(boot_id)
 

@@ -163,7 +163,7 @@ class SimulationRun:
                 return [f"progress: {name} does not become ready"]
         session = Session(MemoryBus(self._server), BusTarget("memory", _HOST_NAME))
         works = list_working_functions(self._host.machine, kernel)
-        return await check_health(session, works, may_be_unknown)
+        return await check_health(session, works, may_be_unknown, registry_lost=bool(self._server.incarnation))
 
     def iter_events(self) -> Iterator[Event]:
         """Iterate over all events that were ever stored, each once."""

@@ -13,6 +13,7 @@ from holdfast.shared.evaluator.evaluate import evaluate
 from holdfast.shared.evaluator.findings import AuditFinding
 from holdfast.shared.evaluator.image import ConfigImage, HostDump
 from holdfast.shared.evaluator.leases import is_at_or_below
+from holdfast.shared.evaluator.observation import HostPort
 from holdfast.shared.evaluator.ports import AssessedPort
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address
@@ -56,21 +57,34 @@ def _is_undecided(device: KernelPciDevice) -> bool:
 
 
 async def check_health(
-    session: Session, works: Mapping[Address, bool], may_be_unknown: Collection[Address] = ()
+    session: Session,
+    works: Mapping[Address, bool],
+    may_be_unknown: Collection[Address] = (),
+    *,
+    registry_lost: bool = False,
 ) -> list[str]:
     """Compare the evaluator's result with the truth, and with its result for a dump of the same host.
 
     `may_be_unknown`: the functions about which the kernel log, as far as it was read in time, is not conclusive.
+    `registry_lost`: a card that the kernel has powered off may then look like one that it has never powered on.
     """
     reading = await read_host(session)
     addresses = list(reading.observation.views)
     dump = HostDump(tuple(map(ConfigImage, addresses, await session.dump(addresses))))
+    if registry_lost:
+        off = [port.function for port in reading.observation.ports if _is_off_without_records(port, reading)]
+        works = {address: value for address, value in works.items() if not any(port.routes_to(address) for port in off)}
     needlessly_unknown = (
         f"health: {finding.function} has no reason to be unknown: {finding.description}"
         for finding in reading.evaluation.findings
         if finding.check == RESULT_UNKNOWN_CHECK and Address.parse(finding.function) not in may_be_unknown
     )
     return [*_compare_with_machine(reading, works), *needlessly_unknown, *_compare_with_dump(reading, dump)]
+
+
+def _is_off_without_records(port: HostPort, reading: HostReading) -> bool:
+    has_records = any(device.port == port.function.address for device in reading.observation.devices.values())
+    return port.view is not None and not (port.view.powered or port.is_owned or has_records)
 
 
 def _compare_with_machine(reading: HostReading, works: Mapping[Address, bool]) -> Iterator[str]:

@@ -90,6 +90,7 @@ class KernelMessages:
     def __init__(self, clock: Callable[[], float]) -> None:
         self.clock = clock
         self.kmsg = MessageBuffer[str](clock)
+        self.kmsg.append(f"{_INFO_PRIORITY},0,0,-;Linux version 6.1.0")  # a kernel's log is never empty
         self.uevents = MessageBuffer(clock, lost=Uevent(ACTION_EVENTS_LOST))
         self.trace = MessageBuffer[str](clock)
         self.buffers: Final[dict[StreamName, MessageBuffer[Any]]] = {

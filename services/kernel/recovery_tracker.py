@@ -47,6 +47,7 @@ class KernelRecovery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     containment: ContainmentEntered | None = None
     is_port_known: bool = True  # otherwise its bus was gone when the log was read, and `port` is the source
     was_reset: bool = False
+    is_concurrent: bool = False  # with another at its port; the log does not show which result is whose
     may_have_ended: bool = False  # records were lost while it ran
     removed: frozenset[Address] = frozenset()  # by pciehp, while it ran
     added: frozenset[Address] = frozenset()  # while it ran
@@ -162,7 +163,8 @@ def _list_running(state: TrackerState, port: Address) -> list[KernelRecovery]:
 def _start_or_join(state: TrackerState, new: KernelRecovery, event: KernelEvent) -> TrackerState:
     """Start a recovery, unless the one that runs at the port may be the only one for this error."""
     for earlier in _list_running(state, new.port):
-        if earlier.may_have_ended or earlier.cause is new.cause is Cause.DPC:  # a port has one DPC thread
+        is_same_thread = earlier.cause is new.cause is Cause.DPC  # a port has one DPC thread
+        if earlier.may_have_ended or (is_same_thread and not earlier.is_concurrent):
             state = end_without_result(state, earlier, new.started_at)
     running, is_error_of_port = _list_running(state, new.port), new.source == new.port and new.cause is not Cause.DPC
     if is_error_of_port and any(recovery.cause is Cause.DPC for recovery in running):
@@ -173,7 +175,14 @@ def _start_or_join(state: TrackerState, new: KernelRecovery, event: KernelEvent)
     is_joined = bool(running) and not is_certain
     if new.cause is not None and (is_joined or new.cause is Cause.AER_NONFATAL):
         state = replace(state, unlogged_cause_by_port={**state.unlogged_cause_by_port, new.port: new.cause})
-    return state if is_joined else state.with_recovery(new)
+    return state if is_joined else _with_start(state, new, running)
+
+
+def _with_start(state: TrackerState, new: KernelRecovery, running: Collection[KernelRecovery]) -> TrackerState:
+    """Store a new recovery. Its result may be taken for that of one that is `running`, which so shares its reset."""
+    for earlier in running:
+        state = state.with_recovery(replace(earlier, is_concurrent=True, was_reset=earlier.was_reset or new.was_reset))
+    return state.with_recovery(replace(new, is_concurrent=bool(running)))
 
 
 def _end_with_result(state: TrackerState, event: KernelEvent, subtree: Subtree) -> TrackerState:

@@ -270,7 +270,8 @@ class KernelEventActor(Actor[KernelEvent]):
         """Publish a slot's changes, and keep polling while the kernel is working on it."""
         removal_blocked = self._deadlock_guard.guard_removal_in_progress(port.address)
         view, _ = await self._read_port_and_lease(port)
-        if view is None:
+        if view is None:  # a port that does not respond may never show the end of an operation
+            self._leases.set_slot_operation(port.address, in_progress=removal_blocked)
             return
         previous = self._slot_snapshot_by_port.get(port.address)
         current = derive_slot_state(view, previous, has_devices=bool(self._devices.devices_below(port)))

@@ -19,6 +19,7 @@ from holdfast.shared.runtime.service import ServiceContext
 
 KERNEL_HOLDER_NAME: Final = "kernel"
 LEASE_ID_SUFFIX_BYTES: Final = 4
+_RETRY_DELAY_S: Final = 0.1
 
 
 class KernelActivityLeases:
@@ -105,9 +106,18 @@ class KernelActivityLeases:
             await self.close_leftover_leases()
 
     async def _track_slot_operation(self, command: Open, finished: asyncio.Future[None]) -> None:
-        if isinstance(reply := await self.try_open(command), Opened):
+        while _is_held_by_kernel(reply := await self.try_open(command)):  # a recovery may end before the operation
+            await wait_for_first(finished, timeout_s=_RETRY_DELAY_S)
+            if finished.done():
+                return
+        if isinstance(reply, Opened):
             async with self.hold(reply) as handle:
                 await wait_for_first(finished, handle.lost.wait())
+
+
+def _is_held_by_kernel(reply: Opened | Refused | None) -> bool:
+    blocker = reply.lease if isinstance(reply, Refused) else None
+    return blocker is not None and blocker.holder == KERNEL_HOLDER_NAME and blocker.cause != Cause.SLOT_OPERATION
 
 
 def make_lease_id(port: Address, suffix: str) -> str:

@@ -157,6 +157,7 @@ class PciehpModel:
         """Enumerate the card. A slot whose power controller is on counts as enabled (__pciehp_enable_slot)."""
         self._is_enabled = True
         if self.has_power_controller and self.is_powered:
+            self.has_given_up |= not self._recovery.is_idle  # a recovery above has restored the power bit
             return
         self._set_power(on=True)
         self._set_indicator(r.Indicator.BLINK)

@@ -103,3 +103,8 @@ def test_containment_names_its_reason_and_source():
     (recovery,) = fold([DPC])
     assert (recovery.containment.status, recovery.containment.reason) == (0x1F05, "err_fatal")
     assert recovery.containment.source == CARD
+
+
+def test_failure_of_either_concurrent_recovery_needs_the_repair():
+    *_, last = fold([error("Non-Fatal"), DPC, FAILED, RECOVERED])
+    assert last.may_need_repair

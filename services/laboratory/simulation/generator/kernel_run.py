@@ -25,6 +25,7 @@ from holdfast.services.laboratory.simulation.kernel.devices import KernelPciDevi
 from holdfast.services.laboratory.simulation.kernel.messages import BUFFER_MESSAGES
 from holdfast.services.laboratory.simulation.loop import SimulatedLoop
 from holdfast.services.machine.topology.specs import InvalidHardwareError
+from holdfast.shared.failures import ExitCode
 from holdfast.shared.linux import Uevent
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import from_builtins
@@ -189,6 +190,9 @@ class KernelModeRun(SimulationRun):
         unsettled: list[str] = []
         while self.loop.now < deadline:
             await asyncio.sleep(_POLL_INTERVAL_S)
+            for service in self._host.services:  # as systemd does, for one that was started while NATS was down
+                if self._host.processes[service].exit_code == ExitCode.UNREACHABLE:
+                    self._host.launch_service(service)
             if problems := await self._list_unsettled_conditions():
                 quiet_since, unsettled = self.loop.now, problems
             elif self.loop.now - quiet_since >= _QUIET_PERIOD_S:

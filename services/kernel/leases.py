@@ -26,6 +26,7 @@ class KernelActivityLeases:
     """Opens and closes the leases of the host's kernel, and holds one for each of its slot operations."""
 
     def __init__(self, context: ServiceContext) -> None:
+        self.next_close = asyncio.Event()  # set, and replaced, when this process has stopped holding a lease
         self._context = context
         self._fabric = FabricClient(context.bus, context.host, Role.KERNEL, KERNEL_HOLDER_NAME)
         self._slot_operations: dict[Address, tuple[str, asyncio.Future[None]]] = {}  # (lease id, finished)
@@ -98,6 +99,8 @@ class KernelActivityLeases:
             self._context.log.warning("lease not closed, it will expire", lease=handle.id, why=str(error))
         finally:
             self._own_lease_ids.discard(handle.id)
+            self.next_close.set()
+            self.next_close = asyncio.Event()
 
     async def abandon(self, lease_id: str) -> None:
         """Close a lease whose request got no reply. A fabric that was waiting for its disk opens it later."""

@@ -179,7 +179,7 @@ class RecoveryReporter:
             async with self._open_locks[recovery.port]:  # or a series would queue up while the fabric is down
                 if not is_needed():
                     break
-                reply = await self._leases.try_open(command)
+                next_close, reply = self._leases.next_close, await self._leases.try_open(command)
             if not progress.first_reply.done():
                 progress.first_reply.set_result(reply)
             lease_id = command.id
@@ -190,7 +190,8 @@ class RecoveryReporter:
                 # Hotplug gets time to enumerate the card again, which any lease of the kernel defers.
                 await self._pause(progress, self._context.settings.reconcile_s if progress.ended.is_set() else _POLL_S)
             elif reply is None or _is_temporary(reply) or (_is_below(reply, recovery) and self._needs_lease(progress)):
-                await self._pause(progress, backoff.next_delay_s())
+                # Until this lease is open, a hold or a reset could take the port from the recovery.
+                await wait_for_first(self._pause(progress, backoff.next_delay_s()), next_close.wait())
                 if reply is None and not is_needed():
                     await self._leases.abandon(command.id)
             else:  # as a rule inside a hold or a reset, whose holder restores the card

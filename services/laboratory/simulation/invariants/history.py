@@ -143,11 +143,12 @@ def check_p6_no_overlapping_recoveries(history: Iterable[Event], topology: Topol
         for event in history
         if (preemption := event.read(events.LeasePreempted)) is not None
     }
+    removed = {removal.function for event in history if (removal := event.read(events.DeviceRemoved)) is not None}
     live: dict[str, Address] = {}
     for event in history:
         lease = event.lease or ""
         match event.read(EVENT_DATA_CLASSES[event.what]):
-            case events.LeaseOpened(priority="recovery"):
+            case events.LeaseOpened(priority="recovery") as opened:
                 violations += [
                     f"P6: {lease} on {event.port} overlaps {other} on {port}"
                     for other, port in live.items()
@@ -155,7 +156,9 @@ def check_p6_no_overlapping_recoveries(history: Iterable[Event], topology: Topol
                     and _subtrees_overlap(port, event.port, topology)
                     and (other, lease) not in preempted
                 ]
-                live[lease] = event.port
+                # The kernel's lease has no effect, and may outlast its port. The removal may be published late.
+                if not (opened.holder == "kernel" and event.port in removed):
+                    live[lease] = event.port
             case events.LeaseClosed() | events.LeasePreempted():
                 live.pop(lease, None)
     return violations

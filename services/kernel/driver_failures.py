@@ -7,6 +7,7 @@ therefore *confirmed* once the log has been read to its end after it was seen, s
 it. If a failure is read and the binding is not the confirmed one, either may have come first, and the state is unknown.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Final
 
@@ -44,6 +45,7 @@ class DriverFailures:
         """Load the stored failures. `is_new_boot`: they are known to be those of an earlier boot."""
         self.confirmed_bindings = dict(confirmed_bindings)
         self.stored_at: Final = kernel.state_stored_at(_FAILED_FILE)  # by an earlier process
+        self.success_counts: Final = Counter[Address]()  # of the kernel's recoveries
         self._kernel = kernel
         self._seen_bindings: dict[Address, int] = {}  # not confirmed yet
         self._slow_rebinds: set[Address] = set()  # their call has timed out, but the kernel continues with it
@@ -97,7 +99,8 @@ class DriverFailures:
                 unknown[function] = "a recovery has failed, and it is not known whether the driver was bound since"
             elif binding:
                 failed.append(function)
-        kept = (function for function, verdict in verdicts if verdict is Verdict.KEPT)
+        kept = [function for function, verdict in verdicts if verdict is Verdict.KEPT]
+        self.success_counts.update(kept)
         self._update(failed=failed, unknown=unknown, cleared=kept)
 
     def on_results_lost(self, functions: Iterable[Address] | None, why: str) -> None:
@@ -109,8 +112,11 @@ class DriverFailures:
         """Forget the failure of the previous function at this address. The new one may get no driver."""
         self._update(cleared=(function,))
 
-    def on_call_done(self, call: DriverCall, reply: DriverReply) -> None:
-        """Record the result of a call that should have started a driver. A failed probe causes no uevent."""
+    def on_call_done(self, call: DriverCall, reply: DriverReply, *, was_recovered: bool) -> None:
+        """Record the result of a call that should have started a driver. A failed probe causes no uevent.
+
+        `was_recovered`: a recovery of the function has succeeded during the call.
+        """
         if call.step not in _STARTING_STEPS or not isinstance(reply, DriverResult):
             return
         function = call.function
@@ -118,7 +124,10 @@ class DriverFailures:
         # A reset that the kernel refuses leaves a bound driver as it was.
         is_unstarted = reply.driver is not None and call.step is not DriverStep.RESET
         if reply.vote is Vote.DISCONNECT and (is_unbound or is_unstarted):
-            self._update(failed=(function,))
+            if was_recovered and is_unstarted:
+                self._update(unknown={function: "its restart has failed while a recovery of it succeeded"})
+            else:
+                self._update(failed=(function,))
             if is_unstarted and function in self._kernel.drivers.stopped_functions:
                 self._slow_rebinds.add(function)
         elif reply.vote is Vote.RECOVERED:

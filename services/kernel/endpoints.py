@@ -43,9 +43,7 @@ class KernelEndpoints:
         await self.driver_calls.close()
 
     async def _handle_driver_call(self, call: DriverCall) -> DriverReply:
-        reply = await self._drivers.handle_call(call)
-        self._router.on_call_done(call, reply)
-        return reply
+        return await self._router.record_call(call, self._drivers.handle_call)
 
     def _on_slot_request(self, request: Request) -> None:
         task = asyncio.get_running_loop().create_task(self._handle_slot_request(request))

@@ -1,7 +1,7 @@
 """Distribute the kernel's events as they are read. Only the rereading of state goes through a mailbox."""
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from typing import Final
 
 import msgspec
@@ -71,10 +71,17 @@ class KernelEventRouter:
             source_error=obstacle,
         )
 
-    def on_call_done(self, call: DriverCall, reply: DriverReply) -> None:
-        """Record the result of a driver call, after the older results in the log."""
+    async def record_call(
+        self, call: DriverCall, execute: Callable[[DriverCall], Awaitable[DriverReply]]
+    ) -> DriverReply:
+        """Execute a driver call, and record its result after the older results in the log."""
+        failures = self._recoveries.failures
         self._reader.catch_up()
-        self._recoveries.failures.on_call_done(call, reply)
+        successes = failures.success_counts[call.function]
+        reply = await execute(call)
+        self._reader.catch_up()
+        failures.on_call_done(call, reply, was_recovered=failures.success_counts[call.function] != successes)
+        return reply
 
     def on_event(self, event: KernelEvent) -> None:
         """Handle an event from a uevent or a tracepoint."""

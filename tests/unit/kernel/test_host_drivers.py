@@ -310,7 +310,7 @@ async def test_rebind_that_ends_after_its_timeout_ends_the_failure(
     await kernel.drivers.handle_call(make_call(DriverStep.UNBIND))
     monkeypatch.setattr(drivers, "write_text", probe_slowly)
     bind = make_call(DriverStep.BIND)
-    failures.on_call_done(bind, await kernel.drivers.handle_call(bind))
+    failures.on_call_done(bind, await kernel.drivers.handle_call(bind), was_recovered=False)
     during_probe = failures.read_states().failed
     may_return.set()
     async with asyncio.timeout(30):

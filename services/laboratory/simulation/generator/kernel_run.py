@@ -154,7 +154,7 @@ class KernelModeRun(SimulationRun):
         return is_flooded and (self._has_fault_in("kernel") or self._has_nats_fault())
 
     def _list_inconclusive_functions(self) -> list[Address]:
-        """Return the functions that a gap in the log may concern, or that were bound anew around a failed recovery."""
+        """Return the functions that a gap in the log may concern, or that were bound or restarted around a recovery."""
         devices = self._kernel.devices
         ports = {recovery.port for recovery in self._kernel.recovery.finished if not recovery.succeeded}
         below = (device.address for port in ports for device in devices.devices_below(port))
@@ -163,7 +163,10 @@ class KernelModeRun(SimulationRun):
             for function in below
             if devices.bind_count_by_address[function] or not devices.by_address[function].driver
         ]
-        return list(devices.by_address) if self._may_log_have_overflowed() else rebound
+        restarted = [
+            item.address for item in devices.by_address.values() if item.has_failed_restart and item.was_recovered
+        ]
+        return list(devices.by_address) if self._may_log_have_overflowed() else rebound + restarted
 
     async def _watch_slot_deadlines(self) -> None:
         last_fabric = self._host.processes["fabric"], True

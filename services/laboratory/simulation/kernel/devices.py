@@ -39,6 +39,7 @@ class KernelPciDevice:
     was_disturbed: bool = False  # its card was pulled or swapped, or its link dropped outside a hold
     was_recovered: bool = False  # a recovery by the kernel has reset it, or tried to
     recovery_failed: bool = False
+    has_failed_restart: bool = False  # at any time
     was_added_under_lease: bool = False  # by the second stage, or by pciehp above the lease; it is not the saved device
     link_change_ignored_by_pciehp: bool = False  # so Linux alone may keep a stale device too
 

@@ -45,7 +45,9 @@ class DriverCoreModel:
     async def restart_controller(self, device: KernelPciDevice) -> bool:
         """Have the bound driver initialise its device again."""
         async with device.device_lock:
-            return device.driver is not None and await self._initialize(device)
+            is_started = device.driver is not None and await self._initialize(device)
+            device.has_failed_restart |= not is_started
+            return is_started
 
     async def _initialize(self, device: KernelPciDevice) -> bool:
         await asyncio.sleep(_PROBE_S)

@@ -193,13 +193,15 @@ class HostOwnership:
             if self._write_in_flight:
                 await self._write_with_resync(self._write_heartbeat)
             self._write_in_flight = True  # stays set if this task is cancelled
+            # Without a reply, a write is confirmed by reading it back. That may find the copy of an earlier attempt.
+            is_repeated = key in self._unconfirmed_keys
             self._unconfirmed_keys.add(key)
             try:
                 revision = await self._write_with_resync(partial(self._put_if_owner, key, message, note))
             except (BusUnreachable, WrongRevision):
                 self._write_in_flight = False
                 raise
-            self._write_in_flight = False
+            self._write_in_flight = is_repeated
             self._unconfirmed_keys.discard(key)
             if self._queued_revision is not None:
                 self._queued_revision = revision

@@ -6,18 +6,19 @@ import struct
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
-from functools import partial
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial, wraps
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final, ParamSpec, TypeVar
 
 from holdfast.shared.backoff import Backoff
 from holdfast.shared.runtime import wall_clock
 
 from . import initramfs
 from .kernels import Kernel
-from .qemu import Qemu
+from .qemu import Qemu, QemuExitedError
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 GUEST_TIMEOUT_S: Final = 120.0  # generous, for an emulated CPU on a busy machine
@@ -257,3 +258,28 @@ def boot_guest(
         yield guest
     finally:
         qemu.kill()
+
+
+def retry_set_up(
+    boot: Callable[P, AbstractContextManager[T]], tries: int = 3
+) -> Callable[P, AbstractContextManager[T]]:
+    """Decorate a context manager that boots a guest and sets it up, so that it starts again if the guest dies meanwhile.
+
+    Holdfast does not run yet, so this hides none of its faults. The cause is printed, and the block is never repeated.
+    """
+
+    @contextmanager
+    @wraps(boot)
+    def boot_with_retries(*arguments: P.args, **keywords: P.kwargs) -> Iterator[T]:
+        with ExitStack() as stack:
+            for _ in range(tries - 1):
+                try:
+                    bed = stack.enter_context(boot(*arguments, **keywords))
+                    break
+                except QemuExitedError as error:
+                    sys.stderr.write(f"The guest died during its set-up, and is booted again. {error}\n")
+            else:
+                bed = stack.enter_context(boot(*arguments, **keywords))
+            yield bed
+
+    return boot_with_retries

@@ -8,7 +8,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,6 +22,7 @@ _PROGRAM: Final = "qemu-system-x86_64"
 _CPU_MODEL: Final = "Nehalem"
 _BOOT_TIMEOUT_S: Final = 240.0  # 3 s of guest time, but far longer on a busy machine
 _REPLY_TIMEOUT_S: Final = 120.0
+_EXIT_TIMEOUT_S: Final = 5.0  # after QEMU has closed its sockets
 _LATE_REPLY_S: Final = 4.0  # shorter than Holdfast's default heartbeat timeout
 
 
@@ -36,11 +37,18 @@ class QmpError(Exception):
     """QEMU or the guest agent refused a command. The message is theirs."""
 
 
+class QemuExitedError(ConnectionError):
+    """QEMU has exited: it crashed, or the guest panicked or powered off. The message has their last output."""
+
+
 class QmpConnection:
     """A socket that carries JSON commands and replies, one per line."""
 
-    def __init__(self, path: Path, on_late_reply: Callable[[], None] | None = None) -> None:
+    def __init__(
+        self, path: Path, describe_exit: Callable[[], str], on_late_reply: Callable[[], None] | None = None
+    ) -> None:
         """`on_late_reply` is called once for each command that is not answered promptly, by a peer without events."""
+        self._describe_exit = describe_exit
         self._on_late_reply = on_late_reply
         self._socket = socket.socket(socket.AF_UNIX)
         self._socket.settimeout(_REPLY_TIMEOUT_S)
@@ -53,18 +61,25 @@ class QmpConnection:
         self._lock = threading.Lock()
 
     def execute(self, command: str, **arguments: Any) -> Any:
-        """Run a command and return its reply, dropping any events in between. Raises QmpError, TimeoutError."""
+        """Run a command and return its reply. Raises QmpError, QemuExitedError, TimeoutError."""
+        try:
+            return self._exchange(command, arguments)
+        except ConnectionError as error:
+            raise QemuExitedError(self._describe_exit()) from error
+
+    def _exchange(self, command: str, arguments: dict[str, Any]) -> Any:
         request = {"execute": command, "arguments": arguments}
         with self._lock:
             self._socket.sendall(json.dumps(request).encode() + b"\n")
             if self._on_late_reply is not None and not select.select([self._socket], [], [], _LATE_REPLY_S)[0]:
                 self._on_late_reply()
-            while True:
-                reply = json.loads(self._replies.readline())
+            while line := self._replies.readline():  # events are dropped
+                reply = json.loads(line)
                 if "error" in reply:
                     raise QmpError(f"{command}: {reply['error']['desc']}")
                 if "return" in reply:
                     return reply["return"]
+            raise ConnectionResetError
 
     def close(self) -> None:
         self._replies.close()
@@ -159,6 +174,12 @@ class Qemu:
             has_failed = self.has_exited() or time.monotonic() > deadline
             assert not has_failed, f"{failure}: {self.console.read_text()[-3000:]}"
 
+    def _describe_exit(self) -> str:
+        with suppress(subprocess.TimeoutExpired):
+            self._process.wait(_EXIT_TIMEOUT_S)
+        log, console = (path.read_text(errors="replace") for path in (self._directory / "qemu.txt", self.console))
+        return f"QEMU exited with {self._process.returncode}: {log[-1000:]}\nThe console ends with: {console[-4000:]}"
+
     def _release_stuck_guest(self) -> None:
         """Save the CPU registers for diagnosis, and flush QEMU's translations. A guest that is only slow is unharmed."""
         registers = self.monitor.execute("human-monitor-command", **{"command-line": "info registers -a"})
@@ -171,7 +192,7 @@ class Qemu:
         while True:
             assert self._process.poll() is None, f"QEMU ended: {(self._directory / 'qemu.txt').read_text()}"
             try:
-                return QmpConnection(self._directory / name, on_late_reply)
+                return QmpConnection(self._directory / name, self._describe_exit, on_late_reply)
             except OSError:
                 assert time.monotonic() < deadline, "QEMU does not open its sockets"
                 time.sleep(0.05)

@@ -1,10 +1,12 @@
 """Test the guest itself, and how its kernel reacts to an unannounced reset without Holdfast."""
 
+from contextlib import contextmanager
 from typing import Final
 
 import pytest
 
-from .guest import Guest
+from .guest import Guest, boot_guest, retry_set_up
+from .qemu import QemuExitedError
 
 pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(900)]
 
@@ -45,3 +47,21 @@ def test_setpci_reset_leaves_the_device_unconfigured(guest: Guest) -> None:
     assert guest.inode(CARD_1) == before
     assert guest.config(CARD_1)[:4] == config[:4]
     assert guest.config(CARD_1)[4:] != config[4:]
+
+
+def test_a_panic_is_quoted_and_only_the_set_up_is_repeated(kernel, tmp_path, capsys):
+    panic, guests = "echo c > /proc/sysrq-trigger", []
+
+    @retry_set_up
+    @contextmanager
+    def boot():
+        with boot_guest(kernel, tmp_path, ()) as guest:
+            guests.append(guest)
+            if len(guests) == 1:
+                guest.run(panic)
+            yield guest
+
+    with pytest.raises(QemuExitedError, match="sysrq triggered crash"), boot() as guest:
+        guest.run(panic)
+    assert len(guests) == 2
+    assert "sysrq triggered crash" in capsys.readouterr().err

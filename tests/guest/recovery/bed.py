@@ -16,7 +16,7 @@ import msgspec
 from holdfast.shared.protocol.fabric import Mode
 from tests.conftest import NatsServer
 from tests.guest import fork_server
-from tests.guest.guest import GUEST_TIMEOUT_S, Guest, boot_guest
+from tests.guest.guest import GUEST_TIMEOUT_S, Guest, boot_guest, retry_set_up
 from tests.guest.holdfast import Holdfast, precompile, services_for_mode
 from tests.guest.kernels import Kernel
 from tests.guest.links import LinkPorts, load_modules, set_parameters
@@ -275,6 +275,7 @@ def _devices(disk: Path, two_functions: bool) -> tuple[str, ...]:
     )
 
 
+@retry_set_up
 @contextmanager
 def boot_recovery_bed(
     kernel: Kernel,

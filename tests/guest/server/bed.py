@@ -9,7 +9,7 @@ from typing import Final
 
 from holdfast.shared.protocol.fabric import Mode
 from tests.guest import fork_server
-from tests.guest.guest import Guest, boot_guest
+from tests.guest.guest import Guest, boot_guest, retry_set_up
 from tests.guest.holdfast import GUEST_SERVICES, Holdfast, precompile, services_for_mode
 from tests.guest.kernels import Kernel
 from tests.guest.links import Action, LinkPorts, load_modules, set_parameters
@@ -169,6 +169,7 @@ class ServerBed:
         (self._directory / name).write_text(self.guest.dmesg())
 
 
+@retry_set_up
 @contextmanager
 def boot_server_bed(kernel: Kernel, directory: Path) -> Iterator[ServerBed]:
     """Boot the server; logs are kept in `directory`. Raises UnavailableError, BuildError."""

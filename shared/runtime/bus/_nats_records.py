@@ -12,7 +12,7 @@ next heartbeat.
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Final
+from typing import Final, NamedTuple
 
 import nats.js.errors
 from nats.js import JetStreamContext, api
@@ -32,11 +32,20 @@ _RECORD_NOTE_HEADER: Final = "Holdfast-Note"
 _TOMBSTONE_HEADERS: Final = ("KV-Operation", "Nats-Marker-Reason")
 
 
+class _Listing(NamedTuple):
+    """The records below a prefix, read after the bucket had reached `revision`."""
+
+    scope: tuple[object, ...]  # the bucket, the connection and the keys; revisions can be compared only within it
+    revision: int
+    entries: tuple[KvRecordEntry, ...]
+
+
 class KvRecordStore:
     """Reads and writes the records in the key-value bucket."""
 
     def __init__(self, streams: StreamManager) -> None:
         self._streams = streams
+        self._listing_by_prefix: dict[str, _Listing] = {}
 
     async def get(self, key: str) -> KvRecordEntry | None:
         """Read a record from the stream's leader. Return None if it does not exist or was deleted."""
@@ -74,15 +83,34 @@ class KvRecordStore:
         return await self._write(key, encode(message), headers, previous_revision=0)
 
     async def keys(self, prefix: str) -> tuple[KvRecordEntry, ...]:
-        """List the records whose key starts with `prefix`, in the order of their keys."""
+        """List the records whose key starts with `prefix`, in the order of their keys.
+
+        Each record takes a request, so they are read again only if one has changed since the previous call.
+        """
         await self._streams.ensure_exist()
+        reconnects = self._streams.client.stats["reconnects"]
         with self._reading(KV_SUBJECT_PREFIX + prefix) as jetstream:
             info = await jetstream.stream_info(BUCKET_STREAM_NAME, subjects_filter=f"{KV_SUBJECT_PREFIX}{prefix}>")
         names = sorted(subject.removeprefix(KV_SUBJECT_PREFIX) for subject in info.state.subjects or ())
+        scope, known = (info.created, reconnects, names), self._listing_by_prefix.get(prefix)
+        if known is not None and known.scope == scope and not await self._is_written_after(prefix, known.revision):
+            return known.entries
         entries: list[KvRecordEntry | None] = []
         for first in range(0, len(names), _MAX_CONCURRENT_GETS):
             entries += await asyncio.gather(*map(self.get, names[first : first + _MAX_CONCURRENT_GETS]))
-        return tuple(entry for entry in entries if entry is not None)
+        listing = _Listing(scope, info.state.last_seq, tuple(entry for entry in entries if entry is not None))
+        if names and not self._streams.is_hub:  # a hub does not notice that a host's store was restored
+            self._listing_by_prefix[prefix] = listing
+        return listing.entries
+
+    async def _is_written_after(self, prefix: str, revision: int) -> bool:
+        subjects = f"{KV_SUBJECT_PREFIX}{prefix}>"
+        with self._reading(subjects) as jetstream:
+            try:
+                await jetstream.get_msg(BUCKET_STREAM_NAME, seq=revision + 1, subject=subjects, next=True)
+            except nats.js.errors.NotFoundError as error:
+                return error.err_code == STREAM_NOT_FOUND
+        return True
 
     async def _last_message(self, subject: str) -> api.RawStreamMsg | None:
         await self._streams.ensure_exist()

@@ -114,3 +114,26 @@ async def test_second_instance_takes_over_from_one_without_heartbeats(server: Se
         with pytest.raises(WrongRevision):
             await first.put_if_owner(f"device.{host}.x", owner("zombie"))
         assert await second_bus.get(f"device.{host}.x") is None
+
+
+async def test_a_listing_is_read_again_only_after_a_change(bus, raw_client, host, monkeypatch):
+    prefix, get, reads = f"device.{host}.", bus._records.get, []
+
+    async def count_read(key):
+        reads.append(key)
+        return await get(key)
+
+    async def list_owners():
+        reads.clear()
+        return [decode(entry.value, OwnershipRecord).owner for entry in await bus.keys(prefix)]
+
+    monkeypatch.setattr(bus._records, "get", count_read)
+    revision = await bus.put(f"{prefix}a", owner("a"), revision=0)
+    await bus.put(f"{prefix}b", owner("b"), revision=0)
+    assert (await list_owners(), len(reads)) == (["a", "b"], 2)
+    await bus.put(f"owner.{host}.aer", owner("other"), revision=0)
+    assert (await list_owners(), len(reads)) == (["a", "b"], 0)
+    await bus.put(f"{prefix}a", owner("changed"), revision=revision)
+    assert await list_owners() == ["changed", "b"]
+    await (await raw_client.jetstream().key_value("PCIE")).delete(f"{prefix}b")
+    assert await list_owners() == ["changed"]

@@ -110,7 +110,7 @@ class PortBench:
         self.before_write: Callable[[fabric.Operation], None] | None = None
         self.after_acknowledge: Callable[[], None] | None = None
         self.events: list[Event] = []
-        self.reconnects = 0
+        self.reconnects = self.dropped_messages = 0
         self.handlers: dict[str, Callable[[Any], None]] = {}
         self.context = ServiceContext("aer", HOST, self, Settings(removal_grace_s=0.02, **settings), None)  # type: ignore[arg-type]
         self.ports = PortActorSupervisor(
@@ -151,7 +151,11 @@ class PortBench:
 
     def statistics(self) -> BusStatistics:
         return BusStatistics(
-            reconnects=self.reconnects, malformed=0, dropped_messages=0, events_pending=0, connected=True
+            reconnects=self.reconnects,
+            malformed=0,
+            dropped_messages=self.dropped_messages,
+            events_pending=0,
+            connected=True,
         )
 
     async def subscribe(self, subject: str, _kind: Any, handler: Callable[[Any], None]) -> Subscription:

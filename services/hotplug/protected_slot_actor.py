@@ -30,12 +30,18 @@ class ProtectedSlotActor(SlotActor):
         # A change stays latched until the card is judged, so a predecessor cannot have lost one.
         self.slot = self.slot.with_fields(has_been_evaluated=True)
         self._unfinished_since: float | None = None  # the start of the first round that has not succeeded yet
+        self._is_protected = False  # as of the last round
 
     @property
     def is_late(self) -> bool:
         """Whether the actor has been waiting or failing for longer than a lease holder may be silent."""
         since = self._unfinished_since
         return since is not None and asyncio.get_running_loop().time() - since > self.context.settings.allowed_s
+
+    @property
+    def needs_periodic_read(self) -> bool:
+        """A protected card in service needs none: the fabric polls its slot, and repeats any latched event."""
+        return not (self._is_protected and self.slot.state is SlotState.ON)
 
     async def _run_round(self) -> float | None:
         if self._unfinished_since is None:
@@ -51,6 +57,7 @@ class ProtectedSlotActor(SlotActor):
     async def _apply_decision(
         self, decision: SlotDecision, observation: PortObservation, lease: str | None = None
     ) -> float | None:
+        self._is_protected = observation.is_taken_from_pciehp
         if decision.hand_over is not None:
             takeover_id = observation.lease_list.takeover_id or None
             try:

@@ -70,6 +70,11 @@ class PortActor(Actor[None]):
     async def reconcile(self, wake_reasons: frozenset[WakeReason]) -> None:
         """Read the registers and act on them. Must be safe to run at any time, any number of times."""
 
+    @property
+    def needs_periodic_read(self) -> bool:
+        """Whether the port may change without the actor being told."""
+        return True
+
     def mark_first_read_done(self) -> None:
         """Report that the registers were read, so that readiness does not wait for the actions that follow.
 
@@ -177,9 +182,11 @@ class PortActorSupervisor:
         self.fabric = fabric
         self.topology = Topology()
         self._previous_topology = Topology()  # as of the last wake-up for topology changes
-        self._poll_pending = False  # wake all actors after the next topology read
+        self._poll_pending = False  # wake the actors after the next topology read
+        self._may_have_lost_events = False  # then wake them all, also those that need no periodic read
         self._next_poll_time = 0.0  # in loop time
         self._last_reconnect_count = 0  # NATS reconnect count at the last poll
+        self._last_dropped_count = 0  # of messages that this client was too slow for, at the last poll
         self._select_ports = select_ports
         self._make_actor = make_actor
         self._wake_events = (*_DEFAULT_WAKE_EVENTS, *wake_events)
@@ -285,10 +292,11 @@ class PortActorSupervisor:
         await self._stop_actors(tuple(port for port in self._actor_and_task_by_port if port not in selected))
         changed = _changed_root_ports(self._previous_topology, self.topology)
         for port, (actor, _) in self._actor_and_task_by_port.items():
-            if self._poll_pending or None in changed or self.topology.root_port(port) in changed:
+            is_due = self._may_have_lost_events or (self._poll_pending and actor.needs_periodic_read)
+            if is_due or None in changed or self.topology.root_port(port) in changed:
                 actor.wake(WakeReason.POLL)
         self._previous_topology = self.topology
-        self._poll_pending = False
+        self._poll_pending = self._may_have_lost_events = False
         for port in sorted(selected - self._actor_and_task_by_port.keys()):
             actor = self._make_actor(port, self)
             self._actor_and_task_by_port[port] = (actor, asyncio.create_task(actor.run(), name=actor.name))
@@ -333,14 +341,16 @@ class PortActorSupervisor:
         )
 
     def _is_poll_due(self) -> bool:
-        """Return whether to wake all actors: the interval has passed, or a reconnect may have lost events."""
+        """Return whether to wake the actors: the interval has passed, or a reconnect may have lost events."""
         now = asyncio.get_running_loop().time()
-        reconnects = self.context.bus.statistics().reconnects
-        if now < self._next_poll_time and reconnects == self._last_reconnect_count:
+        statistics = self.context.bus.statistics()
+        has_reconnected = statistics.reconnects != self._last_reconnect_count
+        if now < self._next_poll_time and not has_reconnected:
             return False
         self._poll_pending = True
+        self._may_have_lost_events |= has_reconnected or statistics.dropped_messages != self._last_dropped_count
         self._next_poll_time = now + self.context.settings.reconcile_s
-        self._last_reconnect_count = reconnects
+        self._last_reconnect_count, self._last_dropped_count = statistics.reconnects, statistics.dropped_messages
         return True
 
     async def _stop_actors(self, ports: tuple[Address, ...]) -> None:

@@ -332,6 +332,24 @@ async def test_p9_every_port_is_polled_after_a_reconnect(lab: Lab, monkeypatch: 
     assert await lab.watchers[ROOT].next_poll() == {WakeReason.POLL}
 
 
+async def test_port_that_needs_no_periodic_read_is_read_after_lost_messages(lab, monkeypatch):
+    monkeypatch.setattr(Watcher, "needs_periodic_read", property(lambda watcher: watcher.port != ROOT))
+
+    async def poll():
+        lab.ports._next_poll_time = 0.0
+        lab.ports.request_topology_refresh()
+        await lab.watchers[SWITCH_ROOT].next_poll()
+        await settle()
+        return len(lab.watchers[ROOT].polls) - 1
+
+    assert await poll() == 0
+    lab.bench.reconnects += 1
+    assert await poll() == 1
+    assert await poll() == 1
+    lab.bench.dropped_messages += 1
+    assert await poll() == 2
+
+
 async def test_earliest_scheduled_poll_wins(lab: Lab) -> None:
     watcher = lab.watchers[ROOT]
     watcher.schedule_reconcile(60)

@@ -1,5 +1,6 @@
 """Root ports whose links really go down. QEMU's own links always stay up."""
 
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Final, Literal
 
@@ -8,9 +9,12 @@ from .kernels import Kernel
 
 MODULES: Final = Path(__file__).parent / "modules"
 _CONTROL: Final = "/sys/module/link_ports/parameters/control"
+_PCIEHP: Final = "/sys/bus/pci_express/drivers/pciehp"
+_ROM_BYTES: Final = 1 << 20  # the smallest window of a port; Linux puts the card at its start
+_FIRST_ROM_DEVICE: Final = 0x10
 
 # Described at the top of modules/link_ports.c.
-Action = Literal["pull", "yank", "seat", "drop", "dpc", "edr", "ghes", "unblock", "restore"]
+Action = Literal["pull", "yank", "seat", "swap", "button", "drop", "dpc", "edr", "ghes", "unblock", "restore"]
 
 
 def load_modules(guest: Guest, kernel: Kernel, *modules: str) -> None:
@@ -26,18 +30,46 @@ def set_parameters(guest: Guest, module: str, **parameters: int) -> None:
     guest.run(" && ".join(f"echo {value:d} > {directory}/{name}" for name, value in parameters.items()))
 
 
+def create_roms(directory: Path, count: int) -> Iterator[str]:
+    """Yield the QEMU devices that `LinkPorts.read_all_ones` needs for this many ports."""
+    (directory / "ones").write_bytes(b"\xff" * _ROM_BYTES)
+    for number in range(count):
+        yield f"memory-backend-file,id=ones{number},size={_ROM_BYTES},mem-path={directory}/ones,readonly=on"
+        yield f"ivshmem-plain,memdev=ones{number},addr={_FIRST_ROM_DEVICE + number:#x}"
+
+
 class LinkPorts:
     """Root ports on the guest's bus 0 that are controlled by the module `link_ports`."""
 
-    def __init__(self, guest: Guest, kernel: Kernel, *ports: str) -> None:
-        """Load the module; `enumerate` makes it take effect. Raises UnavailableError, BuildError."""
+    def __init__(self, guest: Guest, kernel: Kernel, *ports: str, **features: Collection[str]) -> None:
+        """Load the module; `enumerate` makes it take effect. Raises UnavailableError, BuildError.
+
+        `features`: the ports with `in_band` presence, presence `pins`, a `power` controller, or a `button`.
+        """
         self._guest, self._ports = guest, ports
-        load_modules(guest, kernel, "link_ports devices=" + ",".join(f"0x{_device(port)}" for port in ports))
+        # pciehp would wait 2 s at each port for a Command Completed that the module hides.
+        guest.run(f"for port in {' '.join(ports)}; do echo $port:pcie004 > {_PCIEHP}/unbind || true; done")
+        masks = (f"{name}_mask={sum(1 << ports.index(port) for port in having)}" for name, having in features.items())
+        devices = ",".join(f"0x{_device(port)}" for port in ports)
+        load_modules(guest, kernel, " ".join(("link_ports", f"devices={devices}", *masks)))
 
     def enumerate(self) -> None:
         """Remove the ports with their cards and rescan the bus."""
         removals = "; ".join(f"echo 1 > /sys/bus/pci/devices/{port}/remove" for port in self._ports)
         self._guest.run(f"{removals}; echo 1 > /sys/bus/pci/rescan")
+
+    def read_all_ones(self) -> None:
+        """Make MMIO reads that no card claims return all ones, by a ROM under each port's window. See `create_roms`.
+
+        QEMU puts the region that was mapped last on top, so each window is mapped again after its ROM.
+        """
+        self._guest.run(
+            " && ".join(
+                f"setpci -s 00:{_FIRST_ROM_DEVICE + number:x}.0 COMMAND=0 BASE_ADDRESS_3=0 "
+                f"BASE_ADDRESS_2=$(setpci -s {port} MEMORY_BASE)0000 COMMAND=2 -s {port} COMMAND=2:2"
+                for number, port in enumerate(self._ports)
+            )
+        )
 
     def act(self, action: Action, *ports: str) -> None:
         """Apply an action to the ports, within milliseconds of each other."""

@@ -3,8 +3,8 @@
  * Make QEMU's root ports behave like those of a server.
  *
  * The module intercepts config space accesses below the root bus, as aer_inject does, and overlays some of the ports'
- * registers. Each port gets a link that goes down and resets the card, Downstream Port Containment, and a slot without
- * attention button or power controller. Load the module, then remove the ports and rescan. It cannot be unloaded.
+ * registers. Each port gets a link that goes down and resets the card, Downstream Port Containment, and a slot whose
+ * features the parameters *_mask select. Load the module, then remove the ports and rescan. It cannot be unloaded.
  *
  * Write "DEVICE ACTION" to /sys/module/link_ports/parameters/control, with the port's device number in hex, for example
  * "8 dpc". Unlike a file in debugfs, a parameter stays accessible under kernel lockdown.
@@ -12,7 +12,9 @@
  *   pull     remove the card by surprise
  *   yank     the same, with a Surprise Down error that triggers DPC (and EDR, if firmware-first)
  *   seat     insert the card again
- *   drop     take the link down for one second without an error, as a firmware activation does;
+ *   swap     insert another card, which differs in its Revision ID
+ *   button   press the attention button
+ *   drop MS  take the link down for MS milliseconds (default 1000) without an error, as a firmware activation does;
  *            with surprise_down, that is an error unless it is masked, and triggers DPC
  *   dpc      trigger DPC by ERR_FATAL from the card; if firmware-first, the kernel is not notified
  *   edr      trigger DPC and recover in the ACPI notify workqueue, as drivers/pci/pcie/edr.c does
@@ -23,7 +25,7 @@
  * Reading the file gives "DEVICE MICROSECONDS" for each port: the time from the last pull or yank until function 0 of
  * the card was deleted from sysfs, or -1 if it has not been deleted yet.
  *
- * Unlike on hardware, MMIO reads from a card whose link is down return 0 instead of all ones.
+ * QEMU returns 0 for an MMIO read that no card claims, and hardware all ones. See LinkPorts.read_all_ones.
  */
 #include <linux/acpi.h>
 #include <linux/aer.h>
@@ -44,12 +46,18 @@
 #define PCI_DPC_RECOVERED 1 /* bit in pci_dev.priv_flags, from drivers/pci/pci.h */
 #define TRAINING_MS 30
 #define DROP_MS 1000
+#define SLOT_CAPABILITIES_2 0x34
+#define IN_BAND_PD_DISABLE_SUPPORTED 0x1
+#define SLOT_CONTROL_POWER (PCI_EXP_SLTCTL_PCC | PCI_EXP_SLTCTL_PIC | PCI_EXP_SLTCTL_AIC)
+#define SLOT_CONTROL_ENABLES 0x3f
 
 struct port {
 	unsigned int devfn;
 	int express, aer; /* capability offsets */
 	u8 mask[PCI_CFG_SPACE_EXP_SIZE], value[PCI_CFG_SPACE_EXP_SIZE]; /* bits set in mask are read from value */
-	bool pulled, in_reset, disabled, contained; /* each of these holds the link down */
+	u16 slot_control; /* the bits of Slot Control that the overlay implements */
+	bool is_swapped;
+	bool pulled, in_reset, disabled, contained, powered_off; /* each of these holds the link down */
 	bool link_down;
 	bool reset_pending; /* the link went down, and reset_card() has not run yet */
 	ktime_t pulled_at;
@@ -71,6 +79,18 @@ MODULE_PARM_DESC(devices, "device numbers of the root ports on bus 0");
 static bool in_band;
 module_param(in_band, bool, 0644);
 MODULE_PARM_DESC(in_band, "presence detect follows the link");
+
+/* Bit N of a mask stands for the Nth entry of `devices`. */
+static uint in_band_mask, pins_mask, power_mask, button_mask;
+module_param(in_band_mask, uint, 0444);
+MODULE_PARM_DESC(in_band_mask, "slots whose presence detect follows the link, whatever in_band says");
+module_param(pins_mask, uint, 0444);
+MODULE_PARM_DESC(pins_mask, "slots that support In-Band PD Disable, so that software knows of their presence pins");
+module_param(power_mask, uint, 0444);
+MODULE_PARM_DESC(power_mask, "slots with a power controller and both indicators");
+module_param(button_mask, uint, 0444);
+MODULE_PARM_DESC(button_mask, "slots with an attention button; they need a power controller");
+#define HAS(p, mask) ((mask) >> ((p) - ports) & 1)
 
 static bool intx;
 module_param(intx, bool, 0644);
@@ -132,7 +152,8 @@ static void set_presence(struct port *p, bool present)
 		return;
 	set_bits_at(p, status, 2, PCI_EXP_SLTSTA_PDS | PCI_EXP_SLTSTA_PDC,
 		    PCI_EXP_SLTSTA_PDC | (present ? PCI_EXP_SLTSTA_PDS : 0));
-	schedule_work(&p->interrupt);
+	if (!HAS(p, power_mask) || word_at(p, p->express + PCI_EXP_SLTCTL) & PCI_EXP_SLTCTL_PDCE)
+		schedule_work(&p->interrupt);
 }
 
 static void set_link(struct port *p, bool up)
@@ -142,7 +163,7 @@ static void set_link(struct port *p, bool up)
 	p->link_down = !up;
 	if (!up)
 		p->reset_pending = true;
-	if (in_band || up)
+	if (in_band || HAS(p, in_band_mask) || up)
 		set_presence(p, up);
 	set_bits_at(p, p->express + PCI_EXP_LNKSTA, 2, PCI_EXP_LNKSTA_DLLLA, up ? PCI_EXP_LNKSTA_DLLLA : 0);
 	set_bits_at(p, p->express + PCI_EXP_SLTSTA, 2, PCI_EXP_SLTSTA_DLLSC, PCI_EXP_SLTSTA_DLLSC);
@@ -152,7 +173,7 @@ static void set_link(struct port *p, bool up)
 
 static bool link_held_down(struct port *p)
 {
-	return p->pulled || p->in_reset || p->disabled || p->contained;
+	return p->pulled || p->in_reset || p->disabled || p->contained || p->powered_off;
 }
 
 /* Set or clear one of the conditions that hold the link down. */
@@ -189,7 +210,7 @@ static void set_seated(struct port *p, bool seated)
 		p->pulled_at = ktime_get();
 		p->removal_us = -1;
 	}
-	if (!seated || !in_band)
+	if (!seated || !(in_band || HAS(p, in_band_mask)))
 		set_presence(p, seated);
 	hold_link(p, &p->pulled, !seated);
 }
@@ -198,11 +219,12 @@ static void set_seated(struct port *p, bool seated)
 static void write_byte(struct port *p, int offset, u8 byte)
 {
 	if (offset == p->express + PCI_EXP_SLTCTL) {
-		set_bits_at(p, offset, 1, PCI_EXP_SLTCTL_CCIE, byte);
+		set_bits_at(p, offset, 1, p->slot_control & 0xff, byte);
 	} else if (offset == p->express + PCI_EXP_SLTCTL + 1) {
-		set_bits_at(p, offset, 1, PCI_EXP_SLTCTL_DLLSCE >> 8, byte);
+		set_bits_at(p, offset, 1, p->slot_control >> 8, byte);
+		hold_link(p, &p->powered_off, byte << 8 & p->slot_control & PCI_EXP_SLTCTL_PCC);
 	} else if (offset == p->express + PCI_EXP_SLTSTA) {
-		p->value[offset] &= ~(byte & PCI_EXP_SLTSTA_PDC);
+		p->value[offset] &= ~(byte & (PCI_EXP_SLTSTA_PDC | PCI_EXP_SLTSTA_ABP));
 	} else if (offset == p->express + PCI_EXP_SLTSTA + 1) {
 		p->value[offset] &= ~(byte & (PCI_EXP_SLTSTA_DLLSC >> 8));
 	} else if (offset == p->aer + PCI_ERR_UNCOR_STATUS) {
@@ -265,6 +287,13 @@ static bool is_unreachable(struct pci_bus *bus)
 	return p && p->link_down;
 }
 
+static bool is_swapped(struct pci_bus *bus)
+{
+	struct port *p = port_above(bus);
+
+	return p && p->is_swapped;
+}
+
 static int overlay_read(struct pci_bus *bus, unsigned int devfn, int where, int size, u32 *val)
 {
 	int result = real_ops->read(bus, devfn, where, size, val);
@@ -274,6 +303,8 @@ static int overlay_read(struct pci_bus *bus, unsigned int devfn, int where, int 
 	raw_spin_lock_irqsave(&lock, flags);
 	if (is_unreachable(bus))
 		*val = ~0u;
+	else if (where == PCI_REVISION_ID && is_swapped(bus))
+		*val ^= 0x80;
 	for (int i = 0; p && i < size; i++) {
 		*val &= ~((u32)p->mask[where + i] << 8 * i);
 		*val |= (u32)(p->value[where + i] & p->mask[where + i]) << 8 * i;
@@ -300,6 +331,9 @@ static int overlay_write(struct pci_bus *bus, unsigned int devfn, int where, int
 	/* The slot claims No Command Completed Support, so QEMU must not raise that interrupt. */
 	if (p && where == p->express + PCI_EXP_SLTCTL)
 		val &= ~PCI_EXP_SLTCTL_CCIE;
+	/* QEMU would delete the card of a slot that is switched off. */
+	if (p && HAS(p, power_mask) && where == p->express + PCI_EXP_SLTCTL)
+		val = (val & ~(PCI_EXP_SLTCTL_PCC | PCI_EXP_SLTCTL_PIC)) | PCI_EXP_SLTCTL_PWR_IND_ON;
 	return discard ? PCIBIOS_SUCCESSFUL : real_ops->write(bus, devfn, where, size, val);
 }
 
@@ -476,7 +510,7 @@ static void discard_dpc_result(struct port *p)
 	pci_dev_put(dev);
 }
 
-static int change_port(struct port *p, const char *action, u16 card)
+static int change_port(struct port *p, const char *action, u16 card, unsigned int drop_ms)
 {
 	bool notify = false;
 	unsigned long flags;
@@ -492,6 +526,13 @@ static int change_port(struct port *p, const char *action, u16 card)
 		set_seated(p, false);
 	} else if (!strcmp(action, "seat")) {
 		set_seated(p, true);
+	} else if (!strcmp(action, "swap")) {
+		p->is_swapped = !p->is_swapped;
+		set_seated(p, true);
+	} else if (!strcmp(action, "button") && HAS(p, button_mask)) {
+		set_bits_at(p, p->express + PCI_EXP_SLTSTA, 2, PCI_EXP_SLTSTA_ABP, PCI_EXP_SLTSTA_ABP);
+		if (word_at(p, p->express + PCI_EXP_SLTCTL) & PCI_EXP_SLTCTL_ABPE)
+			schedule_work(&p->interrupt);
 	} else if (!strcmp(action, "drop")) {
 		if (surprise_down) {
 			set_bits_at(p, p->aer + PCI_ERR_UNCOR_STATUS, 1, PCI_ERR_UNC_SURPDN, PCI_ERR_UNC_SURPDN);
@@ -499,7 +540,7 @@ static int change_port(struct port *p, const char *action, u16 card)
 				notify = trigger_dpc(p, DPC_REASON_UNCORRECTABLE, 0) && firmware_first;
 		}
 		set_link(p, false);
-		schedule_delayed_work(&p->training, msecs_to_jiffies(DROP_MS));
+		schedule_delayed_work(&p->training, msecs_to_jiffies(drop_ms));
 	} else if (!strcmp(action, "dpc")) {
 		error = trigger_dpc(p, DPC_REASON_ERR_FATAL, card) ? 0 : -EBUSY;
 	} else if (!strcmp(action, "edr")) {
@@ -521,13 +562,13 @@ static int change_port(struct port *p, const char *action, u16 card)
 
 static int set_control(const char *text, const struct kernel_param *parameter)
 {
-	u32 device, secondary;
+	u32 device, secondary, drop_ms = DROP_MS;
 	char action[8];
 	struct port *p;
 
 	if (!root)
 		return -ENODEV;
-	if (sscanf(text, "%x %7s", &device, action) != 2 || !(p = find_port(root, PCI_DEVFN(device, 0))))
+	if (sscanf(text, "%x %7s %u", &device, action, &drop_ms) < 2 || !(p = find_port(root, PCI_DEVFN(device, 0))))
 		return -EINVAL;
 	real_ops->read(root, p->devfn, PCI_SECONDARY_BUS, 1, &secondary);
 	if (!strcmp(action, "ghes")) {
@@ -540,7 +581,7 @@ static int set_control(const char *text, const struct kernel_param *parameter)
 	}
 	if (!strcmp(action, "restore"))
 		discard_dpc_result(p);
-	return change_port(p, action, PCI_DEVID(secondary, 0));
+	return change_port(p, action, PCI_DEVID(secondary, 0), drop_ms);
 }
 
 static int get_control(char *text, const struct kernel_param *parameter)
@@ -571,6 +612,24 @@ static void add_dpc_capability(struct port *p)
 	set_bits_at(p, DPC + PCI_EXP_DPC_CAP, 2, 0xffff, PCI_EXP_DPC_CAP_SW_TRIGGER | PCI_EXP_DPC_CAP_DL_ACTIVE);
 }
 
+static void add_slot_features(struct port *p)
+{
+	int capabilities = p->express + PCI_EXP_SLTCAP, control = p->express + PCI_EXP_SLTCTL;
+
+	p->slot_control = PCI_EXP_SLTCTL_CCIE | PCI_EXP_SLTCTL_DLLSCE;
+	if (HAS(p, pins_mask)) {
+		set_bits_at(p, p->express + SLOT_CAPABILITIES_2, 1, IN_BAND_PD_DISABLE_SUPPORTED, ~0u);
+		p->slot_control |= PCI_EXP_SLTCTL_IBPD_DISABLE;
+	}
+	if (HAS(p, power_mask)) {
+		set_bits_at(p, capabilities, 1, PCI_EXP_SLTCAP_PCP | PCI_EXP_SLTCAP_AIP | PCI_EXP_SLTCAP_PIP, ~0u);
+		p->slot_control |= SLOT_CONTROL_POWER | SLOT_CONTROL_ENABLES;
+		set_bits_at(p, control, 2, p->slot_control, PCI_EXP_SLTCTL_PWR_IND_ON | PCI_EXP_SLTCTL_ATTN_IND_OFF);
+	}
+	if (HAS(p, button_mask))
+		set_bits_at(p, capabilities, 1, PCI_EXP_SLTCAP_ABP, ~0u);
+}
+
 static int init_port(struct port *p, int device)
 {
 	struct pci_dev *dev = pci_get_domain_bus_and_slot(0, 0, PCI_DEVFN(device, 0));
@@ -588,7 +647,7 @@ static int init_port(struct port *p, int device)
 	INIT_WORK(&p->notification, notify_edr);
 	INIT_DELAYED_WORK(&p->training, finish_training);
 
-	/* No button, power controller, MRL sensor or indicators, and therefore no Command Completed either. */
+	/* The plainest slot: no button, power controller, MRL sensor, indicators or Command Completed. */
 	set_bits_at(p, p->express + PCI_EXP_SLTCAP, 4, 0x1f | PCI_EXP_SLTCAP_NCCS, PCI_EXP_SLTCAP_NCCS);
 	set_bits_at(p, p->express + PCI_EXP_SLTCTL, 2, PCI_EXP_SLTCTL_DLLSCE, 0);
 	set_bits_at(p, p->express + PCI_EXP_SLTSTA, 2, PCI_EXP_SLTSTA_PDS | PCI_EXP_SLTSTA_PDC | PCI_EXP_SLTSTA_DLLSC,
@@ -596,6 +655,7 @@ static int init_port(struct port *p, int device)
 	set_bits_at(p, p->express + PCI_EXP_SLTSTA, 2, PCI_EXP_SLTSTA_CC, 0);
 	set_bits_at(p, p->express + PCI_EXP_LNKSTA, 2, PCI_EXP_LNKSTA_DLLLA, PCI_EXP_LNKSTA_DLLLA);
 	set_bits_at(p, p->express + PCI_EXP_LNKCTL, 1, PCI_EXP_LNKCTL_LD, 0);
+	add_slot_features(p);
 	add_dpc_capability(p);
 	return 0;
 }

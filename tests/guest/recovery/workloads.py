@@ -23,6 +23,7 @@ REQUESTS: Final = "/run/workloads.requests"
 REPLIES: Final = "/run/workloads.replies"
 NETWORK: Final = "10.0.3.0/24"
 _ADDRESS, _GATEWAY = "10.0.3.15", "10.0.3.2"  # QEMU itself answers for the gateway
+_ICMP_TYPE_OFFSET, _ECHO_REPLY = 20, 0  # after the IP header
 _ECHO_REQUEST: Final = b"\x08\x00\xf7\xff\x00\x00\x00\x00"
 _DEVICES: Final = Path("/sys/bus/pci/devices")
 _MOUNT_POINT: Final = "/run/disk"
@@ -218,7 +219,8 @@ class Nic(Workload):
     def _step(self) -> None:
         # The socket is bound to the interface index, so this fails if the interface was created again.
         self._socket.sendto(_ECHO_REQUEST, (_GATEWAY, 0))
-        self._socket.recv(100)
+        while self._socket.recv(100)[_ICMP_TYPE_OFFSET] != _ECHO_REPLY:  # such as our own "host unreachable"
+            pass
 
     def _damage(self) -> list[str]:
         return [] if _ADDRESS in Path("/proc/net/fib_trie").read_text() else ["address lost"]

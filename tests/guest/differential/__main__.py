@@ -1,0 +1,62 @@
+"""Run random events in eight slots with Linux alone and in mode protect. The exit code is 1 if protect ends worse.
+
+A sequence that does is shrunk, and saved beside the logs. Give such files as arguments to replay them.
+"""
+
+import argparse
+import sys
+import tempfile
+from contextlib import closing
+from pathlib import Path
+
+import msgspec
+
+from tests.guest.kernels import Kernel
+from tests.guest.packages import UnavailableError
+from tests.guest.recovery.command import argument_parser, report
+
+from .campaign import Campaign
+from .sequences import Sequence, generate
+
+
+def _read_sequence(name: str) -> Sequence:
+    try:
+        return msgspec.json.decode(Path(name).read_bytes(), type=Sequence)
+    except (OSError, msgspec.DecodeError) as error:
+        raise argparse.ArgumentTypeError(f"{name} is not a saved sequence: {error}") from error
+
+
+def _parse_options() -> argparse.Namespace:
+    parser = argument_parser(__doc__)
+    parser.add_argument("files", nargs="*", type=_read_sequence, metavar="FILE")
+    parser.add_argument("--first-seed", type=int, default=0)
+    parser.add_argument("--seeds", type=int, default=40, help="how many (default: %(default)s)")
+    parser.add_argument("--at-once", type=int, default=4, help="slots in mode protect (default: %(default)s)")
+    parser.add_argument("--no-shrink", action="store_true", help="save the sequences as they are")
+    return parser.parse_args()
+
+
+def main() -> None:
+    options = _parse_options()
+    sequences = options.files or list(map(generate, range(options.first_seed, options.first_seed + options.seeds)))
+    directory = Path(tempfile.mkdtemp(prefix="holdfast-guest-"))
+    report(f"Linux {options.kernel} in QEMU; logs are in {directory}")
+    try:
+        with closing(Campaign(Kernel(options.kernel), directory, options.at_once, report)) as campaign:
+            found = campaign.compare(sequences)
+            for sequence, differences in campaign.unrepeated.items():
+                report(f"worse once, beside other slots: {sequence}: {'; '.join(differences)}")
+            for sequence, differences in found.items():
+                report(f"WORSE: {sequence}: {'; '.join(differences)}")
+            for sequence in found:
+                shortest = sequence if options.no_shrink else campaign.shrink(sequence)
+                (file := directory / f"seed-{sequence.seed}.json").write_bytes(msgspec.json.encode(shortest))
+                report(f"saved {file}: {shortest}")
+    except UnavailableError as missing:
+        sys.exit(str(missing))
+    report(f"{len(found)} of {len(sequences)} sequences ended worse in mode protect than with Linux alone")
+    sys.exit(bool(found))
+
+
+if __name__ == "__main__":
+    main()

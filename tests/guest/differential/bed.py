@@ -1,0 +1,195 @@
+"""The guest of the differential test, and Holdfast on it."""
+
+import json
+import signal
+import socket
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any, Final
+
+from holdfast.shared.protocol.fabric import Mode
+from tests.conftest import NatsServer
+from tests.guest import fork_server
+from tests.guest.guest import ADDRESS, Guest, boot_guest, retry_set_up
+from tests.guest.holdfast import GUEST_SERVICES, Holdfast, precompile, services_for_mode
+from tests.guest.kernels import Kernel
+from tests.guest.links import LinkPorts, create_roms, load_modules, set_parameters
+from tests.guest.server.programs import start_udevd
+
+from . import in_guest
+from .sequences import SLOTS, Slot
+
+_SERVICES: Final = services_for_mode(Mode.PROTECT)
+_PARAMETERS: Final = "loglevel=2 log_buf_len=16M net.ifnames=1 intel_iommu=on iommu=pt"
+_SETTINGS: Final = {"HOLDFAST_STORM_RECOVERIES": "1000"}  # a campaign has more recoveries than a storm
+_DISK_BYTES: Final = 4 << 20
+_REQUEST_PORT: Final = 7000
+_REPLY_TIMEOUT_S: Final = 30.0
+_VFIO_ID: Final = "1b36 0005"  # pci-testdev
+
+
+class SlotConnection:
+    """Sends requests about one slot to `in_guest`."""
+
+    def __init__(self, port: int, slot: Slot) -> None:
+        self._slot = slot
+        self._socket = socket.create_connection(("127.0.0.1", port), timeout=_REPLY_TIMEOUT_S)
+        self._replies = self._socket.makefile("rb")
+
+    def call(self, method: str, *arguments: object) -> Any:
+        """Call a method of in_guest.Slot. Raises OSError."""
+        self._socket.sendall(json.dumps([self._slot.port, self._slot.card, method, *arguments]).encode() + b"\n")
+        reply = json.loads(self._replies.readline() or '{"error": "the guest has closed the connection"}')
+        if "error" in reply:
+            raise OSError(reply["error"])
+        return reply["result"]
+
+    def abort(self) -> None:
+        """Make this and all further calls fail."""
+        with suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        self._replies.close()
+        self._socket.close()
+
+
+class DifferentialBed:
+    """A booted guest with SLOTS. `holdfast` is set in mode protect."""
+
+    def __init__(self, guest: Guest, kernel: Kernel, directory: Path) -> None:
+        self.guest, self.is_locked_down = guest, False
+        self.holdfast: Holdfast | None = None
+        self._directory = directory
+        self._nats: NatsServer | None = None
+        self._restart: threading.Thread | None = None
+        self._restart_lock = threading.Lock()
+        self._starts = 0
+        start_udevd(guest)
+        (directory / "brd.ko").write_bytes(kernel.modules("brd")["brd"])
+        guest.run(f"/run/busybox insmod {directory}/brd.ko rd_size={_DISK_BYTES >> 10}")
+        load_modules(guest, kernel, "plain_nvme", "slow_card detected_ms=500")
+        features = {feature for slot in SLOTS for feature in slot.features}
+        having = {feature: [slot.port for slot in SLOTS if feature in slot.features] for feature in features}
+        links = LinkPorts(guest, kernel, *(slot.port for slot in SLOTS), **having)
+        set_parameters(guest, "link_ports", native_dpc=True)  # the better Linux: pciehp waits for DPC
+        guest.run(f"echo {_VFIO_ID} > /sys/bus/pci/drivers/vfio-pci/new_id")
+        links.enumerate()
+        links.read_all_ones()
+        guest.start(f"exec {sys.executable} -I -S {in_guest.__file__} {ADDRESS} {_REQUEST_PORT} 2> /run/slots.log")
+        guest.run("until [ -e /run/slots.ready ]; do sleep 0.2; done")
+        port = guest.forward_port(_REQUEST_PORT)
+        self.connections = {slot: SlotConnection(port, slot) for slot in SLOTS}
+
+    def set_mode(self, *, protect: bool, lockdown: bool) -> None:
+        """Start or stop Holdfast. Lockdown lasts until the guest is booted again."""
+        if not protect or lockdown != self.is_locked_down:
+            self.stop_holdfast()
+        if lockdown and not self.is_locked_down:
+            self.guest.lock_down()
+            self.is_locked_down = True
+        if protect and self.holdfast is None:
+            self._starts += 1
+            self._log_directory.mkdir()
+            self._nats = NatsServer(self._log_directory)
+            self._nats.start()
+            self.holdfast = Holdfast(
+                self.guest, self._nats, Mode.PROTECT, "lab", self._log_directory, settings=_SETTINGS, timeouts={}
+            )
+            fork_server.prepare(self.guest)
+            self.holdfast.start_together(*_SERVICES)
+
+    @property
+    def is_restarting(self) -> bool:
+        return self._restart is not None and self._restart.is_alive()
+
+    def begin_restart(self) -> None:
+        """Restart the services in the background as systemd does, unless that is already happening."""
+
+        def restart(holdfast: Holdfast) -> None:
+            self._stop_services(holdfast)
+            holdfast.start_together(*_SERVICES)
+
+        with self._restart_lock:
+            if self.holdfast is not None and not self.is_restarting:
+                self._restart = threading.Thread(target=restart, args=(self.holdfast,), daemon=True)
+                self._restart.start()
+
+    def stop_holdfast(self) -> None:
+        if self._restart is not None:
+            self._restart.join()
+        if self.holdfast is not None:
+            self._stop_services(self.holdfast)
+        self._stop_outside_processes()
+
+    def close(self) -> None:
+        """Stop the processes outside the guest, and save the guest's logs unless it has crashed."""
+        with suppress(OSError, AssertionError):
+            (self._directory / "dmesg.txt").write_text(self.guest.run("echo w > /proc/sysrq-trigger; dmesg"))
+            if self.holdfast is not None:
+                self._save_logs(self.holdfast)
+        for connection in self.connections.values():
+            connection.close()
+        self._stop_outside_processes()
+
+    @property
+    def _log_directory(self) -> Path:
+        return self._directory / f"{self._starts}-protect"
+
+    def _stop_services(self, holdfast: Holdfast) -> None:
+        for service in reversed(_SERVICES):
+            if holdfast.is_running(service):
+                holdfast.kill(service, signal.SIGTERM)
+        holdfast.put_back()
+        self._save_logs(holdfast)
+
+    def _save_logs(self, holdfast: Holdfast) -> None:
+        """Append the logs, which each start truncates, to one file."""
+        with (self._log_directory / "services.log").open("a") as file:
+            for service in _SERVICES:
+                file.write(holdfast.log(service) + "\n" * (service in GUEST_SERVICES))
+
+    def _stop_outside_processes(self) -> None:
+        if self.holdfast is not None:
+            self.holdfast.stop()
+        if self._nats is not None:
+            self._nats.kill()
+        self.holdfast = self._nats = None
+
+
+def _create_devices(directory: Path) -> Iterator[str]:
+    yield "intel-iommu"
+    for slot in SLOTS:
+        number, bus = slot.number, f"slot{slot.number}"
+        yield f"pcie-root-port,id={bus},addr={7 + number:#x},chassis={number},slot={number}"
+        if slot.has_switch:
+            yield f"x3130-upstream,bus={bus},id=switch{number}"
+            yield f"xio3130-downstream,bus=switch{number},id={bus}0,chassis={number}0,slot={number}0"
+            bus += "0"
+        if slot.card == "nvme":
+            (disk := directory / f"disk{number}").write_bytes(bytes(_DISK_BYTES))
+            yield f"-drive if=none,id=disk{number},format=raw,cache=unsafe,file={disk}"
+            yield f"nvme,bus={bus},drive=disk{number},serial=disk{number}"
+        elif slot.card == "nic":
+            yield f"-netdev user,id=network{number},net=10.0.{number}.0/24,restrict=on"
+            yield f"e1000e,bus={bus},netdev=network{number},romfile="
+        else:
+            yield f"{'edu' if slot.card == 'slow' else 'pci-testdev'},bus={bus}"
+    yield from create_roms(directory, len(SLOTS))
+
+
+@retry_set_up
+@contextmanager
+def boot_differential_bed(kernel: Kernel, directory: Path) -> Iterator[DifferentialBed]:
+    """Boot the guest; logs are kept in `directory`. Raises UnavailableError, BuildError."""
+    precompile()
+    with ExitStack() as stack:
+        stack.callback(lambda: [file.unlink() for name in ("disk?", "initramfs") for file in directory.glob(name)])
+        devices = tuple(_create_devices(directory))
+        guest = stack.enter_context(boot_guest(kernel, directory, devices, _PARAMETERS, force_native=False))
+        bed = DifferentialBed(guest, kernel, directory)
+        stack.callback(bed.close)
+        yield bed

@@ -1,0 +1,137 @@
+"""Run sequences both ways, several slots at once, and shrink those that end worse in mode protect."""
+
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final
+
+from tests.guest.kernels import Kernel
+
+from .bed import DifferentialBed, boot_differential_bed
+from .player import Player
+from .rule import Ending, find_differences
+from .sequences import SLOTS, Sequence
+
+_REPETITIONS: Final = 2
+_MAX_RUNS_ALONE: Final = 3  # Linux alone has races too; only what it does every time is expected of mode protect
+_MAX_BOOTS_WITHOUT_PROGRESS: Final = 3
+
+
+class Campaign:
+    """The runs on one kernel. A guest that has crashed or hung is booted again; the logs of each are in `directory`."""
+
+    def __init__(self, kernel: Kernel, directory: Path, slots_at_once: int, report: Callable[[str], object]) -> None:
+        self.alone: defaultdict[Sequence, list[Ending]] = defaultdict(list)
+        self.unrepeated: dict[Sequence, list[str]] = {}
+        self._kernel, self._directory, self._report = kernel, directory, report
+        self._slots_at_once = slots_at_once
+        self._stack = ExitStack()
+        self._bed: DifferentialBed | None = None
+        self._boots = 0
+
+    def close(self) -> None:
+        """Stop the guest."""
+        self._bed = None
+        self._stack.close()
+
+    def compare(self, sequences: list[Sequence]) -> dict[Sequence, list[str]]:
+        """Return the differences of each sequence that has any.
+
+        The kernel's locks make one slot wait for another, in both modes. So a difference counts if it recurs while the
+        other slots are idle. `unrepeated` has those that did not.
+        """
+        self._run_alone([sequence for sequence in sequences if not self.alone[sequence]], len(SLOTS))
+        self._run_alone([sequence for sequence in sequences if self.alone[sequence] == [Ending(None)]], len(SLOTS))
+        suspects = self._find_differences(sequences, self._slots_at_once)
+        found: dict[Sequence, list[str]] = {}
+        for _ in range(_REPETITIONS):
+            found |= self._find_differences([sequence for sequence in suspects if sequence not in found], 1)
+        self.unrepeated |= {sequence: why for sequence, why in suspects.items() if sequence not in found}
+        return found
+
+    def _find_differences(self, sequences: list[Sequence], at_once: int) -> dict[Sequence, list[str]]:
+        protected: dict[Sequence, Ending] = {}
+        for lockdown in (False, True):
+            chosen = [sequence for sequence in sequences if sequence.lockdown is lockdown]
+            protected |= self._run(chosen, at_once, protect=True, lockdown=lockdown)
+        while True:
+            found = {item: why for item in sequences if (why := find_differences(self.alone[item], protected[item]))}
+            unconfirmed = [item for item in found if len(self.alone[item]) < _MAX_RUNS_ALONE]
+            if at_once > 1 or not unconfirmed:
+                return found
+            self._run_alone(unconfirmed, 1)
+
+    def shrink(self, sequence: Sequence) -> Sequence:
+        """Leave out events for as long as a difference remains."""
+        while len(sequence.events) > 1:
+            shorter = self.compare([sequence.without(index) for index in range(len(sequence.events))])
+            if not shorter:
+                break
+            sequence = next(iter(shorter))
+        return sequence
+
+    def _run_alone(self, sequences: list[Sequence], at_once: int) -> None:
+        is_locked_down = self._bed is not None and self._bed.is_locked_down  # it makes no difference to Linux alone
+        for sequence, ending in self._run(sequences, at_once, protect=False, lockdown=is_locked_down).items():
+            self.alone[sequence] = [*(earlier for earlier in self.alone[sequence] if earlier.state), ending]
+
+    def _run(self, sequences: list[Sequence], at_once: int, *, protect: bool, lockdown: bool) -> dict[Sequence, Ending]:
+        endings: dict[Sequence, Ending] = {}
+        boots = 0
+        while remaining := [sequence for sequence in dict.fromkeys(sequences) if sequence not in endings]:
+            bed = self._get_bed(lockdown=lockdown)
+            bed.set_mode(protect=protect, lockdown=lockdown)
+            finished = self._run_until_failure(bed, remaining, at_once)
+            boots = 0 if finished else boots + 1
+            assert boots < _MAX_BOOTS_WITHOUT_PROGRESS, f"the guest runs no sequence; see {self._directory}"
+            endings |= finished
+        return endings
+
+    def _get_bed(self, *, lockdown: bool) -> DifferentialBed:
+        if self._bed is None or (self._bed.is_locked_down and not lockdown):
+            self.close()
+            self._boots += 1
+            (directory := self._directory / f"boot-{self._boots}").mkdir()
+            self._bed = self._stack.enter_context(boot_differential_bed(self._kernel, directory))
+        return self._bed
+
+    def _run_until_failure(
+        self, bed: DifferentialBed, sequences: list[Sequence], at_once: int
+    ) -> dict[Sequence, Ending]:
+        """Run each slot's sequences in order. The first slot that becomes unusable is blamed for the loss of the guest."""
+        endings: dict[Sequence, Ending] = {}
+        protect, turns, first_failure = bed.holdfast is not None, threading.Semaphore(at_once), threading.Lock()
+
+        def run_slot(own: list[Sequence]) -> None:
+            current = None
+            try:
+                Player(bed, own[0].slot).prepare()
+                for sequence in own:
+                    with turns:
+                        current, player, started = sequence, Player(bed, sequence.slot), time.strftime("%X")
+                        endings[sequence] = player.play(sequence, self.alone[sequence] if protect else [])
+                        self._report(
+                            f"{started} {'protect' if protect else 'Linux'}: {sequence} -> {endings[sequence]}"
+                        )
+                        if at_once == 1:
+                            player.prepare()
+                    if at_once > 1:
+                        player.prepare()
+            except OSError as error:
+                if first_failure.acquire(blocking=False):
+                    self._report(f"{own[0].slot} is lost after {current}: {error}")
+                    if current is not None:
+                        endings[current] = Ending(None)
+                    for connection in bed.connections.values():
+                        connection.abort()
+
+        by_slot = ([sequence for sequence in sequences if sequence.slot == slot] for slot in SLOTS)
+        with ThreadPoolExecutor(len(SLOTS)) as threads:
+            list(threads.map(run_slot, filter(None, by_slot)))
+        if first_failure.locked():
+            self.close()
+        return endings

@@ -1,0 +1,245 @@
+"""Operate and observe the slots. This runs in the guest with the standard library, because a process is slow to start.
+
+Usage: in_guest.py ADDRESS PORT. A request is a line of JSON with a root port, its kind of card, a method of `Slot`, and
+that method's arguments.
+"""
+
+import contextlib
+import fcntl
+import json
+import mmap
+import os
+import socket
+import socketserver
+import struct
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+_CONTROL: Final = Path("/sys/module/link_ports/parameters/control")
+_FUNCTION_GLOB: Final = "????:??:??.?"
+_BLOCK_BYTES, _BLOCKS = 4096, 64
+_WRITE_INTERVAL_S: Final = 0.05
+_PROBE_TIMEOUT_S: Final = 8.0  # an e1000e needs some seconds for its link
+_NOBODY: Final = 65534
+_SIOCSIFFLAGS, _SIOCSIFADDR, _IFF_UP = 0x8914, 0x8916, 1
+_ECHO_REQUEST: Final = b"\x08\x00\xf7\xff\x00\x00\x00\x00"
+_ICMP_TYPE_OFFSET, _ECHO_REPLY = 20, 0
+_INDICATOR_NAMES: Final = ("none", "on", "blinking", "off")
+
+
+class Mirror:
+    """A RAID1 of a drive and a RAM disk, under numbered writes."""
+
+    def __init__(self, number: int, drive: str, mdadm: str) -> None:
+        self._array, self._stop_requested = f"md{number}", threading.Event()
+        members = f"--level 1 --raid-devices 2 --assume-clean --bitmap none /dev/{drive} /dev/ram{number}"
+        subprocess.run(f"{mdadm} --build /dev/{self._array} {members}", shell=True, check=True, capture_output=True)  # noqa: S602
+        self._acknowledged: dict[int, bytes] = {}  # by offset
+        self._errors, self.stall_s, self._last_progress = 0, 0.0, time.monotonic()
+        self._writer = threading.Thread(target=self._write, daemon=True)
+        self._writer.start()
+
+    def _write(self) -> None:
+        with _open_direct(self._array) as file, mmap.mmap(-1, _BLOCK_BYTES) as block:
+            number = 0
+            while not self._stop_requested.wait(_WRITE_INTERVAL_S):
+                number += 1
+                block[:8], offset = os.urandom(8), number % _BLOCKS * _BLOCK_BYTES
+                try:
+                    os.pwritev(file.fileno(), [block], offset)
+                    self._acknowledged[offset] = block[:8]
+                except OSError:
+                    self._errors += 1
+                self.stall_s, self._last_progress = max(self.stall_s, self.waiting_s), time.monotonic()
+
+    @property
+    def waiting_s(self) -> float:
+        return time.monotonic() - self._last_progress
+
+    def stop(self) -> int:
+        """Stop the array, and return how many writes failed, or are missing from a member that counts as in sync."""
+        self._stop_requested.set()
+        self._writer.join()
+        directory, lost = Path(f"/sys/block/{self._array}/md"), self._errors
+        for member in directory.glob("dev-*"):
+            if (member / "state").read_text().strip() == "in_sync":
+                with contextlib.suppress(OSError):  # it has gone since the last write
+                    data = _read_blocks(member.name.removeprefix("dev-"))
+                    lost += sum(data[offset : offset + 8] != value for offset, value in self._acknowledged.items())
+        _succeeds_soon(lambda: (directory / "array_state").write_text("clear"))
+        return lost
+
+
+class Slot:
+    """The requests: each public method is one."""
+
+    def __init__(self, port: str, card: str) -> None:
+        self._directory, self._card = Path("/sys/bus/pci/devices", port), card
+        self._device = port[8:10]
+        self._number = int(self._device, 16) - 7
+        self._is_seated = True
+        self._mirror: Mirror | None = None
+
+    def act(self, action: str, milliseconds: int = 0) -> None:
+        """Apply an action of link_ports."""
+        self._is_seated = action in {"seat", "swap", "restore"} or (self._is_seated and action not in {"pull", "yank"})
+        with contextlib.suppress(OSError):  # DPC is triggered already, or is disabled
+            _CONTROL.write_text(f"{self._device} {action} {milliseconds}")
+
+    def reset(self) -> None:
+        """Start a reset of the card through sysfs. Its write takes a second, and may be refused."""
+
+        def write() -> None:
+            with contextlib.suppress(OSError):
+                function = self._find_function()
+                if _read_config(function, 0, 2) != 0xFFFF:  # or the kernel would block every slot for a minute
+                    (function / "reset").write_text("1")
+
+        threading.Thread(target=write, daemon=True).start()
+
+    def read(self) -> dict[str, Any]:
+        """Return the fields of rule.SlotState."""
+        control = self._read_slot_control()
+        indicators = f"power {_INDICATOR_NAMES[control >> 8 & 3]}, attention {_INDICATOR_NAMES[control >> 6 & 3]}"
+        state = {"is_seated": self._is_seated, "is_powered": not control & 0x400, "indicators": indicators}
+        state["has_pciehp"] = True
+        with contextlib.suppress(OSError):  # the card is absent or changing
+            function = self._find_function()
+            services = (service for port in function.parents[:3] for service in port.glob("*:pcie?04"))
+            state["has_pciehp"] = any((service / "driver").exists() for service in services)
+            state["inode"], state["node"] = function.stat().st_ino, self._describe_node(function)
+            revision = int((function / "revision").read_text(), 16)
+            is_same_card = _read_config(function, 0x08, 1) == revision
+            state["is_set_up"] = bool(state["node"]) and is_same_card and (function / "driver").exists()
+        return state
+
+    def works(self) -> bool:
+        """Return whether the card does its job."""
+        if not self.read().get("is_set_up"):
+            return False
+        if self._card == "nvme":
+            return _succeeds_soon(lambda: _read_blocks(self._find_name()))
+        if self._card == "nic":
+            return _succeeds_soon(self._ping)
+        return self._card == "vfio" or _read_config(self._find_function(), 0x04, 1) & 0x84 == 0x04  # a bus master
+
+    def start_use(self, mdadm: str) -> None:
+        """Put the card into use. A NIC has been up since `works`."""
+        if self._card == "nvme":
+            self._mirror = Mirror(self._number, self._find_name(), mdadm)
+        elif self._card == "vfio":
+            os.chown(self._find_vfio_node(self._find_function()), _NOBODY, -1)
+
+    def is_stalled(self) -> bool:
+        """Return whether a write to the mirror is overdue."""
+        return self._mirror is not None and self._mirror.waiting_s > 1
+
+    def stop_use(self) -> tuple[float, int]:
+        """Return the longest stall and the number of lost writes."""
+        mirror, self._mirror = self._mirror, None
+        if mirror is None:
+            return 0.0, 0
+        lost = mirror.stop()
+        return mirror.stall_s, lost
+
+    def _read_slot_control(self) -> int:
+        offset = _read_config(self._directory, 0x34, 1)
+        while _read_config(self._directory, offset, 1) != 0x10:
+            offset = _read_config(self._directory, offset + 1, 1)
+        has_power_controller = _read_config(self._directory, offset + 0x14, 1) & 0x2
+        return _read_config(self._directory, offset + 0x18, 2) if has_power_controller else 0
+
+    def _find_function(self) -> Path:
+        """Return the endpoint below the port. Raises FileNotFoundError."""
+        function = self._directory.resolve()
+        while (function / "pci_bus").exists():
+            function = next(function.glob(_FUNCTION_GLOB), function / "absent")
+        function.stat()
+        return function
+
+    def _find_name(self) -> str:
+        function = self._find_function()
+        return next((path.name for glob in ("net/en*", "nvme/*/nvme*n*") for path in function.glob(glob)), "")
+
+    def _find_vfio_node(self, function: Path) -> Path:
+        return Path("/dev/vfio", (function / "iommu_group").readlink().name)
+
+    def _describe_node(self, function: Path) -> str:
+        """Linux numbers drives and IOMMU groups in the order of their arrival in any slot, so those are left out."""
+        if self._card == "vfio":
+            return f"VFIO group of user {self._find_vfio_node(function).stat().st_uid}"
+        if self._card == "nvme":
+            return "namespace" if Path("/dev", self._find_name()).is_block_device() else ""
+        return self._find_name() if self._card == "nic" else "none"
+
+    def _ping(self) -> None:
+        name, network = self._find_name().encode(), f"10.0.{self._number}"
+        with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP) as connection:
+            address = socket.inet_aton(f"{network}.15")
+            fcntl.ioctl(connection, _SIOCSIFADDR, struct.pack("16sH2x4s16x", name, socket.AF_INET, address))
+            fcntl.ioctl(connection, _SIOCSIFFLAGS, struct.pack("16sH22x", name, _IFF_UP))
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, name)
+            connection.settimeout(0.3)
+            connection.sendto(_ECHO_REQUEST, (f"{network}.2", 0))
+            while connection.recv(100)[_ICMP_TYPE_OFFSET] != _ECHO_REPLY:
+                pass
+
+
+def _read_config(function: Path, offset: int, size: int) -> int:
+    with (function / "config").open("rb", buffering=0) as file:
+        return int.from_bytes(os.pread(file.fileno(), size, offset), "little")
+
+
+def _open_direct(name: str) -> Any:
+    return os.fdopen(os.open(f"/dev/{name}", os.O_RDWR | os.O_DIRECT), "r+b", buffering=0)
+
+
+def _read_blocks(name: str) -> bytes:
+    with _open_direct(name) as file, mmap.mmap(-1, _BLOCKS * _BLOCK_BYTES) as blocks:
+        os.preadv(file.fileno(), [blocks], 0)
+        return blocks[:]
+
+
+def _succeeds_soon(attempt: Callable[[], object]) -> bool:
+    """Repeat an attempt, which may also block, until it raises no OSError."""
+    succeeded, deadline = threading.Event(), time.monotonic() + _PROBE_TIMEOUT_S
+
+    def repeat() -> None:
+        while not succeeded.is_set() and time.monotonic() < deadline:
+            try:
+                attempt()
+                succeeded.set()
+            except OSError:
+                time.sleep(0.2)
+
+    threading.Thread(target=repeat, daemon=True).start()
+    return succeeded.wait(_PROBE_TIMEOUT_S)
+
+
+class _Connection(socketserver.StreamRequestHandler):
+    """Serves one slot."""
+
+    disable_nagle_algorithm = True
+
+    def handle(self) -> None:
+        slot = None
+        for line in self.rfile:
+            port, card, method, *arguments = json.loads(line)
+            slot = slot or Slot(port, card)
+            try:
+                reply = {"result": getattr(slot, method)(*arguments)}
+            except (OSError, subprocess.CalledProcessError) as error:
+                reply = {"error": f"{method}: {error!r} {getattr(error, 'stderr', '')}"}
+            self.wfile.write(json.dumps(reply).encode() + b"\n")
+
+
+if __name__ == "__main__":
+    os.nice(-20)  # an event or a write must not wait for the services
+    with socketserver.ThreadingTCPServer((sys.argv[1], int(sys.argv[2])), _Connection) as server:
+        Path("/run/slots.ready").touch()
+        server.serve_forever()

@@ -1,0 +1,150 @@
+"""Play one sequence in its slot, and wait for its ending."""
+
+import contextlib
+import time
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from tests.guest.server.programs import mdadm_command
+
+from .bed import DifferentialBed
+from .rule import Ending, SlotState, find_differences
+from .sequences import Event, Kind, Sequence, Slot
+
+_POLL_S: Final = 0.4
+_QUIET_S: Final = 3.0  # without a change, for a slot that has ended well
+_QUIET_AFTER_FAILURE_S: Final = 10.0  # longer than pciehp's waits for DPC and for a button, and for the link
+_QUIET_WHILE_WORSE_S: Final = 25.0  # longer than the watchdog's timeout, and than a hand-over that repeats its steps
+_MAX_WAIT_S: Final = 45.0  # longer than nvme's I/O timeout
+_REPAIR_WAIT_S: Final = 15.0
+_MAX_REPAIRS: Final = 2
+_LONGEST_CANCEL_S: Final = 1.5
+_MALFORMED_TLP: Final = 0x40000
+_HOLD_OPTIONS: Final = ("--drivers", "keep", *(f"--override={use}" for use in ("member", "network", "open", "claimed")))
+
+
+class SlotLostError(OSError):
+    """A slot cannot be made to work again, so the guest has to be booted again."""
+
+
+class Player:
+    """Operates one slot of a bed."""
+
+    def __init__(self, bed: DifferentialBed, slot: Slot) -> None:
+        self._bed, self._slot, self._call = bed, slot, bed.connections[slot].call
+        self._held_s = 0.0
+
+    def play(self, sequence: Sequence, alone: list[Ending]) -> Ending:
+        """Return the ending. `alone`: those with Linux alone, for which mode protect is given more time."""
+        inode = self._read().inode
+        self._call("start_use", mdadm_command())
+        for event in sequence.events:
+            time.sleep(event.after_s)
+            self._perform(event)
+        state = self._wait_until_quiet(alone, inode)
+        works = self._call("works")
+        stall_s, lost_writes = self._call("stop_use")
+        return Ending(state, works, state.inode == inode, max(0.0, stall_s - self._held_s), lost_writes)
+
+    def prepare(self) -> None:
+        """Make the card work, and in mode protect wait for its protection. Raises SlotLostError."""
+        repairs = 0
+        while not self._call("works"):
+            if (repairs := repairs + 1) > _MAX_REPAIRS:
+                raise SlotLostError(f"the card in {self._slot} does not come back: {self._read()}")
+            if self._read().is_seated or self._read().inode:
+                self._call("act", "restore")  # pciehp may have missed the last pull
+                self._call("act", "pull")
+                if not self._wait(lambda state: not state.inode):
+                    raise SlotLostError(f"the card in {self._slot} is not removed")
+                time.sleep(_QUIET_S)
+            self._call("act", "unblock")
+            self._call("act", "restore")
+            if "button" in self._slot.features:
+                self._press_button(0.0)
+            self._wait(lambda state: state.is_set_up)
+        self._wait_for_protection()
+
+    def _wait_for_protection(self) -> None:
+        while self._bed.is_restarting:
+            time.sleep(_POLL_S)
+        has_power_controller = "power" in self._slot.features or self._slot.has_switch
+        may_stay_with_pciehp = self._slot.card == "vfio" or (self._bed.is_locked_down and has_power_controller)
+        if self._bed.holdfast is not None and not may_stay_with_pciehp:
+            if not self._wait(lambda state: not state.has_pciehp, _MAX_WAIT_S):
+                raise SlotLostError(f"{self._slot} is not protected: {self._bed.holdfast.port_reports()}")
+            time.sleep(1)  # until hotplug has registered the card
+
+    def _perform(self, event: Event) -> None:
+        match event.kind:
+            case Kind.DROP:
+                self._drop_link(event.length_s)
+            case Kind.FATAL:
+                self._bed.guest.inject_hardware_error(self._slot.port, _MALFORMED_TLP)
+            case Kind.BUTTON:
+                self._press_button(event.length_s)
+            case Kind.RESET:
+                self._call("reset")
+            case Kind.HOLD:
+                self._run_tool(event.length_s)
+            case Kind.RESTART:
+                self._bed.begin_restart()
+            case _:
+                self._call("act", event.kind)
+
+    def _drop_link(self, seconds: float) -> None:
+        self._call("act", "drop", round(seconds * 1000))
+        time.sleep(seconds)
+
+    def _press_button(self, length_s: float) -> None:
+        """Never leave a card switched off: a card that only Linux alone has lost would then end the other way."""
+        was_powered = self._read().is_powered
+        self._call("act", "button")
+        if was_powered and length_s <= _LONGEST_CANCEL_S:
+            time.sleep(max(length_s, _POLL_S))  # no finger is faster
+            self._call("act", "button")
+        elif was_powered and self._wait(lambda state: state.indicators.startswith("power off")):
+            time.sleep(length_s)
+            self._call("act", "button")
+
+    def _run_tool(self, length_s: float) -> None:
+        holdfast, started = self._bed.holdfast, time.monotonic()
+        if holdfast is None:
+            self._drop_link(length_s)
+            return
+        # A tool whose hold is refused does not run.
+        with contextlib.suppress(AssertionError), holdfast.hold(self._slot.port, *_HOLD_OPTIONS):
+            started = time.monotonic()
+            self._drop_link(length_s)
+            time.sleep(0.2)  # a tool waits for its card
+        self._held_s += time.monotonic() - started
+
+    def _wait_until_quiet(self, alone: list[Ending], inode: int) -> SlotState:
+        started = changed_at = time.monotonic()
+        state = self._read()
+        while True:
+            time.sleep(_POLL_S)
+            now, previous, state = time.monotonic(), state, self._read()
+            is_busy = "blinking" in state.indicators or self._bed.is_restarting or self._call("is_stalled")
+            if is_busy or state != msgspec.structs.replace(previous, has_pciehp=state.has_pciehp):
+                changed_at = now
+            if not state.is_set_up and now - changed_at > _QUIET_S:
+                self._call("act", "unblock")
+            if alone and find_differences(alone, Ending(state, state.is_set_up, state.inode == inode)):
+                quiet_s = _QUIET_WHILE_WORSE_S
+            else:
+                has_ended_well = state.is_set_up if state.is_seated else not state.inode
+                quiet_s = _QUIET_S if has_ended_well else _QUIET_AFTER_FAILURE_S
+            if now - changed_at > quiet_s or now - started > _MAX_WAIT_S:
+                return state
+
+    def _wait(self, condition: Callable[[SlotState], bool], timeout_s: float = _REPAIR_WAIT_S) -> bool:
+        deadline = time.monotonic() + timeout_s
+        while not (is_met := condition(self._read())) and time.monotonic() < deadline:
+            time.sleep(_POLL_S)
+        return is_met
+
+    def _read(self) -> SlotState:
+        return msgspec.convert(self._call("read"), SlotState)

@@ -1,0 +1,73 @@
+"""How a sequence has ended, and in what mode protect is worse than Linux alone. No I/O."""
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+import msgspec
+
+MAX_EXTRA_STALL_S: Final = 2.0
+
+
+class SlotState(msgspec.Struct, frozen=True):
+    """A slot and its card, as `in_guest` reads them."""
+
+    is_seated: bool
+    is_powered: bool
+    indicators: str
+    has_pciehp: bool  # on the slot, or on one below it
+    inode: int = 0  # of the card's function; 0 if the kernel has none
+    is_set_up: bool = False  # it has its driver and its node, and the kernel's device describes the card in the slot
+    node: str = ""  # the interface name, the kind of block device, or the VFIO node with its owner
+
+
+class Ending(msgspec.Struct, frozen=True):
+    """The result of a sequence, once the slot is quiet. `state` is None if the guest has crashed or hung."""
+
+    state: SlotState | None
+    works: bool = False
+    is_kept: bool = False  # it was never removed
+    stall_s: float = 0.0  # of the mirror, apart from the time under a hold
+    lost_writes: int = 0  # that were acknowledged, or that failed although the mirror had a member
+
+    def __str__(self) -> str:
+        if self.state is None:
+            return "guest lost"
+        card = "broken" if self.state.inode else "missing" if self.state.is_seated else "empty"
+        stall = f", {self.stall_s:.1f} s stall" * bool(self.stall_s)
+        return f"{('kept' if self.is_kept else 'new') if self.works else card}{stall}"
+
+
+def find_differences(alone: Sequence[Ending], protected: Ending) -> list[str]:
+    """Return in what `protected` is worse than a run with Linux alone. Empty if one of those has ended no better."""
+    return min((list(_compare(ending, protected)) for ending in alone), key=len)
+
+
+def _compare(alone: Ending, protected: Ending) -> Iterator[str]:
+    if protected.lost_writes:
+        yield f"{protected.lost_writes} writes were lost"
+    expected, state = alone.state, protected.state
+    if expected is None:
+        return
+    if state is None:
+        yield "the guest has crashed or hung"
+        return
+    if protected.stall_s > alone.stall_s + MAX_EXTRA_STALL_S:
+        yield f"I/O stalled for {protected.stall_s:.1f} s instead of {alone.stall_s:.1f} s"
+    if alone.works and not protected.works:
+        yield "the card does not work"
+    elif alone.works:
+        if alone.is_kept and not protected.is_kept:
+            yield "the card was removed and added again"
+        # A card that Linux alone has removed loses the owner of its node.
+        if state.node != expected.node and (alone.is_kept or not protected.is_kept):
+            yield f"its node is {state.node} instead of {expected.node}"
+        yield from _compare_slots(expected, state)
+    elif not (expected.is_seated or expected.inode):
+        yield from ["the pulled card is still in the kernel"] if state.inode else _compare_slots(expected, state)
+
+
+def _compare_slots(expected: SlotState, state: SlotState) -> Iterator[str]:
+    if state.is_powered != expected.is_powered:
+        yield f"the slot's power is {'on' if state.is_powered else 'off'}"
+    if state.indicators != expected.indicators:
+        yield f"the indicators are {state.indicators} instead of {expected.indicators}"

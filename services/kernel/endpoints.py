@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from holdfast.shared.pcie import Address, AddressError
 from holdfast.shared.protocol import Message, Reason, Refused, subjects
-from holdfast.shared.protocol.requests import DriverCall, DriverReply, SlotReports, SlotRequest
+from holdfast.shared.protocol.requests import DriverCall, DriverReply, DriverStep, SlotReports, SlotRequest
 from holdfast.shared.runtime import BusError, Request, Subscription, cancel_and_wait
 from holdfast.shared.runtime.ports import DriverCallServer, RefusedError
 from holdfast.shared.runtime.service import ServiceContext
@@ -26,7 +26,9 @@ class KernelEndpoints:
         self._host = router.actor
         self._drivers = drivers
         self._router = router
-        self.driver_calls = DriverCallServer(context.host, self._handle_driver_call, router.read_driver_states)
+        self.driver_calls = DriverCallServer(
+            context.host, self._handle_driver_call, router.read_driver_states, self._is_undone
+        )
         self._reply_tasks: set[asyncio.Task[Any]] = set()
 
     async def serve(self) -> Subscription:
@@ -43,7 +45,14 @@ class KernelEndpoints:
         await self.driver_calls.close()
 
     async def _handle_driver_call(self, call: DriverCall) -> DriverReply:
+        if self._context.ownership is not None and not self._context.ownership.is_held:
+            # The process was frozen, so the call may be that of a lease that has ended. Its caller would repeat it.
+            await asyncio.Event().wait()
         return await self._router.record_call(call, self._drivers.handle_call)
+
+    def _is_undone(self, call: DriverCall) -> bool:
+        """Return whether the kernel may have bound a driver again, to a card that it has enumerated since the call."""
+        return call.step is DriverStep.RESET_PREPARE and call.function not in self._drivers.stopped_functions
 
     def _on_slot_request(self, request: Request) -> None:
         task = asyncio.get_running_loop().create_task(self._handle_slot_request(request))

@@ -33,7 +33,15 @@ class _DriverCallsOfLease:
 class DriverCallServer:
     """Serves the driver calls of one host. `handler` executes a call, and may take as long as the driver does."""
 
-    def __init__(self, host: str, handler: DriverCallHandler, read_states: Callable[[], DriverStates]) -> None:
+    def __init__(
+        self,
+        host: str,
+        handler: DriverCallHandler,
+        read_states: Callable[[], DriverStates],
+        is_undone: Callable[[DriverCall], bool] = lambda _: False,
+    ) -> None:
+        """`is_undone` returns whether a finished call has lost its effect, so that a repetition must run again."""
+        self._is_undone = is_undone
         self._read_states = read_states
         self._host = host
         self._handler = handler
@@ -83,7 +91,9 @@ class DriverCallServer:
             return Refused(reason=Reason.FENCED, message=f"fenced: lease {call.lease} has a new holder")
         lease.highest_token = call.token
         key = (call.step, call.channel, call.nonce)
-        if key not in lease.calls:
+        # If the lease has made another call since, this is only a late duplicate.
+        is_repeated = next(reversed(lease.calls), None) == key and lease.calls[key].done()
+        if key not in lease.calls or (is_repeated and self._is_undone(call)):
             if call.lease is None:
                 lease.calls.clear()  # each has a new nonce, so only the newest can be resent
             lease.calls[key] = self._start_task(self._handler(call))

@@ -105,8 +105,7 @@ def check_no_needless_removal(kernel: SimulatedKernel, *, faults: bool) -> Itera
 def check_drivers_work(kernel: SimulatedKernel) -> Iterator[str]:
     """Yield each device that a hold or a reset has left without its driver, or with one that does not know of it."""
     for address, device in sorted(kernel.devices.by_address.items()):
-        is_excused = device.was_disturbed or device.was_recovered or device.was_added_under_lease
-        if is_excused or device.function.spec.driver is None:
+        if device.was_disturbed or device.was_recovered or device.function.spec.driver is None:
             continue
         if device.driver is None:
             yield f"P3: {address} has been left without its driver"

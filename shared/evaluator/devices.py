@@ -23,6 +23,7 @@ DRIVER_UNREAD_CHECK: Final = "driver_unread"
 FROZEN_CHECK: Final = "frozen"
 _NO_DEVICE_CHECK: Final = "no_device"
 _LOSS_ADVICE: Final = "see `holdfast history {0} --explain`; if the slot is meant to be unused: holdfast power off {0}"
+_SEATED_ADVICE: Final = "to bring the card back: holdfast power on {0}; " + _LOSS_ADVICE
 _RESTART_ADVICE: Final = "see `holdfast history {0} --explain`, then run `holdfast reset {0}`"
 _FORGET_ADVICE: Final = "delete unknown-drivers.json in HOLDFAST_RUN_DIR (/run/holdfast)"
 
@@ -92,7 +93,9 @@ def evaluate_occupancy(observation: HostObservation) -> Iterator[AuditFinding]:
             health, why = evaluate_vacant_port(port, port.view, devices, observation.boot_id)
             if health is not Health.HEALTHY:
                 address = port.function.address
-                yield make_finding(address, _NO_DEVICE_CHECK, health, why, _LOSS_ADVICE.format(address))
+                is_seated = port.is_owned and port.function.hotplug_capable and port.view.presence_detected
+                advice = _SEATED_ADVICE if is_seated else _LOSS_ADVICE
+                yield make_finding(address, _NO_DEVICE_CHECK, health, why, advice.format(address))
 
 
 def group_by_port(observation: HostObservation) -> dict[Address, list[Device]]:
@@ -123,7 +126,11 @@ def evaluate_vacant_port(port: HostPort, view: PortView, removed: Sequence[Devic
     if removed and not view.powered and not port.is_owned:  # the registers do not show whether that was requested
         return Health.DEGRADED, f"the kernel has removed {removed[0].function} and powered its card off"
     if removed:
-        return Health.FAILED, f"{removed[0].function} was removed, but its card is still present"
+        power = "on" if view.powered else "off"
+        return (
+            Health.FAILED,
+            f"{removed[0].function} was removed, but its card is still present, with its power {power}",
+        )
     if port.function.hotplug_capable:  # elsewhere Presence Detect State is often hardwired
         return Health.FAILED if port.is_owned else Health.DEGRADED, "a card is present, but no device was found"
     return Health.HEALTHY, "empty"

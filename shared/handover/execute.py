@@ -5,11 +5,24 @@ import os
 import subprocess
 import time
 from collections.abc import Collection, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from .plan import HandOverAction, HandOverStep, plan_hand_over
-from .slot import PORT_DRIVER, Identities, SysfsSlot, driver_name, read_attribute, walk_functions
+from holdfast.shared.kernel_threads import KernelThreads
+
+from .plan import HandOverAction, HandOverStep
+from .progress import POLL_S, HandOverError, HandOverProgress
+from .slot import (
+    PORT_DRIVER,
+    ConfigSpace,
+    Identities,
+    SysfsSlot,
+    driver_name,
+    is_unconfigured,
+    read_attribute,
+    walk_functions,
+)
 
 SysfsWrite: TypeAlias = tuple[Path, str]  # a file, and the line to write to it
 
@@ -17,8 +30,6 @@ POWER_FILE: Final = Path("power")  # stands for the slot's power file, which exi
 _BIND_FILE: Final = "sys/bus/pci_express/drivers/pciehp/bind"
 _STORAGE_CLASS: Final = "0x01"
 _ENUMERATION_TIMEOUT_S: Final = 70.0  # the kernel waits up to 60 s for a device to become ready
-_ENUMERATION_POLL_S: Final = 0.05
-_PRESENCE_CHECK_S: Final = 0.5  # after the bind; until pciehp has found the card, it refuses to power the slot off
 # The subshell runs to completion even if its caller is killed, so that no card is left removed or powered off. Only one
 # bind of a slot can succeed, and only the process that made it continues. Any other write may fail because the card has
 # gone or pciehp was faster, which the following writes allow for.
@@ -36,37 +47,29 @@ done) & wait $!
 """
 
 
-class HandOverError(OSError):
-    """A slot could not be handed over, or its card could not be enumerated. The message gives the reason."""
-
-
 def hand_over(slot: SysfsSlot, action: HandOverAction, identities: Identities) -> tuple[HandOverStep, ...]:
     """Bind pciehp to a slot, have it act on the card, and return the steps that were taken. Raises OSError.
 
     `identities`: those that the card is expected to have.
     """
-    facts = slot.read_facts(identities)
-    if facts is None:
-        raise HandOverError(f"{slot.directory.name} does not respond")
-    if facts.has_pciehp and action is HandOverAction.KEEP:
-        return ()  # pciehp has seen every event, and a card that is silent may only be in a reset
-    devices = _list_inodes(slot)
-    steps = plan_hand_over(facts, action)
-    if not facts.has_devices and steps[:2] == (HandOverStep.BIND, HandOverStep.POWER_OFF):
-        _perform_steps(slot, steps[:1])
-        time.sleep(_PRESENCE_CHECK_S)
-        _perform_steps(slot, steps[1:])
-    else:
-        _perform_steps(slot, steps)
-    if steps != (HandOverStep.BIND,) or not facts.has_card:
-        return steps
-    # pciehp has cleared any event that was latched since the slot was read, without acting on it.
-    facts = slot.read_facts(identities)
-    if facts is None or not devices or _list_inodes(slot) != devices:
-        return steps
-    further_steps = plan_hand_over(facts, HandOverAction.KEEP)
-    _perform_steps(slot, further_steps)
-    return (*steps, *further_steps)
+    progress = HandOverProgress(action, partial(_is_kernel_recovering, slot.root), time.monotonic())
+    while not progress.steps or slot.directory.exists():
+        devices = _list_inodes(slot)
+        facts = slot.read_facts(identities)
+        steps = progress.advance(facts, devices, time.monotonic()) if _list_inodes(slot) == devices else ()
+        if steps is None:
+            break
+        if steps:
+            _perform_steps(slot, steps)
+        else:
+            time.sleep(POLL_S)
+    return progress.steps
+
+
+def _is_kernel_recovering(root: Path) -> bool:
+    with contextlib.suppress(OSError):
+        return KernelThreads(root).is_any_recovering()
+    return False
 
 
 def enumerate_again(slot: SysfsSlot, functions: Collection[Path]) -> None:
@@ -92,7 +95,7 @@ def _wait_for_pciehp(slot: SysfsSlot) -> None:
     """Wait until pciehp has added the card's functions and probed their drivers, or the card is gone."""
     deadline = time.monotonic() + _ENUMERATION_TIMEOUT_S
     while not slot.list_functions() and not slot.is_empty() and time.monotonic() < deadline:
-        time.sleep(_ENUMERATION_POLL_S)
+        time.sleep(POLL_S)
     if slot.list_functions():
         write_in_order(slot, list(_rescan_writes(slot)))  # it finds nothing new, but waits for the lock of pciehp
 
@@ -116,11 +119,16 @@ def _list_inodes(slot: SysfsSlot) -> list[int]:
 
 
 def _perform_steps(slot: SysfsSlot, steps: tuple[HandOverStep, ...]) -> None:
+    if steps[0] is HandOverStep.INDICATOR_OFF:
+        with contextlib.suppress(OSError):  # kernel lockdown
+            slot.switch_indicator_off()
+        steps = steps[1:]
+    if HandOverStep.REMOVE in steps or HandOverStep.POWER_OFF in steps:
+        _write_in_this_thread(slot, list(_lost_command_writes(slot)))
     if HandOverStep.RESCAN in steps:
+        bind, rest = (steps[:1], steps[1:]) if steps[0] is HandOverStep.BIND else ((), steps)
         with _prepared_for_rescan(slot) as (before, after):
-            write_in_order(
-                slot, [*_writes_for_steps(slot, steps[:1]), *before, *_writes_for_steps(slot, steps[1:]), *after]
-            )
+            write_in_order(slot, [*_writes_for_steps(slot, bind), *before, *_writes_for_steps(slot, rest), *after])
     elif steps:
         write_in_order(slot, list(_writes_for_steps(slot, steps)))
 
@@ -138,6 +146,16 @@ def _writes_for_steps(slot: SysfsSlot, steps: tuple[HandOverStep, ...]) -> Itera
                 yield from _removal_writes(slot.list_functions())
             case HandOverStep.RESCAN:
                 yield from _rescan_writes(slot)
+
+
+def _lost_command_writes(slot: SysfsSlot) -> Iterator[SysfsWrite]:
+    """Make nvme fail the commands that a drive has lost. If the drive responds, its unbind would wait 30 s for them.
+
+    The driver's reset cannot succeed on such a drive, so it never repeats the commands on another one.
+    """
+    for function in (below for top in slot.list_functions() for below in walk_functions(top)):
+        if driver_name(function) == "nvme" and (not ConfigSpace(function).responds or is_unconfigured(function)):
+            yield from ((file, "1") for file in function.glob("nvme/*/reset_controller"))
 
 
 def _bind_writes(slot: SysfsSlot) -> Iterator[SysfsWrite]:

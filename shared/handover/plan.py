@@ -10,7 +10,7 @@ pciehp do both, with or without a power controller.
 A power controller adds two exceptions (pciehp_hpc.c, pcie_init; pciehp_ctrl.c, __pciehp_enable_slot):
 
 - pciehp powers an empty slot off as it binds, and then takes it for disabled. It would leave the devices behind, and
-  would never enumerate another card there. They are removed through sysfs.
+  would never enumerate another card there. They are removed through sysfs, and the power indicator is switched off.
 - pciehp takes a powered slot for enabled, and enumerates its card only after a power cycle. That would erase a bitstream
   that a tool has just loaded, so such a card is rescanned through sysfs.
 """
@@ -39,6 +39,7 @@ class HandOverStep(StrEnum):
     BIND = "bind"  # bind pciehp
     POWER_OFF = "power_off"  # have pciehp remove the card and power the slot off
     POWER_ON = "power_on"  # have pciehp power the slot on and enumerate the card
+    INDICATOR_OFF = "indicator_off"  # switch the power indicator off
     REMOVE = "remove"  # remove the card's functions through sysfs
     RESCAN = "rescan"  # rescan the slot's bus through sysfs
 
@@ -56,17 +57,23 @@ class SlotFacts(NamedTuple):
     )
     is_button_pressed: bool = False  # while pciehp was unbound, and nothing else has happened
     can_rescan: bool = True  # a rescan would leave the card with the payload size of its port
+    is_link_active: bool = False
+    is_held_down: bool = False  # by containment or a reset, and the slot is not known to be empty
+    has_button: bool = False
+    is_indicator_lit: bool = False  # the power indicator
 
 
 def plan_hand_over(slot: SlotFacts, action: HandOverAction) -> tuple[HandOverStep, ...]:
     """Return the steps in order; none if pciehp has the slot and nothing is left to do."""
     bind = () if slot.has_pciehp else (HandOverStep.BIND,)
     is_about_to_lose_power = not slot.has_card and not slot.has_pciehp
-    if slot.has_power_controller and slot.has_devices and (not slot.is_powered or is_about_to_lose_power):
-        return (HandOverStep.REMOVE, *bind)
+    if slot.has_power_controller and (is_about_to_lose_power or (slot.has_devices and not slot.is_powered)):
+        indicator = (HandOverStep.INDICATOR_OFF,) if slot.is_indicator_lit else ()
+        return (*indicator, *((HandOverStep.REMOVE,) if slot.has_devices else ()), *bind)
     if action is HandOverAction.POWER_ON:
-        is_taken_for_enabled = slot.has_power_controller and slot.is_powered and not slot.has_devices
-        return (*bind, *((HandOverStep.POWER_OFF,) if is_taken_for_enabled else ()), HandOverStep.POWER_ON)
+        if slot.has_power_controller and slot.is_powered and not slot.has_devices:
+            return bind or (HandOverStep.POWER_OFF, HandOverStep.POWER_ON)
+        return (*bind, HandOverStep.POWER_ON)
     return (*bind, *_plan_for_card(slot, action)) if slot.has_card else bind
 
 
@@ -77,9 +84,8 @@ def _plan_for_card(slot: SlotFacts, action: HandOverAction) -> tuple[HandOverSte
         return (HandOverStep.POWER_OFF,)
     if not slot.has_devices:
         is_taken_for_enabled = slot.has_power_controller and slot.is_powered and not slot.has_pciehp
-        if not is_taken_for_enabled:
-            return ()
-        return (HandOverStep.RESCAN,) if slot.can_rescan else power_cycle
+        # A power cycle has to wait until pciehp has found the card.
+        return (HandOverStep.RESCAN,) if is_taken_for_enabled and slot.can_rescan else ()
     if action is HandOverAction.KEEP and not slot.is_stale:
         return (HandOverStep.POWER_OFF,) if slot.is_button_pressed else ()
     if action is not HandOverAction.REPLACE and slot.has_power_controller and slot.can_rescan:

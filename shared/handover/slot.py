@@ -1,6 +1,7 @@
 """Read a port and its card from sysfs. A read of config space blocks while the kernel resets the function."""
 
 import os
+import time
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -38,15 +39,22 @@ _LINK_DISABLE: Final = 0x10
 _LINK_STATUS: Final = 0x12
 _LINK_ACTIVE: Final = 0x2000
 _SLOT_CAPABILITIES: Final = 0x14
+_BUTTON: Final = 0x1
 _POWER_CONTROLLER: Final = 0x2
+_HAS_POWER_INDICATOR: Final = 0x10
+_NO_COMMAND_COMPLETED: Final = 0x4_0000
 _SLOT_CONTROL: Final = 0x18
+_POWER_INDICATOR_OFF: Final = 0x300
 _POWER_OFF: Final = 0x400
 _IN_BAND_PRESENCE_DISABLE: Final = 0x4000
 _SLOT_STATUS: Final = 0x1A
 _BUTTON_PRESSED: Final = 0x1
 _PRESENCE_CHANGED: Final = 0x8
+_COMMAND_COMPLETED: Final = 0x10
 _PRESENCE: Final = 0x40
 _LINK_CHANGED: Final = 0x100
+_COMMAND_TIMEOUT_S: Final = 1.0  # §6.7.3.2
+_COMMAND_POLL_S: Final = 0.002
 # §7.9.14: the DPC capability
 _EXTENDED_START: Final = 0x100
 _DPC_ID: Final = 0x1D
@@ -230,7 +238,24 @@ class SysfsSlot:
             is_stale=is_stale,
             is_button_pressed=events == _BUTTON_PRESSED,
             can_rescan=not (registers.has_card and has_power_controller) or self.can_match_payload_size(),
+            is_link_active=registers.is_link_active,
+            is_held_down=(registers.has_card or not registers.has_presence_pins) and self._is_link_held_down(),
+            has_button=bool(registers.capabilities & _BUTTON),
+            is_indicator_lit=bool(
+                registers.capabilities & _HAS_POWER_INDICATOR and ~registers.control & _POWER_INDICATOR_OFF
+            ),
         )
+
+    def switch_indicator_off(self) -> None:
+        """Switch the power indicator off, and wait until the port accepts another command. Raises OSError."""
+        if (registers := self._read_registers()) is None:
+            return
+        status, deadline = self.config.express + _SLOT_STATUS, time.monotonic() + _COMMAND_TIMEOUT_S
+        self.config.write(status, _COMMAND_COMPLETED)
+        self.config.write(self.config.express + _SLOT_CONTROL, registers.control | _POWER_INDICATOR_OFF)
+        if not (registers.capabilities & _NO_COMMAND_COMPLETED or self.has_pciehp):  # pciehp would clear the bit
+            while not self.config.read(status) & _COMMAND_COMPLETED and time.monotonic() < deadline:
+                time.sleep(_COMMAND_POLL_S)
 
     def _read_registers(self) -> _SlotRegisters | None:
         read, express = self.config.read, self.config.express

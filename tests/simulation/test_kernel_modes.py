@@ -23,9 +23,9 @@ from holdfast.services.laboratory.simulation.generator.plan import (
     generate_plan,
 )
 from holdfast.services.laboratory.simulation.invariants.history import find_reset_writes
-from holdfast.services.laboratory.simulation.kernel import hand_over
 from holdfast.services.laboratory.simulation.kernel.hand_over import WatchdogModel
 from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
+from holdfast.shared.handover import progress
 from holdfast.shared.handover.plan import HandOverStep
 from holdfast.shared.pcie import Address, Topology
 from holdfast.shared.protocol import Reason, make_refusal
@@ -96,7 +96,7 @@ def test_p4_swapped_card_is_replaced(monkeypatch):
     assert not broken_guarantees(plan)
 
     # A bind alone makes pciehp compare presence only.
-    monkeypatch.setattr(hand_over, "plan_hand_over", lambda *_: (HandOverStep.BIND,))
+    monkeypatch.setattr(progress, "plan_hand_over", lambda facts, _: () if facts.has_pciehp else (HandOverStep.BIND,))
     assert "P4" in broken_guarantees(plan)
 
 

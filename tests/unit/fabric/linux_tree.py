@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import os
-import shutil
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -42,6 +42,7 @@ class LinuxTree:
         self.claimed: set[str] = set()  # block devices
         self.needs_pciehp: set[str] = set()  # reset methods that the kernel accepts only while pciehp is bound
         self.block_after_writes: int | None = None  # further writes never return
+        self.enumerates = False  # whether a rescan or a power-on brings a new device
         for directory in (
             "sys/bus/pci/devices",
             "sys/class/block",
@@ -84,7 +85,7 @@ class LinuxTree:
         for below in [*(self.root / "sys/bus/pci/devices").iterdir()]:
             if below.resolve().is_relative_to(device_dir):
                 below.unlink()
-        shutil.rmtree(device_dir)
+        device_dir.rename(tempfile.mkdtemp(dir=self.root))  # sysfs uses no inode twice
 
     def directory(self, function: Address) -> Path:
         return self.root / "sys/bus/pci/devices" / str(function)
@@ -199,7 +200,15 @@ class LinuxTree:
             file.parent.unlink()
         if done and file.name == "remove":
             self.remove(Address.parse(file.parent.name))
+        if done and (file.name, text) in {("power", "1"), ("rescan", "1")} and self.enumerates:
+            self.enumerate_card()
         return done
+
+    def enumerate_card(self) -> None:
+        """Give the slot of `populate_slot` a new device."""
+        if self.directory(UP).exists():
+            self.remove(UP)
+        self.add(UP, make_config_space(DeviceType.ENDPOINT, serial=0x22).to_bytes(), above=ROOT)
 
 
 def populate(tree: LinuxTree) -> None:

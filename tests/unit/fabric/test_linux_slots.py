@@ -251,6 +251,7 @@ async def test_p4_card_inserted_while_pciehp_was_unbound_is_rescanned(tree, has_
         tree.pull_card(ROOT)
     if not has_devices:
         tree.remove(UP)
+    tree.enumerates = True
     await make_guard_hardware(tree).kernel.bind_services(ROOT, PortService.HOTPLUG)
     assert [Path(file).name for file, _ in tree.written] == ["bind", *["rescan"] * rescans]
 

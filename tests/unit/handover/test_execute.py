@@ -11,7 +11,8 @@ from holdfast.shared.handover.execute import POWER_FILE, HandOverError, enumerat
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.handover.slot import ConfigSpace
 from holdfast.shared.pcie import Address
-from tests.unit.fabric.fake_hardware import ROOT, UP
+from holdfast.shared.pcie import registers as reg
+from tests.unit.fabric.fake_hardware import HOTPLUG, ROOT, SLOT_CAPABILITIES, UP
 from tests.unit.fabric.linux_tree import PCIEHP, PCIEHP_BIND, POWER
 
 from .registers import DEVICE_CONTROL, PAYLOAD_512, add_power_controller, assign_bar, lock_down, tune_payload_size
@@ -43,9 +44,32 @@ def test_a_working_card_is_kept(slot, list_writes) -> None:
     assert list_writes() == [BIND]
 
 
-def test_drivers_are_unbound_before_pciehp_replaces_a_card(slot, list_writes) -> None:
+def test_drivers_are_unbound_before_pciehp_replaces_a_card(tree, slot, list_writes) -> None:
+    tree.enumerates = True
     hand_over(slot, HandOverAction.REPLACE, {})
     assert list_writes() == [BIND, UNBIND_DRIVER, "power=0", "power=1"]
+
+
+@pytest.mark.parametrize(("bar", "is_restarted"), [(0, True), (0xFE00_0004, False)], ids=["reset", "configured"])
+@pytest.mark.usefixtures("list_writes")
+def test_nvme_gives_up_the_commands_that_a_reset_drive_has_lost(tree, slot, bar, is_restarted) -> None:
+    """A configured drive may be another one, on which a restart would repeat the commands."""
+    tree.enumerates = True
+    restart = tree.file(f"sys/bus/pci/devices/{UP}/nvme/nvme0/reset_controller")
+    assign_bar(tree, bar)
+    with restart.open() as file:
+        hand_over(slot, HandOverAction.REPLACE, {})
+        assert file.read() == "1" * is_restarted
+
+
+@pytest.mark.usefixtures("list_writes")
+def test_the_power_indicator_of_a_pulled_card_is_switched_off(tree, slot) -> None:
+    features = reg.SlotCapabilities.POWER_CONTROLLER | reg.SlotCapabilities.POWER_INDICATOR
+    tree.set_register(ROOT, SLOT_CAPABILITIES, HOTPLUG | features, 4)
+    tree.pull_card(ROOT)
+    assert slot.read_facts({}).is_indicator_lit
+    hand_over(slot, HandOverAction.REPLACE, {})
+    assert not slot.read_facts({}).is_indicator_lit
 
 
 def test_a_port_that_does_not_respond_is_not_handed_over(tree, slot, list_writes) -> None:
@@ -56,6 +80,7 @@ def test_a_port_that_does_not_respond_is_not_handed_over(tree, slot, list_writes
 
 
 def test_p4_a_reset_whose_event_the_bind_has_cleared_is_noticed(tree, slot, list_writes, monkeypatch) -> None:
+    tree.enumerates = True
     after_bind(tree, monkeypatch, lambda: assign_bar(tree, 0))
     hand_over(slot, HandOverAction.KEEP, {})
     assert list_writes() == [BIND, UNBIND_DRIVER, "power=0", "power=1"]
@@ -88,6 +113,7 @@ def test_p3_a_silent_card_is_kept_in_a_slot_that_pciehp_never_lost(tree, slot, l
 
 
 def test_a_rescan_happens_with_the_port_awake_and_the_payload_size_set(tree, slot, list_writes, monkeypatch) -> None:
+    tree.enumerates = True
     add_power_controller(tree)
     tune_payload_size(tree)
     tree.file(f"sys/bus/pci/devices/{ROOT}/power/control", "auto\n")

@@ -25,10 +25,16 @@ ALL_STATES = [SlotFacts(*values) for values in product((False, True), repeat=len
         ("keep", {"has_devices": False, **CONTROLLER}, "bind rescan"),
         ("keep", {"has_devices": False, "has_pciehp": True, **CONTROLLER}, ""),
         ("keep", {"has_devices": False, "is_powered": False, **CONTROLLER}, "bind"),
-        ("keep", {"has_devices": False, "can_rescan": False, **CONTROLLER}, "bind power_off power_on"),
+        ("keep", {"has_devices": False, "can_rescan": False, **CONTROLLER}, "bind"),
         ("keep", {"is_powered": False, **CONTROLLER}, "remove bind"),
         ("replace", {"has_card": False}, "bind"),
         ("replace", {"has_card": False, **CONTROLLER}, "remove bind"),
+        ("replace", {"has_card": False, "is_indicator_lit": True, **CONTROLLER}, "indicator_off remove bind"),
+        (
+            "keep",
+            {"has_card": False, "has_devices": False, "is_indicator_lit": True, **CONTROLLER},
+            "indicator_off bind",
+        ),
         ("replace", {"has_card": False, "has_pciehp": True, **CONTROLLER}, ""),
         ("replace", {}, "bind power_off power_on"),
         ("replace", CONTROLLER, "bind power_off power_on"),
@@ -52,7 +58,9 @@ def test_every_plan_leaves_the_slot_with_pciehp_and_binds_before_it_uses_the_pow
         steps = plan_hand_over(state, action)
         assert steps.count(HandOverStep.BIND) == (not state.has_pciehp), state
         if not state.has_pciehp:
-            assert set(steps[: steps.index(HandOverStep.BIND)]) <= {HandOverStep.REMOVE}, state
+            assert set(steps[: steps.index(HandOverStep.BIND)]) <= {HandOverStep.INDICATOR_OFF, HandOverStep.REMOVE}, (
+                state
+            )
 
 
 @pytest.mark.parametrize("action", HandOverAction)

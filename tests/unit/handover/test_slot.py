@@ -43,7 +43,7 @@ LINK_HELD_DOWN = pytest.mark.parametrize(
 
 
 def test_a_working_card(slot) -> None:
-    assert slot.read_facts({}) == SlotFacts(has_pciehp=False, has_devices=True, has_card=True)
+    assert slot.read_facts({}) == SlotFacts(has_pciehp=False, has_devices=True, has_card=True, is_link_active=True)
 
 
 def test_the_power_bit_counts_only_with_a_power_controller(tree, slot) -> None:

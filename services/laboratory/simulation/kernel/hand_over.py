@@ -1,12 +1,14 @@
 """Hand-overs and the watchdog above the simulated kernel. The steps and the delays are those of a real host."""
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Collection, Coroutine, Mapping
 from math import inf
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from holdfast.services.fabric.linux.protect import watchdog
-from holdfast.shared.handover.plan import HandOverAction, HandOverStep, SlotFacts, plan_hand_over
+from holdfast.shared.handover.plan import HandOverAction, HandOverStep, SlotFacts
+from holdfast.shared.handover.progress import POLL_S, HandOverError, HandOverProgress
 from holdfast.shared.pcie import Address, Function
 from holdfast.shared.pcie import registers as r
 
@@ -16,33 +18,57 @@ from .recovery import ErrorRecoveryModel
 
 SpawnThread: TypeAlias = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
 
+# Anything can happen to the slot between a reading and a step, and between two steps.
+_STEP_S: Final = 0.01
+_UNBIND_S: Final = 0.5
+
 
 class HandOverModel:
     """Stands in for `handover.slot` and `handover.execute`."""
 
-    def __init__(self, devices: KernelDeviceList, spawn_thread: SpawnThread) -> None:
+    def __init__(self, devices: KernelDeviceList, recovery: ErrorRecoveryModel, spawn_thread: SpawnThread) -> None:
         self._devices = devices
+        self._recovery = recovery
         self._spawn_thread = spawn_thread
 
-    async def run(self, slot: PciehpModel, action: HandOverAction, expected: Collection[Function]) -> None:
-        """Hand a slot over, unless its port does not respond."""
-        if not self.responds(slot) or (slot.is_bound and action is HandOverAction.KEEP):
-            return
-        for step in plan_hand_over(self._read_facts(slot, expected), action):
-            match step:
-                case HandOverStep.BIND:
-                    if slot.is_bound or not self._devices.is_registered(slot.port):
-                        return
-                    slot.is_bound = True
-                    self._spawn_thread(slot.probe())
-                    await asyncio.sleep(0)
-                case HandOverStep.POWER_OFF | HandOverStep.POWER_ON:
-                    await slot.write_power(on=step is HandOverStep.POWER_ON)
-                case HandOverStep.REMOVE:
-                    for device in reversed(self._list_functions(slot)):
-                        await self._devices.remove_device(device, by_holdfast=True)
-                case HandOverStep.RESCAN:
-                    await self._devices.scan_bus(slot.port)
+    async def run(
+        self,
+        slot: PciehpModel,
+        action: HandOverAction,
+        expected: Collection[Function],
+        is_abandoned: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """Hand a slot over. Steps that have begun are completed even if the process `is_abandoned`."""
+        clock = asyncio.get_running_loop().time
+        progress = HandOverProgress(action, lambda: not self._recovery.is_idle, clock())
+        with contextlib.suppress(HandOverError):
+            while self._devices.is_registered(slot.port) and not is_abandoned():
+                facts = self._read_facts(slot, expected) if self.responds(slot) else None
+                if (steps := progress.advance(facts, self._list_functions(slot), clock())) is None:
+                    return
+                await asyncio.sleep(_STEP_S if steps else POLL_S)
+                for step in steps:
+                    await self._perform_step(slot, step)
+                    await asyncio.sleep(_STEP_S)
+
+    async def _perform_step(self, slot: PciehpModel, step: HandOverStep) -> None:
+        match step:
+            case HandOverStep.BIND:
+                if slot.is_bound or not self._devices.is_registered(slot.port):
+                    raise HandOverError
+                slot.is_bound = True
+                self._spawn_thread(slot.probe())
+            case HandOverStep.POWER_OFF | HandOverStep.POWER_ON:
+                await slot.write_power(on=step is HandOverStep.POWER_ON)
+            case HandOverStep.INDICATOR_OFF:
+                slot.set_indicator(r.Indicator.OFF)
+            case HandOverStep.REMOVE:
+                card = self._list_functions(slot)
+                await asyncio.sleep(_UNBIND_S if any(device.driver for device in card) else 0.0)
+                for device in reversed(card):
+                    await self._devices.remove_device(device, by_holdfast=True)
+            case HandOverStep.RESCAN:
+                await self._devices.scan_bus(slot.port)
 
     def responds(self, slot: PciehpModel) -> bool:
         """Return whether the slot's port can be read."""
@@ -75,6 +101,9 @@ class HandOverModel:
             has_power_controller=slot.has_power_controller,
             is_powered=slot.is_powered,
             is_stale=slot.has_card and (was_reseated or self._is_card_stale(slot, expected)),
+            is_link_active=self._devices.is_link_active(slot.port.address),
+            is_held_down=not self.is_empty(slot) and self._is_held_down(slot),
+            is_indicator_lit=slot.is_indicator_lit,
         )
 
     def _is_card_stale(self, slot: PciehpModel, expected: Collection[Function]) -> bool:

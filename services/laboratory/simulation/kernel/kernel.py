@@ -68,7 +68,7 @@ class SimulatedKernel:
         self._unbound_error_services: dict[Address, PortService] = {}
         self._slot_changes: dict[Address, tuple[float, asyncio.Task[None]]] = {}  # start time and last task
         self._rescans: dict[Address, asyncio.Task[None]] = {}
-        self.hand_overs = HandOverModel(self.devices, self.spawn_thread)
+        self.hand_overs = HandOverModel(self.devices, self.recovery, self.spawn_thread)
         self._watchdog = WatchdogModel(self.slots, self.recovery, self.hand_overs, self.spawn_thread)
         machine.add_interrupt_listener(self._queue_interrupt)
         if machine.firmware is not None:
@@ -180,18 +180,25 @@ class SimulatedKernel:
     ) -> None:
         """Bind pciehp to a slot, and have it act."""
         if port in self.slots:
-            change = partial(self._hand_over, self.slots[port], action, card, {*self.devices.devices_below(port)})
+            process = cast("SimulatedLoop", asyncio.get_running_loop()).current_node
+            before = {*self.devices.devices_below(port)}
+            change = partial(self._hand_over, self.slots[port], action, card, before, lambda: process.killed)
             if wait:
                 await self._run_change(port, change)
             else:
                 self._start_change(port, change)
 
     async def _hand_over(
-        self, slot: PciehpModel, action: HandOverAction, card: Collection[Function], before: set[KernelPciDevice]
+        self,
+        slot: PciehpModel,
+        action: HandOverAction,
+        card: Collection[Function],
+        before: set[KernelPciDevice],
+        is_killed: Callable[[], bool],
     ) -> None:
         current = self.devices.devices_below(slot.port.address)
         is_next_card = current and before.isdisjoint(current)
-        await self.hand_overs.run(slot, action.for_next_card() if is_next_card else action, card)
+        await self.hand_overs.run(slot, action.for_next_card() if is_next_card else action, card, is_killed)
 
     async def remove_function(self, function: Address) -> bool:
         """Remove a function and all below it. False: a driver's callback is still running."""

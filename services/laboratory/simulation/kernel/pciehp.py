@@ -36,6 +36,7 @@ class PciehpModel:
         self._devices = devices
         self._recovery = recovery
         self._has_pending_event = False
+        self._has_cut_power = False  # on its own account, and has not switched it on since
         self._is_enabled = bool(devices.devices_below(port.address))  # ON_STATE
         self.has_given_up = False  # on a card whose enumeration a recovery has disturbed; Linux alone does so too
         spec, disable = port.function.spec.slot, r.SlotControl.IN_BAND_PRESENCE_DISABLE
@@ -51,8 +52,7 @@ class PciehpModel:
         self._devices.messages.send_service_uevent("bind", self._address)
         self._is_enabled = bool(self._devices.devices_below(self._address))
         self._devices.write_register(self._address, r.SLOT_STATUS, _SLOT_CHANGE_BITS | r.SlotStatus.COMMAND_COMPLETED)
-        if not self.has_card:
-            self._set_power(on=False)
+        self._has_cut_power = not self.has_card and self._set_power(on=False)
         self._devices.modify_register(self._address, r.SLOT_CONTROL, _NOTIFICATION_ENABLES, _NOTIFICATION_ENABLES)
         if self.has_card != self._is_enabled:
             await self._run_thread(may_be_dpc=False)
@@ -148,19 +148,21 @@ class PciehpModel:
             return
         for device in reversed(devices.devices_below(self._address)):
             await devices.remove_device(device, by_holdfast=by_holdfast)
+        self._has_cut_power = not by_holdfast
         if self._set_power(on=False):
             await asyncio.sleep(_POWER_OFF_S)
             self._has_pending_event = False
-        self._set_indicator(r.Indicator.OFF)
+        self.set_indicator(r.Indicator.OFF)
 
     async def _enable_slot(self) -> None:
         """Enumerate the card. A slot whose power controller is on counts as enabled (__pciehp_enable_slot)."""
         self._is_enabled = True
         if self.has_power_controller and self.is_powered:
-            self.has_given_up |= not self._recovery.is_idle  # a recovery above has restored the power bit
+            self.has_given_up |= self._has_cut_power  # a recovery above has restored the power bit
             return
         self._set_power(on=True)
-        self._set_indicator(r.Indicator.BLINK)
+        self._has_cut_power = False
+        self.set_indicator(r.Indicator.BLINK)
         was_contained, resets = self._devices.is_contained(self._address), self._recovery.reset_count
         has_link = await self._devices.wait_for_link(self._address)
         if has_link:
@@ -173,10 +175,24 @@ class PciehpModel:
             self._is_enabled = False
             if self._set_power(on=False):
                 await asyncio.sleep(_POWER_OFF_S)
-        self._set_indicator(r.Indicator.OFF if has_failed else r.Indicator.ON)
+        self.set_indicator(r.Indicator.OFF if has_failed else r.Indicator.ON)
 
-    def _set_indicator(self, state: r.Indicator) -> None:
-        if self._devices.read_register(self._address, r.SLOT_CAPABILITIES) & r.SlotCapabilities.POWER_INDICATOR:
+    @property
+    def _has_indicator(self) -> bool:
+        capabilities = self._devices.read_register(self._address, r.SLOT_CAPABILITIES)
+        return bool(capabilities & r.SlotCapabilities.POWER_INDICATOR)
+
+    @property
+    def is_indicator_lit(self) -> bool:
+        """Whether the power indicator is on or blinks."""
+        state = (
+            self._devices.read_register(self._address, r.SLOT_CONTROL) & r.POWER_INDICATOR
+        ) >> r.POWER_INDICATOR_SHIFT
+        return self._has_indicator and state != r.Indicator.OFF
+
+    def set_indicator(self, state: r.Indicator) -> None:
+        """Set the power indicator, if the slot has one."""
+        if self._has_indicator:
             self._devices.modify_register(
                 self._address, r.SLOT_CONTROL, r.POWER_INDICATOR, state << r.POWER_INDICATOR_SHIFT
             )

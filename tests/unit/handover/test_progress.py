@@ -1,0 +1,102 @@
+"""What is left of a hand-over after each reading of its slot."""
+
+import pytest
+
+from holdfast.shared.handover.plan import HandOverAction, SlotFacts
+from holdfast.shared.handover.progress import GIVE_UP_S, QUIET_S, RESEAT_S, HandOverError, HandOverProgress
+
+PULLED = {"has_pciehp": False, "has_card": False}
+VACANT = {"has_devices": False}
+OFF = {"is_powered": False}
+
+
+class Slot:
+    """A slot with a power controller. Each reading describes how it differs from a running card under pciehp."""
+
+    def __init__(self, action, **features):
+        self.is_recovering, self._now = False, 1000.0
+        self._running = SlotFacts(True, True, True, has_power_controller=True, is_link_active=True)._replace(**features)
+        self._progress = HandOverProgress(HandOverAction(action), lambda: self.is_recovering, self._now)
+
+    def read(self, after_s=0.0, card="old", **changes):
+        self._now += after_s
+        facts = self._running._replace(**changes)
+        steps = self._progress.advance(facts if card else None, [card] * facts.has_devices, self._now)
+        return "done" if steps is None else " ".join(steps) or "wait"
+
+
+def test_a_card_that_returns_before_the_bind_is_power_cycled():
+    slot = Slot("replace")
+    assert slot.read(**PULLED) == "remove bind"
+    assert slot.read(**VACANT) == "wait"
+    assert slot.read(QUIET_S, **VACANT) == "power_off power_on"
+    assert slot.read(card="new") == "done"
+
+
+def test_pciehp_is_not_disturbed_while_it_brings_a_card_up():
+    slot = Slot("replace")
+    slot.read(**PULLED)
+    for changes in (OFF, {"is_link_active": False}, {}):
+        assert slot.read(QUIET_S - 0.1, **VACANT, **changes) == "wait"
+    assert slot.read(QUIET_S - 0.1, card="new") == "done"
+
+
+def test_devices_are_removed_if_the_card_has_left_just_before_the_bind():
+    slot = Slot("keep")
+    assert slot.read(has_pciehp=False) == "bind"
+    assert slot.read(has_card=False, is_indicator_lit=True, **OFF) == "indicator_off remove"
+    assert slot.read(has_card=False, **OFF, **VACANT) == "done"
+
+
+@pytest.mark.parametrize("is_reseated", [False, True])
+def test_a_quick_reseat_needs_no_press_of_the_button(is_reseated):
+    slot = Slot("replace", has_button=True)
+    slot.read(**PULLED)
+    assert slot.read(has_card=False, **OFF, **VACANT) == "wait"
+    assert slot.read(RESEAT_S, has_card=is_reseated, **OFF, **VACANT) == ("wait" if is_reseated else "done")
+    if is_reseated:
+        assert slot.read(QUIET_S, **OFF, **VACANT) == "power_on"
+
+
+@pytest.mark.parametrize(("action", "facts"), [("power_off", {}), ("keep", {"is_button_pressed": True})])
+def test_a_slot_that_was_switched_off_stays_off(action, facts):
+    slot = Slot(action)
+    assert slot.read(has_pciehp=False, **facts) == "bind power_off"
+    assert slot.read(**OFF, **VACANT) == "done"
+
+
+def test_a_recovery_above_delays_the_hand_over():
+    slot = Slot("replace")
+    slot.read(has_pciehp=False)
+    assert slot.read(2 * QUIET_S, card=None) == "wait"
+    assert slot.read(**OFF, **VACANT) == "wait"
+    assert slot.read(QUIET_S, **OFF, **VACANT) == "power_on"
+
+
+@pytest.mark.parametrize("action", ["keep", "replace_powered"])
+@pytest.mark.parametrize(("is_stale", "steps"), [(False, "bind"), (True, "bind remove rescan")])
+def test_a_card_is_judged_after_its_recovery(action, is_stale, steps):
+    slot = Slot(action, has_pciehp=False)
+    slot.is_recovering = True
+    assert slot.read(is_held_down=True) == slot.read(10, is_stale=True) == "wait"
+    slot.is_recovering = False
+    assert slot.read(is_stale=is_stale) == steps
+
+
+def test_a_dead_card_is_given_up():
+    slot = Slot("power_on", **OFF, **VACANT)
+    assert slot.read() == "power_on"
+    for _ in range(3):
+        assert (slot.read(), slot.read(QUIET_S)) == ("wait", "power_on")
+    slot.read()
+    with pytest.raises(HandOverError, match="pciehp has the slot"):
+        slot.read(QUIET_S)
+
+
+def test_a_slot_that_never_settles_is_given_up():
+    slot = Slot("replace")
+    slot.read(**PULLED)
+    for second in range(int(GIVE_UP_S) + 1):
+        assert slot.read(1, is_link_active=bool(second % 2), **VACANT) == "wait"
+    with pytest.raises(HandOverError, match="within 30 s"):
+        slot.read(1, **VACANT)

@@ -363,7 +363,7 @@ class LinuxKernel:
             # Only a card that stays must not be reset during the bind. Preventing that takes a write to the ledger.
             if facts is not None and facts.has_card and not (facts.has_pciehp or facts.is_stale):
                 await stack.enter_async_context(
-                    inhibit_resets(self._files, port, self._disabled_resets, may_be_open=True)
+                    inhibit_resets(self._files, port, self._disabled_resets, may_be_open=True, keeps_vfio=True)
                 )
             steps = await run_in_own_thread(lambda: hand_over(slot, action, identities))
         if steps:

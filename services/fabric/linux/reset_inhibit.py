@@ -4,19 +4,24 @@ A reset of a card in a slot goes through the slot's hotplug driver. If pciehp is
 memory that the reset still uses, and crashes. If it is bound meanwhile, it mistakes the reset for a removal. So
 everything that could start a reset is disabled first, and then any reset in flight is waited for:
 
-- A VFIO driver resets its card when the last program closes it. Unbinding the driver prevents that.
+- A VFIO driver resets its card when the last program closes it. Unbinding the driver prevents that. It also recreates
+  /dev/vfio/N, so it is not done for a bind of pciehp, which cannot crash.
 - `reset_method` lists the resets that sysfs offers (since Linux 5.15). Those that leave the link up stay enabled.
+- sysfs refuses to open a file without write permission, even for root. That covers `reset` before Linux 5.15, and the
+  port's `reset_subordinate`.
 - The kernel blocks a read of a function's config space until its reset has finished.
 
 Nothing can stop a program that has a card open through VFIO: it can reset the card, and the kernel does so when it
 exits. Until then pciehp stays bound to the slot.
 
-The ledger records each mechanism before it is disabled. It is enabled again right afterwards, or by the next fabric.
+The ledger records each function before its mechanisms are disabled. They are enabled again right afterwards, or by the
+next fabric.
 """
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, MutableMapping
+import stat
+from collections.abc import AsyncIterator, Collection, MutableMapping
 from pathlib import Path
 from typing import Final, TypeAlias
 
@@ -48,17 +53,20 @@ async def inhibit_resets(
     disabled_resets: DisabledResetMap,
     *,
     may_be_open: bool,
+    keeps_vfio: bool = False,
     recent_scan: ScanResult | None = None,
 ) -> AsyncIterator[None]:
     """Disable resets of the card in a slot, and wait for any in flight. If cancelled, the next fabric enables them.
 
-    `may_be_open`: proceed even if a program has the card open through VFIO. `recent_scan`: a scan of open files that
-    has just finished, which may save another one. Raises SysfsError.
+    `may_be_open`: proceed even if a program has the card open through VFIO. `keeps_vfio`: leave VFIO drivers bound.
+    `recent_scan`: a scan of open files that has just finished, which may save another one. Raises SysfsError.
     """
-    mechanisms = await _read_reset_mechanisms(
-        files, port, disabled_resets.get(port, ()), recent_scan, may_be_open=may_be_open
-    )
+    names = list_directory(files.function_directory(port))
+    functions = tuple(filter(None, map(parse_address_or_none, names)))
+    kept = functions if keeps_vfio else await _find_open_cards(files, functions, recent_scan, may_be_open=may_be_open)
+    mechanisms = _read_reset_mechanisms(files, functions, disabled_resets.get(port, ()), kept)
     disabled_resets[port] = mechanisms
+    _set_reset_permissions(files, port, mechanisms, 0)
     for mechanism in mechanisms:
         if mechanism.vfio_driver and files.driver_name(mechanism.function) == mechanism.vfio_driver:
             await bind_or_unbind_driver(files, mechanism.vfio_driver, "unbind", mechanism.function)
@@ -78,6 +86,7 @@ async def inhibit_resets(
 
 async def allow_resets(files: PciSysfs, port: Address, disabled_resets: DisabledResetMap) -> None:
     """Enable the reset mechanisms of a slot again. Methods that need pciehp stay recorded until it is rebound."""
+    _set_reset_permissions(files, port, disabled_resets.get(port, ()), stat.S_IWUSR)
     not_restored = [
         mechanism
         for mechanism in disabled_resets.get(port, ())
@@ -95,34 +104,39 @@ async def allow_resets(files: PciSysfs, port: Address, disabled_resets: Disabled
         )
 
 
-async def _read_reset_mechanisms(
-    files: PciSysfs,
-    port: Address,
-    already_disabled: tuple[ResetMechanisms, ...],
-    recent_scan: ScanResult | None,
-    *,
-    may_be_open: bool,
-) -> tuple[ResetMechanisms, ...]:
-    """Return the reset mechanisms of each function in a slot. Recorded ones take precedence over the current state.
+def _set_reset_permissions(files: PciSysfs, port: Address, mechanisms: tuple[ResetMechanisms, ...], mode: int) -> None:
+    """Set the mode of the files that `reset_method` does not govern. The kernel creates each with S_IWUSR."""
+    functions = [files.function_directory(mechanism.function) for mechanism in mechanisms]
+    resets = [function / "reset" for function in functions if not (function / "reset_method").exists()]
+    for file in (*resets, files.function_directory(port) / "reset_subordinate") if mechanisms else ():
+        with contextlib.suppress(OSError):  # not every kernel or function has it
+            file.chmod(mode)
 
-    A VFIO driver is left bound if a program has its card open, because unbinding would take the card from that program.
-    """
-    recorded = {mechanism.function: mechanism for mechanism in already_disabled}
-    functions = tuple(
-        below
-        for name in list_directory(files.function_directory(port))
-        if (below := parse_address_or_none(name)) is not None
-    )
+
+async def _find_open_cards(
+    files: PciSysfs, functions: tuple[Address, ...], recent_scan: ScanResult | None, *, may_be_open: bool
+) -> Collection[Address]:
+    """Return the functions that a program has open through VFIO. Unbinding would take them from that program."""
     unused = recent_scan is not None and await asyncio.to_thread(is_vfio_unused, files, functions, recent_scan)
     users = () if unused else (await asyncio.to_thread(read_vfio_users, files, functions)).devices
     if users and not may_be_open:
         raise SysfsError(f"cannot unbind pciehp while the card is in use: {users[0].detail}")
-    opened = frozenset().union(*(user.functions for user in users))
+    return frozenset().union(*(user.functions for user in users))
+
+
+def _read_reset_mechanisms(
+    files: PciSysfs,
+    functions: tuple[Address, ...],
+    already_disabled: tuple[ResetMechanisms, ...],
+    with_kept_driver: Collection[Address],
+) -> tuple[ResetMechanisms, ...]:
+    """Return the reset mechanisms of each function. Recorded ones take precedence over the current state."""
+    recorded = {mechanism.function: mechanism for mechanism in already_disabled}
     mechanisms = []
     for below in functions:
         earlier, driver = recorded.get(below, ResetMechanisms(below)), files.driver_name(below) or ""
         methods = _read_restorable_reset_methods(files.function_directory(below))
-        vfio_driver = driver if "vfio" in driver and below not in opened else ""
+        vfio_driver = driver if "vfio" in driver and below not in with_kept_driver else ""
         mechanisms.append(ResetMechanisms(below, earlier.reset_methods or methods, earlier.vfio_driver or vfio_driver))
     return tuple(mechanisms)
 

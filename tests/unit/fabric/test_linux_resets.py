@@ -1,6 +1,7 @@
 """No device may be reset while pciehp is bound or unbound, or the kernel crashes or loses the card."""
 
 import asyncio
+import contextlib
 import os
 from pathlib import Path
 from typing import Any, cast
@@ -15,6 +16,7 @@ from holdfast.services.fabric.linux import reset_inhibit, sysfs_changes
 from holdfast.services.fabric.linux.linux_hardware import LinuxHardware
 from holdfast.services.fabric.port_owner import DisabledResetStore
 from holdfast.services.fabric.rules.modes import has_changes_to_undo
+from holdfast.shared.linux import PciSysfs
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.fabric import Close, ListLeases, Mode, PortService, Priority, ReadPortState
@@ -62,11 +64,26 @@ async def test_resets_are_disabled_and_awaited_around_pciehp_bind_and_unbind(
         await change(ROOT, PortService.HOTPLUG)
         index = host.written.index((f"{_PCIEHP}/{file}", f"{ROOT}:{PCIEHP}"))
         assert host.written[:index] == [
-            (f"{_VFIO}/unbind", str(UP)),
+            *[(f"{_VFIO}/unbind", str(UP))] * (file == "unbind"),  # that recreates /dev/vfio/N
             (_RESET_METHOD_FILE, "flr"),  # it leaves the link up
             (str(UP), "has no reset in flight"),
         ]
         assert binding_state(host)[:2] == (METHODS, True)
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+async def test_reset_files_that_reset_method_does_not_govern_are_closed(host, is_interrupted) -> None:
+    host.directory(UP).joinpath("reset_method").unlink()  # before Linux 5.15
+    files = [host.directory(UP) / "reset", host.file(f"sys/bus/pci/devices/{ROOT}/reset_subordinate")]
+    sysfs, recorded = PciSysfs(host.root), {}
+    with contextlib.suppress(asyncio.CancelledError):
+        async with reset_inhibit.inhibit_resets(sysfs, ROOT, recorded, may_be_open=True):
+            assert [file.stat().st_mode & 0o777 for file in files] == [0, 0]
+            if is_interrupted:
+                raise asyncio.CancelledError
+    if is_interrupted:
+        await reset_inhibit.allow_resets(sysfs, ROOT, recorded)  # as the next fabric does
+    assert [file.stat().st_mode & 0o777 for file in files] == [0o200, 0o200]
 
 
 def open_card(host: LinuxTree) -> None:

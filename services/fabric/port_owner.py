@@ -174,7 +174,7 @@ class PortOwnershipReconciler:
 
     async def run(self, hardware_available: asyncio.Event) -> None:
         """In mode protect, follow the hotplug service, take slots and renew the watchdog until cancelled."""
-        # The renewals do not wait for the other work, which may include a slow walk of /proc.
+        # The renewals do not wait for the other work, which may wait for a reset.
         renewals = asyncio.create_task(self._renew_watchdog_periodically(hardware_available), name="watchdog")
         renewals.add_done_callback(lambda _: self._protection_work_due.set())
         try:

@@ -154,10 +154,7 @@ class SlotProtection:
         return selected == taken and selected <= self._wanted_slots
 
     async def inspect_slots(self) -> None:
-        """Prepare the next `reconcile`, without a lock: finding the users of a VFIO card takes a walk of /proc.
-
-        A process that opens a card after this is found when pciehp is about to be unbound.
-        """
+        """Prepare the next `reconcile`, without a lock: it reads config space, which blocks during a reset."""
         state = self._executor.state
         if state.mode is Mode.PROTECT and self._is_hotplug_alive:
             slots = self._selected_slots(state.topology)

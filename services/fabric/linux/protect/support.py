@@ -1,13 +1,12 @@
 """Determine from sysfs and /proc which modes can act on each port, and why the others cannot."""
 
 import gzip
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from typing import Final
 
 from holdfast.services.fabric.linux.interface_names import find_naming_obstacle
 from holdfast.services.fabric.linux.native_control import find_blocking_parameter, find_own_mode_obstacle
 from holdfast.services.fabric.linux.port_services import available_services, read_services
-from holdfast.services.fabric.linux.use_readers import read_vfio_users
 from holdfast.shared.handover.slot import ConfigSpace, is_locked_down
 from holdfast.shared.linux import HostUnreadableError, PciSysfs, link_target_name, list_directory, read_text
 from holdfast.shared.pcie import Address, Function, Topology
@@ -20,9 +19,15 @@ from .activity import RecoveryMonitor
 _SLOTS_DIR: Final = "sys/bus/pci/slots"
 _REASON_NO_SLOT: Final = "not a hotplug slot, so pciehp never removes its device"
 _REASON_ACPIPHP: Final = "acpiphp drives this slot, not pciehp"
-_REASON_BUTTON_UNDER_LOCKDOWN: Final = (
-    "under kernel lockdown, a press of the attention button could be neither signalled nor cancelled"
-)
+# By the slot capabilities that need a write to config space.
+_LOCKDOWN_REASONS: Final = {
+    SlotCapabilities.ATTENTION_BUTTON: (
+        "under kernel lockdown, a press of the attention button could be neither signalled nor cancelled"
+    ),
+    SlotCapabilities.POWER_CONTROLLER | SlotCapabilities.POWER_INDICATOR: (
+        "under kernel lockdown, the power indicator would stay on after the card is pulled"
+    ),
+}
 # These call pci_ignore_hotplug() when they suspend a card, which they may have done before Holdfast started.
 _DRIVERS_THAT_CUT_POWER: Final = frozenset({"amdgpu", "nouveau", "nvidia", "radeon"})
 _ATS_CONTROL_OFFSET: Final = 6  # PCIe r6.2 §10.5.1.3
@@ -34,11 +39,7 @@ def find_protect_obstacles(
 ) -> dict[Address, str]:
     """Return the slots that must stay with the kernel in mode protect, each with the reason."""
     reasons = {slot: _find_slot_obstacle(files, recoveries, topology.get(slot), topology) for slot in slots}
-    # pciehp cannot be unbound safely while a VM can reset the card. Once it is unbound, a VM may start.
-    with_pciehp = [slot for slot, why in reasons.items() if not why and _is_pciehp_bound(files, slot)]
-    return {slot: why for slot, why in reasons.items() if why} | dict(
-        _iter_vfio_obstacles(files, with_pciehp, topology)
-    )
+    return {slot: why for slot, why in reasons.items() if why}
 
 
 def may_be_passed_through(files: PciSysfs, function: Address) -> bool:
@@ -57,16 +58,40 @@ def _find_slot_obstacle(files: PciSysfs, recoveries: RecoveryMonitor, slot: Func
     try:
         if PortService.HOTPLUG not in available_services(files, slot.address):
             return _explain_missing_pciehp(files, slot)
-        if SlotCapabilities.ATTENTION_BUTTON & (slot.slot_capabilities or 0) and is_locked_down(files.root):
-            return _REASON_BUTTON_UNDER_LOCKDOWN
         card_obstacles = (_find_card_obstacle(files, function) for function in topology.descendants(slot.address))
         return (
-            recoveries.find_detection_obstacle(topology.path_to_root(slot.address))
+            _find_lockdown_obstacle(files, slot)
+            or _find_shared_number(files, slot, topology)
+            or recoveries.find_detection_obstacle(topology.path_to_root(slot.address))
             or next(filter(None, card_obstacles), "")
-            or (find_naming_obstacle(files, slot.address) if _is_pciehp_bound(files, slot.address) else "")
+            or (_find_unbind_obstacle(files, slot, topology) if _is_pciehp_bound(files, slot.address) else "")
         )
     except (OSError, HostUnreadableError) as error:
         return f"cannot inspect the slot: {error}"
+
+
+def _find_lockdown_obstacle(files: PciSysfs, slot: Function) -> str:
+    capabilities = slot.slot_capabilities or 0
+    reason = next((why for needed, why in _LOCKDOWN_REASONS.items() if capabilities & needed == needed), "")
+    return reason if reason and is_locked_down(files.root) else ""
+
+
+def _find_shared_number(files: PciSysfs, slot: Function, topology: Topology) -> str:
+    """Linux names such slots 5, 5-1 and so on, in the order in which pciehp is bound (drivers/pci/slot.c)."""
+    others = (port for port in topology if port.slot_number == slot.slot_number and port.hotplug_capable)
+    for other in others:
+        if other.address != slot.address and PortService.HOTPLUG in available_services(files, other.address):
+            return f"{other.address} has the same slot number, so their names in /sys/bus/pci/slots could be swapped"
+    return ""
+
+
+def _find_unbind_obstacle(files: PciSysfs, slot: Function, topology: Topology) -> str:
+    """Return why pciehp must not be unbound now. A slot that is protected already has no such obstacle."""
+    for function in topology.children(slot.address):
+        # Only unbinding that driver keeps a VM from resetting the card, and /dev/vfio/N would lose its owner by that.
+        if may_be_passed_through(files, function.address):
+            return f"{function.address} is bound to a VFIO driver, whose resets are safe only with pciehp"
+    return find_naming_obstacle(files, slot.address)
 
 
 def _find_card_obstacle(files: PciSysfs, function: Function) -> str:
@@ -94,18 +119,6 @@ def _explain_missing_pciehp(files: PciSysfs, slot: Function) -> str:
         read_text(slot_dir / "address") == address and (slot_dir / "power").exists() for slot_dir in slot_dirs
     )
     return _REASON_ACPIPHP if has_driver else describe_hotplug_owner(find_blocking_parameter(files))
-
-
-def _iter_vfio_obstacles(files: PciSysfs, slots: list[Address], topology: Topology) -> Iterator[tuple[Address, str]]:
-    slot_of = {card.address: slot for slot in slots for card in topology.children(slot)}
-    try:
-        users = read_vfio_users(files, tuple(slot_of)).devices if slot_of else ()
-    except HostUnreadableError as error:
-        yield from ((slot, f"cannot check for VFIO users: {error}") for slot in slots)
-        return
-    for user in users:
-        for function in user.functions & slot_of.keys():
-            yield slot_of[function], f"{user.detail}; the slot is protected once that process has closed the device"
 
 
 def read_host_support(files: PciSysfs, recoveries: RecoveryMonitor, topology: Topology) -> HostSupport:

@@ -18,6 +18,7 @@ from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.fabric import PortService
 
 FIRMWARE_FIRST_OVERRIDE: Final = "firmware-first"
+FORCING_PARAMETER: Final = "pcie_ports=native"  # Linux takes AER and DPC, whether or not the firmware gives them up
 AER_INJECT_MODULE: Final = "aer_inject"
 _DPC_TRIGGERS: Final = reg.DpcControl.TRIGGER_ON_FATAL | reg.DpcControl.TRIGGER_ON_NONFATAL
 INJECTION_REGISTERS: Final = (
@@ -39,9 +40,18 @@ class AerError(msgspec.Struct, frozen=True):
 
 
 def find_dpc_obstacle(
-    port: Function, topology: Topology, read: RegisterReader, services: ServiceReader, *, despite_firmware: bool
+    port: Function,
+    topology: Topology,
+    read: RegisterReader,
+    services: ServiceReader,
+    *,
+    despite_firmware: bool,
+    kernel_parameter: str = "",
 ) -> str:
-    """Return why a containment cannot be triggered at `port`, or would not be recovered; an empty string if it can."""
+    """Return why a containment cannot be triggered at `port`, or would not be recovered; an empty string if it can.
+
+    `kernel_parameter`: the one that makes `topology.firmware_first` uncertain.
+    """
     if not port.capabilities.dpc:
         return f"{port.address} has no DPC capability"
     control, has_driver = read(port, reg.DPC_CONTROL), PortService.DPC in services(port.address)
@@ -60,6 +70,13 @@ def find_dpc_obstacle(
             (
                 "the firmware handles errors on this host, and may restart it; to accept that, add "
                 f"--override {FIRMWARE_FIRST_OVERRIDE}"
+            ),
+        ),
+        (
+            kernel_parameter == FORCING_PARAMETER and not despite_firmware,
+            (
+                f"{FORCING_PARAMETER} hides whether the firmware still handles errors, and it may restart the host; to "
+                f"accept that, add --override {FIRMWARE_FIRST_OVERRIDE}"
             ),
         ),
         (

@@ -46,5 +46,8 @@ class TestedHost(Protocol):
     async def request_card_move(self, port: Address, *, insert: bool) -> None:
         """Have the card pulled or inserted. This does not wait for it."""
 
+    async def request_quick_reseat(self, port: Address) -> None:
+        """Have the card pulled and inserted again at once. This need not wait for it."""
+
     async def undo_injections(self) -> None:
         """Undo what the current step has left, and the services would not."""

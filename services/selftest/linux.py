@@ -28,7 +28,7 @@ from holdfast.shared.pcie.errors import Severity
 from holdfast.shared.protocol.fabric import Mode, Use
 from holdfast.shared.runtime import Bus
 from holdfast.shared.target import DEFAULT_NATS_URL, LOCAL_MODE_HOST_NAME, BusTarget
-from holdfast.shared.terminal.output import print_error, print_line, print_status
+from holdfast.shared.terminal.output import print_error, print_line
 
 from . import progress as recorded
 from .host import StepFailed, StepSkipped
@@ -108,6 +108,7 @@ class LinuxHost:
             support=await self._hardware.kernel.get_mode_support(state.topology),
             running_mode=None if self._session is None else (await self._session.host_topology()).mode,
             injector_obstacle=no_injector,
+            kernel_parameter=(await self._hardware.read_host_info()).blocking_parameter,
         )
 
     async def find_uses(self, functions: tuple[Address, ...]) -> tuple[Use, ...]:
@@ -140,7 +141,7 @@ class LinuxHost:
                 return stack.connect()
 
             target = BusTarget(DEFAULT_NATS_URL, LOCAL_MODE_HOST_NAME, self._timeout_s)
-            async with client.open_client(target, connect, on_progress=print_status, on_warning=print_error) as session:
+            async with client.open_client(target, connect, on_warning=print_error) as session:
                 yield session
 
     def record_step(self, port: Address, step: Step) -> None:
@@ -188,6 +189,11 @@ class LinuxHost:
         slot = (await self.read_state(port)).topology.get(port).slot_number
         action = "Reseat the card in" if insert else "Pull the card from"
         print_line(f"{action} slot {slot} ({port}) now, within {self._timeout_s:g} s.", stderr=True)
+
+    async def request_quick_reseat(self, port: Address) -> None:
+        slot = (await self.read_state(port)).topology.get(port).slot_number
+        action = f"Pull the card from slot {slot} ({port}) again, and push it back in after about a second"
+        print_line(f"{action}, within {self._timeout_s:g} s.", stderr=True)
 
     async def undo_injections(self) -> None:
         if self._progress is not None and (why := await asyncio.to_thread(recorded.undo_injections, self._progress)):

@@ -43,7 +43,7 @@ STEP_DESCRIPTIONS: Final = {
     Step.DPC: "trigger a DPC containment",
     Step.FATAL_ERROR: "inject a fatal AER error",
     Step.KILLED_CLIENT: "kill the client of a hold",
-    Step.PULL: "ask you to pull the card and to reseat it",
+    Step.PULL: "ask you to pull the card and to reseat it, once slowly and once quickly",
     Step.LINUX_ALONE: "trigger a DPC containment without protection, which may remove the device",
     Step.RESTORED: "check that the port is as it was",
 }
@@ -55,6 +55,7 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
     support: HostSupport | None = None  # None on the simulator
     running_mode: Mode | None = None  # of a real host's services; None if the test starts its own
     injector_obstacle: str = ""  # why aer_inject cannot be used
+    kernel_parameter: str = ""  # that makes it uncertain whether the firmware handles errors
     despite_firmware: bool = False
     optional_steps: frozenset[Step] = frozenset()
 
@@ -92,7 +93,12 @@ def plan_steps(state: HostState, port: Function, conditions: Conditions) -> dict
     """Return the steps in order, each with the reason to skip it, or an empty string."""
     topology = state.topology
     no_dpc = find_dpc_obstacle(
-        port, topology, state.read, state.bound_services, despite_firmware=conditions.despite_firmware
+        port,
+        topology,
+        state.read,
+        state.bound_services,
+        despite_firmware=conditions.despite_firmware,
+        kernel_parameter=conditions.kernel_parameter,
     )
     unprotected = _find_missing_protection(port, conditions)
     reasons = {

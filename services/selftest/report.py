@@ -1,7 +1,7 @@
 """The results of a test, the answer that follows from them, and the report that an owner sends back. No I/O."""
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from enum import StrEnum
 from typing import Final
 
@@ -14,6 +14,7 @@ from holdfast.shared.version import __version__
 from .plan import Step
 from .state import HostState
 
+WITHOUT_QUICK_RESEAT: Final = "the device was removed, and came back with its driver; no quick reseat was seen"
 _PLACEHOLDER: Final = "[removed]"
 _MIN_SECRET_CHARS: Final = 3  # firmware fills unused fields with "0" and the like
 _IDENTIFIER_REGEX: Final = re.compile(
@@ -109,7 +110,6 @@ def answer(
 ) -> str:
     """Answer in one line whether Holdfast is safe on the port, and whether it helps there."""
     passed = _list_passed(steps)
-    skipped = [step.step for step in steps if step.result is Result.SKIPPED and step.step is not Step.LINUX_ALONE]
     failed = [step for step in steps if step.result is Result.FAIL]
     # If the device does not return after `linux-alone`, `restored` fails too. Neither failure is caused by Holdfast.
     is_lost_by_linux = bool(failed and passed and failed[0].device_lost)
@@ -119,16 +119,24 @@ def answer(
         )
     if not passed:
         return f"Nothing is known about Holdfast on {port.address}: every step was skipped."
-    every = "every step with protection" if is_lost_by_linux else "every step"
-    safe = f"Holdfast was safe on {port.address} in " + (
-        f"the steps that ran (not tested: {', '.join(skipped)})" if skipped else every
-    )
+    ran = "the steps that ran with protection" if is_lost_by_linux else "the steps that ran"
+    safe = f"Holdfast was safe on {port.address} in {ran} (not tested: {', '.join(_list_untested(port, steps))})"
     if port.hotplug_capable or has_slots_below:
         helps = _describe_help(steps, passed, pciehp_waits_for_dpc)
     else:
         helps = "It helps little here: this is not a hotplug slot, so Linux does not remove the device either"
     damage = f" After step {Step.LINUX_ALONE} the device is NOT as it was: {failed[0].details[0]}." if failed else ""
     return f"{safe}. {helps}.{damage}"
+
+
+def _list_untested(port: Function, steps: Sequence[StepResult]) -> Iterator[str]:
+    yield from (step.step for step in steps if step.result is Result.SKIPPED and step.step is not Step.LINUX_ALONE)
+    pull = next((step for step in steps if step.step is Step.PULL), None)
+    if pull is None and port.hotplug_capable:
+        yield "pulling the card, which needs --pull"
+    elif pull is not None and WITHOUT_QUICK_RESEAT in pull.details:
+        yield "a quick reseat"
+    yield "a device in use"
 
 
 def _describe_help(steps: Iterable[StepResult], passed: Sequence[Step], waits: bool | None) -> str:
@@ -144,7 +152,10 @@ def _describe_help(steps: Iterable[StepResult], passed: Sequence[Step], waits: b
         )
     if waits is False:
         return "It should help here, because this kernel's pciehp does not wait for DPC; --linux-alone tests that"
-    return "Whether Linux alone would lose the device here is unknown; --linux-alone tests that on a real host"
+    was_requested = any(step.step is Step.LINUX_ALONE for step in steps)
+    return "Whether Linux alone would lose the device here is unknown" + "; --linux-alone tests that" * (
+        not was_requested
+    )
 
 
 def describe_functions(state: HostState, port: Address) -> tuple[FunctionReport, ...]:

@@ -19,6 +19,7 @@ from .plan import Conditions, Step
 from .state import HostState
 
 _LINK_DOWN_S: Final = 0.2
+_RESEAT_S: Final = 1.0
 _SEVERITY_BY_EVENT: Final = {
     EventType.ERROR_CORRECTABLE: Severity.CORRECTABLE,
     EventType.ERROR_NONFATAL: Severity.NONFATAL,
@@ -81,6 +82,11 @@ class SimulatorHost:
 
     async def request_card_move(self, port: Address, *, insert: bool) -> None:
         await self._session.inject("insert" if insert else "remove", str(port))
+
+    async def request_quick_reseat(self, port: Address) -> None:
+        await self.request_card_move(port, insert=False)
+        await asyncio.sleep(_RESEAT_S)
+        await self.request_card_move(port, insert=True)
 
     async def undo_injections(self) -> None:
         pass

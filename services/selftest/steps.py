@@ -20,7 +20,7 @@ from holdfast.shared.protocol.requests import Cause, HoldDriverPolicy
 
 from .host import StepFailed, StepSkipped, TestedHost
 from .plan import Conditions, Step, choose_fatal_error, find_refusal
-from .report import Result, StepResult
+from .report import WITHOUT_QUICK_RESEAT, Result, StepResult
 from .state import Differences, HostState, Survival, compare, was_removed
 
 _POLL_S: Final = 0.25
@@ -291,11 +291,11 @@ class StepRunner:
 
     # --- The card ---
 
-    async def pull(self, _session: HostClient, before: HostState) -> Observed:
-        """Have the card pulled and reseated. Protection must not hide a real removal."""
+    async def pull(self, session: HostClient, before: HostState) -> Observed:
+        """Have the card pulled and reseated, slowly and then quickly. Protection must not hide a real removal."""
 
-        async def is_removed() -> bool:
-            return was_removed(before, await self._host.read_state(self._address), self._address)
+        async def is_removed(since: HostState = before) -> bool:
+            return was_removed(since, await self._host.read_state(self._address), self._address)
 
         async def check_unused() -> None:  # no request to the fabric does that for this step
             below = tuple(function.address for function in before.topology.descendants(self._address))
@@ -309,9 +309,15 @@ class StepRunner:
                 raise StepSkipped("the card was not pulled")
             raise StepFailed("the card does not respond, but its device was not removed")
         await self._host.request_card_move(self._address, insert=True)
-        return Observed(
-            "the device was removed, and came back with its driver", Survival.IDENTITY, injected_errors=None
-        )
+        observed = Observed(WITHOUT_QUICK_RESEAT, Survival.IDENTITY, injected_errors=None)
+        if faults := (await self._compare_until_settled(before, observed)).faults:
+            raise StepFailed("; ".join(faults))
+        await self._wait_for_protection(session)
+        seated = await self._host.read_state(self._address)
+        await self._host.request_quick_reseat(self._address)
+        if not await _poll(partial(is_removed, seated), self._timeout_s):
+            return observed
+        return observed._replace(summary="the device was removed twice, and came back with its driver")
 
     async def _check_restored(self) -> Observed:
         moved = (item.step is Step.PULL and item.result is Result.PASS for item in self.results)

@@ -44,7 +44,7 @@ _SUPPRESSED_NOTE: Final = "the slot's Hot-Plug Surprise should suppress it, but 
 _REACTION_REGISTERS: Final = (reg.LINK_CAPABILITIES, reg.SLOT_CONTROL, reg.UNCORRECTABLE_MASK, reg.DPC_CONTROL)
 # The loss of the link is enough to provoke these. DPC also needs an unmasked error, which most tools never cause.
 _HOLD_BLOCKING_REACTIONS: Final = frozenset({ReactionKind.HOTPLUG, ReactionKind.SURPRISE_DOWN})
-_PARAMETERS_NOT_AFFECTING_HOTPLUG: Final = frozenset({"", "pci=noaer"})
+_PARAMETERS_NOT_AFFECTING_HOTPLUG: Final = frozenset({"", "pci=noaer", "pcie_ports=native"})
 
 RegisterLookup: TypeAlias = Callable[[reg.Register], int | None]  # None: the value is unknown
 

@@ -105,8 +105,12 @@ def test_a_pulled_card_is_removed_and_comes_back(bed, selftest):
     bed.links.act("pull", NVME.port)
     bed.guest.eventually(lambda: bed.guest.inode(NVME.function) is None, "the removal")
     bed.links.act("seat", NVME.port)
+    bed.guest.eventually(lambda: NVME.port not in bed.pciehp_ports(), "the protection of the new card")
+    pull, seat = (bed.links.command(action, NVME.port) for action in ("pull", "seat"))
+    bed.guest.run(f"sleep 10; {pull}; sleep 1; {seat}")
     code, _, steps = selftest.finish(process)
     assert (code, results_of(steps)["pull"]) == (0, "pass")
+    assert "removed twice" in str(steps)
 
 
 # Each is done once the kernel has recovered the containment of step `dpc`.

@@ -123,7 +123,13 @@ async def _find_port_refusal(
     if (readers := await _read_path(topology, error.function)) is None:
         return make_refusal(Reason.ABSENT, f"{error.function} does not respond")
     if request.what is Injection.DPC:
-        why = find_dpc_obstacle(port, topology, *readers, despite_firmware=bool(request.overrides))
+        why = find_dpc_obstacle(
+            port,
+            topology,
+            *readers,
+            despite_firmware=bool(request.overrides),
+            kernel_parameter=state.blocking_parameter,
+        )
     else:
         why = find_error_obstacle(error, topology, *readers) or _find_severity_mismatch(
             request, error, state, readers[0]

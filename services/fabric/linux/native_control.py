@@ -9,6 +9,7 @@ the firmware's table of error sources (HEST) decides: without one, there is no f
 from itertools import takewhile
 from typing import Final
 
+from holdfast.shared.injection import FORCING_PARAMETER
 from holdfast.shared.linux import PciSysfs, list_directory, parse_address_or_none, read_text, resolve_links
 from holdfast.shared.pcie import Address, parse_function
 from holdfast.shared.pcie.registers import CONFIG_SPACE_SIZE, EXTENDED_START
@@ -19,14 +20,14 @@ from .config_space import ConfigAccessError, read_config
 from .port_services import available_services
 
 # Kernel parameters that stop Linux from requesting control. It requests nothing unless it supports ASPM, MSI and
-# extended
-# config space (drivers/acpi/pci_root.c, ACPI_PCIE_REQ_SUPPORT). pci=noaer affects AER and DPC only, so it comes last.
+# extended config space (drivers/acpi/pci_root.c, ACPI_PCIE_REQ_SUPPORT). pci=noaer affects AER and DPC only, so it comes
+# last.
 _PARAMETERS_BLOCKING_NATIVE_CONTROL: Final = (
-    ("pcie_ports", "compat"),
-    ("pcie_aspm", "off"),
-    ("pci", "nomsi"),
-    ("pci", "nommconf"),
-    ("pci", "noaer"),
+    "pcie_ports=compat",
+    "pcie_aspm=off",
+    "pci=nomsi",
+    "pci=nommconf",
+    "pci=noaer",
 )
 _SLOTS_DIR: Final = "sys/bus/pci/slots"
 _HEST_FILE: Final = "sys/firmware/acpi/tables/HEST"
@@ -48,17 +49,24 @@ def detect_firmware_first(files: PciSysfs) -> tuple[bool, str] | None:
     if not reporting:
         return None
     if any(PortService.AER in available_services(files, port) for port in reporting):
-        return False, ""
+        # The parameter creates the service without asking the firmware, which may go on handling errors too.
+        is_forced = FORCING_PARAMETER in _read_parameters(files) and (files.root / _HEST_FILE).exists()
+        return False, FORCING_PARAMETER if is_forced else ""
     parameter = find_blocking_parameter(files)
     return not parameter or (files.root / _HEST_FILE).exists(), parameter
 
 
 def find_blocking_parameter(files: PciSysfs) -> str:
     """Return the kernel parameter that stopped Linux from requesting native control, or an empty string."""
+    options = _read_parameters(files)
+    return next((option for option in _PARAMETERS_BLOCKING_NATIVE_CONTROL if option in options), "")
+
+
+def _read_parameters(files: PciSysfs) -> set[str]:
+    """Return the kernel's parameters as NAME=VALUE, one for each value of a list."""
     words = takewhile(lambda word: word != "--", (read_text(files.root / "proc/cmdline") or "").split())
     parameters = [word.replace('"', "").partition("=") for word in words]
-    options = {(name.replace("-", "_"), value) for name, _, values in parameters for value in values.split(",")}
-    return next(("=".join(option) for option in _PARAMETERS_BLOCKING_NATIVE_CONTROL if option in options), "")
+    return {f"{name.replace('-', '_')}={value}" for name, _, values in parameters for value in values.split(",")}
 
 
 def find_acpiphp_bridges(files: PciSysfs) -> tuple[Address, ...]:

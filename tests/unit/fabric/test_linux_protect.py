@@ -4,12 +4,14 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.services.fabric.linux.native_control import detect_firmware_first
 from holdfast.services.fabric.linux.protect.activity import RecoveryMonitor
 from holdfast.services.fabric.linux.protect.support import find_protect_obstacles, read_host_support
 from holdfast.shared.linux import PciSysfs
+from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as reg
 
-from .fake_hardware import DSN, HOTPLUG, ROOT, SLOT_CAPABILITIES, UP
+from .fake_hardware import DSN, HOTPLUG, ROOT, SLOT_CAPABILITIES, UP, make_config_space
 from .linux_tree import AER, PCIEHP, POWER, LinuxTree, populate_slot
 
 
@@ -40,11 +42,48 @@ def test_without_probes_a_slot_with_native_aer_needs_its_interrupt_thread(tree: 
     assert obstacle(tree) == ""
 
 
-def test_under_lockdown_only_a_slot_with_a_button_stays_with_the_kernel(tree: LinuxTree) -> None:
-    tree.file("sys/kernel/security/lockdown", "none [integrity] confidentiality\n")
+@pytest.mark.parametrize(
+    ("features", "stays"),
+    [
+        (reg.SlotCapabilities.POWER_CONTROLLER, False),
+        (reg.SlotCapabilities.POWER_INDICATOR, False),
+        (reg.SlotCapabilities.POWER_CONTROLLER | reg.SlotCapabilities.POWER_INDICATOR, True),
+        (reg.SlotCapabilities.ATTENTION_BUTTON, True),
+    ],
+)
+def test_under_lockdown_a_slot_that_needs_its_indicator_set_stays_with_the_kernel(tree, features, stays) -> None:
+    tree.set_register(ROOT, SLOT_CAPABILITIES, HOTPLUG | features, 4)
     assert obstacle(tree) == ""
-    tree.set_register(ROOT, SLOT_CAPABILITIES, HOTPLUG | reg.SlotCapabilities.ATTENTION_BUTTON, 4)
-    assert "lockdown" in obstacle(tree)
+    tree.file("sys/kernel/security/lockdown", "none [integrity] confidentiality\n")
+    assert ("lockdown" in obstacle(tree)) is stays
+
+
+def test_pciehp_is_not_unbound_from_an_idle_vfio_card_and_is_not_bound_for_one(tree) -> None:
+    (tree.directory(UP) / "driver").unlink()
+    tree.bind(tree.directory(UP), "vfio-pci")
+    assert "VFIO" in obstacle(tree)
+    (tree.directory(ROOT) / f"{ROOT}:{PCIEHP}/driver").unlink()
+    assert obstacle(tree) == ""  # its VM may be resetting it
+
+
+@pytest.mark.parametrize(("number", "has_service", "stays"), [(0, True, True), (1, True, False), (0, False, False)])
+def test_slots_with_the_same_number_stay_with_the_kernel(tree, number, has_service, stays) -> None:
+    other = Address.parse("00:1c.0")
+    tree.add(other, make_config_space(reg.DeviceType.ROOT_PORT, bus=(9, 9), slot=HOTPLUG).to_bytes())
+    tree.set_register(other, SLOT_CAPABILITIES, HOTPLUG + (number << reg.SLOT_NUMBER_SHIFT), 4)
+    if has_service:
+        tree.add_service(other, PCIEHP)
+    assert ("same slot number" in obstacle(tree)) is stays
+
+
+@pytest.mark.parametrize(("has_hest", "parameter"), [(True, "pcie_ports=native"), (False, "")])
+def test_forced_native_aer_does_not_prove_that_the_firmware_ignores_errors(tree, has_hest, parameter) -> None:
+    tree.add_service(ROOT, AER)
+    tree.file(f"sys/bus/pci/devices/{ROOT}/aer_rootport_total_err_fatal", "0\n")
+    tree.file("proc/cmdline", "ro pcie-ports=native\n")
+    if has_hest:
+        tree.file("sys/firmware/acpi/tables/HEST")
+    assert detect_firmware_first(PciSysfs(tree.root)) == (False, parameter)
 
 
 @pytest.mark.parametrize(("control", "stays"), [("auto", True), ("on", False)])

@@ -9,7 +9,15 @@ from holdfast.services.machine.machine import Machine
 from holdfast.services.machine.topology.loader import parse_topology as parse_machine
 from holdfast.services.selftest.command import is_default_target
 from holdfast.services.selftest.plan import Conditions, Step, find_refusal, plan_steps
-from holdfast.services.selftest.report import Result, StepResult, answer, describe_functions, redact, select_messages
+from holdfast.services.selftest.report import (
+    WITHOUT_QUICK_RESEAT,
+    Result,
+    StepResult,
+    answer,
+    describe_functions,
+    redact,
+    select_messages,
+)
 from holdfast.services.selftest.state import HostState, Survival, compare
 from holdfast.shared.examples import DATA_DIRECTORY
 from holdfast.shared.injection import AerError, find_error_obstacle
@@ -136,8 +144,14 @@ async def test_a_device_that_linux_alone_does_not_bring_back_is_not_blamed_on_ho
         StepResult(step=Step.RESTORED, result=Result.FAIL, details=("it is missing",)),
     ]
     text = answer(before.topology.get(PORT), steps, None)
-    assert text.startswith(f"Holdfast was safe on {PORT} in every step with protection. It helps here")
+    assert text.startswith(f"Holdfast was safe on {PORT} in the steps that ran with protection (not tested: pulling")
+    assert "It helps here" in text
     assert text.endswith("the device is NOT as it was: it is missing.")
+
+
+async def test_the_answer_names_a_quick_reseat_that_was_not_seen(before):
+    steps = [StepResult(step=Step.PULL, result=Result.PASS, details=(WITHOUT_QUICK_RESEAT,))]
+    assert "(not tested: a quick reseat, a device in use)" in answer(before.topology.get(PORT), steps, None)
 
 
 async def test_the_slots_of_a_switch_count_for_the_port_above_it(before):
@@ -163,6 +177,8 @@ def with_dpc_enabled(state):
         ([], {"flags": ["locked_down"]}, {}, dict.fromkeys(("hold", "bus-reset", "dpc"), "lockdown")),
         ([], {"flags": ["firmware_first"]}, {}, {"dpc": "--override", "fatal-error": "firmware"}),
         ([], {"flags": ["firmware_first"], "services": {}}, {"despite_firmware": True}, {"fatal-error": "firmware"}),
+        ([], {}, {"kernel_parameter": "pcie_ports=native"}, {"dpc": "--override"}),
+        ([], {}, {"kernel_parameter": "pcie_ports=native", "despite_firmware": True}, {}),
         ([], {}, {"injector_obstacle": "no module"}, {"fatal-error": "no module"}),
         ([], {}, {"running_mode": Mode.GUARD}, dict.fromkeys(("dpc", "fatal-error"), "mode guard")),
         (

@@ -6,6 +6,7 @@ import socket
 import sys
 import threading
 from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
@@ -63,12 +64,16 @@ class DifferentialBed:
     def __init__(self, guest: Guest, kernel: Kernel, directory: Path) -> None:
         self.guest, self.is_locked_down = guest, False
         self.holdfast: Holdfast | None = None
+        self.hold_lock = threading.Lock()  # `--put-back` would wait five minutes for a hold from outside the guest
         self._directory = directory
         self._nats: NatsServer | None = None
-        self._restart: threading.Thread | None = None
+        self._restart: Future[None] | None = None
+        self._restart_thread = ThreadPoolExecutor(1)  # it stays, because its child processes would die with it
         self._restart_lock = threading.Lock()
         self._starts = 0
         start_udevd(guest)
+        # With the defaults of 30 s and 60 s, one lost command blocks the removals in every slot for that long.
+        set_parameters(guest, "nvme_core", io_timeout=8, admin_timeout=4)
         (directory / "brd.ko").write_bytes(kernel.modules("brd")["brd"])
         guest.run(f"/run/busybox insmod {directory}/brd.ko rd_size={_DISK_BYTES >> 10}")
         load_modules(guest, kernel, "plain_nvme", "slow_card detected_ms=500")
@@ -104,23 +109,23 @@ class DifferentialBed:
 
     @property
     def is_restarting(self) -> bool:
-        return self._restart is not None and self._restart.is_alive()
+        return self._restart is not None and not self._restart.done()
 
     def begin_restart(self) -> None:
         """Restart the services in the background as systemd does, unless that is already happening."""
 
         def restart(holdfast: Holdfast) -> None:
-            self._stop_services(holdfast)
-            holdfast.start_together(*_SERVICES)
+            with self.hold_lock:
+                self._stop_services(holdfast)
+                holdfast.start_together(*_SERVICES)
 
         with self._restart_lock:
             if self.holdfast is not None and not self.is_restarting:
-                self._restart = threading.Thread(target=restart, args=(self.holdfast,), daemon=True)
-                self._restart.start()
+                self._restart = self._restart_thread.submit(restart, self.holdfast)
 
     def stop_holdfast(self) -> None:
         if self._restart is not None:
-            self._restart.join()
+            self._restart.result()
         if self.holdfast is not None:
             self._stop_services(self.holdfast)
         self._stop_outside_processes()
@@ -134,6 +139,7 @@ class DifferentialBed:
         for connection in self.connections.values():
             connection.close()
         self._stop_outside_processes()
+        self._restart_thread.shutdown(wait=False)
 
     @property
     def _log_directory(self) -> Path:

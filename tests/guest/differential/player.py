@@ -16,8 +16,8 @@ from .sequences import Event, Kind, Sequence, Slot
 _POLL_S: Final = 0.4
 _QUIET_S: Final = 3.0  # without a change, for a slot that has ended well
 _QUIET_AFTER_FAILURE_S: Final = 10.0  # longer than pciehp's waits for DPC and for a button, and for the link
-_QUIET_WHILE_WORSE_S: Final = 25.0  # longer than the watchdog's timeout, and than a hand-over that repeats its steps
-_MAX_WAIT_S: Final = 45.0  # longer than nvme's I/O timeout
+_QUIET_WHILE_WORSE_S: Final = 15.0  # longer than the watchdog's timeout, and than a hand-over that repeats its steps
+_MAX_WAIT_S: Final = 45.0
 _REPAIR_WAIT_S: Final = 15.0
 _MAX_REPAIRS: Final = 2
 _LONGEST_CANCEL_S: Final = 1.5
@@ -103,8 +103,10 @@ class Player:
         was_powered = self._read().is_powered
         self._call("act", "button")
         if was_powered and length_s <= _LONGEST_CANCEL_S:
-            time.sleep(max(length_s, _POLL_S))  # no finger is faster
-            self._call("act", "button")
+            # PCIe r6.2 §6.7.1.5: the time in which a press can be cancelled begins when the indicator blinks.
+            if self._wait(lambda state: "blinking" in state.indicators):
+                time.sleep(length_s)
+                self._call("act", "button")
         elif was_powered and self._wait(lambda state: state.indicators.startswith("power off")):
             time.sleep(length_s)
             self._call("act", "button")
@@ -115,7 +117,7 @@ class Player:
             self._drop_link(length_s)
             return
         # A tool whose hold is refused does not run.
-        with contextlib.suppress(AssertionError), holdfast.hold(self._slot.port, *_HOLD_OPTIONS):
+        with self._bed.hold_lock, contextlib.suppress(AssertionError), holdfast.hold(self._slot.port, *_HOLD_OPTIONS):
             started = time.monotonic()
             self._drop_link(length_s)
             time.sleep(0.2)  # a tool waits for its card

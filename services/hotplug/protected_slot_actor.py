@@ -30,7 +30,7 @@ class ProtectedSlotActor(SlotActor):
         # A change stays latched until the card is judged, so a predecessor cannot have lost one.
         self.slot = self.slot.with_fields(has_been_evaluated=True)
         self._unfinished_since: float | None = None  # the start of the first round that has not succeeded yet
-        self._is_protected = False  # as of the last round
+        self._takeover_id: str | None = None  # as of the last round; None while pciehp has the slot
 
     @property
     def is_late(self) -> bool:
@@ -41,7 +41,7 @@ class ProtectedSlotActor(SlotActor):
     @property
     def needs_periodic_read(self) -> bool:
         """A protected card in service needs none: the fabric polls its slot, and repeats any latched event."""
-        return not (self._is_protected and self.slot.state is SlotState.ON)
+        return self._takeover_id is None or self.slot.state is not SlotState.ON
 
     async def _run_round(self) -> float | None:
         if self._unfinished_since is None:
@@ -57,9 +57,15 @@ class ProtectedSlotActor(SlotActor):
     async def _apply_decision(
         self, decision: SlotDecision, observation: PortObservation, lease: str | None = None
     ) -> float | None:
-        self._is_protected = observation.is_taken_from_pciehp
+        takeover_id = observation.lease_list.takeover_id or None
+        if takeover_id not in {None, self._takeover_id} and observation.devices and decision.hand_over is None:
+            # The kernel service has had the records if the slot was given up for a moment, unnoticed by this actor.
+            await self.host.registry.reload_functions(device.function for device in observation.devices)
+            self._takeover_id = takeover_id
+            if self.managed_devices != observation.devices:
+                return 0.0
+        self._takeover_id = takeover_id
         if decision.hand_over is not None:
-            takeover_id = observation.lease_list.takeover_id or None
             try:
                 await self.host.fabric.hand_over(
                     HandOver(port=self.port, action=decision.hand_over, takeover_id=takeover_id)

@@ -217,7 +217,9 @@ class PortObservation(msgspec.Struct, frozen=True):
         harmless = _FIELDS_CHANGED_BY_FIRMWARE if self.is_protect_mode and not changed else frozenset()
         if checks and (reseated or not all(finding.changed_fields <= harmless for finding in responding)):
             return IdentityMatch.DIFFERENT
-        if changed and responding and not any(finding.is_intact for finding in responding):
+        # The end of a second stage clears the event of a reset that has followed its enumeration.
+        may_be_reset = changed or Cause.SECOND_STAGE in self.causes_since_comparison
+        if may_be_reset and responding and not any(finding.is_intact for finding in responding):
             return IdentityMatch.DIFFERENT
         return IdentityMatch.SAME if responding or not checks else IdentityMatch.NO_RESPONSE
 

@@ -366,8 +366,10 @@ class PortActorSupervisor:
 
     def _on_end_event(self, event: Event) -> None:
         """Wake the actors once for a lease and its recovery, in whatever order their end events arrive, if at all."""
-        # The lease of a slot operation has no recovery event to wait for.
-        should_wake = event.what is not EventType.LEASE_CLOSED or event.cause == Cause.SLOT_OPERATION
+        # The lease of a slot operation has no recovery event to wait for. That of the kernel, which has no outcomes,
+        # closes only after its recovery.
+        is_passive = event.cause == Cause.SLOT_OPERATION or event.data.get("outcomes") == {}
+        should_wake = event.what is not EventType.LEASE_CLOSED or is_passive
         if (other := self._unpaired_end_timers.pop((event.lease, not should_wake), None)) is not None:
             other.cancel()
         elif (event.lease, should_wake) not in self._unpaired_end_timers:  # otherwise it is a duplicate

@@ -64,6 +64,12 @@ class DeviceRegistry:
         self._devices = self._devices | stored
         self._sorted_addresses = sorted(self._devices)
 
+    async def reload_functions(self, functions: Iterable[Address]) -> None:
+        """Read these records again, with one request each."""
+        entries = [await self._context.bus.get(subjects.device_key(self._context.host, item)) for item in functions]
+        stored = self._context.decode_and_replay(tuple(filter(None, entries)), Device)
+        self._devices = self._devices | {device.function: device for device in stored}
+
     async def repeat_unconfirmed_writes(self, is_ours: Callable[[Device], bool]) -> None:
         """Repeat the writes that got no reply, so that the cache and the stored records agree again."""
         for device, event, lease in tuple(self._unconfirmed_writes.values()):

@@ -49,6 +49,7 @@ class InterruptPoller:
         self._fast_poll_until = 0.0  # loop time
         self._last_token = 0
         self._notify_tasks: set[asyncio.Task[None]] = set()
+        self._waiting: set[tuple[object, ...]] = set()  # the port and services of each that waits for its lock
         self._topology = Topology()
         self._status_register_by_source: dict[_PortAndService, ConfigSpan] = {}
         self._quiet_data: tuple[bytes, ...] | None = None  # of the last poll, if only a change needs another
@@ -88,11 +89,14 @@ class InterruptPoller:
                 continue
             services_to_notify.setdefault(source[0], []).append(source[1])
         for port, services in services_to_notify.items():
-            start_tracked_task(self._notify_tasks, self._notify_services(port, tuple(services)))
+            if (port.address, *services) not in self._waiting:  # that one has yet to read the port
+                self._waiting.add((port.address, *services))
+                start_tracked_task(self._notify_tasks, self._notify_services(port, tuple(services)))
 
     async def _notify_services(self, port: Function, services: tuple[str, ...]) -> None:
         """Publish a notification. This waits for the port's lock and reads the port, so it must not delay the poll."""
         async with self._executor.locks.lock_subtree_of(port.address):
+            self._waiting.discard((port.address, *services))
             await self._publish(port, services)
 
     async def stop(self) -> None:

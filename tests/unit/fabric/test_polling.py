@@ -106,3 +106,12 @@ async def test_a_notification_that_waits_does_not_delay_the_poll(tmp_path: Path)
         assert rig.context.bus.published == []
     await asyncio.sleep(0.01)
     assert len(rig.context.bus.published) == 1
+
+
+async def test_notifications_do_not_pile_up_behind_a_lock(tmp_path, monkeypatch):
+    rig = await start_fabric(tmp_path)
+    rig.hardware.set_bits(DOWN, SLOT_STATUS, SlotStatus.PRESENCE_CHANGED)
+    async with rig.fabric._locks.lock_subtree_of(DOWN), polling(rig, monkeypatch):
+        await asyncio.sleep(20)
+    await asyncio.sleep(0.01)
+    assert len(rig.context.bus.published) == 1

@@ -43,11 +43,8 @@ class TestedHost(Protocol):
     def provide_error_injector(self) -> AbstractAsyncContextManager[None]:
         """Make AER errors injectable for the duration of the block. Raises StepSkipped."""
 
-    async def request_card_move(self, port: Address, *, insert: bool) -> None:
-        """Have the card pulled or inserted. This does not wait for it."""
-
-    async def request_quick_reseat(self, port: Address) -> None:
-        """Have the card pulled and inserted again at once. This need not wait for it."""
+    async def request_card_move(self, port: Address, *, insert: bool, is_quick: bool = False) -> None:
+        """Have the card pulled or inserted. This does not wait for it. `is_quick`: it is to go back in at once."""
 
     async def undo_injections(self) -> None:
         """Undo what the current step has left, and the services would not."""

@@ -185,15 +185,11 @@ class LinuxHost:
             raise StepSkipped(f"cannot load {AER_INJECT_MODULE}: {why}")
         yield
 
-    async def request_card_move(self, port: Address, *, insert: bool) -> None:
+    async def request_card_move(self, port: Address, *, insert: bool, is_quick: bool = False) -> None:
         slot = (await self.read_state(port)).topology.get(port).slot_number
         action = "Reseat the card in" if insert else "Pull the card from"
-        print_line(f"{action} slot {slot} ({port}) now, within {self._timeout_s:g} s.", stderr=True)
-
-    async def request_quick_reseat(self, port: Address) -> None:
-        slot = (await self.read_state(port)).topology.get(port).slot_number
-        action = f"Pull the card from slot {slot} ({port}) again, and push it back in after about a second"
-        print_line(f"{action}, within {self._timeout_s:g} s.", stderr=True)
+        again = " Push it back in after about a second." if is_quick else ""
+        print_line(f"{action} slot {slot} ({port}) now, within {self._timeout_s:g} s.{again}", stderr=True)
 
     async def undo_injections(self) -> None:
         if self._progress is not None and (why := await asyncio.to_thread(recorded.undo_injections, self._progress)):

@@ -120,7 +120,7 @@ def answer(
     if not passed:
         return f"Nothing is known about Holdfast on {port.address}: every step was skipped."
     ran = "the steps that ran with protection" if is_lost_by_linux else "the steps that ran"
-    safe = f"Holdfast was safe on {port.address} in {ran} (not tested: {', '.join(_list_untested(port, steps))})"
+    safe = f"Holdfast was safe on {port.address} in {ran} (not tested: {'; '.join(_list_untested(port, steps))})"
     if port.hotplug_capable or has_slots_below:
         helps = _describe_help(steps, passed, pciehp_waits_for_dpc)
     else:

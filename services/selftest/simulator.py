@@ -19,7 +19,6 @@ from .plan import Conditions, Step
 from .state import HostState
 
 _LINK_DOWN_S: Final = 0.2
-_RESEAT_S: Final = 1.0
 _SEVERITY_BY_EVENT: Final = {
     EventType.ERROR_CORRECTABLE: Severity.CORRECTABLE,
     EventType.ERROR_NONFATAL: Severity.NONFATAL,
@@ -80,13 +79,8 @@ class SimulatorHost:
     def provide_error_injector(self) -> AbstractAsyncContextManager[None]:
         return contextlib.nullcontext()
 
-    async def request_card_move(self, port: Address, *, insert: bool) -> None:
+    async def request_card_move(self, port: Address, *, insert: bool, is_quick: bool = False) -> None:
         await self._session.inject("insert" if insert else "remove", str(port))
-
-    async def request_quick_reseat(self, port: Address) -> None:
-        await self.request_card_move(port, insert=False)
-        await asyncio.sleep(_RESEAT_S)
-        await self.request_card_move(port, insert=True)
 
     async def undo_injections(self) -> None:
         pass

@@ -314,10 +314,17 @@ class StepRunner:
             raise StepFailed("; ".join(faults))
         await self._wait_for_protection(session)
         seated = await self._host.read_state(self._address)
-        await self._host.request_quick_reseat(self._address)
-        if not await _poll(partial(is_removed, seated), self._timeout_s):
+
+        async def has_left() -> bool:
+            state = await self._host.read_state(self._address)
+            return not state.topology.children(self._address) or was_removed(seated, state, self._address)
+
+        await self._host.request_card_move(self._address, insert=False, is_quick=True)
+        if not await _poll(has_left, self._timeout_s):
             return observed
-        return observed._replace(summary="the device was removed twice, and came back with its driver")
+        await self._host.request_card_move(self._address, insert=True)
+        await _poll(partial(is_removed, seated), _IN_USE_RETRY_S)  # a recovery may keep the device instead
+        return observed._replace(summary="the device came back with its driver after a slow and a quick reseat")
 
     async def _check_restored(self) -> Observed:
         moved = (item.step is Step.PULL and item.result is Result.PASS for item in self.results)

@@ -110,7 +110,7 @@ def test_a_pulled_card_is_removed_and_comes_back(bed, selftest):
     bed.guest.run(f"sleep 10; {pull}; sleep 1; {seat}")
     code, _, steps = selftest.finish(process)
     assert (code, results_of(steps)["pull"]) == (0, "pass")
-    assert "removed twice" in str(steps)
+    assert "and a quick reseat" in str(steps)
 
 
 # Each is done once the kernel has recovered the containment of step `dpc`.

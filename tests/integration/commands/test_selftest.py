@@ -45,7 +45,7 @@ async def test_every_step_really_happens_and_passes(bench):
         await wait_quiet(bench, PORT)
     assert (code, {result for result, _ in steps.values()}) == (0, {"pass"})
     assert answer.startswith(f"Holdfast was safe on {PORT} in the steps that ran (not tested: a device in use).")
-    assert "removed twice" in steps["pull"][1]
+    assert "and a quick reseat" in steps["pull"][1]
     causes = [event.cause for event in bench.events(EventType.LEASE_OPENED, since=since)]
     assert causes[:5] == ["hold", "user_reset", "dpc", "dpc", "hold"], (
         "unlike aer_inject, a real fatal error triggers DPC"

@@ -151,7 +151,7 @@ async def test_a_device_that_linux_alone_does_not_bring_back_is_not_blamed_on_ho
 
 async def test_the_answer_names_a_quick_reseat_that_was_not_seen(before):
     steps = [StepResult(step=Step.PULL, result=Result.PASS, details=(WITHOUT_QUICK_RESEAT,))]
-    assert "(not tested: a quick reseat, a device in use)" in answer(before.topology.get(PORT), steps, None)
+    assert "(not tested: a quick reseat; a device in use)" in answer(before.topology.get(PORT), steps, None)
 
 
 async def test_the_slots_of_a_switch_count_for_the_port_above_it(before):

@@ -30,6 +30,8 @@ POWER_FILE: Final = Path("power")  # stands for the slot's power file, which exi
 _BIND_FILE: Final = "sys/bus/pci_express/drivers/pciehp/bind"
 _STORAGE_CLASS: Final = "0x01"
 _ENUMERATION_TIMEOUT_S: Final = 70.0  # the kernel waits up to 60 s for a device to become ready
+_COMMAND_TIMEOUT_S: Final = 1.0  # PCIe r6.2 §6.7.3.2
+_COMMAND_POLL_S: Final = 0.002
 # The subshell runs to completion even if its caller is killed, so that no card is left removed or powered off. Only one
 # bind of a slot can succeed, and only the process that made it continues. Any other write may fail because the card has
 # gone or pciehp was faster, which the following writes allow for.
@@ -120,8 +122,7 @@ def _list_inodes(slot: SysfsSlot) -> list[int]:
 
 def _perform_steps(slot: SysfsSlot, steps: tuple[HandOverStep, ...]) -> None:
     if steps[0] is HandOverStep.INDICATOR_OFF:
-        with contextlib.suppress(OSError):  # kernel lockdown
-            slot.switch_indicator_off()
+        _switch_indicator_off(slot)
         steps = steps[1:]
     if HandOverStep.REMOVE in steps or HandOverStep.POWER_OFF in steps:
         _write_in_this_thread(slot, list(_lost_command_writes(slot)))
@@ -131,6 +132,15 @@ def _perform_steps(slot: SysfsSlot, steps: tuple[HandOverStep, ...]) -> None:
             write_in_order(slot, [*_writes_for_steps(slot, bind), *before, *_writes_for_steps(slot, rest), *after])
     elif steps:
         write_in_order(slot, list(_writes_for_steps(slot, steps)))
+
+
+def _switch_indicator_off(slot: SysfsSlot) -> None:
+    """Also wait until the port accepts the next command, which pciehp sends as soon as it is bound."""
+    with contextlib.suppress(OSError):  # kernel lockdown
+        slot.switch_indicator_off()
+        deadline = time.monotonic() + _COMMAND_TIMEOUT_S
+        while slot.is_command_pending() and time.monotonic() < deadline:
+            time.sleep(_COMMAND_POLL_S)
 
 
 def _writes_for_steps(slot: SysfsSlot, steps: tuple[HandOverStep, ...]) -> Iterator[SysfsWrite]:

@@ -1,7 +1,6 @@
 """Read a port and its card from sysfs. A read of config space blocks while the kernel resets the function."""
 
 import os
-import time
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -53,8 +52,6 @@ _PRESENCE_CHANGED: Final = 0x8
 _COMMAND_COMPLETED: Final = 0x10
 _PRESENCE: Final = 0x40
 _LINK_CHANGED: Final = 0x100
-_COMMAND_TIMEOUT_S: Final = 1.0  # §6.7.3.2
-_COMMAND_POLL_S: Final = 0.002
 # §7.9.14: the DPC capability
 _EXTENDED_START: Final = 0x100
 _DPC_ID: Final = 0x1D
@@ -247,15 +244,17 @@ class SysfsSlot:
         )
 
     def switch_indicator_off(self) -> None:
-        """Switch the power indicator off, and wait until the port accepts another command. Raises OSError."""
-        if (registers := self._read_registers()) is None:
-            return
-        status, deadline = self.config.express + _SLOT_STATUS, time.monotonic() + _COMMAND_TIMEOUT_S
-        self.config.write(status, _COMMAND_COMPLETED)
-        self.config.write(self.config.express + _SLOT_CONTROL, registers.control | _POWER_INDICATOR_OFF)
-        if not (registers.capabilities & _NO_COMMAND_COMPLETED or self.has_pciehp):  # pciehp would clear the bit
-            while not self.config.read(status) & _COMMAND_COMPLETED and time.monotonic() < deadline:
-                time.sleep(_COMMAND_POLL_S)
+        """Switch the power indicator off. Raises OSError."""
+        if (registers := self._read_registers()) is not None:
+            self.config.write(self.config.express + _SLOT_STATUS, _COMMAND_COMPLETED)
+            self.config.write(self.config.express + _SLOT_CONTROL, registers.control | _POWER_INDICATOR_OFF)
+
+    def is_command_pending(self) -> bool:
+        """Return whether the port has yet to report Command Completed. It is False with pciehp, which clears the bit."""
+        registers = self._read_registers()
+        if registers is None or self.has_pciehp:
+            return False
+        return not (registers.capabilities & _NO_COMMAND_COMPLETED or registers.status & _COMMAND_COMPLETED)
 
     def _read_registers(self) -> _SlotRegisters | None:
         read, express = self.config.read, self.config.express

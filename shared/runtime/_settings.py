@@ -117,7 +117,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     owner_s: float = 5.0  # heartbeat timeout after which a standby instance takes over a host
     # how an instance without a standby renews its ownership; `auto` reads on a Linux host with a local NATS server
     owner_renewal: OwnerRenewal = OwnerRenewal.AUTO
-    reconcile_s: float = timing.RECONCILE_INTERVAL_S  # interval at which each service polls its registers
+    reconcile_s: float = (
+        timing.RECONCILE_INTERVAL_S
+    )  # interval at which each service polls its registers, except those of a protected card
     removal_grace_s: float = timing.REMOVAL_GRACE_S  # debounce time for link and presence changes
     button_s: float = timing.BUTTON_GRACE_S  # time in which a second press of the attention button cancels
     hardware: HardwareKind = HardwareKind.SIMULATOR  # the simulator, or the Linux host that the service runs on

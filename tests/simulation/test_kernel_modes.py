@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import Collection
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
@@ -12,6 +13,7 @@ from holdfast.services.fabric.leases import procedures
 from holdfast.services.fabric.protection import SlotProtection
 from holdfast.services.fabric.rescan_retries import RescanRetries
 from holdfast.services.fabric.takeovers import SlotTakeovers
+from holdfast.services.kernel.endpoints import KernelEndpoints
 from holdfast.services.kernel.leases import KernelActivityLeases
 from holdfast.services.laboratory.simulation.generator import plan as plan_types
 from holdfast.services.laboratory.simulation.generator.campaign import run_seeds
@@ -226,3 +228,16 @@ def test_p3_hold_that_ends_during_a_kernel_recovery_waits_for_it(monkeypatch, mo
 
     monkeypatch.setattr(procedures, "wait_for_kernel_recoveries", do_not_wait)
     assert run()[1] == (PORT,), "the fabric releases the containment under the kernel's recovery"
+
+
+@pytest.mark.parametrize(
+    ("name", "guard", "without", "guarantee"),
+    [
+        ("card-returns-during-a-slow-removal", (progress.HandOverProgress, "_follow_up"), None, "P4"),
+        ("reset-resumed-under-a-new-driver", (KernelEndpoints, "_is_undone"), False, "P3"),
+    ],
+)
+def test_a_saved_run_fails_without_its_guard(monkeypatch, name, guard, without, guarantee):
+    plan = decode_plan((Path(__file__).parent / f"failed/protect-{name}.json").read_bytes())
+    monkeypatch.setattr(*guard, lambda *_: without)
+    assert guarantee in broken_guarantees(plan)

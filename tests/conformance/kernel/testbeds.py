@@ -151,6 +151,8 @@ class Model(KernelUnderTest):
         return SimulatedHostKernel(self.model)
 
     def act(self, action, slot):
+        if action == "drop":  # as in the guest, it is no error
+            self.model.devices.write_register(slot.port, reg.UNCORRECTABLE_MASK, reg.Uncorrectable.SURPRISE_DOWN)
         self._machine.inject(
             {
                 "pull": Inject(what=Injection.REMOVE, target=slot.port),

@@ -42,7 +42,7 @@ class LinuxTree:
         self.claimed: set[str] = set()  # block devices
         self.needs_pciehp: set[str] = set()  # reset methods that the kernel accepts only while pciehp is bound
         self.block_after_writes: int | None = None  # further writes never return
-        self.enumerates = False  # whether a rescan or a power-on brings a new device
+        self.enumerates = False  # whether a power-off removes the card, and a rescan or a power-on brings a new one
         for directory in (
             "sys/bus/pci/devices",
             "sys/class/block",
@@ -200,6 +200,8 @@ class LinuxTree:
             file.parent.unlink()
         if done and file.name == "remove":
             self.remove(Address.parse(file.parent.name))
+        if done and (file.name, text) == ("power", "0") and self.enumerates:
+            self.remove(UP)
         if done and (file.name, text) in {("power", "1"), ("rescan", "1")} and self.enumerates:
             self.enumerate_card()
         return done

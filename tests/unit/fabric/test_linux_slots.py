@@ -212,6 +212,7 @@ async def test_blocked_pciehp_removal_is_reported_with_process_and_advice(
 
 @pytest.mark.parametrize("changed", [0, int(reg.SlotStatus.LINK_STATE_CHANGED)])
 async def test_p4_button_press_while_unbound_applies_only_to_the_same_card(tree: LinuxTree, changed: int) -> None:
+    tree.enumerates = True
     populate_slot(tree)
     tree.set_register(ROOT, SLOT_STATUS, PRESENT | reg.SlotStatus.ATTENTION_BUTTON_PRESSED | changed)
     kernel = make_guard_hardware(tree).kernel

@@ -320,6 +320,9 @@ class FakeBus:
     async def keys(self, prefix: str) -> tuple[KvRecordEntry, ...]:
         return tuple(self._entry(key) for key in sorted(self.records) if key.startswith(prefix))
 
+    async def get(self, key: str) -> KvRecordEntry | None:
+        return self._entry(key) if key in self.records else None
+
     def _entry(self, key: str) -> KvRecordEntry:
         return KvRecordEntry(key, msgspec.msgpack.encode(self.records[key], enc_hook=str), 1)
 

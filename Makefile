@@ -7,7 +7,7 @@ REQUIRE_QEMU := tests/require qemu-system-x86_64=qemu-system-x86
 # The tests start hundreds of processes. Cache their bytecode, even if the environment disables that.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test test-system test-deploy test-guest demo-guest compare-guest campaign chaos nightly mutants soak check format constraints clean setup deb packages
+.PHONY: run test test-system test-deploy test-guest demo-guest compare-guest differ-guest campaign chaos nightly mutants soak check format constraints clean setup deb packages
 
 run: $(VENV)/.run
 	$(BIN)/holdfast demo
@@ -23,13 +23,15 @@ test-system: setup
 		docker-compose,docker=docker-compose rpmbuild=rpm rpmlint=rpmlint lintian=lintian
 	$(BIN)/pytest --tier system -n 3 --dist loadfile --no-loadscope-reorder
 
+LONE_GUESTS := tests/guest/test_server.py tests/guest/test_differential.py
+
 # A real Linux kernel with hotplug slots, emulated by QEMU; GUEST_KERNEL=7.3 selects another. GUEST_TESTS=short: as in CI.
 test-guest: setup
 	@$(REQUIRE_QEMU)
 ifeq ($(GUEST_TESTS),short)
-	@# The emulated server runs with the default timeouts, which it misses beside a second guest on two cores.
-	$(BIN)/pytest --tier guest tests/guest/test_server.py
-	$(BIN)/pytest --tier guest -n 2 --dist loadfile --ignore tests/guest/test_server.py
+	@# These guests run with the default timeouts, which they miss beside a second guest on two cores.
+	$(BIN)/pytest --tier guest $(LONE_GUESTS)
+	$(BIN)/pytest --tier guest -n 2 --dist loadfile $(addprefix --ignore ,$(LONE_GUESTS))
 else
 	$(BIN)/pytest --tier guest -m 'not campaign'
 endif
@@ -76,6 +78,11 @@ demo-guest: setup
 compare-guest: setup
 	@$(REQUIRE_QEMU)
 	$(BIN)/python -m tests.guest.server $(COMPARE)
+
+# Random events in a real kernel's slots, with Linux alone and in mode protect: DIFFER="--kernel 7.3 --seeds 100"
+differ-guest: setup
+	@$(REQUIRE_QEMU)
+	$(BIN)/python -m tests.guest.differential $(DIFFER)
 
 # Builds the .deb and the RPM for x86-64 and arm64 into dist/; see docs/install.md.
 packages: setup

@@ -39,6 +39,7 @@ class SlotConnection:
         self._slot = slot
         self._socket = socket.create_connection(("127.0.0.1", port), timeout=_REPLY_TIMEOUT_S)
         self._replies = self._socket.makefile("rb")
+        self.call("read")  # the server's queue holds only five connections
 
     def call(self, method: str, *arguments: object) -> Any:
         """Call a method of in_guest.Slot. Raises OSError."""

@@ -115,7 +115,9 @@ class Slot:
             state["inode"], state["node"] = function.stat().st_ino, self._describe_node(function)
             revision = int((function / "revision").read_text(), 16)
             is_same_card = _read_config(function, 0x08, 1) == revision
-            state["is_set_up"] = bool(state["node"]) and is_same_card and (function / "driver").exists()
+            # vfio-pci enables its card only for a program.
+            is_enabled = self._card == "vfio" or _read_config(function, 0x04, 1) & 0x82 == 0x02
+            state["is_set_up"] = bool(state["node"]) and is_same_card and is_enabled and (function / "driver").exists()
         return state
 
     def works(self) -> bool:
@@ -124,9 +126,7 @@ class Slot:
             return False
         if self._card == "nvme":
             return _succeeds_soon(lambda: _read_blocks(self._find_name()))
-        if self._card == "nic":
-            return _succeeds_soon(self._ping)
-        return self._card == "vfio" or _read_config(self._find_function(), 0x04, 1) & 0x84 == 0x04  # a bus master
+        return self._card != "nic" or _succeeds_soon(self._ping)
 
     def start_use(self, mdadm: str) -> None:
         """Put the card into use. A NIC has been up since `works`."""
@@ -233,7 +233,7 @@ class _Connection(socketserver.StreamRequestHandler):
             slot = slot or Slot(port, card)
             try:
                 reply = {"result": getattr(slot, method)(*arguments)}
-            except (OSError, subprocess.CalledProcessError) as error:
+            except Exception as error:  # noqa: BLE001 - the caller reports it
                 reply = {"error": f"{method}: {error!r} {getattr(error, 'stderr', '')}"}
             self.wfile.write(json.dumps(reply).encode() + b"\n")
 

@@ -14,6 +14,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from tests.guest.differential.bed import boot_differential_bed
 from tests.guest.kernels import SUITES, Kernel
 from tests.guest.packages import UnavailableError
 from tests.guest.recovery.bed import boot_recovery_bed
@@ -25,6 +26,7 @@ from .checks.recovery import check_lockdown, check_recovery, check_removal
 from .checks.restarts import check_kexec, check_reboot, check_restarts
 from .checks.row import Row
 from .checks.same import check_same
+from .checks.slot_types import check_slot_types
 from .checks.steady import check_idle, check_slots
 
 # A wait timed out, or the guest crashed: its agent then does not reply, or closes the connection within a reply.
@@ -42,6 +44,7 @@ SECTIONS: Final = {
     "recovery": Section(check_recovery, boot_recovery_bed, ("5.10", "6.1", "6.12", "7.3")),
     "removal": Section(check_removal, boot_recovery_bed),
     "lockdown": Section(check_lockdown, boot_recovery_bed),
+    "slot-types": Section(check_slot_types, boot_differential_bed),
     "slots": Section(check_slots, boot_server_bed),
     "idle": Section(check_idle, boot_server_bed),
     "same": Section(check_same, boot_server_bed),

@@ -1,0 +1,58 @@
+"""A few fixed seeds of the differential test, and its rule. `make differ-guest` runs many seeds."""
+
+from contextlib import closing
+
+import msgspec
+import pytest
+
+from .differential.campaign import Campaign
+from .differential.rule import Ending, SlotState, find_differences
+from .differential.sequences import Sequence, generate
+from .packages import UnavailableError
+
+pytestmark = pytest.mark.timeout(1500)
+# A quick reseat and a pull in slots with a power controller, and two link drops.
+SEEDS = (18, 69, 46, 57)
+RUNNING = SlotState(
+    is_seated=True, is_powered=True, indicators="on", has_pciehp=True, inode=1, is_set_up=True, node="a"
+)
+EMPTY = SlotState(is_seated=False, is_powered=False, indicators="off", has_pciehp=True)
+
+
+def changed(state, **fields):
+    return msgspec.structs.replace(state, **fields)
+
+
+@pytest.mark.parametrize(
+    ("alone", "protected", "difference"),
+    [
+        (Ending(RUNNING, works=True), Ending(RUNNING), "does not work"),
+        (Ending(RUNNING, works=True, is_kept=True), Ending(RUNNING, works=True), "removed and added"),
+        (Ending(RUNNING, works=True), Ending(changed(RUNNING, node="b"), works=True), "its node"),
+        (Ending(RUNNING, stall_s=0.1), Ending(RUNNING, stall_s=2.2), "stalled"),
+        (Ending(EMPTY), Ending(changed(EMPTY, indicators="on")), "indicators"),
+        (Ending(EMPTY), Ending(changed(EMPTY, inode=1)), "still in the kernel"),
+        (Ending(None), Ending(RUNNING, lost_writes=1), "were lost"),
+        (Ending(EMPTY), Ending(None), "crashed"),
+    ],
+)
+def test_the_rule_names_each_difference(alone, protected, difference):
+    assert difference in " ".join(find_differences([alone], protected))
+    assert protected.lost_writes or not find_differences([alone, protected], protected)
+
+
+def test_a_sequence_survives_its_file():
+    for sequence in map(generate, range(50)):
+        assert msgspec.json.decode(msgspec.json.encode(sequence), type=Sequence) == sequence
+
+
+def test_protect_ends_where_linux_alone_does(kernel, tmp_path):
+    log = []
+    try:
+        with closing(Campaign(kernel, tmp_path, 1, log.append)) as campaign:
+            found = campaign.compare(list(map(generate, SEEDS)))
+    except UnavailableError as missing:
+        pytest.skip(str(missing))
+    # A busy machine stalls the guest. The other differences do not depend on time.
+    assert [why for reasons in found.values() for why in reasons if "stalled" not in why] == [], "\n".join(log)
+    assert sum(" protect: " in line for line in log) >= len(SEEDS)

@@ -40,7 +40,7 @@ class DriverCallServer:
         read_states: Callable[[], DriverStates],
         is_undone: Callable[[DriverCall], bool] = lambda _: False,
     ) -> None:
-        """`is_undone` returns whether a finished call has lost its effect, so that a repetition must run again."""
+        """`is_undone` returns whether a finished call has lost its effect, so that a new holder's must run again."""
         self._is_undone = is_undone
         self._read_states = read_states
         self._host = host
@@ -89,11 +89,10 @@ class DriverCallServer:
         lease = self._calls_of_lease(call)
         if call.token < lease.highest_token:
             return Refused(reason=Reason.FENCED, message=f"fenced: lease {call.lease} has a new holder")
-        lease.highest_token = call.token
+        has_new_holder, lease.highest_token = call.token > lease.highest_token, call.token
         key = (call.step, call.channel, call.nonce)
-        # If the lease has made another call since, this is only a late duplicate.
-        is_repeated = next(reversed(lease.calls), None) == key and lease.calls[key].done()
-        if key not in lease.calls or (is_repeated and self._is_undone(call)):
+        # The same holder only sends duplicates, which may arrive after its lease has ended.
+        if key not in lease.calls or (has_new_holder and lease.calls[key].done() and self._is_undone(call)):
             if call.lease is None:
                 lease.calls.clear()  # each has a new nonce, so only the newest can be resent
             lease.calls[key] = self._start_task(self._handler(call))

@@ -40,6 +40,7 @@ _SAMPLE_INTERVAL_S: Final = 0.25
 _POLL_INTERVAL_S: Final = 0.5
 _NOISE_INTERVAL_S: Final = 0.05
 _QUIET_PERIOD_S: Final = 4.0  # longer than hotplug's debounce of a link change
+_FINAL_QUIET_PERIOD_S: Final = 6.5  # and than its wait for a second stage
 _SETTLE_TIMEOUT_S: Final = 200.0
 _DISRUPTIVE_INJECTIONS: Final = frozenset({Injection.REMOVE, Injection.SWAP, Injection.LINK_FLAP})
 
@@ -75,7 +76,7 @@ class KernelModeRun(SimulationRun):
         sampling = asyncio.create_task(self._watch_slot_deadlines())
         additions = asyncio.create_task(self._watch_additions())
         await self._run_actions()
-        unsettled = await self._wait_until_consistent()
+        unsettled = await self._wait_until_consistent(_FINAL_QUIET_PERIOD_S)
         await cancel_and_wait(sampling, additions)
         return [
             *self._kernel.crashes,
@@ -186,7 +187,7 @@ class KernelModeRun(SimulationRun):
         process = self._host.processes[service]
         return process.exit_code is None and not process.node.paused
 
-    async def _wait_until_consistent(self) -> list[str]:
+    async def _wait_until_consistent(self, quiet_s: float = _QUIET_PERIOD_S) -> list[str]:
         """Wait until the host is idle and consistent. Return the remaining problems if that times out."""
         deadline = self.loop.now + _SETTLE_TIMEOUT_S
         quiet_since = self.loop.now
@@ -198,7 +199,7 @@ class KernelModeRun(SimulationRun):
                     self._host.launch_service(service)
             if problems := await self._list_unsettled_conditions():
                 quiet_since, unsettled = self.loop.now, problems
-            elif self.loop.now - quiet_since >= _QUIET_PERIOD_S:
+            elif self.loop.now - quiet_since >= quiet_s:
                 return []
         return unsettled
 

@@ -14,7 +14,7 @@ from tests.guest.kernels import Kernel
 from .bed import DifferentialBed, boot_differential_bed
 from .player import Player
 from .rule import Ending, find_differences
-from .sequences import SLOTS, Sequence
+from .sequences import SLOTS, Kind, Sequence
 
 _REPETITIONS: Final = 2
 _MAX_RUNS_ALONE: Final = 3  # Linux alone has races too; only what it does every time is expected of mode protect
@@ -45,7 +45,6 @@ class Campaign:
         other slots are idle. `unrepeated` has those that did not.
         """
         self._run_alone([sequence for sequence in sequences if not self.alone[sequence]], len(SLOTS))
-        self._run_alone([sequence for sequence in sequences if self.alone[sequence] == [Ending(None)]], len(SLOTS))
         suspects = self._find_differences(sequences, self._slots_at_once)
         found: dict[Sequence, list[str]] = {}
         for _ in range(_REPETITIONS):
@@ -77,18 +76,23 @@ class Campaign:
     def _run_alone(self, sequences: list[Sequence], at_once: int) -> None:
         is_locked_down = self._bed is not None and self._bed.is_locked_down  # it makes no difference to Linux alone
         for sequence, ending in self._run(sequences, at_once, protect=False, lockdown=is_locked_down).items():
-            self.alone[sequence] = [*(earlier for earlier in self.alone[sequence] if earlier.state), ending]
+            self.alone[sequence].append(ending)
 
     def _run(self, sequences: list[Sequence], at_once: int, *, protect: bool, lockdown: bool) -> dict[Sequence, Ending]:
+        """Return the endings. The sequences that were running when a guest was lost are repeated one at a time."""
         endings: dict[Sequence, Ending] = {}
-        boots = 0
+        # With Linux alone, AER's reset often deadlocks with pciehp in any other slot (pci_slot_mutex).
+        lone = {item for item in sequences if not protect and any(event.kind is Kind.FATAL for event in item.events)}
+        idle_boots = 0
         while remaining := [sequence for sequence in dict.fromkeys(sequences) if sequence not in endings]:
+            together = [sequence for sequence in remaining if sequence not in lone] if at_once > 1 else []
             bed = self._get_bed(lockdown=lockdown)
             bed.set_mode(protect=protect, lockdown=lockdown)
-            finished = self._run_until_failure(bed, remaining, at_once)
-            boots = 0 if finished else boots + 1
-            assert boots < _MAX_BOOTS_WITHOUT_PROGRESS, f"the guest runs no sequence; see {self._directory}"
-            endings |= finished
+            finished, lost = self._run_until_failure(bed, together or remaining, at_once if together else 1)
+            idle_boots = 0 if finished or lost else idle_boots + 1
+            assert idle_boots < _MAX_BOOTS_WITHOUT_PROGRESS, f"the guest runs no sequence; see {self._directory}"
+            endings |= finished | ({} if together else dict.fromkeys(lost, Ending(None)))
+            lone |= lost
         return endings
 
     def _get_bed(self, *, lockdown: bool) -> DifferentialBed:
@@ -101,37 +105,35 @@ class Campaign:
 
     def _run_until_failure(
         self, bed: DifferentialBed, sequences: list[Sequence], at_once: int
-    ) -> dict[Sequence, Ending]:
-        """Run each slot's sequences in order. The first slot that becomes unusable is blamed for the loss of the guest."""
+    ) -> tuple[dict[Sequence, Ending], set[Sequence]]:
+        """Run each slot's sequences in order. Return the endings, and those after which the slot did not work again."""
         endings: dict[Sequence, Ending] = {}
-        protect, turns, first_failure = bed.holdfast is not None, threading.Semaphore(at_once), threading.Lock()
+        running: set[Sequence] = set()
+        mode = "Linux" if bed.holdfast is None else "protect"
+        turns, first_failure = threading.Semaphore(at_once), threading.Lock()
 
         def run_slot(own: list[Sequence]) -> None:
-            current = None
-            try:
-                Player(bed, own[0].slot).prepare()
-                for sequence in own:
-                    with turns:
-                        current, player, started = sequence, Player(bed, sequence.slot), time.strftime("%X")
-                        endings[sequence] = player.play(sequence, self.alone[sequence] if protect else [])
-                        self._report(
-                            f"{started} {'protect' if protect else 'Linux'}: {sequence} -> {endings[sequence]}"
-                        )
-                        if at_once == 1:
-                            player.prepare()
-                    if at_once > 1:
+            for sequence in own:
+                with turns:
+                    player, started = Player(bed, sequence.slot), time.strftime("%X")
+                    try:
                         player.prepare()
-            except OSError as error:
-                if first_failure.acquire(blocking=False):
-                    self._report(f"{own[0].slot} is lost after {current}: {error}")
-                    if current is not None:
-                        endings[current] = Ending(None)
-                    for connection in bed.connections.values():
-                        connection.abort()
+                        running.add(sequence)
+                        ending = player.play(sequence, self.alone[sequence] if mode == "protect" else [])
+                        self._report(f"{started} {mode}: {sequence} -> {ending}")
+                        player.prepare()
+                    except OSError as error:
+                        if first_failure.acquire(blocking=False):
+                            self._report(f"The guest is lost in mode {mode}: {error}")
+                            for connection in bed.connections.values():
+                                connection.abort()
+                        return
+                    endings[sequence] = ending
+                    running.remove(sequence)
 
         by_slot = ([sequence for sequence in sequences if sequence.slot == slot] for slot in SLOTS)
         with ThreadPoolExecutor(len(SLOTS)) as threads:
             list(threads.map(run_slot, filter(None, by_slot)))
         if first_failure.locked():
             self.close()
-        return endings
+        return endings, running

@@ -75,7 +75,7 @@ class Player:
         if self._bed.holdfast is not None and not may_stay_with_pciehp:
             if not self._wait(lambda state: not state.has_pciehp, _MAX_WAIT_S):
                 raise SlotLostError(f"{self._slot} is not protected: {self._bed.holdfast.port_reports()}")
-            time.sleep(1)  # until hotplug has registered the card
+            time.sleep(0.5)  # until hotplug has registered the card
 
     def _perform(self, event: Event) -> None:
         match event.kind:

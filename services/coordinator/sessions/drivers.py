@@ -27,7 +27,7 @@ WaitingHandler = Callable[[tuple[Address, ...], float], None]
 class DriverCaller:
     """Calls the drivers of one host on behalf of one lease holder.
 
-    `confirm_lease` runs before each call and raises if the lease is lost, because driver calls do not pass the fabric's
+    `confirm_lease` runs before each call and each resend, and raises if the lease is lost, because driver calls do not pass the fabric's
     fencing check (P7).
     """
 
@@ -105,7 +105,9 @@ class DriverCaller:
 
     async def _send_call(self, call: DriverCall, absent_vote: Vote | None) -> DriverResult:
         try:
-            reply = await call_driver(self._context, call, awaits_service=absent_vote is None)
+            reply = await call_driver(
+                self._context, call, awaits_service=absent_vote is None, before_resend=self._confirm_lease
+            )
         except NoResponders:
             return DriverResult(vote=absent_vote or Vote.NONE)
         except ProtocolError as error:

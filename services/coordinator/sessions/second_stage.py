@@ -5,7 +5,7 @@ from typing import Final
 from holdfast.services.coordinator.decisions.second_stage import find_unconfigured_functions, is_bus_reset_safe
 from holdfast.shared.protocol.fabric import FunctionResult
 from holdfast.shared.protocol.records import Step
-from holdfast.shared.protocol.requests import ChannelState, DriverStep, ResetMethod
+from holdfast.shared.protocol.requests import ChannelState, DriverStep, ResetMethod, Vote
 
 from .session import LeaseSession
 
@@ -28,7 +28,8 @@ class SecondStageSession(LeaseSession):
         if record.step in _STEPS_BEFORE_REBIND and record.broken_by is None:
             await self.begin_step(Step.RESET)
             await self.call_drivers(DriverStep.UNBIND, failed, ChannelState.FROZEN)
-            unbound = not self.journal.record.details.timed_out_drivers
+            has_failed = Vote.DISCONNECT in self.votes_in_step(DriverStep.UNBIND).values()
+            unbound = not (has_failed or self.journal.record.details.timed_out_drivers)
             if unbound and is_bus_reset_safe(self.port, self.topology, failed):
                 await self.request_reset((self.port,), ResetMethod.BUS)
         verified = await self.roll_forward()

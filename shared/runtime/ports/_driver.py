@@ -6,6 +6,7 @@ caller, including a successor.
 """
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 import msgspec
@@ -21,11 +22,17 @@ from holdfast.shared.runtime.service import ServiceContext
 _NONCE_BYTES: Final = 8
 
 
-async def call_driver(context: ServiceContext, call: DriverCall, *, awaits_service: bool = False) -> DriverReply:
+async def call_driver(
+    context: ServiceContext,
+    call: DriverCall,
+    *,
+    awaits_service: bool = False,
+    before_resend: Callable[[], Awaitable[None]] | None = None,
+) -> DriverReply:
     """Call a driver and return its reply.
 
     Raises TimeoutError if there is none within `settings.driver_s`, and ProtocolError for a malformed reply. Raises
-    NoResponders if no service answers for the drivers, unless `awaits_service`.
+    NoResponders if no service answers for the drivers, unless `awaits_service`. `before_resend` may raise to end the call.
     """
     subject = subjects.driver(context.host, call.function)
     if call.lease is None:
@@ -51,3 +58,5 @@ async def call_driver(context: ServiceContext, call: DriverCall, *, awaits_servi
                 absent_since = None
             else:
                 return reply
+            if before_resend is not None:
+                await before_resend()

@@ -5,6 +5,7 @@ and events are published after that. The caller holds one of `locks`.
 """
 
 import asyncio
+from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -36,7 +37,7 @@ from .ledger.effects import (
     RecordEvent,
     SyncLedger,
 )
-from .ledger.entries import EventsPublished, HostInfoUpdated, LedgerEntry
+from .ledger.entries import EventsPublished, HostInfoUpdated, LeaseRetired, LedgerEntry
 from .ledger.ledger import Ledger
 from .ledger.state import EventRecorded, FabricState
 from .ledger.storage import LedgerError
@@ -57,6 +58,7 @@ class EffectExecutor:
         self._context = context
         self._hardware = hardware
         self.ledger = ledger
+        self.before_lease_ends: Callable[[], None] = lambda: None
         self.kernel = hardware.kernel
         self.use_checks = DeviceUseChecks(hardware.kernel.find_device_uses)
         self.ledger_failed: asyncio.Future[LedgerError] = asyncio.get_running_loop().create_future()
@@ -162,6 +164,8 @@ class EffectExecutor:
 
     def append_entries(self, *entries: LedgerEntry, sync: bool = True) -> None:
         """Write entries to the ledger. They become durable with the next sync."""
+        if any(isinstance(entry, LeaseRetired) for entry in entries):
+            self.before_lease_ends()
         self.ledger.append(*entries)
         self._needs_sync = self._needs_sync or sync
 

@@ -85,6 +85,8 @@ class SlotProtection:
         self._is_reconcile_requested = False
         self._watchdog_failure = ""  # of the last renewal
         self._at_risk_warning: asyncio.Task[None] | None = None
+        if settings.mode is Mode.PROTECT:
+            executor.before_lease_ends = self.renew_watchdog  # the fabric may freeze before its next renewal
 
     # --- The hotplug service ---
 
@@ -257,10 +259,11 @@ class SlotProtection:
         """
         state = self._executor.state
         taken = {record.port for record in state.taken_ports if state.mode is Mode.PROTECT}
+        closing = {lease_state.lease.id for lease_state in state.leases if lease_state.closing}
         slots = {
             port: state.topology.children(port)
             for port in taken - self._kernel.ignored_ports()
-            if not state.leases or all(lease.is_passive for lease in state.leases_covering(port))
+            if not state.leases or all(lease.is_passive or lease.id in closing for lease in state.leases_covering(port))
         }
         # The fabric gets one more timeout in which to return the slots of a failed hotplug service by itself.
         timeout_s = min(self._timeout_s, 2 * self._timeout_s - self._progress_age_s)

@@ -148,6 +148,8 @@ class KernelModeRun(SimulationRun):
                         device = devices.by_address[function]
                         path = (above.address for above in devices.path_to_root(device))
                         device.was_added_under_lease = not self._host.leased_ports().isdisjoint(path)
+                        if device.was_added_under_lease:
+                            device.events_before_addition = sum(1 for _ in self.iter_events())
 
     def _may_log_have_overflowed(self) -> bool:
         """Return whether the log was flooded in a run in which it may not have been read for a while."""
@@ -205,13 +207,14 @@ class KernelModeRun(SimulationRun):
 
     async def _list_unsettled_conditions(self) -> list[str]:
         state, topology = await self._read_host_state(), await self._request_topology()
+        history = tuple(self.iter_events())
         return [
             *list_open_work(state),
             *check_slot_owners(self._kernel, topology, self._plan.mode),
             *check_kernel_matches_hardware(self._kernel),
-            *check_drivers_work(self._kernel),
+            *check_drivers_work(self._kernel, history),
             *check_registry_matches_kernel(self._kernel, state.registry),
-            *(() if self._may_log_have_overflowed() else check_recoveries_recorded(self._kernel, self.iter_events())),
+            *(() if self._may_log_have_overflowed() else check_recoveries_recorded(self._kernel, history)),
             *(() if self._kernel.is_idle else ("progress: the kernel is still busy",)),
             *self._list_unfinished_recoveries(),
         ]

@@ -1,7 +1,7 @@
 """Check P3, P4, P8 and P10 against the simulated kernel, and that every slot has a hotplug driver."""
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from holdfast.services.laboratory.simulation.kernel.devices import KernelPciDevice
@@ -9,10 +9,10 @@ from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKerne
 from holdfast.services.machine.functions.function import SimulatedFunction
 from holdfast.shared.pcie import Address, Topology, timing
 from holdfast.shared.pcie import registers as r
-from holdfast.shared.protocol.events import Event, RecoveryClosed
+from holdfast.shared.protocol.events import Event, RecoveryClosed, RecoveryVote
 from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.protocol.records import Device, Verdict
-from holdfast.shared.protocol.requests import Cause
+from holdfast.shared.protocol.requests import Cause, Vote
 
 # One second in which the link may still train, and one for the watchdog and this monitor to take their samples.
 _REMOVAL_DEADLINE_S: Final = 2.0
@@ -102,15 +102,24 @@ def check_no_needless_removal(kernel: SimulatedKernel, *, faults: bool) -> Itera
             yield f"P4: {description}, although nothing had changed since it was added"
 
 
-def check_drivers_work(kernel: SimulatedKernel) -> Iterator[str]:
-    """Yield each device that a hold or a reset has left without its driver, or with one that does not know of it."""
+def check_drivers_work(kernel: SimulatedKernel, history: Sequence[Event]) -> Iterator[str]:
+    """Yield each device that a hold or a reset has left without its driver, or with one that does not know of it.
+
+    A lease does not stop pciehp from enumerating a switch above it again (docs/limits.md). Such a device is excused,
+    unless the lease has claimed to have unbound it since.
+    """
     for address, device in sorted(kernel.devices.by_address.items()):
         if device.was_disturbed or device.was_recovered or device.function.spec.driver is None:
             continue
         if device.driver is None:
             yield f"P3: {address} has been left without its driver"
-        elif device.has_missed_reset:
+        elif device.has_missed_reset and (not device.was_added_under_lease or _was_reported_unbound(device, history)):
             yield f"P3: {address} was reset, but its driver has not set it up again"
+
+
+def _was_reported_unbound(device: KernelPciDevice, history: Sequence[Event]) -> bool:
+    votes = filter(None, (event.read(RecoveryVote) for event in history[device.events_before_addition :]))
+    return any(vote.function == device.address and vote.vote is Vote.UNBOUND for vote in votes)
 
 
 def check_recoveries_recorded(kernel: SimulatedKernel, history: Iterable[Event]) -> Iterator[str]:
@@ -138,11 +147,15 @@ def check_registry_matches_kernel(kernel: SimulatedKernel, registry: Mapping[Add
     enumerated = {address for address in kernel.devices.by_address if address.bus}  # root ports are no devices
     responding = set(filter(kernel.devices.function_responds, enumerated))
     yield from (f"P4: the kernel has {function}, but it is not registered" for function in sorted(responding - present))
-    # Hotplug keeps the record of a card below a port that stays contained, since it cannot tell whether it is there.
-    missing = (
-        address for address in sorted(present - enumerated) if not kernel.devices.is_contained(registry[address].port)
-    )
+    missing = (address for address in sorted(present - enumerated) if not _hides_card(kernel, registry[address].port))
     yield from (f"P4: {function} is registered, but the kernel lacks it" for function in missing)
+
+
+def _hides_card(kernel: SimulatedKernel, port: Address) -> bool:
+    """Return whether hotplug cannot tell if a card is there: its port stays contained, or a recovery has lost the port."""
+    device = kernel.devices.by_address.get(port)
+    is_lost = device is not None and device.recovery_failed and not kernel.devices.function_responds(port)
+    return is_lost or kernel.devices.is_contained(port)
 
 
 def check_slot_owners(kernel: SimulatedKernel, topology: Topology, mode: Mode) -> Iterator[str]:

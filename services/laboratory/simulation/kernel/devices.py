@@ -41,6 +41,7 @@ class KernelPciDevice:
     recovery_failed: bool = False
     has_failed_restart: bool = False  # at any time
     was_added_under_lease: bool = False  # by the second stage, or by pciehp above the lease; it is not the saved device
+    events_before_addition: int = 0  # how many had been published
     link_change_ignored_by_pciehp: bool = False  # so Linux alone may keep a stale device too
 
     @property

@@ -7,6 +7,7 @@ because no sample needs decoding, and it would run for every scrape.
 
 import re
 from collections.abc import Iterable, Mapping
+from functools import lru_cache
 from typing import Final, TypeAlias
 
 import msgspec
@@ -16,6 +17,7 @@ from holdfast.shared.protocol.routes import REAL_HOST_SERVICES, SIMULATOR_SERVIC
 
 SERVICE_UP_METRIC: Final = "holdfast_service_up"
 _SERVICE_UP_HELP: Final = "1 if the monitor has read the metrics of this service, else 0."
+_CACHED_LINES: Final = 4096  # most samples are the same in every scrape
 _OPTIONAL_SERVICE: Final = "page"
 _IDENTIFYING_METRIC: Final = "holdfast_bus_connected"  # every service of every release has it
 _LABEL: Final = re.compile(r'([a-zA-Z_]\w*)="((?:[^"\\]|\\[\\"n])*)"', re.ASCII)
@@ -69,18 +71,25 @@ def parse_metrics(text: str, service: str, endpoint: str, host: str) -> Families
     if f'\n{_IDENTIFYING_METRIC}{{service="{service}"}} ' not in text:
         raise ValueError(f"these are not the metrics of the service {service}")
     families: dict[str, Family] = {}
-    name, added = None, {"service": service, "endpoint": _escape(endpoint)}
+    name = None
     for line in text.removesuffix("\n").split("\n"):
         if header := _HEADER.fullmatch(line):
             name = header[1] or header[2]
             families.setdefault(name, Family()).headers[line.split()[1]] = line
-        elif name is not None and (sample := _SAMPLE.fullmatch(line)) and sample["name"].startswith(name):
-            labels = dict(_LABEL.findall(sample["labels"] or ""))
-            if labels.get("host", host) == host:
-                families[name].samples.append(_format_sample(sample["name"], labels | added, sample["value"]))
+        elif name and line.startswith(name) and (samples := _relabel(line, service, endpoint, host)) is not None:
+            families[name].samples.extend(samples)
         else:
             raise ValueError(f"malformed line {line[:80]!r}")
     return families
+
+
+@lru_cache(maxsize=_CACHED_LINES)
+def _relabel(line: str, service: str, endpoint: str, host: str) -> tuple[str, ...] | None:
+    """Return a sample with its new labels; nothing if it is another host's, and None if it is malformed."""
+    if (sample := _SAMPLE.fullmatch(line)) is None:
+        return None
+    labels = dict(_LABEL.findall(sample["labels"] or "")) | {"service": service, "endpoint": _escape(endpoint)}
+    return (_format_sample(sample["name"], labels, sample["value"]),) if labels.get("host", host) == host else ()
 
 
 def merge_metrics(host: str, own: Families, by_source: Mapping[Source, Families | None]) -> str:

@@ -77,8 +77,9 @@ class _Poll(Generic[V]):
         is_done: Callable[[tuple[V, ...]], bool],
     ) -> None:
         self.result: Future[tuple[V, ...]] = Future()
-        self._ended = ended = threading.Event()
-        self.result.add_done_callback(lambda _: ended.set())
+        self._running = running = threading.Lock()  # held until the end; waiting for an Event costs several times more
+        running.acquire()
+        self.result.add_done_callback(lambda _: running.release())
         self._threads, self._interval_s, self._is_done = threads, interval_s, is_done
         self._reads = [(index, threads.lock_by_function[read.function], read) for index, read in enumerate(reads)]
         self._lock = threading.Lock()  # for the following
@@ -96,13 +97,18 @@ class _Poll(Generic[V]):
 
     def _run_thread(self, turn_at: float | None) -> None:
         try:
-            while turn_at is not None and not self._ended.wait(turn_at - time.monotonic()):
+            while turn_at is not None and not self._ends_before(turn_at):
                 turn_at = self._take_turn()
         except InvalidStateError:
             pass  # cancelled, or another thread was faster
         except Exception as error:  # noqa: BLE001 - the caller gets it
             with contextlib.suppress(InvalidStateError):
                 self.result.set_exception(error)
+
+    def _ends_before(self, moment: float) -> bool:
+        if self._running.acquire(timeout=max(0.0, moment - time.monotonic())):
+            self._running.release()
+        return self.result.done()
 
     def _start_round(self) -> _Round[V]:
         late = self._threads.late_value_by_function

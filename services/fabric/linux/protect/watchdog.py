@@ -12,6 +12,7 @@ that it starts fast and stays small.
 """
 
 import fcntl
+import io
 import json
 import subprocess
 import sys
@@ -126,7 +127,7 @@ class Watchdog:
     """The watchdog process. Each hand-over runs in its own thread, because it may wait for a reset or a driver."""
 
     def __init__(self, state: Path, root: Path) -> None:
-        self._state = state
+        self._state_name = str(state)
         self._root = root
         self._kernel_threads = KernelThreads(root)
         self._data_and_orders = b"", _parse_orders(b"")
@@ -151,7 +152,7 @@ class Watchdog:
 
     def _read_orders(self) -> _Orders:
         try:
-            with self._state.open("rb", buffering=0) as file:
+            with io.FileIO(self._state_name) as file:  # pathlib would cost as much as the read
                 data = file.readall()
         except FileNotFoundError:
             data = b""

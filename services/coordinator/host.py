@@ -66,6 +66,7 @@ SHUTDOWN_GRACE_S: Final = 4.0  # for running sessions to finish; shorter than th
 # Each takeover of a lease waits twice as long as the previous one. The backoff is capped and takeovers never stop,
 # because every mask must be removed (P2).
 _MAX_TAKEOVER_BACKOFF_DOUBLINGS: Final = 6
+_IDLE_SCAN_FACTOR: Final = timing.HEARTBEATS_PER_TIMEOUT  # a new lease is still seen by the time that it can expire
 _TOPOLOGY_REQUEST_TIMEOUT_S: Final = 1.0  # short, so that a fabric that does not respond cannot delay shutdown
 _STARTUP_RETRY_S: Final = 0.2  # between attempts to reach the fabric at startup
 
@@ -101,6 +102,7 @@ class HostCoordinator(Actor[Request]):
         self._takeover_count_by_lease: Counter[str] = Counter()
         self._diagnosis = DiagnosisActor(sessions.context.host)
         self._is_first_scan = True
+        self._is_idle = False  # the last scan has found nothing open
         self._lease_ended = False
         self._next_journal_read_time = 0.0  # loop time
         sessions.on_session_end = self._on_session_ended
@@ -254,7 +256,8 @@ class HostCoordinator(Actor[Request]):
 
     async def _scan_for_orphans_periodically(self) -> None:
         while True:
-            await sleep_until_tick(self._context.settings.allowed_s / timing.HEARTBEATS_PER_TIMEOUT)
+            interval_s = self._context.settings.allowed_s / timing.HEARTBEATS_PER_TIMEOUT
+            await sleep_until_tick(interval_s * (_IDLE_SCAN_FACTOR if self._is_idle else 1))
             if await self._scan_for_orphans():
                 self._context.set_ready()
 
@@ -280,6 +283,7 @@ class HostCoordinator(Actor[Request]):
         Return False if they could not be read. The coordinator is not ready until they can, because it could not take
         over an expired lease.
         """
+        self._is_idle = False
         try:
             lease_list = await self._fabric.list_leases()
             journals = await self._read_journals_if_due(lease_list)
@@ -287,6 +291,7 @@ class HostCoordinator(Actor[Request]):
             self._context.log.warning("lease scan failed; will retry", error=str(error) or repr(error))
             self._context.set_not_ready("cannot read the leases and journals")
             return False
+        self._is_idle = not (lease_list.leases or lease_list.pending_callbacks.functions or journals)
         for lease in lease_list.leases:
             orphaned = lease.role is Role.COORDINATOR and self._sessions.find_session(lease.id) is None
             timeout_s = lease.heartbeat_timeout_s * 2 ** min(

@@ -5,7 +5,7 @@ import contextlib
 from collections.abc import Iterable
 from typing import Final
 
-from holdfast.shared.pcie import Address, AddressError, Owner, Topology
+from holdfast.shared.pcie import Address, AddressError, Owner, Topology, timing
 from holdfast.shared.pcie.registers import DeviceType
 from holdfast.shared.protocol import Reason, Refused, make_refusal, subjects
 from holdfast.shared.protocol.events import EventType
@@ -88,7 +88,11 @@ class HotplugHost:
             if self._actors.topology.kernel_recovers and not late:
                 with contextlib.suppress(BusError, RefusedError):
                     await self._fabric.report_hotplug_progress()
-            await sleep_until_tick(_PROGRESS_INTERVAL_S)
+            # The same tick as the other heartbeats, but no slower while the slots are waiting for the first report.
+            interval_s = (
+                min(self._context.settings.allowed_s, timing.LEASE_HEARTBEAT_TIMEOUT_S) / timing.HEARTBEATS_PER_TIMEOUT
+            )
+            await sleep_until_tick(interval_s if self._actors.topology.owned_ports else _PROGRESS_INTERVAL_S)
 
     def _is_late(self, port: Address) -> bool:
         actor = self._by_port[port]

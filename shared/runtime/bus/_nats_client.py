@@ -14,7 +14,7 @@ It makes eleven changes to nats-py (2.16 and 2.17), each in the only place where
 - An operation that the server does not permit fails at once instead of timing out.
 - Several requests can be sent in one write, without a task for each.
 - Reply subjects cannot be guessed. Otherwise any client could name one and make a service reply to it.
-- All connections of a machine send their PINGs at the same time, so that an idle server wakes up once for them.
+- All connections of a machine send their PINGs together with the heartbeats, so that an idle server wakes up once.
 """
 
 import asyncio
@@ -31,6 +31,7 @@ from nats.aio.msg import Msg
 from nats.aio.subscription import Subscription
 from nats.nuid import NUID
 
+from holdfast.shared.pcie import timing
 from holdfast.shared.protocol.subjects import is_urgent
 from holdfast.shared.runtime._library_log import library_log
 from holdfast.shared.runtime._settings import Settings, TlsMode
@@ -42,8 +43,9 @@ from ._bus import UNAUTHENTICATED_SERVER_WARNING, BusAuthError
 if TYPE_CHECKING:
     from nats.micro.service import Service
 
-PING_INTERVAL_S: Final = 1  # with two outstanding, a frozen server is noticed after 2.4 to 3.0 s
-MAX_OUTSTANDING_PINGS: Final = 2
+# That of the default heartbeats. A frozen server is noticed 2 to 3.7 s after it has stopped.
+PING_INTERVAL_S: Final = timing.LEASE_HEARTBEAT_TIMEOUT_S / timing.HEARTBEATS_PER_TIMEOUT
+PONG_TIMEOUT_S: Final = 2.0
 RECONNECT_WAIT_S: Final = 0.2
 CONNECT_TIMEOUT_S: Final = 2
 _CANCEL_RETRY_S: Final = 0.1
@@ -119,8 +121,6 @@ class PatchedNatsClient(Client):
             max_reconnect_attempts=-1,
             reconnect_time_wait=RECONNECT_WAIT_S,  # type: ignore[arg-type]  # only passed to sleep
             connect_timeout=CONNECT_TIMEOUT_S,
-            ping_interval=PING_INTERVAL_S,
-            max_outstanding_pings=MAX_OUTSTANDING_PINGS,
             pending_size=-1,
             drain_timeout=DRAIN_TIMEOUT_S,
         )
@@ -233,13 +233,17 @@ class PatchedNatsClient(Client):
 
     async def _ping_interval(self) -> None:
         with contextlib.suppress(asyncio.CancelledError, RuntimeError, AttributeError):  # as in nats-py
+            clock, deadline = asyncio.get_running_loop().time, 0.0
             while True:
-                await sleep_until_tick(self.options["ping_interval"])
+                await sleep_until_tick(PING_INTERVAL_S)
+                if self._pings_outstanding:  # a PONG resets this
+                    # Also after the deadline: if this process was frozen, the PONG has yet to be read.
+                    await asyncio.sleep(max(deadline - clock(), PONG_TIMEOUT_S - PING_INTERVAL_S))
                 if self.is_connected:
-                    self._pings_outstanding += 1
-                    if self._pings_outstanding > self.options["max_outstanding_pings"]:
+                    if self._pings_outstanding:
                         await self._process_op_err(nats.errors.StaleConnectionError())
                         return
+                    self._pings_outstanding, deadline = 1, clock() + PONG_TIMEOUT_S
                     await self._send_ping()
 
     async def _send_ping(self, future: asyncio.Future[bool] | None = None) -> None:

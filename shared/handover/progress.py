@@ -1,4 +1,4 @@
-"""Decide after each reading of a slot what is left of its hand-over. No I/O.
+"""Choose the remaining steps of a hand-over after each read of its slot. No I/O.
 
 Theory of operation
 -------------------
@@ -43,7 +43,7 @@ class HandOverProgress:
         self._has_awaited_recovery = False
 
     def advance(self, facts: SlotFacts | None, devices: Collection[Hashable], now: float) -> Steps | None:
-        """Return the next steps, none in order to wait, or None at the end. Raises HandOverError.
+        """Return the next steps: an empty tuple to wait, and None at the end. Raises HandOverError.
 
         `facts`: None if the port does not respond. `devices`: values that change when a function is enumerated again.
         """
@@ -63,7 +63,7 @@ class HandOverProgress:
             self._has_awaited_recovery = True
             return ()
         if self._has_awaited_recovery:
-            self._action = HandOverAction.KEEP  # whoever wanted it replaced has seen it during the recovery
+            self._action = HandOverAction.KEEP  # the caller has judged the card in the middle of the recovery
         self._old_devices = devices
         steps = plan_hand_over(facts, self._action)
         if steps[-1:] == (HandOverStep.POWER_OFF,):

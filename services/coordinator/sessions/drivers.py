@@ -27,8 +27,8 @@ WaitingHandler = Callable[[tuple[Address, ...], float], None]
 class DriverCaller:
     """Calls the drivers of one host on behalf of one lease holder.
 
-    `confirm_lease` runs before each call and each resend, and raises if the lease is lost, because driver calls do not pass the fabric's
-    fencing check (P7).
+    `confirm_lease` runs before each call and each resend, and raises if the lease is lost, because driver calls do not
+    pass the fabric's fencing check (P7).
     """
 
     def __init__(self, context: ServiceContext, confirm_lease: Callable[[], Awaitable[None]]) -> None:

@@ -5,7 +5,7 @@ memory that the reset still uses, and crashes. If it is bound meanwhile, it mist
 everything that could start a reset is disabled first, and then any reset in flight is waited for:
 
 - A VFIO driver resets its card when the last program closes it. Unbinding the driver prevents that. It also recreates
-  /dev/vfio/N, so it is not done for a bind of pciehp, which cannot crash.
+  /dev/vfio/N, so it is not done for a bind of pciehp, during which that reset cannot crash the kernel.
 - `reset_method` lists the resets that sysfs offers (since Linux 5.15). Those that leave the link up stay enabled.
 - sysfs refuses to open a file without write permission, even for root. That covers `reset` before Linux 5.15, and the
   port's `reset_subordinate`.

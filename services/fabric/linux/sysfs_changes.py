@@ -161,6 +161,6 @@ class SlotChangeQueue:
             async with self._locks[slot]:
                 await change
         except SysfsError as error:  # callers check the result themselves, and retry
-            _log.error("the kernel rejected a sysfs write", port=str(slot), why=str(error))
+            _log.error("a kernel operation on the slot has failed", port=str(slot), why=str(error))
         finally:
             change.close()  # if cancelled while waiting for the lock, it was never started

@@ -62,7 +62,7 @@ class Event(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fiel
 
 
 class Sequence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What happens in one slot. This is also the format of a file that can be replayed."""
+    """The events in one slot. This is also the format of a file that can be replayed."""
 
     seed: int
     slot_number: int

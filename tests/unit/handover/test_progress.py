@@ -1,4 +1,4 @@
-"""What is left of a hand-over after each reading of its slot."""
+"""The remaining steps of a hand-over after each read of its slot."""
 
 import pytest
 

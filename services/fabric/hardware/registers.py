@@ -66,7 +66,7 @@ class RegisterAccessor:
                     ConfigSpan(access.function, access.offset, access.width) for access in batch
                 )
             elif first.verb in KERNEL_VERBS:
-                values += await asyncio.gather(*map(self._execute_kernel_operation, batch))
+                values += await asyncio.gather(*(self._execute_kernel_operation(step, topology) for step in batch))
             elif topology.locked_down:  # the kernel would refuse each write, and log that
                 values += [NO_ANSWER] * len(batch)
             else:
@@ -113,7 +113,7 @@ class RegisterAccessor:
         for slot in {port.address: port for port, write in writes if clears_slot_events(port, write)}.values():
             await self.clear_command_completed(slot)
 
-    async def _execute_kernel_operation(self, operation: Operation) -> RegisterValue:
+    async def _execute_kernel_operation(self, operation: Operation, topology: Topology) -> RegisterValue:
         kernel, port, services = self._hardware.kernel, operation.function, PortService(operation.value)
         match operation.verb:
             case Verb.BOUND_SERVICES:
@@ -126,7 +126,7 @@ class RegisterAccessor:
             case Verb.BIND:
                 await kernel.bind_services(port, services)
             case Verb.BIND_AND_REPLACE:
-                await kernel.hand_over(port, HandOverAction.REPLACE_POWERED, ())
+                await kernel.hand_over(port, HandOverAction.REPLACE_POWERED, topology.children(port))
             case Verb.REMOVE:
                 return 0 if await kernel.remove_function(port) else NO_ANSWER
             case Verb.RESCAN:

@@ -29,6 +29,7 @@ from holdfast.services.fabric.rules.coverage import (
 from holdfast.services.fabric.rules.firmware import owns_error_registers
 from holdfast.services.fabric.rules.masking import (
     describe_masked_slots,
+    has_pciehp,
     is_unmasked,
     mask_slots,
     read_slot_states_to_save,
@@ -91,7 +92,7 @@ async def open_lease(state: FabricState, request: Open, role: Role) -> OpenReply
     """Open a lease, widen the scope of the sender's own lease, or repeat the reply.
 
     The tool of a hold resets without any further request. So a hold is refused while pciehp is still bound to one of
-    its slots (P1).
+    its slots, even to one that does not respond at present (P1).
     """
     reply = await _admit_and_grant(Candidate(state, request, role))
     if isinstance(reply, Refused):
@@ -99,7 +100,7 @@ async def open_lease(state: FabricState, request: Open, role: Role) -> OpenReply
     if reply.lease.priority is Priority.HOLD:
         shared = (saved for saved in reply.lease.slots if saved.services or state.topology.kernel_recovers)
         for slot in (state.topology.find(saved.port) for saved in shared):
-            if slot is not None and await is_unmasked(state, slot):
+            if slot is not None and (await is_unmasked(state, slot) or await has_pciehp(state, slot)):
                 busy = "pciehp is busy, a process has the card open through VFIO, or /run/udev is read-only"
                 why = f"pciehp is still bound to {slot.address}: {busy}"
                 return make_refusal(Reason.NOT_MASKED, why, reply.lease.ref)

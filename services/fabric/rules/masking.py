@@ -100,6 +100,11 @@ async def is_unmasked(state: FabricState, slot: Function) -> bool:
     control, _ = await read_slot_mask_registers(slot)
     if control is None or control & _MASKED_ENABLES:
         return control is not None
+    return await has_pciehp(state, slot)
+
+
+async def has_pciehp(state: FabricState, slot: Function) -> bool:
+    """Return whether pciehp is bound to a slot."""
     return state.topology.has_kernel and bool(await _read_hotplug_service(slot, include_unbound=False))
 
 

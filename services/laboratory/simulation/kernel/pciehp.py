@@ -75,6 +75,8 @@ class PciehpModel:
         """Wait for the thread, then disable notifications."""
         await self.wait_until_idle()
         self.is_bound, self.was_unbound = False, True
+        if not self._devices.is_registered(self.port):
+            return  # its address may belong to a new port, which has its own driver
         self._devices.messages.send_service_uevent("unbind", self._address)
         self._devices.modify_register(
             self._address, r.SLOT_CONTROL, _NOTIFICATION_ENABLES | _BUTTON_AND_FAULT_ENABLES, 0
@@ -137,7 +139,7 @@ class PciehpModel:
         if self._is_enabled:
             self._log("Link Down")
             await self._disable_slot(by_holdfast=False)
-        if self.has_card:
+        if self.has_card and self._devices.is_registered(self.port):
             self._log("Card present")
             await self._enable_slot()
 

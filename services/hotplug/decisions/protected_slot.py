@@ -290,7 +290,9 @@ def _handle_link_and_presence(context: SlotDecisionInputs) -> SlotDecision | Non
         return None
     if not slot.is_occupied:
         # A card that was removed through sysfs stays removed until the slot changes, as it would with pciehp.
-        has_changed = observation.slot_view.latched_changes or not observation.slot_view.link_up
+        # Without such a removal, a lease may have taken the slot before pciehp had enumerated its card.
+        follows_lease = slot.off_reason is None and observation.closed_leases(observation.port.address)
+        has_changed = observation.slot_view.latched_changes or not observation.slot_view.link_up or follows_lease
         return _return_to_pciehp(SlotDecision(slot.with_fields(off_reason=None)), context) if has_changed else None
     if context.row.result is SlotAction.KEEP_DEVICE:
         return clear_latched_changes(context, slot.with_fields(is_change_unconfirmed=True), IgnoreReason.SAME_DEVICE)

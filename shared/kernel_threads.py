@@ -53,10 +53,10 @@ class KernelThreads:
             if match and handler.startswith(match["handler"]) and (interrupts is None or match["irq"] in interrupts)
         ]
 
-    def is_any_recovering(self) -> bool:
-        """Return whether any thread may be running a recovery."""
-        handlers = (pid for handler in IRQ_HANDLER_BY_SERVICE.values() for pid in self.list_irq_threads(handler))
-        return any(map(self.is_handler_busy, handlers)) or self.is_any_worker_recovering()
+    def is_any_recovering(self, interrupts: tuple[str, ...] | None = None) -> bool:
+        """Return whether a kworker or an interrupt thread may be running a recovery; see `list_irq_threads`."""
+        pids = (pid for name in IRQ_HANDLER_BY_SERVICE.values() for pid in self.list_irq_threads(name, interrupts))
+        return any(map(self.is_handler_busy, pids)) or self.is_any_worker_recovering()
 
     def is_any_worker_recovering(self) -> bool:
         """Return whether a kworker may be running a recovery. This reads a file of each kworker."""

@@ -54,7 +54,7 @@ def hand_over(slot: SysfsSlot, action: HandOverAction, identities: Identities) -
 
     `identities`: those that the card is expected to have.
     """
-    progress = HandOverProgress(action, partial(_is_kernel_recovering, slot.root), time.monotonic())
+    progress = HandOverProgress(action, partial(_is_kernel_recovering, slot), time.monotonic())
     while not progress.steps or slot.directory.exists():
         devices = _list_inodes(slot)
         facts = slot.read_facts(identities)
@@ -68,9 +68,9 @@ def hand_over(slot: SysfsSlot, action: HandOverAction, identities: Identities) -
     return progress.steps
 
 
-def _is_kernel_recovering(root: Path) -> bool:
+def _is_kernel_recovering(slot: SysfsSlot) -> bool:
     with contextlib.suppress(OSError):
-        return KernelThreads(root).is_any_recovering()
+        return KernelThreads(slot.root).is_any_recovering(slot.list_interrupts())
     return False
 
 

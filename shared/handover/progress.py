@@ -20,7 +20,7 @@ QUIET_S: Final = 2.5  # pciehp waits 1 s after it has cut the power, and 1 s for
 RESEAT_S: Final = 1.5
 GIVE_UP_S: Final = 30.0  # after the first steps have finished
 MAX_CORRECTIONS: Final = 3  # a dead card must not be power-cycled forever
-MAX_RECOVERY_WAIT_S: Final = 120.0  # the recovery may be at another port
+MAX_RECOVERY_WAIT_S: Final = 120.0  # a recovery in a kworker may be at another port
 
 Steps = tuple[HandOverStep, ...]
 

@@ -190,6 +190,13 @@ class SysfsSlot:
         functions = sorted(self.directory.glob(_FUNCTION_GLOB), reverse=True)
         return [function for function in functions if not (function / "physfn").is_symlink()]
 
+    def list_interrupts(self) -> tuple[str, ...]:
+        """Return the interrupts of the port and of the bridges above it, whose threads may recover the slot."""
+        port = self.directory.resolve()
+        bridges = [directory for directory in (port, *port.parents) if directory.match(_FUNCTION_GLOB)]
+        vectors = (vector.name for bridge in bridges for vector in bridge.glob("msi_irqs/*"))
+        return (*vectors, *(read_attribute(bridge / "irq") for bridge in bridges))
+
     def is_presence_detected(self) -> bool:
         """Return Presence Detect State, with one read. It is True for a port that does not respond."""
         express = self.config.express

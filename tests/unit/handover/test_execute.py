@@ -195,3 +195,11 @@ def test_p2_the_writes_are_completed_after_the_caller_is_killed(tree, slot, monk
     monkeypatch.setattr(subprocess, "call", start_and_kill)
     write_in_order(slot, [(first, "0"), (second, "1"), (last, "2")])
     assert (second.read_text(), last.read_text()) == ("1\n", "2\n")
+
+
+@pytest.mark.parametrize(("interrupt", "is_awaited"), [(24, True), (25, False)], ids=["own port", "another port"])
+def test_only_a_recovery_at_or_above_the_slot_delays_its_hand_over(tree, slot, interrupt, is_awaited) -> None:
+    tree.file(f"sys/bus/pci/devices/{ROOT}/msi_irqs/24")
+    tree.add_thread(2, "kthreadd")
+    tree.add_thread(50, f"irq/{interrupt}-pcie-dpc", state="D")
+    assert execute._is_kernel_recovering(slot) is is_awaited

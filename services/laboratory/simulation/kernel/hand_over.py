@@ -40,7 +40,7 @@ class HandOverModel:
     ) -> None:
         """Hand a slot over. Steps that have begun are completed even if the process `is_abandoned`."""
         clock = asyncio.get_running_loop().time
-        progress = HandOverProgress(action, lambda: not self._recovery.is_idle, clock())
+        progress = HandOverProgress(action, lambda: self._recovery.may_be_recovering(slot.port), clock())
         with contextlib.suppress(HandOverError):
             while self._devices.is_registered(slot.port) and not is_abandoned():
                 facts = self._read_facts(slot, expected) if self.responds(slot) else None

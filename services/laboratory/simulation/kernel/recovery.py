@@ -43,6 +43,11 @@ class ErrorRecoveryModel:
         """Whether no recovery is running or queued."""
         return not self.kworker_count and not self.handlers_by_port.total()
 
+    def may_be_recovering(self, port: KernelPciDevice) -> bool:
+        """Return whether a kworker is busy, or a thread of the port or of a bridge above it."""
+        path = self._devices.path_to_root(port)
+        return bool(self.kworker_count) or any(self.handlers_by_port[bridge.address] for bridge in path)
+
     async def handle_dpc(self, port: KernelPciDevice) -> None:
         """Recover a contained port in its DPC thread (dpc_handler)."""
         self.handlers_by_port[port.address] += 1

@@ -29,7 +29,7 @@ class PortRow(msgspec.Struct, frozen=True):
     """One port, as `status --json` prints it. A field is None if it does not apply or the port did not respond.
 
     `link_could` is the best speed and width of both link ends, and is set only if the link is degraded. `quarantine` is
-    the reason for the port's quarantine.
+    the reason for the port's quarantine. `state` is off for any slot without a device; `powered` is from its registers.
     """
 
     port: str
@@ -43,6 +43,7 @@ class PortRow(msgspec.Struct, frozen=True):
     devices: tuple[Device, ...]
     health: Health = Health.UNKNOWN
     reason: str = ""
+    powered: bool | None = None
 
 
 class HostStatus(msgspec.Struct, frozen=True):
@@ -120,6 +121,7 @@ def _make_port_row(entry: AssessedPort, slot: SlotReport | None) -> PortRow:
             )
             for device in entry.devices
         ),
+        powered=None if port.view is None or function.slot_capabilities is None else port.view.powered,
         health=assessment.health,
         reason=assessment.reason,
     )

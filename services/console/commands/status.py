@@ -11,7 +11,7 @@ from holdfast.shared.command.connection import session_command
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address, class_name
 from holdfast.shared.protocol.records import Device
-from holdfast.shared.protocol.requests import ChannelState
+from holdfast.shared.protocol.requests import ChannelState, SlotState
 from holdfast.shared.terminal.options import JsonOption
 from holdfast.shared.terminal.output import print_json, print_line, print_status
 from holdfast.shared.terminal.parameters import Argument, Option
@@ -89,7 +89,8 @@ def _format_service_state(state: ServiceState) -> Text:
 def _format_port_rows(row: PortRow, names: Mapping[Address, Sequence[str]]) -> Iterator[tuple[object, ...]]:
     """Yield one line for each device of the port. Only the first line has the port's own columns."""
     link = Text(row.link or "no response", style="" if row.link_could is None else "yellow")
-    port_cells: tuple[object, ...] = (row.port, row.slot, row.state, link)
+    has_failed_card = row.state is SlotState.OFF and row.powered and row.health is Health.FAILED
+    port_cells: tuple[object, ...] = (row.port, row.slot, "on, no device" if has_failed_card else row.state, link)
     if not row.devices:
         yield (*port_cells, None, None, None)
     for device in row.devices:

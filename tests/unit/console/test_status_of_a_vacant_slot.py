@@ -1,0 +1,29 @@
+"""`status` shows the real power state of a slot whose card has not come up, and the command that brings it back."""
+
+import pytest
+
+from holdfast.services.console.commands.status import _format_port_rows
+from holdfast.shared.client._status import _make_port_row
+from holdfast.shared.protocol.requests import SlotReport, SlotState
+from tests.unit.evaluator.one_port import PORT, assess_port, record
+
+
+def show(**port):
+    (entry,) = assess_port(records=[record(False)], **port).ports
+    row = _make_port_row(entry, SlotReport(port=PORT, slot_number=4, state=SlotState.OFF, devices=(), lease=None))
+    return next(_format_port_rows(row, {}))[2], row.reason
+
+
+@pytest.mark.parametrize(("powered", "state", "power"), [(True, "on, no device", "on"), (False, "off", "off")])
+def test_a_card_without_a_device(powered, state, power):
+    shown, reason = show(powered=powered)
+    assert shown == state
+    assert f"with its power {power}" in reason
+    assert f"holdfast power on {PORT}" in reason
+
+
+@pytest.mark.parametrize("port", [{"card": False}, {"is_switched_off": True}], ids=["empty", "switched off"])
+def test_a_slot_that_is_meant_to_be_vacant_is_off(port):
+    shown, reason = show(**port)
+    assert shown == "off"
+    assert "holdfast power on" not in reason

@@ -30,13 +30,14 @@ from tests.http_client import get
 
 from .service import UNTRACED
 from .stack import REPOSITORY, LargeHost, parse_checkout, read_cpu_s, wait_until
-from .tree import HostTree
+from .tree import SMALL_SLOTS, HostTree, card_address
 
 _FUNCTIONS: Final = 100
 _SETTLE_S: Final = 10.0
 _SCRAPE_INTERVAL_S: Final = 15
 _PULL_PAUSE_S: Final = 1.5, 1.7  # until the fabric polls at its idle rate again, at a random phase
 _PULL_POLL_S: Final = 0.001
+_EMPTY_S: Final = 0.3
 _DISK_BYTES: Final = 1 << 30
 _DAY_S: Final = 86_400
 
@@ -121,13 +122,20 @@ class IdleHost(LargeHost):
         return Result(rows, (self.read_device_bytes() - device_bytes) * to_mb_per_day, health)
 
     async def measure_pull(self, slot: int) -> float:
-        """Return the ms from a pull until the fabric has bound pciehp, which removes the device on a real host."""
-        await wait_until(lambda: not self.tree.has_pciehp(slot))
+        """Return the ms from a pull until the fabric has bound pciehp. Then insert the card again.
+
+        The device is removed as pciehp would, or the hand-over would still be at work during the next pulls.
+        """
         await asyncio.sleep(random.uniform(*_PULL_PAUSE_S))  # noqa: S311 - no secret
         with self.tree.pulled(slot):
             started = time.monotonic()
             await wait_until(lambda: self.tree.has_pciehp(slot), _PULL_POLL_S)
-            return (time.monotonic() - started) * 1e3
+            pull_ms = (time.monotonic() - started) * 1e3
+            self.tree.send_uevent("remove", self.tree.remove_function(card_address(slot, 0)))
+            await asyncio.sleep(_EMPTY_S)
+        self.tree.send_uevent("add", self.tree.add_function(slot, 0))
+        await wait_until(lambda: not self.tree.has_pciehp(slot))
+        return pull_ms
 
 
 @contextlib.contextmanager
@@ -173,7 +181,7 @@ async def measure(checkouts: Sequence[Path], options: argparse.Namespace) -> lis
         os.sync()  # the writes of the start
         results = await asyncio.gather(*(host.measure_idle(options.seconds) for host in hosts))
         for number in range(options.pulls):
-            pulls_ms = await asyncio.gather(*(host.measure_pull(1 + number % host.tree.slots) for host in hosts))
+            pulls_ms = await asyncio.gather(*(host.measure_pull(1 + number % SMALL_SLOTS) for host in hosts))
             for result, pull_ms in zip(results, pulls_ms, strict=True):
                 result.pulls_ms.append(pull_ms)
     return results

@@ -4,7 +4,7 @@ import contextlib
 import os
 import subprocess
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final, TypeAlias
@@ -49,10 +49,13 @@ done) & wait $!
 """
 
 
-def hand_over(slot: SysfsSlot, action: HandOverAction, identities: Identities) -> tuple[HandOverStep, ...]:
+def hand_over(
+    slot: SysfsSlot, action: HandOverAction, identities: Identities, is_being_removed: Callable[[], bool] = bool
+) -> tuple[HandOverStep, ...]:
     """Bind pciehp to a slot, have it act on the card, and return the steps that were taken. Raises OSError.
 
-    `identities`: those that the card is expected to have.
+    `identities`: those that the card is expected to have. `is_being_removed`: whether a bridge above the port is; a step
+    would then deadlock with that removal.
     """
     progress = HandOverProgress(action, partial(_is_kernel_recovering, slot), time.monotonic())
     while not progress.steps or slot.directory.exists():
@@ -61,10 +64,12 @@ def hand_over(slot: SysfsSlot, action: HandOverAction, identities: Identities) -
         steps = progress.advance(facts, devices, time.monotonic()) if _list_inodes(slot) == devices else ()
         if steps is None:
             break
-        if steps:
-            _perform_steps(slot, steps)
-        else:
+        if not steps:
             time.sleep(POLL_S)
+        elif is_being_removed():
+            raise HandOverError("a bridge above it is being removed")
+        else:
+            _perform_steps(slot, steps)
     return progress.steps
 
 
@@ -121,8 +126,8 @@ def _list_inodes(slot: SysfsSlot) -> list[int]:
 
 
 def _perform_steps(slot: SysfsSlot, steps: tuple[HandOverStep, ...]) -> None:
-    if steps[0] is HandOverStep.INDICATOR_OFF:
-        _switch_indicator_off(slot)
+    if steps[0] is HandOverStep.CUT_POWER:
+        _cut_power(slot)
         steps = steps[1:]
     if HandOverStep.REMOVE in steps or HandOverStep.POWER_OFF in steps:
         _write_in_this_thread(slot, list(_lost_command_writes(slot)))
@@ -134,10 +139,10 @@ def _perform_steps(slot: SysfsSlot, steps: tuple[HandOverStep, ...]) -> None:
         write_in_order(slot, list(_writes_for_steps(slot, steps)))
 
 
-def _switch_indicator_off(slot: SysfsSlot) -> None:
+def _cut_power(slot: SysfsSlot) -> None:
     """Also wait until the port accepts the next command, which pciehp sends as soon as it is bound."""
     with contextlib.suppress(OSError):  # kernel lockdown
-        slot.switch_indicator_off()
+        slot.cut_power()
         deadline = time.monotonic() + _COMMAND_TIMEOUT_S
         while slot.is_command_pending() and time.monotonic() < deadline:
             time.sleep(_COMMAND_POLL_S)

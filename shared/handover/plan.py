@@ -10,7 +10,8 @@ pciehp do both, with or without a power controller.
 A power controller adds two exceptions (pciehp_hpc.c, pcie_init; pciehp_ctrl.c, __pciehp_enable_slot):
 
 - pciehp powers an empty slot off as it binds, and then takes it for disabled. It would leave the devices behind, and
-  would never enumerate another card there. They are removed through sysfs, and the power indicator is switched off.
+  would never enumerate another card there. They are removed through sysfs. The power is cut first, as after any
+  removal, so that pciehp also enumerates a card that returns before the bind.
 - pciehp takes a powered slot for enabled, and enumerates its card only after a power cycle. That would erase a bitstream
   that a tool has just loaded, so such a card is rescanned through sysfs.
 """
@@ -39,7 +40,7 @@ class HandOverStep(StrEnum):
     BIND = "bind"  # bind pciehp
     POWER_OFF = "power_off"  # have pciehp remove the card and power the slot off
     POWER_ON = "power_on"  # have pciehp power the slot on and enumerate the card
-    INDICATOR_OFF = "indicator_off"  # switch the power indicator off
+    CUT_POWER = "cut_power"  # switch the slot's power and its indicator off, without pciehp
     REMOVE = "remove"  # remove the card's functions through sysfs
     RESCAN = "rescan"  # rescan the slot's bus through sysfs
 
@@ -68,8 +69,8 @@ def plan_hand_over(slot: SlotFacts, action: HandOverAction) -> tuple[HandOverSte
     bind = () if slot.has_pciehp else (HandOverStep.BIND,)
     is_about_to_lose_power = not slot.has_card and not slot.has_pciehp
     if slot.has_power_controller and (is_about_to_lose_power or (slot.has_devices and not slot.is_powered)):
-        indicator = (HandOverStep.INDICATOR_OFF,) if slot.is_indicator_lit else ()
-        return (*indicator, *((HandOverStep.REMOVE,) if slot.has_devices else ()), *bind)
+        cut = (HandOverStep.CUT_POWER,) if slot.is_powered or slot.is_indicator_lit else ()
+        return (*cut, *((HandOverStep.REMOVE,) if slot.has_devices else ()), *bind)
     if action is HandOverAction.POWER_ON:
         if slot.has_power_controller and slot.is_powered and not slot.has_devices:
             return bind or (HandOverStep.POWER_OFF, HandOverStep.POWER_ON)

@@ -82,8 +82,8 @@ class HandOverProgress:
     def _follow_up(self, facts: SlotFacts | None, devices: frozenset[Hashable], now: float) -> Steps | None:
         self._give_up_at = self._give_up_at or now + GIVE_UP_S
         is_old_card = not devices.isdisjoint(self._old_devices)
-        if facts is None:  # a port above is being recovered
-            steps: Steps | None = ()
+        if facts is None:  # a port above is being recovered, or its switch was pulled and has to be removed
+            steps: Steps | None = () if now - self._changed_at < QUIET_S or self._is_recovering() else None
         elif not facts.has_pciehp:
             return None  # the port was enumerated again, or another program has unbound pciehp
         elif facts.has_devices:

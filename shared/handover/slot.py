@@ -250,11 +250,12 @@ class SysfsSlot:
             ),
         )
 
-    def switch_indicator_off(self) -> None:
-        """Switch the power indicator off. Raises OSError."""
+    def cut_power(self) -> None:
+        """Switch the power controller off, and the power indicator if there is one. Raises OSError."""
         if (registers := self._read_registers()) is not None:
+            off = _POWER_OFF | (_POWER_INDICATOR_OFF if registers.capabilities & _HAS_POWER_INDICATOR else 0)
             self.config.write(self.config.express + _SLOT_STATUS, _COMMAND_COMPLETED)
-            self.config.write(self.config.express + _SLOT_CONTROL, registers.control | _POWER_INDICATOR_OFF)
+            self.config.write(self.config.express + _SLOT_CONTROL, registers.control | off)
 
     def is_command_pending(self) -> bool:
         """Return whether the port has yet to report Command Completed. It is False with pciehp, which clears the bit."""

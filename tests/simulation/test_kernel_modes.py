@@ -25,7 +25,7 @@ from holdfast.services.laboratory.simulation.generator.plan import (
     generate_plan,
 )
 from holdfast.services.laboratory.simulation.invariants.history import find_reset_writes
-from holdfast.services.laboratory.simulation.kernel.hand_over import WatchdogModel
+from holdfast.services.laboratory.simulation.kernel.hand_over import HandOverModel, WatchdogModel
 from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
 from holdfast.shared.handover import progress
 from holdfast.shared.handover.plan import HandOverStep
@@ -230,14 +230,27 @@ def test_p3_hold_that_ends_during_a_kernel_recovery_waits_for_it(monkeypatch, mo
     assert run()[1] == (PORT,), "the fabric releases the containment under the kernel's recovery"
 
 
-@pytest.mark.parametrize(
-    ("name", "guard", "without", "guarantee"),
-    [
-        ("card-returns-during-a-slow-removal", (progress.HandOverProgress, "_follow_up"), None, "P4"),
-        ("reset-resumed-under-a-new-driver", (KernelEndpoints, "_is_undone"), False, "P3"),
-    ],
-)
-def test_a_saved_run_fails_without_its_guard(monkeypatch, name, guard, without, guarantee):
-    plan = decode_plan((Path(__file__).parent / f"failed/protect-{name}.json").read_bytes())
-    monkeypatch.setattr(*guard, lambda *_: without)
-    assert guarantee in broken_guarantees(plan)
+def read_saved_run(name):
+    return decode_plan((Path(__file__).parent / f"failed/protect-{name}.json").read_bytes())
+
+
+@pytest.mark.parametrize(("cuts_power", "follows_up"), [(True, False), (False, True), (False, False)])
+def test_p4_card_that_returns_during_its_removal_needs_one_of_two_guards(monkeypatch, cuts_power, follows_up):
+    """Lockdown prevents the first, and a stop of the fabric the second."""
+    perform = HandOverModel._perform_step
+
+    async def keep_power(model, slot, step):
+        if step is not HandOverStep.CUT_POWER:
+            await perform(model, slot, step)
+
+    if not cuts_power:
+        monkeypatch.setattr(HandOverModel, "_perform_step", keep_power)
+    if not follows_up:
+        monkeypatch.setattr(progress.HandOverProgress, "_follow_up", lambda *_: None)
+    broken = broken_guarantees(read_saved_run("card-returns-during-a-slow-removal"))
+    assert ("P4" in broken) is not (cuts_power or follows_up)
+
+
+def test_p3_reset_that_is_resumed_under_a_new_driver_must_unbind_it(monkeypatch):
+    monkeypatch.setattr(KernelEndpoints, "_is_undone", lambda *_: False)
+    assert "P3" in broken_guarantees(read_saved_run("reset-resumed-under-a-new-driver"))

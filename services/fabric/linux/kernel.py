@@ -352,7 +352,7 @@ class LinuxKernel:
         """Hand a slot over. `inodes`: those of its card when this was queued behind the slot's other changes."""
         if inodes is not None and (current := self._read_card_inodes(port)) and inodes.isdisjoint(current):
             action = action.for_next_card()
-        if self._files.parent_bridge(port) is not None:
+        if has_parent := self._files.parent_bridge(port) is not None:
             await wait_for_parent_removal(self._files, port)
         slot = SysfsSlot(self._files.root, str(port))
         identities = {str(function.address): function.identity_dwords for function in card}
@@ -365,7 +365,11 @@ class LinuxKernel:
                 await stack.enter_async_context(
                     inhibit_resets(self._files, port, self._disabled_resets, may_be_open=True, keeps_vfio=True)
                 )
-            steps = await run_in_own_thread(lambda: hand_over(slot, action, identities))
+            steps = await run_in_own_thread(
+                lambda: hand_over(
+                    slot, action, identities, lambda: has_parent and self._removals.is_being_removed(port)
+                )
+            )
         if steps:
             _log.info("slot handed to pciehp", port=str(port), action=action, steps=steps)
         if port in self._disabled_resets:  # some methods cannot be restored without pciehp

@@ -63,13 +63,20 @@ def test_nvme_gives_up_the_commands_that_a_reset_drive_has_lost(tree, slot, bar,
 
 
 @pytest.mark.usefixtures("list_writes")
-def test_the_power_indicator_of_a_pulled_card_is_switched_off(tree, slot) -> None:
+def test_the_power_and_the_indicator_of_a_pulled_card_are_switched_off(tree, slot) -> None:
     features = reg.SlotCapabilities.POWER_CONTROLLER | reg.SlotCapabilities.POWER_INDICATOR
     tree.set_register(ROOT, SLOT_CAPABILITIES, HOTPLUG | features, 4)
     tree.pull_card(ROOT)
     assert slot.read_facts({}).is_indicator_lit
     hand_over(slot, HandOverAction.REPLACE, {})
     assert not slot.read_facts({}).is_indicator_lit
+    assert not slot.read_facts({}).is_powered
+
+
+def test_no_step_is_taken_while_a_bridge_above_is_being_removed(slot, list_writes) -> None:
+    with pytest.raises(HandOverError, match="being removed"):
+        hand_over(slot, HandOverAction.KEEP, {}, is_being_removed=lambda: True)
+    assert list_writes() == []
 
 
 def test_a_port_that_does_not_respond_is_not_handed_over(tree, slot, list_writes) -> None:

@@ -28,12 +28,12 @@ ALL_STATES = [SlotFacts(*values) for values in product((False, True), repeat=len
         ("keep", {"has_devices": False, "can_rescan": False, **CONTROLLER}, "bind"),
         ("keep", {"is_powered": False, **CONTROLLER}, "remove bind"),
         ("replace", {"has_card": False}, "bind"),
-        ("replace", {"has_card": False, **CONTROLLER}, "remove bind"),
-        ("replace", {"has_card": False, "is_indicator_lit": True, **CONTROLLER}, "indicator_off remove bind"),
+        ("replace", {"has_card": False, **CONTROLLER}, "cut_power remove bind"),
+        ("replace", {"has_card": False, "is_indicator_lit": True, **CONTROLLER}, "cut_power remove bind"),
         (
             "keep",
             {"has_card": False, "has_devices": False, "is_indicator_lit": True, **CONTROLLER},
-            "indicator_off bind",
+            "cut_power bind",
         ),
         ("replace", {"has_card": False, "has_pciehp": True, **CONTROLLER}, ""),
         ("replace", {}, "bind power_off power_on"),
@@ -58,9 +58,7 @@ def test_every_plan_leaves_the_slot_with_pciehp_and_binds_before_it_uses_the_pow
         steps = plan_hand_over(state, action)
         assert steps.count(HandOverStep.BIND) == (not state.has_pciehp), state
         if not state.has_pciehp:
-            assert set(steps[: steps.index(HandOverStep.BIND)]) <= {HandOverStep.INDICATOR_OFF, HandOverStep.REMOVE}, (
-                state
-            )
+            assert set(steps[: steps.index(HandOverStep.BIND)]) <= {HandOverStep.CUT_POWER, HandOverStep.REMOVE}, state
 
 
 @pytest.mark.parametrize("action", HandOverAction)

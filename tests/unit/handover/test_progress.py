@@ -25,9 +25,9 @@ class Slot:
         return "done" if steps is None else " ".join(steps) or "wait"
 
 
-def test_a_card_that_returns_before_the_bind_is_power_cycled():
+def test_a_card_that_returns_before_the_bind_is_power_cycled_if_lockdown_has_kept_the_power_on():
     slot = Slot("replace")
-    assert slot.read(**PULLED) == "remove bind"
+    assert slot.read(**PULLED) == "cut_power remove bind"
     assert slot.read(**VACANT) == "wait"
     assert slot.read(QUIET_S, **VACANT) == "power_off power_on"
     assert slot.read(card="new") == "done"
@@ -44,7 +44,7 @@ def test_pciehp_is_not_disturbed_while_it_brings_a_card_up():
 def test_devices_are_removed_if_the_card_has_left_just_before_the_bind():
     slot = Slot("keep")
     assert slot.read(has_pciehp=False) == "bind"
-    assert slot.read(has_card=False, is_indicator_lit=True, **OFF) == "indicator_off remove"
+    assert slot.read(has_card=False, is_indicator_lit=True, **OFF) == "cut_power remove"
     assert slot.read(has_card=False, **OFF, **VACANT) == "done"
 
 
@@ -68,9 +68,16 @@ def test_a_slot_that_was_switched_off_stays_off(action, facts):
 def test_a_recovery_above_delays_the_hand_over():
     slot = Slot("replace")
     slot.read(has_pciehp=False)
-    assert slot.read(2 * QUIET_S, card=None) == "wait"
+    slot.is_recovering = True
+    assert slot.read(card=None) == slot.read(2 * QUIET_S, card=None) == "wait"
     assert slot.read(**OFF, **VACANT) == "wait"
     assert slot.read(QUIET_S, **OFF, **VACANT) == "power_on"
+
+
+def test_a_pulled_switch_ends_the_hand_over_of_its_slot():
+    slot = Slot("replace")
+    slot.read(has_pciehp=False)
+    assert (slot.read(card=None), slot.read(QUIET_S, card=None)) == ("wait", "done")
 
 
 @pytest.mark.parametrize("action", ["keep", "replace_powered"])

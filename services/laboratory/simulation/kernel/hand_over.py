@@ -60,7 +60,8 @@ class HandOverModel:
                 self._spawn_thread(slot.probe())
             case HandOverStep.POWER_OFF | HandOverStep.POWER_ON:
                 await slot.write_power(on=step is HandOverStep.POWER_ON)
-            case HandOverStep.INDICATOR_OFF:
+            case HandOverStep.CUT_POWER:
+                slot.set_power(on=False)
                 slot.set_indicator(r.Indicator.OFF)
             case HandOverStep.REMOVE:
                 card = self._list_functions(slot)

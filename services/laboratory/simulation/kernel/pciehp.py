@@ -52,7 +52,7 @@ class PciehpModel:
         self._devices.messages.send_service_uevent("bind", self._address)
         self._is_enabled = bool(self._devices.devices_below(self._address))
         self._devices.write_register(self._address, r.SLOT_STATUS, _SLOT_CHANGE_BITS | r.SlotStatus.COMMAND_COMPLETED)
-        self._has_cut_power = not self.has_card and self._set_power(on=False)
+        self._has_cut_power = not self.has_card and self.set_power(on=False)
         self._devices.modify_register(self._address, r.SLOT_CONTROL, _NOTIFICATION_ENABLES, _NOTIFICATION_ENABLES)
         if self.has_card != self._is_enabled:
             await self._run_thread(may_be_dpc=False)
@@ -151,7 +151,7 @@ class PciehpModel:
         for device in reversed(devices.devices_below(self._address)):
             await devices.remove_device(device, by_holdfast=by_holdfast)
         self._has_cut_power = not by_holdfast
-        if self._set_power(on=False):
+        if self.set_power(on=False):
             await asyncio.sleep(_POWER_OFF_S)
             self._has_pending_event = False
         self.set_indicator(r.Indicator.OFF)
@@ -162,7 +162,7 @@ class PciehpModel:
         if self.has_power_controller and self.is_powered:
             self.has_given_up |= self._has_cut_power  # a recovery above has restored the power bit
             return
-        self._set_power(on=True)
+        self.set_power(on=True)
         self._has_cut_power = False
         self.set_indicator(r.Indicator.BLINK)
         was_contained, resets = self._devices.is_contained(self._address), self._recovery.reset_count
@@ -175,7 +175,7 @@ class PciehpModel:
         self.has_given_up = has_failed and (was_contained or self._recovery.reset_count != resets)
         if has_failed:
             self._is_enabled = False
-            if self._set_power(on=False):
+            if self.set_power(on=False):
                 await asyncio.sleep(_POWER_OFF_S)
         self.set_indicator(r.Indicator.OFF if has_failed else r.Indicator.ON)
 
@@ -228,7 +228,7 @@ class PciehpModel:
         control = self._devices.read_register(self._address, r.SLOT_CONTROL)
         return not (self.has_power_controller and control & r.SlotControl.POWER_OFF)
 
-    def _set_power(self, *, on: bool) -> bool:
+    def set_power(self, *, on: bool) -> bool:
         """Switch slot power; return False if the slot has no power controller."""
         off = r.SlotControl.POWER_OFF
         if not self.has_power_controller:

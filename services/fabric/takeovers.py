@@ -163,6 +163,8 @@ class SlotTakeovers:
             return "its port does not respond"
         if not (view.presence_detected or view.link_up) or len(await self._executor.list_subtree(address)) <= 1:
             return _REASON_SETTLING  # pciehp is removing the card, or has just done so
+        if self._kernel.filter_passthrough(function.address for function in state.topology.children(address)):
+            return "its card has just been bound to a VFIO driver"  # the unbind would recreate its node
         return _REASON_BLINKING if await self._executor.run_command(is_slot_power_changing(slot)) else ""
 
     # --- To pciehp ---

@@ -39,6 +39,8 @@ from .sysfs_changes import bind_or_unbind_driver, wait_for_resets
 from .use_readers import read_vfio_users
 
 _METHODS_WITHOUT_LINK_RESET: Final = frozenset({"flr", "af_flr", "pm"})
+_READ_BITS: Final = 0o444
+_WRITE_BITS: Final = 0o222
 
 # Keyed by port. Each change is durable at once.
 DisabledResetMap: TypeAlias = MutableMapping[Address, tuple[ResetMechanisms, ...]]
@@ -66,17 +68,19 @@ async def inhibit_resets(
     kept = functions if keeps_vfio else await _find_open_cards(files, functions, recent_scan, may_be_open=may_be_open)
     mechanisms = _read_reset_mechanisms(files, functions, disabled_resets.get(port, ()), kept)
     disabled_resets[port] = mechanisms
-    _set_reset_permissions(files, port, mechanisms, 0)
-    for mechanism in mechanisms:
-        if mechanism.vfio_driver and files.driver_name(mechanism.function) == mechanism.vfio_driver:
-            await bind_or_unbind_driver(files, mechanism.vfio_driver, "unbind", mechanism.function)
-    for mechanism in mechanisms:
-        if mechanism.reset_methods:
-            harmless = (method for method in mechanism.reset_methods.split() if method in _METHODS_WITHOUT_LINK_RESET)
-            # An empty write would not reach the kernel.
-            write_text(files.function_directory(mechanism.function) / "reset_method", " ".join(harmless) + "\n")
-    await wait_for_resets(*(files.function_directory(mechanism.function) for mechanism in mechanisms))
     try:
+        _set_reset_permissions(files, port, mechanisms, writable=False)
+        for mechanism in mechanisms:
+            if mechanism.vfio_driver and files.driver_name(mechanism.function) == mechanism.vfio_driver:
+                await bind_or_unbind_driver(files, mechanism.vfio_driver, "unbind", mechanism.function)
+        for mechanism in mechanisms:
+            if mechanism.reset_methods:
+                harmless = (
+                    method for method in mechanism.reset_methods.split() if method in _METHODS_WITHOUT_LINK_RESET
+                )
+                # An empty write would not reach the kernel.
+                write_text(files.function_directory(mechanism.function) / "reset_method", " ".join(harmless) + "\n")
+        await wait_for_resets(*(files.function_directory(mechanism.function) for mechanism in mechanisms))
         yield
     except SysfsError:
         await allow_resets(files, port, disabled_resets)
@@ -86,7 +90,7 @@ async def inhibit_resets(
 
 async def allow_resets(files: PciSysfs, port: Address, disabled_resets: DisabledResetMap) -> None:
     """Enable the reset mechanisms of a slot again. Methods that need pciehp stay recorded until it is rebound."""
-    _set_reset_permissions(files, port, disabled_resets.get(port, ()), stat.S_IWUSR)
+    _set_reset_permissions(files, port, disabled_resets.get(port, ()), writable=True)
     not_restored = [
         mechanism
         for mechanism in disabled_resets.get(port, ())
@@ -104,13 +108,20 @@ async def allow_resets(files: PciSysfs, port: Address, disabled_resets: Disabled
         )
 
 
-def _set_reset_permissions(files: PciSysfs, port: Address, mechanisms: tuple[ResetMechanisms, ...], mode: int) -> None:
-    """Set the mode of the files that `reset_method` does not govern. The kernel creates each with S_IWUSR."""
+def _set_reset_permissions(
+    files: PciSysfs, port: Address, mechanisms: tuple[ResetMechanisms, ...], *, writable: bool
+) -> None:
+    """Withdraw or restore the write permissions of the files that `reset_method` does not govern. Idempotent.
+
+    Meanwhile each is kept in the execute bit next to it, which means nothing in sysfs. So an operator's mode survives.
+    """
     functions = [files.function_directory(mechanism.function) for mechanism in mechanisms]
     resets = [function / "reset" for function in functions if not (function / "reset_method").exists()]
     for file in (*resets, files.function_directory(port) / "reset_subordinate") if mechanisms else ():
         with contextlib.suppress(OSError):  # not every kernel or function has it
-            file.chmod(mode)
+            mode = stat.S_IMODE(file.stat().st_mode)
+            writers = (mode | mode << 1) & _WRITE_BITS
+            file.chmod(mode & _READ_BITS | (writers if writable else writers >> 1))
 
 
 async def _find_open_cards(

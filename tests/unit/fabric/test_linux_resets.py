@@ -16,7 +16,7 @@ from holdfast.services.fabric.linux import reset_inhibit, sysfs_changes
 from holdfast.services.fabric.linux.linux_hardware import LinuxHardware
 from holdfast.services.fabric.port_owner import DisabledResetStore
 from holdfast.services.fabric.rules.modes import has_changes_to_undo
-from holdfast.shared.linux import PciSysfs
+from holdfast.shared.linux import PciSysfs, SysfsError
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.fabric import Close, ListLeases, Mode, PortService, Priority, ReadPortState
@@ -76,14 +76,28 @@ async def test_reset_files_that_reset_method_does_not_govern_are_closed(host, is
     host.directory(UP).joinpath("reset_method").unlink()  # before Linux 5.15
     files = [host.directory(UP) / "reset", host.file(f"sys/bus/pci/devices/{ROOT}/reset_subordinate")]
     sysfs, recorded = PciSysfs(host.root), {}
+    files[0].chmod(0o660)  # by a udev rule
+    files[1].chmod(0o200)
     with contextlib.suppress(asyncio.CancelledError):
         async with reset_inhibit.inhibit_resets(sysfs, ROOT, recorded, may_be_open=True):
-            assert [file.stat().st_mode & 0o777 for file in files] == [0, 0]
+            assert [file.stat().st_mode & 0o222 for file in files] == [0, 0]
             if is_interrupted:
                 raise asyncio.CancelledError
     if is_interrupted:
         await reset_inhibit.allow_resets(sysfs, ROOT, recorded)  # as the next fabric does
-    assert [file.stat().st_mode & 0o777 for file in files] == [0o200, 0o200]
+    assert [file.stat().st_mode & 0o777 for file in files] == [0o660, 0o200]
+
+
+async def test_resets_are_allowed_again_if_they_cannot_all_be_disabled(host, monkeypatch) -> None:
+    async def fail(*_):
+        raise SysfsError("no process")
+
+    monkeypatch.setattr(reset_inhibit, "wait_for_resets", fail)
+    recorded = {}
+    with pytest.raises(SysfsError):
+        async with reset_inhibit.inhibit_resets(PciSysfs(host.root), ROOT, recorded, may_be_open=True):
+            pass
+    assert (binding_state(host)[0], recorded) == (METHODS, {})
 
 
 def open_card(host: LinuxTree) -> None:

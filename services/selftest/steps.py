@@ -26,6 +26,7 @@ from .state import Differences, HostState, Survival, compare, was_removed
 _POLL_S: Final = 0.25
 _SETTLE_FRACTION: Final = 0.25  # of the timeout: drivers and udev finish their work after the recovery has ended
 _IN_USE_RETRY_S: Final = 5.0  # udev opens a disk that has just appeared
+_QUICK_RESEAT_S: Final = 8.0  # from the pull to the new device; pciehp and the drivers take most of that
 _DEAD_CLIENT_TIMEOUT_S: Final = 5.0  # for a fabric on another machine, which cannot see the client's processes
 _ERROR_CAUSES: Final = frozenset({Cause.DPC, Cause.EDR, Cause.AER_FATAL, Cause.AER_NONFATAL, Cause.SECOND_STAGE})
 _REFUSAL_CODES: Final = frozenset({ExitCode.POLICY, ExitCode.HELD})
@@ -294,8 +295,8 @@ class StepRunner:
     async def pull(self, session: HostClient, before: HostState) -> Observed:
         """Have the card pulled and reseated, slowly and then quickly. Protection must not hide a real removal."""
 
-        async def is_removed(since: HostState = before) -> bool:
-            return was_removed(since, await self._host.read_state(self._address), self._address)
+        async def is_removed() -> bool:
+            return was_removed(before, await self._host.read_state(self._address), self._address)
 
         async def check_unused() -> None:  # no request to the fabric does that for this step
             below = tuple(function.address for function in before.topology.descendants(self._address))
@@ -313,18 +314,31 @@ class StepRunner:
         if faults := (await self._compare_until_settled(before, observed)).faults:
             raise StepFailed("; ".join(faults))
         await self._wait_for_protection(session)
+        try:
+            await _skip_if_refused(check_unused)  # it may have been mounted or configured on its return
+        except StepSkipped:
+            return observed
+        if not await self._reseat_quickly():
+            return observed
+        return observed._replace(summary="the device came back with its driver after a slow and a quick reseat")
+
+    async def _reseat_quickly(self) -> bool:
+        """Have the card pulled and pushed back in. Return whether it has left, and was enumerated again soon after."""
         seated = await self._host.read_state(self._address)
 
         async def has_left() -> bool:
             state = await self._host.read_state(self._address)
             return not state.topology.children(self._address) or was_removed(seated, state, self._address)
 
+        async def is_back() -> bool:
+            state = await self._host.read_state(self._address)
+            return bool(state.topology.children(self._address)) and was_removed(seated, state, self._address)
+
         await self._host.request_card_move(self._address, insert=False, is_quick=True)
         if not await _poll(has_left, self._timeout_s):
-            return observed
+            return False
         await self._host.request_card_move(self._address, insert=True)
-        await _poll(partial(is_removed, seated), _IN_USE_RETRY_S)  # a recovery may keep the device instead
-        return observed._replace(summary="the device came back with its driver after a slow and a quick reseat")
+        return await _poll(is_back, _QUICK_RESEAT_S)
 
     async def _check_restored(self) -> Observed:
         moved = (item.step is Step.PULL and item.result is Result.PASS for item in self.results)

@@ -88,7 +88,7 @@ def _plan_for_card(slot: SlotFacts, action: HandOverAction) -> tuple[HandOverSte
         # A power cycle has to wait until pciehp has found the card.
         return (HandOverStep.RESCAN,) if is_taken_for_enabled and slot.can_rescan else ()
     if action is HandOverAction.KEEP and not slot.is_stale:
-        return (HandOverStep.POWER_OFF,) if slot.is_button_pressed else ()
+        return ()
     if action is not HandOverAction.REPLACE and slot.has_power_controller and slot.can_rescan:
         return (HandOverStep.REMOVE, HandOverStep.RESCAN)
     return power_cycle

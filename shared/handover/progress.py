@@ -65,10 +65,7 @@ class HandOverProgress:
         if self._has_awaited_recovery:
             self._action = HandOverAction.KEEP  # the caller has judged the card in the middle of the recovery
         self._old_devices = devices
-        steps = plan_hand_over(facts, self._action)
-        if steps[-1:] == (HandOverStep.POWER_OFF,):
-            self._action = HandOverAction.POWER_OFF  # also for a press of the button
-        return steps or None
+        return plan_hand_over(facts, self._action) or None
 
     def _awaits_recovery(self, facts: SlotFacts, now: float) -> bool:
         """Return whether a card may look reset only because its recovery has not finished."""

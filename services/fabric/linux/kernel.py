@@ -125,11 +125,12 @@ class LinuxKernel:
             await self._run_sysfs_change(port, self._unbind_with_resets_inhibited(port, services))
 
     async def bind_services(self, port: Address, services: PortService) -> None:
-        """Bind the drivers of these services. pciehp acts on a card that is gone, new or reset."""
+        """Bind the drivers of these services. pciehp acts on a card that is gone, new or reset, or on its button."""
         if others := services & ~PortService.HOTPLUG:
             await self._run_sysfs_change(port, bind_services(self._files, port, others))
         if PortService.HOTPLUG in services:
-            await self.hand_over(port, HandOverAction.KEEP, ())
+            change = self._hand_over(port, HandOverAction.KEEP, (), self._read_card_inodes(port), obeys_button=True)
+            await self._run_sysfs_change(port, change)
 
     async def hand_over(
         self, port: Address, action: HandOverAction, card: Collection[Function], *, wait: bool = True
@@ -347,9 +348,18 @@ class LinuxKernel:
         return None
 
     async def _hand_over(
-        self, port: Address, action: HandOverAction, card: Collection[Function], inodes: set[int | None] | None
+        self,
+        port: Address,
+        action: HandOverAction,
+        card: Collection[Function],
+        inodes: set[int | None] | None,
+        *,
+        obeys_button: bool = False,
     ) -> None:
-        """Hand a slot over. `inodes`: those of its card when this was queued behind the slot's other changes."""
+        """Hand a slot over. `inodes`: those of its card when this was queued behind the slot's other changes.
+
+        `obeys_button`: a press that nothing has answered powers the slot off, although it cannot be cancelled.
+        """
         if inodes is not None and (current := self._read_card_inodes(port)) and inodes.isdisjoint(current):
             action = action.for_next_card()
         if has_parent := self._files.parent_bridge(port) is not None:
@@ -362,6 +372,8 @@ class LinuxKernel:
         async with contextlib.AsyncExitStack() as stack:
             # Only a card that stays must not be reset during the bind. Preventing that takes a write to the ledger.
             if facts is not None and facts.has_card and not (facts.has_pciehp or facts.is_stale):
+                if obeys_button and facts.is_button_pressed and facts.has_devices:
+                    action = HandOverAction.POWER_OFF
                 await stack.enter_async_context(
                     inhibit_resets(self._files, port, self._disabled_resets, may_be_open=True, keeps_vfio=True)
                 )

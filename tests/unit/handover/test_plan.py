@@ -18,7 +18,7 @@ ALL_STATES = [SlotFacts(*values) for values in product((False, True), repeat=len
         ("keep", CONTROLLER, "bind"),
         ("keep", {"has_pciehp": True}, ""),
         ("keep", {"has_devices": False}, "bind"),
-        ("keep", {"is_button_pressed": True}, "bind power_off"),
+        ("keep", {"is_button_pressed": True}, "bind"),  # there has been no chance to cancel the press
         ("keep", {"is_stale": True}, "bind power_off power_on"),
         ("keep", {"is_stale": True, **CONTROLLER}, "bind remove rescan"),
         ("keep", {"is_stale": True, "can_rescan": False, **CONTROLLER}, "bind power_off power_on"),

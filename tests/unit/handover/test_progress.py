@@ -58,10 +58,9 @@ def test_a_quick_reseat_needs_no_press_of_the_button(is_reseated):
         assert slot.read(QUIET_S, **OFF, **VACANT) == "power_on"
 
 
-@pytest.mark.parametrize(("action", "facts"), [("power_off", {}), ("keep", {"is_button_pressed": True})])
-def test_a_slot_that_was_switched_off_stays_off(action, facts):
-    slot = Slot(action)
-    assert slot.read(has_pciehp=False, **facts) == "bind power_off"
+def test_a_slot_that_was_switched_off_stays_off():
+    slot = Slot("power_off")
+    assert slot.read(has_pciehp=False) == "bind power_off"
     assert slot.read(**OFF, **VACANT) == "done"
 
 

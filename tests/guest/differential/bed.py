@@ -29,6 +29,7 @@ _SETTINGS: Final = {"HOLDFAST_STORM_RECOVERIES": "1000"}  # a campaign has more 
 _DISK_BYTES: Final = 4 << 20
 _REQUEST_PORT: Final = 7000
 _REPLY_TIMEOUT_S: Final = 30.0
+_LAST_LOG_TIMEOUT_S: Final = 10.0
 _VFIO_ID: Final = "1b36 0005"  # pci-testdev
 
 
@@ -134,7 +135,8 @@ class DifferentialBed:
     def close(self) -> None:
         """Stop the processes outside the guest, and save the guest's logs unless it has crashed."""
         with suppress(OSError, AssertionError):
-            (self._directory / "dmesg.txt").write_text(self.guest.run("echo w > /proc/sysrq-trigger; dmesg"))
+            _, log = self.guest.start("echo w > /proc/sysrq-trigger; dmesg").wait(_LAST_LOG_TIMEOUT_S)
+            (self._directory / "dmesg.txt").write_text(log)
             if self.holdfast is not None:
                 self._save_logs(self.holdfast)
         for connection in self.connections.values():

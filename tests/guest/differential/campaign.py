@@ -46,6 +46,8 @@ class Campaign:
         """
         self._run_alone([sequence for sequence in sequences if not self.alone[sequence]], len(SLOTS))
         suspects = self._find_differences(sequences, self._slots_at_once)
+        for sequence, differences in suspects.items():
+            self._report(f"to be repeated: {sequence}: {'; '.join(differences)}")
         found: dict[Sequence, list[str]] = {}
         for _ in range(_REPETITIONS):
             found |= self._find_differences([sequence for sequence in suspects if sequence not in found], 1)

@@ -130,3 +130,9 @@ def test_pciehp_waits_for_dpc_follows_the_kernel_config(
         tree.file("boot/config-6.1.0-50-amd64", config)
     files = PciSysfs(tree.root)
     assert read_host_support(files, RecoveryMonitor(files), tree.read_topology()).pciehp_waits_for_dpc is waits
+
+
+def test_the_firmware_is_not_blamed_for_a_slot_that_has_just_been_removed(tree) -> None:
+    topology, files = tree.read_topology(), PciSysfs(tree.root)
+    tree.directory(ROOT).unlink()
+    assert "removed" in find_protect_obstacles(files, RecoveryMonitor(files), [ROOT], topology)[ROOT]

@@ -113,6 +113,8 @@ def _find_card_obstacle(files: PciSysfs, function: Function) -> str:
 
 def _explain_missing_pciehp(files: PciSysfs, slot: Function) -> str:
     """Return why a slot has no pciehp service. A slot that has a power file all the same belongs to acpiphp."""
+    if not files.function_directory(slot.address).exists():
+        return "the kernel has just removed it"
     address = f"{slot.address.domain:04x}:{slot.secondary_bus:02x}:00"
     slot_dirs = (files.root / _SLOTS_DIR / name for name in list_directory(files.root / _SLOTS_DIR))
     has_driver = any(

@@ -67,6 +67,7 @@ class SimulatedNode:
         self.number = number
         self.killed = False
         self.paused = False
+        self.pause_count = 0
         self.ready_callbacks: deque[asyncio.Handle] = deque()
         self.tasks: dict[SimulatedTask, None] = {}
         self._clock_rate = 1.0
@@ -138,6 +139,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     def pause_node(self, node: SimulatedNode) -> None:
         """Pause a node. Its callbacks are queued until `resume`."""
         node.paused = True
+        node.pause_count += 1
         if node in self._runnable:
             self._runnable.remove(node)
 

@@ -172,11 +172,12 @@ class KernelModeRun(SimulationRun):
         return list(devices.by_address) if self._may_log_have_overflowed() else rebound + restarted
 
     async def _watch_slot_deadlines(self) -> None:
-        last_fabric = self._host.processes["fabric"], True
+        last_fabric = self._host.processes["fabric"], 0, True
         while True:
             await asyncio.sleep(_SAMPLE_INTERVAL_S)
             fabric_runs = self._is_running("fabric")
-            fabric = self._host.processes["fabric"], fabric_runs  # a restart can fall between two samples
+            process = self._host.processes["fabric"]
+            fabric = process, process.node.pause_count, fabric_runs  # it can restart or wake between two samples
             if fabric != last_fabric:
                 self._monitor.restart_timeouts()
             last_fabric = fabric

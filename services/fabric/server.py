@@ -210,10 +210,11 @@ class FabricServer(Actor[FabricMessage]):
     async def _handle_request(self, role_request: RequestWithRole) -> None:
         route = self._route(role_request)
         async with self._lock_for(route):
-            if role_request.request.is_expired and not route.kind.is_fenced:
+            is_useful_late = route.kind.is_fenced and not isinstance(role_request.request.message, fabric.Open)
+            if role_request.request.is_expired and not is_useful_late:
                 # A requester that times out repeats its request. If expired requests were executed first on a host
                 # that is briefly slow, every later reply would be late too. An expired acknowledgement would also
-                # clear errors that were latched in between.
+                # clear errors that were latched in between, and a lease that nobody holds would block its port.
                 _log.debug("dropped an expired request", request=released_name(type(role_request.request.message)))
                 return
             try:

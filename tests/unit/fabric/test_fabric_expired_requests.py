@@ -16,7 +16,7 @@ from holdfast.shared.protocol.fabric import (
     Role,
 )
 
-from .fabric_requests import acquire_lease
+from .fabric_requests import acquire_lease, make_open_request
 from .fake_hardware import CARD, ROOT, FabricRig, FakeRequest
 
 
@@ -49,3 +49,11 @@ async def test_p2_expired_lease_command_is_still_executed(rig: FabricRig) -> Non
     assert await send_expired(rig, Heartbeat(token=lease.token), Role.COORDINATOR) is not None
     assert await send_expired(rig, Close(token=lease.token), Role.COORDINATOR) is not None
     assert not rig.ledger.state.leases
+
+
+async def test_expired_request_opens_no_lease(rig: FabricRig) -> None:
+    request = make_open_request(ROOT)
+    assert await send_expired(rig, request, Role.COORDINATOR) is None
+    assert not rig.ledger.state.leases
+    await rig.send(request, Role.COORDINATOR)
+    assert rig.ledger.state.lease_by_id(request.id) is not None

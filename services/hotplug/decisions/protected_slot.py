@@ -42,7 +42,8 @@ from .slot_policy import (
 )
 from .slot_tables import PowerRequest, SlotAction, SlotStateEvent
 
-_PCIEHP_POLL_S: Final = 0.1  # while a hand-over is new; no event marks its end
+_PCIEHP_POLL_S: Final = 0.1  # at the start of a hand-over; no event marks its end
+_PCIEHP_POLL_GROWTH: Final = 0.5  # of its age, so that polling does not slow down the hand-overs of a busy host
 _ENUMERATION_TIMEOUT_S: Final = 10.0  # pciehp has added a working card long before this
 _MAX_WAIT_FOR_SLOT_ABOVE_S: Final = 2.0
 _MIN_RETURN_INTERVAL_S: Final = 1.0  # limits the rate of hand-overs that have no effect
@@ -172,12 +173,12 @@ def _follow_removal_during_recovery(context: SlotDecisionInputs) -> SlotDecision
 
 def _wait_for_pciehp(context: SlotDecisionInputs) -> SlotDecision:
     why = "pciehp has not finished the previous operation on this slot; see `holdfast status`"
-    is_new = context.now - context.slot.handed_over_at < _ENUMERATION_TIMEOUT_S
+    age_s = context.now - context.slot.handed_over_at
     return SlotDecision(
         context.slot,
         power_replies=(make_refusal(Reason.LEASE_CONFLICT, why),) * len(context.power_requests),
         repeat_after_s=None,
-        reconcile_at=context.now + (_PCIEHP_POLL_S if is_new else DEFERRED_RECONCILE_INTERVAL_S),
+        reconcile_at=context.now + min(_PCIEHP_POLL_S + age_s * _PCIEHP_POLL_GROWTH, DEFERRED_RECONCILE_INTERVAL_S),
     )
 
 

@@ -31,7 +31,7 @@ def _parse_options() -> argparse.Namespace:
     parser.add_argument("files", nargs="*", type=_read_sequence, metavar="FILE")
     parser.add_argument("--first-seed", type=int, default=0)
     parser.add_argument("--seeds", type=int, default=40, help="how many (default: %(default)s)")
-    parser.add_argument("--at-once", type=int, default=3, help="slots in mode protect (default: %(default)s)")
+    parser.add_argument("--at-once", type=int, default=2, help="slots in mode protect (default: %(default)s)")
     parser.add_argument("--no-shrink", action="store_true", help="save the sequences as they are")
     return parser.parse_args()
 

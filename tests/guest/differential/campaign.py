@@ -5,7 +5,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
@@ -133,6 +133,9 @@ class Campaign:
                     endings[sequence] = ending
                     running.remove(sequence)
 
+        with suppress(OSError):  # `run_slot` reports it
+            for slot in SLOTS if bed.holdfast is not None else ():
+                Player(bed, slot).wait_for_protection()  # taking all slots keeps an emulated processor busy
         by_slot = ([sequence for sequence in sequences if sequence.slot == slot] for slot in SLOTS)
         with ThreadPoolExecutor(len(SLOTS)) as threads:
             list(threads.map(run_slot, filter(None, by_slot)))

@@ -201,7 +201,8 @@ def _open_direct(name: str) -> Any:
 
 def _read_blocks(name: str) -> bytes:
     with _open_direct(name) as file, mmap.mmap(-1, _BLOCKS * _BLOCK_BYTES) as blocks:
-        os.preadv(file.fileno(), [blocks], 0)
+        if not os.preadv(file.fileno(), [blocks], 0):
+            raise OSError("the driver has given the drive up, and set its size to zero")
         return blocks[:]
 
 

@@ -65,9 +65,10 @@ class Player:
             if "button" in self._slot.features:
                 self._press_button(0.0)
             self._wait(lambda state: state.is_set_up)
-        self._wait_for_protection()
+        self.wait_for_protection()
 
-    def _wait_for_protection(self) -> None:
+    def wait_for_protection(self) -> None:
+        """Wait for the end of a restart, and until the slot is protected if it can be. Raises SlotLostError."""
         while self._bed.is_restarting:
             time.sleep(_POLL_S)
         has_power_controller = "power" in self._slot.features or self._slot.has_switch

@@ -18,6 +18,7 @@ _QUIET_S: Final = 3.0  # without a change, for a slot that has ended well
 _QUIET_AFTER_FAILURE_S: Final = 10.0  # longer than pciehp's waits for DPC and for a button, and for the link
 _QUIET_WHILE_WORSE_S: Final = 15.0  # longer than the watchdog's timeout, and than a hand-over that repeats its steps
 _MAX_WAIT_S: Final = 45.0
+_PROTECTION_WAIT_S: Final = 75.0  # a recovery waits 65 s for a card that has been replaced under it
 _REPAIR_WAIT_S: Final = 15.0
 _MAX_REPAIRS: Final = 2
 _LONGEST_CANCEL_S: Final = 1.5
@@ -74,7 +75,7 @@ class Player:
         has_power_controller = "power" in self._slot.features or self._slot.has_switch
         may_stay_with_pciehp = self._slot.card == "vfio" or (self._bed.is_locked_down and has_power_controller)
         if self._bed.holdfast is not None and not may_stay_with_pciehp:
-            if not self._wait(lambda state: not state.has_pciehp, _MAX_WAIT_S):
+            if not self._wait(lambda state: not state.has_pciehp, _PROTECTION_WAIT_S):
                 raise SlotLostError(f"{self._slot} is not protected: {self._bed.holdfast.port_reports()}")
             time.sleep(0.5)  # until hotplug has registered the card
 

@@ -6,7 +6,15 @@ from typing import Any, Final
 
 from holdfast.shared.pcie import Address, AddressError
 from holdfast.shared.protocol import Message, Reason, Refused, subjects
-from holdfast.shared.protocol.requests import DriverCall, DriverReply, DriverStep, SlotReports, SlotRequest
+from holdfast.shared.protocol.requests import (
+    DriverCall,
+    DriverReply,
+    DriverResult,
+    DriverStep,
+    SlotReports,
+    SlotRequest,
+    Vote,
+)
 from holdfast.shared.runtime import BusError, Request, Subscription, cancel_and_wait
 from holdfast.shared.runtime.ports import DriverCallServer, RefusedError
 from holdfast.shared.runtime.service import ServiceContext
@@ -48,7 +56,9 @@ class KernelEndpoints:
         if self._context.ownership is not None and not self._context.ownership.is_held:
             # The process was frozen, so the call may be that of a lease that has ended. Its caller would repeat it.
             await asyncio.Event().wait()
-        return await self._router.record_call(call, self._drivers.handle_call)
+        reply = await self._router.record_call(call, self._drivers.handle_call)
+        is_outdated = isinstance(reply, DriverResult) and reply.vote is Vote.UNBOUND and self._is_undone(call)
+        return await self._handle_driver_call(call) if is_outdated else reply
 
     def _is_undone(self, call: DriverCall) -> bool:
         """Return whether the kernel may have bound a driver again, to a card that it has enumerated since the call."""

@@ -189,7 +189,8 @@ def _follow_kernel(context: SlotDecisionInputs) -> SlotDecision | None:
     if is_taken and (observation.slot_view.latched_changes or not observation.is_link_up):
         return None  # the kernel does not know about this change yet
     if outdated := find_outdated_devices(observation):
-        slot = slot.with_fields(off_reason="the kernel removed the slot's devices")
+        if not (is_taken and observation.causes_since_comparison):  # or a lease has interrupted pciehp
+            slot = slot.with_fields(off_reason="the kernel removed the slot's devices")
         return SlotDecision(
             slot, _REASON_REMOVED, functions_to_unregister=outdated, is_card_lost=not observation.has_card
         )

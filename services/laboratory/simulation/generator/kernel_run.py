@@ -172,12 +172,13 @@ class KernelModeRun(SimulationRun):
         return list(devices.by_address) if self._may_log_have_overflowed() else rebound + restarted
 
     async def _watch_slot_deadlines(self) -> None:
-        last_fabric = self._host.processes["fabric"], 0, True
+        last_fabric = self._host.processes["fabric"], 0, True, True
         while True:
             await asyncio.sleep(_SAMPLE_INTERVAL_S)
             fabric_runs = self._is_running("fabric")
             process = self._host.processes["fabric"]
-            fabric = process, process.node.pause_count, fabric_runs  # it can restart or wake between two samples
+            # It can restart, or wake and stop again, between two samples.
+            fabric = process, process.node.pause_count, process.exit_code is None, fabric_runs
             if fabric != last_fabric:
                 self._monitor.restart_timeouts()
             last_fabric = fabric

@@ -20,6 +20,7 @@ QUIET_S: Final = 2.5  # pciehp waits 1 s after it has cut the power, and 1 s for
 RESEAT_S: Final = 1.5
 GIVE_UP_S: Final = 30.0  # after the first steps have finished
 MAX_CORRECTIONS: Final = 3  # a dead card must not be power-cycled forever
+NOTIFY_S: Final = 1.0  # allowed for the firmware to notify the kernel of a containment
 MAX_RECOVERY_WAIT_S: Final = 120.0  # a recovery in a kworker may be at another port
 
 Steps = tuple[HandOverStep, ...]
@@ -69,11 +70,12 @@ class HandOverProgress:
 
     def _awaits_recovery(self, facts: SlotFacts, now: float) -> bool:
         """Return whether a card may look reset only because its recovery has not finished."""
+        is_held_down, age_s = facts.is_held_down and facts.has_devices and not facts.has_pciehp, now - self._created_at
         return (
             self._action in {HandOverAction.KEEP, HandOverAction.REPLACE_POWERED}
-            and (facts.is_stale or (facts.is_held_down and facts.has_devices and not facts.has_pciehp))
-            and now - self._created_at < MAX_RECOVERY_WAIT_S
-            and self._is_recovering()
+            and (facts.is_stale or is_held_down)
+            and age_s < MAX_RECOVERY_WAIT_S
+            and (self._is_recovering() or (is_held_down and self._action is HandOverAction.KEEP and age_s < NOTIFY_S))
         )
 
     def _follow_up(self, facts: SlotFacts | None, devices: frozenset[Hashable], now: float) -> Steps | None:

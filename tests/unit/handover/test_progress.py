@@ -3,7 +3,7 @@
 import pytest
 
 from holdfast.shared.handover.plan import HandOverAction, SlotFacts
-from holdfast.shared.handover.progress import GIVE_UP_S, QUIET_S, RESEAT_S, HandOverError, HandOverProgress
+from holdfast.shared.handover.progress import GIVE_UP_S, NOTIFY_S, QUIET_S, RESEAT_S, HandOverError, HandOverProgress
 
 PULLED = {"has_pciehp": False, "has_card": False}
 VACANT = {"has_devices": False}
@@ -87,6 +87,11 @@ def test_a_card_is_judged_after_its_recovery(action, is_stale, steps):
     assert slot.read(is_held_down=True) == slot.read(10, is_stale=True) == "wait"
     slot.is_recovering = False
     assert slot.read(is_stale=is_stale) == steps
+
+
+def test_a_containment_gets_time_for_its_recovery_to_begin():
+    slot = Slot("keep", has_pciehp=False, is_held_down=True)
+    assert (slot.read(), slot.read(NOTIFY_S)) == ("wait", "bind")
 
 
 def test_a_dead_card_is_given_up():

@@ -45,6 +45,7 @@ from holdfast.shared.config_access import (
     decode_link_rate,
     link_status_op,
     read_op,
+    read_port_view,
     run_both_in_lockstep,
     run_operation_groups,
     run_operations,
@@ -98,6 +99,8 @@ async def open_lease(state: FabricState, request: Open, role: Role) -> OpenReply
     if isinstance(reply, Refused):
         return reply
     if reply.lease.priority is Priority.HOLD:
+        if await _is_port_being_removed(state, reply.lease):
+            return make_refusal(Reason.NOT_MASKED, f"{reply.lease.port} does not respond", reply.lease.ref)
         shared = (saved for saved in reply.lease.slots if saved.services or state.topology.kernel_recovers)
         for slot in (state.topology.find(saved.port) for saved in shared):
             if slot is not None and (await is_unmasked(state, slot) or await has_pciehp(state, slot)):
@@ -111,6 +114,15 @@ async def open_lease(state: FabricState, request: Open, role: Role) -> OpenReply
             await PersistEntry(LeaseGranted(lease=lease))
             reply = msgspec.structs.replace(reply, lease=lease)
     return msgspec.structs.replace(reply, lease=with_pending_callbacks(state, reply.lease))
+
+
+async def _is_port_being_removed(state: FabricState, lease: Lease) -> bool:
+    """Return whether a lease's slot may lack pciehp only because the kernel has removed it, with a switch."""
+    port = state.topology.find(lease.port)
+    if port is None or not port.hotplug_capable or not state.topology.has_kernel:
+        return False
+    lacks_pciehp = any(saved.port == lease.port and not saved.native_hotplug for saved in lease.slots)
+    return lacks_pciehp and await read_port_view(port) is None
 
 
 async def preview_lease(state: FabricState, query: PreviewLease) -> PreviewReply:

@@ -24,36 +24,8 @@ FROZEN_CHECK: Final = "frozen"
 _NO_DEVICE_CHECK: Final = "no_device"
 _LOSS_ADVICE: Final = "see `holdfast history {0} --explain`; if the slot is meant to be unused: holdfast power off {0}"
 _SEATED_ADVICE: Final = "to bring the card back: holdfast power on {0}; " + _LOSS_ADVICE
-_RESTART_ADVICE: Final = "see `holdfast history {0} --explain`, then run `holdfast reset {0}`"
+RESTART_ADVICE: Final = "see `holdfast history {0} --explain`, then run `holdfast reset {0}`"
 _FORGET_ADVICE: Final = "delete unknown-drivers.json in HOLDFAST_RUN_DIR (/run/holdfast)"
-
-
-def evaluate_drivers(observation: HostObservation) -> Iterator[AuditFinding]:
-    """Yield a finding for each function that its driver is not using."""
-    states = observation.drivers
-    failed, stopped, recovering = ((), (), ()) if states is None else (states.failed, states.stopped, states.recovering)
-    unknown = {} if states is None else {entry.function: entry for entry in states.unknown}
-    error = observation.drivers_error or ("" if states is None else states.source_error)
-    for address in _list_present_functions(observation):
-        device = observation.devices.get(address)
-        # The record is only a substitute: it outlasts a reset that has restarted the driver.
-        if address in failed or (observation.drivers_error and device is not None and device.has_failed):
-            yield make_driver_failure(address)
-        elif address in unknown:
-            yield make_unknown_result(unknown[address])
-        elif address in recovering or (device is not None and device.is_frozen):
-            yield make_finding(address, FROZEN_CHECK, Health.DEGRADED, "it is waiting for the end of a recovery")
-        elif address in stopped:
-            why = "its driver was stopped for a recovery, reset or hold, and has not started again"
-            yield make_finding(address, DRIVER_STOPPED_CHECK, Health.FAILED, why, _RESTART_ADVICE.format(address))
-        elif error and device is not None and device.driver:
-            yield make_unknown(address, DRIVER_UNREAD_CHECK, f"its driver's state is unknown: {error}")
-
-
-def _list_present_functions(observation: HostObservation) -> list[Address]:
-    """Leave out removed functions: one still responds in a slot that is off, but has no power controller."""
-    unregistered = observation.views.keys() - observation.devices.keys()
-    return sorted(unregistered | {address for address, device in observation.devices.items() if device.present})
 
 
 def make_unknown_result(driver: UnknownDriver) -> AuditFinding:
@@ -65,7 +37,7 @@ def make_unknown_result(driver: UnknownDriver) -> AuditFinding:
 def make_driver_failure(function: Address) -> AuditFinding:
     """Return the finding for a function whose driver has failed."""
     why = "its recovery or reset has failed, and no driver has started it since"
-    return make_finding(function, DRIVER_FAILED_CHECK, Health.FAILED, why, _RESTART_ADVICE.format(function))
+    return make_finding(function, DRIVER_FAILED_CHECK, Health.FAILED, why, RESTART_ADVICE.format(function))
 
 
 def evaluate_losses(devices: Iterable[Device], boot_id: str) -> Iterator[AuditFinding]:

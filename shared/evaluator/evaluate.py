@@ -13,9 +13,9 @@ from .devices import (
     DRIVER_UNREAD_CHECK,
     FROZEN_CHECK,
     RESULT_UNKNOWN_CHECK,
-    evaluate_drivers,
     evaluate_occupancy,
 )
+from .drivers import evaluate_drivers
 from .findings import AuditFinding, make_finding
 from .leases import (
     ABANDONED_LEASE_CHECK,

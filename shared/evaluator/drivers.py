@@ -1,0 +1,45 @@
+"""Evaluate the state of each function's driver, which the kernel service reports."""
+
+from collections.abc import Iterator
+
+from holdfast.shared.health import Health
+from holdfast.shared.pcie import Address
+
+from .devices import (
+    DRIVER_STOPPED_CHECK,
+    DRIVER_UNREAD_CHECK,
+    FROZEN_CHECK,
+    RESTART_ADVICE,
+    make_driver_failure,
+    make_unknown_result,
+)
+from .findings import AuditFinding, make_finding, make_unknown
+from .observation import HostObservation
+
+
+def evaluate_drivers(observation: HostObservation) -> Iterator[AuditFinding]:
+    """Yield a finding for each function that its driver is not using."""
+    states = observation.drivers
+    failed, stopped, recovering = ((), (), ()) if states is None else (states.failed, states.stopped, states.recovering)
+    unknown = {} if states is None else {entry.function: entry for entry in states.unknown}
+    error = observation.drivers_error or ("" if states is None else states.source_error)
+    for address in _list_present_functions(observation):
+        device = observation.devices.get(address)
+        # The record is only a substitute: it outlasts a reset that has restarted the driver.
+        if address in failed or (observation.drivers_error and device is not None and device.has_failed):
+            yield make_driver_failure(address)
+        elif address in unknown:
+            yield make_unknown_result(unknown[address])
+        elif address in recovering or (device is not None and device.is_frozen):
+            yield make_finding(address, FROZEN_CHECK, Health.DEGRADED, "it is waiting for the end of a recovery")
+        elif address in stopped:
+            why = "its driver was stopped for a recovery, reset or hold, and has not started again"
+            yield make_finding(address, DRIVER_STOPPED_CHECK, Health.FAILED, why, RESTART_ADVICE.format(address))
+        elif error and device is not None and device.driver:
+            yield make_unknown(address, DRIVER_UNREAD_CHECK, f"its driver's state is unknown: {error}")
+
+
+def _list_present_functions(observation: HostObservation) -> list[Address]:
+    """Leave out removed functions: one still responds in a slot that is off, but has no power controller."""
+    unregistered = observation.views.keys() - observation.devices.keys()
+    return sorted(unregistered | {address for address, device in observation.devices.items() if device.present})

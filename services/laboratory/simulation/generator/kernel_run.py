@@ -42,6 +42,7 @@ _NOISE_INTERVAL_S: Final = 0.05
 _QUIET_PERIOD_S: Final = 4.0  # longer than hotplug's debounce of a link change
 _FINAL_QUIET_PERIOD_S: Final = 6.5  # and than its wait for a second stage
 _SETTLE_TIMEOUT_S: Final = 200.0
+_RACE_WINDOW_S: Final = 0.003  # three config accesses: a write's precondition, its read, and the write
 _DISRUPTIVE_INJECTIONS: Final = frozenset({Injection.REMOVE, Injection.SWAP, Injection.LINK_FLAP})
 
 
@@ -94,10 +95,11 @@ class KernelModeRun(SimulationRun):
         if inject.what is Injection.DRIVER:  # in the kernel model a driver can only give up in slot_reset
             self._kernel.recovery.failing_functions.add(inject.target)
             return True
-        try:
-            self._host.inject(inject)
-        except InvalidHardwareError:
-            return False
+        with self._racing_with_writes(inject.target, _RACE_WINDOW_S):
+            try:
+                self._host.inject(inject)
+            except InvalidHardwareError:
+                return False
         for device in self._kernel.devices.devices_below(inject.target):
             device.was_disturbed |= inject.what in _DISRUPTIVE_INJECTIONS
         return True

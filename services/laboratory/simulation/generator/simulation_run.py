@@ -1,6 +1,7 @@
 """Execute a plan: perform each action at its time, end all faults, and require the host to settle in bounded time."""
 
 import asyncio
+import contextlib
 import random
 import signal
 from collections.abc import Collection, Iterator
@@ -236,11 +237,16 @@ class SimulationRun:
         )
 
     async def _inject(self, inject: Inject) -> bool:
+        with self._racing_with_writes(inject.target):
+            return await self._operator.inject(inject)
+
+    @contextlib.contextmanager
+    def _racing_with_writes(self, port: Address, window_s: float = _RACE_WINDOW_S) -> Iterator[None]:
+        """Allow for an injection that falls between a service's last read of a port and its write."""
         assert self.write_monitor is not None, "nothing happens before it looks"
-        self.write_monitor.being_removed.add(inject.target)
-        done = await self._operator.inject(inject)
-        self.loop.call_later(_RACE_WINDOW_S, self.write_monitor.being_removed.discard, inject.target)
-        return done
+        self.write_monitor.being_removed.add(port)
+        yield
+        self.loop.call_later(window_s, self.write_monitor.being_removed.discard, port)
 
     def _has_fault_in(self, service: str) -> bool:
         return any(isinstance(fault, ServiceFault) and fault.service == service for fault in self._plan.actions)

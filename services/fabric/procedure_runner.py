@@ -20,6 +20,8 @@ from holdfast.shared.effects import run_with_effects
 from holdfast.shared.pcie import RegisterValue
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.fabric import Lease, Role
+from holdfast.shared.protocol.procedures import ApplyReset, ResetApplied
+from holdfast.shared.protocol.requests import Cause
 from holdfast.shared.runtime import Request, cancel_and_wait, start_tracked_task
 
 from .executor import EffectExecutor
@@ -152,14 +154,25 @@ class ProcedureRunner:
                         command = record_missed_resets(self._executor.state, procedure, effect.functions)
                         return await self._executor.run_command(command)
 
-        result = await run_with_effects(
-            make_procedure_logic(lease, self._executor.state.topology, procedure), execute_effect
-        )
+        result: ProcedureResult | None = self._skip_reset_under_driver(lease, procedure)
+        if result is None:
+            logic = make_procedure_logic(lease, self._executor.state.topology, procedure)
+            result = await run_with_effects(logic, execute_effect)
         async with self._executor.locks.lock_subtree_of(lease.port):
             result = with_earlier_restores(self._executor.state, lease, result)
             await self._executor.run_command(record_procedure_result(self._executor.state, procedure, result))
             self._executor.sync_and_publish()
         return result
+
+    def _skip_reset_under_driver(self, lease: Lease, procedure: Procedure) -> ResetApplied | None:
+        """Skip a user's reset if pciehp has added a card, with its driver, since the holder unbound the drivers."""
+        targets = procedure.targets if isinstance(procedure, ApplyReset) and lease.cause == Cause.USER_RESET else ()
+        below = (function for target in targets for function in self._executor.state.topology.subtree(target))
+        if any(
+            not function.kind.is_bridge and self._executor.kernel.has_driver(function.address) for function in below
+        ):
+            return ResetApplied(skipped=dict.fromkeys(targets, "a driver has been bound meanwhile; repeat the reset"))
+        return None
 
     async def _run_write_step(
         self, lease: Lease, procedure: Procedure, effect: RunOperations

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from holdfast.services.fabric.leases import procedures
+from holdfast.services.fabric.procedure_runner import ProcedureRunner
 from holdfast.services.fabric.protection import SlotProtection
 from holdfast.services.fabric.rescan_retries import RescanRetries
 from holdfast.services.fabric.takeovers import SlotTakeovers
@@ -251,6 +252,11 @@ def test_p4_card_that_returns_during_its_removal_needs_one_of_two_guards(monkeyp
     assert ("P4" in broken) is not (cuts_power or follows_up)
 
 
-def test_p3_reset_that_is_resumed_under_a_new_driver_must_unbind_it(monkeypatch):
-    monkeypatch.setattr(KernelEndpoints, "_is_undone", lambda *_: False)
-    assert "P3" in broken_guarantees(read_saved_run("reset-resumed-under-a-new-driver"))
+@pytest.mark.parametrize(("unbinds_again", "skips"), [(True, False), (False, True), (False, False)])
+def test_p3_reset_that_is_resumed_under_a_new_driver_unbinds_it_or_is_skipped(monkeypatch, unbinds_again, skips):
+    if not unbinds_again:
+        monkeypatch.setattr(KernelEndpoints, "_is_undone", lambda *_: False)
+    if not skips:
+        monkeypatch.setattr(ProcedureRunner, "_skip_reset_under_driver", lambda *_: None)
+    broken = broken_guarantees(read_saved_run("reset-resumed-under-a-new-driver"))
+    assert ("P3" in broken) is not (unbinds_again or skips)

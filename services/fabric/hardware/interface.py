@@ -166,6 +166,9 @@ class Kernel(Protocol):
     def is_naming_devices(self) -> bool:
         """Return whether new devices may still be waiting for their drivers or names."""
 
+    def has_driver(self, function: Address) -> bool:
+        """Return whether a driver is bound to a function."""
+
     def filter_passthrough(self, functions: Iterable[Address]) -> tuple[Address, ...]:
         """Return those of the functions that have a VFIO driver, which leaves their configuration to its user."""
 

@@ -50,6 +50,9 @@ class NoKernel:
     def is_naming_devices(self) -> bool:
         return False
 
+    def has_driver(self, function: Address) -> bool:
+        return False
+
     def filter_passthrough(self, functions: Iterable[Address]) -> tuple[Address, ...]:
         return ()
 

@@ -181,6 +181,10 @@ class LinuxKernel:
         """Return whether udevd may still load drivers for new devices, or name them."""
         return is_udev_busy(self._files)
 
+    def has_driver(self, function: Address) -> bool:
+        """Return whether a driver is bound to a function."""
+        return self._files.driver_name(function) is not None
+
     def filter_passthrough(self, functions: Iterable[Address]) -> tuple[Address, ...]:
         """Return those of the functions that have a VFIO driver, or whose driver cannot be read."""
         return tuple(function for function in functions if may_be_passed_through(self._files, function))

@@ -247,6 +247,10 @@ class SimulatedKernel:
         """Return False: udev is not simulated."""
         return False
 
+    def has_driver(self, function: Address) -> bool:
+        """Return whether a driver is bound to a function."""
+        return (device := self.devices.by_address.get(function)) is not None and device.driver is not None
+
     def filter_passthrough(self, functions: Iterable[Address]) -> tuple[Address, ...]:  # noqa: ARG002 - required by the protocol
         """Return no function: VFIO is not simulated."""
         return ()

@@ -365,7 +365,7 @@ class LinuxKernel:
         `obeys_button`: a press that nothing has answered powers the slot off, although it cannot be cancelled.
         """
         if inodes is not None and (current := self._read_card_inodes(port)) and inodes.isdisjoint(current):
-            action = action.for_next_card()
+            action, card = action.for_next_card(), ()
         if has_parent := self._files.parent_bridge(port) is not None:
             await wait_for_parent_removal(self._files, port)
         slot = SysfsSlot(self._files.root, str(port))

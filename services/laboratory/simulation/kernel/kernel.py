@@ -197,8 +197,9 @@ class SimulatedKernel:
         is_killed: Callable[[], bool],
     ) -> None:
         current = self.devices.devices_below(slot.port.address)
-        is_next_card = current and before.isdisjoint(current)
-        await self.hand_overs.run(slot, action.for_next_card() if is_next_card else action, card, is_killed)
+        if current and before.isdisjoint(current):
+            action, card = action.for_next_card(), ()
+        await self.hand_overs.run(slot, action, card, is_killed)
 
     async def remove_function(self, function: Address) -> bool:
         """Remove a function and all below it. False: a driver's callback is still running."""

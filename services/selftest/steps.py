@@ -26,7 +26,7 @@ from .state import Differences, HostState, Survival, compare, was_removed
 _POLL_S: Final = 0.25
 _SETTLE_FRACTION: Final = 0.25  # of the timeout: drivers and udev finish their work after the recovery has ended
 _IN_USE_RETRY_S: Final = 5.0  # udev opens a disk that has just appeared
-_QUICK_RESEAT_S: Final = 8.0  # from the pull to the new device; pciehp and the drivers take most of that
+_QUICK_RESEAT_S: Final = 8.0  # from the pull until the card responds; pciehp may keep its power off for seconds
 _DEAD_CLIENT_TIMEOUT_S: Final = 5.0  # for a fabric on another machine, which cannot see the client's processes
 _ERROR_CAUSES: Final = frozenset({Cause.DPC, Cause.EDR, Cause.AER_FATAL, Cause.AER_NONFATAL, Cause.SECOND_STAGE})
 _REFUSAL_CODES: Final = frozenset({ExitCode.POLICY, ExitCode.HELD})
@@ -323,22 +323,25 @@ class StepRunner:
         return observed._replace(summary="the device came back with its driver after a slow and a quick reseat")
 
     async def _reseat_quickly(self) -> bool:
-        """Have the card pulled and pushed back in. Return whether it has left, and was enumerated again soon after."""
+        """Have the card pulled and pushed back in. Return whether it has left, and has responded again soon after."""
         seated = await self._host.read_state(self._address)
 
-        async def has_left() -> bool:
-            state = await self._host.read_state(self._address)
-            return not state.topology.children(self._address) or was_removed(seated, state, self._address)
+        async def is_present() -> bool:
+            return bool((await self._host.read_state(self._address)).topology.children(self._address))
 
-        async def is_back() -> bool:
-            state = await self._host.read_state(self._address)
-            return bool(state.topology.children(self._address)) and was_removed(seated, state, self._address)
+        async def is_removed() -> bool:
+            return was_removed(seated, await self._host.read_state(self._address), self._address)
+
+        async def has_left() -> bool:
+            return not await is_present() or await is_removed()
 
         await self._host.request_card_move(self._address, insert=False, is_quick=True)
         if not await _poll(has_left, self._timeout_s):
             return False
         await self._host.request_card_move(self._address, insert=True)
-        return await _poll(is_back, _QUICK_RESEAT_S)
+        is_quick = await _poll(is_present, _QUICK_RESEAT_S)
+        await _poll(is_removed, _IN_USE_RETRY_S)  # a recovery may keep the device instead
+        return is_quick
 
     async def _check_restored(self) -> Observed:
         moved = (item.step is Step.PULL and item.result is Result.PASS for item in self.results)

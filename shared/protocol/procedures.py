@@ -6,6 +6,7 @@ result is kept until the lease closes.
 """
 
 from enum import StrEnum
+from typing import Final
 
 import msgspec
 
@@ -27,6 +28,9 @@ class ApplyReset(Message, frozen=True):
     targets: tuple[Address, ...]
     method: ResetMethod = ResetMethod.BUS
     delay_s: float = msgspec.field(default=0.0, name="after_s")
+
+
+SKIPPED_UNDER_DRIVER: Final = "a driver has been bound meanwhile; repeat the reset"
 
 
 class ResetApplied(Message, frozen=True, tag="reset_applied"):

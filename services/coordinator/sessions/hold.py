@@ -15,7 +15,7 @@ from holdfast.services.coordinator.decisions.plan import ChosenReset, choose_res
 from holdfast.shared.pcie import Address, timing
 from holdfast.shared.protocol.events import EventType, RecoveryProgress
 from holdfast.shared.protocol.fabric import FunctionOutcome, FunctionResult
-from holdfast.shared.protocol.procedures import RollForwardResult
+from holdfast.shared.protocol.procedures import SKIPPED_UNDER_DRIVER, RollForwardResult
 from holdfast.shared.protocol.records import RecoveryRecord, Step
 from holdfast.shared.protocol.requests import DriverStep, ResetMethod, Vote
 from holdfast.shared.recovery import FUNCTION_RESET_METHODS
@@ -175,8 +175,9 @@ class ResetSession(LeaseSession):
             elif bound := self._functions_still_bound(affected):
                 explanation = "its driver could not be unbound; check `holdfast doctor`, and stop processes that use it"
                 self.publish_event(RecoveryProgress(step=Step.RESET, skipped=explanation), bound[0])
-            else:
-                await self.request_reset((chosen.reset_address,), chosen.method)
+            elif SKIPPED_UNDER_DRIVER in await self.request_reset((chosen.reset_address,), chosen.method):
+                for function in affected:  # it fails, like a reset whose driver could not be unbound
+                    self.journal.record_vote(DriverStep.RESET_PREPARE, function, Vote.DISCONNECT)
         verified = await self.roll_forward()
         self._roll_forward_outcomes = verified.outcomes
         recovered = [

@@ -262,11 +262,17 @@ class LeaseSession(ABC):
             errors_only=errors_only,
         )
 
-    async def request_reset(self, targets: Sequence[Address], method: ResetMethod, *, after_s: float = 0.0) -> None:
-        """Have the fabric reset the target functions, or the buses below them. Removed cards are skipped (P8)."""
+    async def request_reset(
+        self, targets: Sequence[Address], method: ResetMethod, *, after_s: float = 0.0
+    ) -> Collection[str]:
+        """Have the fabric reset the target functions, or the buses below them.
+
+        Return the reasons for which it has skipped any, as it does with a removed card (P8).
+        """
         skipped = await self.fabric.reset_targets(self.handle, targets, method, after_s=after_s)
         for address, explanation in skipped.items():
             self.publish_event(RecoveryProgress(step=Step.RESET, skipped=explanation), address)
+        return skipped.values()
 
     # --- Drivers ---
 

@@ -27,6 +27,7 @@ _SERVICES: Final = ("fabric", "hotplug", "aer", "dpc", "coordinator")
 _FAULT_PRONE_SERVICES: Final = ("fabric", "coordinator")  # others must finish their work, so they fail more often
 _WORKLOAD_COUNT_RANGE: Final = (1, 5)  # injections and operator requests in a run
 _FAILING_DRIVER_PROBABILITY: Final = 0.3
+_UNSEEN_CHANGE_PROBABILITY: Final = 0.1
 _RECOVERY_SERIES_PROBABILITY: Final = 0.4
 _SAME_SUBTREE_PROBABILITY: Final = 0.8  # that an action targets the chosen root port's subtree
 _FAULT_COUNT_RANGE: Final = (0, 3)
@@ -188,11 +189,26 @@ def _generate_kernel_plan(
     has_new_uevents = random_chance(streams_rng, 0.5)
     series = tuple(_generate_recovery_series(streams_rng, topology))
     late_reads = _generate_late_reads(streams_rng, series[0].at if series else 0.0) if faults else ()
-    actions = tuple(sorted((*work, *fault_actions, *series, *late_reads), key=lambda action: action.at))
+    outage = _generate_unseen_change(_make_seeded_rng(seed, f"{mode} outage"), topology, mode) if faults else ()
+    actions = tuple(sorted((*work, *fault_actions, *series, *late_reads, *outage), key=lambda action: action.at))
     firmware_first = random_chance(_make_seeded_rng(seed, "firmware"), 0.3)
     host = KernelConfig(firmware_first=firmware_first, has_new_uevents=has_new_uevents)
     plan = SimulationPlan(seed=seed, topology=topology, actions=actions)
     return msgspec.structs.replace(plan, **{mode.value: host})
+
+
+def _generate_unseen_change(
+    rng: random.Random, topology: tuple[FunctionTomlTable, ...], mode: Mode
+) -> Iterator[PlannedAction]:
+    """In some runs, stop a service for long in the middle of a reset, and change the card or its switch meanwhile."""
+    slots = [Address.parse(table["address"]) for table in topology if _has_slot(table)]
+    if not slots or not random_chance(rng, _UNSEEN_CHANGE_PROBABILITY):
+        return
+    work, slot, at = _WorkloadGenerator(rng, topology), rng.choice(slots), rng.uniform(0.0, ACTION_WINDOW_S / 2)
+    yield from work.request_reset(Address(slot.domain, rng.choice(bus_range_below(slot, topology)), 0, 0), at)
+    service, at = rng.choice((*SERVICES_BY_KERNEL_MODE[mode], *_FAULT_PRONE_SERVICES)), at + rng.uniform(0.0, 0.5)
+    yield ServiceFault(at=at, service=service, frozen=random_chance(rng, 0.5), for_s=rng.uniform(*_OUTAGE_RANGE_S))
+    yield from rng.choice((work.swap_card, work.remove_card))(slot, at + rng.random())
 
 
 def _generate_recovery_series(rng: random.Random, topology: tuple[FunctionTomlTable, ...]) -> Iterator[PlannedAction]:

@@ -84,6 +84,7 @@ class Slot:
         self._number = int(self._device, 16) - 7
         self._is_seated = True
         self._mirror: Mirror | None = None
+        self._owned_inode = 0  # of the VFIO card whose node its user has taken
 
     def act(self, action: str, milliseconds: int = 0) -> None:
         """Apply an action of link_ports."""
@@ -112,7 +113,10 @@ class Slot:
             function = self._find_function()
             services = (service for port in function.parents[:3] for service in port.glob("*:pcie?04"))
             state["has_pciehp"] = any((service / "driver").exists() for service in services)
-            state["inode"], state["node"] = function.stat().st_ino, self._describe_node(function)
+            state["inode"] = function.stat().st_ino
+            if self._card == "vfio" and state["inode"] != self._owned_inode:
+                self._take_vfio_node(function)
+            state["node"] = self._describe_node(function)
             revision = int((function / "revision").read_text(), 16)
             is_same_card = _read_config(function, 0x08, 1) == revision
             # vfio-pci enables its card only for a program.
@@ -133,7 +137,7 @@ class Slot:
         if self._card == "nvme":
             self._mirror = Mirror(self._number, self._find_name(), mdadm)
         elif self._card == "vfio":
-            os.chown(self._find_vfio_node(self._find_function()), _NOBODY, -1)
+            self._take_vfio_node(self._find_function())
 
     def is_stalled(self) -> bool:
         """Return whether a write to the mirror is overdue."""
@@ -168,6 +172,12 @@ class Slot:
 
     def _find_vfio_node(self, function: Path) -> Path:
         return Path("/dev/vfio", (function / "iommu_group").readlink().name)
+
+    def _take_vfio_node(self, function: Path) -> None:
+        """Give the node to the card's user, as the set-up of DPDK does once for each new card."""
+        inode = function.stat().st_ino
+        os.chown(self._find_vfio_node(function), _NOBODY, -1)
+        self._owned_inode = inode
 
     def _describe_node(self, function: Path) -> str:
         """Linux numbers drives and IOMMU groups in the order of their arrival in any slot, so those are left out."""

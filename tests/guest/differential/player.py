@@ -39,12 +39,16 @@ class Player:
 
     def play(self, sequence: Sequence, alone: list[Ending]) -> Ending:
         """Return the ending. `alone`: those with Linux alone, for which mode protect is given more time."""
+        time.sleep(0.5)  # until hotplug has registered the card
         inode = self._read().inode
         self._call("start_use", mdadm_command())
         for event in sequence.events:
             time.sleep(event.after_s)
             self._perform(event)
         state = self._wait_until_quiet(alone, inode)
+        if state.is_set_up:  # taking the slot again must do no damage either
+            self.wait_for_protection()
+            state = self._read()
         works = self._call("works")
         stall_s, lost_writes = self._call("stop_use")
         return Ending(state, works, state.inode == inode, max(0.0, stall_s - self._held_s), lost_writes)
@@ -77,7 +81,6 @@ class Player:
         if self._bed.holdfast is not None and not may_stay_with_pciehp:
             if not self._wait(lambda state: not state.has_pciehp, _PROTECTION_WAIT_S):
                 raise SlotLostError(f"{self._slot} is not protected: {self._bed.holdfast.port_reports()}")
-            time.sleep(0.5)  # until hotplug has registered the card
 
     def _perform(self, event: Event) -> None:
         match event.kind:

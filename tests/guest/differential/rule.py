@@ -58,8 +58,7 @@ def _compare(alone: Ending, protected: Ending) -> Iterator[str]:
     elif alone.works:
         if alone.is_kept and not protected.is_kept:
             yield "the card was removed and added again"
-        # A card that Linux alone has removed loses the owner of its node.
-        if state.node != expected.node and (alone.is_kept or not protected.is_kept):
+        if state.node != expected.node:
             yield f"its node is {state.node} instead of {expected.node}"
         yield from _compare_slots(expected, state)
     elif not (expected.is_seated or expected.inode):

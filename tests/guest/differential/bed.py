@@ -83,6 +83,7 @@ class DifferentialBed:
         having = {feature: [slot.port for slot in SLOTS if feature in slot.features] for feature in features}
         links = LinkPorts(guest, kernel, *(slot.port for slot in SLOTS), **having)
         set_parameters(guest, "link_ports", native_dpc=True)  # the better Linux: pciehp waits for DPC
+        set_parameters(guest, "link_ports", max_ready_wait_ms=4000)  # as with nvme's timeouts
         guest.run(f"echo {_VFIO_ID} > /sys/bus/pci/drivers/vfio-pci/new_id")
         links.enumerate()
         links.read_all_ones()

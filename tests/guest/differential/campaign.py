@@ -9,6 +9,8 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from tests.guest.kernels import Kernel
 
 from .bed import DifferentialBed, boot_differential_bed
@@ -59,6 +61,11 @@ class Campaign:
         for lockdown in (False, True):
             chosen = [sequence for sequence in sequences if sequence.lockdown is lockdown]
             protected |= self._run(chosen, at_once, protect=True, lockdown=lockdown)
+        # Another slot may have made Linux alone end badly, which must not excuse a flaw.
+        doubtful = [item for item in sequences if self.alone[item][0].is_shared and not protected[item].is_flawless]
+        for item in doubtful:
+            del self.alone[item][0]
+        self._run_alone(doubtful, 1)
         while True:
             found = {item: why for item in sequences if (why := find_differences(self.alone[item], protected[item]))}
             unconfirmed = [item for item in found if len(self.alone[item]) < _MAX_RUNS_ALONE]
@@ -130,7 +137,7 @@ class Campaign:
                             for connection in bed.connections.values():
                                 connection.abort()
                         return
-                    endings[sequence] = ending
+                    endings[sequence] = msgspec.structs.replace(ending, is_shared=at_once > 1)
                     running.remove(sequence)
 
         with suppress(OSError):  # `run_slot` reports it

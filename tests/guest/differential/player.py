@@ -18,7 +18,7 @@ _QUIET_S: Final = 3.0  # without a change, for a slot that has ended well
 _QUIET_AFTER_FAILURE_S: Final = 10.0  # longer than pciehp's waits for DPC and for a button, and for the link
 _QUIET_WHILE_WORSE_S: Final = 15.0  # longer than the watchdog's timeout, and than a hand-over that repeats its steps
 _MAX_WAIT_S: Final = 45.0
-_PROTECTION_WAIT_S: Final = 75.0  # a recovery waits 65 s for a card that has been replaced under it
+_PROTECTION_WAIT_S: Final = 75.0
 _REPAIR_WAIT_S: Final = 15.0
 _MAX_REPAIRS: Final = 2
 _LONGEST_CANCEL_S: Final = 1.5
@@ -65,7 +65,6 @@ class Player:
                 if not self._wait(lambda state: not state.inode):
                     raise SlotLostError(f"the card in {self._slot} is not removed")
                 time.sleep(_QUIET_S)
-            self._call("act", "unblock")
             self._call("act", "restore")
             if "button" in self._slot.features:
                 self._press_button(0.0)
@@ -137,8 +136,6 @@ class Player:
             is_busy = "blinking" in state.indicators or self._bed.is_restarting or self._call("is_stalled")
             if is_busy or state != msgspec.structs.replace(previous, has_pciehp=state.has_pciehp):
                 changed_at = now
-            if not state.is_set_up and now - changed_at > _QUIET_S:
-                self._call("act", "unblock")
             if alone and find_differences(alone, Ending(state, state.is_set_up, state.inode == inode)):
                 quiet_s = _QUIET_WHILE_WORSE_S
             else:

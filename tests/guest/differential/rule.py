@@ -28,6 +28,13 @@ class Ending(msgspec.Struct, frozen=True):
     is_kept: bool = False  # it was never removed
     stall_s: float = 0.0  # of the mirror, apart from the time under a hold
     lost_writes: int = 0  # that were acknowledged, or that failed although the mirror had a member
+    is_shared: bool = False  # other slots were in use
+
+    @property
+    def is_flawless(self) -> bool:
+        """Whether the card works or has left the kernel, without a stall that any run with Linux alone could beat."""
+        has_ended_well = self.state is not None and (self.works if self.state.is_seated else not self.state.inode)
+        return has_ended_well and self.stall_s <= MAX_EXTRA_STALL_S
 
     def __str__(self) -> str:
         if self.state is None:

@@ -16,6 +16,7 @@ _FUNCTION_GLOB: Final = "????:??:??.?"
 _NO_RESPONSE: Final = 0xFFFF_FFFF
 _RRS_VENDOR_ID: Final = 0xFFFF_0001  # PCIe r6.2 §2.3.2: Request Retry Status
 # §7.5.1: the header
+_CHANGEABLE_IDS: Final = (0x08, 0x2C)  # revision, class and subsystem: a driver or firmware may change them in service
 _HEADER_TYPE: Final = 0x0E
 _HEADER_LAYOUT: Final = 0x7F  # zero for an endpoint
 _BAR0: Final = 0x10
@@ -232,7 +233,7 @@ class SysfsSlot:
         has_power_controller = bool(registers.capabilities & _POWER_CONTROLLER)
         events = 0 if has_pciehp else registers.status & (_BUTTON_PRESSED | _PRESENCE_CHANGED | _LINK_CHANGED)
         was_reseated = registers.has_presence_pins and bool(events & _PRESENCE_CHANGED)
-        is_stale = registers.has_card and (was_reseated or self._is_card_stale(functions, identities))
+        is_stale = registers.has_card and (was_reseated or self._is_card_stale(functions, identities, events))
         return SlotFacts(
             has_pciehp=has_pciehp,
             has_devices=bool(functions),
@@ -284,13 +285,14 @@ class SysfsSlot:
             or (dpc and read(dpc + _DPC_STATUS) & _DPC_TRIGGER)
         )
 
-    def _is_card_stale(self, functions: list[Path], identities: Identities) -> bool:
+    def _is_card_stale(self, functions: list[Path], identities: Identities, events: int) -> bool:
         """Return whether the card was swapped or reset, or has stopped responding for no known reason."""
         responding = [function for function in functions if ConfigSpace(function).responds]
         if not responding:
             return bool(functions) and not self._is_link_held_down()
         # The old driver configures a card that was swapped during a recovery, so its BARs do not show the swap.
-        if any(_has_other_identity(function, identities.get(function.name, {})) for function in responding):
+        ignored = () if events & (_PRESENCE_CHANGED | _LINK_CHANGED) else _CHANGEABLE_IDS
+        if any(_has_other_identity(function, identities.get(function.name, {}), ignored) for function in responding):
             return True
         is_passed_through = any("vfio" in driver_name(function) for function in functions)  # the VM restores its BARs
         return not is_passed_through and is_unconfigured(*responding)
@@ -378,8 +380,6 @@ def _read_assigned_registers(function: Path) -> Iterator[int]:
             yield config.read(_BAR0 + 4 * index, 8 if flags & _IORESOURCE_MEM_64 else 4) & ~_BAR_FLAG_BITS
 
 
-def _has_other_identity(function: Path, expected: Mapping[int, int]) -> bool:
-    config = ConfigSpace(function)
-    return any(
-        config.read(offset, 4) not in {value, _NO_RESPONSE, _RRS_VENDOR_ID} for offset, value in expected.items()
-    )
+def _has_other_identity(function: Path, expected: Mapping[int, int], ignored: tuple[int, ...]) -> bool:
+    read, offsets = ConfigSpace(function).read, expected.keys() - ignored
+    return any(read(offset, 4) not in {expected[offset], _NO_RESPONSE, _RRS_VENDOR_ID} for offset in offsets)

@@ -12,8 +12,10 @@ from ._identity import Identity
 from .registers import (
     COMMAND,
     LINK_CAPABILITIES,
+    REVISION_AND_CLASS,
     SERIAL_NUMBER_HIGH,
     SERIAL_NUMBER_LOW,
+    SUBSYSTEM,
     VENDOR_ID,
     DeviceType,
     Register,
@@ -106,7 +108,12 @@ class Function(msgspec.Struct, frozen=True):
         """The config space dwords that hold the IDs and the serial number, by offset. Empty for a virtual function."""
         if self.physical_function is not None:
             return {}
-        dwords = {VENDOR_ID.offset: self.identity.device << 16 | self.identity.vendor}
+        dwords = {
+            VENDOR_ID.offset: self.identity.device << 16 | self.identity.vendor,
+            REVISION_AND_CLASS.offset: self.identity.class_code << 8 | self.identity.revision,
+        }
+        if not self.kind.is_bridge:
+            dwords[SUBSYSTEM.offset] = self.identity.subsystem
         if self.identity.serial is not None:
             high, low = divmod(self.identity.serial, 1 << 32)
             dwords |= {self.register_offset(SERIAL_NUMBER_LOW): low, self.register_offset(SERIAL_NUMBER_HIGH): high}

@@ -97,6 +97,20 @@ def test_p4_a_swapped_card_is_stale(tree, slot, offset, value, is_stale) -> None
     assert slot.read_facts(identities).is_stale is is_stale
 
 
+@pytest.mark.parametrize("register", [reg.REVISION_AND_CLASS, reg.SUBSYSTEM], ids=lambda register: register.name)
+def test_p4_another_revision_or_subsystem_shows_a_swap_only_after_a_link_change(tree, slot, register) -> None:
+    tree.set_register(UP, 0x0E, 0, 1)
+    tree.set_register(UP, 0x42, 0x0002)  # an endpoint
+    identities = {str(UP): tree.read_topology().get(UP).identity_dwords}
+    stale = []
+    for changed_bits in (0, 0x80):
+        tree.set_register(UP, register.offset, identities[str(UP)][register.offset] ^ changed_bits, 4)
+        for events in (0, reg.SlotStatus.LINK_STATE_CHANGED):
+            tree.set_register(ROOT, SLOT_STATUS, PRESENT | events)
+            stale.append(slot.read_facts(identities).is_stale)
+    assert stale == [False, False, False, True]
+
+
 @pytest.mark.parametrize(("control", "is_stale"), [(0, False), (PRESENCE_PINS, True)])
 def test_p4_a_presence_change_proves_a_reseat_only_with_presence_pins(tree, slot, control, is_stale) -> None:
     tree.set_register(ROOT, SLOT_CONTROL, control)

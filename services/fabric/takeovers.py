@@ -19,7 +19,7 @@ from holdfast.shared.config_access import read_port_view, run_operation_groups
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.pcie import Address, Function, is_answered
 from holdfast.shared.protocol import Reason, Refused, make_refusal
-from holdfast.shared.protocol.fabric import HandOver, HeartbeatAck, KernelActivity, PortService
+from holdfast.shared.protocol.fabric import HandOver, HeartbeatAck, KernelActivity, PortService, Role
 from holdfast.shared.recovery import configuration_read_ops, is_unconfigured
 from holdfast.shared.runtime import random_id
 
@@ -208,7 +208,9 @@ class SlotTakeovers:
         function = state.topology.find(slot)
         if function is None or PortService.HOTPLUG not in await self._kernel.unbound_services(slot):
             return
-        if state.leases_covering(slot) or state.find_quarantine(slot) or slot in self._kernel.pending_change_ages():
+        # The kernel's lease outlasts its recovery if the kernel service has stopped. The activity decides instead.
+        is_leased = any(lease.role is not Role.KERNEL for lease in state.leases_covering(slot))
+        if is_leased or state.find_quarantine(slot) or slot in self._kernel.pending_change_ages():
             return
         card = state.topology.children(slot)
         if slot in self._kernel.ignored_ports() and not await self._executor.run_command(_is_card_switched_on(card)):

@@ -200,6 +200,14 @@ async def test_a_fabric_that_stops_during_a_recovery_leaves_the_slot_to_the_watc
     assert host.slots_with_pciehp() == SLOTS
 
 
+async def test_the_lease_of_a_finished_kernel_recovery_does_not_delay_the_return(host: ProtectedHost) -> None:
+    """The kernel service stops before the fabric does, and leaves its lease open."""
+    await host.run(2)
+    await host.open_kernel_lease(OTHER)
+    await host.rig.fabric.port_owner.return_all_ports()
+    assert host.slots_with_pciehp() == SLOTS
+
+
 async def test_a_shutdown_that_times_out_leaves_the_slot_being_returned_to_the_watchdog(host, monkeypatch):
     await host.run(2)
 

@@ -17,6 +17,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,6 +26,7 @@ _FUNCTION_GLOB: Final = "????:??:??.?"
 _BLOCK_BYTES, _BLOCKS = 4096, 64
 _WRITE_INTERVAL_S: Final = 0.05
 _PROBE_TIMEOUT_S: Final = 8.0  # an e1000e needs some seconds for its link
+_READ_TIMEOUT_S: Final = 2.0
 _NOBODY: Final = 65534
 _SIOCSIFFLAGS, _SIOCSIFADDR, _IFF_UP = 0x8914, 0x8916, 1
 _ECHO_REQUEST: Final = b"\x08\x00\xf7\xff\x00\x00\x00\x00"
@@ -84,6 +86,7 @@ class Slot:
         self._number = int(self._device, 16) - 7
         self._is_seated = True
         self._mirror: Mirror | None = None
+        self._reader = ThreadPoolExecutor(1)
         self._owned_inode = 0  # of the VFIO card whose node its user has taken
 
     def act(self, action: str, milliseconds: int = 0) -> None:
@@ -117,10 +120,10 @@ class Slot:
             if self._card == "vfio" and state["inode"] != self._owned_inode:
                 self._take_vfio_node(function)
             state["node"] = self._describe_node(function)
-            revision = int((function / "revision").read_text(), 16)
-            is_same_card = _read_config(function, 0x08, 1) == revision
-            # vfio-pci enables its card only for a program.
-            is_enabled = self._card == "vfio" or _read_config(function, 0x04, 1) & 0x82 == 0x02
+            # A reset blocks the read, for longer than a request may take if it tries several methods.
+            header = self._reader.submit(_read_config, function, 0x04, 8).result(_READ_TIMEOUT_S)
+            is_same_card = header >> 32 & 0xFF == int((function / "revision").read_text(), 16)
+            is_enabled = self._card == "vfio" or header & 0x82 == 0x02  # vfio-pci does so only for a program
             state["is_set_up"] = bool(state["node"]) and is_same_card and is_enabled and (function / "driver").exists()
         return state
 

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from .differential.campaign import Campaign
-from .differential.rule import Ending, SlotState, find_differences
+from .differential.rule import Ending, SlotState, find_differences, is_doubtful
 from .differential.sequences import Sequence, generate
 from .packages import UnavailableError
 
@@ -39,6 +39,20 @@ def changed(state, **fields):
 def test_the_rule_names_each_difference(alone, protected, difference):
     assert difference in " ".join(find_differences([alone], protected))
     assert protected.lost_writes or not find_differences([alone, protected], protected)
+
+
+@pytest.mark.parametrize(
+    ("alone", "protected"),
+    [
+        (Ending(RUNNING), Ending(RUNNING, works=True, is_kept=True)),
+        (Ending(RUNNING, works=True), Ending(RUNNING, works=True)),
+        (Ending(EMPTY, is_kept=True, stall_s=3.0), Ending(EMPTY, stall_s=3.0)),
+    ],
+    ids=["broken", "removed", "stalled"],
+)
+def test_a_bad_reference_counts_only_if_the_other_slots_were_idle(alone, protected):
+    assert not is_doubtful(alone, protected, could_be_kept=True)
+    assert is_doubtful(changed(alone, is_shared=True), protected, could_be_kept=True)
 
 
 def test_a_sequence_survives_its_file():

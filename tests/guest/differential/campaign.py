@@ -15,7 +15,7 @@ from tests.guest.kernels import Kernel
 
 from .bed import DifferentialBed, boot_differential_bed
 from .player import Player
-from .rule import Ending, find_differences
+from .rule import Ending, find_differences, is_doubtful
 from .sequences import SLOTS, Kind, Sequence
 
 _REPETITIONS: Final = 2
@@ -61,8 +61,11 @@ class Campaign:
         for lockdown in (False, True):
             chosen = [sequence for sequence in sequences if sequence.lockdown is lockdown]
             protected |= self._run(chosen, at_once, protect=True, lockdown=lockdown)
-        # Another slot may have made Linux alone end badly, which must not excuse a flaw.
-        doubtful = [item for item in sequences if self.alone[item][0].is_shared and not protected[item].is_flawless]
+        doubtful = [
+            item
+            for item, ending in protected.items()
+            if is_doubtful(self.alone[item][0], ending, could_be_kept=not item.has_unannounced_link_loss)
+        ]
         for item in doubtful:
             del self.alone[item][0]
         self._run_alone(doubtful, 1)

@@ -77,9 +77,10 @@ class Player:
             time.sleep(_POLL_S)
         has_power_controller = "power" in self._slot.features or self._slot.has_switch
         may_stay_with_pciehp = self._slot.card == "vfio" or (self._bed.is_locked_down and has_power_controller)
-        if self._bed.holdfast is not None and not may_stay_with_pciehp:
-            if not self._wait(lambda state: not state.has_pciehp, _PROTECTION_WAIT_S):
-                raise SlotLostError(f"{self._slot} is not protected: {self._bed.holdfast.port_reports()}")
+        if self._bed.holdfast is None or may_stay_with_pciehp:
+            return
+        if not self._wait(lambda state: not state.has_pciehp, _PROTECTION_WAIT_S):
+            raise SlotLostError(f"{self._slot} is not protected: {self._bed.holdfast.port_reports()}")
 
     def _perform(self, event: Event) -> None:
         match event.kind:

@@ -31,10 +31,9 @@ class Ending(msgspec.Struct, frozen=True):
     is_shared: bool = False  # other slots were in use
 
     @property
-    def is_flawless(self) -> bool:
-        """Whether the card works or has left the kernel, without a stall that any run with Linux alone could beat."""
-        has_ended_well = self.state is not None and (self.works if self.state.is_seated else not self.state.inode)
-        return has_ended_well and self.stall_s <= MAX_EXTRA_STALL_S
+    def is_good(self) -> bool:
+        """Whether the card works, or has left the kernel after a pull."""
+        return self.state is not None and (self.works if self.state.is_seated else not self.state.inode)
 
     def __str__(self) -> str:
         if self.state is None:
@@ -47,6 +46,13 @@ class Ending(msgspec.Struct, frozen=True):
 def find_differences(alone: Sequence[Ending], protected: Ending) -> list[str]:
     """Return in what `protected` is worse than a run with Linux alone. Empty if one of those has ended no better."""
     return min((list(_compare(ending, protected)) for ending in alone), key=len)
+
+
+def is_doubtful(alone: Ending, protected: Ending, *, could_be_kept: bool) -> bool:
+    """Return whether other slots may have made the ending with Linux alone so bad that it hides a difference."""
+    is_removal_excused = could_be_kept and not (alone.is_kept or protected.is_kept)
+    is_stall_excused = MAX_EXTRA_STALL_S < protected.stall_s <= alone.stall_s + MAX_EXTRA_STALL_S
+    return alone.is_shared and (not alone.is_good or is_removal_excused or is_stall_excused)
 
 
 def _compare(alone: Ending, protected: Ending) -> Iterator[str]:

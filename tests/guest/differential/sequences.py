@@ -73,6 +73,11 @@ class Sequence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def slot(self) -> Slot:
         return SLOTS[self.slot_number - 1]
 
+    @property
+    def has_unannounced_link_loss(self) -> bool:
+        """Whether Linux alone is bound to remove the card."""
+        return any(event.kind in {Kind.PULL, Kind.YANK, Kind.DROP, Kind.HOLD} for event in self.events)
+
     def without(self, index: int) -> "Sequence":
         """Return the sequence without one event. The others keep their distances."""
         events = list(self.events)

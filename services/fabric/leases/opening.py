@@ -121,8 +121,7 @@ async def _is_port_being_removed(state: FabricState, lease: Lease) -> bool:
     port = state.topology.find(lease.port)
     if port is None or not port.hotplug_capable or not state.topology.has_kernel:
         return False
-    lacks_pciehp = any(saved.port == lease.port and not saved.native_hotplug for saved in lease.slots)
-    return lacks_pciehp and await read_port_view(port) is None
+    return await read_port_view(port) is None
 
 
 async def preview_lease(state: FabricState, query: PreviewLease) -> PreviewReply:

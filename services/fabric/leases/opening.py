@@ -119,9 +119,7 @@ async def open_lease(state: FabricState, request: Open, role: Role) -> OpenReply
 async def _is_port_being_removed(state: FabricState, lease: Lease) -> bool:
     """Return whether a lease's slot may lack pciehp only because the kernel has removed it, with a switch."""
     port = state.topology.find(lease.port)
-    if port is None or not port.hotplug_capable or not state.topology.has_kernel:
-        return False
-    return await read_port_view(port) is None
+    return state.topology.has_kernel and port is not None and port.hotplug_capable and not await read_port_view(port)
 
 
 async def preview_lease(state: FabricState, query: PreviewLease) -> PreviewReply:

@@ -11,12 +11,13 @@ from typing import Any, Final, TypeAlias, cast
 from holdfast.shared.evaluator.devices import make_driver_failure, make_unknown_result
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Message, Reason, Refused, subjects
-from holdfast.shared.protocol.requests import DriverCall, DriverReply, DriverStates, ListDrivers
+from holdfast.shared.protocol.requests import DriverCall, DriverReply, DriverStates, DriverStep, ListDrivers
 from holdfast.shared.runtime._tasks import cancel_and_wait
 from holdfast.shared.runtime.bus import Request
 from holdfast.shared.runtime.metrics import GaugeSample, sample_findings
 
 MAX_LEASES_PER_FUNCTION: Final = 8
+_CLOSING_STEPS: Final = {DriverStep.UNBIND: DriverStep.BIND, DriverStep.RESET_PREPARE: DriverStep.RESET_DONE}
 
 DriverCallHandler: TypeAlias = Callable[[DriverCall], Coroutine[Any, Any, DriverReply]]
 DriverCallTask: TypeAlias = asyncio.Task[DriverReply]
@@ -95,6 +96,8 @@ class DriverCallServer:
         if key not in lease.calls or (has_new_holder and lease.calls[key].done() and self._is_undone(call)):
             if call.lease is None:
                 lease.calls.clear()  # each has a new nonce, so only the newest can be resent
+            if call.step in _CLOSING_STEPS:  # an earlier answer to that step does not cover this call
+                lease.calls.pop((_CLOSING_STEPS[call.step], call.channel, call.nonce), None)
             lease.calls[key] = self._start_task(self._handler(call))
         return lease.calls[key]
 

@@ -149,15 +149,14 @@ async def release_bridge_reset(bridge: Function) -> PortResult:
 async def await_link(port: Function, limits: LinkAndReadyTimeouts) -> PortResult:
     """Wait for the link. If it stays down although a card is present, retrain once and wait again.
 
-    A port that cannot report its link gets the full time. Presence is checked afterwards.
+    A port that cannot report its link gets a fixed time, and the rest only while its slot shows no card. The wait for
+    the devices then covers a slow link.
     """
     if not port.link_active_reporting:
-        # Without a slot, nothing can end the wait for the devices early, so that wait also covers a slow link.
-        await Pause(
-            limits.link_timeout_s
-            if port.slot_capabilities is not None
-            else min(limits.link_timeout_s, timing.LINK_ACTIVE_MAX_S)
-        )
+        timer = await PollTimer.start(limits.link_timeout_s)
+        await timer.sleep(not_before_s=timing.LINK_ACTIVE_MAX_S)
+        while not timer.is_expired and classify_link_state(port, await read_port_view(port)) is PortResult.CARD_GONE:
+            await timer.sleep()
         return PortResult.UP
     state = await _await_link_active(port, limits)
     if state is not PortResult.NO_LINK:

@@ -181,12 +181,24 @@ def disable_link_reporting(hardware: ScriptedHardware, port: Address) -> None:
     )
 
 
-def test_port_without_link_reporting_waits_the_full_time() -> None:
+@pytest.mark.parametrize("link_timeout_s", [1.0, 10.0], ids=["recovery", "hold"])
+def test_port_without_link_reporting_waits_one_second(link_timeout_s) -> None:
     hardware = ScriptedHardware()
     disable_link_reporting(hardware, DOWN)
     hardware.trigger_dpc(DOWN)
-    assert {item.result for item in hardware.run_roll_forward().outcomes} == {FunctionResult.RECOVERED}
-    assert hardware.now >= 1.0
+    verified = hardware.run_roll_forward(bounds=LinkAndReadyTimeouts(link_timeout_s=link_timeout_s))
+    assert {item.result for item in verified.outcomes} == {FunctionResult.RECOVERED}
+    assert 1.0 <= hardware.now < 2.0
+
+
+def test_port_without_link_reporting_waits_longer_while_it_shows_no_card() -> None:
+    hardware = ScriptedHardware()
+    disable_link_reporting(hardware, DOWN)
+    hardware.trigger_dpc(DOWN)
+    hardware.pull_card(DOWN)
+    verified = hardware.run_roll_forward(bounds=LinkAndReadyTimeouts(link_timeout_s=10.0))
+    assert verified.result_for(CARD) is FunctionResult.REMOVED
+    assert hardware.now >= 10.0
 
 
 def test_p8_presence_alone_shows_that_the_slot_is_empty() -> None:

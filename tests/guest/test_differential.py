@@ -55,6 +55,12 @@ def test_a_bad_reference_counts_only_if_the_other_slots_were_idle(alone, protect
     assert is_doubtful(changed(alone, is_shared=True), protected, could_be_kept=True)
 
 
+def test_an_empty_slot_may_lack_an_attention_light_but_not_gain_one():
+    lit, dark = (Ending(changed(EMPTY, indicators=f"power off, attention {light}")) for light in ("on", "off"))
+    assert not find_differences([lit], dark)
+    assert find_differences([dark], lit)
+
+
 def test_a_sequence_survives_its_file():
     for sequence in map(generate, range(50)):
         assert msgspec.json.decode(msgspec.json.encode(sequence), type=Sequence) == sequence

@@ -6,6 +6,7 @@ from typing import Final
 import msgspec
 
 MAX_EXTRA_STALL_S: Final = 2.0
+_LIT, _DARK = "attention on", "attention off"
 
 
 class SlotState(msgspec.Struct, frozen=True):
@@ -75,6 +76,8 @@ def _compare(alone: Ending, protected: Ending) -> Iterator[str]:
             yield f"its node is {state.node} instead of {expected.node}"
         yield from _compare_slots(expected, state)
     elif not (expected.is_seated or expected.inode):
+        if state.indicators.endswith(_DARK):  # pciehp lights it when it has failed to bring a card up
+            expected = msgspec.structs.replace(expected, indicators=expected.indicators.replace(_LIT, _DARK))
         yield from ["the pulled card is still in the kernel"] if state.inode else _compare_slots(expected, state)
 
 

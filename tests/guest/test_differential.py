@@ -61,6 +61,12 @@ def test_an_empty_slot_may_lack_an_attention_light_but_not_gain_one():
     assert find_differences([dark], lit)
 
 
+def test_a_card_may_wait_for_a_press_only_if_the_runs_had_different_presses():
+    alone, off = Ending(RUNNING, works=True, presses=1), changed(EMPTY, is_seated=True)
+    assert find_differences([alone], Ending(off, presses=1))
+    assert not find_differences([alone], Ending(off, presses=2))
+
+
 def test_a_sequence_survives_its_file():
     for sequence in map(generate, range(50)):
         assert msgspec.json.decode(msgspec.json.encode(sequence), type=Sequence) == sequence

@@ -35,12 +35,12 @@ class Player:
 
     def __init__(self, bed: DifferentialBed, slot: Slot) -> None:
         self._bed, self._slot, self._call = bed, slot, bed.connections[slot].call
-        self._held_s = 0.0
+        self._held_s, self._presses = 0.0, 0
 
     def play(self, sequence: Sequence, alone: list[Ending]) -> Ending:
         """Return the ending. `alone`: those with Linux alone, for which mode protect is given more time."""
         time.sleep(0.5)  # until hotplug has registered the card
-        inode = self._read().inode
+        inode, self._presses = self._read().inode, 0
         self._call("start_use", mdadm_command())
         for event in sequence.events:
             time.sleep(event.after_s)
@@ -51,7 +51,8 @@ class Player:
             state = self._read()
         works = self._call("works")
         stall_s, lost_writes = self._call("stop_use")
-        return Ending(state, works, state.inode == inode, max(0.0, stall_s - self._held_s), lost_writes)
+        stall_s = max(0.0, stall_s - self._held_s)
+        return Ending(state, works, state.inode == inode, stall_s, lost_writes, presses=self._presses)
 
     def prepare(self) -> None:
         """Make the card work, and in mode protect wait for its protection. Raises SlotLostError."""
@@ -106,15 +107,19 @@ class Player:
     def _press_button(self, length_s: float) -> None:
         """Never leave a card switched off: a card that only Linux alone has lost would then end the other way."""
         was_powered = self._read().is_powered
-        self._call("act", "button")
+        self._press_once()
         if was_powered and length_s <= _LONGEST_CANCEL_S:
             # PCIe r6.2 §6.7.1.5: the time in which a press can be cancelled begins when the indicator blinks.
             if self._wait(lambda state: "blinking" in state.indicators):
                 time.sleep(length_s)
-                self._call("act", "button")
+                self._press_once()
         elif was_powered and self._wait(lambda state: state.indicators.startswith("power off")):
             time.sleep(length_s)
-            self._call("act", "button")
+            self._press_once()
+
+    def _press_once(self) -> None:
+        self._presses += 1
+        self._call("act", "button")
 
     def _run_tool(self, length_s: float) -> None:
         holdfast, started = self._bed.holdfast, time.monotonic()

@@ -30,6 +30,7 @@ class Ending(msgspec.Struct, frozen=True):
     stall_s: float = 0.0  # of the mirror, apart from the time under a hold
     lost_writes: int = 0  # that were acknowledged, or that failed although the mirror had a member
     is_shared: bool = False  # other slots were in use
+    presses: int = 0  # of the attention button; they depend on the slot's state
 
     @property
     def is_good(self) -> bool:
@@ -68,7 +69,9 @@ def _compare(alone: Ending, protected: Ending) -> Iterator[str]:
     if protected.stall_s > alone.stall_s + MAX_EXTRA_STALL_S:
         yield f"I/O stalled for {protected.stall_s:.1f} s instead of {alone.stall_s:.1f} s"
     if alone.works and not protected.works:
-        yield "the card does not work"
+        # A new card waits for a press. With Linux alone, one that was meant for the lost card may have found it.
+        awaits_press = not (state.is_powered or state.inode) and alone.presses != protected.presses
+        yield from () if awaits_press else ["the card does not work"]
     elif alone.works:
         if alone.is_kept and not protected.is_kept:
             yield "the card was removed and added again"
@@ -76,13 +79,13 @@ def _compare(alone: Ending, protected: Ending) -> Iterator[str]:
             yield f"its node is {state.node} instead of {expected.node}"
         yield from _compare_slots(expected, state)
     elif not (expected.is_seated or expected.inode):
-        if state.indicators.endswith(_DARK):  # pciehp lights it when it has failed to bring a card up
-            expected = msgspec.structs.replace(expected, indicators=expected.indicators.replace(_LIT, _DARK))
         yield from ["the pulled card is still in the kernel"] if state.inode else _compare_slots(expected, state)
 
 
 def _compare_slots(expected: SlotState, state: SlotState) -> Iterator[str]:
     if state.is_powered != expected.is_powered:
         yield f"the slot's power is {'on' if state.is_powered else 'off'}"
-    if state.indicators != expected.indicators:
+    # pciehp lights the attention indicator when it has failed to bring a card up, and leaves it on after the pull.
+    without_fault = expected.indicators if state.is_seated else expected.indicators.replace(_LIT, _DARK)
+    if state.indicators not in {expected.indicators, without_fault}:
         yield f"the indicators are {state.indicators} instead of {expected.indicators}"

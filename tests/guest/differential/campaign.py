@@ -77,12 +77,10 @@ class Campaign:
             self._run_alone(unconfirmed, 1)
 
     def shrink(self, sequence: Sequence) -> Sequence:
-        """Leave out events for as long as a difference remains."""
-        while len(sequence.events) > 1:
-            shorter = self.compare([sequence.without(index) for index in range(len(sequence.events))])
-            if not shorter:
-                break
-            sequence = next(iter(shorter))
+        """Leave out each event without which a difference remains. Each is tried once, because a try takes minutes."""
+        for index in reversed(range(len(sequence.events))):
+            if (shorter := sequence.without(index)).events and self.compare([shorter]):
+                sequence = shorter
         return sequence
 
     def _run_alone(self, sequences: list[Sequence], at_once: int) -> None:

@@ -252,7 +252,7 @@ def _make_report(
 ) -> Report:
     waits = None if conditions.support is None else conditions.support.pciehp_waits_for_dpc
     has_slots = bool(state.topology.hotplug_slots(port.address))
-    answer = report.answer(port, steps, waits, has_slots_below=has_slots)
+    answer = report.answer(port, steps, waits, has_slots_below=has_slots, has_kernel=state.topology.has_kernel)
     return Report(
         simulator=not state.topology.has_kernel,
         port=port.address,

@@ -106,7 +106,12 @@ def _list_passed(steps: Iterable[StepResult]) -> list[Step]:
 
 
 def answer(
-    port: Function, steps: Sequence[StepResult], pciehp_waits_for_dpc: bool | None, *, has_slots_below: bool = False
+    port: Function,
+    steps: Sequence[StepResult],
+    pciehp_waits_for_dpc: bool | None,
+    *,
+    has_slots_below: bool = False,
+    has_kernel: bool = True,
 ) -> str:
     """Answer in one line whether Holdfast is safe on the port, and whether it helps there."""
     passed = _list_passed(steps)
@@ -120,9 +125,10 @@ def answer(
     if not passed:
         return f"Nothing is known about Holdfast on {port.address}: every step was skipped."
     ran = "the steps that ran with protection" if is_lost_by_linux else "the steps that ran"
-    safe = f"Holdfast was safe on {port.address} in {ran} (not tested: {'; '.join(_list_untested(port, steps))})"
+    untested = (*_list_untested(port, steps), *(() if has_kernel else ("mode protect, which needs a kernel",)))
+    safe = f"Holdfast was safe on {port.address} in {ran} (not tested: {'; '.join(untested)})"
     if port.hotplug_capable or has_slots_below:
-        helps = _describe_help(steps, passed, pciehp_waits_for_dpc)
+        helps = _describe_help(steps, passed, pciehp_waits_for_dpc, has_kernel=has_kernel)
     else:
         helps = "It helps little here: this is not a hotplug slot, so Linux does not remove the device either"
     damage = f" After step {Step.LINUX_ALONE} the device is NOT as it was: {failed[0].details[0]}." if failed else ""
@@ -139,7 +145,7 @@ def _list_untested(port: Function, steps: Sequence[StepResult]) -> Iterator[str]
     yield "a device in use"
 
 
-def _describe_help(steps: Iterable[StepResult], passed: Sequence[Step], waits: bool | None) -> str:
+def _describe_help(steps: Iterable[StepResult], passed: Sequence[Step], waits: bool | None, *, has_kernel: bool) -> str:
     lost = next((step.device_lost for step in steps if step.step is Step.LINUX_ALONE), None)
     if Step.DPC not in passed:
         with_holds = "It helps tools that drop the link; w" if Step.HOLD in passed else "W"
@@ -152,10 +158,8 @@ def _describe_help(steps: Iterable[StepResult], passed: Sequence[Step], waits: b
         )
     if waits is False:
         return "It should help here, because this kernel's pciehp does not wait for DPC; --linux-alone tests that"
-    was_requested = any(step.step is Step.LINUX_ALONE for step in steps)
-    return "Whether Linux alone would lose the device here is unknown" + "; --linux-alone tests that" * (
-        not was_requested
-    )
+    can_be_tested = has_kernel and all(step.step is not Step.LINUX_ALONE for step in steps)
+    return "Whether Linux alone would lose the device here is unknown" + "; --linux-alone tests that" * can_be_tested
 
 
 def describe_functions(state: HostState, port: Address) -> tuple[FunctionReport, ...]:

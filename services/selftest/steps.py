@@ -82,7 +82,7 @@ class StepRunner:
                         )
                         await self._wait_for_protection(session)
                         before = await self._host.read_state(self._address)
-                        await self._run_step(step, before, partial(_ACTIONS[step], self, session, before))
+                        await self._run_step(step, before, partial(_ACTIONS[step], self, session, before), session)
         self._host.record_step(self._address, Step.RESTORED)
         await self._run_step(Step.RESTORED, initial, self._check_restored)
 
@@ -94,7 +94,13 @@ class StepRunner:
         self.results.append(result)
         self._on_result(result)
 
-    async def _run_step(self, step: Step, before: HostState, action: Callable[[], Awaitable[Observed]]) -> None:
+    async def _run_step(
+        self,
+        step: Step,
+        before: HostState,
+        action: Callable[[], Awaitable[Observed]],
+        session: HostClient | None = None,
+    ) -> None:
         loop = asyncio.get_running_loop()
         started, lost = loop.time(), None
         details: tuple[str, ...]
@@ -110,6 +116,8 @@ class StepRunner:
             result, details = Result.SKIPPED, (str(skipped),)
         except (StepFailed, Failure) as failure:
             result, details = Result.FAIL, (str(failure),)
+        if result is Result.FAIL and session is not None:
+            details += await _describe_quarantine(session, self._address)
         duration_s = round(loop.time() - started, 1)
         self._add(StepResult(step=step, result=result, details=details, duration_s=duration_s, device_lost=lost))
 
@@ -385,6 +393,16 @@ async def _skip_if_refused(request: Callable[[], Awaitable[object]]) -> None:
             await asyncio.sleep(_IN_USE_RETRY_S / 4)
         else:
             return
+
+
+async def _describe_quarantine(session: HostClient, port: Address) -> tuple[str, ...]:
+    """Name the port's quarantine, if it has one. The errors of a test that is repeated can be its only cause."""
+    try:
+        quarantines = (await session.leases(repeats=True)).quarantines
+    except Failure:  # the step's own failure is still reported
+        return ()
+    advice = f"the errors of this test count too; to end it: holdfast quarantine release {port}"
+    return tuple(f"{port} is quarantined: {item.why}; {advice}" for item in quarantines if item.port == port)
 
 
 def _describe_losses(outcome: Outcome) -> tuple[str, ...]:

@@ -44,13 +44,25 @@ async def test_every_step_really_happens_and_passes(bench):
         code, answer, steps = await selftest(bench, CARD, "--pull")
         await wait_quiet(bench, PORT)
     assert (code, {result for result, _ in steps.values()}) == (0, {"pass"})
-    assert answer.startswith(f"Holdfast was safe on {PORT} in the steps that ran (not tested: a device in use).")
+    assert answer.startswith(
+        f"Holdfast was safe on {PORT} in the steps that ran (not tested: a device in use; mode protect,"
+    )
+    assert "--linux-alone" not in answer
     assert "and a quick reseat" in steps["pull"][1]
     causes = [event.cause for event in bench.events(EventType.LEASE_OPENED, since=since)]
     assert causes[:5] == ["hold", "user_reset", "dpc", "dpc", "hold"], (
         "unlike aer_inject, a real fatal error triggers DPC"
     )
     assert len(bench.events(EventType.DEVICE_REMOVED, since=since)) == 1
+
+
+async def test_a_quarantine_that_the_test_causes_is_named_with_its_release(start_stack):
+    bench = await start_stack(TOPOLOGY, environment={"HOLDFAST_STORM_RECOVERIES": "1", "HOLDFAST_STORM_S": "3600"})
+    code, _, steps = await selftest(bench, CARD)
+    assert code == ExitCode.FAILED
+    assert f"holdfast quarantine release {PORT}" in next(text for result, text in steps.values() if result == "fail")
+    code, _, err = await Cli(bench).run("quarantine", "release", PORT, "--yes")
+    assert code == ExitCode.OK, err
 
 
 async def test_it_does_not_ask_for_a_card_that_has_come_into_use(bench, monkeypatch):

@@ -22,18 +22,23 @@ from .sequences import Sequence, generate
 def _read_sequence(name: str) -> Sequence:
     try:
         return msgspec.json.decode(Path(name).read_bytes(), type=Sequence)
-    except (OSError, msgspec.DecodeError) as error:
+    except OSError as error:
+        raise argparse.ArgumentTypeError(f"cannot read {name}: {error.strerror}") from error
+    except msgspec.DecodeError as error:
         raise argparse.ArgumentTypeError(f"{name} is not a saved sequence: {error}") from error
 
 
 def _parse_options() -> argparse.Namespace:
     parser = argument_parser(__doc__)
-    parser.add_argument("files", nargs="*", type=_read_sequence, metavar="FILE")
-    parser.add_argument("--first-seed", type=int, default=0)
+    parser.add_argument("files", nargs="*", type=_read_sequence, metavar="FILE", help="replay it instead of seeds")
+    parser.add_argument("--first-seed", type=int, default=0, help="(default: %(default)s)")
     parser.add_argument("--seeds", type=int, default=40, help="how many (default: %(default)s)")
     parser.add_argument("--at-once", type=int, default=2, help="slots in mode protect (default: %(default)s)")
     parser.add_argument("--no-shrink", action="store_true", help="save the sequences as they are")
-    return parser.parse_args()
+    options = parser.parse_args()
+    if min(options.seeds, options.at_once) < 1:
+        parser.error("--seeds and --at-once must be at least 1")
+    return options
 
 
 def main() -> None:

@@ -69,6 +69,10 @@ class Sequence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     lockdown: bool
     events: tuple[Event, ...]
 
+    def __post_init__(self) -> None:
+        if not 1 <= self.slot_number <= len(SLOTS):
+            raise ValueError(f"slot_number must be 1 to {len(SLOTS)}")
+
     @property
     def slot(self) -> Slot:
         return SLOTS[self.slot_number - 1]

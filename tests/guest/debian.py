@@ -93,9 +93,10 @@ def prepare(guest: Guest) -> None:
     # The guest's root is an overlay on ours. If that is a container image, it has a policy that a server does not.
     guest.run("chmod go= /var/lib/private; rm -f /usr/sbin/policy-rc.d")
     # On a busy machine, an emulated CPU needs longer than systemd's 90 s to start all services of mode protect.
+    # The default of the manager is changed, so that the units stay as they are shipped.
     guest.run(
-        "directory=/run/systemd/system/holdfast@.service.d; mkdir -p $directory; "
-        f"printf '[Service]\\nTimeoutStartSec={_START_S}\\n' > $directory/slow.conf"
+        "directory=/run/systemd/system.conf.d; mkdir -p $directory; "
+        f"printf '[Manager]\\nDefaultTimeoutStartSec={_START_S}\\n' > $directory/slow.conf; systemctl daemon-reload"
     )
 
 

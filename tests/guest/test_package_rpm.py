@@ -67,6 +67,10 @@ def test_the_installed_services_run_on_systemd_247_without_a_warning(guest):
     assert "systemd/system/holdfast" not in guest.run("journalctl --priority=warning --no-pager _PID=1")
 
 
+def test_a_recovery_is_protected_under_the_units_as_they_are_shipped(bed):
+    installed.check_protected_recovery(bed)
+
+
 def test_the_hub_runs(guest):
     installed.check_hub(guest)
 

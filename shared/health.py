@@ -39,7 +39,15 @@ class ErrorLimits(msgspec.Struct, frozen=True):
 
     outages: int = 3
     period_s: float = 3600.0
-    correctable_per_minute: int = 8
+    correctable_per_minute: int = 8  # with `follows_link`, only for a function that has no link
+    follows_link: bool = False  # earlier releases neither send nor read this
+
+    @classmethod
+    def from_settings(cls, outages: int, period_s: float, correctable_per_minute: int) -> "ErrorLimits":
+        """Return the limits for these settings. A rate of 0 selects the rate that each link may have."""
+        if correctable_per_minute:
+            return cls(outages, period_s, correctable_per_minute)
+        return cls(outages, period_s, follows_link=True)
 
 
 class InstanceHealth(msgspec.Struct, frozen=True):

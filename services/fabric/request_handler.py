@@ -146,7 +146,9 @@ class RequestHandler:
 
     async def _describe_topology(self, request: fabric.GetTopology) -> Message:
         settings = self._context.settings
-        limits = ErrorLimits(settings.unstable_outages, settings.unstable_s, settings.unstable_correctable)
+        limits = ErrorLimits.from_settings(
+            settings.unstable_outages, settings.unstable_s, settings.unstable_correctable
+        )
         reply = msgspec.structs.replace(build_topology_reply(self._executor.state), error_limits=limits)
         if request.include_support is True:
             reply = await self._protection.add_mode_support(reply)

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from datetime import datetime, timedelta
 from typing import Final
 
+from holdfast.shared.config_access import read_op
 from holdfast.shared.evaluator.error_history import (
     CONTEXT_PATTERNS,
     OUTAGE_START_TYPES,
@@ -12,9 +13,18 @@ from holdfast.shared.evaluator.error_history import (
     count_correctable,
     count_errors,
 )
-from holdfast.shared.evaluator.stability import CORRECTABLE_PERIOD_S, ErrorCounts, ErrorKind, select_over_limit
+from holdfast.shared.evaluator.stability import (
+    CORRECTABLE_PERIOD_S,
+    SLOWEST_LINK,
+    ErrorCounts,
+    ErrorKind,
+    select_link_rate,
+    select_over_limit,
+)
+from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.health import ErrorLimits
-from holdfast.shared.pcie import Address, Identity
+from holdfast.shared.pcie import Address, Identity, LinkRate, Topology, is_answered
+from holdfast.shared.pcie.registers import LINK_CAPABILITIES, LINK_STATUS
 from holdfast.shared.protocol.events import DeviceAdded, Event, EventType
 from holdfast.shared.protocol.fabric import HostTopology
 from holdfast.shared.runtime import wall_clock
@@ -37,7 +47,7 @@ async def read_error_counts(session: Session, host: HostTopology) -> ErrorCounts
             upper_bounds[topology.path_to_root(event.port)[-1]].update(
                 {kind: 1} if kind else {ErrorKind.CORRECTABLE: count}
             )
-    tops = [top for top, counts in upper_bounds.items() if select_over_limit(counts, limits)]
+    tops = [top for top, counts in upper_bounds.items() if select_over_limit(counts, limits, SLOWEST_LINK)]
     ports = [
         function.address
         for top in tops
@@ -49,7 +59,30 @@ async def read_error_counts(session: Session, host: HostTopology) -> ErrorCounts
         context |= await _read_recent(session, CONTEXT_PATTERNS, limits.period_s, port)
     identities = await _read_earlier_identities(session, context)
     history = (event for _, event in sorted((context | correctable).items()))
-    return ErrorCounts(count_errors(history, topology, identities) if ports else {}, limits)
+    by_port = count_errors(history, topology, identities) if ports else {}
+    rates = {
+        port: rate
+        for port, counts in by_port.items()
+        if limits.follows_link
+        and ErrorKind.CORRECTABLE in select_over_limit(counts, limits, SLOWEST_LINK)
+        and (rate := await _read_link_rate(session, topology, port)) is not None
+    }
+    return ErrorCounts(by_port, limits, rates)
+
+
+async def _read_link_rate(session: Session, topology: Topology, address: Address) -> LinkRate | None:
+    """Return the rate of a port's link; None if it is no port, or is gone."""
+    if (port := topology.find(address)) is None or not port.is_port:
+        return None
+    try:
+        status, capabilities = await session.read(read_op(port, row) for row in (LINK_STATUS, LINK_CAPABILITIES))
+    except Failure as failure:
+        if failure.code is not ExitCode.ABSENT:
+            raise
+        return None
+    if is_answered(status) and is_answered(capabilities):
+        return select_link_rate(port, status, capabilities, topology)
+    return None
 
 
 async def _read_recent(

@@ -90,6 +90,7 @@ class _ErrorCounter:
         self._topology = topology
         self._identities = dict(identities)
         self._outages: dict[Address, _Outage] = {}  # by port, until the card is back
+        self._correctable: defaultdict[Address, Counter[Address]] = defaultdict(Counter)  # by port and reporter
         self._operations: dict[str | None, _Operation] = {}  # by lease
         self._error_sources: dict[Address, Address | None] = {}  # by contained port
 
@@ -112,7 +113,7 @@ class _ErrorCounter:
             case events.DeviceAdded() if (data.function.device, data.function.function) == (0, 0):
                 self._on_card_added(event, port, data)
             case events.ErrorCorrectable(function=function):
-                self._on_correctable(event, self._topology.lease_address(function))
+                self._on_correctable(event, function)
             case _ if classify_outage_start(event) and not self._is_covered(port):
                 self._on_link_drop(event, port)
 
@@ -132,9 +133,10 @@ class _ErrorCounter:
         elif event.what is EventType.SLOT_IGNORED:
             self._count_outage(port)
 
-    def _on_correctable(self, event: Event, port: Address) -> None:
-        if not self._is_requested(port):
-            self.counts[port][ErrorKind.CORRECTABLE] += count_correctable(event)
+    def _on_correctable(self, event: Event, function: Address) -> None:
+        if not self._is_requested(port := self._topology.lease_address(function)):
+            self._correctable[port][function] += count_correctable(event)
+            self.counts[port][ErrorKind.CORRECTABLE] = max(self._correctable[port].values())
 
     def _on_recovery_started(self, event: Event, port: Address) -> None:
         is_requested = event.cause in _REQUESTED_CAUSES or self._is_requested(port)
@@ -167,6 +169,7 @@ class _ErrorCounter:
         has_known_serial = previous is not None and previous.serial is not None
         if differs or not (is_prompt or has_known_serial):
             self.counts.pop(port, None)
+            self._correctable.pop(port, None)
         elif is_prompt:
             self._count_outage(owner)
         self._outages.pop(port, None)

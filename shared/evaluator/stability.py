@@ -3,15 +3,16 @@
 The readers count: `error_history` from the audit log, and `check` from the kernel's log and counters.
 """
 
+import math
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from enum import StrEnum
 from typing import Final
 
 import msgspec
 
 from holdfast.shared.health import ErrorLimits, Health
-from holdfast.shared.pcie import Address, Function
+from holdfast.shared.pcie import GT_PER_S_BY_SPEED_CODE, Address, Function, LinkRate
 
 from .findings import AuditFinding, make_finding
 
@@ -20,6 +21,9 @@ CORRECTABLE_PERIOD_S: Final = 600.0  # a short burst is averaged out
 SAME_OUTAGE_S: Final = 2.0  # a link drop this soon after a recovery or reset belongs to it
 MAX_LINK_DROP_S: Final = 10.0  # a card that is away for longer may have been reseated or replaced by hand
 ADVISORY_ERROR_NAME: Final = "NonFatalErr"  # software causes this correctable error by probing, so it does not count
+SLOWEST_LINK: Final = LinkRate(speed=1, width=1)
+_FASTEST_LINK: Final = LinkRate(speed=max(GT_PER_S_BY_SPEED_CODE), width=16)
+_BIT_ERROR_RATE: Final = 1e-12  # that the specification allows a link
 _ADVICE: Final = "see `holdfast history {0} --since 1d --explain`, then replace the card, or check its slot and cable"
 _TIME_UNITS: Final = ((3600, "h"), (60, "min"), (1, "s"))
 
@@ -37,10 +41,15 @@ _OUTAGE_KINDS: Final[tuple[ErrorKind, ...]] = (ErrorKind.CONTAINMENT, ErrorKind.
 
 
 class ErrorCounts(msgspec.Struct, frozen=True):
-    """The recent errors of each card, by the port above it; those of a function without a port, by its own address."""
+    """The recent errors of each card, by the port above it; those of a function without a port, by its own address.
+
+    A card's correctable errors are those of the one function, or of the port, that has reported the most. The limit is
+    for one direction of the link, and every function of a card may report the same error.
+    """
 
     by_port: Mapping[Address, Counter[ErrorKind]] = {}
     limits: ErrorLimits = ErrorLimits()
+    link_rates: Mapping[Address, LinkRate] = {}  # by port, as far as they are known
 
     def get_period_s(self, kind: ErrorKind) -> float:
         """Return for how long an error of this kind counts."""
@@ -80,21 +89,42 @@ class UnstableCard(msgspec.Struct, frozen=True):
         return make_finding(self.function, UNSTABLE_CHECK, Health.DEGRADED, self.description, advice)
 
 
-def select_over_limit(counts: Counter[ErrorKind], limits: ErrorLimits) -> dict[ErrorKind, int]:
+def select_link_rate(port: Function, status: int, capabilities: int, functions: Iterable[Function]) -> LinkRate:
+    """Return the rate at which a port's link may have run lately, from its Link Status and Link Capabilities.
+
+    A GPU lowers the speed while it is idle. Its own registers are not used, because a read would wake it.
+    """
+    rate = LinkRate.from_register(status)
+    has_gpu = any(function.identity.is_display and port.routes_to(function.address) for function in functions)
+    return rate._replace(speed=LinkRate.from_register(capabilities).speed) if has_gpu else rate
+
+
+def compute_correctable_limit(limits: ErrorLimits, link: LinkRate | None) -> int:
+    """Return the correctable errors per minute that are allowed. `link` is None for a function that has none."""
+    if link is None or not limits.follows_link:
+        return limits.correctable_per_minute
+    if link.speed not in GT_PER_S_BY_SPEED_CODE or not link.width:
+        link = _FASTEST_LINK  # only a rate that no link may have is known to be too high
+    return math.ceil(float(GT_PER_S_BY_SPEED_CODE[link.speed]) * 1e9 * link.width * 60 * _BIT_ERROR_RATE)
+
+
+def select_over_limit(counts: Counter[ErrorKind], limits: ErrorLimits, link: LinkRate | None) -> dict[ErrorKind, int]:
     """Return the counts that have reached their limit. Outages come first, because they interrupt the device."""
     outages = {kind: counts[kind] for kind in _OUTAGE_KINDS if counts[kind]}
     if sum(outages.values()) >= limits.outages:
         return outages
     correctable = counts[ErrorKind.CORRECTABLE]
-    is_frequent = correctable > limits.correctable_per_minute * CORRECTABLE_PERIOD_S / 60
+    is_frequent = correctable > compute_correctable_limit(limits, link) * CORRECTABLE_PERIOD_S / 60
     return {ErrorKind.CORRECTABLE: correctable} if is_frequent else {}
 
 
 def find_unstable_cards(errors: ErrorCounts, present: Mapping[Address, Function]) -> Iterator[UnstableCard]:
     """Yield the cards that have reached a limit, and are among the functions that are `present`."""
     for address, counts in sorted(errors.by_port.items()):
-        port, excess = present.get(address), select_over_limit(counts, errors.limits)
-        if port is None or not excess:
+        if (port := present.get(address)) is None:
+            continue
+        link = errors.link_rates.get(address, _FASTEST_LINK) if port.is_port else None
+        if not (excess := select_over_limit(counts, errors.limits, link)):
             continue
         card = Address(address.domain, port.secondary_bus, 0, 0) if port.is_port else address
         if card in present:

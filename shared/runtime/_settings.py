@@ -45,7 +45,7 @@ _VALID_REPLICA_COUNTS: Final = (1, 3, 5)  # an even number tolerates no more fai
 # The audit log drops its oldest events first. A recovery writes 10 KB, so with these minimums an open lease loses
 # events only after 800 other recoveries, or after a day.
 _MINIMUM_VALUES: Final = {
-    "storm_recoveries": 1, "facts_mb": 8, "facts_days": 1, "unstable_outages": 2, "unstable_correctable": 1,
+    "storm_recoveries": 1, "facts_mb": 8, "facts_days": 1, "unstable_outages": 2, "unstable_correctable": 0,
 }  # fmt: skip
 _HEARTBEAT_TIMEOUT_SETTINGS: Final = ("allowed_s", "owner_s")  # heartbeats are sent at a third of each
 
@@ -115,8 +115,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     storm_s: float = 60.0  # time window in which recoveries are counted
     unstable_outages: int = ErrorLimits().outages  # recovered outages within `HOLDFAST_UNSTABLE_S` that degrade a card
     unstable_s: float = ErrorLimits().period_s  # time window in which the outages of a card are counted
-    # correctable errors per minute, averaged over 10 minutes, above which a card is degraded
-    unstable_correctable: int = ErrorLimits().correctable_per_minute
+    # correctable errors per minute, averaged over 10 minutes, above which a card is degraded; 0: by the link's bit rate
+    unstable_correctable: int = 0
     driver_s: float = 60.0  # timeout for one driver callback
     ready_s: float = timing.DEVICE_READY_MAX_S  # timeout for a device to respond after a reset
     link_s: float = timing.LINK_ACTIVE_MAX_S  # timeout for a link to come up

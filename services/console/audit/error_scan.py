@@ -21,10 +21,17 @@ import msgspec
 from holdfast.services.console.offline.source import read_boot_log
 from holdfast.shared.evaluator.findings import AuditFinding, make_unknown
 from holdfast.shared.evaluator.observation import HostObservation
-from holdfast.shared.evaluator.stability import ADVISORY_ERROR_NAME, CORRECTABLE_PERIOD_S, ErrorCounts, ErrorKind
+from holdfast.shared.evaluator.stability import (
+    ADVISORY_ERROR_NAME,
+    CORRECTABLE_PERIOD_S,
+    ErrorCounts,
+    ErrorKind,
+    select_link_rate,
+)
 from holdfast.shared.failures import Failure
 from holdfast.shared.health import ErrorLimits
-from holdfast.shared.pcie import Address
+from holdfast.shared.pcie import Address, LinkRate
+from holdfast.shared.pcie.registers import LINK_CAPABILITIES, LINK_STATUS
 from holdfast.shared.settings_file import SETTINGS_FILE
 
 from .state_files import load_list, save_list
@@ -75,13 +82,22 @@ def find_unstable_cards(
         ):
             for port, found in count_logged_errors(part, now_s, limits.period_s, find_port).items():
                 counts[port] = counts.get(port, Counter()) | found
-    counted = Counter[Address]()
     for function, count in ({} if host_tree is None else _count_since_earlier_checks(observation, host_tree)).items():
-        counted[find_port(function)] += count
-    for port, count in counted.items():
+        port = find_port(function)
         counts[port] = counts.get(port, Counter()) | Counter({ErrorKind.CORRECTABLE: count})
-    cards = msgspec.structs.replace(observation, errors=ErrorCounts(counts, limits)).list_unstable_cards()
+    rates = {
+        port: _read_link_rate(observation, port)
+        for port, found in counts.items()
+        if found and port in observation.views
+    }
+    cards = msgspec.structs.replace(observation, errors=ErrorCounts(counts, limits, rates)).list_unstable_cards()
     return tuple(card.to_finding() for card in cards)
+
+
+def _read_link_rate(observation: HostObservation, port: Address) -> LinkRate:
+    view = observation.views[port]
+    status, capabilities = (view.read_register(register) or 0 for register in (LINK_STATUS, LINK_CAPABILITIES))
+    return select_link_rate(view.function, status, capabilities, observation.functions.values())
 
 
 def _read_limits() -> ErrorLimits:
@@ -90,10 +106,10 @@ def _read_limits() -> ErrorLimits:
     with contextlib.suppress(OSError):
         settings = dict(_SETTING_LINE.findall(SETTINGS_FILE.read_text(errors="replace"))) | dict(os.environ)
     values = {field: settings[name] for name, field in _FIELD_BY_SETTING.items() if name in settings}
-    limits = msgspec.convert(values, ErrorLimits, strict=False)
-    if not (limits.outages > 1 and limits.period_s > 0 and limits.correctable_per_minute > 0):
-        raise ValueError("it needs at least 2 outages, and a positive period and rate")
-    return limits
+    limits = msgspec.convert({"correctable_per_minute": 0} | values, ErrorLimits, strict=False)
+    if not (limits.outages > 1 and limits.period_s > 0 and limits.correctable_per_minute >= 0):
+        raise ValueError("it needs at least 2 outages, a positive period, and a rate that is not negative")
+    return ErrorLimits.from_settings(limits.outages, limits.period_s, limits.correctable_per_minute)
 
 
 def _reread_ends(log: KernelLog, starts_s: Iterable[float]) -> Iterator[KernelLog]:

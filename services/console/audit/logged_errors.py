@@ -40,11 +40,11 @@ def count_logged_errors(
             counter.injected_at_s = event.at
         elif (function := _find_correctable_source(event)) is not None:
             if now_s - event.at <= CORRECTABLE_PERIOD_S:
-                corrected[type(event)][find_port(function)] += 1
+                corrected[type(event)][function] += 1
         elif now_s - event.at <= period_s:
             counter.add(event, event.at)
-    for port, count in (corrected[logged.LoggedReport] | corrected[logged.FirmwareReport]).items():
-        counter.counts[port][ErrorKind.CORRECTABLE] = count
+    for function, count in (corrected[logged.LoggedReport] | corrected[logged.FirmwareReport]).items():
+        counter.counts[find_port(function)] |= Counter({ErrorKind.CORRECTABLE: count})
     return dict(counter.counts)
 
 

@@ -109,12 +109,14 @@ async def test_requested_operations_and_reseating_raise_no_alarm(lab):
 
 
 async def test_rate_of_correctable_errors(lab):
-    await run(lab, "inject", "error", NIC, "--name", "RxErr", "--count", "50", "--for", "4s")
-    await asyncio.sleep(SETTLE_S)
+    """The link has 8 GT/s x8, which allows 4 errors per minute, and both functions report each of them."""
+    for function in (NIC, "0000:3b:00.1"):
+        await run(lab, "inject", "error", function, "--name", "RxErr", "--count", "40", "--for", "4s")
+        await asyncio.sleep(SETTLE_S)
     assert await problems(lab) == []
-    await run(lab, "inject", "error", NIC, "--name", "BadTLP", "--count", "50", "--for", "4s")
+    await run(lab, "inject", "error", NIC, "--name", "BadTLP")
     await asyncio.sleep(SETTLE_S)
-    assert "the card in slot 41 had 100 correctable errors in the last 10 min" in (await problems(lab))[0]
+    assert "the card in slot 41 had 41 correctable errors in the last 10 min" in (await problems(lab))[0]
     await asyncio.sleep(600)
     assert await problems(lab) == []
 

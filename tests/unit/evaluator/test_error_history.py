@@ -63,7 +63,7 @@ class AuditLog:
 
     async def count(self):
         errors = await read_error_counts(self, HOST)
-        return select_over_limit(errors.by_port[PORT], errors.limits) if PORT in errors.by_port else {}
+        return select_over_limit(errors.by_port[PORT], errors.limits, None) if PORT in errors.by_port else {}
 
 
 @pytest.mark.parametrize(

@@ -89,9 +89,9 @@ def test_logged_correctable_errors_count_at_the_first_check(check_at):
 
 def test_counters_count_by_their_growth_within_ten_minutes(check_at):
     assert check_at(5000, correctable=9000)[0] == OK
-    assert check_at(5060, correctable=9080, advisory=500)[0] == OK
-    assert "had 81 correctable errors" in check_at(5120, correctable=9081, advisory=500)[1]
-    assert check_at(5700, correctable=9081, advisory=500)[0] == OK
+    assert check_at(5060, correctable=9020, advisory=500)[0] == OK  # 2 per minute at 8 GT/s x4
+    assert "had 21 correctable errors" in check_at(5120, correctable=9021, advisory=500)[1]
+    assert check_at(5700, correctable=9021, advisory=500)[0] == OK
 
 
 def test_counter_that_was_reset_or_has_wrapped_raises_no_alarm(check_at, host):
@@ -128,3 +128,16 @@ def firmware_report(severity):
 def test_errors_that_the_firmware_reports_count(check_at):
     assert "had 90 correctable errors" in check_at(1500, *[firmware_report("corrected")] * 90, every_s=5)[1]
     assert "from 3 fatal errors" in check_at(1500, *[(*firmware_report("fatal"), RECOVERED)] * 3)[1]
+
+
+def test_the_setting_replaces_the_limit_of_the_link(check_at, host):
+    assert check_at(1500, *[CORRECTED] * 30, every_s=5)[0] == WARNING
+    (host / "holdfast.conf").write_text("HOLDFAST_UNSTABLE_CORRECTABLE=8\n")
+    assert check_at(1500, *[CORRECTED] * 80, every_s=5)[0] == OK
+    assert check_at(1500, *[CORRECTED] * 81, every_s=5)[0] == WARNING
+
+
+def test_the_reports_of_a_card_and_of_its_port_are_not_added_up(check_at):
+    at_port = tuple(line.replace(f"nvme {DRIVE}", f"pcieport {PORT}") for line in CORRECTED)
+    assert check_at(1500, *[CORRECTED, at_port] * 20, every_s=5)[0] == OK
+    assert "had 21 correctable errors" in check_at(1500, *[CORRECTED, at_port] * 21, every_s=5)[1]

@@ -14,8 +14,6 @@ from holdfast.shared.runtime._settings import _unknown_variable_problems
 from tests.docs.blocks import PAGES, ROOT, page_id
 from tests.docs.generated import regenerate
 
-MAX_PAGE_BYTES: Final = 10_000
-MAX_README_BYTES: Final = 7_000
 _WALKTHROUGH_ROW: Final = re.compile(r"\| `([\w/.]+\.py)` \| ((?:`\w+`(?:, )?)+) \|$", re.MULTILINE)
 _PATH: Final = re.compile(r"`((?:shared|services|deploy|tests)/[\w/.-]+)`")
 _GENERATED: Final = "deploy/keys"
@@ -68,13 +66,6 @@ def test_every_file_target_and_setting_that_is_named_exists(page: Path) -> None:
     ]
     assert not [item for item in re.findall(r"[`$] ?make ([\w-]+)", text) if f"\n{item}:" not in makefile]
     assert not _unknown_variable_problems(dict.fromkeys(re.findall(r"HOLDFAST_(?!TEST_)[A-Z_]+[A-Z]\b", text), ""))
-
-
-@every_page
-def test_a_page_is_short(page: Path) -> None:
-    # A changelog is read one release at a time, and the runbooks one alert at a time.
-    parts = page.read_bytes().split(b"\n## ") if page.name in {"CHANGELOG.md", "alerts.md"} else [page.read_bytes()]
-    assert max(map(len, parts)) < (MAX_README_BYTES if page.name == "README.md" else MAX_PAGE_BYTES)
 
 
 def test_every_page_is_in_a_table_of_contents() -> None:

@@ -66,14 +66,14 @@ def test_pciehp_is_not_unbound_from_an_idle_vfio_card_and_is_not_bound_for_one(t
     assert obstacle(tree) == ""  # its VM may be resetting it
 
 
-@pytest.mark.parametrize(("number", "has_service", "stays"), [(0, True, True), (1, True, False), (0, False, False)])
-def test_slots_with_the_same_number_stay_with_the_kernel(tree, number, has_service, stays) -> None:
+@pytest.mark.parametrize("number", [0, 5])
+def test_slots_with_the_same_number_are_protected(tree, number) -> None:
     other = Address.parse("00:1c.0")
     tree.add(other, make_config_space(reg.DeviceType.ROOT_PORT, bus=(9, 9), slot=HOTPLUG).to_bytes())
-    tree.set_register(other, SLOT_CAPABILITIES, HOTPLUG + (number << reg.SLOT_NUMBER_SHIFT), 4)
-    if has_service:
-        tree.add_service(other, PCIEHP)
-    assert ("same slot number" in obstacle(tree)) is stays
+    tree.add_service(other, PCIEHP)
+    for port in (ROOT, other):
+        tree.set_register(port, SLOT_CAPABILITIES, HOTPLUG + (number << reg.SLOT_NUMBER_SHIFT), 4)
+    assert obstacle(tree) == ""
 
 
 @pytest.mark.parametrize(("has_hest", "parameter"), [(True, "pcie_ports=native"), (False, "")])

@@ -61,7 +61,6 @@ def _find_slot_obstacle(files: PciSysfs, recoveries: RecoveryMonitor, slot: Func
         card_obstacles = (_find_card_obstacle(files, function) for function in topology.descendants(slot.address))
         return (
             _find_lockdown_obstacle(files, slot)
-            or _find_shared_number(files, slot, topology)
             or recoveries.find_detection_obstacle(topology.path_to_root(slot.address))
             or next(filter(None, card_obstacles), "")
             or (_find_unbind_obstacle(files, slot, topology) if _is_pciehp_bound(files, slot.address) else "")
@@ -74,15 +73,6 @@ def _find_lockdown_obstacle(files: PciSysfs, slot: Function) -> str:
     capabilities = slot.slot_capabilities or 0
     reason = next((why for needed, why in _LOCKDOWN_REASONS.items() if capabilities & needed == needed), "")
     return reason if reason and is_locked_down(files.root) else ""
-
-
-def _find_shared_number(files: PciSysfs, slot: Function, topology: Topology) -> str:
-    """Linux names such slots 5, 5-1 and so on, in the order in which pciehp is bound (drivers/pci/slot.c)."""
-    others = (port for port in topology if port.slot_number == slot.slot_number and port.hotplug_capable)
-    for other in others:
-        if other.address != slot.address and PortService.HOTPLUG in available_services(files, other.address):
-            return f"{other.address} has the same slot number, so their names in /sys/bus/pci/slots could be swapped"
-    return ""
 
 
 def _find_unbind_obstacle(files: PciSysfs, slot: Function, topology: Topology) -> str:

@@ -1,4 +1,4 @@
-"""Root ports whose links really go down. QEMU's own links always stay up."""
+"""Root ports and switch downstream ports whose links really go down. QEMU's own links always stay up."""
 
 from collections.abc import Collection, Iterator
 from pathlib import Path
@@ -11,7 +11,7 @@ MODULES: Final = Path(__file__).parent / "modules"
 _CONTROL: Final = "/sys/module/link_ports/parameters/control"
 _PCIEHP: Final = "/sys/bus/pci_express/drivers/pciehp"
 _ROM_BYTES: Final = 1 << 20  # the smallest window of a port; Linux puts the card at its start
-_FIRST_ROM_DEVICE: Final = 0x10
+_FIRST_ROM_DEVICE: Final = 0x14
 
 # Described at the top of modules/link_ports.c.
 Action = Literal["pull", "yank", "seat", "swap", "button", "drop", "dpc", "edr", "ghes", "unblock", "restore"]
@@ -39,12 +39,13 @@ def create_roms(directory: Path, count: int) -> Iterator[str]:
 
 
 class LinkPorts:
-    """Root ports on the guest's bus 0 that are controlled by the module `link_ports`."""
+    """Ports that are controlled by the module `link_ports`. A port must be listed after those above it."""
 
     def __init__(self, guest: Guest, kernel: Kernel, *ports: str, **features: Collection[str]) -> None:
         """Load the module; `enumerate` makes it take effect. Raises UnavailableError, BuildError.
 
-        `features`: the ports with `in_band` presence, presence `pins`, a `power` controller, or a `button`.
+        `features`: the ports with `in_band` presence, presence `pins`, a `power` controller, a `button`, or
+        `ghes` in place of DPC, and those that are `empty`.
         """
         self._guest, self._ports = guest, ports
         # pciehp would wait 2 s at each port for a Command Completed that the module hides.
@@ -54,20 +55,22 @@ class LinkPorts:
         load_modules(guest, kernel, " ".join(("link_ports", f"devices={devices}", *masks)))
 
     def enumerate(self) -> None:
-        """Remove the ports with their cards and rescan the bus."""
-        removals = "; ".join(f"echo 1 > /sys/bus/pci/devices/{port}/remove" for port in self._ports)
+        """Remove the root ports with everything below them, and rescan the bus."""
+        roots = dict.fromkeys(map(self._find_root_port, self._ports))
+        removals = "; ".join(f"echo 1 > /sys/bus/pci/devices/{port}/remove" for port in roots)
         self._guest.run(f"{removals}; echo 1 > /sys/bus/pci/rescan")
 
-    def read_all_ones(self) -> None:
+    def read_all_ones(self, *ports: str) -> None:
         """Make MMIO reads that no card claims return all ones, by a ROM under each port's window. See `create_roms`.
 
-        QEMU puts the region that was mapped last on top, so each window is mapped again after its ROM.
+        QEMU puts the region that was mapped last on top, so the root port's window is mapped again after each ROM.
         """
         self._guest.run(
             " && ".join(
                 f"setpci -s 00:{_FIRST_ROM_DEVICE + number:x}.0 COMMAND=0 BASE_ADDRESS_3=0 "
-                f"BASE_ADDRESS_2=$(setpci -s {port} MEMORY_BASE)0000 COMMAND=2 -s {port} COMMAND=2:2"
-                for number, port in enumerate(self._ports)
+                f"BASE_ADDRESS_2=$(setpci -s {port} MEMORY_BASE)0000 COMMAND=2 "
+                f"-s {self._find_root_port(port)} COMMAND=2:2"
+                for number, port in enumerate(ports)
             )
         )
 
@@ -85,7 +88,13 @@ class LinkPorts:
         microseconds = int(times[_device(port)])
         return None if microseconds < 0 else microseconds / 1e6
 
+    def _find_root_port(self, port: str) -> str:
+        if port.startswith("0000:00:"):
+            return port
+        return Path(self._guest.run(f"readlink -f /sys/bus/pci/devices/{port}")).parts[4]
+
 
 def _device(port: str) -> str:
-    """Return the device number of an address, in hex."""
-    return port.rpartition(":")[2].partition(".")[0]
+    """Return the module's name for a port: its bus and device number, in hex."""
+    _, bus, device = port.partition(".")[0].split(":")
+    return f"{int(bus + device, 16):02x}"

@@ -11,11 +11,10 @@ from .packages import UnavailableError
 from .server.bed import boot_server_bed
 from .server.checks.restarts import check_restarts
 from .server.checks.same import check_same
-from .server.layout import SLOT_COUNT, Slot
+from .server.layout import BAY_A21, NIC, PROTECTED_PORTS, SLOW
 from .server.mirror import MOUNT_POINT
 
 pytestmark = pytest.mark.timeout(1200)
-NIC = Slot.NIC
 
 
 @pytest.fixture(scope="module")
@@ -45,8 +44,8 @@ def report(holdfast, slot):
     return holdfast.port_reports().get(slot.port, "")
 
 
-def test_eight_slots_are_protected_and_a_nic_keeps_its_name(server, holdfast):
-    assert len(holdfast.protected_slots()) == SLOT_COUNT
+def test_the_slots_are_protected_and_a_nic_keeps_its_name(server, holdfast):
+    assert holdfast.protected_slots() >= set(PROTECTED_PORTS)
     reload_driver(server)
     assert interface(server) == "ens3"
 
@@ -111,7 +110,7 @@ def test_with_read_only_udev_rules_network_slots_stay_with_pciehp(server):
     server.stop_holdfast()
     server.guest.run("mkdir -p /run/udev/rules.d; mount -t tmpfs -o ro none /run/udev/rules.d")
     try:
-        holdfast = server.start_holdfast(Slot.MIRROR_A.port)
+        holdfast = server.start_holdfast(BAY_A21.port)
         assert "could be renamed" in report(holdfast, NIC)
         assert NIC.port in server.guest.pciehp_ports()
     finally:
@@ -128,7 +127,7 @@ def test_with_a_read_only_run_directory_all_slots_return_to_pciehp(server, holdf
         server.guest.eventually(lambda: "watchdog cannot be armed" in report(holdfast, NIC), "the report")
     finally:
         server.guest.run("umount -l /run/holdfast")
-    holdfast.wait_for_slots(*slots)
+    holdfast.wait_for_slots(*PROTECTED_PORTS)
 
 
 @pytest.mark.long_guest
@@ -144,11 +143,11 @@ def test_p8_a_card_is_removed_while_the_fabric_is_frozen(server, holdfast):
 @pytest.mark.long_guest
 def test_a_card_that_its_driver_switches_off_is_kept(server, holdfast):
     """The kernel never clears the flag that makes pciehp ignore the port, so this test comes last."""
-    slot, parameters = Slot.SLOW, "/sys/module/own_power/parameters"
+    slot, parameters = SLOW, "/sys/module/own_power/parameters"
     device = server.guest.inode(slot.function)
-    server.guest.run(f"echo {slot.value} > {parameters}/off; {server.links.command('pull', slot.port)}")
+    server.guest.run(f"echo {slot.bus:x} > {parameters}/off; {server.links.command('pull', slot.port)}")
     time.sleep(5)
-    server.guest.run(f"{server.links.command('seat', slot.port)}; sleep 0.5; echo {slot.value} > {parameters}/on")
+    server.guest.run(f"{server.links.command('seat', slot.port)}; sleep 0.5; echo {slot.bus:x} > {parameters}/on")
     server.guest.eventually(lambda: slot.port in server.guest.pciehp_ports(), "the return of the slot")
     assert server.guest.inode(slot.function) == device
     assert "switches the card off" in report(holdfast, slot)

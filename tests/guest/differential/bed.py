@@ -86,7 +86,7 @@ class DifferentialBed:
         set_parameters(guest, "link_ports", max_ready_wait_ms=4000)  # as with nvme's timeouts
         guest.run(f"echo {_VFIO_ID} > /sys/bus/pci/drivers/vfio-pci/new_id")
         links.enumerate()
-        links.read_all_ones()
+        links.read_all_ones(*(slot.port for slot in SLOTS))
         guest.start(f"exec {sys.executable} -I -S {in_guest.__file__} {ADDRESS} {_REQUEST_PORT} 2> /run/slots.log")
         guest.run("until [ -e /run/slots.ready ]; do sleep 0.2; done")
         port = guest.forward_port(_REQUEST_PORT)

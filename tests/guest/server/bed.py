@@ -12,24 +12,24 @@ from tests.guest import fork_server
 from tests.guest.guest import Guest, boot_guest, retry_set_up
 from tests.guest.holdfast import GUEST_SERVICES, Holdfast, precompile, services_for_mode
 from tests.guest.kernels import Kernel
-from tests.guest.links import Action, LinkPorts, load_modules, set_parameters
+from tests.guest.links import Action, LinkPorts, load_modules
 
 from . import guest_nats
+from .hardware import PARAMETERS, set_up_server
 from .inventory import Inventory
-from .layout import DISKS, ROOT_PORTS, Slot, create_devices
+from .layout import NIC, PAIR, PROTECTED_PORTS, SLOTS, SWITCH_B, Slot, create_devices, delete_disks
 from .mirror import MOUNT_POINT, Mirror
 from .programs import load_kexec_kernel, start_udevd
 
 LEDGER: Final = f"{MOUNT_POINT}/holdfast/fabric.ledger"
 SERVICES: Final = services_for_mode(Mode.PROTECT)
-# The serial console is slow enough to change timings, hence the log level. A soft lockup leaves its stack there.
-_PARAMETERS: Final = "loglevel=2 softlockup_panic=1 net.ifnames=1 pci=pcie_bus_perf"
-_MODULES: Final = ("max_payload", "reset_delay", "own_power", "plain_nvme", "slow_card detected_ms=1000", "no_handlers")
+# A soft lockup leaves its stack on the console.
+_PARAMETERS: Final = f"{PARAMETERS} softlockup_panic=1 net.ifnames=1 pci=pcie_bus_perf"
 _EMPTY_S: Final = 2.0  # for the end of a removal, so that seating the card is a hot-add and not a swap
 
 
 class ServerBed:
-    """A booted server. `guest` is its shell, `links` controls its root ports, and `holdfast` is set while that runs."""
+    """A booted server. `guest` is its shell, `links` controls its ports, and `holdfast` is set while that runs."""
 
     links: LinkPorts
 
@@ -47,12 +47,9 @@ class ServerBed:
     def _set_up(self) -> None:
         fork_server.prepare(self.guest)  # its imports run meanwhile
         start_udevd(self.guest)
-        load_modules(self.guest, self.kernel, *_MODULES)
-        self.links = LinkPorts(self.guest, self.kernel, *ROOT_PORTS)
-        set_parameters(self.guest, "link_ports", native_dpc=True)  # the better Linux: pciehp waits for DPC
-        self.links.enumerate()
-        self.wait_until_settled()
-        self.reseat(*Slot)  # a rescan does not set payload sizes as a boot does, but pciehp does
+        load_modules(self.guest, self.kernel, "max_payload", "own_power")
+        self.links = set_up_server(self.guest, self.kernel)
+        self.reseat(NIC, PAIR, SWITCH_B)  # a rescan does not set payload sizes as a boot does, but pciehp does
 
     def inventory(self) -> Inventory:
         return Inventory(self.guest)
@@ -60,24 +57,27 @@ class ServerBed:
     def wait_until_settled(self) -> None:
         """Wait until every card is set up and the NIC is up; while Holdfast runs, also until all slots are protected."""
 
-        def read_if_complete() -> Inventory | None:
+        def is_complete() -> bool:
             inventory = self.inventory()
-            return inventory if all(map(inventory.is_complete, Slot)) else None
+            return all(map(inventory.is_complete, SLOTS)) and inventory.is_named()
 
-        inventory = self.guest.eventually(read_if_complete, "all cards with their drivers and names")
+        self.guest.eventually(is_complete, "all cards with their drivers and names")
         self.set_nic(up=True)
         if self.holdfast is not None:
-            self.holdfast.wait_for_slots(*inventory.hotplug_ports())
+            self.holdfast.wait_for_slots(*PROTECTED_PORTS)
 
     def set_nic(self, *, up: bool) -> None:
-        """Bring the interface of the card in Slot.NIC up or down."""
-        name = self.inventory().functions[Slot.NIC.function].interface
-        self.guest.run(f"/run/busybox ifconfig {name} {'10.0.3.15 netmask 255.255.255.0 up' if up else 'down'}")
+        """Bring the interface of the NIC up or down."""
+        name = self.inventory().functions[NIC.function].interface
+        state = f"10.0.{NIC.bus}.15 netmask 255.255.255.0 up" if up else "down"
+        self.guest.run(f"/run/busybox ifconfig {name} {state}")
 
     def pull(self, *slots: Slot, action: Action = "pull") -> None:
         """Pull cards, and wait until the kernel has removed them."""
         self.links.act(action, *(slot.port for slot in slots))
-        self.guest.eventually(lambda: not self.inventory().below(*slots), f"the removal of {slots}")
+        self.guest.eventually(
+            lambda: not self.inventory().below(*slots), f"the removal of {', '.join(map(str, slots))}"
+        )
 
     def seat(self, *slots: Slot) -> None:
         """Seat cards that were pulled, and wait until the server has settled."""
@@ -103,7 +103,7 @@ class ServerBed:
             self.guest, self._nats, Mode.PROTECT, "server", self._log_directory, timeouts={}, guest_settings=settings
         )
         self.holdfast.start_together(*SERVICES)
-        self.holdfast.wait_for_slots(*(slots or self.inventory().hotplug_ports()))
+        self.holdfast.wait_for_slots(*(slots or PROTECTED_PORTS))
         return self.holdfast
 
     def stop_holdfast(self) -> None:
@@ -182,5 +182,5 @@ def boot_server_bed(kernel: Kernel, directory: Path) -> Iterator[ServerBed]:
             finally:
                 bed.close()
     finally:
-        for name in (*DISKS, "initramfs"):
-            (directory / name).unlink(missing_ok=True)
+        delete_disks(directory)
+        (directory / "initramfs").unlink(missing_ok=True)

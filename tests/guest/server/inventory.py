@@ -6,7 +6,7 @@ from typing import Final
 
 from tests.guest.guest import Guest
 
-from .layout import FUNCTION_COUNTS, SLOTS_WITH_DISK, SLOTS_WITH_INTERFACE, Slot
+from .layout import Slot
 
 _LIST_SYSFS: Final = (
     "cd /sys/bus/pci/devices; "
@@ -42,7 +42,7 @@ class Inventory:
                 _add_entry(function, names, int(inode))
 
     def below(self, *slots: Slot) -> list[Function]:
-        """Return the functions below root ports."""
+        """Return the functions below slots."""
         return [item for item in self.functions.values() if any(slot.contains(item.address) for slot in slots)]
 
     def hotplug_ports(self) -> set[str]:
@@ -50,17 +50,22 @@ class Inventory:
         return {item.address for item in self.functions.values() if item.is_hotplug_port}
 
     def disk(self, slot: Slot) -> str:
-        """Return the device node of the drive below a root port."""
+        """Return the device node of the drive in a slot, or of the first drive below it."""
         return next(f"/dev/{item.disk}" for item in self.below(slot) if item.disk)
 
     def is_complete(self, slot: Slot) -> bool:
-        """Return whether all functions of a card have their drivers, disks and interfaces, as named by udev."""
-        functions = self.below(slot)
+        """Return whether all functions of a card have their drivers, disks and interfaces."""
+        functions = [item for item in self.below(slot) if item.address in slot.endpoints and item.binding is not None]
         return (
-            sum(item.binding is not None for item in functions) == FUNCTION_COUNTS[slot]
-            and any(item.disk for item in functions) == (slot in SLOTS_WITH_DISK)
-            and any((item.interface or "").startswith("en") for item in functions) == (slot in SLOTS_WITH_INTERFACE)
+            len(functions) == len(slot.endpoints)
+            and all(item.disk for item in functions) == slot.has_disk
+            and any(item.interface for item in functions) == slot.has_interface
         )
+
+    def is_named(self) -> bool:
+        """Return whether udev has renamed the interfaces of all cards in slots."""
+        in_slots = (item for item in self.functions.values() if not item.address.startswith("0000:00:"))
+        return all(item.interface.startswith("en") for item in in_slots if item.interface)
 
 
 def _add_entry(function: Function, names: list[str], inode: int) -> None:
@@ -76,7 +81,7 @@ def _add_entry(function: Function, names: list[str], inode: int) -> None:
 
 
 def read_configuration(guest: Guest, *slots: Slot) -> dict[str, str]:
-    """Return the interface names, payload sizes, bus numbers and windows at and below root ports.
+    """Return the interface names, payload sizes, bus numbers and windows at and below slots.
 
     A key is the function's address and the property, such as "0000:03:00.0 name".
     """

@@ -6,7 +6,7 @@ from typing import Final
 
 from tests.guest.links import Action
 from tests.guest.server.bed import ServerBed
-from tests.guest.server.layout import Slot
+from tests.guest.server.layout import BAY_A21
 from tests.guest.server.load import WriteResult, writing
 from tests.guest.server.mirror import DATA_FILE
 
@@ -14,7 +14,7 @@ from .row import Row, compare_times
 
 _MARGIN_S: Final = 1.0
 _ACTIONS: Final[dict[Action, str]] = {"pull": "without DPC", "yank": "with DPC"}
-_SLOT: Final = Slot.MIRROR_B
+_SLOT: Final = BAY_A21  # the member that has DPC
 
 
 def check_mirror(bed: ServerBed, runs: int = 1) -> Iterator[Row]:

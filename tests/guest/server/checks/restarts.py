@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from tests.guest.server.bed import LEDGER, ServerBed
-from tests.guest.server.layout import FUNCTION_COUNTS, SLOT_COUNT, Slot
+from tests.guest.server.layout import BAY_A21, BAY_B0, SLOTS
 from tests.guest.server.load import resetting, writing
 from tests.guest.server.mirror import DATA_FILE
 
@@ -13,7 +13,8 @@ from .row import Row
 
 RESTARTS: Final = 20
 _BASELINE_S: Final = 20.0
-_FUNCTION_COUNT: Final = sum(FUNCTION_COUNTS.values())
+_ENDPOINTS: Final = frozenset(function for slot in SLOTS for function in slot.endpoints)
+_PORTS: Final = frozenset(slot.port for slot in SLOTS)
 
 
 class _Losses(NamedTuple):
@@ -51,13 +52,13 @@ def check_restarts(bed: ServerBed, runs: int = 1, restarts: int = RESTARTS) -> I
 def _measure_losses(bed: ServerBed, action: Callable[[], None]) -> _Losses:
     before = bed.inventory()
     with (
-        writing(bed.guest, DATA_FILE, before.disk(Slot.SWITCH)) as writes,
-        resetting(bed.guest, Slot.MIRROR_B.function) as resets,
+        writing(bed.guest, DATA_FILE, before.disk(BAY_B0)) as writes,
+        resetting(bed.guest, BAY_A21.function) as resets,
     ):
         action()
-    kept = {function.binding for function in bed.inventory().below(*Slot)}
+    kept = {function.binding for function in bed.inventory().below(*SLOTS)}
     return _Losses(
-        devices=sum(function.binding not in kept for function in before.below(*Slot)),
+        devices=sum(function.binding not in kept for function in before.below(*SLOTS)),
         io_errors=sum(result.errors for result in writes) + (not bed.mirror.is_complete()),
         refused_resets=resets["refused"],
         resets=resets.total(),
@@ -93,10 +94,10 @@ def _compare_boots(bed: ServerBed, runs: int, *, kexec: bool) -> Row:
 
 def _boot_and_find_losses(bed: ServerBed, *, kexec: bool) -> list[str]:
     found = bed.reboot(kexec=kexec)
-    functions, slots = len(found.below(*Slot)), len(found.hotplug_ports())
+    functions, slots = len(_ENDPOINTS & found.functions.keys()), len(_PORTS & found.hotplug_ports())
     conditions = {
-        f"{functions} of {_FUNCTION_COUNT} functions": functions == _FUNCTION_COUNT,
-        f"{slots} of {SLOT_COUNT} slots": slots == SLOT_COUNT,
+        f"{functions} of {len(_ENDPOINTS)} functions": functions == len(_ENDPOINTS),
+        f"{slots} of {len(_PORTS)} slots": slots == len(_PORTS),
         "mirror degraded": bed.mirror.is_complete(),
     }
     return [loss for loss, is_intact in conditions.items() if not is_intact]

@@ -6,11 +6,12 @@ from typing import Final, NamedTuple
 from tests.guest.holdfast import Holdfast
 from tests.guest.server.bed import ServerBed
 from tests.guest.server.inventory import read_configuration
-from tests.guest.server.layout import SLOTS_WITH_INTERFACE, Slot
+from tests.guest.server.layout import NIC, PAIR, SWITCH_B, Slot
 
 from .row import Row
 
-_NIC: Final = Slot.NIC.function
+_NIC: Final = NIC.function
+_SLOTS_WITH_INTERFACE: Final = (NIC, PAIR)
 _SWAP_S: Final = 0.3
 _SHOWN_DIFFERENCES: Final = 3
 
@@ -32,26 +33,26 @@ def _hold(bed: ServerBed) -> None:
 
 
 def _reload_driver(bed: ServerBed) -> None:
-    for function in bed.inventory().below(*SLOTS_WITH_INTERFACE):
+    for function in bed.inventory().below(*_SLOTS_WITH_INTERFACE):
         if function.interface:
             _rebind(bed, function.address)
 
 
 def _swap(bed: ServerBed) -> None:
-    pull, seat = (bed.links.command(action, Slot.NIC.port) for action in ("pull", "seat"))
-    _wait_for_rebind(bed, Slot.NIC, lambda: bed.guest.run(f"{pull} && sleep {_SWAP_S} && {seat}"))
+    pull, seat = (bed.links.command(action, NIC.port) for action in ("pull", "seat"))
+    _wait_for_rebind(bed, NIC, lambda: bed.guest.run(f"{pull} && sleep {_SWAP_S} && {seat}"))
 
 
 def _fail_recovery(bed: ServerBed) -> None:
     if bed.holdfast is not None:
-        _wait_for_rebind(bed, Slot.PAIR, lambda: bed.links.act("dpc", Slot.PAIR.port))
+        _wait_for_rebind(bed, PAIR, lambda: bed.links.act(PAIR.error, PAIR.port))
         return
     # Linux has no second stage, so the baseline is what an operator would do.
-    failure = f"{Slot.PAIR.port}: AER: device recovery failed"
+    failure = f"{PAIR.port}: AER: device recovery failed"
     earlier = bed.guest.dmesg().count(failure)
-    bed.links.act("dpc", Slot.PAIR.port)
+    bed.links.act(PAIR.error, PAIR.port)
     bed.guest.eventually(lambda: bed.guest.dmesg().count(failure) > earlier, "the failure of the recovery")
-    bed.reseat(Slot.PAIR)
+    bed.reseat(PAIR)
 
 
 class _Operation(NamedTuple):
@@ -62,13 +63,13 @@ class _Operation(NamedTuple):
 
 # A wrong name or size lasts until the card is enumerated again, so the operations that change least come first.
 _OPERATIONS: Final = (
-    _Operation("`reset`", (Slot.NIC,), _reset),
-    _Operation("`hold --drivers unbind`", (Slot.NIC,), _hold),
-    _Operation("a failed recovery and the second stage", (Slot.PAIR,), _fail_recovery),
-    _Operation("a driver reload", SLOTS_WITH_INTERFACE, _reload_driver),
-    _Operation("a hot-add", (Slot.NIC,), lambda bed: bed.reseat(Slot.NIC)),
-    _Operation("a swap", (Slot.NIC,), _swap),
-    _Operation("a hot-add of a switch", (Slot.SWITCH,), lambda bed: bed.reseat(Slot.SWITCH)),
+    _Operation("`reset`", (NIC,), _reset),
+    _Operation("`hold --drivers unbind`", (NIC,), _hold),
+    _Operation("a failed recovery and the second stage", (PAIR,), _fail_recovery),
+    _Operation("a driver reload", _SLOTS_WITH_INTERFACE, _reload_driver),
+    _Operation("a hot-add", (NIC,), lambda bed: bed.reseat(NIC)),
+    _Operation("a swap", (NIC,), _swap),
+    _Operation("a hot-add of a switch", (SWITCH_B,), lambda bed: bed.reseat(SWITCH_B)),
 )
 
 
@@ -81,7 +82,7 @@ def check_same(bed: ServerBed, runs: int = 1) -> Iterator[Row]:
             results = [_run(bed, operation) for _ in range(runs)]
             found = next((result for result in results if result != expected), expected)
             yield _compare(f"names and resources after {operation.name}", expected, found)
-    bed.reseat(*SLOTS_WITH_INTERFACE)  # later sections must not inherit a difference
+    bed.reseat(*_SLOTS_WITH_INTERFACE, SWITCH_B)  # later sections must not inherit a difference
 
 
 def _run(bed: ServerBed, operation: _Operation) -> dict[str, str]:
@@ -95,7 +96,7 @@ def _compare(check: str, expected: Mapping[str, str], found: Mapping[str, str]) 
     if not different:
         names = [value for key, value in expected.items() if key.endswith(" name")]
         sizes = sorted({value for key, value in expected.items() if key.endswith(" MPS")})
-        return Row(check, f"{', '.join(names)}; MPS {', '.join(sizes)}", "the same", "the same", met=True)
+        return Row(check, ", ".join((*names, f"MPS {' and '.join(sizes)}")), "the same", "the same", met=True)
 
     def describe(values: Mapping[str, str]) -> str:
         shown = [f"{key.removeprefix('0000:')} {values.get(key, 'absent')}" for key in different[:_SHOWN_DIFFERENCES]]

@@ -10,7 +10,7 @@ import psutil
 from tests.guest.guest import Guest
 from tests.guest.holdfast import GUEST_SERVICES, Holdfast
 from tests.guest.server.bed import ServerBed
-from tests.guest.server.layout import SLOT_COUNT
+from tests.guest.server.layout import PROTECTED_PORTS
 
 from .row import Row
 
@@ -22,12 +22,12 @@ _TICKS_PER_S: Final = 100  # USER_HZ
 def check_slots(bed: ServerBed, runs: int = 3) -> Iterator[Row]:
     """Count the protected slots, and time `holdfast status`."""
     bed.stop_holdfast()
-    slots = bed.inventory().hotplug_ports()
+    slots = set(PROTECTED_PORTS)
     alone = f"{len(slots & bed.guest.pciehp_ports())} with pciehp"
     with bed.protected() as holdfast:
         replies = [_time_status(holdfast) for _ in range(runs)]
         count = len(slots & holdfast.protected_slots())
-        yield Row("occupied slots", alone, f"{count} protected", f"{SLOT_COUNT} protected", count == SLOT_COUNT)
+        yield Row("slots that can be protected", alone, f"{count} protected", "all", count == len(slots))
         slowest_s, code = max(seconds for seconds, _ in replies), max(code for _, code in replies)
         result = f"{slowest_s:.1f} s" + (f", exit code {code}" if code else "")
         yield Row(

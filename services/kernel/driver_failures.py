@@ -92,6 +92,7 @@ class DriverFailures:
         blamed = [function for function, verdict in verdicts if verdict is Verdict.FAILED]
         added = recovery.added.intersection(recovery.functions) if recovery.result is Verdict.FAILED else ()
         unknown = dict.fromkeys(filter(self._kernel.binding_id, added), "it was added during a recovery that failed")
+        unknown |= {function: why for function, why in recovery.doubts.items() if self._kernel.binding_id(function)}
         failed = []
         for function in blamed:
             binding = self._kernel.binding_id(function)

@@ -37,8 +37,11 @@ class KernelEventType(StrEnum):
     # The log
     CONTAINED = "contained"
     UNCORRECTABLE_LOGGED = "reported"  # the kernel starts to recover from this error
+    RECORD_SEVERITY = "record_severity"  # GHES: that of a firmware record, or of its next section
+    RECORD_DEVICE = "record_device"  # GHES: the function of that section
     FIRMWARE_ERROR_STATUS = "firmware_status"  # GHES: the unmasked errors of a function
-    FIRMWARE_ERROR_SEVERITY = "firmware_severity"  # GHES: which errors are fatal; the recovery starts next
+    FIRMWARE_ERROR_FORWARDED = "firmware_severity"  # GHES: they are uncorrectable; the recovery starts next
+    DRIVER_GAVE_UP = "gave_up"  # when the kernel notified it of a failed recovery; the text is its name
     NO_CALLBACK = "no_callback"  # a recovery has found no driver that it could notify
     LINK_RESET = "link_reset"
     RECOVERED = "recovered"
@@ -109,16 +112,21 @@ _TYPE_BY_LOG_OUTCOME: Final[Mapping[KernelOutcome, KernelEventType]] = {
     KernelOutcome.NO_LINK: KernelEventType.SLOT_CHANGED,
 }
 _TYPE_BY_LOG_EVENT: Final[Mapping[type, KernelEventType]] = {
+    logged.ForwardedError: KernelEventType.FIRMWARE_ERROR_FORWARDED,
     logged.NoCallback: KernelEventType.NO_CALLBACK,
     logged.FunctionFound: KernelEventType.FUNCTION_FOUND,
     logged.ButtonPressed: KernelEventType.BUTTON_PRESSED,
     logged.PowerFault: KernelEventType.POWER_FAULT,
 }
 _REMOVAL_OUTCOMES: Final = frozenset({KernelOutcome.LINK_DOWN, KernelOutcome.CARD_NOT_PRESENT})
-# linux drivers/pci/pcie/aer.c, pci_print_aer. It logs the severity register only for an uncorrectable error.
-_FIRMWARE_ERROR_PATTERN: Final = re.compile(
-    r"\S+ (?P<function>[0-9a-f:.]+): (AER: )?aer_(uncor_severity: 0x(?P<severity>[0-9a-f]{8})"
-    r"|(uncor_)?status: 0x(?P<status>[0-9a-f]{8}), aer_(uncor_)?mask: 0x(?P<mask>[0-9a-f]{8}))"
+# linux drivers/firmware/efi/cper.c
+_RECORD_FIELD_PATTERN: Final = re.compile(
+    r"(event severity|Error \d+, type): (?P<severity>\w+)|device_id: (?P<function>[0-9a-f:.]+)"
+)
+# Since Linux 6.18 a failed recovery ends with pci_channel_io_perm_failure, at which this driver stops its adapter.
+_GAVE_UP_PATTERN: Final = re.compile(r"(?P<driver>mpt3sas)_cm\d+: PCI error: detected callback, state\(3\)")
+_ADVISORY_EVENT_TYPES: Final = frozenset(
+    {KernelEventType.FIRMWARE_ERROR_STATUS, KernelEventType.FIRMWARE_ERROR_FORWARDED}
 )
 _KMSG_RECORD_PATTERN: Final = re.compile(r"(?P<priority>\d+),(?P<sequence>\d+),(?P<microseconds>\d+)[^;]*;(?P<text>.*)")
 _LEVELS_PER_FACILITY: Final = 8
@@ -151,7 +159,7 @@ def parse_log_record(record: LogRecord) -> KernelEvent | None:
     if (event := parse_log_line(record.text)) is None:
         return None
     # Linux 7.3 logs an Advisory Non-Fatal Error like a non-fatal one, but as a warning. It runs no recovery for it.
-    is_nonfatal = event.severity is Severity.NONFATAL or event.kind is KernelEventType.FIRMWARE_ERROR_SEVERITY
+    is_nonfatal = event.severity is Severity.NONFATAL or event.kind in _ADVISORY_EVENT_TYPES
     if is_nonfatal and record.priority == _WARNING_LEVEL:
         return None
     return msgspec.structs.replace(event, sequence=record.sequence, kernel_time_s=record.time_s)
@@ -160,13 +168,14 @@ def parse_log_record(record: LogRecord) -> KernelEvent | None:
 def parse_log_line(line: str) -> KernelEvent | None:
     """Translate a kernel log line. Return None if it is not relevant."""
     text = line.partition(": ")[2]
-    if (match := _FIRMWARE_ERROR_PATTERN.match(line)) and (function := parse_address_or_none(match["function"])):
-        if match["severity"]:
-            kind, bits = KernelEventType.FIRMWARE_ERROR_SEVERITY, int(match["severity"], 16)
-        else:
-            kind, bits = KernelEventType.FIRMWARE_ERROR_STATUS, int(match["status"], 16) & ~int(match["mask"], 16)
-        return KernelEvent(kind=kind, address=function, text=text, status_register=bits)
+    if match := _GAVE_UP_PATTERN.match(line):
+        return KernelEvent(kind=KernelEventType.DRIVER_GAVE_UP, text=match["driver"])
     match event := parse_line(line):
+        case logged.FirmwareField():
+            return _parse_record_field(event.text)
+        case logged.ForwardedStatus() if not event.is_false_alarm:
+            bits = event.status & ~event.mask
+            return KernelEvent(kind=KernelEventType.FIRMWARE_ERROR_STATUS, address=event.function, status_register=bits)
         case logged.ErrorHeading() if event.severity is not Severity.CORRECTABLE:
             return KernelEvent(
                 kind=KernelEventType.UNCORRECTABLE_LOGGED, address=event.function, text=text, severity=event.severity
@@ -192,6 +201,15 @@ def parse_log_line(line: str) -> KernelEvent | None:
             kind, removes_card = _TYPE_BY_LOG_OUTCOME[outcome], outcome in _REMOVAL_OUTCOMES
             return KernelEvent(kind=kind, address=event.function, text=text, removes_card=removes_card)
     return None
+
+
+def _parse_record_field(text: str) -> KernelEvent | None:
+    if (field := _RECORD_FIELD_PATTERN.fullmatch(text)) is None:
+        return None
+    if field["severity"]:
+        return KernelEvent(kind=KernelEventType.RECORD_SEVERITY, text=field["severity"])
+    function = parse_address_or_none(field["function"])
+    return None if function is None else KernelEvent(kind=KernelEventType.RECORD_DEVICE, address=function)
 
 
 # --- The tracepoint ---

@@ -52,7 +52,9 @@ class RecoveryFollower:
     """The recoveries of one host's kernel, and their results. No method blocks or waits for another service."""
 
     def __init__(self, kernel: HostKernel) -> None:
-        self.on_change: Callable[[KernelRecovery], object] = lambda _: None  # called for a start or an end
+        self.on_change: Callable[[KernelRecovery], object] = lambda _: (
+            None
+        )  # at its start and end, and once it is settled
         self.channel_changes: deque[KernelRecovery] = deque()  # each start and end, until the actor has recorded it
         self._kernel = kernel
         self._changed: dict[int, KernelRecovery] = {}  # by sequence number, since the checkpoint was stored
@@ -87,7 +89,7 @@ class RecoveryFollower:
         """Return the channel state of a function at the start or at the end of a recovery."""
         if recovery.is_running:
             return ChannelState.FROZEN
-        if recovery.result is Verdict.KEPT:
+        if recovery.result is Verdict.KEPT and recovery.verdicts.get(function) is not Verdict.FAILED:
             return ChannelState.NORMAL
         is_lost = self.failures.may_have_failed(function) or not self._kernel.has_function(function)
         return ChannelState.PERM_FAILURE if is_lost else ChannelState.NORMAL
@@ -95,12 +97,13 @@ class RecoveryFollower:
     def on_logged_event(self, event: KernelEvent) -> None:
         """Fold one event."""
         address, kernel = event.address, self._kernel
-        assert address is not None
-        if event.kind is KernelEventType.FUNCTION_FOUND and not self._is_superseded(event.at):
+        if address and event.kind is KernelEventType.FUNCTION_FOUND and not self._is_superseded(event.at):
             self.failures.on_function_found(address)
-        port = kernel.find_recovery_port(address) if event.kind in tracker.ERROR_EVENT_TYPES else address
+        port = kernel.find_recovery_port(address) if address and event.kind in tracker.ERROR_EVENT_TYPES else address
         endpoints = kernel.list_endpoints(port) if port and event.kind in tracker.SUBTREE_EVENT_TYPES else ()
-        self._set_state(tracker.apply_logged_event(self.state, event, Subtree(port, endpoints)))
+        drivers = {function: kernel.driver_name(function) for function in endpoints}
+        state = tracker.apply_logged_event(self.state, event, Subtree(port, endpoints, drivers))
+        self._set_state(state)
         self._is_dirty = True
 
     def on_log_gap(self, suspects: Collection[Address] | None) -> None:
@@ -147,12 +150,14 @@ class RecoveryFollower:
         return self.is_looking_back and stored_at is not None and logged_at is not None and logged_at < stored_at
 
     def _set_state(self, state: TrackerState) -> None:
-        was_running = {recovery.sequence: recovery.is_running for recovery in self.state.recoveries}
+        previous = {recovery.sequence: recovery for recovery in self.state.recoveries}
         self.state = state
         for recovery in state.recoveries:
-            if was_running.get(recovery.sequence) is recovery.is_running:
+            if (before := previous.get(recovery.sequence)) is not None and before.is_running is recovery.is_running:
+                if recovery.is_settled and not before.is_settled:
+                    self._changed[recovery.sequence] = recovery
                 continue
-            if not (recovery.is_running or self._is_superseded(recovery.ended_at)):
+            if not (recovery.is_running or recovery.is_skipped or self._is_superseded(recovery.ended_at)):
                 self.failures.on_recovery_ended(recovery)
             if self.is_looking_back and not recovery.is_running:
                 self.state = self.state.with_recovery(msgspec.structs.replace(recovery, is_published=True))

@@ -16,7 +16,7 @@ from holdfast.shared.protocol import Reason, Refused
 from holdfast.shared.protocol.events import ContainmentReleased, EventData, RecoveryClosed, RecoveryStarted
 from holdfast.shared.protocol.fabric import Mode, Opened, Priority
 from holdfast.shared.protocol.records import Verdict
-from holdfast.shared.protocol.requests import Cause
+from holdfast.shared.protocol.requests import UNKNOWN_CAUSE, Cause
 from holdfast.shared.runtime import OnOffSetting, wait_for_first, wall_clock
 from holdfast.shared.runtime.logs import RECOVERY_OBSERVED_LOG_EVENT
 from holdfast.shared.runtime.service import ServiceContext
@@ -27,7 +27,6 @@ from .recoveries import RecoveryFollower
 from .recovery_tracker import KernelRecovery
 from .second_stage import request_second_stage
 
-_UNKNOWN_CAUSE: Final = "unknown"
 _DEDUP_ID_BYTES: Final = 12
 _RECENT_S: Final = 2.0  # an older recovery may have run before the lease that covers its port now
 _POLL_S: Final = 0.25
@@ -44,6 +43,7 @@ class _Progress:
     sequence: int
     lease_id: str  # in its events
     is_resumed: bool  # an earlier process may have used that id for a lease
+    settled: asyncio.Event = field(default_factory=asyncio.Event)
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     first_reply: asyncio.Future[Opened | Refused | None] = field(default_factory=asyncio.Future)
 
@@ -74,26 +74,29 @@ class RecoveryReporter:
             self.on_change(recovery, is_resumed=True)
 
     def on_change(self, recovery: KernelRecovery, *, is_resumed: bool = False) -> None:
-        """Handle the start or the end of a recovery."""
+        """Handle the start or the end of a recovery, or the line that settles it."""
         last = self._last_sequence_by_port
         last[recovery.port] = max(recovery.sequence, last.get(recovery.port, 0))
-        if recovery.sequence not in self._progress_by_sequence:
+        progress = self._progress_by_sequence.get(recovery.sequence)
+        if progress is None:
             suffix = self._recoveries.make_id(recovery, "lease", LEASE_ID_SUFFIX_BYTES)
             progress = _Progress(recovery.sequence, make_lease_id(recovery.port, suffix), is_resumed)
             self._progress_by_sequence[recovery.sequence] = progress
             self._new.put_nowait(progress)
-            if not (is_resumed or recovery.is_published):
+        if recovery.is_settled and not progress.settled.is_set():
+            progress.settled.set()
+            if not (is_resumed or recovery.is_published or recovery.is_skipped):
                 self._context.log.info(
                     RECOVERY_OBSERVED_LOG_EVENT,
                     port=str(recovery.port),
                     lease=progress.lease_id,
-                    cause=recovery.cause or _UNKNOWN_CAUSE,
+                    cause=recovery.cause or UNKNOWN_CAUSE,
                     text=(recovery.text,),
                 )
             if recovery.containment is not None and not recovery.is_published:
                 self._publish(recovery, recovery.containment)
         if not recovery.is_running:
-            self._progress_by_sequence[recovery.sequence].ended.set()
+            progress.ended.set()
 
     async def run(self) -> None:
         """Report recoveries until cancelled."""
@@ -136,18 +139,16 @@ class RecoveryReporter:
         if isinstance(reply, Refused) and not (_is_temporary(reply) or _is_below(reply, recovery)):
             blocker = reply.lease
         inside = blocker.id if blocker is not None and (recovery.is_running or _is_recent(recovery)) else None
-        started = RecoveryStarted(functions=recovery.functions, holder=KERNEL_HOLDER_NAME, enclosing_lease=inside)
-        self._publish(recovery, started, progress.lease_id)
-        await progress.ended.wait()
+        await progress.settled.wait()  # the event has the cause, and readers count outages by it
         recovery = self._recoveries.state.find(progress.sequence) or recovery
-        if recovery.cause is Cause.DPC and recovery.result is Verdict.KEPT:
-            self._publish(recovery, ContainmentReleased(released="dpc"))
-        closed = RecoveryClosed(
-            verdicts={str(function): verdict for function, verdict in recovery.verdicts.items()},
-            duration_s=recovery.duration_s,
-            why=None if recovery.result else "its result is not in the kernel log",
-        )
-        self._publish(recovery, closed, progress.lease_id)
+        if not recovery.is_skipped:
+            started = RecoveryStarted(functions=recovery.functions, holder=KERNEL_HOLDER_NAME, enclosing_lease=inside)
+            self._publish(recovery, started, progress.lease_id)
+            await progress.ended.wait()
+            recovery = self._recoveries.state.find(progress.sequence) or recovery
+            if recovery.cause is Cause.DPC and recovery.result is Verdict.KEPT:
+                self._publish(recovery, ContainmentReleased(released="dpc"))
+            self._publish(recovery, _make_closed_event(recovery), progress.lease_id)
         while self._context.bus.statistics().events_pending:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
         self._recoveries.mark_done(progress.sequence, is_published=True)
@@ -157,7 +158,7 @@ class RecoveryReporter:
             data,
             recovery.port,
             lease=lease,
-            cause=lease and (recovery.cause or _UNKNOWN_CAUSE),
+            cause=lease and (recovery.cause or UNKNOWN_CAUSE),
             at=recovery.ended_at if isinstance(data, ContainmentReleased | RecoveryClosed) else recovery.started_at,
             dedup_id=self._recoveries.make_id(recovery, data.event_type, _DEDUP_ID_BYTES),
         )
@@ -171,10 +172,10 @@ class RecoveryReporter:
 
         def is_needed() -> bool:
             # Closing a lease makes the fabric read the port again, which must follow the last recovery of a series.
-            return self._needs_lease(progress) or self._is_last_at_port(recovery)
+            return self._needs_lease(progress) or (self._is_last_at_port(recovery) and not recovery.is_skipped)
 
         while is_needed():
-            cause = recovery.cause or _UNKNOWN_CAUSE
+            cause = (recovery.cause if recovery.is_settled else None) or UNKNOWN_CAUSE
             command = self._leases.make_open_command(recovery.port, Priority.RECOVERY, cause, lease_id)
             async with self._open_locks[recovery.port]:  # or a series would queue up while the fabric is down
                 if not is_needed():
@@ -227,6 +228,18 @@ class RecoveryReporter:
             await asyncio.sleep(duration_s)
         else:
             await wait_for_first(progress.ended.wait(), timeout_s=duration_s)
+
+
+def _make_closed_event(recovery: KernelRecovery) -> RecoveryClosed:
+    why = next(iter(recovery.doubts.values()), None)
+    if recovery.is_skipped:
+        why = "the recovery of a port above has included it"
+    elif recovery.result is None:
+        why = "its result is not in the kernel log"
+    elif recovery.result is Verdict.FAILED and not (why or recovery.was_reset or recovery.cause is None):
+        why = "the kernel has given up, and has reset nothing"
+    verdicts = {str(function): verdict for function, verdict in recovery.verdicts.items()}
+    return RecoveryClosed(verdicts=verdicts, duration_s=recovery.duration_s, why=why)
 
 
 def _is_recent(recovery: KernelRecovery) -> bool:

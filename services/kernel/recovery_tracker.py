@@ -4,7 +4,10 @@ A recovery (linux drivers/pci/pcie/err.c, pcie_do_recovery) has one result for a
 that runs it logs the error first and the result last, so the fold is the same however late the log is read.
 
 The kernel never rate-limits a containment, a fatal error or a result. Since Linux 6.16 it rate-limits non-fatal errors,
-so a result counts even if its start was not logged.
+so a reset or a result counts even if its start was not logged.
+
+Not every logged error has a recovery. AER logs all sources of an interrupt first, and skips those whose status an
+earlier recovery has cleared. Since Linux 7.3 a firmware record without an error bit is only logged.
 """
 
 from collections.abc import Collection, Mapping
@@ -14,6 +17,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from holdfast.shared.kernel_log import FirmwareRecords, classify_firmware_error
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie.errors import Severity
 from holdfast.shared.protocol.events import ContainmentEntered
@@ -22,15 +26,17 @@ from holdfast.shared.protocol.requests import Cause
 
 from .event_data import make_containment_event
 from .events import KernelEvent, KernelEventType
+from .verdicts import RecoveryFacts, decide_function_result
 
 _CAUSES_WITH_RESET: Final = frozenset({Cause.DPC, Cause.AER_FATAL})
 _RESULT_BY_EVENT: Final = {KernelEventType.RECOVERED: Verdict.KEPT, KernelEventType.RECOVERY_FAILED: Verdict.FAILED}
 # These name the function that had the error. All other events name the port.
-ERROR_EVENT_TYPES: Final = frozenset({KernelEventType.UNCORRECTABLE_LOGGED, KernelEventType.FIRMWARE_ERROR_SEVERITY})
+ERROR_EVENT_TYPES: Final = frozenset({KernelEventType.UNCORRECTABLE_LOGGED, KernelEventType.FIRMWARE_ERROR_FORWARDED})
 # These need the endpoints below their port.
-SUBTREE_EVENT_TYPES: Final = frozenset(
-    {*ERROR_EVENT_TYPES, *_RESULT_BY_EVENT, KernelEventType.CONTAINED, KernelEventType.SLOT_CHANGED}
-)
+SUBTREE_EVENT_TYPES: Final = frozenset({
+    *ERROR_EVENT_TYPES, *_RESULT_BY_EVENT, KernelEventType.CONTAINED, KernelEventType.LINK_RESET,
+    KernelEventType.SLOT_CHANGED,
+})  # fmt: skip
 
 
 class KernelRecovery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -47,6 +53,8 @@ class KernelRecovery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     containment: ContainmentEntered | None = None
     is_port_known: bool = True  # otherwise its bus was gone when the log was read, and `port` is the source
     was_reset: bool = False
+    is_firmware_first: bool = False  # of a GHES record: a reset shows that the error was fatal
+    is_doubtful: bool = False  # the kernel may not run it; if it has ended, the kernel has not
     is_concurrent: bool = False  # with another at its port; the log does not show which result is whose
     may_have_ended: bool = False  # records were lost while it ran
     removed: frozenset[Address] = frozenset()  # by pciehp, while it ran
@@ -55,6 +63,7 @@ class KernelRecovery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     result: Verdict | None = None  # None while it runs, or if its result is not in the log
     duration_s: float | None = None  # None unless both its start and its result are in the log
     verdicts: Mapping[Address, Verdict] = {}
+    doubts: Mapping[Address, str] = {}  # for the functions without a verdict whose driver may have failed
     may_need_repair: bool = False  # it may have left the card unconfigured, and nothing has happened to it since
     is_published: bool = False
 
@@ -62,6 +71,17 @@ class KernelRecovery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     def is_running(self) -> bool:
         """Whether the log shows no end of it."""
         return self.ended_at is None
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether later records can change neither its cause nor the fact that it has run."""
+        may_be_fatal = self.is_firmware_first and not self.was_reset
+        return not (self.is_running and (self.is_doubtful or may_be_fatal))
+
+    @property
+    def is_skipped(self) -> bool:
+        """Whether the kernel has only logged its error."""
+        return self.is_doubtful and not self.is_running
 
     @property
     def is_done(self) -> bool:
@@ -75,7 +95,10 @@ class TrackerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     recoveries: tuple[KernelRecovery, ...] = ()
     unlogged_cause_by_port: Mapping[Address, Cause] = {}  # for a result that has no start of its own
     without_callback: frozenset[Address] = frozenset()  # functions, until the result of their recovery
+    stopped_drivers: frozenset[str] = frozenset()  # until the next result
     firmware_status_by_function: Mapping[Address, int] = {}
+    firmware_records: FirmwareRecords = FirmwareRecords()
+    record_severity: str = ""  # of the section that is being logged
 
     def find(self, sequence: int) -> KernelRecovery | None:
         """Return a recovery, unless it has been forgotten."""
@@ -96,46 +119,95 @@ class Subtree(NamedTuple):
 
     port: Address | None
     endpoints: tuple[Address, ...]
+    drivers: Mapping[Address, str | None] = {}  # of these endpoints
 
 
 def apply_logged_event(state: TrackerState, event: KernelEvent, subtree: Subtree) -> TrackerState:
     """Return the state after one event from the log."""
-    address = event.address
-    assert address is not None
     match event.kind:
-        case KernelEventType.CONTAINED | KernelEventType.UNCORRECTABLE_LOGGED | KernelEventType.FIRMWARE_ERROR_SEVERITY:
-            return _start_or_join(state, _make_recovery(event, subtree, _find_cause(state, event)), event)
+        case KernelEventType.CONTAINED:
+            return _start_or_join(state, _make_recovery(event, subtree, Cause.DPC))
+        case KernelEventType.UNCORRECTABLE_LOGGED:
+            return _start_or_join(state, _make_recovery(event, subtree, _cause_of(event.severity)))
+        case KernelEventType.FIRMWARE_ERROR_FORWARDED:
+            return _on_firmware_error(state, event, subtree)
+        case KernelEventType.LINK_RESET:
+            return _on_reset(state, event, subtree)
         case KernelEventType.RECOVERED | KernelEventType.RECOVERY_FAILED:
             return _end_with_result(state, event, subtree)
-        case KernelEventType.FIRMWARE_ERROR_STATUS:
-            return replace(state, firmware_status_by_function={address: event.status_register})
-        case KernelEventType.NO_CALLBACK:
-            return replace(state, without_callback=state.without_callback | {address})
-    return replace(state, recoveries=tuple(_note_event(recovery, event, subtree) for recovery in state.recoveries))
+    recoveries = tuple(_note_event(recovery, event, subtree) for recovery in state.recoveries)
+    return replace(_remember_for_later(state, event), recoveries=recoveries)
+
+
+def _remember_for_later(state: TrackerState, event: KernelEvent) -> TrackerState:
+    match event.kind, event.address:
+        case KernelEventType.RECORD_SEVERITY, _:
+            return replace(state, record_severity=event.text)
+        case KernelEventType.RECORD_DEVICE, Address() as function:
+            records = state.firmware_records.with_section(function, state.record_severity, event.kernel_time_s)
+            return replace(state, firmware_records=records)
+        case KernelEventType.FIRMWARE_ERROR_STATUS, Address() as function:
+            return replace(state, firmware_status_by_function={function: event.status_register})
+        case KernelEventType.NO_CALLBACK, Address() as function:
+            return replace(state, without_callback=state.without_callback | {function})
+        case KernelEventType.FUNCTION_FOUND, Address() as function:
+            return replace(state, without_callback=state.without_callback - {function})
+        case KernelEventType.DRIVER_GAVE_UP, _:
+            return replace(state, stopped_drivers=state.stopped_drivers | {event.text})
+    return state
 
 
 def apply_gap(state: TrackerState) -> TrackerState:
     """Return the state after records were lost."""
     return TrackerState(
-        recoveries=tuple(replace(recovery, may_have_ended=recovery.is_running) for recovery in state.recoveries)
+        recoveries=tuple(
+            replace(recovery, may_have_ended=True, is_doubtful=False) if recovery.is_running else recovery
+            for recovery in state.recoveries
+        )
     )
 
 
 def end_without_result(state: TrackerState, recovery: KernelRecovery, at: datetime) -> TrackerState:
-    """End a recovery that the kernel is no longer running, although the log has no result."""
+    """End a recovery that the kernel is not running, although the log has no result."""
+    if recovery.is_doubtful:
+        return state.with_recovery(replace(recovery, ended_at=at))
     verdicts = dict.fromkeys(recovery.removed.intersection(recovery.functions), Verdict.REMOVED)
     return _with_end(state, replace(recovery, ended_at=at, verdicts=verdicts))
 
 
-def _find_cause(state: TrackerState, event: KernelEvent) -> Cause | None:
-    if event.kind is KernelEventType.CONTAINED:
-        return Cause.DPC
-    is_fatal = event.severity is Severity.FATAL
-    if event.kind is KernelEventType.FIRMWARE_ERROR_SEVERITY:
-        if event.address is None or event.address not in state.firmware_status_by_function:
-            return None
-        is_fatal = bool(state.firmware_status_by_function[event.address] & event.status_register)
-    return Cause.AER_FATAL if is_fatal else Cause.AER_NONFATAL
+def _cause_of(severity: Severity | None) -> Cause:
+    return Cause.AER_FATAL if severity is Severity.FATAL else Cause.AER_NONFATAL
+
+
+def _on_firmware_error(state: TrackerState, event: KernelEvent, subtree: Subtree) -> TrackerState:
+    """Start the recovery for a GHES record. One worker runs these, so an earlier one that has not begun never will."""
+    assert event.address is not None
+    status = state.firmware_status_by_function.get(event.address)
+    records, record_severity = state.firmware_records.take_severity(event.address, event.kernel_time_s)
+    state = replace(state, firmware_records=records, firmware_status_by_function={})
+    if status is None:
+        return state
+    new = _make_recovery(event, subtree, _cause_of(classify_firmware_error(record_severity)))
+    for earlier in state.recoveries:
+        if earlier.is_running and earlier.is_firmware_first and earlier.is_doubtful:
+            state = end_without_result(state, earlier, new.started_at)
+    # A distribution may have the check for an empty status without the wording of Linux 7.3.
+    return _start_or_join(state, replace(new, is_firmware_first=True, is_doubtful=not status))
+
+
+def _on_reset(state: TrackerState, event: KernelEvent, subtree: Subtree) -> TrackerState:
+    """Note the reset in the recoveries of a port. Only a recovery logs one, so it starts one if none is running."""
+    assert event.address is not None
+    running = _list_candidates(state, event.address)
+    if not running:
+        cause, state = _take_unlogged_cause(state, event.address)
+        return _with_start(state, replace(_make_recovery(event, subtree, cause or Cause.AER_FATAL), was_reset=True), ())
+    for recovery in running:
+        if recovery is running[0] or recovery.port == event.address:
+            fatal = _cause_of(classify_firmware_error(None, was_reset=True))
+            cause = fatal if recovery.is_firmware_first else recovery.cause
+            state = state.with_recovery(replace(recovery, cause=cause, was_reset=True, is_doubtful=False))
+    return state
 
 
 def _make_recovery(event: KernelEvent, subtree: Subtree, cause: Cause | None) -> KernelRecovery:
@@ -160,74 +232,113 @@ def _list_running(state: TrackerState, port: Address) -> list[KernelRecovery]:
     return [recovery for recovery in state.recoveries if recovery.is_running and recovery.port == port]
 
 
-def _start_or_join(state: TrackerState, new: KernelRecovery, event: KernelEvent) -> TrackerState:
-    """Start a recovery, unless the one that runs at the port may be the only one for this error."""
+def _list_candidates(state: TrackerState, port: Address) -> list[KernelRecovery]:
+    """Return the recoveries that a line of a port may belong to. Linux 4.18 and 4.19 name the source instead."""
+    running = [recovery for recovery in state.recoveries if recovery.is_running]
+    own = [recovery for recovery in running if port in {recovery.port, recovery.source}]
+    return own or [recovery for recovery in running if not recovery.is_port_known]
+
+
+def _may_cover(upper: KernelRecovery, lower: KernelRecovery) -> bool:
+    """Return whether AER's recovery of one port may clear the error at a port below it."""
+    is_below = upper.port.domain == lower.port.domain and upper.port.bus < lower.port.bus
+    is_below = is_below and lower.is_port_known and {*lower.functions} <= {*upper.functions}
+    is_aer = Cause.DPC not in {upper.cause, lower.cause} and not (upper.is_doubtful or upper.may_have_ended)
+    return is_below and is_aer and (upper.was_reset or not lower.was_reset)
+
+
+def _start_or_join(state: TrackerState, new: KernelRecovery) -> TrackerState:
+    """Start a recovery, unless one that runs at or above the port may be the only one for this error."""
     for earlier in _list_running(state, new.port):
         is_same_thread = earlier.cause is new.cause is Cause.DPC  # a port has one DPC thread
-        if earlier.may_have_ended or (is_same_thread and not earlier.is_concurrent):
+        if earlier.may_have_ended or earlier.is_doubtful or (is_same_thread and not earlier.is_concurrent):
             state = end_without_result(state, earlier, new.started_at)
     running, is_error_of_port = _list_running(state, new.port), new.source == new.port and new.cause is not Cause.DPC
     if is_error_of_port and any(recovery.cause is Cause.DPC for recovery in running):
         return state  # the error that has triggered DPC
     # AER logs the errors of all functions first. It then recovers each one whose status is still set, which it does
     # not check for a fatal error of an endpoint.
-    is_certain = new.cause is Cause.DPC or (event.severity is Severity.FATAL and not is_error_of_port)
+    is_certain = new.cause is Cause.DPC or (new.cause is Cause.AER_FATAL and not is_error_of_port)
     is_joined = bool(running) and not is_certain
-    if new.cause is not None and (is_joined or new.cause is Cause.AER_NONFATAL):
-        state = replace(state, unlogged_cause_by_port={**state.unlogged_cause_by_port, new.port: new.cause})
+    is_joined |= any(_may_cover(upper, new) for upper in state.recoveries if upper.is_running)
+    if is_joined or new.cause is Cause.AER_NONFATAL:
+        state = _with_unlogged_cause(state, new)
     return state if is_joined else _with_start(state, new, running)
+
+
+def _with_unlogged_cause(state: TrackerState, recovery: KernelRecovery) -> TrackerState:
+    if recovery.cause is None:
+        return state
+    return replace(state, unlogged_cause_by_port={**state.unlogged_cause_by_port, recovery.port: recovery.cause})
+
+
+def _take_unlogged_cause(state: TrackerState, port: Address) -> tuple[Cause | None, TrackerState]:
+    causes = dict(state.unlogged_cause_by_port)
+    if causes.get(port) is Cause.AER_NONFATAL:  # only those are rate-limited, and so may repeat
+        return Cause.AER_NONFATAL, state
+    return causes.pop(port, None), replace(state, unlogged_cause_by_port=causes)
 
 
 def _with_start(state: TrackerState, new: KernelRecovery, running: Collection[KernelRecovery]) -> TrackerState:
     """Store a new recovery. Its result may be taken for that of one that is `running`, which so shares its reset."""
     for earlier in running:
         state = state.with_recovery(replace(earlier, is_concurrent=True, was_reset=earlier.was_reset or new.was_reset))
+    for lower in state.recoveries:
+        if lower.is_running and not lower.may_have_ended and _may_cover(new, lower):
+            state = state.with_recovery(replace(lower, is_doubtful=True))
     return state.with_recovery(replace(new, is_concurrent=bool(running)))
 
 
 def _end_with_result(state: TrackerState, event: KernelEvent, subtree: Subtree) -> TrackerState:
-    """End the oldest recovery of the port. Linux 4.18 and 4.19 name the source instead of the port."""
+    """End the oldest recovery of the port."""
     port, result = event.address, _RESULT_BY_EVENT[event.kind]
     assert port is not None
-    running = [recovery for recovery in state.recoveries if recovery.is_running]
-    candidates = (
-        *(recovery for recovery in running if port in {recovery.port, recovery.source}),
-        *(recovery for recovery in running if not recovery.is_port_known),
-    )
-    if candidates:
+    assert event.at is not None
+    if candidates := _list_candidates(state, port):
         recovery = replace(candidates[0], duration_s=round(event.kernel_time_s - candidates[0].started_s, 3))
         recovery = recovery if recovery.is_port_known else replace(recovery, port=port)
     else:
-        causes = dict(state.unlogged_cause_by_port)
-        recovery = _make_recovery(event, subtree, causes.get(port))
-        if recovery.cause is not Cause.AER_NONFATAL:  # only those are rate-limited, and so may repeat
-            causes.pop(port, None)
-            state = replace(state, unlogged_cause_by_port=causes)
+        cause, state = _take_unlogged_cause(state, port)
+        recovery = _make_recovery(event, subtree, cause)
     functions = sorted({*subtree.endpoints, *(recovery.functions if recovery.port == port else ())})
-    ended = replace(recovery, functions=tuple(functions), ended_at=event.at, result=result)
-    ended = replace(ended, verdicts=_decide_verdicts(ended, port, subtree.endpoints, state.without_callback))
-    return _with_end(replace(state, without_callback=state.without_callback.difference(functions)), ended)
+    ended = replace(recovery, functions=tuple(functions), ended_at=event.at, result=result, is_doubtful=False)
+    ended = _with_verdicts(ended, port, subtree, state)
+    for lower in state.recoveries:
+        if lower.is_running and lower.is_doubtful and _may_cover(ended, lower):
+            state = end_without_result(_with_unlogged_cause(state, lower), lower, event.at)
+    state = replace(state, without_callback=state.without_callback.difference(functions), stopped_drivers=frozenset())
+    return _with_end(state, ended)
 
 
-def _decide_verdicts(
-    ended: KernelRecovery, port: Address, present: Collection[Address], without_callback: Collection[Address]
-) -> dict[Address, Verdict]:
+def _with_verdicts(ended: KernelRecovery, port: Address, subtree: Subtree, state: TrackerState) -> KernelRecovery:
     assert ended.result is not None
-    # Without a callback a driver was not stopped, so only a reset harms it. It was not resumed either.
-    is_harmed = ended.result is Verdict.FAILED and ended.was_reset
-    verdicts = {
-        function: Verdict.REMOVED if function in ended.removed or function not in present else ended.result
-        for function in ended.functions
-        if is_harmed or function not in without_callback
-        if function in ended.removed or function not in ended.added
-    }
-    return verdicts or ({port: ended.result} if is_harmed else {})
+    facts = RecoveryFacts(
+        result=ended.result,
+        was_reset=ended.was_reset,
+        is_nonfatal=ended.cause is Cause.AER_NONFATAL,
+        lacks_callback=not state.without_callback.isdisjoint(ended.functions),
+        stopped_drivers=state.stopped_drivers,
+    )
+    verdicts: dict[Address, Verdict] = {}
+    doubts: dict[Address, str] = {}
+    for function in ended.functions:
+        if function in ended.removed or function not in subtree.endpoints:
+            verdicts[function] = Verdict.REMOVED
+        elif function not in ended.added:
+            has_callback = function not in state.without_callback
+            verdict, doubt = decide_function_result(facts, subtree.drivers.get(function), has_callback=has_callback)
+            verdicts |= {} if verdict is None else {function: verdict}
+            doubts |= {function: doubt} if doubt else {}
+    if not verdicts and ended.result is Verdict.FAILED and ended.was_reset:
+        verdicts[port] = Verdict.FAILED
+    return replace(ended, verdicts=verdicts, doubts=doubts)
 
 
 def _with_end(state: TrackerState, ended: KernelRecovery) -> TrackerState:
     """Store an ended recovery. It takes over the repair that an earlier one of the port may need."""
     # After a non-fatal error the kernel may give up without a reset, and the card is as it was.
-    may_be_unconfigured = ended.result is not Verdict.KEPT and (ended.was_reset or ended.cause is None)
+    has_failed = ended.result is not Verdict.KEPT or Verdict.FAILED in ended.verdicts.values()
+    may_be_unconfigured = has_failed and (ended.was_reset or ended.cause is None)
     is_pending = any(other.may_need_repair for other in state.recoveries if other.port == ended.port)
     others = (replace(item, may_need_repair=False) if item.port == ended.port else item for item in state.recoveries)
     ended = replace(ended, may_need_repair=may_be_unconfigured or is_pending)
@@ -243,5 +354,5 @@ def _note_event(recovery: KernelRecovery, event: KernelEvent, subtree: Subtree) 
         return recovery
     if event.removes_card:
         return replace(recovery, removed=recovery.removed.union(subtree.endpoints))
-    is_reset = event.kind is KernelEventType.LINK_RESET and event.address == recovery.port
-    return replace(recovery, was_reset=True) if is_reset else recovery
+    has_begun = event.kind is KernelEventType.NO_CALLBACK and event.address in recovery.functions
+    return replace(recovery, is_doubtful=False) if has_begun and recovery.is_firmware_first else recovery

@@ -102,6 +102,7 @@ class _HistoryFolder:
         self._removed_instances_by_port: dict[Address, list[DeviceRef]] = {}  # known only by their driver's name
         self._last_complaint_by_device: dict[DeviceRef, LogEvent] = {}  # failure messages that match no kind
         self._correctable_counts: Counter[tuple[DeviceRef, bool]] = Counter()  # of messages (True), and of reports
+        self._forwarded_statuses = tuple(logged.select_events(log.events, logged.ForwardedStatus, is_checked=True))
         self._reporters = {event.function for event in log.events if isinstance(event, AerReport)}
         self._ports_with_reports = {port for function in self._reporters for port in tree.path_to_root(function)}
 
@@ -116,6 +117,10 @@ class _HistoryFolder:
                 self._on_classified_line(event, device)
             case _ if is_correctable(event):
                 self._count_correctable_error(event, device)
+            case logged.ForwardedError():  # it follows the error bits, and without any it may be a false alarm
+                self._recoveries.add_error(event, device)
+            case logged.FirmwareReport() if self._is_false_alarm(event):
+                pass
             case _ if is_uncorrectable(event):
                 self._on_error(event, device)
             case _:
@@ -202,6 +207,12 @@ class _HistoryFolder:
         counts[device, receiver is not None] += 1 + self._dropped_count_by_key.pop(deduplication_key(event), 0)
         self.histories.correctable_count_by_device[device] = max(counts[device, True], counts[device, False])
 
+    def _is_false_alarm(self, report: logged.FirmwareReport) -> bool:
+        """Return whether the kernel has found no error in a firmware record, and so has left the device alone."""
+        statuses = (status for status in self._forwarded_statuses if status.function == report.function)
+        own = next((status for status in statuses if status.line > report.line), None)
+        return own is not None and own.is_false_alarm and follows_closely(report, own, _CRASH_WINDOW_S)
+
     def _on_error(self, event: LogEvent, device: DeviceRef) -> None:
         recovery = self._recoveries.add_error(event, device)
         if isinstance(event, logged.CallbackEvent) and event.step is DriverStep.SLOT_RESET:
@@ -227,15 +238,23 @@ class _HistoryFolder:
         devices = list(
             dict.fromkeys([*self._list_port_and_subtree(event.function, event), *recovery.instances, recovery.device])
         )
+        link_was_down = recovery.is_contained or recovery.was_reset or recovery.severity is Severity.FATAL
         if event.what is KernelOutcome.RECOVERED:
             signal = Signal.RECOVERY_SUCCEEDED
         else:
-            link_was_down = recovery.is_contained or recovery.was_reset or recovery.severity is Severity.FATAL
             may_still_work = (recovery.lacks_error_callbacks or recovery.events == [event]) and not link_was_down
             signal = Signal.RECOVERY_SKIPPED if may_still_work else Signal.RECOVERY_FAILED
         # The result says nothing about a function that hotplug has removed, and perhaps added again, meanwhile.
         affected = [device for device in devices if not self._was_removed_in(device, recovery)]
-        for outage in self._signal_devices(affected, Observation(signal, event, is_from_port_above=True)):
+        # Linux 5.7 to 5.10 and RHEL 8.3 and 8.4 report success even if they have reset a card behind its driver.
+        unaware = {step.function for step in logged.select_events(recovery.events, logged.NoCallback, driver=bool)}
+        harmed = unaware if link_was_down and signal is Signal.RECOVERY_SUCCEEDED else set()
+        outages = self._signal_devices(
+            [device for device in affected if device not in harmed], Observation(signal, event, is_from_port_above=True)
+        ) + self._signal_devices(
+            [device for device in affected if device in harmed], Observation(Signal.RECOVERY_FAILED, event)
+        )
+        for outage in outages:
             if outage.find_last(Signal.REMOVAL) is None:
                 outage.recovery = recovery
         if signal is Signal.RECOVERY_SUCCEEDED and recovery.events == [event]:

@@ -38,6 +38,7 @@ class Recovery(msgspec.Struct, eq=False):
     severity: Severity | None = None
     error_names: dict[str, None] = {}
     is_contained: bool = False
+    is_firmware_first: bool = False  # the firmware has reported the error (GHES)
     has_aer_line: bool = False  # a line that DPC does not log
     is_started: bool = False  # a line shows the recovery itself, and not only the error
     was_reset: bool = False

@@ -3,7 +3,7 @@
 import re
 from typing import Final
 
-from holdfast.shared.kernel_log import KernelDecision, KernelOutcome, LogEvent, logged
+from holdfast.shared.kernel_log import KernelDecision, KernelOutcome, LogEvent, classify_firmware_error, logged
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie.errors import Severity
 from holdfast.shared.pcie.registers import DpcReason
@@ -22,9 +22,8 @@ _MAX_CLOCK_JITTER_S: Final = 1.0
 _FIXED_FUNCTION_DRIVER_REGEX: Final = re.compile(
     r"nvme|nvidia|amdgpu|mlx|ixgbe|i40e|ig[bc]|e1000|bnxt|mpt|megaraid|[xe]hci"
 )
-_CORRECTABLE_SEVERITIES: Final = frozenset({Severity.CORRECTABLE, "corrected", "info"})
 _SEVERITY_BY_SOURCE: Final[dict[object, Severity]] = {
-    Severity.FATAL: Severity.FATAL, Severity.NONFATAL: Severity.NONFATAL, "recoverable": Severity.NONFATAL,
+    Severity.FATAL: Severity.FATAL, Severity.NONFATAL: Severity.NONFATAL,
     DpcReason.ERR_FATAL: Severity.FATAL, DpcReason.ERR_NONFATAL: Severity.NONFATAL,
 }  # fmt: skip
 _ERROR_EVENT_TYPES: Final = (logged.LoggedReport, logged.PartialReport, logged.ErrorMessage)
@@ -44,9 +43,15 @@ def _is_error_report(event: LogEvent) -> bool:
     return isinstance(event, _ERROR_EVENT_TYPES)
 
 
+def _read_severity(event: LogEvent) -> Severity | None:
+    if isinstance(event, logged.FirmwareReport):
+        return classify_firmware_error(event.severity)
+    return getattr(event, "severity", None)
+
+
 def is_correctable(event: LogEvent) -> bool:
     """Return whether the event reports a correctable PCIe error."""
-    return _is_error_report(event) and getattr(event, "severity", None) in _CORRECTABLE_SEVERITIES
+    return _is_error_report(event) and _read_severity(event) is Severity.CORRECTABLE
 
 
 def is_uncorrectable(event: LogEvent) -> bool:
@@ -56,7 +61,7 @@ def is_uncorrectable(event: LogEvent) -> bool:
 
 def severity_of(event: LogEvent) -> Severity | None:
     """Return the severity of the uncorrectable error that an event reports, or None if it gives none."""
-    source = event.reason if isinstance(event, logged.ContainmentEvent) else getattr(event, "severity", None)
+    source = event.reason if isinstance(event, logged.ContainmentEvent) else _read_severity(event)
     return _SEVERITY_BY_SOURCE.get(source)
 
 
@@ -85,11 +90,14 @@ class RecoveryTracker:
             recovery.error_names[f"on a {PTM_REQUEST}"] = None
         recovery.is_contained |= isinstance(event, logged.ContainmentEvent)
         recovery.is_contained |= ContextLineKind.CONTAINED in getattr(event, "kinds", ())
-        recovery.has_aer_line |= isinstance(event, logged.ErrorMessage | logged.FirmwareReport)
+        recovery.is_firmware_first |= isinstance(event, logged.FirmwareReport | logged.ForwardedError)
+        recovery.has_aer_line |= recovery.is_firmware_first or isinstance(event, logged.ErrorMessage)
         recovery.has_aer_line |= getattr(event, "what", None) is KernelOutcome.SLOT_RESET
-        recovery.is_started |= not _is_error_report(event)
+        recovery.is_started |= not (_is_error_report(event) or isinstance(event, logged.ForwardedError))
         recovery.lacks_error_callbacks |= isinstance(event, logged.NoCallback)
         recovery.was_reset |= isinstance(event, KernelDecision)
+        if recovery.is_firmware_first and not recovery.is_contained:
+            recovery.severity = classify_firmware_error(None, was_reset=recovery.was_reset) or recovery.severity
         if isinstance(device, str):
             recovery.instances[device] = None
         return recovery

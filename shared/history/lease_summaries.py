@@ -12,7 +12,7 @@ from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import events
 from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.protocol.records import Step, Verdict
-from holdfast.shared.protocol.requests import Cause
+from holdfast.shared.protocol.requests import UNKNOWN_CAUSE, Cause
 
 from .event_table import EventRow, build_error_row, build_lease_row, count_error, is_error
 from .lease_log import LeaseFootprint, add_related_events, is_lease_finished
@@ -177,6 +177,7 @@ class RecentActivity:
             lease: summary
             for lease, summary in summaries.items()
             if summary.milestones or summary.outcome or summary.cause != Cause.SLOT_OPERATION
+            if not is_unused_kernel_lease(self._events_by_lease[lease])
         }
 
     def build_event_rows(self) -> dict[str, EventRow]:
@@ -192,6 +193,11 @@ class RecentActivity:
             if id(event.data) not in handled:
                 rows[f"{event.service}-{event.seq}-{event.at.timestamp()}"] = build_error_row(event)
         return rows
+
+
+def is_unused_kernel_lease(lease_events: Sequence[Event]) -> bool:
+    """Return whether a lease was opened for an error from which the kernel has not begun to recover."""
+    return all(event.what.startswith("lease.") and event.cause == UNKNOWN_CAUSE for event in lease_events)
 
 
 def summarize_lease(lease: str, lease_events: list[Event], related_events: list[Event]) -> LeaseSummary:
@@ -216,7 +222,7 @@ def summarize_lease(lease: str, lease_events: list[Event], related_events: list[
     return LeaseSummary(
         lease=lease,
         port=lease_events[0].port,
-        cause=next((event.cause for event in lease_events if event.cause), ""),
+        cause=_find_cause(lease_events),
         requested_by=next(
             (start.holder for event in lease_events if (start := event.read(events.RecoveryStarted)) and start.holder),
             None,
@@ -231,6 +237,12 @@ def summarize_lease(lease: str, lease_events: list[Event], related_events: list[
         link_down=link_down,
         event_count=len(related_events),
     )
+
+
+def _find_cause(lease_events: Sequence[Event]) -> str:
+    """Prefer the cause of the recovery. The lease for a firmware-first error is opened before its severity is known."""
+    starts = (event for event in lease_events if event.what is EventType.RECOVERY_STARTED)
+    return next((event.cause for event in (*starts, *lease_events) if event.cause), "")
 
 
 def _changes_nothing(event: Event) -> bool:

@@ -15,7 +15,7 @@ from holdfast.shared.protocol.requests import Cause, SlotState
 
 from .event_table import build_error_row, build_lease_row, is_error
 from .lease_log import ACTIVITY_BY_START_EVENT, LeaseFootprint, add_related_events, is_lease_finished
-from .lease_summaries import LeaseSummary, summarize_lease
+from .lease_summaries import LeaseSummary, is_unused_kernel_lease, summarize_lease
 from .outage import OUTAGE_EVENT_TYPES, find_final_verdicts
 from .text import describe_cause, format_event
 
@@ -129,6 +129,8 @@ def _is_always_shown(event: Event) -> bool:
 def _build_operation_row(lease: str, own: list[Event], related: list[Event]) -> HistoryRow | None:
     """Return the row of a lease; None for a slot operation that has changed nothing."""
     if all(event.what is EventType.DEVICE_KEPT for event in own):  # hotplug repeats that after its restart
+        return None
+    if is_unused_kernel_lease(own):
         return None
     summary = summarize_lease(lease, own, related)
     change = next((data for event in own if (data := event.read(events.SlotChanged))), None)

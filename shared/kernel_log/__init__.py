@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from holdfast.shared.lazy import make_lazy_getattr
 
 from . import logged
+from ._firmware import FirmwareRecords, classify_firmware_error
 from ._line_parser import LineClassifier, LineParser, parse_line
 from ._log_line import PCI_CORE_PREFIXES, LogLine, parse_logged_address, split_timestamp
 from .logged import KernelDecision, KernelOutcome, LogEvent, find_event, select_events
@@ -52,6 +53,7 @@ __all__ = [
     "HEADLESS_LINE_REASON",
     "PCI_CORE_PREFIXES",
     "Boot",
+    "FirmwareRecords",
     "KernelDecision",
     "KernelLog",
     "KernelOutcome",
@@ -60,6 +62,7 @@ __all__ = [
     "LogError",
     "LogEvent",
     "LogLine",
+    "classify_firmware_error",
     "find_event",
     "has_pager_cuts",
     "logged",

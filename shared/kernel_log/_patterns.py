@@ -87,7 +87,9 @@ def _parse_pciehp_outcome(text: str) -> KernelOutcome | None:
 _PARSER_BY_FIELD_NAME: Final[dict[str, Callable[[str], Any]]] = {
     **dict.fromkeys(("status", "mask", "value", "first", "last"), _parse_hex),
     "bit": int,
-    **dict.fromkeys(("left", "hotplug", "is_multiple", "is_flit_mode"), bool),  # true if the group matched
+    **dict.fromkeys(
+        ("left", "hotplug", "is_multiple", "is_flit_mode", "is_checked"), bool
+    ),  # true if the group matched
     "function": _parse_function,
     "header": lambda text: tuple(map(_parse_hex, text.split())),
     "severity": lambda text: next(severity for words, severity in _SEVERITY_BY_WORD if words in text),
@@ -140,6 +142,10 @@ _ERROR_STATUS_REGEX: Final = (
     r"(?:AER: )?\s*device \[[0-9a-f]{4}:[0-9a-f]{4}\]"
     r" error status/mask=(?P<status>[0-9a-f]{8})/(?P<mask>[0-9a-f]{8})"
 )
+_FORWARDED_STATUS_REGEX: Final = (
+    r"(?:AER: )?aer_(?P<is_checked>uncor_)?status: 0x(?P<status>[0-9a-f]{8}), "
+    r"aer_(?:uncor_)?mask: 0x(?P<mask>[0-9a-f]{8})"
+)
 _FUNCTION_FOUND_REGEX: Final = r"\[[0-9a-f]{4}:[0-9a-f]{4}\] type [0-9a-f]{2} class 0x[0-9a-f]{6}.*"
 _MLX5_ERROR_DETECTED_REGEX: Final = (
     r".*mlx5_pci_err_detected.*(?:Enter, pci channel state = \d|(?P<left>Exit), result = (?P<vote>\d),.*)"
@@ -188,6 +194,15 @@ _MESSAGE_PATTERNS: Final = (
         r"DPC: rp_pio_status: 0x(?P<status>[0-9a-f]{8}), rp_pio_mask: "
         r"0x(?P<mask>[0-9a-f]{8})",
         logged.RootPortError,
+    ),
+    # linux drivers/pci/pcie/aer.c, pci_print_aer. It logs the severity register only for an uncorrectable error.
+    MessagePattern("aer_status: ", _FORWARDED_STATUS_REGEX, logged.ForwardedStatus, marker_is_ambiguous=True),
+    MessagePattern("aer_uncor_status: ", _FORWARDED_STATUS_REGEX, logged.ForwardedStatus, marker_is_ambiguous=True),
+    MessagePattern(
+        "aer_uncor_severity: ",
+        r"(?:AER: )?aer_uncor_severity: 0x[0-9a-f]{8}",
+        logged.ForwardedError,
+        marker_is_ambiguous=True,
     ),
     MessagePattern("EDR: EDR event", r"EDR: EDR event received", logged.FirmwareEvent),
     MessagePattern("EDR: Reported", rf"EDR: Reported EDR dev: {ADDRESS_REGEX}", logged.FirmwareEvent),
@@ -283,7 +298,8 @@ _MESSAGE_PATTERNS: Final = (
     ),
     MessagePattern(
         "has been reset",
-        r"(?:AER: )?(?:Root|Downstream) Port (?:link )?has been reset.*",
+        # The second wording is that until Linux 5.6, and the third that for a function without a port.
+        r"(?:AER: )?(?:(?:Root|Downstream) Port (?:link )?|downstream link |(?<=AER: ))has been reset.*",
         KernelDecision,
         {"what": KernelOutcome.SLOT_RESET},
         marker_is_ambiguous=True,

@@ -220,6 +220,23 @@ class FirmwareReport(LogEvent, frozen=True):
     lines: tuple[int, ...] = ()
 
 
+class ForwardedStatus(FunctionEvent, frozen=True):
+    """The AER status in a firmware record, as the kernel takes it up. `is_checked`: in the wording of Linux 7.3."""
+
+    status: int
+    mask: int
+    is_checked: bool = False
+
+    @property
+    def is_false_alarm(self) -> bool:
+        """Whether the kernel starts no recovery, because no error bit is set. Before Linux 7.3 it starts one anyway."""
+        return self.is_checked and not self.status & ~self.mask
+
+
+class ForwardedError(FunctionEvent, frozen=True):
+    """The kernel has taken up an uncorrectable error from a firmware record, which may not be in the log."""
+
+
 class LinkLost(FunctionEvent, frozen=True):
     """A host bridge's own interrupt reported that the link below a root port went down."""
 

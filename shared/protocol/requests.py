@@ -29,6 +29,9 @@ class Cause(StrEnum):
     SECOND_STAGE = "second_stage"  # the kernel's own recovery failed and left functions unconfigured
 
 
+UNKNOWN_CAUSE: Final = "unknown"  # of a kernel recovery whose cause is not in the log, or not yet
+
+
 class ResetMethod(StrEnum):
     """A reset method. They are tried in this order, which is the kernel's."""
 

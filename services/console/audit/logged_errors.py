@@ -12,12 +12,21 @@ from holdfast.shared.evaluator.stability import (
     SAME_OUTAGE_S,
     ErrorKind,
 )
-from holdfast.shared.kernel_log import KernelDecision, KernelLog, KernelOutcome, LogEvent, logged
+from holdfast.shared.kernel_log import (
+    FirmwareRecords,
+    KernelDecision,
+    KernelLog,
+    KernelOutcome,
+    LogEvent,
+    classify_firmware_error,
+    logged,
+)
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie.errors import Severity
-from holdfast.shared.pcie.registers import UNCORRECTABLE_FATAL_DEFAULT, DpcReason
+from holdfast.shared.pcie.registers import DpcReason
 
 _INJECTION_MARK: Final = "aer_inject"
+_MAX_RECOVERY_S: Final = 90.0  # from an error to its reset, which is logged after a wait of up to 60 s for the device
 
 
 class _Outage(NamedTuple):
@@ -30,7 +39,9 @@ def count_logged_errors(
     log: KernelLog, now_s: float, period_s: float, find_port: Callable[[Address], Address]
 ) -> dict[Address, Counter[ErrorKind]]:
     """Return the errors of the log's last boot by port. `now_s` is on its clock, and `find_port` gives a card's port."""
-    counter = _LogCounter(find_port)
+    counter = _LogCounter(
+        find_port, has_forwarded_errors=logged.find_event(log.events, logged.ForwardedError) is not None
+    )
     corrected = defaultdict[type, Counter[Address]](Counter)  # the kernel may log the firmware's report once more
     for event in log.events:
         is_in_period = event.at is not None and 0 <= now_s - event.at <= max(period_s, CORRECTABLE_PERIOD_S)
@@ -58,22 +69,22 @@ def _find_correctable_source(event: LogEvent) -> Address | None:
     return None
 
 
-def _is_fatal(report: logged.FirmwareReport) -> bool:
-    return report.severity == "fatal" or bool((report.uncorrectable or 0) & UNCORRECTABLE_FATAL_DEFAULT)
-
-
 class _LogCounter:
     """Follows each outage until its card is back, and only then counts it."""
 
-    def __init__(self, find_port: Callable[[Address], Address]) -> None:
+    def __init__(self, find_port: Callable[[Address], Address], *, has_forwarded_errors: bool) -> None:
         self.counts: defaultdict[Address, Counter[ErrorKind]] = defaultdict(Counter)
         self.injected_at_s = -inf
         self._find_port = find_port
         self._outages: dict[Address, _Outage] = {}
         self._recovered_at_s: dict[Address, float] = {}
+        self._firmware_error_at_s: dict[Address, float] = {}  # by port
+        self._records = FirmwareRecords()
+        self._has_forwarded_errors = has_forwarded_errors  # they show in which order the kernel handled the records
 
     def add(self, event: LogEvent, at_s: float) -> None:
         """Follow one event."""
+        self._follow_firmware_error(event, at_s)
         match event:
             case logged.ContainmentEvent():
                 kind = None if event.reason is DpcReason.SOFTWARE else ErrorKind.CONTAINMENT
@@ -83,8 +94,6 @@ class _LogCounter:
                 self._begin(self._find_port(source), ErrorKind.FATAL, source, at_s)
             case logged.LoggedReport(severity=Severity.FATAL) | logged.PartialReport(severity=Severity.FATAL):
                 self._begin(self._find_port(event.function), ErrorKind.FATAL, event.function, at_s)
-            case logged.FirmwareReport(function=Address() as source, is_from_previous_boot=False) if _is_fatal(event):
-                self._begin(self._find_port(source), ErrorKind.FATAL, source, at_s)
             case KernelDecision(what=KernelOutcome.LINK_DOWN):
                 if at_s - self._recovered_at_s.get(event.function, -inf) <= SAME_OUTAGE_S:
                     self._outages[event.function] = _Outage(None, event.function, at_s)  # it has been counted
@@ -99,6 +108,27 @@ class _LogCounter:
                 else:  # the log has no serial numbers, so it may be a new card
                     self._outages.pop(port, None)
                     self.counts.pop(port, None)
+
+    def _follow_firmware_error(self, event: LogEvent, at_s: float) -> None:
+        """Begin an outage as soon as a record or a reset shows that an error from the firmware is fatal."""
+        match event:
+            case logged.FirmwareReport(function=Address() as source, is_from_previous_boot=False):
+                self._records = self._records.with_section(source, event.severity, at_s)
+                self._firmware_error_at_s[port := self._find_port(source)] = at_s
+                severity = None if self._has_forwarded_errors else classify_firmware_error(event.severity)
+            case logged.ForwardedError():
+                self._records, word = self._records.take_severity(event.function, at_s)
+                port, severity = self._find_port(event.function), classify_firmware_error(word)
+                self._firmware_error_at_s[port] = at_s
+                if port in self._outages and at_s - self._outages[port].at_s > MAX_LINK_DROP_S:
+                    del self._outages[port]  # a false alarm, which the recovery from this error must not count
+            case KernelDecision(what=KernelOutcome.SLOT_RESET | KernelOutcome.RESET_FAILED, function=port):
+                is_firmware_first = at_s - self._firmware_error_at_s.get(port, -inf) <= _MAX_RECOVERY_S
+                severity = classify_firmware_error(None, was_reset=is_firmware_first)
+            case _:
+                return
+        if severity is Severity.FATAL:
+            self._begin(port, ErrorKind.FATAL, port, at_s)
 
     def _begin(self, port: Address, kind: ErrorKind | None, source: Address, at_s: float) -> None:
         """Begin an outage, unless this is a later sign of one that has begun."""

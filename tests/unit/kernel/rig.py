@@ -57,12 +57,13 @@ class ScriptedLinux(LinuxHost):
 class KernelRig:
     """A host with two slots, without the hotplug, aer and dpc services."""
 
-    def __init__(self, root, **settings_fields):
+    def __init__(self, root, topology="", **settings_fields):
         self.root = root
         self.loop = loop = asyncio.get_running_loop()
         self.server = MemoryServer()
         self.settings = Settings(hosts=("lab",), run_dir=root / "run", **settings_fields)
-        self.host = SimulatedHost(loop, slot(1) + slot(2), self.server, self.settings, random.Random(0))  # noqa: S311
+        topology = topology or slot(1) + slot(2)
+        self.host = SimulatedHost(loop, topology, self.server, self.settings, random.Random(0))  # noqa: S311
         self.bus = MemoryBus(self.server, {"instance": "test", "hosts": "lab"})
         self.session = Session(self.bus, BusTarget("memory", "lab"))
         self.fabric = FabricReader(self.bus, "lab")

@@ -13,6 +13,7 @@ GAP = "records were lost"
 DPC = f"pcieport {PORT}: DPC: containment event, status:0x1f05 source:0x0100"
 RECOVERED, FAILED = (f"pcieport {PORT}: AER: device recovery {result}" for result in ("successful", "failed"))
 NO_CALLBACK = f"pci {SECOND}: AER: can't recover (no error_detected callback)"
+RESET = f"pcieport {PORT}: AER: Root Port link has been reset (0)"
 LINK_DOWN = f"pcieport {PORT}: pciehp: Slot(1): Link Down"
 FOUND = f"pci {CARD}: [8086:10d3] type 00 class 0x020000"
 
@@ -57,8 +58,8 @@ HISTORIES = {
     ),
     "a result without a start": ([FAILED], [(None, "failed", None)]),
     "a result in a gap": ([error(), GAP, DPC, RECOVERED], [("aer_fatal", None, None), ("dpc", "kept", 1)]),
-    "firmware first, fatal": ([*firmware_error(0x00062030), FAILED], [("aer_fatal", "failed", 1)]),
-    "firmware first, non-fatal": ([*firmware_error(0x00022030), RECOVERED], [("aer_nonfatal", "kept", 1)]),
+    "firmware first, fatal": ([*firmware_error(0x00022030), RESET, FAILED], [("aer_fatal", "failed", 2)]),
+    "firmware first, non-fatal": ([*firmware_error(0x00062030), RECOVERED], [("aer_nonfatal", "kept", 1)]),
     "correctable": ([f"e1000e {CARD}: PCIe Bus Error: severity=Correctable, type=Physical Layer, (Receiver ID)"], []),
     "Linux 4.18": (
         [
@@ -84,7 +85,7 @@ def test_advisory_non_fatal_error_starts_no_recovery():
     [
         ([DPC, RECOVERED], {CARD: "kept", SECOND: "kept"}, False),
         ([DPC, NO_CALLBACK, FAILED], {CARD: "failed", SECOND: "failed"}, True),
-        ([error("Non-Fatal"), NO_CALLBACK, FAILED], {CARD: "failed"}, False),
+        ([error("Non-Fatal"), NO_CALLBACK, FAILED], {}, False),
         ([DPC, LINK_DOWN, FAILED], {CARD: "removed", SECOND: "removed"}, True),
         ([DPC, FAILED, FOUND], {CARD: "failed", SECOND: "failed"}, False),
     ],

@@ -159,14 +159,16 @@ class KernelModeRun(SimulationRun):
         return is_flooded and (self._has_fault_in("kernel") or self._has_nats_fault())
 
     def _list_inconclusive_functions(self) -> list[Address]:
-        """Return the functions that a gap in the log may concern, or that were bound or restarted around a recovery."""
+        """Return the functions that a gap may concern, that were bound or restarted around a recovery, or not resumed."""
         devices = self._kernel.devices
         ports = {recovery.port for recovery in self._kernel.recovery.finished if not recovery.succeeded}
         below = (device.address for port in ports for device in devices.devices_below(port))
         rebound = [
             function
             for function in below
-            if devices.bind_count_by_address[function] or not devices.by_address[function].driver
+            if devices.bind_count_by_address[function]
+            or not devices.by_address[function].driver
+            or devices.by_address[function].was_left_waiting
         ]
         restarted = [
             item.address for item in devices.by_address.values() if item.has_failed_restart and item.was_recovered

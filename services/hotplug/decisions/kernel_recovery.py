@@ -159,8 +159,9 @@ def _is_card_pulled(history: LinkDownTimers, observation: PortObservation, kerne
         return False
     if view.in_band_presence_disabled or history.has_presence_pins:
         return True
+    is_unexplained = kernel is KernelActivity.IDLE and not observation.may_be_restored_by_driver
     return not observation.held_down_reasons and (
-        kernel is KernelActivity.IDLE or _has_lasted(history.absent_since, _ABSENT_AFTER_S, now)
+        is_unexplained or _has_lasted(history.absent_since, _ABSENT_AFTER_S, now)
     )
 
 

@@ -53,6 +53,7 @@ from .slot_tables import IdentityMatch
 
 _COMMAND_RUNNING_BITS: Final = r.Command.MEMORY_SPACE | r.Command.BUS_MASTER
 _FIELDS_CHANGED_BY_FIRMWARE: Final = frozenset({IdentityField.REVISION, IdentityField.SUBSYSTEM})
+_PROMPTLY_REMOVED_CLASSES: Final = frozenset({0x01, 0x02, 0x06, 0x0C})  # storage, network, bridge, serial bus
 _NEVER_REGISTERED_TYPES: Final = frozenset({r.DeviceType.ROOT_PORT, r.DeviceType.ROOT_COMPLEX_EVENT_COLLECTOR})
 
 
@@ -158,6 +159,20 @@ class PortObservation(msgspec.Struct, frozen=True):
     def is_taken_from_pciehp(self) -> bool:
         """Whether mode protect has unbound pciehp from the slot."""
         return self.lease_list.takeover_id is not msgspec.UNSET
+
+    @property
+    def may_be_restored_by_driver(self) -> bool:
+        """Whether a driver may have taken the link down by itself, and may still restore the card's configuration.
+
+        Drivers of FPGAs and accelerators do that. They silence pciehp meanwhile, which leaves no trace while pciehp is
+        unbound. A drive or a NIC is not waited for, because its users wait for the removal.
+        """
+        return (
+            not self.causes_since_comparison
+            and not any(check.changed_fields for check in self.identity_checks.values())
+            and not self.lease_list.passthrough
+            and all(device.identity.class_code >> 16 not in _PROMPTLY_REMOVED_CLASSES for device in self.devices)
+        )
 
     # --- Leases ---
 

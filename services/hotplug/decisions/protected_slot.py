@@ -46,6 +46,7 @@ _PCIEHP_POLL_S: Final = 0.1  # at the start of a hand-over; no event marks its e
 _PCIEHP_POLL_GROWTH: Final = 0.5  # of its age, so that polling does not slow down the hand-overs of a busy host
 _ENUMERATION_TIMEOUT_S: Final = 10.0  # pciehp has added a working card long before this
 _MAX_WAIT_FOR_SLOT_ABOVE_S: Final = 2.0
+_MAX_DRIVER_RESET_S: Final = 6.0  # XRT waits 1 s for the link, and then up to 5 s for its card
 _MIN_RETURN_INTERVAL_S: Final = 1.0  # limits the rate of hand-overs that have no effect
 # In addition to the removal grace. Firmware may release a port a moment before it notifies the kernel.
 _EXTRA_GRACE_S_BY_ACTION: Final = {
@@ -312,10 +313,17 @@ def _remove_after_grace(context: SlotDecisionInputs) -> SlotDecision:
         confirm_at = context.now + grace_s + _EXTRA_GRACE_S_BY_ACTION[context.row.result]
         slot = slot.with_fields(suspected_removal=context.row.result, confirm_removal_at=confirm_at)
     elif context.now >= slot.confirm_removal_at and not (
-        _may_get_second_stage(context) or _waits_for_slot_above(context)
+        _may_get_second_stage(context) or _waits_for_slot_above(context) or _waits_for_driver(context)
     ):
         return _hand_over_for_removal(context)
     return SlotDecision(slot, repeat_after_s=grace_s)
+
+
+def _waits_for_driver(context: SlotDecisionInputs) -> bool:
+    """Return whether the card's driver may still be in the middle of a reset of its own."""
+    is_early = context.now < context.slot.confirm_removal_at + _MAX_DRIVER_RESET_S
+    was_reseated = context.slot.presence.was_reseated(context.observation.slot_view)
+    return is_early and not was_reseated and context.observation.may_be_restored_by_driver
 
 
 def _waits_for_slot_above(context: SlotDecisionInputs) -> bool:

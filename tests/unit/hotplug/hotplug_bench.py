@@ -488,9 +488,9 @@ class ProtectedSlotLab(SlotLab):
         self._takeover_count += 1
         self.bench.takeover_id = f"takeover-{self._takeover_count}"
 
-    async def start_with_card(self) -> None:
+    async def start_with_card(self, identity: Identity = CARD_IDENTITY) -> None:
         """Start the actor with a running card in a protected slot."""
-        self.finish_pciehp(CARD_IDENTITY)
+        self.finish_pciehp(identity)
         self.take_from_pciehp()
         await self.reconcile(WakeReason.START)
         assert self.state() is SlotState.ON

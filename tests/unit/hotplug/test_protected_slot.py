@@ -456,3 +456,39 @@ async def test_failing_hand_over_is_repeated_slowly(slot):
     slot.bench.pull()
     await slot.run_for(10)
     assert 2 <= len(slot.bench.hand_overs) <= 12
+
+
+# --- A driver that resets its own card ---
+
+ACCELERATOR = msgspec.structs.replace(CARD_IDENTITY, class_code=0x120000)
+
+
+@pytest.fixture
+async def accelerator():
+    slot = ProtectedSlotLab(ROOT)
+    await slot.start_with_card(ACCELERATOR)
+    return slot
+
+
+@pytest.mark.parametrize("in_band", [False, True])
+async def test_p3_a_card_that_its_driver_resets_and_restores_is_kept(accelerator, in_band):
+    accelerator.bench.pull()
+    accelerator.bench.status |= 0 if in_band else PRESENT
+    call_later = asyncio.get_running_loop().call_later
+    call_later(0.3, reset_card, accelerator, ACCELERATOR)  # the link has trained
+    call_later(5, lambda: accelerator.bench.registers.update({(CARD, r.BAR[0].offset): 0x9000_0000}))
+    assert await is_kept_for(accelerator, 20)
+    assert accelerator.published(EventType.DEVICE_KEPT)
+
+
+@pytest.mark.parametrize(("event", "within_s"), [("reset", 8), ("swapped", 1), ("pulled", 2)])
+async def test_p4_an_accelerator_that_is_not_restored_is_handed_over(accelerator, event, within_s):
+    if event == "pulled":
+        accelerator.bench.pull()
+    else:
+        reset_card(accelerator, msgspec.structs.replace(ACCELERATOR, device=1) if event == "swapped" else ACCELERATOR)
+    clock, handed_over_at = asyncio.get_running_loop().time, []
+    accelerator.bench.on_hand_over, started = lambda: handed_over_at.append(clock()), clock()
+    await accelerator.run_for(within_s)
+    assert accelerator.bench.hand_overs == [HandOverAction.REPLACE]
+    assert handed_over_at[0] - started < within_s  # in virtual time

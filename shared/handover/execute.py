@@ -1,7 +1,6 @@
 """Perform a hand-over. Every function blocks, and may do so for as long as a driver takes to release its device."""
 
 import contextlib
-import os
 import subprocess
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -11,7 +10,8 @@ from typing import Final, TypeAlias
 
 from holdfast.shared.kernel_threads import KernelThreads
 
-from .plan import HandOverAction, HandOverStep
+from .after_resets import write_after_resets
+from .plan import KEEP_OFF_S, HandOverAction, HandOverStep
 from .progress import POLL_S, HandOverError, HandOverProgress
 from .slot import (
     PORT_DRIVER,
@@ -126,7 +126,12 @@ def _list_inodes(slot: SysfsSlot) -> list[int]:
 
 
 def _perform_steps(slot: SysfsSlot, steps: tuple[HandOverStep, ...]) -> None:
-    if steps[0] is HandOverStep.CUT_POWER:
+    if HandOverStep.KEEP_OFF in steps:
+        index = steps.index(HandOverStep.KEEP_OFF)
+        _perform_steps(slot, steps[:index])
+        time.sleep(KEEP_OFF_S)
+        steps = () if slot.has_pciehp else steps[index + 1 :]  # the fabric and its watchdog may both have waited
+    if steps[:1] == (HandOverStep.CUT_POWER,):
         _cut_power(slot)
         steps = steps[1:]
     if HandOverStep.REMOVE in steps or HandOverStep.POWER_OFF in steps:
@@ -211,15 +216,12 @@ def _prepared_for_rescan(slot: SysfsSlot) -> Iterator[tuple[list[SysfsWrite], li
 
 def _write_in_this_thread(slot: SysfsSlot, writes: Sequence[SysfsWrite]) -> None:
     """Perform the writes without starting a process, which could wait for the disk that has just been pulled."""
+    bind_file = slot.root / _BIND_FILE
     for file, line in writes:
         try:
-            descriptor = os.open(file, os.O_WRONLY | os.O_CLOEXEC)
-            try:
-                os.write(descriptor, line.encode())
-            finally:
-                os.close(descriptor)
+            write_after_resets(str(file), line, slot.list_config_files() if file == bind_file else [])
         except OSError:
-            if file == slot.root / _BIND_FILE:
+            if file == bind_file:
                 raise
 
 
@@ -227,7 +229,8 @@ def write_in_order(slot: SysfsSlot, writes: Sequence[SysfsWrite]) -> None:
     """Perform the writes in a process that can outlive this one. Raises OSError if pciehp cannot be bound."""
     bind_file, bus = slot.root / _BIND_FILE, slot.bus
     files = [file for file, _ in writes]
-    if files == [bind_file] or (files[-1:] == [bind_file] and slot.is_empty() and _has_only_storage_drivers(slot)):
+    is_removal = all(file.name in {"unbind", "remove", "bind"} for file in files)
+    if files == [bind_file] or (is_removal and slot.is_empty() and _has_only_storage_drivers(slot)):
         _write_in_this_thread(slot, writes)
         return
     slot_address = "" if bus is None else f"{bus.name}:00"

@@ -11,13 +11,16 @@ A power controller adds two exceptions (pciehp_hpc.c, pcie_init; pciehp_ctrl.c, 
 
 - pciehp powers an empty slot off as it binds, and then takes it for disabled. It would leave the devices behind, and
   would never enumerate another card there. They are removed through sysfs. The power is cut first, as after any
-  removal, so that pciehp also enumerates a card that returns before the bind.
+  removal, so that pciehp also enumerates a card that returns before the bind. pciehp would switch that card on at
+  once, so the bind waits for the second that must follow a power-off.
 - pciehp takes a powered slot for enabled, and enumerates its card only after a power cycle. That would erase a bitstream
   that a tool has just loaded, so such a card is rescanned through sysfs.
 """
 
 from enum import StrEnum
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+KEEP_OFF_S: Final = 1.0  # PCIe r6.2 §6.7.1.8; pciehp waits as long (remove_board)
 
 
 class HandOverAction(StrEnum):
@@ -41,6 +44,7 @@ class HandOverStep(StrEnum):
     POWER_OFF = "power_off"  # have pciehp remove the card and power the slot off
     POWER_ON = "power_on"  # have pciehp power the slot on and enumerate the card
     CUT_POWER = "cut_power"  # switch the slot's power and its indicator off, without pciehp
+    KEEP_OFF = "keep_off"  # wait for KEEP_OFF_S
     REMOVE = "remove"  # remove the card's functions through sysfs
     RESCAN = "rescan"  # rescan the slot's bus through sysfs
 
@@ -70,7 +74,9 @@ def plan_hand_over(slot: SlotFacts, action: HandOverAction) -> tuple[HandOverSte
     is_about_to_lose_power = not slot.has_card and not slot.has_pciehp
     if slot.has_power_controller and (is_about_to_lose_power or (slot.has_devices and not slot.is_powered)):
         cut = (HandOverStep.CUT_POWER,) if slot.is_powered or slot.is_indicator_lit else ()
-        return (*cut, *((HandOverStep.REMOVE,) if slot.has_devices else ()), *bind)
+        # If the power is off already, another process may have cut it a moment ago.
+        wait_and_bind = (HandOverStep.KEEP_OFF, *bind) if bind else ()
+        return (*cut, *((HandOverStep.REMOVE,) if slot.has_devices else ()), *wait_and_bind)
     if action is HandOverAction.POWER_ON:
         if slot.has_power_controller and slot.is_powered and not slot.has_devices:
             return bind or (HandOverStep.POWER_OFF, HandOverStep.POWER_ON)

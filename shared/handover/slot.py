@@ -43,6 +43,7 @@ _BUTTON: Final = 0x1
 _POWER_CONTROLLER: Final = 0x2
 _HAS_POWER_INDICATOR: Final = 0x10
 _NO_COMMAND_COMPLETED: Final = 0x4_0000
+_SLOT_NUMBER_SHIFT: Final = 19
 _SLOT_CONTROL: Final = 0x18
 _POWER_INDICATOR_OFF: Final = 0x300
 _POWER_OFF: Final = 0x400
@@ -190,6 +191,15 @@ class SysfsSlot:
         """Return the card's functions, last one first, as pciehp removes them. Virtual functions are left out."""
         functions = sorted(self.directory.glob(_FUNCTION_GLOB), reverse=True)
         return [function for function in functions if not (function / "physfn").is_symlink()]
+
+    def list_config_files(self) -> list[str]:
+        """Return the config files of the card's functions. A read of one waits for a running reset of the slot."""
+        return [str(function / "config") for function in self.list_functions()]
+
+    def read_number(self) -> int:
+        """Return the Physical Slot Number; 0 if the port does not respond."""
+        registers = self._read_registers()
+        return 0 if registers is None else registers.capabilities >> _SLOT_NUMBER_SHIFT
 
     def list_interrupts(self) -> tuple[str, ...]:
         """Return the interrupts of the port and of the bridges above it, whose threads may recover the slot."""

@@ -94,9 +94,10 @@ def _wrap_attributes(kernel: StandInKernel) -> None:
             case ("sh", "-c", script, _, *words) if "while" in script:
                 for file, line in zip(words[::2], words[1::2], strict=True):
                     kernel.attribute_written(Path(file), line)
-            case ("head", _, _, _, *files):
-                for file in files:
-                    await asyncio.to_thread(kernel.wait_until_accessible, Path(file))
+            case (_, "-I", "-S", _, file, service, *configs):
+                for config in configs:
+                    await asyncio.to_thread(kernel.wait_until_accessible, Path(config))
+                kernel.attribute_written(Path(file), service)
             case ("dd", _, operand, *_) if operand.startswith("if="):
                 await asyncio.to_thread(kernel.wait_until_accessible, Path(operand.removeprefix("if=")))
             case ("dd", _, operand, *_) if succeeded:

@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from holdfast.shared.handover.slot import SysfsSlot
 from holdfast.shared.linux import (
     PciSysfs,
     RemovalInspector,
@@ -26,7 +27,7 @@ from holdfast.shared.linux import (
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.fabric import PortService
 
-from .sysfs_changes import write_in_order
+from .sysfs_changes import unbind_after_resets, write_in_order
 
 _REMOVAL_POLL_INTERVAL_S: Final = 0.5
 _SERVICE_DRIVERS_DIR: Final = "sys/bus/pci_express/drivers"
@@ -131,4 +132,8 @@ async def _bind_or_unbind_services(files: PciSysfs, port: Address, services: Por
         if device.service in services and device.bound is bound:
             # pciehp unbinds only when it has finished with the slot. A fabric that starts meanwhile must be able to
             # find this writer.
-            await write_in_order((_driver_dir(files, device.service) / ("unbind" if bound else "bind"), device.name))
+            file = _driver_dir(files, device.service) / ("unbind" if bound else "bind")
+            if bound and device.service is PortService.HOTPLUG:
+                await unbind_after_resets(file, device.name, SysfsSlot(files.root, str(port)).list_config_files())
+            else:
+                await write_in_order((file, device.name))

@@ -2,14 +2,15 @@
 
 A reset of a card in a slot goes through the slot's hotplug driver. If pciehp is unbound meanwhile, the kernel frees
 memory that the reset still uses, and crashes. If it is bound meanwhile, it mistakes the reset for a removal. So
-everything that could start a reset is disabled first, and then any reset in flight is waited for:
+everything that could start a reset is disabled first:
 
 - A VFIO driver resets its card when the last program closes it. Unbinding the driver prevents that. It also recreates
   /dev/vfio/N, so it is not done for a bind of pciehp, during which that reset cannot crash the kernel.
 - `reset_method` lists the resets that sysfs offers (since Linux 5.15). Those that leave the link up stay enabled.
 - sysfs refuses to open a file without write permission, even for root. That covers `reset` before Linux 5.15, and the
   port's `reset_subordinate`.
-- The kernel blocks a read of a function's config space until its reset has finished.
+
+The bind or unbind itself waits for a reset that is already running (`handover.after_resets`).
 
 Nothing can stop a program that has a card open through VFIO: it can reset the card, and the kernel does so when it
 exits. Until then pciehp stays bound to the slot.
@@ -35,7 +36,7 @@ from holdfast.shared.protocol.fabric import PortService
 from .device_nodes import is_vfio_unused
 from .open_files import ScanResult
 from .port_services import read_services
-from .sysfs_changes import bind_or_unbind_driver, wait_for_resets
+from .sysfs_changes import bind_or_unbind_driver
 from .use_readers import read_vfio_users
 
 _METHODS_WITHOUT_LINK_RESET: Final = frozenset({"flr", "af_flr", "pm"})
@@ -58,7 +59,7 @@ async def inhibit_resets(
     keeps_vfio: bool = False,
     recent_scan: ScanResult | None = None,
 ) -> AsyncIterator[None]:
-    """Disable resets of the card in a slot, and wait for any in flight. If cancelled, the next fabric enables them.
+    """Disable resets of the card in a slot. If cancelled, the next fabric enables them.
 
     `may_be_open`: proceed even if a program has the card open through VFIO. `keeps_vfio`: leave VFIO drivers bound.
     `recent_scan`: a scan of open files that has just finished, which may save another one. Raises SysfsError.
@@ -80,7 +81,6 @@ async def inhibit_resets(
                 )
                 # An empty write would not reach the kernel.
                 write_text(files.function_directory(mechanism.function) / "reset_method", " ".join(harmless) + "\n")
-        await wait_for_resets(*(files.function_directory(mechanism.function) for mechanism in mechanisms))
         yield
     except SysfsError:
         await allow_resets(files, port, disabled_resets)

@@ -6,6 +6,7 @@ against the next fabric.
 
 import asyncio
 import concurrent.futures
+import sys
 import threading
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
@@ -14,6 +15,7 @@ from typing import Any, Final, TypeVar
 
 import structlog
 
+from holdfast.shared.handover import after_resets
 from holdfast.shared.handover.execute import HAND_OVER_SCRIPT
 from holdfast.shared.linux import (
     PciSysfs,
@@ -68,6 +70,11 @@ async def write_in_order(*writes: tuple[Path, str]) -> None:
     )
 
 
+async def unbind_after_resets(file: Path, service: str, configs: Iterable[str]) -> None:
+    """Unbind pciehp as soon as no reset of the card is running. `configs`: those of the card. Raises SysfsError."""
+    await run_in_subprocess(sys.executable, "-I", "-S", after_resets.__file__, str(file), service, *configs)
+
+
 async def unbind_and_remove(
     unbinds: Iterable[tuple[Path, str]], device: Path, confirm: Callable[[], Awaitable[bool]]
 ) -> None:
@@ -113,6 +120,8 @@ def _device_of_writer(process: Path) -> str | None:
             return Path(file).parent.name if text == "1" else text
         case [_, "-c", script, "sh", port, *_] if script == HAND_OVER_SCRIPT:
             return f"{port}:pcie"
+        case [_, "-I", "-S", program, _, service, *_] if Path(program).name == Path(after_resets.__file__).name:
+            return service
     return None
 
 
@@ -124,16 +133,6 @@ async def bind_or_unbind_driver(files: PciSysfs, driver: str, action: str, funct
 def driver_file(files: PciSysfs, driver: str, action: str) -> Path:
     """Return the `bind` or `unbind` file of a driver."""
     return files.root / "sys/bus/pci/drivers" / driver / action
-
-
-async def wait_for_resets(*functions: Path) -> None:
-    """Wait until no reset of these functions is in flight: the kernel blocks config reads until a reset has ended.
-
-    One process reads them all, because a card can have hundreds of virtual functions. It skips those that have been
-    removed.
-    """
-    if functions:
-        await run_in_subprocess("head", "-q", "-c", "1", *(str(function / "config") for function in functions))
 
 
 class SlotChangeQueue:

@@ -139,6 +139,7 @@ class LinuxTree:
         for module in (sysfs_changes, port_services):
             monkeypatch.setattr(module, "write_in_subprocess", self.write)
         monkeypatch.setattr(port_services, "write_in_order", self.write_in_order)
+        monkeypatch.setattr(port_services, "unbind_after_resets", lambda file, service, _: self.write(file, service))
         monkeypatch.setattr(kernel, "unbind_and_remove", self.unbind_and_remove)
         monkeypatch.setattr(kernel, "run_in_own_thread", self.run_hand_over)
         monkeypatch.setattr(execute, "write_in_order", self.write_hand_over)

@@ -26,14 +26,14 @@ ALL_STATES = [SlotFacts(*values) for values in product((False, True), repeat=len
         ("keep", {"has_devices": False, "has_pciehp": True, **CONTROLLER}, ""),
         ("keep", {"has_devices": False, "is_powered": False, **CONTROLLER}, "bind"),
         ("keep", {"has_devices": False, "can_rescan": False, **CONTROLLER}, "bind"),
-        ("keep", {"is_powered": False, **CONTROLLER}, "remove bind"),
+        ("keep", {"is_powered": False, **CONTROLLER}, "remove keep_off bind"),
         ("replace", {"has_card": False}, "bind"),
-        ("replace", {"has_card": False, **CONTROLLER}, "cut_power remove bind"),
-        ("replace", {"has_card": False, "is_indicator_lit": True, **CONTROLLER}, "cut_power remove bind"),
+        ("replace", {"has_card": False, **CONTROLLER}, "cut_power remove keep_off bind"),
+        ("replace", {"has_card": False, "is_indicator_lit": True, **CONTROLLER}, "cut_power remove keep_off bind"),
         (
             "keep",
             {"has_card": False, "has_devices": False, "is_indicator_lit": True, **CONTROLLER},
-            "cut_power bind",
+            "cut_power keep_off bind",
         ),
         ("replace", {"has_card": False, "has_pciehp": True, **CONTROLLER}, ""),
         ("replace", {}, "bind power_off power_on"),
@@ -58,7 +58,14 @@ def test_every_plan_leaves_the_slot_with_pciehp_and_binds_before_it_uses_the_pow
         steps = plan_hand_over(state, action)
         assert steps.count(HandOverStep.BIND) == (not state.has_pciehp), state
         if not state.has_pciehp:
-            assert set(steps[: steps.index(HandOverStep.BIND)]) <= {HandOverStep.CUT_POWER, HandOverStep.REMOVE}, state
+            assert set(steps[: steps.index(HandOverStep.BIND)]) <= {"cut_power", "remove", "keep_off"}, state
+
+
+@pytest.mark.parametrize("action", HandOverAction)
+def test_pciehp_never_gets_a_slot_in_the_second_after_its_power_was_cut(action) -> None:
+    plans = [plan_hand_over(state, action) for state in ALL_STATES]
+    with_both = [steps for steps in plans if {HandOverStep.CUT_POWER, HandOverStep.BIND} <= {*steps}]
+    assert {steps[-2:] for steps in with_both} == {(HandOverStep.KEEP_OFF, HandOverStep.BIND)}
 
 
 @pytest.mark.parametrize("action", HandOverAction)

@@ -27,7 +27,7 @@ class Slot:
 
 def test_a_card_that_returns_before_the_bind_is_power_cycled_if_lockdown_has_kept_the_power_on():
     slot = Slot("replace")
-    assert slot.read(**PULLED) == "cut_power remove bind"
+    assert slot.read(**PULLED) == "cut_power remove keep_off bind"
     assert slot.read(**VACANT) == "wait"
     assert slot.read(QUIET_S, **VACANT) == "power_off power_on"
     assert slot.read(card="new") == "done"

@@ -7,7 +7,7 @@ from math import inf
 from typing import Any, Final, TypeAlias
 
 from holdfast.services.fabric.linux.protect import watchdog
-from holdfast.shared.handover.plan import HandOverAction, HandOverStep, SlotFacts
+from holdfast.shared.handover.plan import KEEP_OFF_S, HandOverAction, HandOverStep, SlotFacts
 from holdfast.shared.handover.progress import POLL_S, HandOverError, HandOverProgress
 from holdfast.shared.pcie import Address, Function
 from holdfast.shared.pcie import registers as r
@@ -63,6 +63,8 @@ class HandOverModel:
             case HandOverStep.CUT_POWER:
                 slot.set_power(on=False)
                 slot.set_indicator(r.Indicator.OFF)
+            case HandOverStep.KEEP_OFF:
+                await asyncio.sleep(KEEP_OFF_S)
             case HandOverStep.REMOVE:
                 card = self._list_functions(slot)
                 await asyncio.sleep(_UNBIND_S if any(device.driver for device in card) else 0.0)

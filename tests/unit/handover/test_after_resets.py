@@ -1,0 +1,52 @@
+"""pciehp is bound or unbound right after a config read that no reset has delayed."""
+
+import os
+from types import SimpleNamespace
+
+import pytest
+
+from holdfast.shared.handover import after_resets, execute
+from holdfast.shared.handover.plan import HandOverAction
+
+from .registers import add_power_controller
+
+
+@pytest.fixture
+def calls(monkeypatch):
+    """Record the reads and writes. The first `calls.slow_reads` reads take as long as a reset."""
+    calls = SimpleNamespace(made=[], slow_reads=0, now=0.0)
+
+    def pread(*_):
+        calls.now += 0.1 * (calls.made.count("read") < calls.slow_reads)
+        calls.made.append("read")
+
+    patched = {"pread": pread, "write": lambda *_: calls.made.append("write")}
+    monkeypatch.setattr(after_resets, "os", SimpleNamespace(**vars(os) | patched))
+    monkeypatch.setattr(after_resets, "time", SimpleNamespace(monotonic=lambda: calls.now))
+    return calls
+
+
+@pytest.mark.parametrize(("slow_reads", "reads"), [(0, 1), (1, 2), (3, 4), (1000, after_resets._MAX_READS)])
+def test_a_bind_follows_a_prompt_read_of_the_card(slot, calls, slow_reads, reads):
+    calls.slow_reads = slow_reads
+    execute.write_in_order(slot, list(execute._bind_writes(slot)))
+    assert calls.made == ["read"] * reads + ["write"]
+
+
+@pytest.mark.parametrize("is_watchdog_faster", [False, True])
+def test_a_slot_stays_off_between_the_removal_and_the_bind(tree, slot, monkeypatch, is_watchdog_faster):
+    tree.patch_kernel_calls(monkeypatch)
+    add_power_controller(tree)
+    tree.pull_card(slot.directory.name)
+    pauses = []
+
+    def sleep(seconds):
+        facts = slot.read_facts({})
+        pauses.append((seconds, facts.is_powered, facts.has_devices, facts.has_pciehp))
+        if is_watchdog_faster:
+            tree.bind(slot.service, "pciehp")
+
+    monkeypatch.setattr(execute, "time", SimpleNamespace(monotonic=execute.time.monotonic, sleep=sleep))
+    monkeypatch.setattr(slot, "is_command_pending", lambda: False)
+    execute.hand_over(slot, HandOverAction.REPLACE, {})
+    assert (pauses, slot.has_pciehp) == ([(1.0, False, False, False)], True)

@@ -37,6 +37,7 @@ services:
       HOLDFAST_HOSTS: ${HOLDFAST_HOST:?set it to the host name that the keys were created for}
       HOLDFAST_MODE: ${HOLDFAST_MODE:-observe}
       HOLDFAST_OWN: ${HOLDFAST_OWN:-}
+      HOLDFAST_OVERRIDE: ${HOLDFAST_OVERRIDE:-}
       HOLDFAST_SECOND_STAGE: ${HOLDFAST_SECOND_STAGE:-on}
       HOLDFAST_INJECT: ${HOLDFAST_INJECT:-}
       HOLDFAST_LEDGER: /state/ledger # owned by root, which has no DAC_OVERRIDE here
@@ -47,6 +48,7 @@ services:
       - /dev:/dev:ro
       - /sys:/sys
       - /run/holdfast:/run/holdfast
+      - /lib/modules:/lib/modules:ro # shows which drivers can reset their slot
       - /run/udev:/run/udev # for the rules that keep interface names
       - fabric:/state
     secrets: [ca, {source: fabric-host, target: credential}]

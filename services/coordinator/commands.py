@@ -14,6 +14,7 @@ from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Message, Reason, Refused, make_refusal
 from holdfast.shared.protocol.events import RecoveryBroken, RecoveryStarted
 from holdfast.shared.protocol.fabric import (
+    UNBINDS_DRIVERS_OVERRIDE,
     Lease,
     Open,
     Priority,
@@ -62,6 +63,11 @@ async def _open_lease_and_start(
     )
 
 
+def _announce_unbind(sessions: SessionTable) -> tuple[str, ...]:
+    """Return the overrides with which the fabric waits for the drivers to be unbound before it unbinds pciehp."""
+    return (UNBINDS_DRIVERS_OVERRIDE,) if sessions.topology.has_kernel else ()
+
+
 def _requester_name(requester: Requester | None) -> str | None:
     return None if requester is None else requester.name
 
@@ -99,7 +105,7 @@ async def start_reset(
         sessions.new_lease_id("u", port), target, Priority.USER, Cause.USER_RESET, chosen.scope, holder=requested_by
     )
     by_kernel = (kernel_reset_override(request.function),) if chosen.method is ResetMethod.KERNEL else ()
-    command = msgspec.structs.replace(command, overrides=(*request.overrides, *by_kernel))
+    command = msgspec.structs.replace(command, overrides=(*request.overrides, *by_kernel, *_announce_unbind(sessions)))
     return await _open_lease_and_start(sessions, command, started, details=details)
 
 
@@ -226,7 +232,7 @@ async def start_hold(
     started = RecoveryStarted(functions=(), scope=Scope.LINK_RESET, holder=requested_by)
     command = msgspec.structs.replace(
         command,
-        overrides=(*driver_override, *request.overrides),
+        overrides=(*driver_override, *request.overrides, *(_announce_unbind(sessions) if unbinds_drivers else ())),
         accepted_fields=request.accept,
         quiet_errors=request.quiet_errors,
         client_key_digest=request.client,

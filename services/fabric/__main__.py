@@ -154,6 +154,7 @@ def open_hardware(settings: Settings, ledger: Ledger) -> Hardware:
         owned_ports=settings.own_ports,
         disabled_resets=DisabledResetStore(ledger),
         run_dir=settings.run_dir,
+        overrides=settings.overrides,
     )
 
 

@@ -33,6 +33,7 @@ from .ledger.effects import (
     QueryDeviceUses,
     QueryKernelActivity,
     QueryPendingChanges,
+    QueryResettingDrivers,
     QueryVfioFunctions,
     RecordEvent,
     SyncLedger,
@@ -130,6 +131,8 @@ class EffectExecutor:
                 return self.use_checks.take_result_or_start(effect.functions)
             case QueryVfioFunctions():
                 return self.kernel.filter_passthrough(effect.functions)
+            case QueryResettingDrivers():
+                return await self.kernel.find_resetting_drivers(effect.functions)
             case QueryBlockedFunctions():
                 return self.kernel.blocked_functions()
             case QueryPendingChanges():

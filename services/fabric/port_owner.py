@@ -46,6 +46,7 @@ from .ledger.ledger import Ledger
 from .ledger.state import FABRIC_HOLDER_NAME, FabricState
 from .locks import SubtreeKey
 from .protection import SlotProtection
+from .renaming import SlotRenamer
 from .rules.masking import is_slot_power_changing
 
 # Bandwidth control is unbound too: since Linux 6.13 it clears the bit that shows that a link was up between two polls.
@@ -98,6 +99,7 @@ class PortOwnershipReconciler:
     def __init__(self, executor: EffectExecutor, protection: SlotProtection) -> None:
         self._executor = executor
         self.protection = protection
+        self._renamer = SlotRenamer(executor, protection)
         self._refused_ports: set[Address] = set()  # to be returned; the refusal has been logged
         self._protection_work_due = asyncio.Event()
 
@@ -121,20 +123,26 @@ class PortOwnershipReconciler:
                 _enable_error_reporting(self._executor.state, self._executor.state.topology)
             )
             self.protection.warn_at_risk()
+        await self._renamer.rename_slots()
         await self._executor.run_command(_record_returned_ports(self._executor.state, ports_to_own))
         if state.mode is not Mode.PROTECT:
             to_return = await self._executor.run_command(_find_ports_to_return(self._executor.state, ports_to_own))
             self._refused_ports &= to_return.keys()
             for top, ports in to_return.items():
                 await self._return_to_kernel(top, ports, ports_to_own)
+            if to_return:
+                await self._renamer.rename_slots()
+                await self._executor.run_command(_record_returned_ports(self._executor.state, ports_to_own))
         self._executor.sync_and_publish()
         self.protection.renew_watchdog()
 
     @property
     def has_ports_to_manage(self) -> bool:
-        """Whether any port is, or is to be, taken from the kernel."""
+        """Whether any port is, or is to be, taken from the kernel, or a slot has to get its name back."""
         state = self._executor.state
-        return bool(state.owned_ports or state.taken_ports) or state.mode is Mode.PROTECT
+        return state.mode is Mode.PROTECT or bool(
+            state.owned_ports or state.taken_ports or self._renamer.list_renamings()
+        )
 
     async def reconcile(self) -> None:
         """Take the host lock and call `reconcile_locked`, unless there is nothing to do."""
@@ -149,7 +157,7 @@ class PortOwnershipReconciler:
             return
         async with self._executor.locks.lock_subtree(root):
             is_done = root is not None and await self._update_subtree(root)
-        if not is_done:
+        if not is_done or self._renamer.list_renamings():
             await self.reconcile()
 
     async def _update_subtree(self, root: Address) -> bool:
@@ -180,7 +188,7 @@ class PortOwnershipReconciler:
         try:
             while not renewals.done():
                 await self._protection_work_due.wait()
-                if self.protection.needs_reconcile():
+                if self.protection.needs_reconcile() or self._renamer.is_retry_due:
                     await self.reconcile()
                 if self.protection.has_settled_slots():
                     await self.protection.take_settled_slots()
@@ -197,11 +205,13 @@ class PortOwnershipReconciler:
                     self.protection.renew_watchdog()
                 if self.protection.needs_reconcile() or self.protection.has_settled_slots():
                     self._protection_work_due.set()
+            if self._renamer.is_retry_due:
+                self._protection_work_due.set()
             await self.protection.wait_for_renewal()
 
     async def return_all_ports(self) -> None:
         """Return every port that no lease covers to the kernel, at an orderly shutdown."""
-        if self._executor.state.taken_ports:
+        if self._executor.state.taken_ports or self._renamer.list_renamings():
             async with self._executor.locks.lock_host():
                 self.protection.give_up_all_slots()
                 await self._executor.refresh_host_info(owned_ports=())

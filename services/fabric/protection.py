@@ -12,7 +12,9 @@ whole subtrees: a slot that must stay with the kernel keeps the slots above it t
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Mapping
+import contextlib
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from math import inf
 from typing import Any, Final
 
 import msgspec
@@ -39,9 +41,11 @@ from holdfast.shared.recovery import LOCKDOWN_REASON
 from holdfast.shared.runtime import Settings, timeouts, wait_for_first
 
 from .executor import EffectExecutor
+from .hardware.interface import SlotName
 from .ledger.effects import PersistEntry, QueryDeviceUses
 from .ledger.entries import PortTakenFromKernel
 from .ledger.state import FabricState
+from .stalls import StallBackoff
 from .takeovers import SlotTakeovers
 
 _WATCHDOG_RENEW_INTERVAL_S: Final = 1.0
@@ -68,7 +72,7 @@ class SlotProtection:
         """`notify` is awaited with each slot that has changed hands."""
         self._executor = executor
         self._kernel = executor.kernel
-        self._takeovers = SlotTakeovers(executor)
+        self.takeovers = SlotTakeovers(executor, settings.overrides)
         self._notify = notify
         self._selected_ports = frozenset(settings.own_ports)
         self._timeout_s = settings.allowed_s + settings.grace_s
@@ -76,7 +80,7 @@ class SlotProtection:
         self._progress_age_s = 0.0 if executor.state.taken_ports else self._timeout_s
         self._has_reported_progress = False
         self._no_hotplug_reason = _REASON_NO_HOTPLUG
-        self._alive_at_last_reconcile = False
+        self._ability_at_last_reconcile = False, False  # `_is_hotplug_alive` and `_can_protect`
         self._stopped = False
         self._wake = asyncio.Event()
         self._obstacle_by_slot: dict[Address, str] = {}
@@ -84,6 +88,9 @@ class SlotProtection:
         self._wanted_slots: frozenset[Address] = frozenset()
         self._is_reconcile_requested = False
         self._watchdog_failure = ""  # of the last renewal
+        self._watchdog_deadline = inf  # in loop time; of the last renewal that had a protected slot
+        self._unwatched_slots: Collection[Address] = ()
+        self._stalls = StallBackoff()
         self._at_risk_warning: asyncio.Task[None] | None = None
         if settings.mode is Mode.PROTECT:
             executor.before_lease_ends = self.renew_watchdog  # the fabric may freeze before its next renewal
@@ -93,6 +100,25 @@ class SlotProtection:
     @property
     def _is_hotplug_alive(self) -> bool:
         return not self._stopped and self._progress_age_s < self._timeout_s
+
+    @property
+    def _can_protect(self) -> bool:
+        return self._is_hotplug_alive and not self._stalls.is_paused(asyncio.get_running_loop().time())
+
+    def _record_stall(self) -> None:
+        """Count a stall of hotplug or the fabric once, and only if it ends the protection of a card."""
+        if self._watchdog_deadline < inf and not self._stopped:
+            self._watchdog_deadline, self._is_reconcile_requested = inf, True
+            self._stalls.record_stall(asyncio.get_running_loop().time())
+
+    def _describe_inability(self) -> str:
+        """Return why no slot can be protected at present."""
+        if self._watchdog_failure or not self._is_hotplug_alive:
+            return self._watchdog_failure or self._no_hotplug_reason
+        return (
+            f"the services have stalled {self._stalls.count} times in a row, so pciehp keeps the slots for "
+            f"{self._stalls.pause_s:.0f} s; check the host's load, memory and disk"
+        )
 
     def on_progress(self) -> None:
         """Record that the hotplug service is keeping up with its slots."""
@@ -114,13 +140,13 @@ class SlotProtection:
         if self._executor.state.mode is not Mode.PROTECT:
             return make_refusal(Reason.POLICY, "slots are handed to pciehp only in mode protect")
         self._wake.set()  # a card that stays is taken again at once
-        return await self._takeovers.hand_over(request)
+        return await self.takeovers.hand_over(request)
 
     async def describe_port(self, port: Address) -> dict[str, Any]:
         """Return the fields that mode protect adds to the leases in a port's state. Call this before reading it."""
         if self._executor.state.mode is not Mode.PROTECT:
             return {}
-        return await self._takeovers.describe_port(port)
+        return await self.takeovers.describe_port(port)
 
     # --- Choosing the slots ---
 
@@ -130,7 +156,7 @@ class SlotProtection:
 
     def on_functions_changed(self, functions: Collection[Address]) -> None:
         """Record that the kernel has added or removed these functions."""
-        self._takeovers.on_functions_changed(functions)
+        self.takeovers.on_functions_changed(functions)
 
     def on_hotplug_ignored(self) -> None:
         """Keep the watchdog away from a card that its driver is about to switch off, and give up its slot."""
@@ -143,7 +169,7 @@ class SlotProtection:
         return state.mode is Mode.PROTECT and (
             self._is_reconcile_requested
             or {taken.port for taken in state.taken_ports} != self._wanted_slots
-            or self._is_hotplug_alive is not self._alive_at_last_reconcile
+            or (self._is_hotplug_alive, self._can_protect) != self._ability_at_last_reconcile
             or _REASON_LEASED in self._obstacle_by_slot.values()
         )
 
@@ -152,13 +178,13 @@ class SlotProtection:
         slots = (slot.address for slot in self._executor.state.topology.hotplug_slots(root))
         selected = {slot for slot in slots if self._obstacle_by_slot.get(slot) != _REASON_NOT_SELECTED}
         for slot in sorted(selected):
-            await self._takeovers.check_protection(slot)
+            await self.takeovers.check_protection(slot)
         return selected == taken and selected <= self._wanted_slots
 
     async def inspect_slots(self) -> None:
         """Prepare the next `reconcile`, without a lock: it reads config space, which blocks during a reset."""
         state = self._executor.state
-        if state.mode is Mode.PROTECT and self._is_hotplug_alive:
+        if state.mode is Mode.PROTECT and self._can_protect:
             slots = self._selected_slots(state.topology)
             self._inspected_slots_and_obstacles = (
                 slots,
@@ -176,7 +202,10 @@ class SlotProtection:
     async def reconcile(self) -> frozenset[Address]:
         """Choose the slots that can be protected, return the others to pciehp, and return the chosen ones."""
         executor = self._executor
-        self._alive_at_last_reconcile, self._is_reconcile_requested = self._is_hotplug_alive, False
+        if not self._is_hotplug_alive:
+            self._record_stall()
+        self._ability_at_last_reconcile = self._is_hotplug_alive, self._can_protect
+        self._is_reconcile_requested = False
         obstacles = await self._find_protection_obstacles()
         for slot, why in obstacles.items():
             if self._obstacle_by_slot.get(slot) != why and why not in {_REASON_NOT_SELECTED, _REASON_NO_HOTPLUG}:
@@ -185,14 +214,14 @@ class SlotProtection:
         slots = (slot.address for slot in executor.state.topology if slot.hotplug_capable)
         self._wanted_slots = frozenset(slot for slot in slots if slot not in obstacles)
         if executor.ledger.failure is None and self._has_reported_progress:
-            await executor.run_command(_persist_slots_taken(executor.state, self._wanted_slots))
+            await executor.run_command(persist_slots_taken(executor.state, self._wanted_slots))
         recorded = {taken.port for taken in executor.state.taken_ports if taken.services & PortService.HOTPLUG}
-        self._takeovers.slots = self._wanted_slots & recorded
+        self.takeovers.slots = self._wanted_slots & recorded
         self.renew_watchdog()
-        await self._publish_chosen_slots(self._takeovers.slots)
-        for slot in sorted(self._takeovers.slots):
-            await self._takeovers.check_protection(slot)
-        await self._takeovers.return_slots(recorded - self._wanted_slots)
+        await self._publish_chosen_slots(self.takeovers.slots)
+        for slot in sorted(self.takeovers.slots):
+            await self.takeovers.check_protection(slot)
+        await self.takeovers.return_slots(recorded - self._wanted_slots)
         return self._wanted_slots
 
     async def _find_protection_obstacles(self) -> dict[Address, str]:
@@ -200,8 +229,8 @@ class SlotProtection:
         topology = state.topology
         slots = [slot.address for slot in topology if slot.hotplug_capable]
         inspected, self._inspected_slots_and_obstacles = self._inspected_slots_and_obstacles, None
-        if self._watchdog_failure or not self._is_hotplug_alive:
-            return dict.fromkeys(slots, self._watchdog_failure or self._no_hotplug_reason)
+        if self._watchdog_failure or not self._can_protect:
+            return dict.fromkeys(slots, self._describe_inability())
         selected = self._selected_slots(topology)
         obstacles = {slot: _REASON_NOT_SELECTED for slot in slots if slot not in selected}
         if inspected is None or inspected[0] != selected:  # slots have been added or removed since
@@ -229,24 +258,24 @@ class SlotProtection:
 
     def has_settled_slots(self) -> bool:
         """Return whether `take_settled_slots` has work to do."""
-        return self._has_reported_progress and bool(self._takeovers.list_settled_slots())
+        return self._has_reported_progress and bool(self.takeovers.list_settled_slots())
 
     async def take_settled_slots(self) -> None:
         """Take the chosen slots whose cards have their drivers and names. The caller must hold no lock."""
-        slots = self._takeovers.list_settled_slots()
+        slots = self.takeovers.list_settled_slots()
         obstacles = await self._kernel.find_protect_obstacles(slots, self._executor.state.topology)
         self._is_reconcile_requested |= bool(obstacles)
         for slot in (slot for slot in slots if slot not in obstacles):
             async with self._executor.locks.lock_subtree_of(slot):
-                may_take = self._is_hotplug_alive and not self._watchdog_failure
-                if may_take and await self._takeovers.take_slot(slot):
+                may_take = self._can_protect and not self._watchdog_failure
+                if may_take and await self.takeovers.take_slot(slot):
                     await self._notify(self._executor.state.topology.get(slot))
 
     # --- The watchdog ---
 
     async def wait_for_renewal(self) -> None:
         """Wait for the next renewal. Time in which the fabric itself was frozen does not count against hotplug."""
-        is_takeover_due = self._takeovers.has_new_delay()
+        is_takeover_due = self.takeovers.has_new_delay()
         interval_s = _TAKEOVER_POLL_S if is_takeover_due else _WATCHDOG_RENEW_INTERVAL_S
         await wait_for_first(self._wake.wait(), timeout_s=interval_s)
         self._progress_age_s += 0.0 if self._wake.is_set() else interval_s
@@ -257,8 +286,10 @@ class SlotProtection:
 
         `is_last`: the fabric has returned all slots that it could, and the watchdog need not wait for it.
         """
-        state = self._executor.state
-        taken = {record.port for record in state.taken_ports if state.mode is Mode.PROTECT}
+        state, now = self._executor.state, asyncio.get_running_loop().time()
+        if now > self._watchdog_deadline:  # the watchdog has returned the slots
+            self._record_stall()
+        taken = {record.port for record in state.taken_ports if state.mode is Mode.PROTECT} - {*self._unwatched_slots}
         closing = {lease_state.lease.id for lease_state in state.leases if lease_state.closing}
         slots = {
             port: state.topology.children(port)
@@ -269,6 +300,9 @@ class SlotProtection:
         timeout_s = min(self._timeout_s, 2 * self._timeout_s - self._progress_age_s)
         if self._stopped:
             timeout_s = 0.0 if is_last else timeouts.SERVICE_SHUTDOWN_S
+        is_protecting = self._can_protect and any(map(self.takeovers.is_protected, slots))
+        if self._is_hotplug_alive:  # otherwise `reconcile` has yet to count the stall
+            self._watchdog_deadline = now + timeout_s if is_protecting else inf
         failure = ""
         try:
             self._kernel.arm_pciehp_watchdog(slots, timeout_s)
@@ -277,11 +311,22 @@ class SlotProtection:
         if state.mode is Mode.PROTECT and failure != self._watchdog_failure:
             self._watchdog_failure, self._is_reconcile_requested = failure, True
 
+    @contextlib.contextmanager
+    def without_watchdog(self, slots: Collection[Address]) -> Iterator[None]:
+        """Keep the watchdog away from these slots during the block."""
+        self._unwatched_slots = slots
+        self.renew_watchdog()
+        try:
+            yield
+        finally:
+            self._unwatched_slots = ()
+            self.renew_watchdog()
+
     # --- Reports ---
 
     def describe_missing_protection(self) -> str:
         """Return why no card is protected although one should be; an empty string if there is no lasting reason."""
-        takeovers, topology = self._takeovers, self._executor.state.topology
+        takeovers, topology = self.takeovers, self._executor.state.topology
         if self._executor.state.locked_down and self._executor.state.mode is Mode.OWN:
             return f"mode own has no effect: {LOCKDOWN_REASON}"
         if any(map(takeovers.is_protected, takeovers.slots)):
@@ -323,24 +368,26 @@ class SlotProtection:
         support = await self._kernel.get_mode_support(reply.topology)
         if support is None:
             return reply
+        names = self._kernel.read_slot_names()
         support = msgspec.structs.replace(
             support,
-            ports=tuple([await self._add_protection_status(port) for port in support.ports]),
+            ports=tuple([await self._add_protection_status(port, names.get(port.port)) for port in support.ports]),
             probe_obstacle=support.probe_obstacle if reply.mode is Mode.PROTECT else None,
             uses_at_risk=await self.find_uses_at_risk(),
         )
         return msgspec.structs.replace(reply, support=support)
 
-    async def _add_protection_status(self, port: PortSupport) -> PortSupport:
+    async def _add_protection_status(self, port: PortSupport, name: SlotName | None) -> PortSupport:
         why, awaits_card = self._obstacle_by_slot.get(port.port, ""), False
-        if port.port in self._takeovers.slots and await self._takeovers.check_protection(port.port) is None:
-            delay = self._takeovers.find_delay(port.port)
+        if port.port in self.takeovers.slots and await self.takeovers.check_protection(port.port) is None:
+            delay = self.takeovers.find_delay(port.port)
             why, awaits_card = (_REASON_NO_DEVICE, True) if delay is None else (delay.reason, not delay.is_overdue)
         return msgspec.structs.replace(
             port,
             selected=why != _REASON_NOT_SELECTED,
             unprotected_reason=why,
             awaits_card=awaits_card,
+            wrong_name=f"{name.current} instead of {name.first}" if name is not None and name.is_wrong else "",
             own=LOCKDOWN_REASON if self._executor.state.locked_down else port.own,
         )
 
@@ -367,7 +414,7 @@ async def _find_obstacle_to_choosing(state: FabricState, slot: Address) -> dict[
     return {} if is_answered(services) and services & PortService.HOTPLUG else {slot: _REASON_UNBOUND_BY_OTHER}
 
 
-async def _persist_slots_taken(state: FabricState, slots: Collection[Address]) -> None:
+async def persist_slots_taken(state: FabricState, slots: Collection[Address]) -> None:
     """Record in the ledger that pciehp may lose these slots."""
     recorded = {taken.port: taken.services for taken in state.taken_ports}
     for slot in sorted(slots):

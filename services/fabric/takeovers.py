@@ -18,6 +18,7 @@ import structlog
 from holdfast.shared.config_access import read_port_view, run_operation_groups
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.pcie import Address, Function, is_answered
+from holdfast.shared.protect_risks import Overrides, RiskKind
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.fabric import HandOver, HeartbeatAck, KernelActivity, PortService, Role
 from holdfast.shared.recovery import configuration_read_ops, is_unconfigured
@@ -62,10 +63,11 @@ class TakeoverDelay(NamedTuple):
 class SlotTakeovers:
     """Takes slots from pciehp and hands them back. Callers of the coroutines hold the lock of the slots concerned."""
 
-    def __init__(self, executor: EffectExecutor) -> None:
+    def __init__(self, executor: EffectExecutor, overrides: Overrides) -> None:
         self.slots: frozenset[Address] = frozenset()  # those that may be protected; the ledger lists them all
         self._executor = executor
         self._kernel = executor.kernel
+        self._overrides = overrides
         self._id_by_slot: dict[Address, str] = {}
         self._delay_by_slot: dict[Address, TakeoverDelay] = {}
         self._started_at = asyncio.get_running_loop().time()
@@ -150,20 +152,25 @@ class SlotTakeovers:
             self._delay_by_slot[slot] = TakeoverDelay(reason or _REASON_NOT_RELEASED, now)
         return False
 
+    async def find_activity(self, slot: Address) -> str:
+        """Describe the lease, change or recovery that keeps a slot from changing hands; an empty string if none does."""
+        state = self._executor.state
+        path = state.topology.path_to_root(slot)
+        if state.leases_covering(slot) or not self._kernel.pending_change_ages().keys().isdisjoint(path):
+            return _REASON_BUSY
+        return _REASON_BY_ACTIVITY.get((await self._kernel.get_recovery_activity((slot,), state.topology))[slot], "")
+
     async def _find_takeover_delay(self, slot: Function) -> str:
         state, address = self._executor.state, slot.address
-        path = state.topology.path_to_root(address)
-        if state.leases_covering(address) or not self._kernel.pending_change_ages().keys().isdisjoint(path):
-            return _REASON_BUSY
-        activity = (await self._kernel.get_recovery_activity((address,), state.topology))[address]
-        if activity is not KernelActivity.IDLE:
-            return _REASON_BY_ACTIVITY[activity]
+        if activity := await self.find_activity(address):
+            return activity
         view = await self._executor.run_command(read_port_view(slot))
         if view is None:
             return "its port does not respond"
         if not (view.presence_detected or view.link_up) or len(await self._executor.list_subtree(address)) <= 1:
             return _REASON_SETTLING  # pciehp is removing the card, or has just done so
-        if self._kernel.filter_passthrough(function.address for function in state.topology.children(address)):
+        card = (function.address for function in state.topology.children(address))
+        if (address, RiskKind.VFIO) not in self._overrides and self._kernel.filter_passthrough(card):
             return "its card has just been bound to a VFIO driver"  # the unbind would recreate its node
         return _REASON_BLINKING if await self._executor.run_command(is_slot_power_changing(slot)) else ""
 
@@ -196,12 +203,15 @@ class SlotTakeovers:
         self._return_delayed_since = {slot: self._return_delayed_since.get(slot, now) for slot in slots}
         self._contained_since = {slot: since for slot, since in self._contained_since.items() if slot in slots}
 
-        def depth(slot: Address) -> int:
-            return len(topology.ancestors(slot))
+        names = self._kernel.read_slot_names() if slots else {}
+
+        def order(slot: Address) -> tuple[int, int]:
+            return -len(topology.ancestors(slot)), names[slot].rank if slot in names else 0
 
         # The deepest go first: pciehp above them may remove them, and Linux hangs if pciehp is bound to them meanwhile.
-        for _, level in groupby(sorted(sorted(slots), key=depth, reverse=True), depth):
-            await asyncio.gather(*map(self._return_slot, level))
+        # Slots that share a number get their names in the order of their binds.
+        for _, batch in groupby(sorted(sorted(slots), key=order), order):
+            await asyncio.gather(*map(self._return_slot, batch))
 
     async def _return_slot(self, slot: Address) -> None:
         state = self._executor.state

@@ -14,6 +14,7 @@ import msgspec
 
 from holdfast.shared.health import ErrorLimits
 from holdfast.shared.pcie import Address, AddressError, timing
+from holdfast.shared.protect_risks import Overrides, parse_override
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.protocol.requests import Level
@@ -133,6 +134,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     mode: Mode = Mode.OBSERVE  # how much of a Linux host Holdfast controls
     # ports that Holdfast controls, with their subtrees, comma-separated; in protect mode, empty means all
     own: tuple[str, ...] = ()
+    # risks for which a slot is protected anyway, as comma-separated PORT=RISK; `holdfast doctor` names them
+    override: tuple[str, ...] = ()
     # on a Linux host, ports at which an operator may inject errors, comma-separated; empty means none
     inject: tuple[str, ...] = ()
     # in protect mode, reset and rebind a device after a failed kernel recovery
@@ -207,6 +210,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     def own_ports(self) -> tuple[Address, ...]:
         """The root ports that Holdfast drives on a host with a kernel. Raises AddressError."""
         return tuple(Address.parse(port) for port in self.own)
+
+    @property
+    def overrides(self) -> Overrides:
+        """The risks that the operator has accepted. They apply in mode protect only. Raises ValueError."""
+        return frozenset(map(parse_override, self.override if self.mode is Mode.PROTECT else ()))
 
     @property
     def inject_ports(self) -> tuple[Address, ...]:
@@ -311,6 +319,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
                 tuple(map(Address.parse, ports))
             except AddressError as error:
                 problems.append(f"{ENV_PREFIX}{name}: {error}")
+        for entry in self.override:
+            try:
+                parse_override(entry)
+            except ValueError as error:
+                problems.append(f"{ENV_PREFIX}OVERRIDE: {entry!r}: {error}")
         return problems
 
     def shown(self) -> dict[str, Any]:

@@ -82,6 +82,11 @@ _RESET_POLICY_NOTE: Final = (
     "the kernel resets single functions, because it restores the most state and notifies the driver; Holdfast performs"
     " resets that affect several functions, the same way on every kernel"
 )
+_DRIVER_RESET_ADVICE: Final = "`hold --drivers unbind` rules that out for a hold"
+_WRONG_NAME_NOTE: Final = (
+    "its name in /sys/bus/pci/slots is {}, because another slot has the same number. Holdfast corrects that once both "
+    "slots are idle, and neither is switched off or has a VFIO card; until then check `address` there before you use it"
+)
 _CHECK_LABELS: Final = {"bus": "NATS"}  # for the table only: scripts match the names in the JSON output
 _MASK_CHECK: Final = "masked"
 _REPORTED_SEPARATELY: Final = frozenset({_MASK_CHECK, ABANDONED_LEASE_CHECK, QUARANTINE_CHECK, *DEGRADED_LINK_CHECKS})
@@ -257,6 +262,12 @@ def _check_mode_support(host: HostTopology) -> Iterator[CheckResult]:
         yield CheckResult("kernel recoveries", CheckStatus.WARNING if why else CheckStatus.OK, source)
     for port in host.support.ports:
         yield _check_port_modes(host, port)
+        if port.wrong_name:
+            yield CheckResult(f"name of {port.port}", CheckStatus.WARNING, _WRONG_NAME_NOTE.format(port.wrong_name))
+    for driver in host.support.resetting_drivers:  # nothing is wrong with such a host, so this is no warning
+        yield CheckResult(
+            f"driver of {driver.function}", CheckStatus.OK, f"{driver.description}; {_DRIVER_RESET_ADVICE}"
+        )
     for use in host.support.uses_at_risk:
         details = (
             f"{use.detail or use.name}: in mode own a fatal error unbinds its driver; HOLDFAST_MODE=protect keeps it"

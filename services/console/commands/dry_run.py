@@ -18,16 +18,18 @@ from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.pcie import Address, Topology
 from holdfast.shared.protocol import Reason, Refused
 from holdfast.shared.protocol.fabric import (
+    UNBINDS_DRIVERS_OVERRIDE,
     LeasePreview,
     PreviewLease,
     Priority,
     Reaction,
+    ResettingDriver,
     Scope,
     UseKind,
     kernel_reset_override,
 )
 from holdfast.shared.protocol.records import Device
-from holdfast.shared.protocol.requests import PlanReset, ResetMethod, ResetPlan
+from holdfast.shared.protocol.requests import HoldDriverPolicy, PlanReset, ResetMethod, ResetPlan
 from holdfast.shared.recovery import find_lockdown_hold_refusal
 from holdfast.shared.terminal.output import print_json, print_status
 from holdfast.shared.terminal.rich_output import print_table
@@ -40,11 +42,13 @@ class HoldDryRun(msgspec.Struct, frozen=True):
     masked: tuple[Reaction, ...]
     unmasked: tuple[Reaction, ...]
     refused: str | None
+    resetting_drivers: tuple[ResettingDriver, ...] = ()
 
 
 async def dry_run_hold(session: Session, devices: Sequence[str], options: HoldOptions, *, as_json: bool) -> ExitCode:
     """Print the plan for each port. Raises Failure with the exit code of the first refusal."""
     overrides = (*options.overrides, *(() if options.drivers is None else (UseKind.DRIVER_BOUND,)))
+    overrides += (UNBINDS_DRIVERS_OVERRIDE,) if options.drivers == HoldDriverPolicy.UNBIND else ()
     failures, previews = [], []
     resolved, topology = await session.resolve_all(devices, nearby=True)
     for port in ports_to_hold(devices, resolved, topology):
@@ -56,7 +60,8 @@ async def dry_run_hold(session: Session, devices: Sequence[str], options: HoldOp
         if failure is not None:
             failures.append(failure)
         if as_json:
-            print_json(HoldDryRun(str(port), reply.masked, reply.unmasked, None if failure is None else str(failure)))
+            why = None if failure is None else str(failure)
+            print_json(HoldDryRun(str(port), reply.masked, reply.unmasked, why, reply.resetting_drivers or ()))
             continue
         print_status(f"hold of {port} (dry run)")
         rows = [
@@ -66,6 +71,8 @@ async def dry_run_hold(session: Session, devices: Sequence[str], options: HoldOp
         print_table(
             ("PORT", "REACTION", "MASKED"), rows, empty="nothing is armed that would react to the link going down"
         )
+        for driver in reply.resetting_drivers or ():
+            print_status(f"{driver.description}; `--drivers unbind` rules that out")
     for warning in describe_unused_overrides(options.overrides, previews):
         session.on_warning(warning)
     if failures:
@@ -101,6 +108,7 @@ class ResetDryRun(msgspec.Struct, frozen=True):
     masked: tuple[str, ...] = ()
     refused: str | None = None
     unmasked: tuple[Reaction, ...] = ()
+    resetting_drivers: tuple[ResettingDriver, ...] = ()
 
 
 async def dry_run_reset(
@@ -121,7 +129,9 @@ async def dry_run_reset(
     plan = build_reset_plan(request.function, reply, why, topology, devices)
     if preview is not None:
         masked = tuple(str(reaction.port) for reaction in preview.masked)
-        plan = msgspec.structs.replace(plan, masked=masked, unmasked=preview.unmasked)
+        plan = msgspec.structs.replace(
+            plan, masked=masked, unmasked=preview.unmasked, resetting_drivers=preview.resetting_drivers or ()
+        )
         for warning in describe_unused_overrides(overrides, (preview,)):
             session.on_warning(warning)
     if as_json:
@@ -138,7 +148,10 @@ async def _request_reset_checks(session: Session, planned: ResetPlan, overrides:
     scope = Scope.NO_MASK if planned.port in planned.affected else Scope.LINK_RESET
     by_kernel = (kernel_reset_override(planned.function),) if planned.method is ResetMethod.KERNEL else ()
     request = PreviewLease(
-        port=planned.function, priority=Priority.USER, scope=scope, overrides=(*overrides, *by_kernel)
+        port=planned.function,
+        priority=Priority.USER,
+        scope=scope,
+        overrides=(*overrides, *by_kernel, UNBINDS_DRIVERS_OVERRIDE),
     )
     try:
         return await session.call("fabric.preview", request, LeasePreview, what=f"reset {planned.function}")
@@ -202,3 +215,5 @@ def _print_reset_plan(plan: ResetDryRun, other_device_label: str) -> None:
     )
     for reaction in plan.unmasked:
         print_status(reaction.description)
+    for driver in plan.resetting_drivers:
+        print_status(driver.description)

@@ -68,6 +68,10 @@ class HoldSession(LeaseSession):
             if self.journal.record.details.unbinds_drivers:
                 await self.begin_step(DriverStep.UNBIND)
                 await self.call_drivers(DriverStep.UNBIND, self.non_bridge_functions)
+            if not await self.complete_mask() and Vote.DISCONNECT not in self.votes_in_step(DriverStep.UNBIND).values():
+                # The client starts no tool after this vote (P1). The port's driver here is pciehp.
+                self.journal.record_vote(DriverStep.UNBIND, self.port, Vote.DISCONNECT)
+                self.publish_event(RecoveryProgress(step=DriverStep.UNBIND, why="pciehp is still bound to a slot"))
             await self.begin_step(HELD_STEP)
         if self.journal.record.step == HELD_STEP:
             self.tool_may_be_running = True
@@ -168,6 +172,8 @@ class ResetSession(LeaseSession):
             if not by_kernel:
                 await self.begin_step(DriverStep.RESET_PREPARE)
                 await self.call_drivers(DriverStep.RESET_PREPARE, affected)
+            else:  # any other reset completes the mask through reset_prepare, and the fabric enforces that
+                await self.complete_mask()
             await self.begin_step(Step.RESET)
             self.publish_event(RecoveryProgress(step=Step.RESET, method=chosen.method))
             if by_kernel:

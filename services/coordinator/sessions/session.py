@@ -336,7 +336,10 @@ class LeaseSession(ABC):
         return Vote.DISCONNECT if step in _STEPS_FAILING_WITHOUT_KERNEL_SERVICE else Vote.NONE
 
     async def _refresh_snapshots(self) -> None:
-        """Have the fabric save config space again after an unbind, since the next driver starts from that state."""
+        """Have the fabric save config space again after an unbind, since the next driver starts from that state.
+
+        The fabric also completes a mask that it has postponed.
+        """
         lease = self.handle.lease
         command = self.host.make_open_command(
             lease.id, lease.port, lease.priority, lease.cause, lease.scope, holder=lease.holder
@@ -344,6 +347,14 @@ class LeaseSession(ABC):
         reply = await self.fabric.open_lease(command)
         if isinstance(reply, Opened):
             self.handle.update_lease(reply.lease)
+
+    async def complete_mask(self) -> bool:
+        """Unbind the drivers for which the fabric has postponed a mask, and return whether every slot is masked."""
+        if self.handle.lease.awaited_unbinds:
+            await self.call_drivers(DriverStep.UNBIND, self.handle.lease.awaited_unbinds)
+        if self.handle.lease.awaited_unbinds:  # a predecessor may have made those calls
+            await self._refresh_snapshots()
+        return not self.handle.lease.awaited_unbinds
 
     def mark_callbacks_unanswered(self) -> None:
         """Record the drivers that are still in a callback as not having answered. For a cancelled session."""

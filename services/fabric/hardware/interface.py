@@ -100,6 +100,34 @@ class ResetMechanisms(msgspec.Struct, frozen=True):
     vfio_driver: str = msgspec.field(default="", name="driver")
 
 
+class SlotName(NamedTuple):
+    """The names of a slot in /sys/bus/pci/slots, such as 5 or 5-1. `current` is None while the slot has no entry."""
+
+    first: str
+    current: str | None
+    has_pciehp: bool
+
+    @staticmethod
+    def rank_of(name: str) -> int:
+        """Return how many slots had the same number when a slot got this name."""
+        return int(name.partition("-")[2] or 0)
+
+    @property
+    def rank(self) -> int:
+        """The rank of the first name."""
+        return self.rank_of(self.first)
+
+    @property
+    def number(self) -> int:
+        """The Physical Slot Number."""
+        return int(self.first.partition("-")[0])
+
+    @property
+    def is_wrong(self) -> bool:
+        """Whether pciehp has registered the slot under another name than its first."""
+        return self.has_pciehp and self.current not in {None, self.first}
+
+
 class HostInfo(msgspec.Struct, frozen=True):
     """The properties of a host.
 
@@ -171,6 +199,12 @@ class Kernel(Protocol):
 
     def filter_passthrough(self, functions: Iterable[Address]) -> tuple[Address, ...]:
         """Return those of the functions that have a VFIO driver, which leaves their configuration to its user."""
+
+    async def find_resetting_drivers(self, functions: Iterable[Address]) -> Mapping[Address, tuple[str, bool]]:
+        """Return the drivers of these functions that may reset their slot, each with whether that is known."""
+
+    def read_slot_names(self) -> Mapping[Address, SlotName]:
+        """Return the names of the slots that share a number, or have lost their first name."""
 
     async def find_protect_obstacles(self, slots: Collection[Address], topology: Topology) -> Mapping[Address, str]:
         """Return the slots that pciehp must keep in mode protect, each with the reason."""

@@ -9,6 +9,8 @@ from holdfast.shared.injection import AerError
 from holdfast.shared.pcie import Address, Function, Topology
 from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, PortService, Use
 
+from .interface import SlotName
+
 
 class NoKernel:
     """No driver is bound, nothing is in use, and every change is complete at once."""
@@ -55,6 +57,12 @@ class NoKernel:
 
     def filter_passthrough(self, functions: Iterable[Address]) -> tuple[Address, ...]:
         return ()
+
+    async def find_resetting_drivers(self, functions: Iterable[Address]) -> Mapping[Address, tuple[str, bool]]:
+        return {}
+
+    def read_slot_names(self) -> Mapping[Address, SlotName]:
+        return {}
 
     async def find_protect_obstacles(self, slots: Collection[Address], topology: Topology) -> Mapping[Address, str]:
         return {}

@@ -13,6 +13,7 @@ from holdfast.services.fabric.ledger.effects import (
     AllocateFencingToken,
     GetMonotonicTime,
     PersistEntry,
+    QueryResettingDrivers,
     make_event,
     record_event,
 )
@@ -25,6 +26,12 @@ from holdfast.services.fabric.rules.coverage import (
     find_still_armed,
     ports_to_disable_reporting,
     ports_to_mask,
+)
+from holdfast.services.fabric.rules.driver_resets import (
+    find_awaited_unbinds,
+    find_colliding_drivers,
+    list_postponed_slots,
+    list_slots_to_mask,
 )
 from holdfast.services.fabric.rules.firmware import owns_error_registers
 from holdfast.services.fabric.rules.masking import (
@@ -93,7 +100,8 @@ async def open_lease(state: FabricState, request: Open, role: Role) -> OpenReply
     """Open a lease, widen the scope of the sender's own lease, or repeat the reply.
 
     The tool of a hold resets without any further request. So a hold is refused while pciehp is still bound to one of
-    its slots, even to one that does not respond at present (P1).
+    its slots, even to one that does not respond at present (P1). The exception is a slot that the reply marks as
+    postponed (`driver_resets`).
     """
     reply = await _admit_and_grant(Candidate(state, request, role))
     if isinstance(reply, Refused):
@@ -102,7 +110,8 @@ async def open_lease(state: FabricState, request: Open, role: Role) -> OpenReply
         if await _is_port_being_removed(state, reply.lease):
             return make_refusal(Reason.NOT_MASKED, f"{reply.lease.port} does not respond", reply.lease.ref)
         shared = (saved for saved in reply.lease.slots if saved.services or state.topology.kernel_recovers)
-        for slot in (state.topology.find(saved.port) for saved in shared):
+        postponed = list_postponed_slots(reply.lease, state.topology)
+        for slot in (state.topology.find(saved.port) for saved in shared if saved.port not in postponed):
             if slot is not None and (await is_unmasked(state, slot) or await has_pciehp(state, slot)):
                 busy = "pciehp is busy, a process has the card open through VFIO, or /run/udev is read-only"
                 why = f"pciehp is still bound to {slot.address}: {busy}"
@@ -136,6 +145,7 @@ async def preview_lease(state: FabricState, query: PreviewLease) -> PreviewReply
         unmasked=tuple(reaction for reaction in reactions if reaction.why),
         refused=refusal,
         used_overrides=candidate.used_overrides,
+        resetting_drivers=await find_colliding_drivers(state, request, candidate.port) or msgspec.UNSET,
     )
 
 
@@ -151,7 +161,8 @@ async def _admit_and_grant(candidate: Candidate) -> OpenReply:
         return refusal
     lease = await _build_lease(state, candidate)
     if existing is None:
-        lease = msgspec.structs.replace(lease, token=await AllocateFencingToken())
+        awaited = await find_awaited_unbinds(state, request, candidate.port) or msgspec.UNSET
+        lease = msgspec.structs.replace(lease, awaited_unbinds=awaited, token=await AllocateFencingToken())
     preempted = tuple(below.id for below in candidate.overlap.preempted)
     granted = LeaseGranted(
         lease=lease,
@@ -167,7 +178,21 @@ async def _admit_and_grant(candidate: Candidate) -> OpenReply:
 async def _repeat_grant(state: FabricState, lease: Lease) -> Opened:
     ended = (closed.retired for closed in state.ended_leases)
     preempted = tuple(closed.lease.id for closed in ended if closed.preempted_by == lease.id)
-    return Opened(lease=await resave_after_unbind(state, lease), preempted=preempted)
+    lease = await _complete_postponed_mask(state, await resave_after_unbind(state, lease))
+    return Opened(lease=lease, preempted=preempted)
+
+
+async def _complete_postponed_mask(state: FabricState, lease: Lease) -> Lease:
+    """Mask the postponed slots if their drivers are unbound. The lease keeps `awaited_unbinds` until that has succeeded."""
+    if not lease.awaited_unbinds or await QueryResettingDrivers(lease.awaited_unbinds):
+        return lease
+    complete = msgspec.structs.replace(lease, awaited_unbinds=msgspec.UNSET)
+    await apply_masks(complete, state.topology)
+    for slot in filter(None, map(state.topology.find, sorted(list_postponed_slots(lease, state.topology)))):
+        if await is_unmasked(state, slot) or await has_pciehp(state, slot):
+            return lease
+    await PersistEntry(LeaseGranted(lease=complete))
+    return complete
 
 
 async def apply_masks(lease: Lease, topology: Topology) -> None:
@@ -176,11 +201,12 @@ async def apply_masks(lease: Lease, topology: Topology) -> None:
         function = topology.find(saved.function)
         if function is not None and (operations := disable_reporting_ops(function, saved)):
             await RunOperations(operations)
-    responded = await mask_slots(lease.slots, topology)
+    slots = list_slots_to_mask(lease, topology)
+    responded = await mask_slots(slots, topology)
     if lease.slots or lease.saved_reporting or lease.unmasked_reactions:
         reporting_disabled = tuple(reporting.function for reporting in lease.saved_reporting)
         event = LeaseMasked(
-            slots=describe_masked_slots(lease.slots, responded),
+            slots=describe_masked_slots(slots, responded),
             reporting_disabled=reporting_disabled,
             unmasked=lease.unmasked_reactions or msgspec.UNSET,
         )

@@ -81,6 +81,12 @@ class QueryVfioFunctions(msgspec.Struct, Effect[tuple[Address, ...]], frozen=Tru
     functions: tuple[Address, ...]
 
 
+class QueryResettingDrivers(msgspec.Struct, Effect[Mapping[Address, tuple[str, bool]]], frozen=True):
+    """Query which drivers of these functions may reset their slot. Each comes with whether it is known to."""
+
+    functions: tuple[Address, ...]
+
+
 class SyncLedger(msgspec.Struct, Effect[None], frozen=True):
     """Make the events that were recorded so far durable."""
 

@@ -30,12 +30,15 @@ _PATH_NAME_PATTERN: Final = re.compile(r"^E:ID_NET_NAME_PATH=..(?:P\d+)?(p\d+s\d
 _SLOT_NAME_PATTERN: Final = re.compile(r"^E:ID_NET_NAME_SLOT=..(?:P\d+)?s(\d+)", re.MULTILINE)
 
 
-async def preserve_interface_names(files: PciSysfs, port: Address) -> None:
-    """Write the rules for a slot to which pciehp is still bound. Raises SysfsError if a name could change."""
+async def preserve_interface_names(files: PciSysfs, port: Address, slot_name: str = "") -> None:
+    """Write the rules for a slot to which pciehp is still bound. Raises SysfsError if a name could change.
+
+    `slot_name`: the slot's first name, if that is known.
+    """
     udev = files.root / _UDEV_DIR
     if not (udev / "control").exists():  # without udevd, the kernel's names do not depend on the slot
         return
-    rules = "".join(await asyncio.to_thread(lambda: tuple(make_naming_rules(files, port))))
+    rules = "".join(await asyncio.to_thread(lambda: tuple(make_naming_rules(files, port, slot_name))))
     # 75-net-description.rules sets the properties, and 80-net-setup-link.rules chooses the name.
     file = udev / "rules.d" / f"76-holdfast-{port.token}.rules"
     if rules == (read_text(file) or "") + "\n" * bool(rules):
@@ -65,10 +68,17 @@ def is_udev_busy(files: PciSysfs) -> bool:
     return (files.root / _UDEV_DIR / "queue").exists()
 
 
-def make_naming_rules(files: PciSysfs, port: Address) -> Iterator[str]:
+def make_naming_rules(files: PciSysfs, port: Address, slot_name: str = "") -> Iterator[str]:
     """Yield a rule for each first part of a path name that udev replaces by this slot's number."""
+    if "-" in slot_name:  # udev ignores a slot named 5-1, which must not pass for slot 5 while it has that name
+        name = f"??{f'P{port.domain}' if port.domain else ''}s{slot_name.partition('-')[0]}"
+        yield (
+            f'SUBSYSTEM=="net", ACTION!="remove", KERNELS=="{port}", '
+            f'ENV{{ID_NET_NAME_SLOT}}=="{name}|{name}[!0-9]*", ENV{{ID_NET_NAME_SLOT}}=""\n'
+        )
+        return
     buses = list_directory(files.function_directory(port) / "pci_bus")
-    number = _find_slot_number(files, buses[0]) if buses else 0
+    number = int(slot_name or _find_slot_number(files, buses[0])) if buses else 0
     if not number:
         return
     is_named_by_prefix = {f"p{int(buses[0].partition(':')[2], 16)}s0": True}

@@ -9,6 +9,7 @@ from typing import Any, Final
 import msgspec
 import structlog
 
+from holdfast.services.fabric.hardware.interface import SlotName
 from holdfast.shared.handover.execute import hand_over
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.handover.slot import SysfsSlot
@@ -24,6 +25,7 @@ from holdfast.shared.linux import (
     retry_while_unreadable,
 )
 from holdfast.shared.pcie import Address, Function, Topology
+from holdfast.shared.protect_risks import Overrides, RiskKind
 from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, PortService, Use, UseKind
 from holdfast.shared.runtime import timeouts
 
@@ -42,9 +44,10 @@ from .port_services import (
     wait_for_parent_removal,
 )
 from .protect.activity import RecoveryMonitor
-from .protect.support import find_protect_obstacles, may_be_passed_through, read_host_support
+from .protect.support import SlotInspector, may_be_passed_through
 from .protect.watchdog import WatchdogController
 from .reset_inhibit import DisabledResetMap, allow_resets, inhibit_resets
+from .slot_names import SlotNameRecords
 from .sysfs_changes import (
     SlotChangeQueue,
     driver_file,
@@ -76,6 +79,7 @@ class LinuxKernel:
         disabled_resets: DisabledResetMap,
         get_blocked: Callable[[], frozenset[Address]] = frozenset,
         run_dir: Path | None = None,
+        overrides: Overrides = (),
     ) -> None:
         """Create the kernel interface. Without `run_dir` there is no watchdog.
 
@@ -84,6 +88,9 @@ class LinuxKernel:
         """
         self._get_blocked = get_blocked
         self.recoveries: Final = RecoveryMonitor(files)
+        self._overrides = overrides
+        self._inspector = SlotInspector(files, self.recoveries, overrides)
+        self._slot_names = SlotNameRecords(files, run_dir)
         self._watchdog = None if run_dir is None else WatchdogController(run_dir, files.root)
         self._watched_slots: Mapping[Address, Collection[Function]] = {}
         self._files = files
@@ -117,12 +124,24 @@ class LinuxKernel:
         """Unbind the drivers of these services. Once pciehp is unbound, the slot raises no interrupts."""
         try:
             if PortService.HOTPLUG in services:
-                await preserve_interface_names(self._files, port)
+                await self._preserve_names(port)
         except SysfsError as error:
             _log.warning("pciehp stays bound", port=str(port), why=str(error))
             services &= ~PortService.HOTPLUG
         if services:
             await self._run_sysfs_change(port, self._unbind_with_resets_inhibited(port, services))
+
+    async def _preserve_names(self, port: Address) -> None:
+        """Record the names of a slot and its interfaces, which depend on pciehp. Raises SysfsError."""
+        slot = SysfsSlot(self._files.root, str(port))
+        if not slot.has_pciehp:
+            return
+        name = self._slot_names.record(port, await run_in_own_thread(slot.read_number))
+        try:
+            await preserve_interface_names(self._files, port, name)
+        except SysfsError:
+            if (port, RiskKind.INTERFACE_NAMES) not in self._overrides:
+                raise
 
     async def bind_services(self, port: Address, services: PortService) -> None:
         """Bind the drivers of these services. pciehp acts on a card that is gone, new or reset, or on its button."""
@@ -189,13 +208,23 @@ class LinuxKernel:
         """Return those of the functions that have a VFIO driver, or whose driver cannot be read."""
         return tuple(function for function in functions if may_be_passed_through(self._files, function))
 
+    async def find_resetting_drivers(self, functions: Iterable[Address]) -> dict[Address, tuple[str, bool]]:
+        """Return the drivers of these functions that may reset their slot, each with whether that is known."""
+        return await asyncio.to_thread(self._inspector.find_resetting_drivers, tuple(functions))
+
+    def read_slot_names(self) -> dict[Address, SlotName]:
+        """Return the names of the slots that share a number, or have lost their first name; none if unreadable."""
+        with contextlib.suppress(HostUnreadableError):
+            return self._slot_names.read_contested_names()
+        return {}
+
     async def find_protect_obstacles(self, slots: Collection[Address], topology: Topology) -> dict[Address, str]:
         """Return the slots that pciehp must keep in mode protect, each with the reason."""
-        return await asyncio.to_thread(find_protect_obstacles, self._files, self.recoveries, slots, topology)
+        return await asyncio.to_thread(self._inspector.find_protect_obstacles, slots, topology)
 
     async def get_mode_support(self, topology: Topology) -> HostSupport:
         """Return which modes the kernel and the firmware allow on each port."""
-        return await asyncio.to_thread(read_host_support, self._files, self.recoveries, topology)
+        return await asyncio.to_thread(self._inspector.read_host_support, topology)
 
     def arm_pciehp_watchdog(self, slots: Mapping[Address, Collection[Function]], timeout_s: float) -> None:
         """Have pciehp bound to these slots unless this is called again within `timeout_s`. Raises OSError."""
@@ -206,7 +235,8 @@ class LinuxKernel:
         else:
             self._watched_slots = dict(slots)
             identities = {function.address: function.identity_dwords for card in slots.values() for function in card}
-            self._watchdog.arm(slots, timeout_s, identities)
+            ranks = {slot: name.rank for slot, name in self.read_slot_names().items()}
+            self._watchdog.arm(slots, timeout_s, identities, ranks)
 
     def blocked_functions(self) -> frozenset[Address]:
         """Return the functions with a config access that has not returned, as during a reset by the kernel."""
@@ -274,6 +304,7 @@ class LinuxKernel:
     async def find_device_uses(self, functions: Iterable[Address]) -> tuple[Use, ...]:
         """Return how these functions are in use. This can take many seconds: do not hold a lock."""
         selected = frozenset(functions)
+        await self.find_resetting_drivers(selected)  # reads their modules now, and not later with a lock held
         opened = await self._find_process_uses(selected)  # first, so that the rest is current when the scan ends
         try:
             host_uses = await asyncio.to_thread(read_host_uses, self._files, selected)
@@ -341,7 +372,12 @@ class LinuxKernel:
         # use check.
         recent = self._open_files.recent_result()
         async with inhibit_resets(
-            self._files, port, self._disabled_resets, may_be_open=PortService.AER in services, recent_scan=recent
+            self._files,
+            port,
+            self._disabled_resets,
+            may_be_open=PortService.AER in services,
+            keeps_vfio=(port, RiskKind.VFIO) in self._overrides,
+            recent_scan=recent,
         ):
             await unbind_services(self._files, port, services)
 

@@ -43,6 +43,7 @@ from holdfast.shared.linux import (
 )
 from holdfast.shared.pcie import Address, timing
 from holdfast.shared.pcie.registers import CONFIG_SPACE_SIZE, RRS_VENDOR_ID, VENDOR_ID
+from holdfast.shared.protect_risks import Overrides
 from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.runtime import cancel_and_wait, wait_for_first
 
@@ -115,6 +116,7 @@ class LinuxHardware:
         owned_ports: tuple[Address, ...] = (),
         disabled_resets: DisabledResetMap | None = None,
         run_dir: Path | None = None,
+        overrides: Overrides = (),
     ) -> None:
         """Create the hardware interface. In mode observe it writes only while `has_changes_to_undo` is true (P2).
 
@@ -135,7 +137,9 @@ class LinuxHardware:
         self._bus_resets = BusResetQuirks(self._files)
         self._firmware_first: tuple[bool, str] | None = None  # fixed at boot, so cached
         self._disabled_resets: DisabledResetMap = {} if disabled_resets is None else disabled_resets
-        self.kernel: Final = LinuxKernel(self._files, self._disabled_resets, self._accesses.blocked_functions, run_dir)
+        self.kernel: Final = LinuxKernel(
+            self._files, self._disabled_resets, self._accesses.blocked_functions, run_dir, overrides
+        )
 
     @retry_while_unreadable
     async def enumerate(self, below: Address | None = None) -> tuple[Address, ...]:
@@ -279,7 +283,7 @@ class LinuxHardware:
                         event.subsystem == "pci" and event.action not in _DRIVER_UEVENT_ACTIONS
                     ) or event.action == ACTION_EVENTS_LOST:
                         self._wake.set()
-                    if event.subsystem == "pci_express" and event.action == "bind" and self._has_changes_to_undo():
+                    if event.subsystem == "pci_express" and event.action == "bind" and not self._is_read_only():
                         self._on_service_bound(event.function, listener)
         except OSError as error:
             _log.warning("cannot receive kernel uevents; falling back to polling", why=str(error))
@@ -293,7 +297,7 @@ class LinuxHardware:
         )
 
     def _on_service_bound(self, port: Address | None, listener: HardwareEventListener) -> None:
-        """Have the port's masks checked: another program may have bound pciehp to a slot that a lease has taken."""
+        """Have the slot's name checked, and its mask: another program may have bound pciehp under a lease."""
         if port is None or listener(PortServiceBound(port)) is False:
             self._request_full_rescan()
 

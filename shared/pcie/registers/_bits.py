@@ -143,6 +143,7 @@ class DeviceControl(RegisterBits):
     INITIATE_FLR = 0x8000
 
 
+ATS_ENABLE: Final = 0x8000  # in ATS Control (§10.5.1.3)
 MAX_PAYLOAD_SHIFT: Final = 5  # a 3-bit field of Device Control: 128 << value bytes
 MAX_PAYLOAD_LEAST: Final = 128
 

@@ -31,7 +31,17 @@ from ._commands import (
     TakeOver,
     TakeOverReply,
 )
-from ._host import HostSupport, KernelActivity, KernelDelay, Mode, PortService, PortSupport, Use, UseKind
+from ._host import (
+    HostSupport,
+    KernelActivity,
+    KernelDelay,
+    Mode,
+    PortService,
+    PortSupport,
+    ResettingDriver,
+    Use,
+    UseKind,
+)
 from ._leases import (
     FunctionOutcome,
     FunctionResult,
@@ -74,13 +84,21 @@ from ._queries import (
     RegisterValues,
     TopologyReply,
 )
-from ._reset_drivers import DRIVERS_WITH_RESET_CALLBACKS, STATELESS_DRIVERS, driver_handles_reset, kernel_reset_override
+from ._reset_drivers import (
+    DRIVERS_WITH_RESET_CALLBACKS,
+    STATELESS_DRIVERS,
+    UNBINDS_DRIVERS_OVERRIDE,
+    driver_handles_reset,
+    is_kernel_reset,
+    kernel_reset_override,
+)
 
 __all__ = [
     "DRIVERS_WITH_RESET_CALLBACKS",
     "KERNEL_VERBS",
     "READ_ONLY_VERBS",
     "STATELESS_DRIVERS",
+    "UNBINDS_DRIVERS_OVERRIDE",
     "WRITE_VERBS",
     "AcknowledgeErrors",
     "AcknowledgeReply",
@@ -134,6 +152,7 @@ __all__ = [
     "ReadRegisters",
     "ReadReply",
     "RegisterValues",
+    "ResettingDriver",
     "RetiredLease",
     "RevokeClient",
     "Role",
@@ -154,5 +173,6 @@ __all__ = [
     "driver_handles_reset",
     "find_highest_quarantine",
     "hash_client_key",
+    "is_kernel_reset",
     "kernel_reset_override",
 ]

@@ -36,6 +36,22 @@ class PortSupport(msgspec.Struct, frozen=True, kw_only=True):
     unprotected_reason: str = msgspec.field(default="", name="unprotected")  # mode protect: why pciehp has it now
     selected: bool = True  # false where HOLDFAST_OWN leaves the slot out
     awaits_card: bool = False  # mode protect: pciehp has the slot only until a card is up in it
+    wrong_name: str = ""  # how the slot's name in /sys/bus/pci/slots differs from its first one
+
+
+class ResettingDriver(msgspec.Struct, frozen=True, kw_only=True):
+    """A driver that can reset the hotplug slot of its function at any time (pci_reset_bus)."""
+
+    function: Address
+    driver: str
+
+    @property
+    def description(self) -> str:
+        """A description of the risk for the operator."""
+        return (
+            f"{self.driver} can reset {self.function} by itself. If it does so in the milliseconds in which pciehp is "
+            "unbound from the slot, the card can hang until a reboot, or the kernel can crash"
+        )
 
 
 class PortService(IntFlag):
@@ -102,3 +118,4 @@ class HostSupport(msgspec.Struct, frozen=True, kw_only=True):
     probe_obstacle: str | None = None
     # Mode own: the uses that the driver unbind after a fatal error would break.
     uses_at_risk: tuple[Use, ...] = msgspec.field(default=(), name="at_risk")
+    resetting_drivers: tuple[ResettingDriver, ...] = ()

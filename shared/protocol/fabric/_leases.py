@@ -199,6 +199,9 @@ class Lease(msgspec.Struct, frozen=True, kw_only=True):
     client_uid: int | None = None
     # Those of `Open.overrides` that matched a use of a device. Unset if the request had none.
     used_overrides: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    # Functions whose drivers may reset their slot. pciehp keeps those slots until the holder has unbound the drivers and
+    # repeated its `Open`. Unset once every slot is masked.
+    awaited_unbinds: tuple[Address, ...] | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def effective_client_timeout_s(self) -> float:

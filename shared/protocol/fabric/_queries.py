@@ -6,7 +6,7 @@ from holdfast.shared.health import ErrorLimits
 from holdfast.shared.pcie import Address, Topology
 from holdfast.shared.protocol._base import Message, Refused
 
-from ._host import HostSupport, KernelActivity, KernelDelay, Mode
+from ._host import HostSupport, KernelActivity, KernelDelay, Mode, ResettingDriver
 from ._leases import Lease, PendingCallbacks, Priority, Quarantine, Reaction, RetiredLease, Scope
 from ._operations import Operation
 
@@ -139,6 +139,8 @@ class LeasePreview(Message, frozen=True, tag="previewed"):
     unmasked: tuple[Reaction, ...] = ()
     refused: Refused | None = None
     used_overrides: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET  # as in Lease; unset after an earlier refusal
+    # The drivers that would be bound while pciehp is unbound from their slot, and could reset it then.
+    resetting_drivers: tuple[ResettingDriver, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 PreviewReply = LeasePreview | Refused

@@ -4,13 +4,14 @@ The kernel resets a function whether or not its driver implements `reset_prepare
 pci_error_handlers), and sysfs does not show which drivers do. Any driver that is not listed here is unbound first.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from holdfast.shared.pcie import Address
 
 from ._host import UseKind
 
+_KERNEL_RESET_PREFIX: Final = "kernel-reset:"
 _DISK_USES: Final = frozenset(
     {UseKind.MOUNTED, UseKind.SWAP, UseKind.VOLUME_MEMBER, UseKind.EXCLUSIVELY_CLAIMED, UseKind.OPEN_IN_PROCESS}
 )
@@ -28,6 +29,9 @@ DRIVERS_WITH_RESET_CALLBACKS: Final[Mapping[str, frozenset[UseKind]]] = {
 }
 # These keep no state in the device themselves. A process that has the device open counts as a use.
 STATELESS_DRIVERS: Final = frozenset({"pci-stub", "vfio-pci"})
+# The entry of `Open.overrides` which states that the holder will unbind the drivers, and honours `awaited_unbinds`. It
+# is not a field of its own for the same reason as `kernel_reset_override`.
+UNBINDS_DRIVERS_OVERRIDE: Final = "holder:unbinds-drivers"
 
 
 def driver_handles_reset(driver: str) -> bool:
@@ -40,4 +44,9 @@ def kernel_reset_override(function: Address) -> str:
 
     It is not a field of its own, because release 0.1.1 would refuse that. Earlier fabrics ignore the entry.
     """
-    return f"kernel-reset:{function}"
+    return f"{_KERNEL_RESET_PREFIX}{function}"
+
+
+def is_kernel_reset(overrides: Iterable[str]) -> bool:
+    """Return whether these entries of `Open.overrides` announce a reset by the kernel."""
+    return any(entry.startswith(_KERNEL_RESET_PREFIX) for entry in overrides)

@@ -1,15 +1,21 @@
 """Why a slot must stay with the kernel in mode protect, over a generated /sys and /proc."""
 
+import gzip
+import lzma
 from pathlib import Path
 
+import msgspec
 import pytest
+import zstandard
 
+from holdfast.services.fabric.linux import driver_modules
 from holdfast.services.fabric.linux.native_control import detect_firmware_first
 from holdfast.services.fabric.linux.protect.activity import RecoveryMonitor
-from holdfast.services.fabric.linux.protect.support import find_protect_obstacles, read_host_support
+from holdfast.services.fabric.linux.protect.support import SlotInspector
 from holdfast.shared.linux import PciSysfs
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as reg
+from holdfast.shared.protect_risks import RiskKind, parse_override
 
 from .fake_hardware import DSN, HOTPLUG, ROOT, SLOT_CAPABILITIES, UP, make_config_space
 from .linux_tree import AER, PCIEHP, POWER, LinuxTree, populate_slot
@@ -22,9 +28,13 @@ def tree(tmp_path: Path) -> LinuxTree:
     return tree
 
 
-def obstacle(tree: LinuxTree) -> str:
+def inspector(tree: LinuxTree, *overrides) -> SlotInspector:
     files = PciSysfs(tree.root)
-    return find_protect_obstacles(files, RecoveryMonitor(files), (ROOT,), tree.read_topology()).get(ROOT, "")
+    return SlotInspector(files, RecoveryMonitor(files), overrides)
+
+
+def obstacle(tree: LinuxTree, *overrides) -> str:
+    return inspector(tree, *overrides).find_protect_obstacles((ROOT,), tree.read_topology()).get(ROOT, "")
 
 
 @pytest.mark.parametrize("file", ["stack", "comm"])
@@ -86,13 +96,95 @@ def test_forced_native_aer_does_not_prove_that_the_firmware_ignores_errors(tree,
     assert detect_firmware_first(PciSysfs(tree.root)) == (False, parameter)
 
 
-@pytest.mark.parametrize(("control", "stays"), [("auto", True), ("on", False)])
-def test_a_gpu_that_may_switch_itself_off_stays_with_the_kernel(tree: LinuxTree, control: str, stays: bool) -> None:
-    tree.file(f"sys/bus/pci/devices/{UP}/power/control", f"{control}\n")
-    assert obstacle(tree) == ""
+def use_driver(tree, driver, *, imports=None, suffix=".ko", taint=""):
+    """Bind a driver of the module `some_module`. Without `imports`, that has no file."""
     (tree.directory(UP) / "driver").unlink()
-    tree.bind(tree.directory(UP), "amdgpu")
-    assert ("amdgpu" in obstacle(tree)) is stays
+    tree.bind(tree.directory(UP), driver)
+    tree.link(f"sys/bus/pci/drivers/{driver}/module", tree.file("sys/module/some_module/taint", taint).parent)
+    if imports is not None:
+        tree.file("proc/sys/kernel/osrelease", "6.1.0\n")
+        tree.file("lib/modules/6.1.0/modules.dep", f"other.ko: extra/some-module{suffix}\nextra/some-module{suffix}:\n")
+        compress = {".ko": bytes, ".ko.gz": gzip.compress, ".ko.xz": lzma.compress, ".ko.zst": zstandard.compress}
+        symbols = "\0".join(("\x7fELF", "printk", *imports, "pci_reset_bus_function", "")).encode()
+        tree.file(f"lib/modules/6.1.0/extra/some-module{suffix}").write_bytes(compress[suffix](symbols))
+
+
+@pytest.mark.parametrize(
+    ("driver", "imports", "control", "stays"),
+    [
+        ("amdgpu", None, "auto", True),
+        ("amdgpu", ["pci_ignore_hotplug"], "on", False),
+        ("xe", None, "auto", True),
+        ("nvidia", None, "auto", False),
+        ("tenstorrent", None, "on", True),
+        ("new_accelerator", ["pci_ignore_hotplug"], "on", True),
+        ("new_accelerator", [], "auto", False),
+        ("mlx5_core", ["pci_reset_bus"], "auto", False),
+    ],
+)
+def test_a_card_whose_driver_silences_pciehp_stays_with_the_kernel(tree, driver, imports, control, stays) -> None:
+    tree.file(f"sys/bus/pci/devices/{UP}/power/control", f"{control}\n")
+    use_driver(tree, driver, imports=imports)
+    assert (driver in obstacle(tree)) is stays
+
+
+@pytest.mark.parametrize(
+    ("driver", "module", "is_unbound_first", "is_named"),
+    [
+        *(
+            ("vendor", {"imports": ["pci_reset_bus"], "suffix": f".ko{end}"}, True, True)
+            for end in ("", ".gz", ".xz", ".zst")
+        ),
+        ("vendor", {"imports": [], "taint": "OE"}, False, False),
+        ("vendor", {"taint": "OE"}, True, False),
+        ("mlx5_core", {}, True, True),
+        ("mlx5_core", {"imports": []}, False, False),  # before it had firmware activation
+        ("r8169", {}, True, True),
+        ("e1000e", {}, False, False),
+        ("vfio-pci", {"imports": ["pci_reset_bus"]}, False, False),
+    ],
+)
+def test_a_driver_is_named_only_if_it_is_known_to_reset_its_slot(
+    tree, monkeypatch, driver, module, is_unbound_first, is_named
+) -> None:
+    monkeypatch.setattr(driver_modules, "_CHUNK_BYTES", 7)  # the symbol spans several chunks
+    use_driver(tree, driver, **module)
+    assert (UP in inspector(tree).find_resetting_drivers([UP])) is is_unbound_first
+    topology = msgspec.structs.replace(tree.read_topology(), owned_ports=())
+    named = inspector(tree).read_host_support(topology).resetting_drivers
+    assert [(entry.function, entry.driver) for entry in named] == [(UP, driver)] * is_named
+
+
+@pytest.mark.parametrize("suffix", [".ko.gz", ".ko.xz", ".ko.zst"])
+def test_a_damaged_module_file_counts_as_missing(tree, suffix) -> None:
+    use_driver(tree, "vendor", imports=["pci_reset_bus"], suffix=suffix, taint="O")
+    tree.file(f"lib/modules/6.1.0/extra/some-module{suffix}", "not compressed")
+    assert inspector(tree).find_resetting_drivers([UP]) == {UP: ("vendor", False)}
+
+
+def add_risk(tree, kind):
+    match kind:
+        case RiskKind.ATS:
+            tree.set_register(UP, DSN + 2, 0x200 << 4 | 1)
+            tree.set_register(UP, 0x200, 0x8000 << 48 | 0x1_000F, 8)
+            tree.link(f"sys/bus/pci/devices/{UP}/iommu", tree.root / "sys/devices/virtual/iommu/dmar0")
+        case RiskKind.IGNORE_HOTPLUG | RiskKind.VFIO:
+            use_driver(tree, "vfio-pci" if kind is RiskKind.VFIO else "tenstorrent")
+        case RiskKind.INTERFACE_NAMES:
+            tree.file(f"sys/bus/pci/devices/{UP}/class", "0x020000\n")
+            tree.file("run/udev/control")
+            tree.file("run/udev/rules.d")  # not a directory
+        case RiskKind.LOCKDOWN:
+            tree.set_register(ROOT, SLOT_CAPABILITIES, HOTPLUG | reg.SlotCapabilities.ATTENTION_BUTTON, 4)
+            tree.file("sys/kernel/security/lockdown", "none [integrity] confidentiality\n")
+
+
+@pytest.mark.parametrize("kind", RiskKind)
+def test_each_risk_names_the_override_that_accepts_it_for_its_port_alone(tree, kind) -> None:
+    add_risk(tree, kind)
+    override = parse_override(obstacle(tree).partition("HOLDFAST_OVERRIDE=")[2].removesuffix(")"))
+    assert (override, obstacle(tree, override)) == ((ROOT, kind), "")
+    assert obstacle(tree, (UP, kind), *((ROOT, other) for other in RiskKind if other is not kind))
 
 
 @pytest.mark.parametrize(
@@ -128,11 +220,10 @@ def test_pciehp_waits_for_dpc_follows_the_kernel_config(
     tree.file("sys/firmware/acpi/pm_profile")
     if config is not None:
         tree.file("boot/config-6.1.0-50-amd64", config)
-    files = PciSysfs(tree.root)
-    assert read_host_support(files, RecoveryMonitor(files), tree.read_topology()).pciehp_waits_for_dpc is waits
+    assert inspector(tree).read_host_support(tree.read_topology()).pciehp_waits_for_dpc is waits
 
 
 def test_the_firmware_is_not_blamed_for_a_slot_that_has_just_been_removed(tree) -> None:
-    topology, files = tree.read_topology(), PciSysfs(tree.root)
+    topology = tree.read_topology()
     tree.directory(ROOT).unlink()
-    assert "removed" in find_protect_obstacles(files, RecoveryMonitor(files), [ROOT], topology)[ROOT]
+    assert "removed" in inspector(tree).find_protect_obstacles([ROOT], topology)[ROOT]

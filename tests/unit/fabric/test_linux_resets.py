@@ -2,10 +2,9 @@
 
 import asyncio
 import contextlib
-import os
 from pathlib import Path
 from typing import Any, cast
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 from msgspec import UNSET
@@ -16,9 +15,11 @@ from holdfast.services.fabric.linux import reset_inhibit, sysfs_changes
 from holdfast.services.fabric.linux.linux_hardware import LinuxHardware
 from holdfast.services.fabric.port_owner import DisabledResetStore
 from holdfast.services.fabric.rules.modes import has_changes_to_undo
+from holdfast.shared.handover import after_resets
 from holdfast.shared.linux import PciSysfs, SysfsError
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as reg
+from holdfast.shared.protect_risks import RiskKind
 from holdfast.shared.protocol.fabric import Close, ListLeases, Mode, PortService, Priority, ReadPortState
 from holdfast.shared.runtime import timeouts
 
@@ -51,13 +52,7 @@ def binding_state(host: LinuxTree) -> tuple[str, bool, bool]:
     return ((card / "reset_method").read_text().strip(), *bound)
 
 
-async def test_resets_are_disabled_and_awaited_around_pciehp_bind_and_unbind(
-    host: LinuxTree, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def record_wait(function: Path) -> None:
-        host.written.append((function.name, "has no reset in flight"))
-
-    monkeypatch.setattr(reset_inhibit, "wait_for_resets", record_wait)
+async def test_resets_are_disabled_around_pciehp_bind_and_unbind(host: LinuxTree) -> None:
     kernel = LinuxHardware(Mode.GUARD, lambda: False, host.root).kernel
     for change, file in ((kernel.unbind_services, "unbind"), (kernel.bind_services, "bind")):
         host.written.clear()
@@ -66,7 +61,6 @@ async def test_resets_are_disabled_and_awaited_around_pciehp_bind_and_unbind(
         assert host.written[:index] == [
             *[(f"{_VFIO}/unbind", str(UP))] * (file == "unbind"),  # that recreates /dev/vfio/N
             (_RESET_METHOD_FILE, "flr"),  # it leaves the link up
-            (str(UP), "has no reset in flight"),
         ]
         assert binding_state(host)[:2] == (METHODS, True)
 
@@ -89,10 +83,11 @@ async def test_reset_files_that_reset_method_does_not_govern_are_closed(host, is
 
 
 async def test_resets_are_allowed_again_if_they_cannot_all_be_disabled(host, monkeypatch) -> None:
-    async def fail(*_):
-        raise SysfsError("no process")
+    async def fail_to_unbind(*arguments):
+        if "unbind" in arguments:
+            raise SysfsError("no process")
 
-    monkeypatch.setattr(reset_inhibit, "wait_for_resets", fail)
+    monkeypatch.setattr(reset_inhibit, "bind_or_unbind_driver", fail_to_unbind)
     recorded = {}
     with pytest.raises(SysfsError):
         async with reset_inhibit.inhibit_resets(PciSysfs(host.root), ROOT, recorded, may_be_open=True):
@@ -152,13 +147,18 @@ async def test_resets_disabled_by_an_operator_stay_disabled(host: LinuxTree) -> 
     assert binding_state(host)[0] == ""
 
 
+@pytest.mark.parametrize(
+    "writer",
+    [("python3", "-I", "-S", after_resets.__file__), ("sh", "-c", sysfs_changes._WRITE_IN_ORDER_SCRIPT, "sh")],
+    ids=["this release", "0.5.0"],
+)
 async def test_resets_stay_disabled_until_a_dead_fabrics_unbind_finishes(
-    host: LinuxTree, monkeypatch: pytest.MonkeyPatch
+    host: LinuxTree, monkeypatch: pytest.MonkeyPatch, writer
 ) -> None:
     monkeypatch.setattr(sysfs_changes, "_EXIT_POLL_INTERVAL_S", 0.0)
     (host.directory(ROOT) / f"{ROOT}:{PCIEHP}/driver").unlink()  # the kernel unlinks it before the unbind ends
     host.file(_RESET_METHOD_FILE, "\n")
-    arguments = ("sh", "-c", sysfs_changes._WRITE_IN_ORDER_SCRIPT, "sh", f"/{_PCIEHP}/unbind", f"{ROOT}:{PCIEHP}", "")
+    arguments = (*writer, f"/{_PCIEHP}/unbind", f"{ROOT}:{PCIEHP}", "")
     process = host.file("proc/312/cmdline", "\0".join(arguments))
     pending: Any = {ROOT: (ResetMechanisms(UP, METHODS),)}
     kernel = LinuxHardware(Mode.GUARD, lambda: False, host.root, disabled_resets=pending).kernel
@@ -261,23 +261,17 @@ async def test_proc_is_rescanned_only_if_the_card_was_opened_since_the_use_check
     assert binding_state(host) == (METHODS, True, opened_since)
 
 
-async def test_one_process_waits_for_the_resets_of_all_functions_that_remain(
-    host: LinuxTree, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    run = AsyncMock(wraps=sysfs_changes.run_in_subprocess)
-    monkeypatch.setattr(sysfs_changes, "run_in_subprocess", run)
-    config = host.root / "blocked/config"
-    config.parent.mkdir()
-    os.mkfifo(config)
-    reset_ends = os.open(config, os.O_RDWR)
-    try:
-        waiting = asyncio.create_task(
-            sysfs_changes.wait_for_resets(host.directory(UP), host.root / "removed", config.parent)
-        )
-        await asyncio.wait({waiting}, timeout=0.2)
-        assert not waiting.done()
-        os.write(reset_ends, b"\x86")
-        await waiting
-    finally:
-        os.close(reset_ends)
-    assert run.await_count == 1
+async def test_an_accepted_vfio_risk_leaves_the_driver_with_its_process(host: LinuxTree) -> None:
+    open_card(host)
+    kernel = LinuxHardware(Mode.PROTECT, lambda: False, host.root, overrides={(ROOT, RiskKind.VFIO)}).kernel
+    await kernel.unbind_services(ROOT, PortService.HOTPLUG)
+    assert binding_state(host) == (METHODS, True, False)
+    assert not [file for file, _ in host.written if file.startswith(_VFIO)]
+
+
+async def test_the_unbind_program_skips_removed_functions_and_reports_errors(host: LinuxTree) -> None:
+    configs = [str(host.root / "removed/config"), str(host.directory(UP) / "config")]
+    await sysfs_changes.unbind_after_resets(host.root / _PCIEHP / "unbind", "service", configs)
+    assert (host.root / _PCIEHP / "unbind").read_text() == "service"
+    with pytest.raises(SysfsError, match="Is a directory"):
+        await sysfs_changes.unbind_after_resets(host.root / _PCIEHP, "service", configs)

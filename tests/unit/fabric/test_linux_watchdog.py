@@ -198,3 +198,11 @@ def test_the_next_fabric_uses_the_running_process_which_exits_when_disarmed(tree
 def test_an_unwritable_run_directory_is_reported_even_without_slots(tree) -> None:
     with pytest.raises(NotADirectoryError):
         WatchdogController(tree.file("run"), tree.root).arm((), FAR_S, {})
+
+
+def test_slots_that_share_a_number_return_in_the_order_of_their_names(tree, stepped) -> None:
+    tree.add(OTHER, make_config_space(reg.DeviceType.ROOT_PORT, bus=(5, 5), slot=HOTPLUG).to_bytes())
+    tree.add_service(OTHER, PCIEHP, bound=False)
+    stepped.arm((ROOT, OTHER), 0.0, {}, {ROOT: 0, OTHER: 1})
+    stepped.poll(10)
+    assert tree.written == [BIND, (PCIEHP_BIND, f"{OTHER}:{PCIEHP}")]

@@ -19,28 +19,23 @@ from holdfast.shared.protocol import Reason
 from holdfast.shared.protocol.fabric import (
     Close,
     GetTopology,
-    HandOver,
     HeartbeatAck,
     HotplugHeartbeat,
-    HotplugProgress,
     KernelActivity,
-    Lease,
     Mode,
-    Opened,
     PortService,
-    PortSupport,
     Priority,
     ReadPortState,
     Role,
-    Scope,
 )
 from holdfast.shared.protocol.requests import Cause, Injection
 from holdfast.shared.recovery import command_register_read_op
 from holdfast.shared.runtime import cancel_and_wait, timeouts
 
 from .fabric_requests import acquire_lease, execute_ops, make_open_request, refusal_reason
-from .fake_hardware import CARD, DOWN, NESTED, OTHER, OTHER_CARD, ROOT, UP, FabricRig
-from .kernel_host import ONBOARD_DEVICE, SLOTS, KernelHost
+from .fake_hardware import CARD, DOWN, NESTED, OTHER, OTHER_CARD, ROOT, UP
+from .kernel_host import ONBOARD_DEVICE, SLOTS
+from .protected_host import ProtectedHost
 
 pytestmark = pytest.mark.virtual_time
 TIMEOUT_S = 12  # the heartbeat timeout, the grace period and one more renewal
@@ -52,52 +47,6 @@ each_kind_of_recovery = pytest.mark.parametrize(
     ids=["recovering", "possibly_recovering"],
     indirect=["host"],
 )
-
-
-class ProtectedHost:
-    """A fabric in mode protect, with a switch below the first slot."""
-
-    def __init__(self, path: Path, *, firmware_first: bool) -> None:
-        self.bench = KernelHost(Mode.PROTECT, firmware_first=firmware_first)
-        self.kernel = self.bench.kernel
-        self.rig = FabricRig(path, self.bench)
-
-    async def run(self, seconds: int, *, hotplug: bool = True) -> None:
-        fabric = self.rig.fabric
-        running = asyncio.create_task(fabric.port_owner.run(fabric.enumerated))
-        for _ in range(seconds):
-            if hotplug:
-                await self.rig.send(HotplugProgress(), Role.HOTPLUG)
-            await asyncio.sleep(1)
-        await cancel_and_wait(running)
-
-    def slots_with_pciehp(self) -> set[Address]:
-        return self.bench.slots_with_pciehp()
-
-    async def read_takeover_id(self, slot: Address):
-        return (await self.rig.send(ReadPortState(port=slot, operations=()))).related_leases.takeover_id
-
-    async def hand_over(self, slot: Address, takeover_id: str | None):
-        request = HandOver(port=slot, action=HandOverAction.REPLACE, takeover_id=takeover_id)
-        return await self.rig.send(request, Role.HOTPLUG)
-
-    async def read_support(self, slot: Address) -> PortSupport:
-        ports = (await self.rig.send(GetTopology(include_support=True))).support.ports
-        return next(port for port in ports if port.port == slot)
-
-    async def pull_card(self, slot: Address) -> None:
-        """Pull a card from a slot that pciehp has, and report the removal of its functions to the fabric."""
-        await self.rig.fabric.receive(FunctionsChanged(await self.bench.change_card(Injection.REMOVE, slot)))
-
-    async def insert_card(self, slot: Address) -> None:
-        await self.rig.fabric.receive(FunctionsChanged(await self.bench.change_card(Injection.INSERT, slot)))
-
-    async def open_kernel_lease(self, port: Address) -> Lease:
-        reply = await self.rig.send(
-            make_open_request(port, Priority.RECOVERY, Scope.NO_MASK, holder="kernel"), Role.KERNEL
-        )
-        assert isinstance(reply, Opened), reply
-        return reply.lease
 
 
 @pytest.fixture
@@ -626,3 +575,32 @@ async def test_a_new_function_that_did_not_respond_is_read_again(vacant: Protect
     await asyncio.sleep(1)
     await fabric._mailboxes.stop()
     assert vacant.rig.ledger.state.topology.find(OTHER_CARD) is not None
+
+
+async def stall(host: ProtectedHost, service: str) -> None:
+    """Let the slots return to pciehp, and then give the services the time to take them again."""
+    if service == "hotplug":
+        await host.run(TIMEOUT_S, hotplug=False)
+    else:
+        await asyncio.sleep(TIMEOUT_S)
+    assert host.slots_with_pciehp() == SLOTS
+    await host.run(5)
+
+
+@pytest.mark.parametrize("service", ["hotplug", "fabric"])
+async def test_a_host_that_stalls_again_and_again_waits_longer_before_each_takeover(host, service) -> None:
+    await host.run(2)
+    for _ in range(2):
+        await stall(host, service)
+        assert host.slots_with_pciehp() == set()
+    for pause_s in (60, 120):
+        await stall(host, service)
+        await host.run(pause_s - 15)
+        assert host.slots_with_pciehp() == SLOTS
+        assert "stalled" in (await host.read_support(OTHER)).unprotected_reason
+        assert "stalled" in host.rig.fabric.port_owner.protection.describe_missing_protection()
+        await host.run(15)
+        assert host.slots_with_pciehp() == set()
+    await host.run(600)
+    await stall(host, service)
+    assert host.slots_with_pciehp() == set()

@@ -186,3 +186,9 @@ def test_the_number_of_replicas_is_odd_and_at_most_5(replicas: str) -> None:
 
 def test_non_numeric_replicas_are_refused() -> None:
     assert "HOLDFAST_REPLICAS='three' is not an integer" in error_for(HOLDFAST_REPLICAS="three")
+
+
+@pytest.mark.parametrize("entry", ["00:02.0", "00:02.0=everything", "slot1=ats", "=ats"])
+def test_an_override_needs_a_port_and_a_known_risk(entry):
+    with pytest.raises(SettingsError, match=f"HOLDFAST_OVERRIDE: '{entry}'"):
+        Settings.from_env("fabric", {"HOLDFAST_OVERRIDE": f"00:01.0=vfio,{entry}"})

@@ -1,45 +1,142 @@
 """Determine from sysfs and /proc which modes can act on each port, and why the others cannot."""
 
+import contextlib
 import gzip
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
+from holdfast.services.fabric.linux.driver_modules import DriverModules
 from holdfast.services.fabric.linux.interface_names import find_naming_obstacle
 from holdfast.services.fabric.linux.native_control import find_blocking_parameter, find_own_mode_obstacle
 from holdfast.services.fabric.linux.port_services import available_services, read_services
 from holdfast.shared.handover.slot import ConfigSpace, is_locked_down
 from holdfast.shared.linux import HostUnreadableError, PciSysfs, link_target_name, list_directory, read_text
-from holdfast.shared.pcie import Address, Function, Topology
-from holdfast.shared.pcie.registers import SlotCapabilities
-from holdfast.shared.protocol.fabric import HostSupport, PortService, PortSupport
+from holdfast.shared.pcie import Address, Function, Owner, Topology
+from holdfast.shared.pcie.registers import ATS_CONTROL, ATS_ENABLE
+from holdfast.shared.protect_risks import (
+    REASON_NO_SLOT,
+    FunctionTraits,
+    KernelCall,
+    Overrides,
+    Risk,
+    RiskKind,
+    describe_first_risk,
+    find_function_risks,
+    find_lockdown_risks,
+    make_vfio_risk,
+)
+from holdfast.shared.protocol.fabric import HostSupport, PortService, PortSupport, ResettingDriver
 from holdfast.shared.recovery import describe_hotplug_owner
 
 from .activity import RecoveryMonitor
 
 _SLOTS_DIR: Final = "sys/bus/pci/slots"
-_REASON_NO_SLOT: Final = "not a hotplug slot, so pciehp never removes its device"
 _REASON_ACPIPHP: Final = "acpiphp drives this slot, not pciehp"
-# By the slot capabilities that need a write to config space.
-_LOCKDOWN_REASONS: Final = {
-    SlotCapabilities.ATTENTION_BUTTON: (
-        "under kernel lockdown, a press of the attention button could be neither signalled nor cancelled"
-    ),
-    SlotCapabilities.POWER_CONTROLLER | SlotCapabilities.POWER_INDICATOR: (
-        "under kernel lockdown, the power indicator would stay on after the card is pulled"
-    ),
-}
-# These call pci_ignore_hotplug() when they suspend a card, which they may have done before Holdfast started.
-_DRIVERS_THAT_CUT_POWER: Final = frozenset({"amdgpu", "nouveau", "nvidia", "radeon"})
-_ATS_CONTROL_OFFSET: Final = 6  # PCIe r6.2 §10.5.1.3
-_ATS_ENABLE: Final = 0x8000
 
 
-def find_protect_obstacles(
-    files: PciSysfs, recoveries: RecoveryMonitor, slots: Collection[Address], topology: Topology
-) -> dict[Address, str]:
-    """Return the slots that must stay with the kernel in mode protect, each with the reason."""
-    reasons = {slot: _find_slot_obstacle(files, recoveries, topology.get(slot), topology) for slot in slots}
-    return {slot: why for slot, why in reasons.items() if why}
+class SlotInspector:
+    """Finds the obstacles and risks of one host's slots. Its methods block, and belong in a thread."""
+
+    def __init__(self, files: PciSysfs, recoveries: RecoveryMonitor, overrides: Overrides = ()) -> None:
+        self._files = files
+        self._recoveries = recoveries
+        self._overrides = overrides
+        self._modules = DriverModules(files)
+
+    def find_protect_obstacles(self, slots: Collection[Address], topology: Topology) -> dict[Address, str]:
+        """Return the slots that must stay with the kernel in mode protect, each with the reason."""
+        reasons = {slot: self._find_obstacle(topology.get(slot), topology) for slot in slots}
+        return {slot: why for slot, why in reasons.items() if why}
+
+    def _find_obstacle(self, slot: Function, topology: Topology) -> str:
+        try:
+            if PortService.HOTPLUG not in available_services(self._files, slot.address):
+                return _explain_missing_pciehp(self._files, slot)
+            undetectable = self._recoveries.find_detection_obstacle(topology.path_to_root(slot.address))
+            return undetectable or describe_first_risk(slot.address, self._find_risks(slot, topology), self._overrides)
+        except (OSError, HostUnreadableError) as error:
+            return f"cannot inspect the slot: {error}"
+
+    def _find_risks(self, slot: Function, topology: Topology) -> Iterator[Risk]:
+        files = self._files
+        if (risks := tuple(find_lockdown_risks(slot.slot_capabilities or 0))) and is_locked_down(files.root):
+            yield from risks
+        for function in topology.descendants(slot.address):
+            if not function.kind.is_bridge and function.physical_function is None:
+                yield from find_function_risks(self._read_traits(function))
+        # These are risks of the unbind. A slot that is protected already has passed them.
+        if PortService.HOTPLUG in read_services(files, slot.address, bound=True):
+            card = (function.address for function in topology.children(slot.address))
+            yield from (make_vfio_risk(function) for function in card if may_be_passed_through(files, function))
+            if why := find_naming_obstacle(files, slot.address):
+                yield Risk(RiskKind.INTERFACE_NAMES, why)
+
+    def _read_traits(self, function: Function) -> FunctionTraits:
+        directory, driver = self._files.function_directory(function.address), self._files.driver_name(function.address)
+        can_ignore_hotplug = bool(self._modules.makes_call(driver, KernelCall.IGNORE_HOTPLUG))
+        ats = function.capabilities.ats or 0
+        has_intel_iommu = bool(ats) and (link_target_name(directory / "iommu") or "").startswith("dmar")
+        return FunctionTraits(
+            function.address,
+            driver,
+            can_ignore_hotplug=can_ignore_hotplug,
+            may_suspend=can_ignore_hotplug and read_text(directory / "power/control") == "auto",
+            uses_ats_with_intel_iommu=has_intel_iommu
+            and bool(ConfigSpace(directory).read(ats + ATS_CONTROL.offset) & ATS_ENABLE),
+        )
+
+    def find_resetting_drivers(self, functions: Iterable[Address]) -> dict[Address, tuple[str, bool]]:
+        """Return the drivers of these functions that may reset their slot, each with whether that is known.
+
+        VFIO drivers are left out, because `reset_inhibit` unbinds them.
+        """
+        found: dict[Address, tuple[str, bool]] = {}
+        for function in functions:
+            with contextlib.suppress(HostUnreadableError):
+                driver = self._files.driver_name(function)
+                if driver is not None and "vfio" not in driver:
+                    makes_call = self._modules.makes_call(driver, KernelCall.RESET_BUS)
+                    found |= {} if makes_call is False else {function: (driver, bool(makes_call))}
+        return found
+
+    def read_host_support(self, topology: Topology) -> HostSupport:
+        """Return, for each port, why each operating mode (guard, protect, own) is unavailable; empty if it is not."""
+        files, ports = self._files, [function for function in topology if function.is_port]
+        slots = [port.address for port in ports if port.hotplug_capable]
+        obstacles = self.find_protect_obstacles(slots, topology)
+        firmware_reasons = {_REASON_ACPIPHP, describe_hotplug_owner(find_blocking_parameter(files))}
+        roots = (port.address for port in ports if port.parent is None)
+        own_obstacles = {root: find_own_mode_obstacle(files, root) for root in roots}
+        return HostSupport(
+            ports=tuple(
+                PortSupport(
+                    port=port.address,
+                    guard=why if (why := obstacles.get(port.address)) in firmware_reasons else "",
+                    protect=obstacles.get(port.address, "") if port.hotplug_capable else REASON_NO_SLOT,
+                    own=own_obstacles.get(topology.path_to_root(port.address)[-1], "it is not below a root port"),
+                )
+                for port in ports
+            ),
+            pciehp_waits_for_dpc=_waits_for_dpc(files),
+            probe_obstacle=self._recoveries.probe_obstacle,
+            resetting_drivers=tuple(
+                driver
+                for slot in slots
+                if obstacles.get(slot) not in firmware_reasons
+                for driver in self._list_colliding_drivers(slot, topology)
+            ),
+        )
+
+    def _list_colliding_drivers(self, slot: Address, topology: Topology) -> Iterator[ResettingDriver]:
+        """Yield the drivers that are known to be able to reset a slot while pciehp is being unbound from it."""
+        card = [function.address for function in topology.children(slot) if function.physical_function is None]
+        for function, (driver, is_known) in self.find_resetting_drivers(card).items():
+            if is_known:
+                yield ResettingDriver(function=function, driver=driver)
+        # Only in these cases is pciehp unbound while a program may have the card open.
+        if (slot, RiskKind.VFIO) in self._overrides or topology.control(slot).errors is Owner.HOLDFAST:
+            for function in (function for function in card if may_be_passed_through(self._files, function)):
+                yield ResettingDriver(function=function, driver=self._files.driver_name(function) or "VFIO")
 
 
 def may_be_passed_through(files: PciSysfs, function: Address) -> bool:
@@ -48,57 +145,6 @@ def may_be_passed_through(files: PciSysfs, function: Address) -> bool:
         return "vfio" in (files.driver_name(function) or "")
     except HostUnreadableError:
         return True
-
-
-def _is_pciehp_bound(files: PciSysfs, slot: Address) -> bool:
-    return PortService.HOTPLUG in read_services(files, slot, bound=True)
-
-
-def _find_slot_obstacle(files: PciSysfs, recoveries: RecoveryMonitor, slot: Function, topology: Topology) -> str:
-    try:
-        if PortService.HOTPLUG not in available_services(files, slot.address):
-            return _explain_missing_pciehp(files, slot)
-        card_obstacles = (_find_card_obstacle(files, function) for function in topology.descendants(slot.address))
-        return (
-            _find_lockdown_obstacle(files, slot)
-            or recoveries.find_detection_obstacle(topology.path_to_root(slot.address))
-            or next(filter(None, card_obstacles), "")
-            or (_find_unbind_obstacle(files, slot, topology) if _is_pciehp_bound(files, slot.address) else "")
-        )
-    except (OSError, HostUnreadableError) as error:
-        return f"cannot inspect the slot: {error}"
-
-
-def _find_lockdown_obstacle(files: PciSysfs, slot: Function) -> str:
-    capabilities = slot.slot_capabilities or 0
-    reason = next((why for needed, why in _LOCKDOWN_REASONS.items() if capabilities & needed == needed), "")
-    return reason if reason and is_locked_down(files.root) else ""
-
-
-def _find_unbind_obstacle(files: PciSysfs, slot: Function, topology: Topology) -> str:
-    """Return why pciehp must not be unbound now. A slot that is protected already has no such obstacle."""
-    for function in topology.children(slot.address):
-        # Only unbinding that driver keeps a VM from resetting the card, and /dev/vfio/N would lose its owner by that.
-        if may_be_passed_through(files, function.address):
-            return f"{function.address} is bound to a VFIO driver, whose resets are safe only with pciehp"
-    return find_naming_obstacle(files, slot.address)
-
-
-def _find_card_obstacle(files: PciSysfs, function: Function) -> str:
-    """Return why a function is safe only while pciehp sees the events of its slot; an empty string if it is not."""
-    if function.kind.is_bridge or function.physical_function is not None:
-        return ""
-    address, directory = function.address, files.function_directory(function.address)
-    driver = files.driver_name(address)
-    if driver in _DRIVERS_THAT_CUT_POWER and read_text(directory / "power/control") == "auto":
-        return f"{driver} may switch {address} off while it is idle; write `on` to its power/control to prevent that"
-    ats = function.capabilities.ats or 0
-    # pciehp marks a device as disconnected only if it sees the link go down, or finds an empty slot without a power
-    # controller. Otherwise Intel's IOMMU driver waits forever for the device to flush its translation cache.
-    has_intel_iommu = ats and (link_target_name(directory / "iommu") or "").startswith("dmar")
-    if has_intel_iommu and ConfigSpace(directory).read(ats + _ATS_CONTROL_OFFSET) & _ATS_ENABLE:
-        return f"{address} uses ATS, so removing it after a link loss could lock up the host; `pci=noats` avoids that"
-    return ""
 
 
 def _explain_missing_pciehp(files: PciSysfs, slot: Function) -> str:
@@ -111,29 +157,6 @@ def _explain_missing_pciehp(files: PciSysfs, slot: Function) -> str:
         read_text(slot_dir / "address") == address and (slot_dir / "power").exists() for slot_dir in slot_dirs
     )
     return _REASON_ACPIPHP if has_driver else describe_hotplug_owner(find_blocking_parameter(files))
-
-
-def read_host_support(files: PciSysfs, recoveries: RecoveryMonitor, topology: Topology) -> HostSupport:
-    """Return, for each port, why each operating mode (guard, protect, own) is unavailable; empty if it is available."""
-    ports = [function for function in topology if function.is_port]
-    obstacles = find_protect_obstacles(
-        files, recoveries, [port.address for port in ports if port.hotplug_capable], topology
-    )
-    firmware_reasons = {_REASON_ACPIPHP, describe_hotplug_owner(find_blocking_parameter(files))}
-    own_obstacles = {root.address: find_own_mode_obstacle(files, root.address) for root in ports if root.parent is None}
-    return HostSupport(
-        ports=tuple(
-            PortSupport(
-                port=port.address,
-                guard=why if (why := obstacles.get(port.address)) in firmware_reasons else "",
-                protect=obstacles.get(port.address, "") if port.hotplug_capable else _REASON_NO_SLOT,
-                own=own_obstacles.get(topology.path_to_root(port.address)[-1], "it is not below a root port"),
-            )
-            for port in ports
-        ),
-        pciehp_waits_for_dpc=_waits_for_dpc(files),
-        probe_obstacle=recoveries.probe_obstacle,
-    )
 
 
 def _waits_for_dpc(files: PciSysfs) -> bool | None:

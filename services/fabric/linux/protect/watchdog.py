@@ -39,6 +39,7 @@ PULLED_DURING_RECOVERY_AFTER_S: Final = 1.0
 OVERDUE_IDLE_S: Final = 0.6  # how long the kernel must be idle: a containment precedes its recovery
 # A recovery that may be at another port, or threads that cannot be inspected, delay a return only this long.
 MAX_UNATTRIBUTED_WAIT_S: Final = 120.0
+_MAX_ORDERED_RETURN_S: Final = 5.0
 _RETRY_DELAY_S: Final = 5.0
 _STATE_FILE_NAME: Final = "watchdog.json"
 _LOCK_FILE_NAME: Final = "watchdog.lock"
@@ -58,15 +59,23 @@ class WatchdogController:
         self._process: subprocess.Popen[bytes] | None = None
         self._encoded_slots = ""  # the members of the file other than the deadline; empty without slots
 
-    def arm(self, slots: Collection[object], timeout_s: float, identities: Mapping[Any, Mapping[int, int]]) -> None:
+    def arm(
+        self,
+        slots: Collection[object],
+        timeout_s: float,
+        identities: Mapping[Any, Mapping[int, int]],
+        ranks: Mapping[Any, int] | None = None,
+    ) -> None:
         """Set the slots and the deadline, and start the process if none is running. Raises OSError.
 
-        `identities`: for each function in these slots, the expected config space dwords by offset.
+        `identities`: for each function in these slots, the expected config space dwords by offset. `ranks`: for slots
+        that share a number, the order in which they must get pciehp to keep their names.
         """
         content = {
             "format": 1,  # a running watchdog of an earlier release reads the file too, so only add members
             "slots": sorted(map(str, slots)),
             "identities": {str(function): dwords for function, dwords in identities.items()},
+            "ranks": {str(slot): rank for slot, rank in (ranks or {}).items()},
         }
         self._encoded_slots = json.dumps(content)[1:-1] if slots else ""
         self.renew(timeout_s)
@@ -108,6 +117,7 @@ class _Orders(NamedTuple):
     deadline: float
     slots: tuple[str, ...]
     encoded_identities: Mapping[str, Mapping[str, int]]
+    ranks: Mapping[str, int]
 
     @property
     def identities(self) -> Identities:
@@ -119,9 +129,9 @@ class _Orders(NamedTuple):
 
 def _parse_orders(data: bytes) -> _Orders:
     if not data:
-        return _Orders(float("inf"), (), {})
+        return _Orders(float("inf"), (), {}, {})
     content = json.loads(data)
-    return _Orders(content["deadline"], tuple(content["slots"]), content["identities"])
+    return _Orders(content["deadline"], tuple(content["slots"]), content["identities"], content.get("ranks", {}))
 
 
 class Watchdog:
@@ -198,8 +208,12 @@ class Watchdog:
         # Bus numbers grow downwards. The deepest go first, because pciehp above them may remove them.
         remaining = [port for port in reversed(orders.slots) if _lacks_pciehp(self._slots[port])]
         if self._idle_since is not None and now - self._idle_since >= OVERDUE_IDLE_S:
+            # A slot that cannot be returned now must not hold the others up, even if that costs them their names.
+            first_rank = min((orders.ranks[port] for port in remaining if port in orders.ranks), default=0)
+            is_late = now - self._idle_since > _MAX_ORDERED_RETURN_S
             for port in (port for port in remaining if vacancies[port] is not None):
-                self._start_hand_over(port, was_pulled=False)
+                if is_late or orders.ranks.get(port, 0) <= first_rank:
+                    self._start_hand_over(port, was_pulled=False)
         return bool(remaining)
 
     def _is_pulled(self, slot: SysfsSlot, empty_s: float) -> bool:

@@ -6,12 +6,14 @@ from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
+from holdfast.services.fabric.hardware.interface import SlotName
 from holdfast.services.laboratory.simulation.loop import SimulatedLoop
 from holdfast.services.machine.machine import Machine
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.injection import AerError
 from holdfast.shared.pcie import Address, Function, Topology
 from holdfast.shared.pcie import registers as r
+from holdfast.shared.protect_risks import DRIVERS_BY_KERNEL_CALL, KernelCall
 from holdfast.shared.protocol.fabric import (
     HostSupport,
     KernelActivity,
@@ -255,6 +257,18 @@ class SimulatedKernel:
     def filter_passthrough(self, functions: Iterable[Address]) -> tuple[Address, ...]:  # noqa: ARG002 - required by the protocol
         """Return no function: VFIO is not simulated."""
         return ()
+
+    async def find_resetting_drivers(self, functions: Iterable[Address]) -> dict[Address, tuple[str, bool]]:
+        """Return the drivers that can reset their slot on a real host. The simulated ones never do."""
+        drivers = {
+            device.address: device.driver for device in filter(None, map(self.devices.by_address.get, functions))
+        }
+        known = DRIVERS_BY_KERNEL_CALL[KernelCall.RESET_BUS]
+        return {function: (driver, True) for function, driver in drivers.items() if driver and driver in known}
+
+    def read_slot_names(self) -> dict[Address, SlotName]:
+        """Return no slot: their names are not simulated."""
+        return {}
 
     async def find_protect_obstacles(self, slots: Collection[Address], topology: Topology) -> dict[Address, str]:  # noqa: ARG002
         """Return no obstacle: every simulated slot can be protected."""

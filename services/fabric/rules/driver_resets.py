@@ -1,0 +1,85 @@
+"""Unbind pciehp only after the drivers that could reset its slot, where a lease unbinds those drivers anyway.
+
+A reset that a driver starts while pciehp is being unbound can hang the card or crash the kernel, and nothing but the
+driver's own unbind rules it out. So the lease lists such functions in `awaited_unbinds`, and leaves their slots with
+pciehp. Its holder unbinds the drivers, and repeats its request, which completes the mask. No reset runs before that (P1).
+"""
+
+from collections.abc import Mapping
+
+import msgspec
+
+from holdfast.services.fabric.ledger.effects import QueryResettingDrivers
+from holdfast.services.fabric.ledger.state import FabricState
+from holdfast.shared.pcie import Address, Topology
+from holdfast.shared.protocol.fabric import (
+    UNBINDS_DRIVERS_OVERRIDE,
+    Lease,
+    Open,
+    Priority,
+    ResettingDriver,
+    SavedSlot,
+    Scope,
+    driver_handles_reset,
+    is_kernel_reset,
+    kernel_reset_override,
+)
+
+from .masking import has_pciehp
+
+
+async def find_awaited_unbinds(state: FabricState, request: Open, port: Address) -> tuple[Address, ...]:
+    """Return the functions whose drivers the holder of a new lease has to unbind before pciehp is unbound."""
+    if UNBINDS_DRIVERS_OVERRIDE not in request.overrides:
+        return ()
+    return _select_unbound(request, await _find_resetting_drivers(state, request, port))
+
+
+async def find_colliding_drivers(state: FabricState, request: Open, port: Address) -> tuple[ResettingDriver, ...]:
+    """Return the drivers that are known to reset their slot, and would still be bound when pciehp is unbound."""
+    drivers = await _find_resetting_drivers(state, request, port)
+    unbound = _select_unbound(request, drivers)
+    return tuple(
+        ResettingDriver(function=function, driver=driver)
+        for function, (driver, is_known) in drivers.items()
+        if is_known and function not in unbound and state.topology.get(function).physical_function is None
+    )
+
+
+def list_postponed_slots(lease: Lease, topology: Topology) -> frozenset[Address]:
+    """Return the slots that pciehp keeps until the drivers of their cards have been unbound."""
+    functions = filter(None, map(topology.find, lease.awaited_unbinds or ()))
+    return frozenset(function.parent for function in functions if function.parent is not None)
+
+
+def list_slots_to_mask(lease: Lease, topology: Topology) -> tuple[SavedSlot, ...]:
+    """Return the lease's slots as they are to be masked now. On a postponed one, only errors are."""
+    postponed = list_postponed_slots(lease, topology)
+    return tuple(
+        msgspec.structs.replace(slot, services=0, native_hotplug=False) if slot.port in postponed else slot
+        for slot in lease.slots
+    )
+
+
+async def _find_resetting_drivers(
+    state: FabricState, request: Open, port: Address
+) -> Mapping[Address, tuple[str, bool]]:
+    """Return the drivers that may reset a slot from which the lease would unbind pciehp."""
+    if not state.topology.has_kernel or request.scope is not Scope.LINK_RESET:
+        return {}
+    slots = [slot for slot in state.topology.hotplug_slots(port) if await has_pciehp(state, slot)]
+    functions = tuple(function.address for slot in slots for function in state.topology.children(slot.address))
+    return await QueryResettingDrivers(functions) if functions else {}
+
+
+def _select_unbound(request: Open, drivers: Mapping[Address, tuple[str, bool]]) -> tuple[Address, ...]:
+    """Return those of the functions whose drivers the holder unbinds. A reset by the kernel unbinds at most one."""
+    if UNBINDS_DRIVERS_OVERRIDE not in request.overrides:
+        return ()
+    is_by_kernel = request.priority is Priority.USER and is_kernel_reset(request.overrides)
+    return tuple(
+        function
+        for function, (driver, _) in sorted(drivers.items())
+        if not is_by_kernel
+        or (kernel_reset_override(function) in request.overrides and not driver_handles_reset(driver))
+    )

@@ -1,0 +1,115 @@
+"""The risks for which mode protect leaves a slot with the kernel, unless an operator accepts them. No I/O.
+
+The fabric applies these rules to a live host, and `holdfast plan` to a dump.
+"""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from enum import StrEnum
+from typing import Final, NamedTuple, TypeAlias
+
+from holdfast.shared.pcie import Address
+from holdfast.shared.pcie.registers import SlotCapabilities
+
+REASON_NO_SLOT: Final = "not a hotplug slot, so pciehp never removes its device"
+
+
+class RiskKind(StrEnum):
+    """The name of a risk in HOLDFAST_OVERRIDE."""
+
+    ATS = "ats"
+    IGNORE_HOTPLUG = "ignore-hotplug"
+    INTERFACE_NAMES = "interface-names"
+    LOCKDOWN = "lockdown"
+    VFIO = "vfio"
+
+
+# The risks that an operator has accepted, each for one port.
+Overrides: TypeAlias = Collection[tuple[Address, RiskKind]]
+
+
+class Risk(NamedTuple):
+    """A reason to leave a slot with the kernel."""
+
+    kind: RiskKind
+    description: str
+
+
+class KernelCall(StrEnum):
+    """The functions of the PCI core with which a driver can interfere with its slot."""
+
+    RESET_BUS = "pci_reset_bus"
+    IGNORE_HOTPLUG = "pci_ignore_hotplug"
+
+
+# These call pci_ignore_hotplug() only when runtime power management switches their card off.
+_DRIVERS_THAT_CUT_POWER: Final = frozenset({"amdgpu", "nouveau", "radeon", "xe"})
+# The known callers, for drivers whose module cannot be read. tenstorrent is out of tree, and calls it at its probe.
+DRIVERS_BY_KERNEL_CALL: Final[Mapping[KernelCall, frozenset[str]]] = {
+    KernelCall.RESET_BUS: frozenset({"lpfc", "mlx5_core", "r8169"}),
+    KernelCall.IGNORE_HOTPLUG: _DRIVERS_THAT_CUT_POWER | {"tenstorrent"},
+}
+# By the slot capabilities that need a write to config space.
+_LOCKDOWN_RISKS: Final = {
+    SlotCapabilities.ATTENTION_BUTTON: (
+        "under kernel lockdown, a press of the attention button could be neither signalled nor cancelled"
+    ),
+    SlotCapabilities.POWER_CONTROLLER | SlotCapabilities.POWER_INDICATOR: (
+        "under kernel lockdown, the power indicator would stay on after the card is pulled"
+    ),
+}
+
+
+class FunctionTraits(NamedTuple):
+    """The properties of an endpoint below a slot that decide about its risks."""
+
+    address: Address
+    driver: str | None
+    can_ignore_hotplug: bool = False  # its driver calls pci_ignore_hotplug()
+    may_suspend: bool = False  # its power/control is `auto`
+    uses_ats_with_intel_iommu: bool = False
+
+
+def find_lockdown_risks(slot_capabilities: int) -> Iterator[Risk]:
+    """Yield the risks of protecting a slot whose registers cannot be written."""
+    for needed, why in _LOCKDOWN_RISKS.items():
+        if slot_capabilities & needed == needed:
+            yield Risk(RiskKind.LOCKDOWN, why)
+
+
+def find_function_risks(function: FunctionTraits) -> Iterator[Risk]:
+    """Yield the reasons for which a function is safe only while pciehp sees the events of its slot."""
+    address, driver = function.address, function.driver
+    # The driver may have made its call before Holdfast started, and the kernel does not show that.
+    if function.can_ignore_hotplug and driver not in _DRIVERS_THAT_CUT_POWER:
+        why = f"{driver} makes pciehp ignore the slot of {address}, so Linux alone keeps that card"
+        yield Risk(RiskKind.IGNORE_HOTPLUG, why)
+    elif function.can_ignore_hotplug and function.may_suspend:
+        why = f"{driver} may switch {address} off while it is idle; write `on` to its power/control to prevent that"
+        yield Risk(RiskKind.IGNORE_HOTPLUG, why)
+    # pciehp marks a device as disconnected only if it sees the link go down, or finds an empty slot without a power
+    # controller. Otherwise Intel's IOMMU driver waits forever for the device to flush its translation cache.
+    if function.uses_ats_with_intel_iommu:
+        why = f"{address} uses ATS, so removing it after a link loss could lock up the host; `pci=noats` avoids that"
+        yield Risk(RiskKind.ATS, why)
+
+
+def make_vfio_risk(function: Address) -> Risk:
+    """Return the risk of unbinding pciehp from the slot of a function that has a VFIO driver.
+
+    Only unbinding that driver keeps a VM from resetting the card, and /dev/vfio/N would lose its owner by that.
+    """
+    return Risk(RiskKind.VFIO, f"{function} is bound to a VFIO driver, whose resets are safe only with pciehp")
+
+
+def describe_first_risk(slot: Address, risks: Iterable[Risk], overrides: Overrides = ()) -> str:
+    """Describe the first risk that is not accepted, and how to accept it. Return an empty string if there is none."""
+    risk = next((risk for risk in risks if (slot, risk.kind) not in overrides), None)
+    return "" if risk is None else f"{risk.description} (to protect it anyway: HOLDFAST_OVERRIDE={slot}={risk.kind})"
+
+
+def parse_override(text: str) -> tuple[Address, RiskKind]:
+    """Parse one entry of HOLDFAST_OVERRIDE. Raises ValueError."""
+    port, _, kind = text.partition("=")
+    if kind not in tuple(RiskKind):
+        raise ValueError(f"write it as PORT=RISK, where RISK is one of {', '.join(RiskKind)}")
+    return Address.parse(port), RiskKind(kind)

@@ -1,10 +1,12 @@
-"""`holdfast plan`: show, from a register dump, the masks that a hold or bus reset would set on each port."""
+"""`holdfast plan`: show, from a register dump, what mode protect, a hold and a bus reset would do on each port."""
 
 from collections.abc import Iterable, Iterator
 from functools import partial
+from typing import Final
 
 import msgspec
 
+from holdfast.services.console.offline.protection import SlotCoverage, find_slot_coverage
 from holdfast.services.console.offline.source import LspciOption, SysfsOption, read_offline_source
 from holdfast.shared.evaluator.image import ConfigImage, HostDump
 from holdfast.shared.failures import UsageError
@@ -18,11 +20,19 @@ from holdfast.shared.pcie import (
     read_from_image,
 )
 from holdfast.shared.pcie import registers as reg
+from holdfast.shared.protect_risks import REASON_NO_SLOT, RiskKind
 from holdfast.shared.protocol.fabric import Reaction, ReactionKind
 from holdfast.shared.recovery import PortControlOwners, armed_link_down_reactions, find_unmaskable_reaction_refusal
 from holdfast.shared.terminal.options import JsonOption
 from holdfast.shared.terminal.output import print_json, print_status
 from holdfast.shared.terminal.rich_output import print_table
+
+# The risks that can depend on what a dump does not show.
+_CONDITION_BY_RISK: Final = {
+    RiskKind.ATS: "the IOMMU is Intel's",
+    RiskKind.IGNORE_HOTPLUG: "the GPU may suspend",
+    RiskKind.LOCKDOWN: "the kernel is locked down",
+}
 
 
 class MaskCoverage(msgspec.Struct, frozen=True):
@@ -45,10 +55,11 @@ class PortPlan(msgspec.Struct, frozen=True):
     hold_firmware_first: MaskCoverage
     bus_reset: MaskCoverage
     is_dump_incomplete: bool = msgspec.field(name="incomplete")
+    protect: SlotCoverage
 
 
 def plan(lspci: LspciOption = None, sysfs: SysfsOption = None, as_json: JsonOption = False) -> None:
-    """Show what hold and reset would mask on every port, from a dump.
+    """Show which slots mode protect would cover, and what hold and reset would mask, from a dump.
 
     It needs no services and changes nothing. A dump does not show whether the kernel or the firmware owns AER, so both
     cases are listed. It assumes that pciehp controls the hotplug slots, and does not check whether devices are in use.
@@ -66,9 +77,17 @@ def plan(lspci: LspciOption = None, sysfs: SysfsOption = None, as_json: JsonOpti
     if as_json:
         print_json(plans)
         return
-    rows = [(str(row.port), *(_format_coverage(case, row.port) for case in _all_coverages(row))) for row in plans]
-    columns = ("PORT", "HOLD, NATIVE AER", "HOLD, FIRMWARE FIRST", "BUS RESET")
+    rows = [
+        (
+            str(row.port),
+            *(_format_coverage(case, row.port) for case in _all_coverages(row)),
+            _format_protection(row.protect),
+        )
+        for row in plans
+    ]
+    columns = ("PORT", "HOLD, NATIVE AER", "HOLD, FIRMWARE FIRST", "BUS RESET", "MODE PROTECT")
     print_table(columns, rows, empty="the dump has no PCIe port with a device")
+    _print_protection_summary(plans)
     if incomplete := [str(row.port) for row in plans if row.is_dump_incomplete]:
         print_status(
             f"AER and DPC are unknown at or below {', '.join(incomplete)}: use `lspci -vvv` or `lspci -xxxx` as root"
@@ -98,6 +117,7 @@ def plan_ports(readings: HostDump) -> Iterator[PortPlan]:
             hold_firmware_first=_hold_mask_coverage(firmware),
             bus_reset=reset,
             is_dump_incomplete=any(len(images[below.address].config) < reg.CONFIG_SPACE_SIZE for below in ports),
+            protect=find_slot_coverage(port, topology, images),
         )
 
 
@@ -138,6 +158,24 @@ def _hold_mask_coverage(reactions: tuple[Reaction, ...]) -> MaskCoverage:
 
 def _all_coverages(row: PortPlan) -> tuple[MaskCoverage, ...]:
     return row.hold, row.hold_firmware_first, row.bus_reset
+
+
+def _format_protection(coverage: SlotCoverage) -> str:
+    if not coverage.protected:
+        return "no hotplug slot" if coverage.why_not == REASON_NO_SLOT else "stays with the kernel"
+    conditions = " or ".join(_CONDITION_BY_RISK[RiskKind(kind)] for kind in coverage.unless)
+    return f"protected, unless {conditions}" if conditions else "protected"
+
+
+def _print_protection_summary(plans: Iterable[PortPlan]) -> None:
+    slots = [row for row in plans if row.protect.why_not != REASON_NO_SLOT]
+    for row in (row for row in slots if not row.protect.protected):
+        print_status(f"{row.port} stays with the kernel: {row.protect.why_not}")
+    if slots:
+        covered = sum(row.protect.protected for row in slots)
+        print_status(
+            f"mode protect would cover {covered} of {len(slots)} occupied hotplug slots, if pciehp drives them"
+        )
 
 
 def _format_coverage(coverage: MaskCoverage, port: Address) -> str:

@@ -52,6 +52,7 @@ _LABEL_RULES: Final = (
     _LabelRule("Speed", reg.LINK_CONTROL_2, {}),  # Target Link Speed
     _LabelRule("SltCap", reg.SLOT_CAPABILITIES, {
         "AttnBtn": reg.SlotCapabilities.ATTENTION_BUTTON, "PwrCtrl": reg.SlotCapabilities.POWER_CONTROLLER,
+        "PwrInd": reg.SlotCapabilities.POWER_INDICATOR,
         "HotPlug": reg.SlotCapabilities.HOTPLUG_CAPABLE, "Surprise": reg.SlotCapabilities.HOTPLUG_SURPRISE}),
     _LabelRule("Enable", reg.SLOT_CONTROL, {
         "AttnBtn": reg.SlotControl.ATTENTION_BUTTON_ENABLE, "PresDet": reg.SlotControl.PRESENCE_CHANGED_ENABLE,
@@ -68,6 +69,7 @@ _LABEL_RULES: Final = (
     _LabelRule("DpcSta", reg.DPC_STATUS, {"Trigger": reg.DpcStatus.TRIGGER}),
     _LabelRule("ACSCap", reg.ACS_CAPABILITIES, _ACS_BITS_BY_NAME),
     _LabelRule("ACSCtl", reg.ACS_CONTROL, _ACS_BITS_BY_NAME),
+    _LabelRule("ATSCtl", reg.ATS_CONTROL, {"Enable": reg.ATS_ENABLE}),
 )  # fmt: skip
 _LINK_RATE_LABELS: Final = frozenset({"LnkCap", "LnkSta", "Speed"})  # followed by a speed, and mostly a width
 
@@ -103,6 +105,7 @@ _EXTENDED_CAPABILITY_IDS: Final = {
     "Advanced Error Reporting": reg.ExtendedCapabilityId.AER,
     "Downstream Port Containment": reg.ExtendedCapabilityId.DPC,
     "Access Control Services": reg.ExtendedCapabilityId.ACS,
+    "Address Translation Service": reg.ExtendedCapabilityId.ATS,
 }
 # The offsets in the text are ignored: the capabilities are placed so that they cannot overlap.
 _SYNTHETIC_EXPRESS_OFFSET: Final = 0x40

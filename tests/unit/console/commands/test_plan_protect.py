@@ -1,0 +1,71 @@
+"""`holdfast plan` says from a dump which slots mode protect would cover."""
+
+import json
+
+import pytest
+
+from holdfast.services.console.commands.plan import plan
+
+INTEL, AMD = "8086:347a", "1022:14ab"
+ATS = (
+    "\tCapabilities: [200 v1] Address Translation Service (ATS)\n\t\tATSCtl:\tEnable+, Smallest Translation Unit: 00\n"
+)
+
+
+def bridge(address, kind, buses, *, ids=INTEL, slot=None):
+    text = (
+        f"{address} PCI bridge [0604]: Port{f' [{ids}]' if ids else ''}\n"
+        f"\tBus: primary=00, secondary={buses[0]:02x}, subordinate={buses[1]:02x}\n"
+        f"\tCapabilities: [40] Express (v2) {kind} (Slot{'-' if slot is None else '+'}), MSI 00\n"
+        "\t\tDevCtl:\tCorrErr+ NonFatalErr+ FatalErr+\n"
+    )
+    return text + ("" if slot is None else f"\t\tSltCap:\t{slot} HotPlug+ Surprise+\n\t\t\tSlot #0\n") + "\n"
+
+
+def card(address, driver, extra=""):
+    return (
+        f"{address} Device [0108]: Card [144d:a808]\n\tCapabilities: [70] Express (v2) Endpoint, MSI 00\n"
+        f"\t\tDevCtl:\tCorrErr+ NonFatalErr+ FatalErr+\n{extra}\tKernel driver in use: {driver}\n\n"
+    )
+
+
+def run_plan(tmp_path, capsys, dump, **options):
+    (tmp_path / "dump").write_text(dump)
+    plan(lspci=tmp_path / "dump", **options)
+    return capsys.readouterr()
+
+
+@pytest.mark.parametrize(
+    ("port", "driver", "extra", "why_not", "unless"),
+    [
+        ({}, "nvme", "", None, []),
+        ({}, "mlx5_core", "", None, []),
+        ({}, "nvidia", "", None, []),
+        ({}, "xe", "", None, ["ignore-hotplug"]),
+        ({}, "tenstorrent", "", "=ignore-hotplug", []),
+        ({}, "vfio-pci", "", "=vfio", []),
+        ({}, "idxd", ATS, "=ats", []),
+        ({"ids": AMD}, "idxd", ATS, None, []),
+        ({"ids": None}, "idxd", ATS, None, ["ats"]),
+        ({"slot": "PwrCtrl+ PwrInd+"}, "nvme", "", None, ["lockdown"]),
+        ({"slot": None}, "nvme", "", "not a hotplug slot", []),
+    ],
+)
+def test_a_slot_is_judged_by_the_rules_of_the_fabric(tmp_path, capsys, port, driver, extra, why_not, unless):
+    dump = bridge("00:01.0", "Root Port", (1, 1), **{"slot": "PwrCtrl-"} | port) + card("01:00.0", driver, extra)
+    (coverage,) = (row["protect"] for row in json.loads(run_plan(tmp_path, capsys, dump, as_json=True).out))
+    assert (coverage["protected"], coverage["unless"]) == (why_not is None, unless)
+    assert (why_not or "") in (coverage["why_not"] or "")
+
+
+@pytest.mark.parametrize(("driver", "covered"), [("nvme", 3), ("vfio-pci", 1)])
+def test_bays_behind_a_switch_are_covered_although_they_share_a_number(tmp_path, capsys, driver, covered):
+    dump = (
+        bridge("00:01.0", "Root Port", (1, 4), slot="PwrCtrl-")
+        + bridge("01:00.0", "Upstream Port", (2, 4))
+        + bridge("02:00.0", "Downstream Port", (3, 3), slot="PwrCtrl-")
+        + bridge("02:01.0", "Downstream Port", (4, 4), slot="PwrCtrl-")
+        + card("03:00.0", "nvme")
+        + card("04:00.0", driver)
+    )
+    assert f"would cover {covered} of 3 occupied" in "".join(run_plan(tmp_path, capsys, dump))

@@ -8,6 +8,7 @@ findings in each group. `_incidents` joins the two.
 
 from ._diagnose import diagnose
 from ._log_view import Certainty, LogView, format_time_span
+from ._platform import find_host_bridge, read_host_bridges
 from ._report import (
     Diagnosis,
     FunctionStatus,
@@ -36,5 +37,7 @@ __all__ = [
     "QuotedLine",
     "classify_line",
     "diagnose",
+    "find_host_bridge",
     "format_time_span",
+    "read_host_bridges",
 ]

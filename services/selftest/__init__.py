@@ -1,5 +1,6 @@
 """`holdfast selftest`: put one port through holds, resets and recoveries, and compare it with its state before.
 
-The steps use only what an operator has: hold, reset and inject. `plan` decides which steps a port supports, `steps`
-runs them, and `state` compares. `linux` and `simulator` are the two kinds of host. Start with `command`.
+The steps use only what an operator has: hold, reset, inject and sysfs. `plan` decides which steps a port supports,
+`steps` runs them, and `state` compares. `error_path` and `advice` conclude whether to turn mode protect on.
+`linux` and `simulator` are the two kinds of host. Start with `command`.
 """

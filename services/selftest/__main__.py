@@ -23,11 +23,15 @@ def main() -> int:
         with record.lock(_LOCK_WAIT_S):
             if (progress := record.load()) is None:
                 return ExitCode.OK
-            if progress.may_stay_contained or progress.injector_was_loaded is not None:
+            if progress.may_stay_contained or progress.reset_methods or progress.injector_was_loaded is not None:
                 time.sleep(_RECOVERY_WAIT_S)
             if not (why := undo_injections(progress)):
-                cleaned = {"injector_was_loaded": None, "may_stay_contained": False, "is_cleaned_up": True}
-                record.store(msgspec.structs.replace(progress, **cleaned))
+                cleaned = {
+                    "injector_was_loaded": None,
+                    "may_stay_contained": False,
+                    "is_cleaned_up": True,
+                }
+                record.store(msgspec.structs.replace(progress, reset_methods=msgspec.UNSET, **cleaned))
                 return ExitCode.OK
     except Failure as failure:
         if failure.code is ExitCode.HELD:

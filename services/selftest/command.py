@@ -34,6 +34,8 @@ from holdfast.shared.terminal.output import (
 from holdfast.shared.terminal.parameters import Argument, Option
 
 from . import machine, report
+from .advice import Recommendation, recommend
+from .error_path import find_error_path
 from .host import TestedHost
 from .linux import LinuxHost
 from .listing import SIMULATOR_NOTICE, list_ports
@@ -83,11 +85,13 @@ def selftest(
 ) -> None:
     """Test Holdfast on a device of this server.
 
-    Without DEVICE it changes nothing: it lists the ports, what mode protect would add, and which devices can be tested.
+    Without DEVICE it changes nothing: it lists how each port's errors reach the kernel, what mode protect would add,
+    and which devices can be tested.
 
-    With DEVICE it takes the link down, resets the device and causes real errors, and compares the device with its state
-    before each step. It refuses a device that is in use. It needs root, and starts its own services unless Holdfast is
-    running. If the simulator is running, it tests that instead.
+    With DEVICE it protects the slot, resets the device and takes its link down, compares the device with its state
+    before each step, and says whether to turn mode protect on. It also causes real errors, except on a firmware-first
+    server. It refuses a device that is in use. It needs root, and starts its own services unless Holdfast is running.
+    If the simulator is running, it tests that instead.
     """
     steps = frozenset(step for step, wanted in ((Step.PULL, pull), (Step.LINUX_ALONE, linux_alone)) if wanted)
     if device is None and (steps or override or report_file):
@@ -252,11 +256,18 @@ def _make_report(
 ) -> Report:
     waits = None if conditions.support is None else conditions.support.pciehp_waits_for_dpc
     has_slots = bool(state.topology.hotplug_slots(port.address))
-    answer = report.answer(port, steps, waits, has_slots_below=has_slots, has_kernel=state.topology.has_kernel)
+    is_real, stays_protected = state.topology.has_kernel, conditions.running_mode is Mode.PROTECT
+    answer = report.answer(
+        port, steps, waits, has_slots_below=has_slots, has_kernel=is_real, stays_protected=stays_protected
+    )
+    recommendation = recommend(state, port, conditions, steps) if is_real else Recommendation(False, "")
     return Report(
         simulator=not state.topology.has_kernel,
         port=port.address,
         answer=answer if state.topology.has_kernel else f"{answer} {SIMULATOR_NOTICE}",
+        turn_on_protect=recommendation.turn_on,
+        recommendation=recommendation.text,
+        error_path=find_error_path(state, port, conditions),
         steps=tuple(steps),
         machine=described,
         firmware_first=state.topology.firmware_first,
@@ -278,3 +289,5 @@ def _publish_report(result: Report, file: Path | None, *, as_json: bool) -> None
         print_json(result)
     else:
         print_line(result.answer)
+        if result.recommendation:
+            print_line(f"Recommendation: {result.recommendation}")

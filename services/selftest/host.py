@@ -40,6 +40,9 @@ class TestedHost(Protocol):
     async def drop_link(self, port: Address) -> None:
         """Take the link down for a moment, as a vendor's tool would. Raises StepSkipped."""
 
+    async def reset_bus_by_kernel(self, function: Address) -> None:
+        """Have the kernel reset the bus of a function, under no lease. Raises StepSkipped or StepFailed."""
+
     def provide_error_injector(self) -> AbstractAsyncContextManager[None]:
         """Make AER errors injectable for the duration of the block. Raises StepSkipped."""
 

@@ -21,7 +21,7 @@ from holdfast.shared import client
 from holdfast.shared.client import HostClient
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.injection import AER_INJECT_MODULE
-from holdfast.shared.linux import PciSysfs, read_text
+from holdfast.shared.linux import PciSysfs, SysfsError, read_text, write_text
 from holdfast.shared.pcie import Address, parse_topology
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.pcie.errors import Severity
@@ -30,9 +30,10 @@ from holdfast.shared.runtime import Bus
 from holdfast.shared.target import DEFAULT_NATS_URL, LOCAL_MODE_HOST_NAME, BusTarget
 from holdfast.shared.terminal.output import print_error, print_line
 
+from . import machine
 from . import progress as recorded
 from .host import StepFailed, StepSkipped
-from .plan import Conditions, Step
+from .plan import KERNEL_BUS_RESET, Conditions, Step
 from .state import HostState
 
 _LINK_DOWN_S: Final = 0.2
@@ -82,6 +83,7 @@ class LinuxHost:
             names={address: tuple(sorted(name for name in names if address in names[name])) for address in addresses},
             enumerations={address: inode for address in addresses if (inode := files.device_inode(address))},
             bindings={address: self._read_binding(address) for address in addresses},
+            reset_methods={address: self._read_reset_methods(address) for address in addresses},
             error_counts={
                 (address, severity): _read_total(files.function_directory(address) / name)
                 for address in addresses
@@ -92,6 +94,9 @@ class LinuxHost:
     def _list_bridges_above(self, address: Address) -> Iterator[Address]:
         if (above := self._files.parent_bridge(address)) is not None:
             yield from (above, *self._list_bridges_above(above))
+
+    def _read_reset_methods(self, address: Address) -> str:
+        return read_text(self._files.function_directory(address) / "reset_method") or ""
 
     def _read_binding(self, address: Address) -> int:
         try:
@@ -109,6 +114,8 @@ class LinuxHost:
             running_mode=None if self._session is None else (await self._session.host_topology()).mode,
             injector_obstacle=no_injector,
             kernel_parameter=(await self._hardware.read_host_info()).blocking_parameter,
+            kernel_has_edr=machine.has_edr(),
+            osc_granted=machine.read_osc_grants(port.address for port in state.topology if port.is_port),
         )
 
     async def find_uses(self, functions: tuple[Address, ...]) -> tuple[Use, ...]:
@@ -176,6 +183,22 @@ class LinuxHost:
             write_config(config, control_at, control)
         if function.link_active_reporting and status & reg.LinkStatus.LINK_ACTIVE:
             raise StepSkipped(f"the link of {port} stays up when it is disabled")
+
+    async def reset_bus_by_kernel(self, function: Address) -> None:
+        """Select the bus reset for a moment: the kernel prefers a Function Level Reset, which leaves the link up."""
+        assert self._progress is not None
+        directory, methods = self._files.function_directory(function), self._read_reset_methods(function)
+        if KERNEL_BUS_RESET not in methods.split():
+            raise StepSkipped(f"{function} no longer has a bus reset in its reset_method")
+        self._store(msgspec.structs.replace(self._progress, reset_methods={str(function): methods}))
+        try:
+            for name, text in (("reset_method", KERNEL_BUS_RESET), ("reset", "1")):
+                if not await asyncio.to_thread(write_text, directory / name, text):
+                    raise StepFailed(f"{function} was removed")
+        except SysfsError as error:
+            raise StepFailed(f"the kernel's reset has failed: {error}") from error
+        finally:
+            recorded.restore_reset_methods(self._progress)  # `undo_injections` repeats this, and reports a failure
 
     @contextlib.asynccontextmanager
     async def provide_error_injector(self) -> AsyncIterator[None]:

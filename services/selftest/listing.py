@@ -1,17 +1,22 @@
-"""`holdfast selftest` without a device: every port, what mode protect would add, and whether it can be tested."""
+"""`holdfast selftest` without a device: each port's error path, what mode protect would add, and whether it can be tested."""
 
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 import msgspec
 
-from holdfast.shared.pcie import Address
-from holdfast.shared.terminal.output import print_json, print_status
+from holdfast.shared.pcie import Address, Topology
+from holdfast.shared.terminal.output import print_json, print_line, print_status
 from holdfast.shared.terminal.rich_output import print_table
 
+from .advice import describe_benefit
+from .error_path import ErrorPath, Route, find_error_path
 from .host import TestedHost
-from .plan import Step, describe_benefit, find_refusal, plan_steps
+from .plan import Step, find_protect_obstacle, find_refusal, plan_steps
 
 SIMULATOR_NOTICE: Final = "This was the simulator, not this server."
+_EDR_SUPPORT: Final = {True: "yes", False: "no", None: "unknown"}
 
 
 class PortListing(msgspec.Struct, frozen=True, kw_only=True):
@@ -20,6 +25,8 @@ class PortListing(msgspec.Struct, frozen=True, kw_only=True):
     port: Address
     slot: int | None
     device: Address | None
+    error_path: ErrorPath
+    would_be_protected: bool
     protect_adds: str
     refused: str
     skipped: dict[Step, str]
@@ -35,6 +42,10 @@ async def list_ports(host: TestedHost, *, as_json: bool) -> None:
             port=port.address,
             slot=None if port.slot_capabilities is None else port.slot_number,
             device=next((child.address for child in topology.children(port.address)), None),
+            error_path=find_error_path(state, port, conditions),
+            would_be_protected=port.hotplug_capable
+            and bool(topology.children(port.address))
+            and not find_protect_obstacle(state, port, conditions),
             protect_adds=describe_benefit(state, port, conditions),
             refused=find_refusal(state, port, uses),
             skipped={step: why for step, why in plan_steps(state, port, conditions).items() if why},
@@ -45,20 +56,72 @@ async def list_ports(host: TestedHost, *, as_json: bool) -> None:
     if as_json:
         print_json(*listings)
         return
+    if topology.has_kernel:
+        for line in describe_platform(listings):
+            print_line(line)
     rows = [
-        (row.port, row.slot, row.device and state.describe_card(row.port), row.protect_adds, _describe_testability(row))
+        (
+            row.port,
+            row.slot,
+            row.device and state.describe_card(row.port),
+            row.error_path.description,
+            row.protect_adds,
+            _describe_testability(row),
+        )
         for row in listings
     ]
-    print_table(
-        ("PORT", "SLOT", "DEVICE", "MODE PROTECT ADDS", "SAFE TO TEST"), rows, empty="this host has no PCIe port"
-    )
-    if not topology.has_kernel:
+    columns = ("PORT", "SLOT", "DEVICE", "ERROR PATH", "MODE PROTECT ADDS", "SAFE TO TEST")
+    print_table(columns, rows, empty="this host has no PCIe port")
+    if topology.has_kernel:
+        print_line(summarize(listings, topology))
+    else:
         print_status(SIMULATOR_NOTICE)
-    testable = [row for row in listings if not row.refused]
-    if best := min(testable, key=lambda row: (len(row.skipped), len(topology.descendants(row.port))), default=None):
+    _print_next_command(listings, topology)
+
+
+def _print_next_command(listings: Sequence[PortListing], topology: Topology) -> None:
+    def rank(row: PortListing) -> tuple[bool, int, int]:
+        return not _benefits(row), len(row.skipped), len(topology.descendants(row.port))
+
+    if best := min((row for row in listings if not row.refused), key=rank, default=None):
         print_status(f"Nothing was changed. To test a device: holdfast selftest {best.device}")
     elif listings:
         print_status("Nothing was changed. To test a device, stop using it: unmount it, or set its interface down.")
+
+
+def describe_platform(listings: Sequence[PortListing]) -> Iterator[str]:
+    """Yield what the error paths follow from. The firmware answers _OSC for each host bridge separately."""
+    if not listings:
+        return
+    host = listings[0].error_path
+    yield f"Firmware-first: {'yes' if host.firmware_first else 'no'}"
+    yield f"Kernel with EDR (CONFIG_PCIE_EDR): {_EDR_SUPPORT[host.kernel_has_edr]}"
+    ports_by_grant = defaultdict[tuple[str, ...] | None, list[str]](list)
+    for row in listings:
+        ports_by_grant[row.error_path.osc_granted].append(str(row.port))
+    for granted, ports in ports_by_grant.items():
+        features = "unknown, not in the kernel's log" if granted is None else " ".join(granted) or "nothing"
+        yield f"_OSC granted: {features}" + (f" (for {', '.join(ports)})" if len(ports_by_grant) > 1 else "")
+
+
+def summarize(listings: Sequence[PortListing], topology: Topology) -> str:
+    """Return how many slots mode protect would cover, and what to do next."""
+    occupied = [row for row in listings if row.device and topology.get(row.port).hotplug_capable]
+    covered = [row for row in occupied if row.would_be_protected]
+    if not occupied:
+        return "No device is in a hotplug slot. Recommendation: this server does not need mode protect."
+    if any(map(_benefits, covered)):
+        advice = "turn it on if the test of a device in one of them says so"
+    elif any(row.error_path.lacks_edr for row in covered):
+        advice = "boot a kernel with EDR before you turn it on"
+    else:
+        advice = "leave it off, because it adds nothing here"
+    count = f"{len(covered)} of {len(occupied)} occupied hotplug slots"
+    return f"Mode protect would cover {count}; nothing was tested. Recommendation: {advice}."
+
+
+def _benefits(row: PortListing) -> bool:
+    return row.would_be_protected and row.error_path.route is not Route.NONE
 
 
 def _describe_testability(row: PortListing) -> str:

@@ -1,6 +1,6 @@
-"""Decide whether a port may be tested, which steps it supports, and what mode protect would add there. No I/O."""
+"""Decide whether a port may be tested, and which steps it supports. No I/O."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from typing import Final
 
@@ -9,7 +9,7 @@ import msgspec
 from holdfast.shared.injection import AerError, find_dpc_obstacle, find_error_obstacle
 from holdfast.shared.pcie import Address, Function
 from holdfast.shared.pcie import registers as reg
-from holdfast.shared.protocol.fabric import HostSupport, Mode, Use, UseKind
+from holdfast.shared.protocol.fabric import DRIVERS_WITH_RESET_CALLBACKS, HostSupport, Mode, Use, UseKind
 
 from .state import HostState
 
@@ -20,6 +20,7 @@ _FATAL_ERRORS: Final = (
     reg.Uncorrectable.FLOW_CONTROL_PROTOCOL,
     reg.Uncorrectable.DATA_LINK_PROTOCOL,
 )
+KERNEL_BUS_RESET: Final = "bus"  # in `reset_method`
 _LOCKDOWN_REASON: Final = "kernel lockdown forbids the write to config space"
 _NO_SLOT_REASON: Final = "the port is not a hotplug slot"
 
@@ -27,6 +28,8 @@ _NO_SLOT_REASON: Final = "the port is not a hotplug slot"
 class Step(StrEnum):
     """The steps, in the order in which they run. The last one compares the port with its state before the first."""
 
+    TAKEOVER = "takeover"
+    KERNEL_RESET = "kernel-reset"
     HOLD = "hold"
     BUS_RESET = "bus-reset"
     DPC = "dpc"
@@ -38,6 +41,8 @@ class Step(StrEnum):
 
 
 STEP_DESCRIPTIONS: Final = {
+    Step.TAKEOVER: "have mode protect take the slot from pciehp",
+    Step.KERNEL_RESET: "have the kernel reset the bus of the protected slot, with the driver bound",
     Step.HOLD: "unbind the drivers under a hold, and take the link down",
     Step.BUS_RESET: "reset the bus",
     Step.DPC: "trigger a DPC containment",
@@ -58,11 +63,16 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
     kernel_parameter: str = ""  # that makes it uncertain whether the firmware handles errors
     despite_firmware: bool = False
     optional_steps: frozenset[Step] = frozenset()
+    kernel_has_edr: bool | None = None  # None: unknown
+    osc_granted: Mapping[Address, tuple[str, ...]] = {}  # by port, as far as the log still has it
 
-    def find_protect_obstacle(self, port: Address) -> str:
-        """Return why mode protect leaves this slot to pciehp; an empty string if it does not."""
-        ports = () if self.support is None else self.support.ports
-        return next((entry.protect for entry in ports if entry.port == port), "")
+
+def find_protect_obstacle(state: HostState, port: Function, conditions: Conditions) -> str:
+    """Return why mode protect leaves this slot to pciehp; an empty string if it does not."""
+    reasons = {entry.port: entry.protect for entry in (() if conditions.support is None else conditions.support.ports)}
+    below = (slot for slot in state.topology.descendants(port.address) if slot.hotplug_capable)
+    inherited = (f"slot {slot.address} below it stays with the kernel" for slot in below if reasons.get(slot.address))
+    return reasons.get(port.address) or next(inherited, "")
 
 
 def find_refusal(state: HostState, port: Function, uses: Iterable[Use]) -> str:
@@ -100,8 +110,10 @@ def plan_steps(state: HostState, port: Function, conditions: Conditions) -> dict
         despite_firmware=conditions.despite_firmware,
         kernel_parameter=conditions.kernel_parameter,
     )
-    unprotected = _find_missing_protection(port, conditions)
+    unprotected = _find_missing_protection(state, port, conditions)
     reasons = {
+        Step.TAKEOVER: unprotected,
+        Step.KERNEL_RESET: unprotected or _find_kernel_reset_obstacle(state, port),
         Step.HOLD: _LOCKDOWN_REASON if topology.locked_down else "",
         Step.BUS_RESET: _LOCKDOWN_REASON if topology.locked_down else "",
         Step.DPC: no_dpc or unprotected,
@@ -112,14 +124,27 @@ def plan_steps(state: HostState, port: Function, conditions: Conditions) -> dict
         Step.RESTORED: "",
     }
     unwanted = {Step.PULL, Step.LINUX_ALONE} - conditions.optional_steps
+    if conditions.support is None or not port.hotplug_capable:  # pciehp has no slot here
+        unwanted |= {Step.TAKEOVER, Step.KERNEL_RESET}
     return {step: why for step, why in reasons.items() if step not in unwanted}
 
 
-def _find_missing_protection(port: Function, conditions: Conditions) -> str:
+def _find_missing_protection(state: HostState, port: Function, conditions: Conditions) -> str:
     if conditions.running_mode not in {None, Mode.PROTECT}:
         return f"the services run in mode {conditions.running_mode}; stop them, and selftest starts its own"
-    if port.hotplug_capable and (why := conditions.find_protect_obstacle(port.address)):
+    if port.hotplug_capable and (why := find_protect_obstacle(state, port, conditions)):
         return f"mode protect leaves this slot to the kernel: {why}"
+    return ""
+
+
+def _find_kernel_reset_obstacle(state: HostState, port: Function) -> str:
+    below = [function.address for function in state.topology.descendants(port.address)]
+    if len(below) != 1:
+        return "the kernel resets the bus only for a card with one function"
+    if KERNEL_BUS_RESET not in state.reset_methods.get(below[0], "").split():
+        return f"{below[0]} has no bus reset in its reset_method, which needs Linux 5.15"
+    if (driver := state.drivers.get(below[0])) and driver not in DRIVERS_WITH_RESET_CALLBACKS:
+        return f"driver {driver} is not known to survive a reset while it is bound"
     return ""
 
 
@@ -137,24 +162,3 @@ def _find_comparison_obstacle(state: HostState, conditions: Conditions) -> str:
     if conditions.running_mode not in {None, Mode.GUARD}:
         return f"the services run in mode {conditions.running_mode}; stop them, and selftest starts its own"
     return ""
-
-
-def describe_benefit(state: HostState, port: Function, conditions: Conditions) -> str:
-    """Return what mode protect would add on a port, as far as the registers and the kernel's configuration show it."""
-    if not port.hotplug_capable:
-        has_slots = state.topology.hotplug_slots(port.address)
-        return "see the hotplug slots below this port" if has_slots else "nothing: not a hotplug slot"
-    if why := conditions.find_protect_obstacle(port.address):
-        return f"nothing: {why}"
-    if not state.topology.children(port.address):
-        return "nothing while the slot is empty"
-    contains = any(state.topology.get(above).capabilities.dpc for above in state.topology.path_to_root(port.address))
-    if not contains:
-        return "no DPC here; it rebinds drivers after a failed AER recovery"
-    if conditions.support is None:
-        return "keeps the device through DPC"
-    return {
-        False: "keeps the device through DPC, for which this kernel's pciehp does not wait",
-        True: "keeps the device through a DPC recovery longer than the 4 s that pciehp waits",
-        None: "keeps the device through DPC; whether this kernel's pciehp waits for DPC is unknown",
-    }[conditions.support.pciehp_waits_for_dpc]

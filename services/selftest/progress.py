@@ -2,7 +2,8 @@
 
 The fabric restores everything that a hold or a reset has changed, whichever process dies. An injection has no lease,
 and can leave two things: the module aer_inject, which hides the real errors of a root port for as long as it is loaded,
-and a containment that the firmware never passes to the kernel. The record names both before they can exist.
+and a containment that the firmware never passes to the kernel. The record names both before they can exist. It
+also has the reset methods of a function while they are restricted to the bus reset.
 """
 
 import contextlib
@@ -21,7 +22,7 @@ from holdfast.shared.atomic_file import replace_file, sync_directory
 from holdfast.shared.failures import ExitCode, Failure, UsageError
 from holdfast.shared.file_format import FILE_FORMAT, NewerFormatError, read_stored
 from holdfast.shared.injection import AER_INJECT_MODULE
-from holdfast.shared.linux import PciSysfs, read_text, write_text
+from holdfast.shared.linux import PciSysfs, SysfsError, read_text, write_text
 from holdfast.shared.pcie import Address, parse_function, read_from_image
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.pcie.errors import dpc_reason
@@ -44,6 +45,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     boot_id: str
     injector_was_loaded: bool | None = None  # None: this step has not touched the module
     may_stay_contained: bool = False
+    reset_methods: dict[str, str] | msgspec.UnsetType = msgspec.UNSET  # by function, before the step
     is_cleaned_up: bool = False
 
     @property
@@ -128,9 +130,11 @@ def run_modprobe(*options: str) -> str:
 
 
 def undo_injections(progress: Progress) -> str:
-    """Unload aer_inject, and release a containment that the step has triggered. Return what could not be undone."""
+    """Unload aer_inject, release the step's containment, and restore reset methods. Return what could not be undone."""
     if progress.boot_id != read_boot_id():
         return ""
+    if why := restore_reset_methods(progress):
+        return why
     if progress.may_stay_contained:
         _release_software_containment(Address.parse(progress.port))
     if progress.injector_was_loaded is None:
@@ -139,6 +143,18 @@ def undo_injections(progress: Progress) -> str:
         return f"{AER_INJECT_MODULE} is still loaded and hides real errors ({why}); run `rmmod {AER_INJECT_MODULE}`"
     if progress.injector_was_loaded:
         run_modprobe()
+    return ""
+
+
+def restore_reset_methods(progress: Progress) -> str:
+    """Give each function the reset methods that it had. Return what could not be restored."""
+    for function, methods in (progress.reset_methods or {}).items():
+        file = PciSysfs().function_directory(Address.parse(function)) / "reset_method"
+        try:
+            if read_text(file) != methods:
+                write_text(file, methods)
+        except SysfsError as error:
+            return f"the reset methods of {function} are not restored ({error}); write `default` to that file"
     return ""
 
 

@@ -11,6 +11,7 @@ from holdfast.shared.failures import ExitCode
 from holdfast.shared.pcie import Address, Function, implemented_registers
 from holdfast.shared.version import __version__
 
+from .error_path import ErrorPath
 from .plan import Step
 from .state import HostState
 
@@ -92,6 +93,9 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     simulator: bool
     port: Address
     answer: str
+    turn_on_protect: bool
+    recommendation: str  # empty on the simulator
+    error_path: ErrorPath
     steps: tuple[StepResult, ...]
     machine: Machine
     firmware_first: bool
@@ -114,6 +118,15 @@ def _list_passed(steps: Iterable[StepResult]) -> list[Step]:
     return [step.step for step in steps if step.result is Result.PASS and step.step not in others]
 
 
+def find_failure(steps: Sequence[StepResult]) -> StepResult | None:
+    """Return the first failed step, unless the failure is that of Linux alone.
+
+    If the device does not return after `linux-alone`, `restored` fails too. Neither failure is caused by Holdfast.
+    """
+    first = next((step for step in steps if step.result is Result.FAIL), None)
+    return None if first is not None and first.device_lost and _list_passed(steps) else first
+
+
 def answer(
     port: Function,
     steps: Sequence[StepResult],
@@ -121,20 +134,19 @@ def answer(
     *,
     has_slots_below: bool = False,
     has_kernel: bool = True,
+    stays_protected: bool = False,
 ) -> str:
     """Answer in one line whether Holdfast is safe on the port, and whether it helps there."""
     passed = _list_passed(steps)
     failed = [step for step in steps if step.result is Result.FAIL]
-    # If the device does not return after `linux-alone`, `restored` fails too. Neither failure is caused by Holdfast.
-    is_lost_by_linux = bool(failed and passed and failed[0].device_lost)
-    if failed and not is_lost_by_linux:
-        return (
-            f"Holdfast is NOT shown to be safe on {port.address}: step {failed[0].step} failed: {failed[0].details[0]}."
-        )
+    if (failure := find_failure(steps)) is not None:
+        return f"Holdfast is NOT shown to be safe on {port.address}: step {failure.step} failed: {failure.details[0]}."
     if not passed:
         return f"Nothing is known about Holdfast on {port.address}: every step was skipped."
-    ran = "the steps that ran with protection" if is_lost_by_linux else "the steps that ran"
+    ran = "the steps that ran with protection" if failed else "the steps that ran"
     untested = (*_list_untested(port, steps), *(() if has_kernel else ("mode protect, which needs a kernel",)))
+    if stays_protected and Step.TAKEOVER in passed:
+        untested = (*untested, "returning the slot to pciehp")
     safe = f"Holdfast was safe on {port.address} in {ran} (not tested: {'; '.join(untested)})"
     if port.hotplug_capable or has_slots_below:
         helps = _describe_help(steps, passed, pciehp_waits_for_dpc, has_kernel=has_kernel)
@@ -219,5 +231,9 @@ def redact_report(report: Report, secrets: Sequence[str]) -> Report:
     )
     messages = tuple(redact(text, secrets) for text in report.kernel_messages)
     return msgspec.structs.replace(
-        report, answer=redact(report.answer, secrets), steps=tuple(steps), kernel_messages=messages
+        report,
+        answer=redact(report.answer, secrets),
+        recommendation=redact(report.recommendation, secrets),
+        steps=tuple(steps),
+        kernel_messages=messages,
     )

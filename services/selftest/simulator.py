@@ -15,6 +15,7 @@ from holdfast.shared.pcie.errors import Severity
 from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.protocol.fabric import Mode, Use
 
+from .host import StepSkipped
 from .plan import Conditions, Step
 from .state import HostState
 
@@ -75,6 +76,9 @@ class SimulatorHost:
     async def drop_link(self, port: Address) -> None:
         await self._session.inject("link_flap", str(port), for_s=_LINK_DOWN_S)
         await asyncio.sleep(_LINK_DOWN_S)
+
+    async def reset_bus_by_kernel(self, function: Address) -> None:
+        raise StepSkipped("the simulator has no kernel")
 
     def provide_error_injector(self) -> AbstractAsyncContextManager[None]:
         return contextlib.nullcontext()

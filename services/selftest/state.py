@@ -49,6 +49,7 @@ class HostState(msgspec.Struct, frozen=True, kw_only=True):
     enumerations: Mapping[Address, int] = {}
     bindings: Mapping[Address, int] = {}
     error_counts: Mapping[tuple[Address, Severity], int] = {}
+    reset_methods: Mapping[Address, str] = {}  # the kernel's, as `reset_method` lists them
 
     def read(self, function: Function, register: reg.Register) -> int:
         """Return a register's value; 0 if the function lacks it."""
@@ -105,7 +106,7 @@ def compare(
         if changed := function.identity.differences(now.identity):
             faults.append(f"{address} has another identity: {', '.join(sorted(changed))}")
             continue
-        faults += (*_compare_binding(before, after, address, survival), *_compare_masks(before, after, function))
+        faults += (*compare_binding(before, after, address, survival), *_compare_masks(before, after, function))
         changes = notes if survival is Survival.IDENTITY and was_removed(before, after, port) else faults
         changes += _compare_registers(before, after, function)
         if injected_errors is not None:
@@ -128,7 +129,8 @@ def was_removed(before: HostState, after: HostState, port: Address) -> bool:
     return any(before.enumerations.get(address) != after.enumerations.get(address) for address in below)
 
 
-def _compare_binding(before: HostState, after: HostState, address: Address, survival: Survival) -> Iterator[str]:
+def compare_binding(before: HostState, after: HostState, address: Address, survival: Survival) -> Iterator[str]:
+    """Yield the differences in a function's enumeration, driver and names."""
     driver, new_driver = before.drivers.get(address), after.drivers.get(address)
     if survival is not Survival.IDENTITY and before.enumerations.get(address) != after.enumerations.get(address):
         yield f"{address} was removed and enumerated again"

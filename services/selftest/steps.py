@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from holdfast.shared.client import HoldClient, HoldOptions, HostClient, Outcome, RecoveryEventBuffer
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.injection import FIRMWARE_FIRST_OVERRIDE
-from holdfast.shared.pcie import Address, Function
+from holdfast.shared.pcie import SLOT_CHANGE_BITS, Address, Function
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.events import Event, RecoveryClosed
@@ -19,9 +19,9 @@ from holdfast.shared.protocol.records import Verdict
 from holdfast.shared.protocol.requests import Cause, HoldDriverPolicy
 
 from .host import StepFailed, StepSkipped, TestedHost
-from .plan import Conditions, Step, choose_fatal_error, find_refusal
+from .plan import Conditions, Step, choose_fatal_error, find_protect_obstacle, find_refusal
 from .report import WITHOUT_QUICK_RESEAT, Result, StepResult
-from .state import Differences, HostState, Survival, compare, was_removed
+from .state import Differences, HostState, Survival, compare, compare_binding, was_removed
 
 _POLL_S: Final = 0.25
 _SETTLE_FRACTION: Final = 0.25  # of the timeout: drivers and udev finish their work after the recovery has ended
@@ -60,11 +60,12 @@ class StepRunner:
         self._conditions = conditions
         self._timeout_s = timeout_s
         self._on_result = on_result
+        self._initial: HostState  # set by `run`
         self.results: Final[list[StepResult]] = []
 
     async def run(self, plan: Mapping[Step, str], crashed_step: Step | None = None) -> None:
         """Run the planned steps until one fails. `crashed_step` took the host down before, and fails without a run."""
-        initial = await self._host.read_state(self._address)
+        initial = self._initial = await self._host.read_state(self._address)
         protected = [step for step in plan if step not in {Step.LINUX_ALONE, Step.RESTORED}]
         for mode, steps in ((Mode.PROTECT, protected), (Mode.GUARD, plan.keys() & {Step.LINUX_ALONE})):
             async with contextlib.AsyncExitStack() as stack:
@@ -154,7 +155,11 @@ class StepRunner:
     @property
     def _is_protectable(self) -> bool:
         is_real = self._conditions.support is not None
-        return is_real and self._port.hotplug_capable and not self._conditions.find_protect_obstacle(self._address)
+        return (
+            is_real
+            and self._port.hotplug_capable
+            and not find_protect_obstacle(self._initial, self._port, self._conditions)
+        )
 
     async def _is_protected(self, session: HostClient) -> bool:
         is_chosen = (await session.topology()).control(self._address).is_protected
@@ -162,7 +167,49 @@ class StepRunner:
 
     async def _require_protection(self, session: HostClient) -> None:
         if self._is_protectable and not await self._is_protected(session):
-            raise StepSkipped("the services do not protect this slot; `holdfast doctor` gives the reason")
+            support = (await session.host_topology(support=True)).support
+            reasons = (
+                item.unprotected_reason for item in (support.ports if support else ()) if item.port == self._address
+            )
+            raise StepSkipped(
+                f"the services do not protect this slot: {next(reasons, '') or 'they have not taken it yet'}"
+            )
+
+    async def _require_unused(self, state: HostState) -> None:
+        """Skip a step on a device that has come into use. A step that takes a lease leaves that to the fabric."""
+
+        async def check() -> None:
+            below = tuple(function.address for function in state.topology.descendants(self._address))
+            if why := find_refusal(state, self._port, await self._host.find_uses(below)):
+                raise Failure(ExitCode.POLICY, why)
+
+        await _skip_if_refused(check)
+
+    # --- Mode protect, without an error ---
+
+    async def takeover(self, session: HostClient, before: HostState) -> Observed:
+        """Check that the services have unbound pciehp, and that the device has not noticed."""
+        await self._require_protection(session)
+        faults = tuple(
+            fault
+            for function in self._initial.topology.descendants(self._address)
+            for fault in compare_binding(self._initial, before, function.address, Survival.BINDING)
+        )
+        return Observed("pciehp is unbound from the slot; the device kept its driver", Survival.BINDING, faults)
+
+    async def kernel_reset(self, session: HostClient, before: HostState) -> Observed:
+        """Have the kernel take the link down under no lease, as in a recovery. The hotplug service must keep the card."""
+        await self._require_protection(session)
+        await self._require_unused(before)
+        await self._host.reset_bus_by_kernel(before.topology.children(self._address)[0].address)
+
+        async def has_decided() -> bool:  # until then, it may still have the card removed
+            status = (await self._host.read_state(self._address)).read(self._port, reg.SLOT_STATUS)
+            return not status & SLOT_CHANGE_BITS and await self._is_protected(session)
+
+        if not await _poll(has_decided, self._timeout_s):
+            raise StepFailed(f"the slot is not idle and protected {self._timeout_s:g} s after the reset")
+        return Observed("the device kept its driver through the kernel's bus reset", Survival.BINDING)
 
     # --- Holds and resets ---
 
@@ -306,12 +353,7 @@ class StepRunner:
         async def is_removed() -> bool:
             return was_removed(before, await self._host.read_state(self._address), self._address)
 
-        async def check_unused() -> None:  # no request to the fabric does that for this step
-            below = tuple(function.address for function in before.topology.descendants(self._address))
-            if why := find_refusal(before, self._port, await self._host.find_uses(below)):
-                raise Failure(ExitCode.POLICY, why)
-
-        await _skip_if_refused(check_unused)
+        await self._require_unused(before)
         await self._host.request_card_move(self._address, insert=False)
         if not await _poll(is_removed, self._timeout_s):
             if (await self._host.read_state(self._address)).topology.children(self._address):
@@ -323,7 +365,7 @@ class StepRunner:
             raise StepFailed("; ".join(faults))
         await self._wait_for_protection(session)
         try:
-            await _skip_if_refused(check_unused)  # it may have been mounted or configured on its return
+            await self._require_unused(before)  # it may have been mounted or configured on its return
         except StepSkipped:
             return observed
         if not await self._reseat_quickly():
@@ -355,10 +397,15 @@ class StepRunner:
         moved = (item.step is Step.PULL and item.result is Result.PASS for item in self.results)
         is_new = self._has_failed or any(moved) or any(item.device_lost for item in self.results)
         summary = "nothing is left masked, and the device has its identity, driver and names"
+        was_taken = any(item.step is Step.TAKEOVER and item.result is Result.PASS for item in self.results)
+        if was_taken and PortService.HOTPLUG in self._initial.bound_services(self._address):
+            summary = f"pciehp has the slot again, {summary}"
         return Observed(summary, Survival.IDENTITY if is_new else Survival.ENUMERATION, injected_errors=None)
 
 
 _ACTIONS: Final[Mapping[Step, Callable[[StepRunner, HostClient, HostState], Awaitable[Observed]]]] = {
+    Step.TAKEOVER: StepRunner.takeover,
+    Step.KERNEL_RESET: StepRunner.kernel_reset,
     Step.HOLD: StepRunner.hold,
     Step.BUS_RESET: StepRunner.bus_reset,
     Step.DPC: StepRunner.dpc,

@@ -34,6 +34,7 @@ class GuestNeed(StrEnum):
     """The prerequisites of the task pages' blocks that tests/guest/test_docs.py runs."""
 
     NO_SERVICES = "a real host without the services"
+    FIRMWARE_FIRST = "a firmware-first host without the services"
     PULLED_NIC = "a real host whose NIC was pulled"
     SERVICES = "a real host"
 

@@ -1,7 +1,7 @@
 """The commands that the task pages give for a real host work on one, and print what the pages show.
 
 The host has an NVMe drive that is mounted (01:00.0), a NIC (02:00.0), and a card whose driver needs 6 s to recover
-(03:00.0).
+(03:00.0). On the firmware-first host, the drive is not mounted and the NIC is up.
 """
 
 import sys
@@ -18,7 +18,7 @@ from tests.docs.shell import DocShell, check_commands
 from .guest import Guest
 from .holdfast import precompile
 from .recovery.bed import RecoveryBed
-from .recovery.model import Card
+from .recovery.model import Card, Platform
 from .selftest_rig import RUN_S, SETTINGS, install_injector
 
 pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(1800)]
@@ -75,3 +75,12 @@ def test_after_a_pull(host: RecoveryBed, page: Path) -> None:
     host.links.act("pull", Card.NIC.port)
     host.guest.eventually(lambda: host.guest.inode(Card.NIC.function) is None, "the removal")
     check_commands(commands_that_need(GuestNeed.PULLED_NIC, page), partial(run_in_guest, host.guest))
+
+
+@pages_that_need(GuestNeed.FIRMWARE_FIRST)
+def test_on_a_firmware_first_host(host: RecoveryBed, page: Path) -> None:
+    remove_holdfast(host)
+    host.guest.run("umount /mnt/data 2>/dev/null || true")
+    host.set_platform(Platform.FIRMWARE_FIRST)
+    host.guest.run(f"ip link set $(ls /sys/bus/pci/devices/{Card.NIC.function}/net) up")
+    check_commands(commands_that_need(GuestNeed.FIRMWARE_FIRST, page), partial(run_in_guest, host.guest))

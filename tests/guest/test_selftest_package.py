@@ -16,8 +16,9 @@ from .recovery.model import PORTS, Card, Platform
 from .selftest_rig import RECORD, RUN_S, Selftest, at_step, install_injector, results_of
 
 pytestmark = [pytest.mark.long_guest, pytest.mark.campaign, pytest.mark.timeout(3600)]
-STEPS = ("hold", "bus-reset", "dpc", "fatal-error", "killed-client", "restored")
+STEPS = ("takeover", "kernel-reset", "hold", "bus-reset", "dpc", "fatal-error", "killed-client", "restored")
 NIC, NVME, SLOW = Card.NIC, Card.NVME, Card.SLOW
+NO_KERNEL_RESET = {"kernel-reset": "skipped"}  # for a driver without reset callbacks
 SHORT = "--timeout 40"
 
 
@@ -40,6 +41,10 @@ def selftest(bed):
     return Selftest(bed.guest, "holdfast")
 
 
+def all_passed(card):
+    return dict.fromkeys(STEPS, "pass") | ({} if card is NVME else NO_KERNEL_RESET)
+
+
 def interface_of(guest):
     return guest.run(f"ls /sys/bus/pci/devices/{NIC.function}/net")
 
@@ -60,7 +65,7 @@ def test_devices_in_use_are_listed_and_refused_and_nothing_is_touched(bed, selft
         assert code == 0
         assert "ext4 on nvme" in ports[NVME.port]["refused"]
         assert "is up" in ports[NIC.port]["refused"]
-        assert (ports[SLOW.port]["refused"], ports[SLOW.port]["skipped"]) == ("", {})
+        assert (ports[SLOW.port]["refused"], [*ports[SLOW.port]["skipped"]]) == ("", ["kernel-reset"])
         for card in (NVME, NIC):
             code, output = selftest.run(f"selftest {card.function} --yes")
             assert (code, "in use" in output) == (ExitCode.POLICY, True), output
@@ -75,7 +80,7 @@ def test_devices_in_use_are_listed_and_refused_and_nothing_is_touched(bed, selft
 @pytest.mark.parametrize("card", [NVME, NIC])
 def test_it_passes_natively(selftest, card):
     code, _, steps = selftest.test(card.function)
-    assert (code, results_of(steps)) == (0, dict.fromkeys(STEPS, "pass"))
+    assert (code, results_of(steps)) == (0, all_passed(card))
 
 
 def test_it_names_a_driver_that_does_not_recover(bed, selftest):
@@ -95,7 +100,7 @@ def test_it_names_a_driver_that_does_not_recover(bed, selftest):
 
 def test_linux_alone_loses_the_slow_card(selftest):
     code, report, steps = selftest.test(SLOW.function, "--linux-alone")
-    assert (code, set(results_of(steps).values())) == (0, {"pass"})
+    assert (code, results_of(steps)) == (0, all_passed(SLOW) | {"linux-alone": "pass"})
     assert report["answer"].endswith("It helps here: Linux alone lost the device in the same containment.")
 
 
@@ -167,6 +172,18 @@ def test_killed_at_a_step_the_port_is_restored_and_the_next_run_names_the_step(b
     guest.run(f"rm {RECORD}")
 
 
+def test_killed_during_the_kernels_reset_the_reset_methods_are_restored(bed, selftest):
+    guest, methods = bed.guest, f"/sys/bus/pci/devices/{NVME.function}/reset_method"
+    before = port_state(guest, NVME), guest.run(f"cat {methods}")
+    process = selftest.begin(NVME.function)
+    wait = f'{at_step("kernel-reset")}; until read -r now < {methods}; [ "$now" = bus ]; do :; done'
+    guest.start(f"{wait}; kill -9 {process.pid}").wait(RUN_S)
+    assert process.wait()[0] == 128 + signal.SIGKILL
+    guest.eventually(lambda: not guest.run("pgrep -f '[s]ervices\\.(local|selftest)|[J]ANITOR' || true"), "the cleanup")
+    guest.eventually(lambda: (port_state(guest, NVME), guest.run(f"cat {methods}")) == before, "the restored port")
+    guest.run(f"rm {RECORD}")
+
+
 def test_a_step_that_took_the_host_down_fails_without_being_repeated(bed, selftest):
     record = json.dumps({"port": NIC.port, "step": "dpc", "boot_id": "an earlier boot"})
     bed.guest.run(f"dmesg -C; echo '{record}' > {RECORD}")
@@ -183,7 +200,7 @@ def test_the_running_services_inject_only_at_listed_ports_and_record_the_operato
         code, output = selftest.run(f"inject dpc {NVME.function}")
         assert (code, "HOLDFAST_INJECT" in output) == (ExitCode.POLICY, True), output
         code, _, steps = selftest.test(NIC.function)
-        assert (code, results_of(steps)) == (0, dict.fromkeys(STEPS, "pass"))
+        assert (code, results_of(steps)) == (0, all_passed(NIC))
         history = selftest.run(f"history {NIC.function}")[1]
         assert "operator injects DPC Software Trigger" in history
         assert "operator injects MalfTLP" in history
@@ -205,7 +222,7 @@ def test_firmware_first_causes_no_error_without_the_override(bed, selftest):
 def test_firmware_first_passes_with_the_override(bed, selftest, card):
     set_parameters(bed.guest, "link_ports", edr=True)
     code, report, steps = selftest.test(card.function, "--override firmware-first")
-    assert (code, results_of(steps)) == (0, dict.fromkeys(STEPS, "pass") | {"fatal-error": "skipped"})
+    assert (code, results_of(steps)) == (0, all_passed(card) | {"fatal-error": "skipped"})
     assert any("EDR event received" in text for text in report["kernel_messages"])
 
 
@@ -223,5 +240,5 @@ def test_lockdown_says_what_it_skips(bed, selftest):
     code, report, steps = selftest.test(NVME.function)
     assert code == 0
     assert all("lockdown" in steps[step] for step in ("hold", "bus-reset", "dpc"))
-    assert [results_of(steps)[step] for step in STEPS[3:]] == ["pass"] * 3
-    assert "not tested: hold, bus-reset, dpc" in report["answer"]
+    assert [results_of(steps)[step] for step in (*STEPS[:2], *STEPS[5:])] == ["pass"] * 5
+    assert "not tested: hold; bus-reset; dpc" in report["answer"]

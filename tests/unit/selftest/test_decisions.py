@@ -185,7 +185,7 @@ def with_dpc_enabled(state):
             [],
             {},
             {"support": HostSupport(ports=(PortSupport(port=PORT, protect="acpiphp"),))},
-            dict.fromkeys(("dpc", "fatal-error"), "acpiphp"),
+            dict.fromkeys(("takeover", "kernel-reset", "dpc", "fatal-error"), "acpiphp"),
         ),
     ],
 )

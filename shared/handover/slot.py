@@ -43,7 +43,6 @@ _BUTTON: Final = 0x1
 _POWER_CONTROLLER: Final = 0x2
 _HAS_POWER_INDICATOR: Final = 0x10
 _NO_COMMAND_COMPLETED: Final = 0x4_0000
-_SLOT_NUMBER_SHIFT: Final = 19
 _SLOT_CONTROL: Final = 0x18
 _POWER_INDICATOR_OFF: Final = 0x300
 _POWER_OFF: Final = 0x400
@@ -195,11 +194,6 @@ class SysfsSlot:
     def list_config_files(self) -> list[str]:
         """Return the config files of the card's functions. A read of one waits for a running reset of the slot."""
         return [str(function / "config") for function in self.list_functions()]
-
-    def read_number(self) -> int:
-        """Return the Physical Slot Number; 0 if the port does not respond."""
-        registers = self._read_registers()
-        return 0 if registers is None else registers.capabilities >> _SLOT_NUMBER_SHIFT
 
     def list_interrupts(self) -> tuple[str, ...]:
         """Return the interrupts of the port and of the bridges above it, whose threads may recover the slot."""

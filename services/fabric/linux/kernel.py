@@ -92,7 +92,7 @@ class LinuxKernel:
         self._inspector = SlotInspector(files, self.recoveries, overrides)
         self._slot_names = SlotNameRecords(files, run_dir)
         self._watchdog = None if run_dir is None else WatchdogController(run_dir, files.root)
-        self._watched_slots: Mapping[Address, Collection[Function]] = {}
+        self._watched_slots: Mapping[Address, Collection[Function]] | None = {}
         self._files = files
         self._claims = DiskClaimProbe(files.root)
         self._open_files = OpenFileScanner(files.root)
@@ -133,10 +133,10 @@ class LinuxKernel:
 
     async def _preserve_names(self, port: Address) -> None:
         """Record the names of a slot and its interfaces, which depend on pciehp. Raises SysfsError."""
-        slot = SysfsSlot(self._files.root, str(port))
-        if not slot.has_pciehp:
+        if PortService.HOTPLUG not in read_services(self._files, port, bound=True):
             return
-        name = self._slot_names.record(port, await run_in_own_thread(slot.read_number))
+        name = self._slot_names.record(port)
+        self._watched_slots = None  # the watchdog needs the order of the names
         try:
             await preserve_interface_names(self._files, port, name)
         except SysfsError:

@@ -44,12 +44,15 @@ class SlotNameRecords:
         self._file = None if run_dir is None else run_dir / _FILE_NAME
         self._first_names = {} if self._file is None else _load_names(self._file)
 
-    def record(self, port: Address, number: int) -> str:
+    def record(self, port: Address) -> str:
         """Record a slot before pciehp is unbound from it. Return its first name; an empty string if it has none."""
-        if number and _number_of(self._first_names.get(port, "")) != number:
+        if port not in self._read_current_names({_number_of(self._first_names.get(port, ""))} - {0}):
             others = {other: name for other, name in self._first_names.items() if other != port}
-            self._store(self._with_new_slots(others, self._read_current_names({number})))
-        return self._first_names.get(port, "") if number else ""
+            current = self._read_current_names({*map(_number_of, list_directory(self._files.root / _SLOTS_DIR))} - {0})
+            number = _number_of(current.get(port, ""))
+            twins = {other: name for other, name in current.items() if _number_of(name) == number}
+            self._store(self._with_new_slots(others, twins))
+        return self._first_names.get(port, "")
 
     def read_contested_names(self) -> dict[Address, SlotName]:
         """Return the slots whose number is shared, or whose name has changed. Record those that are new."""

@@ -44,7 +44,7 @@ class NamedSlots:
 
     def unbind(self, *ports, has_acpi_slot=False):
         for port in ports:
-            self.records.record(port, self.number)
+            self.records.record(port)
             (self.tree.directory(port) / f"{port}:{PCIEHP}/driver").unlink()
             if not has_acpi_slot:
                 self._delete_entry(port)

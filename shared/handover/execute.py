@@ -1,6 +1,7 @@
 """Perform a hand-over. Every function blocks, and may do so for as long as a driver takes to release its device."""
 
 import contextlib
+import os
 import subprocess
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -10,7 +11,6 @@ from typing import Final, TypeAlias
 
 from holdfast.shared.kernel_threads import KernelThreads
 
-from .after_resets import write_after_resets
 from .plan import KEEP_OFF_S, HandOverAction, HandOverStep
 from .progress import POLL_S, HandOverError, HandOverProgress
 from .slot import (
@@ -219,7 +219,13 @@ def _write_in_this_thread(slot: SysfsSlot, writes: Sequence[SysfsWrite]) -> None
     bind_file = slot.root / _BIND_FILE
     for file, line in writes:
         try:
-            write_after_resets(str(file), line, slot.list_config_files() if file == bind_file else [])
+            descriptor = os.open(file, os.O_WRONLY | os.O_CLOEXEC)
+            try:
+                if file == bind_file:  # pciehp would take a running reset for a removal
+                    slot.wait_for_resets()
+                os.write(descriptor, line.encode())
+            finally:
+                os.close(descriptor)
         except OSError:
             if file == bind_file:
                 raise

@@ -1,6 +1,7 @@
 """Read a port and its card from sysfs. A read of config space blocks while the kernel resets the function."""
 
 import os
+import time
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -13,6 +14,8 @@ Identities: TypeAlias = Mapping[str, Mapping[int, int]]
 
 PORT_DRIVER: Final = "pcieport"
 _FUNCTION_GLOB: Final = "????:??:??.?"
+_PROMPT_READ_S: Final = 0.002
+_MAX_RESET_READS: Final = 20
 _NO_RESPONSE: Final = 0xFFFF_FFFF
 _RRS_VENDOR_ID: Final = 0xFFFF_0001  # PCIe r6.2 §2.3.2: Request Retry Status
 # §7.5.1: the header
@@ -191,10 +194,6 @@ class SysfsSlot:
         functions = sorted(self.directory.glob(_FUNCTION_GLOB), reverse=True)
         return [function for function in functions if not (function / "physfn").is_symlink()]
 
-    def list_config_files(self) -> list[str]:
-        """Return the config files of the card's functions. A read of one waits for a running reset of the slot."""
-        return [str(function / "config") for function in self.list_functions()]
-
     def list_interrupts(self) -> tuple[str, ...]:
         """Return the interrupts of the port and of the bridges above it, whose threads may recover the slot."""
         port = self.directory.resolve()
@@ -224,9 +223,17 @@ class SysfsSlot:
         return registers is not None and registers.has_presence_pins
 
     def wait_for_resets(self) -> None:
-        """Wait until the kernel is not resetting the card, for any thread of any process."""
-        for function in self.list_functions():
-            ConfigSpace(function).read(0)
+        """Wait until the kernel is not resetting the card, and return right after the read that has shown that.
+
+        A slow read is repeated, because this thread may have had to wait for the interpreter after its end.
+        """
+        card = [ConfigSpace(function) for function in self.list_functions()]
+        for _ in range(_MAX_RESET_READS):
+            deadline = time.monotonic() + _PROMPT_READ_S * len(card)
+            for function in card:
+                function.read(0)
+            if not card or time.monotonic() <= deadline:
+                return
 
     def read_facts(self, identities: Identities) -> SlotFacts | None:
         """Return the inputs of a hand-over; None if the port does not respond, so that pciehp could not set it up."""

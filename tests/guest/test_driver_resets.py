@@ -5,7 +5,6 @@
 
 import asyncio
 import os
-import sys
 import time
 from collections import Counter
 from contextlib import contextmanager
@@ -13,7 +12,6 @@ from contextlib import contextmanager
 import pytest
 
 import holdfast as api
-from holdfast.shared.handover import after_resets
 from holdfast.shared.protocol.fabric import Mode
 
 from .holdfast import run_holdfast
@@ -115,7 +113,9 @@ class TestGuard:
 
 def test_a_takeover_rarely_collides(guest, nats_server, tmp_path):
     config = f"/sys/bus/pci/devices/{CARD}/config"
-    bind = f"{sys.executable} -I -S {after_resets.__file__} {PCIEHP}/bind {SERVICE} {config}"
+    bind = (
+        f"{{ dd bs=1 skip=255 count=0; read -r _; echo {SERVICE} > {PCIEHP}/bind; }} < {config}"  # between two resets
+    )
     with (
         run_holdfast(guest, nats_server, Mode.PROTECT, "protect", tmp_path, (PORT,)),
         counting(guest, "takeovers") as counts,

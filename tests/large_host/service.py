@@ -88,15 +88,15 @@ def _wrap_attributes(kernel: StandInKernel) -> None:
             kernel.attribute_written(file, text)
         return written
 
-    async def run(*command: str, text: str = "") -> bool:
-        succeeded = await run_in_subprocess(*command, text=text)
+    async def run(*command: str, text: str = "", stdin: int | None = None) -> bool:
+        if stdin is not None:
+            await asyncio.to_thread(lambda: kernel.wait_until_accessible(Path(f"/proc/self/fd/{stdin}").readlink()))
+        succeeded = await run_in_subprocess(*command, text=text, stdin=stdin)
         match command:
             case ("sh", "-c", script, _, *words) if "while" in script:
                 for file, line in zip(words[::2], words[1::2], strict=True):
                     kernel.attribute_written(Path(file), line)
-            case (_, "-I", "-S", _, file, service, *configs):
-                for config in configs:
-                    await asyncio.to_thread(kernel.wait_until_accessible, Path(config))
+            case ("sh", "-c", _, _, file, service):
                 kernel.attribute_written(Path(file), service)
             case ("dd", _, operand, *_) if operand.startswith("if="):
                 await asyncio.to_thread(kernel.wait_until_accessible, Path(operand.removeprefix("if=")))

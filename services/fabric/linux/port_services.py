@@ -134,6 +134,7 @@ async def _bind_or_unbind_services(files: PciSysfs, port: Address, services: Por
             # find this writer.
             file = _driver_dir(files, device.service) / ("unbind" if bound else "bind")
             if bound and device.service is PortService.HOTPLUG:
-                await unbind_after_resets(file, device.name, SysfsSlot(files.root, str(port)).list_config_files())
+                card = SysfsSlot(files.root, str(port)).list_functions()
+                await unbind_after_resets(file, device.name, card[-1] if card else None)
             else:
                 await write_in_order((file, device.name))

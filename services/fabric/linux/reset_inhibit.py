@@ -10,7 +10,7 @@ everything that could start a reset is disabled first:
 - sysfs refuses to open a file without write permission, even for root. That covers `reset` before Linux 5.15, and the
   port's `reset_subordinate`.
 
-The bind or unbind itself waits for a reset that is already running (`handover.after_resets`).
+The bind or unbind itself waits for a reset that is already running, and follows that wait without a gap.
 
 Nothing can stop a program that has a card open through VFIO: it can reset the card, and the kernel does so when it
 exits. Until then pciehp stays bound to the slot.
@@ -146,21 +146,23 @@ def _read_reset_mechanisms(
     mechanisms = []
     for below in functions:
         earlier, driver = recorded.get(below, ResetMechanisms(below)), files.driver_name(below) or ""
-        methods = _read_restorable_reset_methods(files.function_directory(below))
+        methods = _read_restorable_reset_methods(files.function_directory(below), shares_bus=len(functions) > 1)
         vfio_driver = driver if "vfio" in driver and below not in with_kept_driver else ""
         mechanisms.append(ResetMechanisms(below, earlier.reset_methods or methods, earlier.vfio_driver or vfio_driver))
     return tuple(mechanisms)
 
 
-def _read_restorable_reset_methods(function: Path) -> str:
+def _read_restorable_reset_methods(function: Path, *, shares_bus: bool) -> str:
     """Return the reset methods of a function that the kernel would accept when they are written back.
 
-    The kernel lists `bus` for a switch before it has enumerated the functions below it, and rejects it afterwards.
+    The kernel lists `bus` for a function before it has enumerated the functions beside or below it, and neither uses
+    nor accepts that method afterwards. If no other method needs disabling, the list is left alone.
     """
     methods = read_text(function / "reset_method") or ""
-    if not (function / "pci_bus").is_dir():
+    if not (shares_bus or (function / "pci_bus").is_dir()):
         return methods
-    return " ".join(method for method in methods.split() if method != "bus")
+    usable = [method for method in methods.split() if method != "bus"]
+    return "" if _METHODS_WITHOUT_LINK_RESET.issuperset(usable) else " ".join(usable)
 
 
 async def _restore_reset_mechanisms(files: PciSysfs, mechanisms: ResetMechanisms) -> bool:

@@ -6,7 +6,8 @@ against the next fabric.
 
 import asyncio
 import concurrent.futures
-import sys
+import contextlib
+import os
 import threading
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
@@ -15,9 +16,9 @@ from typing import Any, Final, TypeVar
 
 import structlog
 
-from holdfast.shared.handover import after_resets
 from holdfast.shared.handover.execute import HAND_OVER_SCRIPT
 from holdfast.shared.linux import (
+    GONE_ERRNOS,
     PciSysfs,
     SysfsError,
     list_directory,
@@ -53,6 +54,12 @@ done
 echo; read -r _ <&3 || exit 0
 put "$1" "$2") & wait $!
 """
+# The kernel blocks a config read for the length of a reset. The input is the last byte of a config space, and both commands
+# are built into the shell. So only a reset that begins during the write itself can collide with it.
+_UNBIND_AFTER_READ_SCRIPT: Final = """
+{ read -r _; printf '%s\\n' "$2"; } > "$1" || [ ! -e "${1%/*}/$2" ]
+"""
+_WRITER_SCRIPTS: Final = frozenset({_WRITE_IN_ORDER_SCRIPT, _REMOVE_SCRIPT, _UNBIND_AFTER_READ_SCRIPT})
 
 _EXIT_POLL_INTERVAL_S: Final = 1.0  # between two checks whether a process has exited
 
@@ -70,9 +77,22 @@ async def write_in_order(*writes: tuple[Path, str]) -> None:
     )
 
 
-async def unbind_after_resets(file: Path, service: str, configs: Iterable[str]) -> None:
-    """Unbind pciehp as soon as no reset of the card is running. `configs`: those of the card. Raises SysfsError."""
-    await run_in_subprocess(sys.executable, "-I", "-S", after_resets.__file__, str(file), service, *configs)
+async def unbind_after_resets(file: Path, service: str, function: Path | None) -> None:
+    """Unbind pciehp as soon as no reset of its slot is running. Raises SysfsError.
+
+    `function`: one of the card, if there is any. A reset of the slot blocks the config space of each.
+    """
+    with contextlib.ExitStack() as stack:
+        last_byte = None
+        try:
+            if function is not None:
+                config = stack.enter_context((function / "config").open("rb", buffering=0))
+                config.seek(-1, os.SEEK_END)
+                last_byte = config.fileno()
+        except OSError as error:
+            if error.errno not in GONE_ERRNOS:
+                raise SysfsError(f"{function}/config: {error.strerror}") from error
+        await run_in_subprocess("sh", "-c", _UNBIND_AFTER_READ_SCRIPT, "sh", str(file), service, stdin=last_byte)
 
 
 async def unbind_and_remove(
@@ -116,12 +136,10 @@ async def wait_for_writer(process: Path) -> None:
 def _device_of_writer(process: Path) -> str | None:
     """Return the function that a process removes, or the port service that it binds or unbinds."""
     match (read_text(process / "cmdline") or "").split("\0"):
-        case ["sh", "-c", script, *_, file, text, ""] if script in {_WRITE_IN_ORDER_SCRIPT, _REMOVE_SCRIPT}:
+        case ["sh", "-c", script, *_, file, text, ""] if script in _WRITER_SCRIPTS:
             return Path(file).parent.name if text == "1" else text
         case [_, "-c", script, "sh", port, *_] if script == HAND_OVER_SCRIPT:
             return f"{port}:pcie"
-        case [_, "-I", "-S", program, _, service, *_] if Path(program).name == Path(after_resets.__file__).name:
-            return service
     return None
 
 

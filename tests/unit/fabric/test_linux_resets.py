@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import os
 from pathlib import Path
 from typing import Any, cast
 from unittest.mock import Mock
@@ -15,7 +16,6 @@ from holdfast.services.fabric.linux import reset_inhibit, sysfs_changes
 from holdfast.services.fabric.linux.linux_hardware import LinuxHardware
 from holdfast.services.fabric.port_owner import DisabledResetStore
 from holdfast.services.fabric.rules.modes import has_changes_to_undo
-from holdfast.shared.handover import after_resets
 from holdfast.shared.linux import PciSysfs, SysfsError
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as reg
@@ -149,7 +149,10 @@ async def test_resets_disabled_by_an_operator_stay_disabled(host: LinuxTree) -> 
 
 @pytest.mark.parametrize(
     "writer",
-    [("python3", "-I", "-S", after_resets.__file__), ("sh", "-c", sysfs_changes._WRITE_IN_ORDER_SCRIPT, "sh")],
+    [
+        ("sh", "-c", sysfs_changes._UNBIND_AFTER_READ_SCRIPT, "sh"),
+        ("sh", "-c", sysfs_changes._WRITE_IN_ORDER_SCRIPT, "sh"),
+    ],
     ids=["this release", "0.5.0"],
 )
 async def test_resets_stay_disabled_until_a_dead_fabrics_unbind_finishes(
@@ -240,6 +243,13 @@ async def test_no_reset_method_restore_for_switch_without_one(host: LinuxTree) -
     assert pending == {}
 
 
+async def test_the_methods_of_a_function_that_shares_its_bus_are_left_alone(host: LinuxTree) -> None:
+    host.add(Address.parse("01:00.1"), bytes(256), above=ROOT)
+    await LinuxHardware(Mode.GUARD, lambda: False, host.root).kernel.unbind_services(ROOT, PortService.HOTPLUG)
+    assert binding_state(host) == (METHODS, True, False)
+    assert _RESET_METHOD_FILE not in dict(host.written)
+
+
 @pytest.mark.parametrize("opened_since", [False, True])
 async def test_proc_is_rescanned_only_if_the_card_was_opened_since_the_use_check(
     host: LinuxTree, monkeypatch: pytest.MonkeyPatch, opened_since: bool
@@ -269,9 +279,31 @@ async def test_an_accepted_vfio_risk_leaves_the_driver_with_its_process(host: Li
     assert not [file for file, _ in host.written if file.startswith(_VFIO)]
 
 
-async def test_the_unbind_program_skips_removed_functions_and_reports_errors(host: LinuxTree) -> None:
-    configs = [str(host.root / "removed/config"), str(host.directory(UP) / "config")]
-    await sysfs_changes.unbind_after_resets(host.root / _PCIEHP / "unbind", "service", configs)
-    assert (host.root / _PCIEHP / "unbind").read_text() == "service"
-    with pytest.raises(SysfsError, match="Is a directory"):
-        await sysfs_changes.unbind_after_resets(host.root / _PCIEHP, "service", configs)
+async def test_the_unbind_follows_the_read_that_waits_for_a_reset(host: LinuxTree, monkeypatch) -> None:
+    file, (blocked_read, end_reset), offsets = host.root / _PCIEHP / "unbind", os.pipe(), []
+    run = sysfs_changes.run_in_subprocess
+
+    async def run_during_a_reset(*command, stdin):
+        offsets.append(os.lseek(stdin, 0, os.SEEK_CUR))
+        return await run(*command, stdin=blocked_read)
+
+    monkeypatch.setattr(sysfs_changes, "run_in_subprocess", run_during_a_reset)
+    unbind = asyncio.create_task(sysfs_changes.unbind_after_resets(file, "service", host.directory(UP)))
+    await asyncio.wait({unbind}, timeout=0.2)
+    assert file.read_text() == ""
+    os.close(end_reset)
+    await unbind
+    os.close(blocked_read)
+    assert (offsets, file.read_text()) == ([reg.CONFIG_SPACE_SIZE - 1], "service\n")
+
+
+async def test_an_unbind_needs_no_card_and_fails_only_if_pciehp_stays_bound(host: LinuxTree) -> None:
+    file = host.root / _PCIEHP / "unbind"
+    await sysfs_changes.unbind_after_resets(file, "service", host.root / "removed")
+    assert file.read_text() == "service\n"
+    file.unlink()
+    file.mkdir()  # the write fails
+    await sysfs_changes.unbind_after_resets(file, "service", None)
+    host.file(f"{_PCIEHP}/service")
+    with pytest.raises(SysfsError):
+        await sysfs_changes.unbind_after_resets(file, "service", None)

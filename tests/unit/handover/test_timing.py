@@ -1,11 +1,12 @@
-"""pciehp is bound or unbound right after a config read that no reset has delayed."""
+"""When a hand-over binds pciehp: right after a reset, and not right after a power-off."""
 
 import os
 from types import SimpleNamespace
 
 import pytest
 
-from holdfast.shared.handover import after_resets, execute
+from holdfast.shared.handover import execute
+from holdfast.shared.handover import slot as slot_module
 from holdfast.shared.handover.plan import HandOverAction
 
 from .registers import add_power_controller
@@ -19,14 +20,15 @@ def calls(monkeypatch):
     def pread(*_):
         calls.now += 0.1 * (calls.made.count("read") < calls.slow_reads)
         calls.made.append("read")
+        return b""
 
-    patched = {"pread": pread, "write": lambda *_: calls.made.append("write")}
-    monkeypatch.setattr(after_resets, "os", SimpleNamespace(**vars(os) | patched))
-    monkeypatch.setattr(after_resets, "time", SimpleNamespace(monotonic=lambda: calls.now))
+    monkeypatch.setattr(slot_module, "os", SimpleNamespace(**vars(os) | {"pread": pread}))
+    monkeypatch.setattr(slot_module, "time", SimpleNamespace(monotonic=lambda: calls.now))
+    monkeypatch.setattr(execute, "os", SimpleNamespace(**vars(os) | {"write": lambda *_: calls.made.append("write")}))
     return calls
 
 
-@pytest.mark.parametrize(("slow_reads", "reads"), [(0, 1), (1, 2), (3, 4), (1000, after_resets._MAX_READS)])
+@pytest.mark.parametrize(("slow_reads", "reads"), [(0, 1), (1, 2), (3, 4), (1000, slot_module._MAX_RESET_READS)])
 def test_a_bind_follows_a_prompt_read_of_the_card(slot, calls, slow_reads, reads):
     calls.slow_reads = slow_reads
     execute.write_in_order(slot, list(execute._bind_writes(slot)))

@@ -22,6 +22,7 @@ next fabric.
 import asyncio
 import contextlib
 import stat
+from collections import Counter
 from collections.abc import AsyncIterator, Collection, MutableMapping
 from pathlib import Path
 from typing import Final, TypeAlias
@@ -143,10 +144,13 @@ def _read_reset_mechanisms(
 ) -> tuple[ResetMechanisms, ...]:
     """Return the reset mechanisms of each function. Recorded ones take precedence over the current state."""
     recorded = {mechanism.function: mechanism for mechanism in already_disabled}
+    count_by_bus = Counter(function.bus for function in functions)  # virtual functions can have a bus of their own
     mechanisms = []
     for below in functions:
         earlier, driver = recorded.get(below, ResetMechanisms(below)), files.driver_name(below) or ""
-        methods = _read_restorable_reset_methods(files.function_directory(below), shares_bus=len(functions) > 1)
+        methods = _read_restorable_reset_methods(
+            files.function_directory(below), shares_bus=count_by_bus[below.bus] > 1
+        )
         vfio_driver = driver if "vfio" in driver and below not in with_kept_driver else ""
         mechanisms.append(ResetMechanisms(below, earlier.reset_methods or methods, earlier.vfio_driver or vfio_driver))
     return tuple(mechanisms)

@@ -134,8 +134,8 @@ class RecoveryFollower:
             self._set_state(tracker.end_without_result(self.state, recovery, wall_clock()))
             self._store_and_report()
 
-    def mark_done(self, sequence: int, **fields: bool) -> None:
-        """Record that an ended recovery has been published, or needs no repair."""
+    def record_progress(self, sequence: int, **fields: object) -> None:
+        """Store which events of a recovery have been published, or that it needs no repair."""
         if (recovery := self.state.find(sequence)) is not None:
             self.state = self.state.with_recovery(msgspec.structs.replace(recovery, **fields))
             self._store()

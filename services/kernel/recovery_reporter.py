@@ -2,6 +2,10 @@
 
 A recovery is known from the log before any of this begins, so nothing here can lose one. Each step may be repeated after
 a restart: an event has the same id then, and the coordinator decides about a second stage from the card's registers.
+
+JetStream remembers an id for only 10 minutes, and a service may not read events back. So each event is marked as sent
+before it is published, and the mark is withdrawn if NATS does not confirm it promptly. A successor that comes too late
+for JetStream trusts the mark.
 """
 
 import asyncio
@@ -30,6 +34,7 @@ from .second_stage import request_second_stage
 _DEDUP_ID_BYTES: Final = 12
 _RECENT_S: Final = 2.0  # an older recovery may have run before the lease that covers its port now
 _POLL_S: Final = 0.25
+_MAX_RESEND_AGE_S: Final = 540.0  # within JetStream's window for duplicates
 _MAX_RETRY_DELAY_S: Final = 2.0
 _IDLE_CHECK_INTERVAL_S: Final = 2.0
 _IDLE_CHECKS_TO_END: Final = 2  # consecutive
@@ -68,6 +73,7 @@ class RecoveryReporter:
         self._last_sequence_by_port: dict[Address, int] = {}
         self._open_locks = defaultdict[Address, asyncio.Lock](asyncio.Lock)
         self._new: asyncio.Queue[_Progress] = asyncio.Queue()
+        self._unconfirmed: asyncio.Queue[tuple[int, str]] = asyncio.Queue()  # the sequence and the event type
         settings = context.settings
         self._has_second_stage = settings.mode is Mode.PROTECT and settings.second_stage is not OnOffSetting.OFF
         for recovery in recoveries.state.recoveries:
@@ -101,6 +107,7 @@ class RecoveryReporter:
     async def run(self) -> None:
         """Report recoveries until cancelled."""
         async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._withdraw_unconfirmed_marks())
             while True:
                 tasks.create_task(self._report(await self._new.get()))
 
@@ -112,7 +119,7 @@ class RecoveryReporter:
             if not recovery.is_published:
                 tasks.create_task(self._publish_start_and_end(progress, recovery))
             await self._wait_for_end(progress)
-        self._recoveries.mark_done(progress.sequence, may_need_repair=False)
+        self._recoveries.record_progress(progress.sequence, may_need_repair=False)
         # Until the device records are written, a successor would have to write them.
         while self._recoveries.channel_changes and self._is_last_at_port(recovery):  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
@@ -151,9 +158,17 @@ class RecoveryReporter:
             self._publish(recovery, _make_closed_event(recovery), progress.lease_id)
         while self._context.bus.statistics().events_pending:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
-        self._recoveries.mark_done(progress.sequence, is_published=True)
+        self._recoveries.record_progress(progress.sequence, is_published=True)
 
     def _publish(self, recovery: KernelRecovery, data: EventData, lease: str | None = None) -> None:
+        sent = (self._recoveries.state.find(recovery.sequence) or recovery).sent_at_by_event
+        if data.event_type not in sent:
+            self._recoveries.record_progress(
+                recovery.sequence, sent_at_by_event={**sent, data.event_type: wall_clock()}
+            )
+            self._unconfirmed.put_nowait((recovery.sequence, data.event_type))
+        elif (wall_clock() - sent[data.event_type]).total_seconds() > _MAX_RESEND_AGE_S:
+            return
         self._context.events.publish(
             data,
             recovery.port,
@@ -162,6 +177,16 @@ class RecoveryReporter:
             at=recovery.ended_at if isinstance(data, ContainmentReleased | RecoveryClosed) else recovery.started_at,
             dedup_id=self._recoveries.make_id(recovery, data.event_type, _DEDUP_ID_BYTES),
         )
+
+    async def _withdraw_unconfirmed_marks(self) -> None:
+        while True:
+            marks = [await self._unconfirmed.get()]
+            await asyncio.sleep(_POLL_S)
+            marks += (self._unconfirmed.get_nowait() for _ in range(self._unconfirmed.qsize()))
+            for sequence, event_type in marks if self._context.bus.statistics().events_pending else ():
+                if (recovery := self._recoveries.state.find(sequence)) is not None:
+                    others = {name: at for name, at in recovery.sent_at_by_event.items() if name != event_type}
+                    self._recoveries.record_progress(sequence, sent_at_by_event=others)
 
     # --- Leases ---
 

@@ -65,6 +65,7 @@ class KernelRecovery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     verdicts: Mapping[Address, Verdict] = {}
     doubts: Mapping[Address, str] = {}  # for the functions without a verdict whose driver may have failed
     may_need_repair: bool = False  # it may have left the card unconfigured, and nothing has happened to it since
+    sent_at_by_event: Mapping[str, datetime] = {}  # NATS has very likely stored these events
     is_published: bool = False
 
     @property

@@ -118,6 +118,39 @@ async def test_recovery_is_stored_once_whenever_the_service_is_killed(rig, kille
     assert len(rig.events_of(EventType.CONTAINMENT_ENTERED)) == len(rig.events_of(EventType.RECOVERY_STARTED)) == 1
 
 
+def count_stored(rig):
+    stored = [decode(event.data, Event).what for event in rig.server.events]
+    return [
+        stored.count(kind)
+        for kind in (EventType.CONTAINMENT_ENTERED, EventType.RECOVERY_STARTED, EventType.RECOVERY_CLOSED)
+    ]
+
+
+@pytest.mark.parametrize("killed_after_s", [0, 0.0005, 0.002, 0.1, 0.3, RECOVERY_S + 0.0005, 0.5, 3])
+async def test_recovery_is_stored_once_after_jetstream_has_forgotten_its_ids(rig, killed_after_s):
+    recovery = asyncio.create_task(recover(rig))
+    await asyncio.sleep(killed_after_s)
+    rig.process.send_signal(signal.SIGKILL)
+    await recovery
+    await asyncio.sleep(601)
+    rig.server._dedup_ids.clear()
+    await rig.start_kernel_service()
+    await asyncio.sleep(10)
+    assert count_stored(rig) == [1, 1, 1]
+
+
+async def test_recovery_that_nats_has_not_stored_is_published_however_late(rig):
+    rig.server.stop()
+    await recover(rig)
+    await asyncio.sleep(1)
+    rig.process.send_signal(signal.SIGKILL)
+    rig.server.start()
+    await asyncio.sleep(601)
+    await rig.start_kernel_service()
+    await asyncio.sleep(10)
+    assert count_stored(rig) == [1, 1, 1]
+
+
 async def test_failure_outlasts_the_service_until_the_driver_is_bound_again(rig):
     await recover(rig)
     await rig.process.stop(10)

@@ -75,20 +75,19 @@ async def serve_kernel(context: ServiceContext, kernel: HostKernel) -> None:
         findings.run(),
         rebind_drivers_after_leases_close(context, kernel.drivers),
     ]
-
-    async def run_all() -> None:  # a task, because asyncio warns about a cancelled `gather` that nothing awaits
-        await asyncio.gather(*coroutines)
-
-    task = asyncio.create_task(run_all())
-    subscription = await endpoints.serve()
+    # None may outlive this call: the next one follows the same kernel, and a trace pipe has only one reader.
+    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
     try:
-        with context.metrics.temporary_gauge_source(endpoints.driver_calls.read_gauges):
-            await wait_for_first(task, context.stopping.wait())
-        if task.done():
-            task.result()  # they end only by raising, which restarts the host
+        subscription = await endpoints.serve()
+        try:
+            with context.metrics.temporary_gauge_source(endpoints.driver_calls.read_gauges):
+                await wait_for_first(asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION), context.stopping.wait())
+            for task in (task for task in tasks if task.done()):
+                task.result()  # an error restarts the host
+        finally:
+            await subscription.close()
     finally:
-        await subscription.close()
-        await cancel_and_wait(task)
+        await cancel_and_wait(*tasks)
         await endpoints.close()
 
 

@@ -11,7 +11,7 @@ from holdfast.shared.config_access import decode_link_rate, read_op
 from holdfast.shared.linux import HostUnreadableError
 from holdfast.shared.pcie import Address, CurrentAndBestRate, Function, Identity, LinkRate, Topology, is_answered
 from holdfast.shared.pcie.registers import LINK_CAPABILITIES, LINK_CONTROL_2, LINK_SPEED, LINK_STATUS
-from holdfast.shared.runtime import BusError
+from holdfast.shared.runtime import BusError, wait_for_first
 from holdfast.shared.runtime.ports import FabricReader, RefusedError
 from holdfast.shared.runtime.service import ServiceContext
 
@@ -49,8 +49,7 @@ class LinkMonitor:
             await asyncio.sleep(_MIN_POLL_INTERVAL_S)
             # A link that has just become degraded is polled again without this wait, to confirm it.
             if not any(0 < link.degraded_poll_count < DEGRADED_POLLS_TO_REPORT for link in self._histories.values()):
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._changed.wait(), self._poll_interval_s)
+                await wait_for_first(self._changed.wait(), timeout_s=self._poll_interval_s)
 
     async def _poll_links(self) -> None:
         topology = await self._fabric.read_topology()

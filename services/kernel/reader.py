@@ -13,6 +13,7 @@ before it logs its result, so a complete series of uevents limits the doubt to t
 
 import asyncio
 import contextlib
+import errno
 import math
 from collections import deque
 from collections.abc import Callable, Collection
@@ -30,7 +31,7 @@ from .events import KernelEvent, KernelEventType, parse_kmsg_record, parse_log_r
 from .interface import HostKernel, KernelStream
 
 _READS_PER_CATCH_UP: Final = 3  # then other tasks get a turn
-_REOPEN_LOG_S: Final = 10.0
+_REOPEN_S: Final = 10.0
 _BACKLOG_REASON: Final = "the kernel service has not finished reading the kernel log"
 
 T = TypeVar("T")
@@ -137,7 +138,7 @@ class KernelReader:
             finally:
                 self._log = None
                 self._unhandled_lines.clear()
-            await asyncio.sleep(_REOPEN_LOG_S)
+            await asyncio.sleep(_REOPEN_S)
 
     def _set_log_error(self, error: OSError | SysfsError) -> None:
         if not self._log_error:
@@ -189,11 +190,9 @@ class KernelReader:
         return bool(uevents)
 
     async def _follow_trace(self) -> None:
-        if (stream := _open_stream("AER tracepoint", self._kernel.open_trace)) is None:
-            return
         clock = StreamClock(self._kernel.uptime_s)
         try:
-            with contextlib.closing(stream):
+            with contextlib.closing(await self._open_trace()) as stream:
                 while True:
                     await stream.wait()
                     for event in filter(None, map(parse_trace_line, stream.read())):
@@ -201,6 +200,20 @@ class KernelReader:
                         self._sink.on_event(msgspec.structs.replace(event, at=at))
         except (OSError, SysfsError) as error:
             _log.warning("kernel event source unavailable", source="AER tracepoint", why=str(error))
+
+    async def _open_trace(self) -> KernelStream[str]:
+        """Wait while the pipe has a reader: a frozen instance, from which this one has taken over."""
+        is_logged = False
+        while True:
+            try:
+                return self._kernel.open_trace()
+            except OSError as error:
+                if error.errno != errno.EBUSY:
+                    raise
+                if not is_logged:
+                    _log.warning("kernel event source unavailable", source="AER tracepoint", why=str(error))
+                is_logged = True
+            await asyncio.sleep(_REOPEN_S)
 
 
 def _open_stream(name: str, open_stream: Callable[[], KernelStream[T]]) -> KernelStream[T] | None:

@@ -1,6 +1,7 @@
 """The kernel service with a real fabric and coordinator, in virtual time. The test plays the kernel."""
 
 import asyncio
+import errno
 import random
 import shutil
 from functools import partial
@@ -48,6 +49,8 @@ class ScriptedLinux(LinuxHost):
         return BufferReader(self._rig.messages.uevents)
 
     def open_trace(self):
+        if self._rig.messages.trace.arrivals and self._rig.is_trace_exclusive:
+            raise OSError(errno.EBUSY, "Device or resource busy", "trace_pipe")
         return BufferReader(self._rig.messages.trace)
 
     async def is_recovering(self):
@@ -69,6 +72,7 @@ class KernelRig:
         self.fabric = FabricReader(self.bus, "lab")
         self.events = []
         self.log_error = None  # raised when the log is opened
+        self.is_trace_exclusive = False  # as in Linux; but here a killed process keeps its streams
         self.is_recovering = True  # as the kernel's threads show it
         self.boot("first")
         for port, card in ((PORT, CARD), (OTHER_PORT, OTHER_CARD)):

@@ -27,6 +27,7 @@ from .ledger.effects import (
     EnumerateFunctions,
     GetMonotonicTime,
     InjectAerError,
+    ListKernelFunctions,
     PersistEntry,
     QueryAerInjector,
     QueryBlockedFunctions,
@@ -96,6 +97,10 @@ class EffectExecutor:
         overdue = tuple(delay for delay in delays if delay.seconds > timeouts.HARDWARE_TIMEOUT_S)
         return msgspec.structs.replace(lease_list, delays=overdue) if overdue else lease_list
 
+    async def list_kernel_functions(self, behind: Address | None) -> tuple[Address, ...]:
+        """Execute `ListKernelFunctions`, which needs no lock."""
+        return await self._hardware.enumerate(behind)
+
     async def run_command(self, command: EffectCoroutine[R]) -> R:
         """Execute a command's effects in order, and return its result."""
         return await run_with_effects(command, self._execute_effect)
@@ -129,6 +134,8 @@ class EffectExecutor:
         match effect:
             case QueryDeviceUses():
                 return self.use_checks.take_result_or_start(effect.functions)
+            case ListKernelFunctions():
+                return await self.list_kernel_functions(effect.behind)
             case QueryVfioFunctions():
                 return self.kernel.filter_passthrough(effect.functions)
             case QueryResettingDrivers():

@@ -37,7 +37,7 @@ from .leases.procedures import (
     run_procedure_step,
     with_earlier_restores,
 )
-from .ledger.effects import QueryKernelActivity, make_event
+from .ledger.effects import ListKernelFunctions, QueryKernelActivity, make_event
 from .ledger.state import FABRIC_HOLDER_NAME
 from .ledger.storage import LedgerError
 from .locks import SubtreeKey
@@ -127,7 +127,7 @@ class ProcedureRunner:
 
     async def _execute(self, lease: Lease, procedure: Procedure) -> ProcedureResult:
         async def execute_effect(
-            effect: RunOperations | Pause | EmitEvent | AnnounceRestore | QueryKernelActivity,
+            effect: RunOperations | Pause | EmitEvent | AnnounceRestore | QueryKernelActivity | ListKernelFunctions,
         ) -> Any:
             match effect:
                 case RunOperations():
@@ -149,6 +149,8 @@ class ProcedureRunner:
                     return await self._executor.kernel.get_recovery_activity(
                         effect.ports, self._executor.state.topology
                     )
+                case ListKernelFunctions():
+                    return await self._executor.list_kernel_functions(effect.behind)
                 case AnnounceRestore():
                     async with self._executor.locks.lock_subtree_of(lease.port):
                         command = record_missed_resets(self._executor.state, procedure, effect.functions)

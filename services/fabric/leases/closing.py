@@ -58,6 +58,7 @@ from holdfast.shared.recovery import LeaseCloseOutcome, read_current_links, veri
 from .commands import find_closed_by_holder, validate_fencing_token
 from .opening import apply_masks
 from .refresh import rescan_functions
+from .tool_removals import add_removed_functions, drop_removed_functions
 
 
 async def close_lease(state: FabricState, request: Close, role: Role) -> CloseReply:
@@ -138,7 +139,9 @@ async def finish_close(state: FabricState, lease_id: str) -> tuple[CloseReply, F
         if topology.has_kernel:  # functions that the kernel removed were kept only for this lease
             state = await rescan_functions(state, lease.port) or state
         return Closed(lease=lease.ref, outcomes=()), await send_edr_answers(state)
-    closed = await verify_and_unmask(lease, topology, lease_state.quarantine_ports)
+    remaining = await drop_removed_functions(lease, topology)
+    closed = await verify_and_unmask(remaining, topology, lease_state.quarantine_ports)
+    closed = msgspec.structs.replace(closed, outcomes=add_removed_functions(closed.outcomes, lease, remaining))
     if not await _any_root_function_responds(lease, topology):
         return _make_unresponsive_refusal(lease), state
     for port, unmasked in closed.unmask_events.items():

@@ -45,6 +45,7 @@ from holdfast.shared.recovery import (
 from .access import check_and_mask, find_unmet_precondition, perform_operations, record_executed_event
 from .commands import validate_fencing_token
 from .kernel_recoveries import wait_for_kernel_recoveries
+from .tool_removals import add_removed_functions, drop_removed_functions
 
 Procedure: TypeAlias = ApplyReset | RollForward
 ProcedureResult: TypeAlias = ResetApplied | RollForwardResult
@@ -198,6 +199,8 @@ async def _roll_forward(lease: Lease, topology: Topology, procedure: RollForward
         if port is not None and await hold_link_down(port, **firmware):
             held_down.append(address)
     limits = LinkAndReadyTimeouts(link_timeout_s=procedure.link_timeout_s, ready_timeout_s=procedure.ready_timeout_s)
-    result = await roll_forward(lease, topology, limits, skip_ports=tuple(held_down))
+    remaining = await drop_removed_functions(lease, topology)
+    result = await roll_forward(remaining, topology, limits, skip_ports=tuple(held_down))
+    result = msgspec.structs.replace(result, outcomes=add_removed_functions(result.outcomes, lease, remaining))
     ports = tuple(PortOutcome(port=port, state=PortResult.HELD_DOWN) for port in held_down)
     return msgspec.structs.replace(result, ports=(*result.ports, *ports))

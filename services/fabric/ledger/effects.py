@@ -52,6 +52,12 @@ class EnumerateFunctions(msgspec.Struct, Effect[EnumerationResult], frozen=True)
     behind: Address | None = None
 
 
+class ListKernelFunctions(msgspec.Struct, Effect[tuple[Address, ...]], frozen=True):
+    """List the functions that the host's kernel knows, or at least the port `behind` and its subtree. Reads none."""
+
+    behind: Address | None = None
+
+
 class QueryDeviceUses(msgspec.Struct, Effect[tuple[Use, ...]], frozen=True):
     """Query how the host's operating system uses these functions."""
 

@@ -100,6 +100,11 @@ class SysfsDriverBinder:
             if record.driver and record.device_inode == self._files.device_inode(function)
         )
 
+    @property
+    def busy_functions(self) -> tuple[Address, ...]:
+        """The functions with a call that the kernel is still executing."""
+        return tuple(key for key in self._calls.running_keys if isinstance(key, Address))
+
     async def handle_call(self, call: DriverCall) -> DriverReply:
         """Execute the equivalent of one callback. A driver that hangs or rejects its device votes DISCONNECT."""
         if self._mode is Mode.OBSERVE and call.step not in REBIND_STEPS:

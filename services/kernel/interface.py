@@ -39,6 +39,10 @@ class DriverBinder(Protocol):
     def stopped_functions(self) -> tuple[Address, ...]:
         """Those of them that had a driver, and that the kernel has not enumerated again since."""
 
+    @property
+    def busy_functions(self) -> tuple[Address, ...]:
+        """The functions with a call that the kernel is still executing, and that a process may be blocking."""
+
     async def handle_call(self, call: DriverCall) -> DriverReply:
         """Execute the equivalent of one callback. A driver that hangs or rejects its device votes DISCONNECT."""
 
@@ -59,6 +63,9 @@ class HostKernel(Protocol):
 
     def open_log(self) -> KernelStream[str]:
         """Return the lines of /dev/kmsg, from the oldest record that the kernel still has. Raises OSError."""
+
+    def explain_log_error(self, error: OSError) -> str:
+        """Return the likely cause of an error from `open_log` or its stream, and the remedy."""
 
     def open_uevents(self) -> KernelStream[Uevent]:
         """Return the uevents from now on. Raises OSError."""

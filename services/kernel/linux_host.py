@@ -32,7 +32,7 @@ from holdfast.shared.runtime import Settings
 from .drivers import SysfsDriverBinder
 from .interface import KernelStream
 from .nvme import list_dead_controllers
-from .sources import LineStream, TraceStream, UeventStream
+from .sources import LineStream, TraceStream, UeventStream, explain_kmsg_error
 
 _VFIO_NAME_PART: Final = "vfio"  # occurs in the name of every VFIO driver: vfio-pci, mlx5_vfio_pci
 
@@ -55,6 +55,9 @@ class LinuxHost:
 
     def open_log(self) -> KernelStream[str]:
         return LineStream(self._files.root / "dev/kmsg")
+
+    def explain_log_error(self, error: OSError) -> str:
+        return explain_kmsg_error(self._files.root, error)
 
     def open_uevents(self) -> KernelStream[Uevent]:
         return UeventStream()

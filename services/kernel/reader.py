@@ -23,7 +23,7 @@ from typing import Final, Protocol, TypeVar
 import msgspec
 import structlog
 
-from holdfast.shared.linux import SysfsError, Uevent
+from holdfast.shared.linux import HostUnreadableError, SysfsError, Uevent
 from holdfast.shared.pcie import Address
 from holdfast.shared.runtime import wall_clock
 
@@ -83,6 +83,7 @@ class KernelReader:
     def __init__(self, kernel: HostKernel, sink: KernelEventSink, next_sequence: int | None) -> None:
         """Prepare to read the log from record `next_sequence`; with None, from the oldest one that still exists."""
         self._log_error = ""  # why the log cannot be read
+        self.log_remedy = ""  # for that error
         self.last_record_time_s = 0.0  # on the log's own clock
         self._kernel = kernel
         self._sink = sink
@@ -109,6 +110,7 @@ class KernelReader:
         is_complete = False
         try:
             is_complete, self._log_error = self._read_log(self._log), ""
+            self.log_remedy = ""
         except (OSError, SysfsError) as error:
             self._set_log_error(error)
         self._sink.on_log_read(self._next_sequence, is_complete=is_complete)
@@ -144,6 +146,8 @@ class KernelReader:
         if not self._log_error:
             _log.warning("kernel event source unavailable", source="kernel log", why=str(error))
         self._log_error = f"the kernel service cannot read the kernel log ({error})"
+        with contextlib.suppress(HostUnreadableError):
+            self.log_remedy = self._kernel.explain_log_error(error) if isinstance(error, OSError) else ""
 
     def _on_kmsg_line(self, line: str) -> None:
         record, expected = parse_kmsg_record(line), self._next_sequence

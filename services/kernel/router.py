@@ -11,6 +11,7 @@ from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.protocol.requests import DriverCall, DriverReply, DriverResult, DriverStates, Vote
 from holdfast.shared.runtime.service import ServiceContext
 
+from .blocked_calls import BlockedCallWatch
 from .errors import ErrorRateLimiter
 from .event_data import make_error_event
 from .events import KernelEvent, KernelEventType
@@ -44,6 +45,7 @@ class KernelEventRouter:
         self._reporter = RecoveryReporter(context, kernel, self._leases, recoveries, self._reader.catch_up)
         recoveries.on_change = self._on_recovery_changed
         self._errors = ErrorRateLimiter(lambda error, at: context.events.publish(error, error.function, at=at))
+        self._blocked_calls = BlockedCallWatch(kernel)
         self._kernel, self._links = kernel, links
         self._on_log_line = on_log_line
         self._reads_vmd = context.settings.mode is Mode.OBSERVE  # as the fabric does
@@ -52,7 +54,7 @@ class KernelEventRouter:
         """Follow the kernel until cancelled."""
         try:
             async with asyncio.TaskGroup() as tasks:
-                for part in (self._reader, self._reporter, self.actor):
+                for part in (self._reader, self._reporter, self._blocked_calls, self.actor):
                     tasks.create_task(part.run())
         finally:
             self._recoveries.close()
@@ -70,6 +72,8 @@ class KernelEventRouter:
             unknown=tuple(entry for entry in states.unknown if not self._is_ignored(entry.function)),
             source=_SOURCE_NAME,
             source_error=obstacle,
+            source_remedy=self._reader.log_remedy,
+            blocked=self._blocked_calls.list_blocked(),
         )
 
     async def record_call(
@@ -79,6 +83,7 @@ class KernelEventRouter:
         failures, function = self._recoveries.failures, call.function
         self._reader.catch_up()
         successes, binding = failures.success_counts[function], self._kernel.binding_id(function)
+        self._blocked_calls.on_call_started()
         reply = await execute(call)
         self._reader.catch_up()
         failures.on_call_done(call, reply, was_recovered=failures.success_counts[function] != successes)

@@ -4,8 +4,10 @@
 
 import asyncio
 import contextlib
+import errno
 import itertools
 import os
+import re
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +18,7 @@ from holdfast.shared.linux import (
     find_tracefs,
     open_uevent_socket,
     read_pending_uevents,
+    read_text,
     write_text,
 )
 
@@ -23,6 +26,8 @@ _TRACE_INSTANCE_PATH: Final = "instances/holdfast"
 _AER_TRACEPOINT_ENABLE: Final = "events/ras/aer_event/enable"
 _LINK_TRACEPOINT_ENABLE: Final = "events/pci/pcie_link_event/enable"  # since Linux 7.0
 _MAX_RECORD_BYTES: Final = 8192  # linux kernel/printk/printk.c, PRINTKRB_RECORD_MAX
+_CAP_SYSLOG: Final = 34  # capabilities(7)
+_CAPABILITIES_PATTERN: Final = re.compile(r"^CapEff:\s*([0-9a-f]+)$", re.MULTILINE)
 _MESSAGES_PER_READ: Final = 128  # a flood must not stop the event loop
 
 
@@ -53,6 +58,28 @@ class LineStream:
 
     def close(self) -> None:
         os.close(self._descriptor)
+
+
+def explain_kmsg_error(root: Path, error: OSError) -> str:
+    """Return why /dev/kmsg cannot be read, and the remedy. Three unrelated settings all give EPERM."""
+    if not isinstance(error, PermissionError):
+        return "/dev/kmsg is missing or hidden: pass it to the container, or remove PrivateDevices= from the unit"
+    if read_text(root / "proc/sys/kernel/printk_devkmsg") == "off":
+        return (
+            "printk.devkmsg=off disables it: remove that from the kernel's command line and reboot; if a sysctl has "
+            "set it, run `sysctl kernel.printk_devkmsg=ratelimit`"
+        )
+    capabilities = _CAPABILITIES_PATTERN.search(read_text(root / "proc/self/status") or "")
+    has_syslog = capabilities is not None and int(capabilities[1], 16) >> _CAP_SYSLOG & 1
+    if read_text(root / "proc/sys/kernel/dmesg_restrict") == "1" and not has_syslog:
+        return "kernel.dmesg_restrict is set, and the service lacks CAP_SYSLOG: add that to its unit or container"
+    if error.errno == errno.EACCES:
+        return "the mode of /dev/kmsg or a security module denies it: look for an SELinux or AppArmor denial"
+    return (
+        "a device allow-list probably denies it, as ProtectClock= does before systemd 252: with "
+        "`systemctl edit holdfast@kernel`, set `ProtectClock=no` and remove any DeviceAllow= and DevicePolicy=; "
+        "in a container, pass the device"
+    )
 
 
 class TraceStream(LineStream):

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 DRIVER_FAILED_CHECK: Final = "driver_failed"
 DRIVER_STOPPED_CHECK: Final = "driver_stopped"
+DRIVER_BLOCKED_CHECK: Final = "driver_blocked"
 RESULT_UNKNOWN_CHECK: Final = "recovery_result_unknown"
 DRIVER_UNREAD_CHECK: Final = "driver_unread"
 FROZEN_CHECK: Final = "frozen"

@@ -2,10 +2,13 @@
 
 from collections.abc import Iterator
 
+import msgspec
+
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address
 
 from .devices import (
+    DRIVER_BLOCKED_CHECK,
     DRIVER_STOPPED_CHECK,
     DRIVER_UNREAD_CHECK,
     FROZEN_CHECK,
@@ -18,7 +21,24 @@ from .observation import HostObservation
 
 
 def evaluate_drivers(observation: HostObservation) -> Iterator[AuditFinding]:
-    """Yield a finding for each function that its driver is not using."""
+    """Yield a finding for each function that its driver is not using. A blocked driver call also blocks a reset."""
+    programs = {entry.function: entry.program for entry in observation.drivers.blocked} if observation.drivers else {}
+    for finding in _evaluate_states(observation):
+        program = programs.get(Address.parse(finding.function))
+        yield finding if program is None else msgspec.structs.replace(finding, advice=_advise_on_blocked_call(program))
+    for address, program in programs.items():
+        if program:  # otherwise the driver may just be slow
+            why = "an unbind of its card is blocked"
+            yield make_finding(address, DRIVER_BLOCKED_CHECK, Health.DEGRADED, why, _advise_on_blocked_call(program))
+
+
+def _advise_on_blocked_call(program: str) -> str:
+    if program:
+        return f"the kernel is waiting because {program}: stop that program"
+    return "the kernel is still waiting for a driver of its card; if that lasts, stop the programs that use the card"
+
+
+def _evaluate_states(observation: HostObservation) -> Iterator[AuditFinding]:
     states = observation.drivers
     failed, stopped, recovering = ((), (), ()) if states is None else (states.failed, states.stopped, states.recovering)
     unknown = {} if states is None else {entry.function: entry for entry in states.unknown}
@@ -36,7 +56,9 @@ def evaluate_drivers(observation: HostObservation) -> Iterator[AuditFinding]:
             why = "its driver was stopped for a recovery, reset or hold, and has not started again"
             yield make_finding(address, DRIVER_STOPPED_CHECK, Health.FAILED, why, RESTART_ADVICE.format(address))
         elif error and device is not None and device.driver:
-            yield make_unknown(address, DRIVER_UNREAD_CHECK, f"its driver's state is unknown: {error}")
+            yield make_unknown(
+                address, DRIVER_UNREAD_CHECK, f"its driver's state is unknown: {error}", "run `holdfast doctor`"
+            )
 
 
 def _list_present_functions(observation: HostObservation) -> list[Address]:

@@ -9,6 +9,7 @@ from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address
 
 from .devices import (
+    DRIVER_BLOCKED_CHECK,
     DRIVER_FAILED_CHECK,
     DRIVER_UNREAD_CHECK,
     FROZEN_CHECK,
@@ -32,7 +33,9 @@ from .views import index_ports_by_bus
 
 UNANSWERED_CHECK: Final = "unanswered"
 _NO_LINK_CHECK: Final = "no_link"
-_PAST_RESULT_CHECKS: Final = frozenset({DRIVER_FAILED_CHECK, RESULT_UNKNOWN_CHECK, UNSTABLE_CHECK})
+_PAST_RESULT_CHECKS: Final = frozenset(
+    {DRIVER_FAILED_CHECK, DRIVER_BLOCKED_CHECK, RESULT_UNKNOWN_CHECK, UNSTABLE_CHECK}
+)
 # These come from a service, so they cannot be an artefact of the moment at which a register was read.
 _RECORDED_CHECKS: Final = frozenset({QUARANTINE_CHECK, ABANDONED_LEASE_CHECK, *_PAST_RESULT_CHECKS})
 # These are transient, but the first reading may have had the fault at the port instead.
@@ -60,7 +63,7 @@ def evaluate(observation: HostObservation) -> Evaluation:
     of_leases = () if window is None else tuple(evaluate_leases(window))
     findings = [finding for finding in of_leases if finding.check != RECOVERY_CHECK]
     covers = {} if window is None else list_covers(window)
-    # No lease makes a failed driver work or undoes past errors, but a quarantine already reports them.
+    # No lease makes a failed or blocked driver work or undoes past errors, but a quarantine already reports them.
     quarantines = {finding.function for finding in findings if finding.check == QUARANTINE_CHECK}
     explained = []
     for finding in _list_findings(observation):

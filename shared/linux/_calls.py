@@ -53,6 +53,11 @@ class BlockingCallRunner:
         self._running: dict[Hashable, asyncio.Future[Any]] = {}
         self._timed_out: set[Hashable] = set()
 
+    @property
+    def running_keys(self) -> tuple[Hashable, ...]:
+        """The keys of the calls that have not returned, also of those that have timed out."""
+        return tuple(self._running)
+
     async def run(self, key: Hashable, call: Callable[[], R], *, timeout_s: float) -> R:
         """Run `call` in a thread, and return its result or raise its exception.
 

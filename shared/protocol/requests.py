@@ -286,6 +286,13 @@ class UnknownDriver(msgspec.Struct, frozen=True):
     why: str
 
 
+class BlockedDriver(msgspec.Struct, frozen=True):
+    """A function of a card on which a bind, an unbind or a reset has not returned."""
+
+    function: Address
+    program: str = ""  # for example "vfio/9 is open in python (312)"; empty if no process was found
+
+
 class DriverStates(Message, frozen=True, tag="drivers"):
     """The functions whose driver is not running, which no register shows."""
 
@@ -295,6 +302,8 @@ class DriverStates(Message, frozen=True, tag="drivers"):
     unknown: tuple[UnknownDriver, ...] = ()  # the kernel log does not show whether a recovery has left them failed
     source: str = ""  # from which the results of the kernel's recoveries are read; empty on the simulator
     source_error: str = ""  # why it has not been read to its end; the state of every driver is then unknown
+    source_remedy: str = ""  # the likely cause of that error, and what to do
+    blocked: tuple[BlockedDriver, ...] = ()
 
 
 DriverStatesReply = DriverStates | Refused

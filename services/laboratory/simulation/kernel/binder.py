@@ -38,6 +38,11 @@ class DriverBinderModel:
         return tuple(self._unbound)
 
     @property
+    def busy_functions(self) -> tuple[Address, ...]:
+        """None: no simulated process has a device open."""
+        return ()
+
+    @property
     def stopped_functions(self) -> tuple[Address, ...]:
         """Those of them that had a driver, and that the kernel has not enumerated again since."""
         records = self._unbound.items()

@@ -32,6 +32,9 @@ class SimulatedHostKernel:
     def open_log(self) -> KernelStream[str]:
         return BufferReader(self._devices.messages.kmsg, from_oldest=True)
 
+    def explain_log_error(self, error: OSError) -> str:
+        return ""
+
     def open_uevents(self) -> KernelStream[Uevent]:
         return BufferReader(self._devices.messages.uevents)
 

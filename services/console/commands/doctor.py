@@ -24,7 +24,7 @@ from holdfast.shared.evaluator.ports import DEGRADED_LINK_CHECKS, AssessedHost, 
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.health import Assessment, Health, describe_dead_service, worst_health
 from holdfast.shared.pcie import Address
-from holdfast.shared.protocol.events import FindingMade
+from holdfast.shared.protocol.events import EventType, FindingMade
 from holdfast.shared.protocol.fabric import HostTopology, LeaseList, Mode, PortService, PortSupport
 from holdfast.shared.protocol.requests import DriverStates
 from holdfast.shared.protocol.routes import User
@@ -88,6 +88,12 @@ _WRONG_NAME_NOTE: Final = (
     "slots are idle, and neither is switched off or has a VFIO card; until then check `address` there before you use it"
 )
 _CHECK_LABELS: Final = {"bus": "NATS"}  # for the table only: scripts match the names in the JSON output
+_UNREPORTED_NOTE: Final = (
+    "DPC has triggered, but the kernel has logged no containment, so nothing recovers the port: the firmware has "
+    "probably kept DPC and sent no EDR notification. Reboot to get the card back. Then enable EDR in the firmware "
+    "setup and use a kernel with CONFIG_PCIE_EDR, or boot with pcie_ports=dpc-native"
+)
+_CONTAINED_CHECK: Final = "contained"
 _MASK_CHECK: Final = "masked"
 _REPORTED_SEPARATELY: Final = frozenset({_MASK_CHECK, ABANDONED_LEASE_CHECK, QUARANTINE_CHECK, *DEGRADED_LINK_CHECKS})
 _FINDINGS_MAX_AGE: Final = timedelta(days=1)
@@ -137,6 +143,7 @@ async def doctor(session: Session, *, as_json: JsonOption = False) -> ExitCode:
             *_check_degraded_links(assessed.ports),
             *_check_devices(assessed),
         ]
+        checks += await _check_unreported_containments(session, assessed.ports, reading.observation.drivers)
         checks += _report_recent_findings(await _read_recent_findings(session))
     except Failure as failure:
         checks.append(CheckResult("slots and leases", CheckStatus.UNKNOWN, str(failure), failure.code))
@@ -247,7 +254,8 @@ def _report_host_mode(host: HostTopology, bound: Mapping[Address, PortService]) 
 def _check_recovery_source(drivers: DriverStates | None) -> Iterator[CheckResult]:
     """Report from where the kernel service reads the results of the kernel's recoveries."""
     if drivers is not None and drivers.source_error:
-        yield CheckResult("recovery results", CheckStatus.UNKNOWN, f"no source: {drivers.source_error}")
+        details = "; ".join(filter(None, (f"no source: {drivers.source_error}", drivers.source_remedy)))
+        yield CheckResult("recovery results", CheckStatus.UNKNOWN, details)
     elif drivers is not None and drivers.source:
         yield CheckResult("recovery results", CheckStatus.OK, f"read from {drivers.source}")
 
@@ -344,6 +352,28 @@ def _check_degraded_links(ports: Sequence[AssessedPort]) -> Iterator[CheckResult
             "if that does not help, reseat the card or check its cable"
         )
         yield CheckResult(f"link of {entry.port.function.address}", CheckStatus.WARNING, details)
+
+
+async def _check_unreported_containments(
+    session: Session, ports: Sequence[AssessedPort], drivers: DriverStates | None
+) -> list[CheckResult]:
+    """Report the ports that stay contained although the kernel log, read to its end, has no containment of them."""
+    if drivers is None or not drivers.source or drivers.source_error:
+        return []
+    checks = []
+    for entry in ports:
+        port = entry.port.function.address
+        if any(item.check == _CONTAINED_CHECK for item in entry.problems) and not await _is_logged(session, port):
+            checks.append(CheckResult(f"containment of {port}", CheckStatus.BAD, _UNREPORTED_NOTE, ExitCode.FAILED))
+    return checks
+
+
+async def _is_logged(session: Session, port: Address) -> bool:
+    """Return whether the last containment of a port has an event, and no release."""
+    kinds = (EventType.CONTAINMENT_ENTERED, EventType.CONTAINMENT_RELEASED)
+    async for _, event in session.read_events_newest_first(kinds, (port,)):
+        return event.what is EventType.CONTAINMENT_ENTERED
+    return False
 
 
 async def _read_recent_findings(session: Session) -> dict[tuple[str, str], FindingMade]:

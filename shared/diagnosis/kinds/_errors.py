@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Hashable, Iterable, Iterator
-from itertools import zip_longest
+from itertools import pairwise, zip_longest
 from typing import Final
 
 from holdfast.shared.diagnosis._log_view import AerReport, Certainty, Evidence, LogView, format_time_span, make_evidence
@@ -201,6 +201,13 @@ def detect_firmware_false_alarm(view: LogView) -> Iterator[Evidence]:
         shows_no_error = report.uncorrectable == 0 and not any(report.status & bit for bit in _TEXT_BY_STATUS_BIT)
         if shows_no_error:
             yield make_evidence(Certainty.LIKELY, report, details=_describe_firmware_reports([report]))
+    # The kernel rate-limits the records, and older ones print the registers only in a fatal one.
+    described = {report.function for report in _firmware_pcie_reports(view) if report.uncorrectable is not None}
+    forwarded = [event for event in view.events if isinstance(event, logged.ForwardedStatus | logged.ForwardedError)]
+    for status, error in pairwise(forwarded):
+        is_empty = isinstance(status, logged.ForwardedStatus) and not status.status & ~status.mask
+        if is_empty and isinstance(error, logged.ForwardedError) and error.function not in described:
+            yield make_evidence(Certainty.LIKELY, status, error, details=(f"{error.function}: no error bit is set",))
 
 
 def detect_error_from_previous_boot(view: LogView) -> Iterator[Evidence]:

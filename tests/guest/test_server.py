@@ -7,11 +7,16 @@ import time
 
 import pytest
 
+from holdfast.shared.protocol.events import EventType
+from holdfast.shared.protocol.requests import Cause
+
 from .packages import UnavailableError
 from .server.bed import boot_server_bed
-from .server.checks.restarts import check_restarts
+from .server.checks.restarts import RESTARTS, check_restarts
 from .server.checks.same import check_same
-from .server.layout import BAY_A21, NIC, PROTECTED_PORTS, SLOW
+from .server.inventory import read_slot_names
+from .server.layout import BAY_A21, BAY_B0, BAY_B21, BAYS, NIC, PROTECTED_PORTS, SLOW
+from .server.load import mounted, writing
 from .server.mirror import MOUNT_POINT
 
 pytestmark = pytest.mark.timeout(1200)
@@ -48,6 +53,32 @@ def test_the_slots_are_protected_and_a_nic_keeps_its_name(server, holdfast):
     assert holdfast.protected_slots() >= set(PROTECTED_PORTS)
     reload_driver(server)
     assert interface(server) == "ens3"
+
+
+def test_the_host_is_firmware_first_and_every_occupied_bay_is_protected(server, holdfast):
+    assert "firmware-first" in holdfast.run("doctor")[1]
+    assert server.guest.run("find /sys/bus/pci_express/devices -name '*:pcie??[28]'") == ""  # AER and DPC services
+    assert sorted(bay.number for bay in BAYS if bay.port in holdfast.protected_slots()) == [0, 0, 21, 21, 22]
+
+
+@pytest.mark.parametrize(("bay", "cause"), [(BAY_B0, Cause.EDR), (BAY_B21, Cause.AER_FATAL)], ids=["edr", "ghes"])
+def test_a_mounted_drive_survives_a_firmware_first_recovery_that_is_recorded_once(server, holdfast, bay, cause):
+    def list_recoveries():
+        return [event for event in holdfast.run_json("history", bay.port) if event["what"] == EventType.RECOVERY_CLOSED]
+
+    guest, before, earlier = server.guest, server.inventory(), len(list_recoveries())
+    with mounted(guest, before.disk(bay)) as file:
+        with writing(guest, file) as during:
+            server.links.act(bay.error, bay.port)
+            guest.eventually(lambda: list_recoveries()[earlier:], "the record of the recovery")
+        guest.run(f"dd if=/dev/zero of={file}.new bs=4k count=1 conv=fsync")  # the filesystem is not read-only
+
+    assert (during[0].writes > 0, during[0].errors) == (True, 0)
+    assert server.inventory().below(bay) == before.below(bay)
+    assert bay.port in holdfast.protected_slots()
+    assert [(event["cause"], event["data"]["verdicts"]) for event in list_recoveries()[earlier:]] == [
+        (cause, {bay.function: "kept"})
+    ]
 
 
 def test_an_empty_slot_is_with_pciehp_and_its_next_card_is_protected(server, holdfast):
@@ -103,6 +134,24 @@ def test_names_and_resources_are_those_of_linux_alone(server):
 @pytest.mark.long_guest
 def test_restarts_lose_nothing(server):
     assert [row for row in check_restarts(server, restarts=3) if not row.met] == []
+
+
+@pytest.mark.long_guest
+def test_slots_that_share_a_number_keep_their_names_through_restarts_and_holds(server):
+    def read_names():
+        """Linux names slots with the number 0 after no bay, so those names may change."""
+        return {bus: name for bus, name in read_slot_names(server.guest).items() if name.partition("-")[0] != "0"}
+
+    server.stop_holdfast()
+    first = read_names()
+    assert [first[BAY_A21.bus], first[BAY_B21.bus]] == ["21", "21-1"]
+    assert {"22", "22-1"} < set(first.values())
+    for restart in range(RESTARTS):
+        with server.protected() as holdfast:
+            bay = BAYS[restart % len(BAYS)]
+            code, output = holdfast.run("hold", bay.port, "--drivers", "keep", "--override", "member", "--", "true")
+            assert code == 0, output
+        assert read_names() == first, f"after restart {restart + 1}"
 
 
 @pytest.mark.long_guest

@@ -15,7 +15,7 @@ from tests.guest.kernels import Kernel
 from tests.guest.links import Action, LinkPorts, load_modules
 
 from . import guest_nats
-from .hardware import PARAMETERS, set_up_server
+from .hardware import PARAMETERS, TIMEOUTS, set_up_server
 from .inventory import Inventory
 from .layout import NIC, PAIR, PROTECTED_PORTS, SLOTS, SWITCH_B, Slot, create_devices, delete_disks
 from .mirror import MOUNT_POINT, Mirror
@@ -45,11 +45,11 @@ class ServerBed:
         self._nats.start()
 
     def _set_up(self) -> None:
-        fork_server.prepare(self.guest)  # its imports run meanwhile
         start_udevd(self.guest)
         load_modules(self.guest, self.kernel, "max_payload", "own_power")
         self.links = set_up_server(self.guest, self.kernel)
         self.reseat(NIC, PAIR, SWITCH_B)  # a rescan does not set payload sizes as a boot does, but pciehp does
+        fork_server.prepare(self.guest)  # its imports run meanwhile
 
     def inventory(self) -> Inventory:
         return Inventory(self.guest)
@@ -93,14 +93,20 @@ class ServerBed:
         self.seat(*slots)
 
     def start_holdfast(self, *slots: str) -> Holdfast:
-        """Start the services with their default timeouts, and wait until these slots, or all, are protected."""
+        """Start the services, and wait until these slots, or all, are protected."""
         assert self.holdfast is None
         self._starts += 1
         self._log_directory.mkdir()
         self.guest.run(f"mkdir -p {Path(LEDGER).parent}")
         settings = {"HOLDFAST_NATS_URL": guest_nats.GUEST_URL, "HOLDFAST_LEDGER": LEDGER}
         self.holdfast = Holdfast(
-            self.guest, self._nats, Mode.PROTECT, "server", self._log_directory, timeouts={}, guest_settings=settings
+            self.guest,
+            self._nats,
+            Mode.PROTECT,
+            "server",
+            self._log_directory,
+            timeouts=TIMEOUTS,
+            guest_settings=settings,
         )
         self.holdfast.start_together(*SERVICES)
         self.holdfast.wait_for_slots(*(slots or PROTECTED_PORTS))

@@ -80,6 +80,12 @@ def _add_entry(function: Function, names: list[str], inode: int) -> None:
             function.is_hotplug_port = True
 
 
+def read_slot_names(guest: Guest) -> dict[int, str]:
+    """Return the names in /sys/bus/pci/slots, by the slot's secondary bus number."""
+    lines = guest.run("cd /sys/bus/pci/slots; grep . */address").splitlines()  # "21-1/address:0000:09:00"
+    return {int(line.split(":")[2], 16): line.partition("/")[0] for line in lines}
+
+
 def read_configuration(guest: Guest, *slots: Slot) -> dict[str, str]:
     """Return the interface names, payload sizes, bus numbers and windows at and below slots.
 

@@ -1,4 +1,4 @@
-"""Background load for the server: verified writes, and resets through sysfs."""
+"""Background load for the server: filesystems, verified writes, and resets through sysfs."""
 
 import sys
 from collections import Counter
@@ -20,6 +20,18 @@ class WriteResult(msgspec.Struct, frozen=True):
     writes: int
     errors: int  # failed requests, and reads of other data than was written
     stall_s: float  # the longest time between two completions
+
+
+@contextmanager
+def mounted(guest: Guest, disk: str) -> Iterator[str]:
+    """Mount a new ext4 filesystem during the block, and yield the path of a file for `writing`."""
+    directory = f"/run/{disk.removeprefix('/dev/')}"
+    guest.run(
+        f"mkfs.ext4 -qF -b 4096 -E nodiscard -e remount-ro {disk} && mkdir -p {directory} "
+        f"&& mount -t ext4 {disk} {directory} && dd if=/dev/zero of={directory}/data bs=1M count=4 conv=fsync"
+    )
+    yield f"{directory}/data"
+    guest.run(f"umount {directory}")
 
 
 @contextmanager

@@ -29,7 +29,7 @@ LONE_GUESTS := tests/guest/test_server.py tests/guest/test_differential.py
 test-guest: setup
 	@$(REQUIRE_QEMU)
 ifeq ($(GUEST_TESTS),short)
-	@# These guests run with the default timeouts, which they miss beside a second guest on two cores.
+	@# These guests run with short timeouts, which they miss beside a second guest on two cores.
 	$(BIN)/pytest --tier guest $(LONE_GUESTS)
 	$(BIN)/pytest --tier guest -n 2 --dist loadfile $(addprefix --ignore ,$(LONE_GUESTS))
 else
@@ -69,7 +69,7 @@ test-deploy: setup
 	@tests/require docker=docker.io
 	$(BIN)/pytest -m deploy -s tests/deploy
 
-# The same DPC event on a real kernel in QEMU: first with Linux alone, then with Holdfast in mode protect.
+# The same firmware-first recovery on a real kernel in QEMU: first with Linux alone, then with Holdfast in mode protect.
 demo-guest: setup
 	@$(REQUIRE_QEMU)
 	$(BIN)/python -m tests.guest.recovery.demo

@@ -7,12 +7,13 @@ import pytest
 
 from .differential.campaign import Campaign
 from .differential.rule import Ending, SlotState, find_differences, is_doubtful
-from .differential.sequences import Sequence, generate
+from .differential.sequences import Kind, Sequence, generate
 from .packages import UnavailableError
+from .server.layout import SLOTS
 
 pytestmark = pytest.mark.timeout(1500)
-# A quick reseat and a pull in slots with a power controller, and two link drops.
-SEEDS = (18, 69, 46, 57)
+# In a bay with a power controller: a quick reseat and GHES, and a pull. EDR at a NIC, and above a switch whose link drops.
+SEEDS = (60, 8, 14, 26)
 RUNNING = SlotState(
     is_seated=True, is_powered=True, indicators="on", has_pciehp=True, inode=1, is_set_up=True, node="a"
 )
@@ -34,11 +35,13 @@ def changed(state, **fields):
         (Ending(EMPTY), Ending(changed(EMPTY, inode=1)), "still in the kernel"),
         (Ending(None), Ending(RUNNING, lost_writes=1), "were lost"),
         (Ending(EMPTY), Ending(None), "crashed"),
+        (Ending(RUNNING, works=True, keeps_user=True), Ending(RUNNING, works=True), "taken from its user"),
+        (Ending(None), Ending(RUNNING, works=True, hung_holds=1), "did not end"),
     ],
 )
 def test_the_rule_names_each_difference(alone, protected, difference):
     assert difference in " ".join(find_differences([alone], protected))
-    assert protected.lost_writes or not find_differences([alone, protected], protected)
+    assert protected.lost_writes or protected.hung_holds or not find_differences([alone, protected], protected)
 
 
 @pytest.mark.parametrize(
@@ -53,6 +56,13 @@ def test_the_rule_names_each_difference(alone, protected, difference):
 def test_a_bad_reference_counts_only_if_the_other_slots_were_idle(alone, protected):
     assert not is_doubtful(alone, protected, could_be_kept=True)
     assert is_doubtful(changed(alone, is_shared=True), protected, could_be_kept=True)
+
+
+def test_a_bad_reference_hides_nothing_if_the_slot_ends_as_it_began():
+    broken, new = Ending(RUNNING, is_shared=True), Ending(RUNNING, works=True, is_as_before=True)
+    assert not is_doubtful(broken, changed(new, is_kept=True), could_be_kept=True)
+    assert not is_doubtful(broken, new, could_be_kept=False)
+    assert is_doubtful(changed(broken, is_kept=True), new, could_be_kept=True)
 
 
 def test_an_empty_slot_may_lack_an_attention_light_but_not_gain_one():
@@ -70,6 +80,13 @@ def test_a_card_may_wait_for_a_press_only_if_the_runs_had_different_presses():
 def test_a_sequence_survives_its_file():
     for sequence in map(generate, range(50)):
         assert msgspec.json.decode(msgspec.json.encode(sequence), type=Sequence) == sequence
+
+
+def test_the_generator_draws_every_kind_and_every_slot_with_its_own_kind_of_error():
+    sequences = list(map(generate, range(400)))
+    assert {event.kind for sequence in sequences for event in sequence.events} == set(Kind)
+    errors = {(item.slot, event.kind) for item in sequences for event in item.events if event.kind in {"edr", "ghes"}}
+    assert errors == {(slot, slot.error) for slot in SLOTS}
 
 
 def test_protect_ends_where_linux_alone_does(kernel, tmp_path):

@@ -1,6 +1,7 @@
-"""Run random events in eight slots with Linux alone and in mode protect. The exit code is 1 if protect ends worse.
+"""Run random events on the test server with Linux alone and in mode protect.
 
-A sequence that does is shrunk, and saved beside the logs. Give such files as arguments to replay them.
+The exit code is 1 if protect ends worse. A sequence that does is shrunk, and saved beside the logs. Give such files as
+arguments to replay them.
 """
 
 import argparse
@@ -34,6 +35,8 @@ def _parse_options() -> argparse.Namespace:
     parser.add_argument("--first-seed", type=int, default=0, help="(default: %(default)s)")
     parser.add_argument("--seeds", type=int, default=40, help="how many (default: %(default)s)")
     parser.add_argument("--at-once", type=int, default=2, help="slots in mode protect (default: %(default)s)")
+    parser.add_argument("--only", type=int, nargs="+", metavar="SEED", help="run these seeds instead of a range")
+    parser.add_argument("--native", action="store_true", help="native DPC and AER in place of EDR and GHES")
     parser.add_argument("--no-shrink", action="store_true", help="save the sequences as they are")
     options = parser.parse_args()
     if min(options.seeds, options.at_once) < 1:
@@ -43,11 +46,15 @@ def _parse_options() -> argparse.Namespace:
 
 def main() -> None:
     options = _parse_options()
-    sequences = options.files or list(map(generate, range(options.first_seed, options.first_seed + options.seeds)))
+    seeds = options.only or range(options.first_seed, options.first_seed + options.seeds)
+    sequences = options.files or list(map(generate, seeds))
     directory = Path(tempfile.mkdtemp(prefix="holdfast-guest-"))
     report(f"Linux {options.kernel} in QEMU; logs are in {directory}")
     try:
-        with closing(Campaign(Kernel(options.kernel), directory, options.at_once, report)) as campaign:
+        campaign = Campaign(
+            Kernel(options.kernel), directory, options.at_once, report, firmware_first=not options.native
+        )
+        with closing(campaign):
             found = campaign.compare(sequences)
             for sequence, differences in campaign.unrepeated.items():
                 report(f"worse once, beside other slots: {sequence}: {'; '.join(differences)}")

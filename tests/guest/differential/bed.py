@@ -1,4 +1,4 @@
-"""The guest of the differential test, and Holdfast on it."""
+"""The test server as the differential test uses it, and Holdfast on it."""
 
 import json
 import signal
@@ -17,34 +17,34 @@ from tests.guest import fork_server
 from tests.guest.guest import ADDRESS, Guest, boot_guest, retry_set_up
 from tests.guest.holdfast import GUEST_SERVICES, Holdfast, precompile, services_for_mode
 from tests.guest.kernels import Kernel
-from tests.guest.links import LinkPorts, create_roms, load_modules, set_parameters
+from tests.guest.links import set_parameters
+from tests.guest.server.hardware import PARAMETERS, TIMEOUTS, set_up_server
+from tests.guest.server.layout import SLOTS, Slot, create_devices, delete_disks
 from tests.guest.server.programs import start_udevd
 
 from . import in_guest
-from .sequences import SLOTS, Slot
 
 _SERVICES: Final = services_for_mode(Mode.PROTECT)
-_PARAMETERS: Final = "loglevel=2 log_buf_len=16M net.ifnames=1 intel_iommu=on iommu=pt"
+_PARAMETERS: Final = f"{PARAMETERS} log_buf_len=16M net.ifnames=1"
 _SETTINGS: Final = {"HOLDFAST_STORM_RECOVERIES": "1000"}  # a campaign has more recoveries than a storm
-_DISK_BYTES: Final = 4 << 20
+_RAM_DISK_BYTES: Final = 4 << 20
 _REQUEST_PORT: Final = 7000
 _REPLY_TIMEOUT_S: Final = 30.0
 _LAST_LOG_TIMEOUT_S: Final = 10.0
-_VFIO_ID: Final = "1b36 0005"  # pci-testdev
 
 
 class SlotConnection:
     """Sends requests about one slot to `in_guest`."""
 
     def __init__(self, port: int, slot: Slot) -> None:
-        self._slot = slot
+        self._slot = [[item.port for item in (slot, *slot.bays)], slot.bus, slot.card, slot.endpoints]
         self._socket = socket.create_connection(("127.0.0.1", port), timeout=_REPLY_TIMEOUT_S)
         self._replies = self._socket.makefile("rb")
         self.call("read")  # the server's queue holds only five connections
 
     def call(self, method: str, *arguments: object) -> Any:
         """Call a method of in_guest.Slot. Raises OSError."""
-        self._socket.sendall(json.dumps([self._slot.port, self._slot.card, method, *arguments]).encode() + b"\n")
+        self._socket.sendall(json.dumps([self._slot, method, *arguments]).encode() + b"\n")
         reply = json.loads(self._replies.readline() or '{"error": "the guest has closed the connection"}')
         if "error" in reply:
             raise OSError(reply["error"])
@@ -61,10 +61,10 @@ class SlotConnection:
 
 
 class DifferentialBed:
-    """A booted guest with SLOTS. `holdfast` is set in mode protect."""
+    """A booted test server. `holdfast` is set in mode protect."""
 
-    def __init__(self, guest: Guest, kernel: Kernel, directory: Path) -> None:
-        self.guest, self.is_locked_down = guest, False
+    def __init__(self, guest: Guest, kernel: Kernel, directory: Path, *, firmware_first: bool) -> None:
+        self.guest, self.is_firmware_first, self.is_locked_down = guest, firmware_first, False
         self.holdfast: Holdfast | None = None
         self.hold_lock = threading.Lock()  # `--put-back` would wait five minutes for a hold from outside the guest
         self._directory = directory
@@ -77,16 +77,10 @@ class DifferentialBed:
         # With the defaults of 30 s and 60 s, one lost command blocks the removals in every slot for that long.
         set_parameters(guest, "nvme_core", io_timeout=8, admin_timeout=4)
         (directory / "brd.ko").write_bytes(kernel.modules("brd")["brd"])
-        guest.run(f"/run/busybox insmod {directory}/brd.ko rd_size={_DISK_BYTES >> 10}")
-        load_modules(guest, kernel, "plain_nvme", "slow_card detected_ms=500")
-        features = {feature for slot in SLOTS for feature in slot.features}
-        having = {feature: [slot.port for slot in SLOTS if feature in slot.features] for feature in features}
-        links = LinkPorts(guest, kernel, *(slot.port for slot in SLOTS), **having)
-        set_parameters(guest, "link_ports", native_dpc=True)  # the better Linux: pciehp waits for DPC
+        guest.run(f"/run/busybox insmod {directory}/brd.ko rd_size={_RAM_DISK_BYTES >> 10}")
+        set_up_server(guest, kernel, firmware_first=firmware_first)
         set_parameters(guest, "link_ports", max_ready_wait_ms=4000)  # as with nvme's timeouts
-        guest.run(f"echo {_VFIO_ID} > /sys/bus/pci/drivers/vfio-pci/new_id")
-        links.enumerate()
-        links.read_all_ones(*(slot.port for slot in SLOTS))
+        fork_server.prepare(guest)  # its imports run meanwhile
         guest.start(f"exec {sys.executable} -I -S {in_guest.__file__} {ADDRESS} {_REQUEST_PORT} 2> /run/slots.log")
         guest.run("until [ -e /run/slots.ready ]; do sleep 0.2; done")
         port = guest.forward_port(_REQUEST_PORT)
@@ -105,9 +99,8 @@ class DifferentialBed:
             self._nats = NatsServer(self._log_directory)
             self._nats.start()
             self.holdfast = Holdfast(
-                self.guest, self._nats, Mode.PROTECT, "lab", self._log_directory, settings=_SETTINGS, timeouts={}
+                self.guest, self._nats, Mode.PROTECT, "lab", self._log_directory, settings=_SETTINGS, timeouts=TIMEOUTS
             )
-            fork_server.prepare(self.guest)
             self.holdfast.start_together(*_SERVICES)
 
     @property
@@ -126,9 +119,13 @@ class DifferentialBed:
             if self.holdfast is not None and not self.is_restarting:
                 self._restart = self._restart_thread.submit(restart, self.holdfast)
 
-    def stop_holdfast(self) -> None:
+    def wait_for_restart(self) -> None:
+        """Wait for the end of the last restart, and raise its exception if it has failed."""
         if self._restart is not None:
             self._restart.result()
+
+    def stop_holdfast(self) -> None:
+        self.wait_for_restart()
         if self.holdfast is not None:
             self._stop_services(self.holdfast)
         self._stop_outside_processes()
@@ -170,36 +167,16 @@ class DifferentialBed:
         self.holdfast = self._nats = None
 
 
-def _create_devices(directory: Path) -> Iterator[str]:
-    yield "intel-iommu"
-    for slot in SLOTS:
-        number, bus = slot.number, f"slot{slot.number}"
-        yield f"pcie-root-port,id={bus},addr={7 + number:#x},chassis={number},slot={number}"
-        if slot.has_switch:
-            yield f"x3130-upstream,bus={bus},id=switch{number}"
-            yield f"xio3130-downstream,bus=switch{number},id={bus}0,chassis={number}0,slot={number}0"
-            bus += "0"
-        if slot.card == "nvme":
-            (disk := directory / f"disk{number}").write_bytes(bytes(_DISK_BYTES))
-            yield f"-drive if=none,id=disk{number},format=raw,cache=unsafe,file={disk}"
-            yield f"nvme,bus={bus},drive=disk{number},serial=disk{number}"
-        elif slot.card == "nic":
-            yield f"-netdev user,id=network{number},net=10.0.{number}.0/24,restrict=on"
-            yield f"e1000e,bus={bus},netdev=network{number},romfile="
-        else:
-            yield f"{'edu' if slot.card == 'slow' else 'pci-testdev'},bus={bus}"
-    yield from create_roms(directory, len(SLOTS))
-
-
 @retry_set_up
 @contextmanager
-def boot_differential_bed(kernel: Kernel, directory: Path) -> Iterator[DifferentialBed]:
+def boot_differential_bed(kernel: Kernel, directory: Path, *, firmware_first: bool = True) -> Iterator[DifferentialBed]:
     """Boot the guest; logs are kept in `directory`. Raises UnavailableError, BuildError."""
     precompile()
     with ExitStack() as stack:
-        stack.callback(lambda: [file.unlink() for name in ("disk?", "initramfs") for file in directory.glob(name)])
-        devices = tuple(_create_devices(directory))
+        stack.callback((directory / "initramfs").unlink, missing_ok=True)
+        stack.callback(delete_disks, directory)
+        devices = create_devices(directory)
         guest = stack.enter_context(boot_guest(kernel, directory, devices, _PARAMETERS, force_native=False))
-        bed = DifferentialBed(guest, kernel, directory)
+        bed = DifferentialBed(guest, kernel, directory, firmware_first=firmware_first)
         stack.callback(bed.close)
         yield bed

@@ -1,36 +1,63 @@
 """Run sequences both ways, several slots at once, and shrink those that end worse in mode protect."""
 
+import subprocess
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from tests.guest.kernels import Kernel
+from tests.guest.server.layout import SLOTS, Slot
 
 from .bed import DifferentialBed, boot_differential_bed
 from .player import Player
 from .rule import Ending, find_differences, is_doubtful
-from .sequences import SLOTS, Kind, Sequence
+from .sequences import Kind, Sequence
 
 _REPETITIONS: Final = 2
 _MAX_RUNS_ALONE: Final = 3  # Linux alone has races too; only what it does every time is expected of mode protect
 _MAX_BOOTS_WITHOUT_PROGRESS: Final = 3
+_GUEST_FAILURES: Final = (OSError, AssertionError, subprocess.TimeoutExpired)
+
+
+class _Turns:
+    """Limits how many slots are in use, and keeps a switch and its bays from being in use together."""
+
+    def __init__(self, at_once: int) -> None:
+        self._semaphore = threading.Semaphore(at_once)
+        self._locks = {slot: threading.Lock() for slot in SLOTS}
+
+    @contextmanager
+    def take(self, slot: Slot) -> Iterator[None]:
+        with ExitStack() as stack:
+            for bay in slot.bays or (slot,):
+                stack.enter_context(self._locks[bay])
+            with self._semaphore:
+                yield
 
 
 class Campaign:
     """The runs on one kernel. A guest that has crashed or hung is booted again; the logs of each are in `directory`."""
 
-    def __init__(self, kernel: Kernel, directory: Path, slots_at_once: int, report: Callable[[str], object]) -> None:
+    def __init__(
+        self,
+        kernel: Kernel,
+        directory: Path,
+        slots_at_once: int,
+        report: Callable[[str], object],
+        *,
+        firmware_first: bool = True,
+    ) -> None:
         self.alone: defaultdict[Sequence, list[Ending]] = defaultdict(list)
         self.unrepeated: dict[Sequence, list[str]] = {}
         self._kernel, self._directory, self._report = kernel, directory, report
-        self._slots_at_once = slots_at_once
+        self._slots_at_once, self._firmware_first = slots_at_once, firmware_first
         self._stack = ExitStack()
         self._bed: DifferentialBed | None = None
         self._boots = 0
@@ -47,6 +74,11 @@ class Campaign:
         other slots are idle. `unrepeated` has those that did not.
         """
         self._run_alone([sequence for sequence in sequences if not self.alone[sequence]], len(SLOTS))
+        # Only a boot ends lockdown, so the other sequences are finished first, with their repetitions.
+        found = self._compare_protected([sequence for sequence in sequences if not sequence.lockdown])
+        return found | self._compare_protected([sequence for sequence in sequences if sequence.lockdown])
+
+    def _compare_protected(self, sequences: list[Sequence]) -> dict[Sequence, list[str]]:
         suspects = self._find_differences(sequences, self._slots_at_once)
         for sequence, differences in suspects.items():
             self._report(f"to be repeated: {sequence}: {'; '.join(differences)}")
@@ -57,14 +89,11 @@ class Campaign:
         return found
 
     def _find_differences(self, sequences: list[Sequence], at_once: int) -> dict[Sequence, list[str]]:
-        protected: dict[Sequence, Ending] = {}
-        for lockdown in (False, True):
-            chosen = [sequence for sequence in sequences if sequence.lockdown is lockdown]
-            protected |= self._run(chosen, at_once, protect=True, lockdown=lockdown)
+        protected = self._run(sequences, at_once, protect=True, lockdown=any(item.lockdown for item in sequences))
         doubtful = [
             item
             for item, ending in protected.items()
-            if is_doubtful(self.alone[item][0], ending, could_be_kept=not item.has_unannounced_link_loss)
+            if is_doubtful(self.alone[item][0], ending, could_be_kept=item.could_be_kept)
         ]
         for item in doubtful:
             del self.alone[item][0]
@@ -92,7 +121,7 @@ class Campaign:
         """Return the endings. The sequences that were running when a guest was lost are repeated one at a time."""
         endings: dict[Sequence, Ending] = {}
         # With Linux alone, AER's reset often deadlocks with pciehp in any other slot (pci_slot_mutex).
-        lone = {item for item in sequences if not protect and any(event.kind is Kind.FATAL for event in item.events)}
+        lone = {item for item in sequences if not protect and item.has(Kind.GHES)}
         idle_boots = 0
         while remaining := [sequence for sequence in dict.fromkeys(sequences) if sequence not in endings]:
             together = [sequence for sequence in remaining if sequence not in lone] if at_once > 1 else []
@@ -110,7 +139,9 @@ class Campaign:
             self.close()
             self._boots += 1
             (directory := self._directory / f"boot-{self._boots}").mkdir()
-            self._bed = self._stack.enter_context(boot_differential_bed(self._kernel, directory))
+            self._report(f"{time.strftime('%X')} booting; logs are in {directory}")
+            boot = boot_differential_bed(self._kernel, directory, firmware_first=self._firmware_first)
+            self._bed = self._stack.enter_context(boot)
         return self._bed
 
     def _run_until_failure(
@@ -120,11 +151,11 @@ class Campaign:
         endings: dict[Sequence, Ending] = {}
         running: set[Sequence] = set()
         mode = "Linux" if bed.holdfast is None else "protect"
-        turns, first_failure = threading.Semaphore(at_once), threading.Lock()
+        turns, first_failure = _Turns(at_once), threading.Lock()
 
         def run_slot(own: list[Sequence]) -> None:
             for sequence in own:
-                with turns:
+                with turns.take(sequence.slot):
                     player, started = Player(bed, sequence.slot), time.strftime("%X")
                     try:
                         player.prepare()
@@ -132,16 +163,16 @@ class Campaign:
                         ending = player.play(sequence, self.alone[sequence] if mode == "protect" else [])
                         self._report(f"{started} {mode}: {sequence} -> {ending}")
                         player.prepare()
-                    except OSError as error:
+                    except _GUEST_FAILURES as error:
                         if first_failure.acquire(blocking=False):
-                            self._report(f"The guest is lost in mode {mode}: {error}")
+                            self._report(f"The guest is lost in mode {mode}, at seed {sequence.seed}: {error}")
                             for connection in bed.connections.values():
                                 connection.abort()
                         return
                     endings[sequence] = msgspec.structs.replace(ending, is_shared=at_once > 1)
                     running.remove(sequence)
 
-        with suppress(OSError):  # `run_slot` reports it
+        with suppress(*_GUEST_FAILURES):  # `run_slot` reports it
             for slot in SLOTS if bed.holdfast is not None else ():
                 Player(bed, slot).wait_for_protection()  # taking all slots keeps an emulated processor busy
         by_slot = ([sequence for sequence in sequences if sequence.slot == slot] for slot in SLOTS)

@@ -1,7 +1,7 @@
 """Operate and observe the slots. This runs in the guest with the standard library, because a process is slow to start.
 
-Usage: in_guest.py ADDRESS PORT. A request is a line of JSON with a root port, its kind of card, a method of `Slot`, and
-that method's arguments.
+Usage: in_guest.py ADDRESS PORT. A request is a line of JSON with the arguments of `Slot`, one of its methods, and that
+method's arguments.
 """
 
 import contextlib
@@ -22,7 +22,10 @@ from pathlib import Path
 from typing import Any, Final
 
 _CONTROL: Final = Path("/sys/module/link_ports/parameters/control")
-_FUNCTION_GLOB: Final = "????:??:??.?"
+_DEVICES: Final = Path("/sys/bus/pci/devices")
+_VFIO_HOLDER: Final = Path(__file__).parents[1] / "vfio_holder.py"
+_CARDS_WITH_DISK: Final = frozenset({"nvme", "switch"})
+_CARDS_WITH_INTERFACE: Final = frozenset({"nic", "pair"})
 _BLOCK_BYTES, _BLOCKS = 4096, 64
 _WRITE_INTERVAL_S: Final = 0.05
 _PROBE_TIMEOUT_S: Final = 8.0  # an e1000e needs some seconds for its link
@@ -77,15 +80,48 @@ class Mirror:
         return lost
 
 
+class VirtualMachine:
+    """A process that has a virtual function open through VFIO, and releases it when the kernel requests that."""
+
+    def __init__(self, physical_function: Path) -> None:
+        self._count = physical_function / "sriov_numvfs"
+        (physical_function / "sriov_drivers_autoprobe").write_text("0")
+        self._count.write_text("1")
+        function = (physical_function / "virtfn0").resolve()
+        (function / "driver_override").write_text("vfio-pci")
+        Path("/sys/bus/pci/drivers_probe").write_text(function.name)
+        self._process = subprocess.Popen([sys.executable, "-I", "-S", _VFIO_HOLDER, function.name, "--polite"])
+        while not self._is_waiting_for_request():
+            if self._process.poll() is not None:
+                raise OSError(f"{function.name} cannot be opened")
+            time.sleep(0.2)
+
+    def _is_waiting_for_request(self) -> bool:
+        with contextlib.suppress(OSError):  # the process has just closed a file
+            return any("eventfd" in str(file.readlink()) for file in Path(f"/proc/{self._process.pid}/fd").iterdir())
+        return False
+
+    def stop(self) -> bool:
+        """Disable the virtual function, and return whether the process still had it."""
+        had_function = self._process.poll() is None
+        self._process.kill()
+        self._process.wait()
+        with contextlib.suppress(OSError):  # the card has gone
+            self._count.write_text("0")
+        return had_function
+
+
 class Slot:
     """The requests: each public method is one."""
 
-    def __init__(self, port: str, card: str) -> None:
-        self._directory, self._card = Path("/sys/bus/pci/devices", port), card
-        self._device = port[8:10]
-        self._number = int(self._device, 16) - 7
+    def __init__(self, ports: list[str], bus: int, card: str, endpoints: list[str]) -> None:
+        """`ports`: the slot's own, then those of its bays. The other arguments are those of layout.Slot."""
+        self._ports, self._bus, self._card = [_DEVICES / port for port in ports], bus, card
+        self._functions = [_DEVICES / function for function in endpoints]
+        self._device = ports[0][5:7] + ports[0][8:10]
         self._is_seated = True
         self._mirror: Mirror | None = None
+        self._virtual_machine: VirtualMachine | None = None
         self._reader = ThreadPoolExecutor(1)
         self._owned_inode = 0  # of the VFIO card whose node its user has taken
 
@@ -100,98 +136,112 @@ class Slot:
 
         def write() -> None:
             with contextlib.suppress(OSError):
-                function = self._find_function()
+                function = self._functions[0]
                 if _read_config(function, 0, 2) != 0xFFFF:  # or the kernel would block every slot for a minute
                     (function / "reset").write_text("1")
 
         threading.Thread(target=write, daemon=True).start()
+
+    def reset_by_driver(self, parameter: str) -> None:
+        """Start a reset by the card's test driver, through a parameter of its module."""
+
+        def write() -> None:
+            with contextlib.suppress(OSError):  # the card has no driver, or does not come back
+                (self._functions[0] / "driver/module/parameters" / parameter).write_text("1")
+
+        threading.Thread(target=write, daemon=True).start()
+
+    def enumerate(self) -> None:
+        """Remove the card through sysfs and rescan its bus, for a slot that pciehp ignores."""
+        with contextlib.suppress(FileNotFoundError):
+            (self._functions[0] / "remove").write_text("1")
+        self.act("restore")
+        time.sleep(0.2)  # for the link
+        (self._ports[0] / f"pci_bus/0000:{self._bus:02x}/rescan").write_text("1")
 
     def read(self) -> dict[str, Any]:
         """Return the fields of rule.SlotState."""
         control = self._read_slot_control()
         indicators = f"power {_INDICATOR_NAMES[control >> 8 & 3]}, attention {_INDICATOR_NAMES[control >> 6 & 3]}"
         state = {"is_seated": self._is_seated, "is_powered": not control & 0x400, "indicators": indicators}
-        state["has_pciehp"] = True
+        state["has_pciehp"], state["inode"] = True, sum(map(_read_inode, self._functions))
         with contextlib.suppress(OSError):  # the card is absent or changing
-            function = self._find_function()
-            services = (service for port in function.parents[:3] for service in port.glob("*:pcie?04"))
-            state["has_pciehp"] = any((service / "driver").exists() for service in services)
-            state["inode"] = function.stat().st_ino
-            if self._card == "vfio" and state["inode"] != self._owned_inode:
-                self._take_vfio_node(function)
-            state["node"] = self._describe_node(function)
-            # A reset blocks the read, for longer than a request may take if it tries several methods.
-            header = self._reader.submit(_read_config, function, 0x04, 8).result(_READ_TIMEOUT_S)
-            is_same_card = header >> 32 & 0xFF == int((function / "revision").read_text(), 16)
-            is_enabled = self._card == "vfio" or header & 0x82 == 0x02  # vfio-pci does so only for a program
-            state["is_set_up"] = bool(state["node"]) and is_same_card and is_enabled and (function / "driver").exists()
+            if state["inode"]:
+                state["has_pciehp"] = any(map(_has_pciehp, self._ports))
+                if self._card == "vfio" and state["inode"] != self._owned_inode:
+                    self._take_vfio_node()
+                state["node"] = self._describe_node()
+                state["is_set_up"] = bool(state["node"]) and all(map(self._is_set_up, self._functions))
         return state
 
     def works(self) -> bool:
         """Return whether the card does its job."""
         if not self.read().get("is_set_up"):
             return False
-        if self._card == "nvme":
-            return _succeeds_soon(lambda: _read_blocks(self._find_name()))
-        return self._card != "nic" or _succeeds_soon(self._ping)
+        if self._card in _CARDS_WITH_DISK:
+            return _succeeds_soon(lambda: [_read_blocks(_find_name(function)) for function in self._functions])
+        return self._card not in _CARDS_WITH_INTERFACE or _succeeds_soon(self._ping)
 
     def start_use(self, mdadm: str) -> None:
         """Put the card into use. A NIC has been up since `works`."""
-        if self._card == "nvme":
-            self._mirror = Mirror(self._number, self._find_name(), mdadm)
+        if self._card in _CARDS_WITH_DISK:
+            self._mirror = Mirror(self._bus, _find_name(self._functions[0]), mdadm)
+        elif self._card == "sr-iov":
+            self._virtual_machine = VirtualMachine(self._functions[0])
         elif self._card == "vfio":
-            self._take_vfio_node(self._find_function())
+            self._take_vfio_node()
 
     def is_stalled(self) -> bool:
         """Return whether a write to the mirror is overdue."""
         return self._mirror is not None and self._mirror.waiting_s > 1
 
-    def stop_use(self) -> tuple[float, int]:
-        """Return the longest stall and the number of lost writes."""
-        mirror, self._mirror = self._mirror, None
+    def stop_use(self) -> tuple[float, int, bool]:
+        """Return the longest stall, the number of lost writes, and whether a virtual function has kept its user."""
+        mirror, machine = self._mirror, self._virtual_machine
+        self._mirror = self._virtual_machine = None
         if mirror is None:
-            return 0.0, 0
+            return 0.0, 0, machine is not None and machine.stop()
         lost = mirror.stop()
-        return mirror.stall_s, lost
+        return mirror.stall_s, lost, False
+
+    def _is_set_up(self, function: Path) -> bool:
+        # A reset blocks the read, for longer than a request may take if it tries several methods.
+        header = self._reader.submit(_read_config, function, 0x04, 8).result(_READ_TIMEOUT_S)
+        is_same_card = header >> 32 & 0xFF == int((function / "revision").read_text(), 16)
+        is_enabled = self._card == "vfio" or header & 0x82 == 0x02  # vfio-pci does so only for a program
+        return is_same_card and is_enabled and (function / "driver").exists()
 
     def _read_slot_control(self) -> int:
-        offset = _read_config(self._directory, 0x34, 1)
-        while _read_config(self._directory, offset, 1) != 0x10:
-            offset = _read_config(self._directory, offset + 1, 1)
-        has_power_controller = _read_config(self._directory, offset + 0x14, 1) & 0x2
-        return _read_config(self._directory, offset + 0x18, 2) if has_power_controller else 0
+        port = self._ports[0]
+        offset = _read_config(port, 0x34, 1)
+        while offset != 0xFF and _read_config(port, offset, 1) != 0x10:
+            offset = _read_config(port, offset + 1, 1)
+        if offset == 0xFF:
+            raise OSError(f"{port.name} does not respond")
+        has_power_controller = _read_config(port, offset + 0x14, 1) & 0x2
+        return _read_config(port, offset + 0x18, 2) if has_power_controller else 0
 
-    def _find_function(self) -> Path:
-        """Return the endpoint below the port. Raises FileNotFoundError."""
-        function = self._directory.resolve()
-        while (function / "pci_bus").exists():
-            function = next(function.glob(_FUNCTION_GLOB), function / "absent")
-        function.stat()
-        return function
+    def _find_vfio_node(self) -> Path:
+        return Path("/dev/vfio", (self._functions[0] / "iommu_group").readlink().name)
 
-    def _find_name(self) -> str:
-        function = self._find_function()
-        return next((path.name for glob in ("net/en*", "nvme/*/nvme*n*") for path in function.glob(glob)), "")
-
-    def _find_vfio_node(self, function: Path) -> Path:
-        return Path("/dev/vfio", (function / "iommu_group").readlink().name)
-
-    def _take_vfio_node(self, function: Path) -> None:
+    def _take_vfio_node(self) -> None:
         """Give the node to the card's user, as the set-up of DPDK does once for each new card."""
-        inode = function.stat().st_ino
-        os.chown(self._find_vfio_node(function), _NOBODY, -1)
+        inode = self._functions[0].stat().st_ino
+        os.chown(self._find_vfio_node(), _NOBODY, -1)
         self._owned_inode = inode
 
-    def _describe_node(self, function: Path) -> str:
+    def _describe_node(self) -> str:
         """Linux numbers drives and IOMMU groups in the order of their arrival in any slot, so those are left out."""
         if self._card == "vfio":
-            return f"VFIO group of user {self._find_vfio_node(function).stat().st_uid}"
-        if self._card == "nvme":
-            return "namespace" if Path("/dev", self._find_name()).is_block_device() else ""
-        return self._find_name() if self._card == "nic" else "none"
+            return f"VFIO group of user {self._find_vfio_node().stat().st_uid}"
+        if self._card == "sr-iov":
+            return "controller" * any(file.read_text() == "live\n" for file in self._functions[0].glob("nvme/*/state"))
+        if self._card in _CARDS_WITH_DISK:
+            return "namespace" * all(Path("/dev", _find_name(item)).is_block_device() for item in self._functions)
+        return _find_name(self._functions[0]) if self._card in _CARDS_WITH_INTERFACE else "none"
 
     def _ping(self) -> None:
-        name, network = self._find_name().encode(), f"10.0.{self._number}"
+        name, network = _find_name(self._functions[0]).encode(), f"10.0.{self._bus}"
         with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP) as connection:
             address = socket.inet_aton(f"{network}.15")
             fcntl.ioctl(connection, _SIOCSIFADDR, struct.pack("16sH2x4s16x", name, socket.AF_INET, address))
@@ -201,6 +251,21 @@ class Slot:
             connection.sendto(_ECHO_REQUEST, (f"{network}.2", 0))
             while connection.recv(100)[_ICMP_TYPE_OFFSET] != _ECHO_REPLY:
                 pass
+
+
+def _read_inode(function: Path) -> int:
+    try:
+        return function.stat().st_ino
+    except OSError:
+        return 0
+
+
+def _has_pciehp(port: Path) -> bool:
+    return any((service / "driver").exists() for service in port.glob("*:pcie?04"))
+
+
+def _find_name(function: Path) -> str:
+    return next((path.name for glob in ("net/en*", "nvme/*/nvme*n*") for path in function.glob(glob)), "")
 
 
 def _read_config(function: Path, offset: int, size: int) -> int:
@@ -243,8 +308,8 @@ class _Connection(socketserver.StreamRequestHandler):
     def handle(self) -> None:
         slot = None
         for line in self.rfile:
-            port, card, method, *arguments = json.loads(line)
-            slot = slot or Slot(port, card)
+            description, method, *arguments = json.loads(line)
+            slot = slot or Slot(*description)
             try:
                 reply = {"result": getattr(slot, method)(*arguments)}
             except Exception as error:  # noqa: BLE001 - the caller reports it

@@ -1,22 +1,23 @@
 """Play one sequence in its slot, and wait for its ending."""
 
-import contextlib
+import subprocess
 import time
 from collections.abc import Callable
 from typing import Final
 
 import msgspec
 
+from tests.guest.server.layout import PROTECTED_SLOTS, Card, Slot
 from tests.guest.server.programs import mdadm_command
 
 from .bed import DifferentialBed
 from .rule import Ending, SlotState, find_differences
-from .sequences import Event, Kind, Sequence, Slot
+from .sequences import Event, Kind, Sequence
 
 _POLL_S: Final = 0.4
 _QUIET_S: Final = 3.0  # without a change, for a slot that has ended well
 _QUIET_AFTER_FAILURE_S: Final = 10.0  # longer than pciehp's waits for DPC and for a button, and for the link
-_QUIET_WHILE_WORSE_S: Final = 15.0  # longer than the watchdog's timeout, and than a hand-over that repeats its steps
+_QUIET_WHILE_WORSE_S: Final = 25.0  # longer than the watchdog's timeout, and than a hand-over that repeats its steps
 _MAX_WAIT_S: Final = 45.0
 _PROTECTION_WAIT_S: Final = 75.0
 _REPAIR_WAIT_S: Final = 15.0
@@ -35,24 +36,34 @@ class Player:
 
     def __init__(self, bed: DifferentialBed, slot: Slot) -> None:
         self._bed, self._slot, self._call = bed, slot, bed.connections[slot].call
-        self._held_s, self._presses = 0.0, 0
+        self._held_s, self._presses, self._refused_holds, self._hung_holds = 0.0, 0, 0, 0
 
     def play(self, sequence: Sequence, alone: list[Ending]) -> Ending:
         """Return the ending. `alone`: those with Linux alone, for which mode protect is given more time."""
         time.sleep(0.5)  # until hotplug has registered the card
-        inode, self._presses = self._read().inode, 0
+        before, self._presses = self._read(), 0
         self._call("start_use", mdadm_command())
         for event in sequence.events:
             time.sleep(event.after_s)
             self._perform(event)
-        state = self._wait_until_quiet(alone, inode)
+        state = self._wait_until_quiet(alone, before.inode)
         if state.is_set_up:  # taking the slot again must do no damage either
             self.wait_for_protection()
             state = self._read()
         works = self._call("works")
-        stall_s, lost_writes = self._call("stop_use")
-        stall_s = max(0.0, stall_s - self._held_s)
-        return Ending(state, works, state.inode == inode, stall_s, lost_writes, presses=self._presses)
+        stall_s, lost_writes, keeps_user = self._call("stop_use")
+        return Ending(
+            state,
+            works,
+            is_kept=state.inode == before.inode,
+            stall_s=max(0.0, stall_s - self._held_s),
+            lost_writes=lost_writes,
+            presses=self._presses,
+            is_as_before=msgspec.structs.replace(state, inode=before.inode, has_pciehp=before.has_pciehp) == before,
+            keeps_user=keeps_user,
+            refused_holds=self._refused_holds,
+            hung_holds=self._hung_holds,
+        )
 
     def prepare(self) -> None:
         """Make the card work, and in mode protect wait for its protection. Raises SlotLostError."""
@@ -60,7 +71,9 @@ class Player:
         while not self._call("works"):
             if (repairs := repairs + 1) > _MAX_REPAIRS:
                 raise SlotLostError(f"the card in {self._slot} does not come back: {self._read()}")
-            if self._read().is_seated or self._read().inode:
+            if self._slot.card is Card.TENSTORRENT:  # pciehp ignores the slot
+                self._call("enumerate")
+            elif self._read().is_seated or self._read().inode:
                 self._call("act", "restore")  # pciehp may have missed the last pull
                 self._call("act", "pull")
                 if not self._wait(lambda state: not state.inode):
@@ -74,11 +87,9 @@ class Player:
 
     def wait_for_protection(self) -> None:
         """Wait for the end of a restart, and until the slot is protected if it can be. Raises SlotLostError."""
-        while self._bed.is_restarting:
-            time.sleep(_POLL_S)
-        has_power_controller = "power" in self._slot.features or self._slot.has_switch
-        may_stay_with_pciehp = self._slot.card == "vfio" or (self._bed.is_locked_down and has_power_controller)
-        if self._bed.holdfast is None or may_stay_with_pciehp:
+        self._bed.wait_for_restart()
+        needs_config_writes = self._bed.is_locked_down and "power" in self._slot.features
+        if self._bed.holdfast is None or self._slot not in PROTECTED_SLOTS or needs_config_writes:
             return
         if not self._wait(lambda state: not state.has_pciehp, _PROTECTION_WAIT_S):
             raise SlotLostError(f"{self._slot} is not protected: {self._bed.holdfast.port_reports()}")
@@ -87,12 +98,16 @@ class Player:
         match event.kind:
             case Kind.DROP:
                 self._drop_link(event.length_s)
-            case Kind.FATAL:
+            case Kind.EDR if not self._bed.is_firmware_first:
+                self._call("act", "dpc")
+            case Kind.GHES if not self._bed.is_firmware_first:
                 self._bed.guest.inject_hardware_error(self._slot.port, _MALFORMED_TLP)
             case Kind.BUTTON:
                 self._press_button(event.length_s)
             case Kind.RESET:
                 self._call("reset")
+            case Kind.BUS_RESET | Kind.SILENT_RESET:
+                self._call("reset_by_driver", event.kind)
             case Kind.HOLD:
                 self._run_tool(event.length_s)
             case Kind.RESTART:
@@ -126,11 +141,15 @@ class Player:
         if holdfast is None:
             self._drop_link(length_s)
             return
-        # A tool whose hold is refused does not run.
-        with self._bed.hold_lock, contextlib.suppress(AssertionError), holdfast.hold(self._slot.port, *_HOLD_OPTIONS):
-            started = time.monotonic()
-            self._drop_link(length_s)
-            time.sleep(0.2)  # a tool waits for its card
+        try:
+            with self._bed.hold_lock, holdfast.hold(self._slot.port, *_HOLD_OPTIONS):
+                started = time.monotonic()
+                self._drop_link(length_s)
+                time.sleep(0.2)  # a tool waits for its card
+        except AssertionError:
+            self._refused_holds += 1
+        except subprocess.TimeoutExpired:
+            self._hung_holds += 1
         self._held_s += time.monotonic() - started
 
     def _wait_until_quiet(self, alone: list[Ending], inode: int) -> SlotState:

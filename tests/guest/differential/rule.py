@@ -16,8 +16,8 @@ class SlotState(msgspec.Struct, frozen=True):
     is_powered: bool
     indicators: str
     has_pciehp: bool  # on the slot, or on one below it
-    inode: int = 0  # of the card's function; 0 if the kernel has none
-    is_set_up: bool = False  # it has its driver and its node, and the kernel's device describes the card in the slot
+    inode: int = 0  # the sum for the card's functions; 0 if the kernel has none
+    is_set_up: bool = False  # it has its drivers and its node, and the kernel's device describes the card in the slot
     node: str = ""  # the interface name, the kind of block device, or the VFIO node with its owner
 
 
@@ -31,6 +31,10 @@ class Ending(msgspec.Struct, frozen=True):
     lost_writes: int = 0  # that were acknowledged, or that failed although the mirror had a member
     is_shared: bool = False  # other slots were in use
     presses: int = 0  # of the attention button; they depend on the slot's state
+    is_as_before: bool = False  # the node, the power and the indicators are those from before the sequence
+    keeps_user: bool = False  # a process still has the virtual function that it had open
+    refused_holds: int = 0  # their tools have not run
+    hung_holds: int = 0  # they did not end after their tool
 
     @property
     def is_good(self) -> bool:
@@ -42,7 +46,9 @@ class Ending(msgspec.Struct, frozen=True):
             return "guest lost"
         card = "broken" if self.state.inode else "missing" if self.state.is_seated else "empty"
         stall = f", {self.stall_s:.1f} s stall" * bool(self.stall_s)
-        return f"{('kept' if self.is_kept else 'new') if self.works else card}{stall}"
+        user = ", VF still in use" * self.keeps_user
+        holds = f", {self.refused_holds} holds refused" * bool(self.refused_holds)
+        return f"{('kept' if self.is_kept else 'new') if self.works else card}{stall}{user}{holds}"
 
 
 def find_differences(alone: Sequence[Ending], protected: Ending) -> list[str]:
@@ -54,12 +60,16 @@ def is_doubtful(alone: Ending, protected: Ending, *, could_be_kept: bool) -> boo
     """Return whether other slots may have made the ending with Linux alone so bad that it hides a difference."""
     is_removal_excused = could_be_kept and not (alone.is_kept or protected.is_kept)
     is_stall_excused = MAX_EXTRA_STALL_S < protected.stall_s <= alone.stall_s + MAX_EXTRA_STALL_S
-    return alone.is_shared and (not alone.is_good or is_removal_excused or is_stall_excused)
+    is_flawless = protected.works and protected.is_as_before and (protected.is_kept or not could_be_kept)
+    is_failure_excused = not (alone.is_good or is_flawless)
+    return alone.is_shared and (is_failure_excused or is_removal_excused or is_stall_excused)
 
 
 def _compare(alone: Ending, protected: Ending) -> Iterator[str]:
     if protected.lost_writes:
         yield f"{protected.lost_writes} writes were lost"
+    if protected.hung_holds:
+        yield f"{protected.hung_holds} holds did not end"
     expected, state = alone.state, protected.state
     if expected is None:
         return
@@ -73,13 +83,19 @@ def _compare(alone: Ending, protected: Ending) -> Iterator[str]:
         awaits_press = not (state.is_powered or state.inode) and alone.presses != protected.presses
         yield from () if awaits_press else ["the card does not work"]
     elif alone.works:
-        if alone.is_kept and not protected.is_kept:
-            yield "the card was removed and added again"
+        yield from _compare_continuity(alone, protected)
         if state.node != expected.node:
             yield f"its node is {state.node} instead of {expected.node}"
         yield from _compare_slots(expected, state)
     elif not (expected.is_seated or expected.inode):
         yield from ["the pulled card is still in the kernel"] if state.inode else _compare_slots(expected, state)
+
+
+def _compare_continuity(alone: Ending, protected: Ending) -> Iterator[str]:
+    if alone.is_kept and not protected.is_kept:
+        yield "the card was removed and added again"
+    elif alone.keeps_user and not protected.keeps_user:
+        yield "the virtual function was taken from its user"
 
 
 def _compare_slots(expected: SlotState, state: SlotState) -> Iterator[str]:

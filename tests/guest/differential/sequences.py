@@ -1,40 +1,15 @@
-"""The slots of the test, and the sequences of events that a seed stands for. No I/O."""
+"""The sequences of events that a seed stands for. No I/O."""
 
 import random
 from enum import StrEnum
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
+from tests.guest.server.layout import SLOTS, Card, Slot
 
-class Slot(NamedTuple):
-    """A root port. `features` are those of LinkPorts; without `in_band` or `pins` it has undeclared presence pins."""
-
-    number: int
-    card: str
-    features: tuple[str, ...] = ()
-    has_switch: bool = False  # between the slot and the card
-
-    @property
-    def port(self) -> str:
-        return f"0000:00:{7 + self.number:02x}.0"
-
-    def __str__(self) -> str:
-        return f"slot {self.number} ({', '.join((self.card, *self.features, *['switch'] * self.has_switch))})"
-
-
-SLOTS: Final = (
-    Slot(1, "nvme"),
-    Slot(2, "nvme", ("power", "button", "pins")),
-    Slot(3, "nic", ("power",)),
-    Slot(4, "nic", ("in_band",)),
-    Slot(5, "vfio", ("pins",)),
-    Slot(6, "nvme", ("power", "pins")),
-    Slot(
-        7, "slow", ("pins",)
-    ),  # its driver's error_detected takes 0.5 s; the kernel adds and removes no device meanwhile
-    Slot(8, "nvme", ("in_band",), has_switch=True),
-)
+_SLOTS_BY_NAME: Final = {slot.name: slot for slot in SLOTS}
+_CARDS_WITHOUT_HANDLERS: Final = frozenset({Card.PAIR, Card.SELF_RESET, Card.TENSTORRENT})
 
 
 class Kind(StrEnum):
@@ -43,11 +18,13 @@ class Kind(StrEnum):
     SEAT = "seat"
     SWAP = "swap"  # seat another card
     DROP = "drop"  # the link goes down for `length_s`, unannounced
-    DPC = "dpc"
-    FATAL = "fatal"  # an error that AER recovers
+    EDR = "edr"  # a fatal error that DPC contains
+    GHES = "ghes"  # a fatal error at a port without DPC
     # One press if the slot is off. Otherwise two: `length_s` apart if that cancels the first, or else off and on again.
     BUTTON = "button"
     RESET = "reset"  # through sysfs
+    BUS_RESET = "bus_reset"  # the driver calls pci_reset_bus()
+    SILENT_RESET = "silent_reset"  # the driver resets the card, and keeps pciehp from acting on that
     HOLD = "hold"  # a tool drops the link for `length_s`; in mode protect it runs under a hold
     RESTART = "restart"  # of the services; the following events do not wait for it
 
@@ -65,22 +42,27 @@ class Sequence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The events in one slot. This is also the format of a file that can be replayed."""
 
     seed: int
-    slot_number: int
+    slot_name: str
     lockdown: bool
     events: tuple[Event, ...]
 
     def __post_init__(self) -> None:
-        if not 1 <= self.slot_number <= len(SLOTS):
-            raise ValueError(f"slot_number must be 1 to {len(SLOTS)}")
+        if self.slot_name not in _SLOTS_BY_NAME:
+            raise ValueError(f"slot_name must be one of {', '.join(_SLOTS_BY_NAME)}")
 
     @property
     def slot(self) -> Slot:
-        return SLOTS[self.slot_number - 1]
+        return _SLOTS_BY_NAME[self.slot_name]
 
     @property
-    def has_unannounced_link_loss(self) -> bool:
-        """Whether Linux alone is bound to remove the card."""
-        return any(event.kind in {Kind.PULL, Kind.YANK, Kind.DROP, Kind.HOLD} for event in self.events)
+    def could_be_kept(self) -> bool:
+        """False if Linux alone is bound to lose the card, by an unannounced link loss or by a failed recovery."""
+        has_failed_recovery = self.slot.card in _CARDS_WITHOUT_HANDLERS and self.has(Kind.EDR, Kind.GHES)
+        return not (has_failed_recovery or self.has(Kind.PULL, Kind.YANK, Kind.DROP, Kind.HOLD))
+
+    def has(self, *kinds: Kind) -> bool:
+        """Return whether any event is of one of these kinds."""
+        return any(event.kind in kinds for event in self.events)
 
     def without(self, index: int) -> "Sequence":
         """Return the sequence without one event. The others keep their distances."""
@@ -95,13 +77,27 @@ class Sequence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 _WEIGHTS_WITH_CARD: Final = {
-    Kind.PULL: 6, Kind.YANK: 1, Kind.DROP: 5, Kind.DPC: 4, Kind.FATAL: 2, Kind.BUTTON: 4, Kind.RESET: 2, Kind.HOLD: 2,
-    Kind.RESTART: 1,
+    Kind.PULL: 6, Kind.YANK: 1, Kind.DROP: 4, Kind.EDR: 7, Kind.GHES: 6, Kind.BUTTON: 4, Kind.RESET: 2, Kind.HOLD: 2,
+    Kind.RESTART: 1, Kind.BUS_RESET: 12, Kind.SILENT_RESET: 12,
 }  # fmt: skip
 _WEIGHTS_WITHOUT_CARD: Final = {Kind.SEAT: 12, Kind.SWAP: 4, Kind.BUTTON: 1, Kind.RESTART: 1}
 _LONGEST_S: Final = 4.0
 _LOCKDOWN_SHARE: Final = 0.2
 _ENDS_EMPTY_SHARE: Final = 0.25  # of the sequences whose last event leaves the slot empty
+
+
+def _can_occur(kind: Kind, slot: Slot) -> bool:
+    if slot.card is Card.TENSTORRENT and kind in {Kind.PULL, Kind.YANK, Kind.DROP}:
+        return False  # pciehp ignores the slot, so Linux alone gives no reference
+    conditions = {
+        Kind.YANK: slot.error == "edr",
+        Kind.EDR: slot.error == "edr",
+        Kind.GHES: slot.error == "ghes",
+        Kind.BUTTON: "button" in slot.features,
+        Kind.BUS_RESET: slot.card is Card.SELF_RESET,
+        Kind.SILENT_RESET: slot.card in {Card.SELF_RESET, Card.TENSTORRENT},
+    }
+    return conditions.get(kind, True)
 
 
 def generate(seed: int) -> Sequence:
@@ -115,9 +111,9 @@ def generate(seed: int) -> Sequence:
     count = generator.randint(1, 5)
     while len(events) < count or not (has_card or generator.random() < _ENDS_EMPTY_SHARE):
         weights = _WEIGHTS_WITH_CARD if has_card else _WEIGHTS_WITHOUT_CARD
-        kinds = [kind for kind in weights if kind is not Kind.BUTTON or "button" in slot.features]
+        kinds = [kind for kind in weights if _can_occur(kind, slot)]
         (kind,) = generator.choices(kinds, [weights[kind] for kind in kinds])
         length_s = max(draw_seconds(), 0.01) if kind in {Kind.DROP, Kind.BUTTON, Kind.HOLD} else 0.0
         events.append(Event(kind, draw_seconds() if events else 0.0, length_s))
         has_card = kind in {Kind.SEAT, Kind.SWAP} or (has_card and kind not in {Kind.PULL, Kind.YANK})
-    return Sequence(seed, slot.number, generator.random() < _LOCKDOWN_SHARE, tuple(events))
+    return Sequence(seed, slot.name, generator.random() < _LOCKDOWN_SHARE, tuple(events))

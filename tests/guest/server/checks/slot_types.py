@@ -1,4 +1,4 @@
-"""Fixed sequences on the differential test's guest: slots with a power controller, and a short link drop."""
+"""Fixed sequences of the differential test: slots with a power controller, and a short link drop."""
 
 from collections.abc import Iterator
 from typing import Final
@@ -7,14 +7,15 @@ from tests.guest.differential.bed import DifferentialBed
 from tests.guest.differential.player import Player
 from tests.guest.differential.rule import Ending, find_differences
 from tests.guest.differential.sequences import Event, Kind, Sequence
+from tests.guest.server.layout import BAY_A0, BAY_A21, NIC
 
 from .row import Row
 
 _PULL: Final = Event(Kind.PULL)
 _SEQUENCES: Final = {
-    "power controller: NIC reseated after 0.3 s": Sequence(0, 3, False, (_PULL, Event(Kind.SEAT, 0.3))),
-    "power controller: mirror drive pulled": Sequence(0, 6, False, (_PULL,)),
-    "mirror drive whose link drops for 0.1 s": Sequence(0, 1, False, (Event(Kind.DROP, length_s=0.1),)),
+    "power controller: NIC reseated after 0.3 s": Sequence(0, NIC.name, False, (_PULL, Event(Kind.SEAT, 0.3))),
+    "power controller: mirror drive pulled": Sequence(0, BAY_A0.name, False, (_PULL,)),
+    "mirror drive whose link drops for 0.1 s": Sequence(0, BAY_A21.name, False, (Event(Kind.DROP, length_s=0.1),)),
 }
 
 

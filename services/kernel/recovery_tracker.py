@@ -313,11 +313,13 @@ def _end_with_result(state: TrackerState, event: KernelEvent, subtree: Subtree) 
 
 def _with_verdicts(ended: KernelRecovery, port: Address, subtree: Subtree, state: TrackerState) -> KernelRecovery:
     assert ended.result is not None
+    lacks_callback = not state.without_callback.isdisjoint(ended.functions)
     facts = RecoveryFacts(
         result=ended.result,
         was_reset=ended.was_reset,
-        is_nonfatal=ended.cause is Cause.AER_NONFATAL,
-        lacks_callback=not state.without_callback.isdisjoint(ended.functions),
+        # Only a non-fatal error is rate-limited. If a gap has hidden the start instead, the drivers are unknown already.
+        is_nonfatal=ended.cause is Cause.AER_NONFATAL or (ended.cause is None and lacks_callback),
+        lacks_callback=lacks_callback,
         stopped_drivers=state.stopped_drivers,
     )
     verdicts: dict[Address, Verdict] = {}

@@ -181,6 +181,7 @@ async def test_failure_after_the_recovery_of_the_port_above_counts(switch_rig, p
         ("nvme", NONFATAL_GIVEN_UP, ([], [])),
         ("nvme", forwarded(ROOT) + no_callback() + failed(ROOT), ([], [])),
         ("nvme", NONFATAL_GIVEN_UP + no_callback() + failed(ROOT), ([], [])),
+        ("nvme", no_callback() + failed(ROOT), ([], [])),
         ("nvme", error(BAY) + reset(BAY) + failed(BAY) + NONFATAL_GIVEN_UP, ([DRIVE], [])),
         ("nvme", error(ROOT, "Non-Fatal") + no_callback() + reset(ROOT) + failed(ROOT), ([DRIVE, GPU], [])),
         ("nvme", record(ROOT, "fatal") + forwarded(ROOT) + no_callback() + failed(ROOT), ([DRIVE, GPU], [])),
@@ -195,7 +196,8 @@ async def test_failure_after_the_recovery_of_the_port_above_counts(switch_rig, p
         ),
     ],
     ids=[
-        "continues", "firmware-first", "rate-limited", "an earlier failure stays", "with a reset", "fatal record",
+        "continues", "firmware-first", "rate-limited", "no error at all",
+        "an earlier failure stays", "with a reset", "fatal record",
         "stops", "not known", "gives up itself", "mpt3sas", "mpt3sas since 6.18",
     ],
 )  # fmt: skip

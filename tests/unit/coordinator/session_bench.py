@@ -11,7 +11,7 @@ from holdfast.services.coordinator.sessions.journal import new_journal_record
 from holdfast.services.coordinator.sessions.recovery import RecoverySession
 from holdfast.services.coordinator.sessions.session import HostAccess
 from holdfast.services.fabric.leases.procedures import make_procedure_logic
-from holdfast.services.fabric.ledger.effects import QueryKernelActivity
+from holdfast.services.fabric.ledger.effects import ListKernelFunctions, QueryKernelActivity
 from holdfast.shared.config_access import AnnounceRestore, EmitEvent, Pause, RunOperations
 from holdfast.shared.effects import run_with_effects
 from holdfast.shared.pcie import Address, RegisterValue, Topology
@@ -173,6 +173,8 @@ class SessionBench:
             match effect:
                 case QueryKernelActivity():
                     return {}
+                case ListKernelFunctions():
+                    return tuple(function.address for function in self.bench.topology)
                 case AnnounceRestore():
                     return None
                 case RunOperations():

@@ -57,4 +57,10 @@ async def test_removed_functions_are_not_awaited(mode, drivers, removed):
     reading = await read_host(Session(bus, BusTarget("memory", "lab")))
     assert {address for address, record in reading.observation.devices.items() if record.present} == expected
     assert reading.assess().problems == ()
+
+    await devices.scan_bus(devices.by_address[PORT])
+    await asyncio.sleep(10)
+    reading = await read_host(Session(bus, BusTarget("memory", "lab")))
+    assert [reading.observation.devices[one].present for one in (CARD, SECOND)] == [True, True]
+    assert reading.assess().problems == ()
     loop.begin_shutdown()

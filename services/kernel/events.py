@@ -42,6 +42,8 @@ class KernelEventType(StrEnum):
     FIRMWARE_ERROR_STATUS = "firmware_status"  # GHES: the unmasked errors of a function
     FIRMWARE_ERROR_FORWARDED = "firmware_severity"  # GHES: they are uncorrectable; the recovery starts next
     DRIVER_GAVE_UP = "gave_up"  # when the kernel notified it of a failed recovery; the text is its name
+    CONTROLLER_FROZEN = "controller_frozen"  # by nvme's error_detected; the text is its name
+    CONTROLLER_RESTARTED = "controller_restarted"  # by nvme's slot_reset
     NO_CALLBACK = "no_callback"  # a recovery has found no driver that it could notify
     LINK_RESET = "link_reset"
     RECOVERED = "recovered"
@@ -120,6 +122,9 @@ _TYPE_BY_LOG_EVENT: Final[Mapping[type, KernelEventType]] = {
 }
 _REMOVAL_OUTCOMES: Final = frozenset({KernelOutcome.LINK_DOWN, KernelOutcome.CARD_NOT_PRESENT})
 # linux drivers/firmware/efi/cper.c
+_NVME_CALLBACK_PATTERN: Final = re.compile(
+    r"nvme (?P<controller>nvme\d+): (?:(?P<frozen>frozen state error detected)|restart after slot reset)"
+)
 _RECORD_FIELD_PATTERN: Final = re.compile(
     r"(event severity|Error \d+, type): (?P<severity>\w+)|device_id: (?P<function>[0-9a-f:.]+)"
 )
@@ -170,6 +175,9 @@ def parse_log_line(line: str) -> KernelEvent | None:
     text = line.partition(": ")[2]
     if match := _GAVE_UP_PATTERN.match(line):
         return KernelEvent(kind=KernelEventType.DRIVER_GAVE_UP, text=match["driver"])
+    if match := _NVME_CALLBACK_PATTERN.match(line):
+        kind = KernelEventType.CONTROLLER_FROZEN if match["frozen"] else KernelEventType.CONTROLLER_RESTARTED
+        return KernelEvent(kind=kind, text=match["controller"])
     match event := parse_line(line):
         case logged.FirmwareField():
             return _parse_record_field(event.text)

@@ -52,9 +52,8 @@ class RecoveryFollower:
     """The recoveries of one host's kernel, and their results. No method blocks or waits for another service."""
 
     def __init__(self, kernel: HostKernel) -> None:
-        self.on_change: Callable[[KernelRecovery], object] = lambda _: (
-            None
-        )  # at its start and end, and once it is settled
+        # Called at the start and the end of a recovery, and once it is settled.
+        self.on_change: Callable[[KernelRecovery], object] = lambda _: None
         self.channel_changes: deque[KernelRecovery] = deque()  # each start and end, until the actor has recorded it
         self._kernel = kernel
         self._changed: dict[int, KernelRecovery] = {}  # by sequence number, since the checkpoint was stored

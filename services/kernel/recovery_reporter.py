@@ -4,7 +4,7 @@ A recovery is known from the log before any of this begins, so nothing here can 
 a restart: an event has the same id then, and the coordinator decides about a second stage from the card's registers.
 
 JetStream remembers an id for only 10 minutes, and a service may not read events back. So each event is marked as sent
-before it is published, and the mark is withdrawn if NATS does not confirm it promptly. A successor that comes too late
+before it is published, and the mark is withdrawn while NATS is slow to confirm it. A successor that comes too late
 for JetStream trusts the mark.
 """
 
@@ -12,6 +12,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import Final
 
 from holdfast.shared.backoff import Backoff
@@ -179,14 +180,25 @@ class RecoveryReporter:
         )
 
     async def _withdraw_unconfirmed_marks(self) -> None:
+        withdrawn: dict[tuple[int, str], datetime] = {}
         while True:
-            marks = [await self._unconfirmed.get()]
+            marks = [] if withdrawn else [await self._unconfirmed.get()]
             await asyncio.sleep(_POLL_S)
             marks += (self._unconfirmed.get_nowait() for _ in range(self._unconfirmed.qsize()))
-            for sequence, event_type in marks if self._context.bus.statistics().events_pending else ():
-                if (recovery := self._recoveries.state.find(sequence)) is not None:
-                    others = {name: at for name, at in recovery.sent_at_by_event.items() if name != event_type}
-                    self._recoveries.record_progress(sequence, sent_at_by_event=others)
+            if self._context.bus.statistics().events_pending:
+                withdrawn |= {mark: at for mark in marks if (at := self._swap_mark(*mark, None)) is not None}
+            else:
+                for mark, sent_at in withdrawn.items():
+                    self._swap_mark(*mark, sent_at)
+                withdrawn = {}
+
+    def _swap_mark(self, sequence: int, event_type: str, sent_at: datetime | None) -> datetime | None:
+        """Store when an event was sent, or with None that it was not. Return the previous value."""
+        if (recovery := self._recoveries.state.find(sequence)) is None:
+            return None
+        marks = {name: at for name, at in {**recovery.sent_at_by_event, event_type: sent_at}.items() if at is not None}
+        self._recoveries.record_progress(sequence, sent_at_by_event=marks)
+        return recovery.sent_at_by_event.get(event_type)
 
     # --- Leases ---
 

@@ -59,6 +59,7 @@ class KernelRecovery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     may_have_ended: bool = False  # records were lost while it ran
     removed: frozenset[Address] = frozenset()  # by pciehp, while it ran
     added: frozenset[Address] = frozenset()  # while it ran
+    frozen_controllers: frozenset[str] = frozenset()  # nvme has stopped them, and has not logged their restart
     ended_at: datetime | None = None
     result: Verdict | None = None  # None while it runs, or if its result is not in the log
     duration_s: float | None = None  # None unless both its start and its result are in the log
@@ -95,6 +96,9 @@ class TrackerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
     recoveries: tuple[KernelRecovery, ...] = ()
     unlogged_cause_by_port: Mapping[Address, Cause] = {}  # for a result that has no start of its own
+    # Ports at which DPC overlaps another recovery, each with the functions that the first result has failed. The log
+    # does not show which result is whose, so both count as that of a reset, and the second does not undo the first.
+    failed_by_overlap: Mapping[Address, frozenset[Address]] = {}
     without_callback: frozenset[Address] = frozenset()  # functions, until the result of their recovery
     stopped_drivers: frozenset[str] = frozenset()  # until the next result
     firmware_status_by_function: Mapping[Address, int] = {}
@@ -136,6 +140,8 @@ def apply_logged_event(state: TrackerState, event: KernelEvent, subtree: Subtree
             return _on_reset(state, event, subtree)
         case KernelEventType.RECOVERED | KernelEventType.RECOVERY_FAILED:
             return _end_with_result(state, event, subtree)
+        case KernelEventType.CONTROLLER_FROZEN if sum(recovery.is_running for recovery in state.recoveries) > 1:
+            return state  # the line has no address
     recoveries = tuple(_note_event(recovery, event, subtree) for recovery in state.recoveries)
     return replace(_remember_for_later(state, event), recoveries=recoveries)
 
@@ -152,7 +158,8 @@ def _remember_for_later(state: TrackerState, event: KernelEvent) -> TrackerState
         case KernelEventType.NO_CALLBACK, Address() as function:
             return replace(state, without_callback=state.without_callback | {function})
         case KernelEventType.FUNCTION_FOUND, Address() as function:
-            return replace(state, without_callback=state.without_callback - {function})
+            overlaps = {port: failed - {function} for port, failed in state.failed_by_overlap.items()}
+            return replace(state, without_callback=state.without_callback - {function}, failed_by_overlap=overlaps)
         case KernelEventType.DRIVER_GAVE_UP, _:
             return replace(state, stopped_drivers=state.stopped_drivers | {event.text})
     return state
@@ -162,7 +169,9 @@ def apply_gap(state: TrackerState) -> TrackerState:
     """Return the state after records were lost."""
     return TrackerState(
         recoveries=tuple(
-            replace(recovery, may_have_ended=True, is_doubtful=False) if recovery.is_running else recovery
+            replace(recovery, may_have_ended=True, is_doubtful=False, frozen_controllers=frozenset())
+            if recovery.is_running
+            else recovery
             for recovery in state.recoveries
         )
     )
@@ -202,7 +211,8 @@ def _on_reset(state: TrackerState, event: KernelEvent, subtree: Subtree) -> Trac
     running = _list_candidates(state, event.address)
     if not running:
         cause, state = _take_unlogged_cause(state, event.address)
-        return _with_start(state, replace(_make_recovery(event, subtree, cause or Cause.AER_FATAL), was_reset=True), ())
+        cause = Cause.AER_FATAL if cause is None or event.address in state.failed_by_overlap else cause
+        return _with_start(state, replace(_make_recovery(event, subtree, cause), was_reset=True), ())
     for recovery in running:
         if recovery is running[0] or recovery.port == event.address:
             fatal = _cause_of(classify_firmware_error(None, was_reset=True))
@@ -255,8 +265,12 @@ def _start_or_join(state: TrackerState, new: KernelRecovery) -> TrackerState:
         if earlier.may_have_ended or earlier.is_doubtful or (is_same_thread and not earlier.is_concurrent):
             state = end_without_result(state, earlier, new.started_at)
     running, is_error_of_port = _list_running(state, new.port), new.source == new.port and new.cause is not Cause.DPC
-    if is_error_of_port and any(recovery.cause is Cause.DPC for recovery in running):
-        return state  # the error that has triggered DPC
+    is_contained = any(recovery.cause is Cause.DPC for recovery in running)
+    is_trigger = is_error_of_port and is_contained  # DPC logs that error itself, and the firmware may report it too
+    if running and is_contained != (new.cause is Cause.DPC) and (new.is_firmware_first or not is_trigger):
+        state = replace(state, failed_by_overlap={new.port: frozenset(), **state.failed_by_overlap})
+    if is_trigger:
+        return state
     # AER logs the errors of all functions first. It then recovers each one whose status is still set, which it does
     # not check for a fatal error of an endpoint.
     is_certain = new.cause is Cause.DPC or (new.cause is Cause.AER_FATAL and not is_error_of_port)
@@ -282,12 +296,19 @@ def _take_unlogged_cause(state: TrackerState, port: Address) -> tuple[Cause | No
 
 def _with_start(state: TrackerState, new: KernelRecovery, running: Collection[KernelRecovery]) -> TrackerState:
     """Store a new recovery. Its result may be taken for that of one that is `running`, which so shares its reset."""
+    state = state if running else _without_overlap(state, new.port)
     for earlier in running:
-        state = state.with_recovery(replace(earlier, is_concurrent=True, was_reset=earlier.was_reset or new.was_reset))
+        # Until its result, only its own reset shows the severity of a firmware-first error.
+        was_reset = earlier.was_reset or (new.was_reset and not earlier.is_firmware_first)
+        state = state.with_recovery(replace(earlier, is_concurrent=True, was_reset=was_reset))
     for lower in state.recoveries:
         if lower.is_running and not lower.may_have_ended and _may_cover(new, lower):
             state = state.with_recovery(replace(lower, is_doubtful=True))
     return state.with_recovery(replace(new, is_concurrent=bool(running)))
+
+
+def _without_overlap(state: TrackerState, port: Address) -> TrackerState:
+    return replace(state, failed_by_overlap={at: rest for at, rest in state.failed_by_overlap.items() if at != port})
 
 
 def _end_with_result(state: TrackerState, event: KernelEvent, subtree: Subtree) -> TrackerState:
@@ -303,12 +324,17 @@ def _end_with_result(state: TrackerState, event: KernelEvent, subtree: Subtree) 
         recovery = _make_recovery(event, subtree, cause)
     functions = sorted({*subtree.endpoints, *(recovery.functions if recovery.port == port else ())})
     ended = replace(recovery, functions=tuple(functions), ended_at=event.at, result=result, is_doubtful=False)
-    ended = _with_verdicts(ended, port, subtree, state)
+    overlaps = port in state.failed_by_overlap
+    ended = _with_verdicts(replace(ended, was_reset=ended.was_reset or overlaps), port, subtree, state)
     for lower in state.recoveries:
         if lower.is_running and lower.is_doubtful and _may_cover(ended, lower):
             state = end_without_result(_with_unlogged_cause(state, lower), lower, event.at)
-    state = replace(state, without_callback=state.without_callback.difference(functions), stopped_drivers=frozenset())
-    return _with_end(state, ended)
+    if overlaps and candidates and (len(candidates) > 1 or not ended.is_concurrent):  # another result follows
+        failed = frozenset(function for function, verdict in ended.verdicts.items() if verdict is Verdict.FAILED)
+        state = replace(state, failed_by_overlap={**state.failed_by_overlap, port: failed})
+    else:
+        state = replace(_without_overlap(state, port), without_callback=state.without_callback.difference(functions))
+    return _with_end(replace(state, stopped_drivers=frozenset()), ended)
 
 
 def _with_verdicts(ended: KernelRecovery, port: Address, subtree: Subtree, state: TrackerState) -> KernelRecovery:
@@ -320,13 +346,16 @@ def _with_verdicts(ended: KernelRecovery, port: Address, subtree: Subtree, state
         # Only a non-fatal error is rate-limited. If a gap has hidden the start instead, the drivers are unknown already.
         is_nonfatal=ended.cause is Cause.AER_NONFATAL or (ended.cause is None and lacks_callback),
         lacks_callback=lacks_callback,
-        stopped_drivers=state.stopped_drivers,
+        stopped_drivers=state.stopped_drivers | ({"nvme"} if ended.frozen_controllers else set()),
+        drivers=frozenset(filter(None, subtree.drivers.values())),
     )
     verdicts: dict[Address, Verdict] = {}
     doubts: dict[Address, str] = {}
     for function in ended.functions:
         if function in ended.removed or function not in subtree.endpoints:
             verdicts[function] = Verdict.REMOVED
+        elif function in state.failed_by_overlap.get(port, ()):
+            verdicts[function] = Verdict.FAILED
         elif function not in ended.added:
             has_callback = function not in state.without_callback
             verdict, doubt = decide_function_result(facts, subtree.drivers.get(function), has_callback=has_callback)
@@ -355,6 +384,10 @@ def _note_event(recovery: KernelRecovery, event: KernelEvent, subtree: Subtree) 
         return replace(recovery, may_need_repair=False) if event.address in recovery.functions else recovery
     if not recovery.is_running:
         return recovery
+    if event.kind is KernelEventType.CONTROLLER_FROZEN:
+        return replace(recovery, frozen_controllers=recovery.frozen_controllers | {event.text})
+    if event.kind is KernelEventType.CONTROLLER_RESTARTED:
+        return replace(recovery, frozen_controllers=recovery.frozen_controllers - {event.text})
     if event.removes_card:
         return replace(recovery, removed=recovery.removed.union(subtree.endpoints))
     has_begun = event.kind is KernelEventType.NO_CALLBACK and event.address in recovery.functions

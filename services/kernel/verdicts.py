@@ -5,7 +5,7 @@ The kernel logs one result for all functions below a port, and it can be wrong f
 - After a non-fatal error it gives up if any function has no error callbacks. It has reset nothing, and resumes no
   driver, so a function works unless its driver has stopped it in error_detected.
 - Linux 5.7 to 5.10 and RHEL 8.3 and 8.4 replace the votes with the result of the reset. They then report success even
-  if a function has no callbacks, and have called slot_reset for none of the others.
+  if a function has no callbacks, and have called slot_reset for no driver.
 """
 
 from typing import Final, NamedTuple
@@ -26,7 +26,8 @@ class RecoveryFacts(NamedTuple):
     was_reset: bool
     is_nonfatal: bool
     lacks_callback: bool  # any of its functions
-    stopped_drivers: frozenset[str]  # they have logged that they gave up
+    stopped_drivers: frozenset[str]  # they have logged that they gave up, or a stop without a restart
+    drivers: frozenset[str]  # of all its functions
 
 
 class FunctionResult(NamedTuple):
@@ -41,11 +42,12 @@ def decide_function_result(recovery: RecoveryFacts, driver: str | None, *, has_c
     if not has_callback:  # its driver was neither stopped nor resumed, so only a reset harms it
         return FunctionResult(Verdict.FAILED if recovery.was_reset else None)
     if recovery.result is Verdict.KEPT:
-        is_skipped = recovery.was_reset and recovery.lacks_callback
+        is_skipped = recovery.was_reset and (recovery.lacks_callback or driver in recovery.stopped_drivers)
         return FunctionResult(doubt=_NOT_RESTORED) if is_skipped else FunctionResult(Verdict.KEPT)
     if recovery.was_reset or not recovery.is_nonfatal or driver in _STOPPING_DRIVERS | recovery.stopped_drivers:
         return FunctionResult(Verdict.FAILED)
     if driver in _CONTINUING_DRIVERS:
         return FunctionResult()
     # If every function has callbacks, the recovery has failed because a driver gave up.
-    return FunctionResult(doubt=_NOT_RESUMED) if recovery.lacks_callback else FunctionResult(Verdict.FAILED)
+    is_cause = not recovery.lacks_callback and recovery.drivers - _CONTINUING_DRIVERS <= {driver}
+    return FunctionResult(Verdict.FAILED) if is_cause else FunctionResult(doubt=_NOT_RESUMED)

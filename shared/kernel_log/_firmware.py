@@ -50,8 +50,11 @@ class FirmwareRecords(msgspec.Struct, frozen=True, omit_defaults=True):
         return FirmwareRecords((*self._list_recent(at_s), _Section(function, severity, at_s)))
 
     def take_severity(self, function: Address, at_s: float) -> tuple["FirmwareRecords", str | None]:
-        """Return the state without the oldest error of a function, and its severity; None if it was not logged."""
+        """Return the state without the oldest error of a function, and its severity; None if that is not known."""
         sections = self._list_recent(at_s)
+        # Any of them may never be handled. If their severities differ, only the resets tell the errors apart.
+        if len({section.severity for section in sections if section.function == function}) > 1:
+            sections = [section for section in sections if section.function != function]
         own = next((section for section in sections if section.function == function), None)
         return FirmwareRecords(tuple(other for other in sections if other is not own)), own.severity if own else None
 

@@ -89,8 +89,8 @@ _WRONG_NAME_NOTE: Final = (
 )
 _CHECK_LABELS: Final = {"bus": "NATS"}  # for the table only: scripts match the names in the JSON output
 _UNREPORTED_NOTE: Final = (
-    "DPC has triggered, but the kernel has logged no containment, so nothing recovers the port: the firmware has "
-    "probably kept DPC and sent no EDR notification. Reboot to get the card back. Then enable EDR in the firmware "
+    "DPC has triggered, but Holdfast has seen no containment in the kernel log. If dmesg has none either, the firmware "
+    "has probably kept DPC and sent no EDR notification. Reboot to get the card back. Then enable EDR in the firmware "
     "setup and use a kernel with CONFIG_PCIE_EDR, or boot with pcie_ports=dpc-native"
 )
 _CONTAINED_CHECK: Final = "contained"
@@ -360,8 +360,9 @@ async def _check_unreported_containments(
     """Report the ports that stay contained although the kernel log, read to its end, has no containment of them."""
     if drivers is None or not drivers.source or drivers.source_error:
         return []
-    checks = []
-    for entry in ports:
+    # A recovery from before the start of the kernel service has no events, but has left its result.
+    checks, with_result = [], {*drivers.failed, *(entry.function for entry in drivers.unknown)}
+    for entry in (entry for entry in ports if with_result.isdisjoint(record.function for record in entry.devices)):
         port = entry.port.function.address
         if any(item.check == _CONTAINED_CHECK for item in entry.problems) and not await _is_logged(session, port):
             checks.append(CheckResult(f"containment of {port}", CheckStatus.BAD, _UNREPORTED_NOTE, ExitCode.FAILED))

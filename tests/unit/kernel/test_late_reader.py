@@ -349,3 +349,18 @@ async def test_damaged_list_of_failures_is_replaced(rig):
     await rig.process.stop(10)
     await rig.start_kernel_service()
     assert await rig.read_health() == "healthy"
+
+
+async def test_event_that_nats_has_confirmed_late_is_not_published_again(rig):
+    rig.server.stop()
+    rig.log(CONTAINED)
+    await asyncio.sleep(0.5)
+    rig.server.start()
+    await asyncio.sleep(10)
+    rig.process.send_signal(signal.SIGKILL)
+    rig.log(RECOVERED)
+    await asyncio.sleep(601)
+    rig.server._dedup_ids.clear()
+    await rig.start_kernel_service()
+    await asyncio.sleep(10)
+    assert count_stored(rig) == [1, 1, 1]

@@ -77,3 +77,12 @@ async def test_record_with_an_empty_status_is_a_finding(switch_rig, kind):
     await asyncio.sleep(60)
     assert list(await _read_recent_findings(switch_rig.session)) == [("firmware_false_alarm", str(DRIVE_PORT))]
     assert await switch_rig.read_health() == "healthy"
+
+
+async def test_containment_from_before_the_start_is_not_blamed_on_the_firmware(stopped_rig):
+    stopped_rig.log(CONTAINED, FAILED)
+    await asyncio.sleep(5)
+    await stopped_rig.start()
+    stopped_rig.host.inject(Inject(what=Injection.DPC, target=PORT))
+    await asyncio.sleep(30)
+    assert await check_containments(stopped_rig) == []

@@ -67,6 +67,14 @@ FIRMWARE_FIRST = {
         record(BAY, "recoverable") + record(BAY, "fatal") + forwarded(BAY) + recovered(BAY) + forwarded(BAY) + BAY_RECOVERS,
         [NONFATAL, FATAL],
     ),
+    "a fatal record that is never handled": (
+        record(BAY, "fatal") + record(BAY, "recoverable") + forwarded(BAY) + recovered(BAY), [NONFATAL],
+    ),
+    "the fatal of two records first": (
+        record(BAY, "fatal") + record(BAY, "recoverable") + forwarded(BAY) + BAY_RECOVERS + forwarded(BAY) + recovered(BAY),
+        [FATAL, NONFATAL],
+    ),
+    "EDR, then a reset for the record of its drive": (CONTAINED + forwarded(DRIVE) + recovered(BAY) + BAY_RECOVERS, ["dpc", FATAL]),
     "EDR": (CONTAINED + recovered(BAY), ["dpc"]),
     "EDR, and a record of its error": (CONTAINED + record(BAY, "fatal") + forwarded(BAY) + recovered(BAY), ["dpc"]),
 }  # fmt: skip
@@ -238,3 +246,65 @@ async def test_success_after_a_reset_behind_a_driver_is_a_failure(switch_rig, pl
 )
 async def test_explain_agrees(lines, expected):
     assert re.search(expected, diagnose_text("\n".join(lines)).summary)
+
+
+FROZEN, RESTARTED = (
+    ["nvme nvme0: frozen state error detected, reset controller"],
+    ["nvme nvme0: restart after slot reset"],
+)
+UNNOTIFIED = no_callback(DRIVE, "nvme")
+
+
+@pytest.mark.parametrize(
+    "starts",
+    [
+        CONTAINED + forwarded(DRIVE),
+        CONTAINED + forwarded(BAY),
+        forwarded(DRIVE) + CONTAINED,
+        CONTAINED + error(DRIVE, "Non-Fatal"),
+    ],
+    ids=["EDR first", "a record of the port", "GHES first", "native"],
+)
+@pytest.mark.parametrize(
+    ("results", "failures"),
+    [
+        (recovered(BAY) + failed(BAY), [DRIVE]),
+        (failed(BAY) + recovered(BAY), [DRIVE]),
+        (UNNOTIFIED * 2 + recovered(BAY) * 2, [DRIVE]),
+        (FROZEN + recovered(BAY) + RESTARTED + recovered(BAY), []),
+        (failed(BAY) + recovered(BAY) + error(BAY) + BAY_RECOVERS, []),
+    ],
+    ids=["failure last", "failure first", "no callbacks", "both succeed", "a later recovery"],
+)
+async def test_dpc_beside_another_recovery_has_the_worse_result(switch_rig, play, starts, results, failures):
+    await play(starts + results)
+    assert await read_failed_and_unknown(switch_rig) == (failures, [])
+
+
+@pytest.mark.parametrize(
+    ("lines", "unknown"),
+    [
+        (forwarded(DRIVE) + FROZEN + BAY_RECOVERS, [DRIVE]),
+        (CONTAINED + FROZEN + recovered(BAY), [DRIVE]),
+        (CONTAINED + FROZEN + RESTARTED + recovered(BAY), []),
+        (
+            [*CONTAINED, *FROZEN, *RESTARTED, *error(GPU_PORT), FROZEN[0].replace("0", "1"), *recovered(BAY), *recovered(GPU_PORT)],
+            [],
+        ),
+    ],
+    ids=["GHES", "EDR", "restarted", "the drive of another recovery"],
+)  # fmt: skip
+async def test_success_without_the_restart_of_a_drive_is_not_trusted(switch_rig, play, lines, unknown):
+    await play(lines)
+    assert await read_failed_and_unknown(switch_rig) == ([], unknown)
+
+
+async def test_driver_beside_one_that_has_given_up_is_not_blamed(switch_rig):
+    for function, driver in ((DRIVE, "mpi3mr"), (GPU, "mlx5_core")):
+        switch_rig.bind(function, driver)
+        switch_rig.messages.send_uevent("bind", function)
+    await asyncio.sleep(5)
+    for line in forwarded(ROOT) + failed(ROOT):
+        switch_rig.messages.printk(line)
+    await asyncio.sleep(10)
+    assert await read_failed_and_unknown(switch_rig) == ([GPU], [DRIVE])

@@ -68,6 +68,19 @@ def build(directory: Path) -> Path:
     return Path(shutil.move(built, directory / "holdfast.deb"))
 
 
+def provide_bytecode(guest: Guest, package: Path) -> None:
+    """Compile the libraries of a package from `build` outside the guest, which saves its installation minutes.
+
+    The guest must be prepared. If its Python is another version, the installation compiles them as usual.
+    """
+    root, archive = package.with_name("root"), package.with_name("bytecode.tar")
+    if not archive.exists():
+        compile_all = [sys.executable, "-m", "compileall", "-q", "-s", root, "-p", "/", root / "usr/lib/holdfast/lib"]
+        subprocess.run(compile_all, check=True)
+        subprocess.run(["sh", "-c", 'find usr -name "*.pyc" | tar -cf "$0" -T -', archive], cwd=root, check=True)
+    guest.run(f"umask 022; tar -xf {archive} -C /")
+
+
 def install(guest: Guest, package: Path) -> None:
     """Install or upgrade the package. Triggers are skipped, because indexing the manual pages takes minutes."""
     code, output = guest.start(f"dpkg --no-triggers --force-unsafe-io -i {package}").wait(_INSTALL_S)

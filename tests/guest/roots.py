@@ -10,7 +10,7 @@ from typing import Final
 from .packages import CACHE, UnavailableError, find_mirror, locked
 
 # What a server has, and what the tests use.
-_PACKAGES: Final = ("python3", "init-system-helpers", "pciutils", "procps", "iproute2", "qemu-guest-agent")
+_PACKAGES: Final = ("python3", "init-system-helpers", "pciutils", "procps", "iproute2", "e2fsprogs", "qemu-guest-agent")
 # The suites and the further packages of each system. Debian 11 has no Python 3.11, so only its systemd is used.
 _SYSTEMS: Final = {
     "debian-12": (("bookworm",), ("systemd",)),

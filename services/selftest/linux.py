@@ -58,7 +58,8 @@ class LinuxHost:
         self._session = session
         self._timeout_s = timeout_s
         self._files = PciSysfs()
-        self._hardware = LinuxHardware(Mode.OBSERVE, lambda: False)
+        overrides = local_settings(os.environ, HOLDFAST_MODE=Mode.PROTECT).overrides  # as in the test's own services
+        self._hardware = LinuxHardware(Mode.OBSERVE, lambda: False, overrides=overrides)
         self._record = recorded.ProgressFile(local_settings(os.environ).ledger.parent)
         self._progress: recorded.Progress | None = None
         self._is_firmware_first = False
@@ -109,9 +110,11 @@ class LinuxHost:
             no_injector = f"{AER_INJECT_MODULE} is built into this kernel, and would hide real errors until a reboot"
         else:
             no_injector = recorded.run_modprobe("--dry-run") and f"this kernel has no module {AER_INJECT_MODULE}"
+        running = None if self._session is None else await self._session.host_topology(support=True)
+        support = running.support if running is not None and running.mode is Mode.PROTECT else None  # has its overrides
         return Conditions(
-            support=await self._hardware.kernel.get_mode_support(state.topology),
-            running_mode=None if self._session is None else (await self._session.host_topology()).mode,
+            support=support or await self._hardware.kernel.get_mode_support(state.topology),
+            running_mode=None if running is None else running.mode,
             injector_obstacle=no_injector,
             kernel_parameter=(await self._hardware.read_host_info()).blocking_parameter,
             kernel_has_edr=machine.has_edr(),

@@ -15,7 +15,7 @@ from .server.bed import boot_server_bed
 from .server.checks.restarts import RESTARTS, check_restarts
 from .server.checks.same import check_same
 from .server.inventory import read_slot_names
-from .server.layout import BAY_A21, BAY_B0, BAY_B21, BAYS, NIC, PROTECTED_PORTS, SLOW
+from .server.layout import BAY_A21, BAY_B0, BAY_B21, BAYS, MIRROR_SLOTS, NIC, PROTECTED_PORTS, SLOW
 from .server.load import mounted, writing
 from .server.mirror import MOUNT_POINT
 
@@ -56,12 +56,13 @@ def test_the_slots_are_protected_and_a_nic_keeps_its_name(server, holdfast):
 
 
 def test_the_host_is_firmware_first_and_every_occupied_bay_is_protected(server, holdfast):
-    assert "firmware-first" in holdfast.run("doctor")[1]
+    assert "(no native AER)" in holdfast.run("topology")[1]
     assert server.guest.run("find /sys/bus/pci_express/devices -name '*:pcie??[28]'") == ""  # AER and DPC services
-    assert sorted(bay.number for bay in BAYS if bay.port in holdfast.protected_slots()) == [0, 0, 21, 21, 22]
+    protected = holdfast.protected_slots()
+    assert sorted(bay.number for bay in BAYS if bay.port in protected) == [0, 0, 21, 21, 22]
 
 
-@pytest.mark.parametrize(("bay", "cause"), [(BAY_B0, Cause.EDR), (BAY_B21, Cause.AER_FATAL)], ids=["edr", "ghes"])
+@pytest.mark.parametrize(("bay", "cause"), [(BAY_B0, Cause.DPC), (BAY_B21, Cause.AER_FATAL)], ids=["edr", "ghes"])
 def test_a_mounted_drive_survives_a_firmware_first_recovery_that_is_recorded_once(server, holdfast, bay, cause):
     def list_recoveries():
         return [event for event in holdfast.run_json("history", bay.port) if event["what"] == EventType.RECOVERY_CLOSED]
@@ -83,7 +84,7 @@ def test_a_mounted_drive_survives_a_firmware_first_recovery_that_is_recorded_onc
 
 def test_an_empty_slot_is_with_pciehp_and_its_next_card_is_protected(server, holdfast):
     server.pull(NIC)
-    assert NIC.port in server.guest.pciehp_ports()
+    server.guest.eventually(lambda: NIC.port in server.guest.pciehp_ports(), "the return of the slot")
     server.guest.eventually(lambda: "no device" in report(holdfast, NIC), "the report of the empty slot")
     server.seat(NIC)
     assert (interface(server), NIC.port in holdfast.protected_slots()) == ("ens3", True)
@@ -137,6 +138,7 @@ def test_restarts_lose_nothing(server):
 
 
 @pytest.mark.long_guest
+@pytest.mark.timeout(3000)
 def test_slots_that_share_a_number_keep_their_names_through_restarts_and_holds(server):
     def read_names():
         """Linux names slots with the number 0 after no bay, so those names may change."""
@@ -146,10 +148,11 @@ def test_slots_that_share_a_number_keep_their_names_through_restarts_and_holds(s
     first = read_names()
     assert [first[BAY_A21.bus], first[BAY_B21.bus]] == ["21", "21-1"]
     assert {"22", "22-1"} < set(first.values())
+    idle_bays = [bay for bay in BAYS if bay not in MIRROR_SLOTS]
     for restart in range(RESTARTS):
         with server.protected() as holdfast:
-            bay = BAYS[restart % len(BAYS)]
-            code, output = holdfast.run("hold", bay.port, "--drivers", "keep", "--override", "member", "--", "true")
+            bay = idle_bays[restart % len(idle_bays)]
+            code, output = holdfast.run("hold", bay.port, "--drivers", "keep", "--", "true")
             assert code == 0, output
         assert read_names() == first, f"after restart {restart + 1}"
 

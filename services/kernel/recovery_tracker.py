@@ -97,7 +97,7 @@ class TrackerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     recoveries: tuple[KernelRecovery, ...] = ()
     unlogged_cause_by_port: Mapping[Address, Cause] = {}  # for a result that has no start of its own
     # Ports at which DPC overlaps another recovery, each with the functions that the first result has failed. The log
-    # does not show which result is whose, so both count as that of a reset, and the second does not undo the first.
+    # does not show which result is whose, so both count as that of a reset, and only a later containment undoes a failure.
     failed_by_overlap: Mapping[Address, frozenset[Address]] = {}
     without_callback: frozenset[Address] = frozenset()  # functions, until the result of their recovery
     stopped_drivers: frozenset[str] = frozenset()  # until the next result
@@ -265,12 +265,9 @@ def _start_or_join(state: TrackerState, new: KernelRecovery) -> TrackerState:
         if earlier.may_have_ended or earlier.is_doubtful or (is_same_thread and not earlier.is_concurrent):
             state = end_without_result(state, earlier, new.started_at)
     running, is_error_of_port = _list_running(state, new.port), new.source == new.port and new.cause is not Cause.DPC
-    is_contained = any(recovery.cause is Cause.DPC for recovery in running)
-    is_trigger = is_error_of_port and is_contained  # DPC logs that error itself, and the firmware may report it too
-    if running and is_contained != (new.cause is Cause.DPC) and (new.is_firmware_first or not is_trigger):
-        state = replace(state, failed_by_overlap={new.port: frozenset(), **state.failed_by_overlap})
-    if is_trigger:
-        return state
+    state = _note_overlap(state, new, running)
+    if is_error_of_port and any(recovery.cause is Cause.DPC for recovery in running):
+        return state  # the error that has triggered DPC
     # AER logs the errors of all functions first. It then recovers each one whose status is still set, which it does
     # not check for a fatal error of an endpoint.
     is_certain = new.cause is Cause.DPC or (new.cause is Cause.AER_FATAL and not is_error_of_port)
@@ -305,6 +302,15 @@ def _with_start(state: TrackerState, new: KernelRecovery, running: Collection[Ke
         if lower.is_running and not lower.may_have_ended and _may_cover(new, lower):
             state = state.with_recovery(replace(lower, is_doubtful=True))
     return state.with_recovery(replace(new, is_concurrent=bool(running)))
+
+
+def _note_overlap(state: TrackerState, new: KernelRecovery, running: Collection[KernelRecovery]) -> TrackerState:
+    """Record that a port has both a containment and another error. DPC logs an error of the port without a second recovery."""
+    if any(recovery.cause is Cause.DPC for recovery in running):
+        overlaps = new.cause is not Cause.DPC and (new.is_firmware_first or new.source != new.port)
+    else:
+        overlaps = new.cause is Cause.DPC and bool(running)
+    return replace(state, failed_by_overlap={new.port: frozenset(), **state.failed_by_overlap}) if overlaps else state
 
 
 def _without_overlap(state: TrackerState, port: Address) -> TrackerState:
@@ -354,7 +360,7 @@ def _with_verdicts(ended: KernelRecovery, port: Address, subtree: Subtree, state
     for function in ended.functions:
         if function in ended.removed or function not in subtree.endpoints:
             verdicts[function] = Verdict.REMOVED
-        elif function in state.failed_by_overlap.get(port, ()):
+        elif function in state.failed_by_overlap.get(port, ()) and ended.cause is not Cause.DPC:
             verdicts[function] = Verdict.FAILED
         elif function not in ended.added:
             has_callback = function not in state.without_callback

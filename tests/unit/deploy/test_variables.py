@@ -26,6 +26,7 @@ def test_compose_variables_in_the_shell_do_not_stop_a_service(file: Path) -> Non
     valid_values |= {"HOLDFAST_HARDWARE": "linux", "HOLDFAST_MODE": "own", "HOLDFAST_OWN": "0000:00:01.0"}
     valid_values |= {"HOLDFAST_PAGE": "off", "HOLDFAST_SECOND_STAGE": "off", "HOLDFAST_LOG_FORMAT": "console"}
     valid_values |= {"HOLDFAST_INJECT": "0000:00:01.0", "HOLDFAST_METRICS": "off", "HOLDFAST_METRICS_SOURCES": ""}
+    valid_values |= {"HOLDFAST_OVERRIDE": "0000:00:01.0=ats"}
     variables = set(VARIABLE.findall(file.read_text()))
     assert "HOLDFAST_NATS_URL" in variables or "HOLDFAST_KEYS" in variables
     path_like = dict.fromkeys(variables - {"HOLDFAST_NATS_URL", "HOLDFAST_HOSTS", *valid_values}, "4222")

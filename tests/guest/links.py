@@ -14,7 +14,10 @@ _ROM_BYTES: Final = 1 << 20  # the smallest window of a port; Linux puts the car
 _FIRST_ROM_DEVICE: Final = 0x14
 
 # Described at the top of modules/link_ports.c.
-Action = Literal["pull", "yank", "seat", "swap", "button", "drop", "dpc", "edr", "ghes", "unblock", "restore"]
+Action = Literal[
+    "pull", "yank", "seat", "swap", "button", "drop", "mute 1", "mute 2", "mute 3", "stuck 1", "stuck 2", "stuck 3",
+    "dpc", "edr", "ghes", "unblock", "restore",
+]  # fmt: skip
 
 
 def load_modules(guest: Guest, kernel: Kernel, *modules: str) -> None:

@@ -229,7 +229,7 @@ async def start_hold(
         lease_id, port, Priority.HOLD, Cause.HOLD, Scope.LINK_RESET, holder=requested_by
     )
     driver_override = () if request.drivers is None else (UseKind.DRIVER_BOUND,)
-    started = RecoveryStarted(functions=(), scope=Scope.LINK_RESET, holder=requested_by)
+    started = RecoveryStarted(functions=(), scope=Scope.LINK_RESET, holder=requested_by, command=request.command)
     command = msgspec.structs.replace(
         command,
         overrides=(*driver_override, *request.overrides, *(_announce_unbind(sessions) if unbinds_drivers else ())),
@@ -261,7 +261,7 @@ async def release_hold(
             f"wrong key for hold {lease.id}: use `holdfast lease break {lease.id}` to stop the hold and its command"
         )
         return make_refusal(Reason.FENCED, message, lease.ref)
-    session.release()
+    session.release(request.exit_code)
     return Accepted(lease=session.id, joined=True)
 
 

@@ -47,6 +47,7 @@ class HoldOptions(msgspec.Struct, frozen=True, kw_only=True):
     drivers: HoldDriverPolicy | None = None
     overrides: tuple[str, ...] = ()
     holder: str | None = None  # None: the user's name and the process id
+    command: str | msgspec.UnsetType = msgspec.UNSET  # see `Hold`
 
     @property
     def affects_lease(self) -> bool:
@@ -63,6 +64,7 @@ class HoldOptions(msgspec.Struct, frozen=True, kw_only=True):
             quiet_errors=self.disable_error_reporting,
             drivers=self.drivers,
             overrides=self.overrides,
+            command=self.command,
         )
 
 

@@ -146,11 +146,24 @@ class HoldClient(HoldHeartbeats):
 
     async def _acquire_lease(self, request: Hold, deadline: float) -> None:
         description = f"hold {request.port}"
-        lease = (
-            await self._session.call(
-                "hold", request, Accepted, what=description, wait_s=seconds_until(deadline), takes=True, repeats=True
-            )
-        ).lease
+        try:
+            lease = (
+                await self._session.call(
+                    "hold",
+                    request,
+                    Accepted,
+                    what=description,
+                    wait_s=seconds_until(deadline),
+                    takes=True,
+                    repeats=True,
+                )
+            ).lease
+        except Failure as failure:
+            if failure.code is not ExitCode.USAGE or request.command is msgspec.UNSET:
+                raise
+            # A coordinator of release 0.1.1 refuses a field that it does not know.
+            await self._acquire_lease(msgspec.structs.replace(request, command=msgspec.UNSET), deadline)
+            return
         self.leases[lease] = request.port
         await self.join(request.port, lease, wait_s=seconds_until(deadline))
 
@@ -196,14 +209,20 @@ class HoldClient(HoldHeartbeats):
                     "`holdfast doctor`",
                 )
 
-    async def release(self) -> tuple[Outcome, ...]:
-        """Release the leases, and wait for the outcome of each. The leases of an outer hold stay open."""
+    async def release(self, exit_code: int | None = None) -> tuple[Outcome, ...]:
+        """Release the leases, and wait for the outcome of each. The leases of an outer hold stay open.
+
+        `exit_code`: that of the tool, for the audit log.
+        """
         if self._is_nested:
             return ()
         leases, self.leases = self.leases, {}
         if self.sockets is not None:
             self.sockets.signal_hold_ended()
-        await asyncio.gather(*map(self._release, leases))
+        code = msgspec.UNSET if exit_code is None else exit_code
+        await asyncio.gather(
+            *(self._release(ReleaseHold(lease=lease, key=self.key, exit_code=code)) for lease in leases)
+        )
         outcomes = tuple(
             [await wait_for_outcome(self._session, port, lease, self._watcher) for lease, port in leases.items()]
         )
@@ -221,29 +240,29 @@ class HoldClient(HoldHeartbeats):
                 raise Failure(self.exit_code, message)
             self._session.on_warning(message)
 
-    async def _release(self, lease: str) -> None:
+    async def _release(self, request: ReleaseHold) -> None:
         """Notify the coordinator, or else the fabric, that the tool has exited. Raises Failure if neither responds."""
         deadline = asyncio.get_running_loop().time() + self._session.timeout_s
         if self._requested_timeout_s is not msgspec.UNSET:
             self._requested_timeout_s = 0.0  # without a coordinator, the lease then expires as soon as any other
-        while not await self._try_release(lease):
+        while not await self._try_release(request):
             if not seconds_until(deadline):
                 message = (
-                    f"cannot release {lease}: the services did not respond for {self._session.timeout_s:g} s, so the "
+                    f"cannot release {request.lease}: the services did not respond for {self._session.timeout_s:g} s, so the "
                     "outcome is unknown; the fabric ends the lease by itself. See `holdfast doctor`"
                 )
                 raise Failure(ExitCode.UNREACHABLE, message)
             await asyncio.sleep(_RELEASE_RETRY_S)
 
-    async def _try_release(self, lease: str) -> bool:
+    async def _try_release(self, request: ReleaseHold) -> bool:
         """Return whether a service has responded. The lease's record, not the reply, says how it ended."""
         try:
-            await self._session.call(
-                "release", ReleaseHold(lease=lease, key=self.key), Accepted, what=f"release {lease}"
-            )
+            await self._session.call("release", request, Accepted, what=f"release {request.lease}")
         except Failure as failure:
+            if failure.code is ExitCode.USAGE and request.exit_code is not msgspec.UNSET:  # as in `_acquire_lease`
+                return await self._try_release(msgspec.structs.replace(request, exit_code=msgspec.UNSET))
             if failure.code is ExitCode.UNREACHABLE:
-                return await self._shorten_timeout(lease)
+                return await self._shorten_timeout(request.lease)
             if failure.code is not ExitCode.HELD:  # HELD: it has already ended
                 self._session.on_warning(str(failure))
         except BusError:

@@ -80,7 +80,7 @@ class Milestone(msgspec.Struct, frozen=True):
 
 
 class LeaseSummary(msgspec.Struct, frozen=True):
-    """The summary of one lease. `outcome` and `succeeded` describe the card's final state, once that is known."""
+    """The summary of one lease. `outcome` and `succeeded` describe the card's final state and a failed command."""
 
     lease: str
     port: Address
@@ -219,6 +219,8 @@ def summarize_lease(lease: str, lease_events: list[Event], related_events: list[
         if rule.text and event.at <= last and not never_down and not _changes_nothing(event):
             milestones.setdefault(rule.text, Milestone(rule.text, round((event.at - first).total_seconds(), 3)))
     outcome, succeeded = _describe_outcome(lease_events)
+    if outcome is not None and (exit_code := find_exit_code(lease_events)):  # "Device kept" would read as a success
+        outcome, succeeded = f"Command failed with exit code {exit_code}; {outcome[0].lower()}{outcome[1:]}", False
     return LeaseSummary(
         lease=lease,
         port=lease_events[0].port,
@@ -237,6 +239,12 @@ def summarize_lease(lease: str, lease_events: list[Event], related_events: list[
         link_down=link_down,
         event_count=len(related_events),
     )
+
+
+def find_exit_code(lease_events: Sequence[Event]) -> int | None:
+    """Return the exit code of a hold's command; None if it was not recorded."""
+    codes = (progress.exit_code for event in lease_events if (progress := event.read(events.RecoveryProgress)))
+    return next((code for code in codes if isinstance(code, int)), None)
 
 
 def _find_cause(lease_events: Sequence[Event]) -> str:

@@ -15,7 +15,7 @@ from holdfast.shared.protocol.requests import Cause, SlotState
 
 from .event_table import build_error_row, build_lease_row, is_error
 from .lease_log import ACTIVITY_BY_START_EVENT, LeaseFootprint, add_related_events, is_lease_finished
-from .lease_summaries import LeaseSummary, is_unused_kernel_lease, summarize_lease
+from .lease_summaries import LeaseSummary, find_exit_code, is_unused_kernel_lease, summarize_lease
 from .outage import OUTAGE_EVENT_TYPES, find_final_verdicts
 from .text import describe_cause, format_event
 
@@ -142,6 +142,8 @@ def _build_operation_row(lease: str, own: list[Event], related: list[Event]) -> 
     if is_slot_operation and change is not None:
         what, _, requester = change.why.partition(_REQUESTER_SEPARATOR)
         requester = requester or (_UNKNOWN_REQUESTER if what.endswith("by request") else "")
+    elif command := _find_command(own):
+        what = f"{what} for {command}"
     elif error.error:
         what = f"{what} ({error.error.removeprefix('DPC triggered: ')})".removesuffix(" (DPC triggered)")
     return HistoryRow(
@@ -154,6 +156,11 @@ def _build_operation_row(lease: str, own: list[Event], related: list[Event]) -> 
         actor=requester or _find_actor(own),
         lease=lease,
     )
+
+
+def _find_command(own: Sequence[Event]) -> str:
+    starts = filter(None, (event.read(events.RecoveryStarted) for event in own))
+    return next((start.command for start in starts if start.command), "")
 
 
 def _find_actor(own: Sequence[Event]) -> str:
@@ -188,6 +195,10 @@ def _describe_outcome(summary: LeaseSummary, own: Sequence[Event]) -> str:
         outcome += f" after {summary.duration_s:.1f} s" if summary.is_closed else ""
     if any(closed.degraded for event in own if (closed := event.read(events.RecoveryClosed))):
         outcome += ", with a degraded link"
+    if (exit_code := find_exit_code(own)) is None:
+        outcome += "; exit code unknown" if _find_command(own) else ""
+    elif not exit_code or summary.outcome is None:  # otherwise the summary begins with it
+        outcome += f"; exit code {exit_code}"
     broken = next((data for event in own if (data := event.read(events.RecoveryBroken))), None)
     return outcome if broken is None else f"{outcome}; broken by {broken.by}"
 

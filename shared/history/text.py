@@ -211,6 +211,8 @@ def _format_vote(data: events.RecoveryVote, _: Event) -> str:
 def _format_progress(data: events.RecoveryProgress, _: Event) -> str:
     if data.skipped:
         return f"{_underscores_to_spaces(data.step)} step skipped: {data.skipped}"
+    if isinstance(data.exit_code, int):
+        return f"the command has ended with exit code {data.exit_code}"
     if data.taken_over:
         text = f"taken over by a new coordinator in step {data.step}"
     elif data.waiting:
@@ -384,7 +386,9 @@ EVENT_FORMATS: Final[dict[type[EventData], EventFormat]] = {
     events.LeaseFirmwareAnswered: EventFormat(_format_firmware_response, timeline_lane="firmware notified"),
     events.QuarantineEntered: EventFormat("quarantined", timeline_lane="quarantined"),
     events.QuarantineReleased: EventFormat("released from quarantine by {by}", timeline_lane="quarantine released"),
-    events.RecoveryStarted: EventFormat("{activity} started"),
+    events.RecoveryStarted: EventFormat(
+        lambda data, event: f"{_activity_name(event)} started{f' for {data.command}' if data.command else ''}"
+    ),
     events.RecoveryJoined: EventFormat(
         lambda data, _: f"request for {describe_cause(data.second_cause)} merged into the running recovery",
         timeline_lane="merged",

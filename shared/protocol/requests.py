@@ -10,6 +10,7 @@ from holdfast.shared.pcie import Address, IdentityField
 from ._base import Message, Refused
 
 _SHA256_PATTERN: Final = "^[0-9a-f]{64}$"  # see `fabric.hash_client_key`
+MAX_COMMAND_CHARS: Final = 200  # of the command of a hold, as it is recorded
 
 # --- Coordinator ---
 
@@ -103,8 +104,8 @@ class Hold(Message, frozen=True):
 
     `client` is the digest of the client's key. `accept` lists the identity fields that may change. `quiet_errors` also
     disables SERR# and fatal and non-fatal error reporting on the port. `drivers`: None leaves them bound, and is
-    refused if a kernel driver is bound. `overrides`: uses to override, as in `fabric.Open`. A repeated request gets the
-    same lease.
+    refused if a kernel driver is bound. `overrides`: uses to override, as in `fabric.Open`. `command` describes the tool
+    for the audit log, and must contain no secret. A repeated request gets the same lease.
     """
 
     port: Address
@@ -114,13 +115,15 @@ class Hold(Message, frozen=True):
     quiet_errors: bool = False
     drivers: HoldDriverPolicy | None = None
     overrides: tuple[str, ...] = msgspec.field(default=(), name="despite")
+    command: Annotated[str, msgspec.Meta(max_length=MAX_COMMAND_CHARS)] | msgspec.UnsetType = msgspec.UNSET
 
 
 class ReleaseHold(Message, frozen=True):
-    """Release a hold: verify and unmask. `key` authenticates the client, whose tool has exited."""
+    """Release a hold: verify and unmask. `key` authenticates the client, whose tool has exited with `exit_code`."""
 
     lease: str
     key: str
+    exit_code: int | msgspec.UnsetType = msgspec.UNSET
 
 
 class BreakLease(Message, frozen=True):

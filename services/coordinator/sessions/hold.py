@@ -11,6 +11,8 @@ import math
 from collections.abc import Collection
 from typing import Final
 
+import msgspec
+
 from holdfast.services.coordinator.decisions.plan import ChosenReset, choose_reset
 from holdfast.shared.pcie import Address, timing
 from holdfast.shared.protocol.events import EventType, RecoveryProgress
@@ -54,8 +56,10 @@ class HoldSession(LeaseSession):
         """Start the client's timeout anew: it cannot send a heartbeat before it knows the lease's id."""
         self._granted_at = asyncio.get_running_loop().time()
 
-    def release(self) -> None:
-        """End the hold, because the client's tool has exited."""
+    def release(self, exit_code: int | msgspec.UnsetType = msgspec.UNSET) -> None:
+        """End the hold, because the client's tool has exited. Publish its exit code, unless this is a repetition."""
+        if exit_code is not msgspec.UNSET and not self._released.is_set():
+            self.publish_event(RecoveryProgress(step=HELD_STEP, exit_code=exit_code))
         self._released.set()
 
     def notify_broken(self) -> None:

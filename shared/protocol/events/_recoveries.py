@@ -14,7 +14,7 @@ from ._event import EventData
 
 
 class RecoveryStarted(EventData, frozen=True):
-    """A recovery, reset or hold has started. `method` applies to a reset, and `holder` to a hold."""
+    """A recovery, reset or hold has started. `method` applies to a reset, and `holder` and `command` to a hold."""
 
     functions: tuple[Address, ...]
     scope: Scope | None = msgspec.field(default=None, name="reach")
@@ -22,6 +22,7 @@ class RecoveryStarted(EventData, frozen=True):
     method: ResetMethod | None = None
     holder: str | None = None
     enclosing_lease: str | None = msgspec.field(default=None, name="inside")
+    command: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class RecoveryJoined(EventData, frozen=True):
@@ -75,6 +76,7 @@ class RecoveryProgress(EventData, frozen=True):
     taken_over: bool | None = None
     why: str | None = None
     heartbeat_age_s: float | None = msgspec.field(default=None, name="silent_s")
+    exit_code: int | msgspec.UnsetType = msgspec.UNSET  # of a hold's command, or of a failed --before or --after
 
 
 class ClearedErrors(msgspec.Struct, frozen=True, kw_only=True):

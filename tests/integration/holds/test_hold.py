@@ -55,6 +55,15 @@ async def test_p3_card_whose_link_returns_after_the_tool_exits_is_kept(bench: Be
         assert (await Cli(bench).run("hold", PORT, "--", "sh", "-c", load))[0] == 0
 
 
+async def test_history_shows_a_failed_command_without_its_secrets(bench: Bench, tmp_path: Path) -> None:
+    (script := tmp_path / "flash.sh").write_text("exit 3")
+    assert (await Cli(bench).run("hold", PORT, "--", "sh", str(script), "--password", "hunter2"))[0] == 3
+    history = " ".join((await Cli(bench).run("history", PORT))[1].split())
+    assert "flash.sh ..." in history
+    assert "command failed with exit code 3; device kept" in history
+    assert "hunter2" not in (await Cli(bench).run("history", PORT, "--json"))[1]
+
+
 async def test_p2_hold_by_slot_name_masks_only_while_command_runs(bench: Bench, tmp_path: Path) -> None:
     finish = tmp_path / "finish"
     async with assert_kept(bench, PORT, resets=False):

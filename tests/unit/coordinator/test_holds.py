@@ -137,6 +137,16 @@ async def test_only_the_client_of_a_hold_releases_it() -> None:
     assert rig.records[-1].state is RecoveryState.CLOSED
 
 
+async def test_exit_code_of_a_repeated_release_is_published_once() -> None:
+    rig = HostBench(cause=Cause.HOLD)
+    session = hold_session(rig)
+    rig.sessions.start_session_task(session)
+    for _ in range(2):
+        await release_hold(rig.sessions, ROOT, ReleaseHold(lease=session.id, key=CLIENT_KEY, exit_code=3))
+    await rig.wait_for_sessions()
+    assert [event["exit_code"] for event in rig.events_of("recovery.progress") if "exit_code" in event] == [3]
+
+
 async def test_hold_unbinds_drivers_before_the_tool_and_rebinds_after() -> None:
     rig = SessionBench(cause=Cause.HOLD)
     session = HoldSession(

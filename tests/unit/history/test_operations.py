@@ -1,9 +1,11 @@
 """The rows of `holdfast history`."""
 
+import pytest
+
 from holdfast.shared.history.operations import RowBuilder
 from holdfast.shared.protocol import events
 from tests.unit.console.event_factory import build_event
-from tests.unit.history.lease_events import END_EVENTS, START_EVENTS
+from tests.unit.history.lease_events import CARD, END_EVENTS, START_EVENTS
 
 
 def build_rows(*stored):
@@ -15,3 +17,20 @@ def test_late_comparison_of_a_device_is_no_operation():
     kept = build_event(events.DeviceKept, 40.0)
     assert len(build_rows(*START_EVENTS, *END_EVENTS, kept)) == 1
     assert build_rows(kept) == []
+
+
+@pytest.mark.parametrize(
+    ("codes", "outcome"),
+    [
+        ((0,), "device kept after 2.0 s; exit code 0"),
+        ((3,), "command failed with exit code 3; device kept after 2.0 s"),
+        ((), "device kept after 2.0 s; exit code unknown"),
+    ],
+)
+def test_hold_shows_its_command_and_how_that_ended(codes, outcome):
+    (row,) = build_rows(
+        build_event(events.RecoveryStarted, 0.0, cause="hold", command="flash fw.bin"),
+        *(build_event(events.RecoveryProgress, 1.0, cause="hold", exit_code=code) for code in codes),
+        build_event(events.RecoveryClosed, 2.0, cause="hold", verdicts={CARD: "kept"}),
+    )
+    assert (row.what, row.outcome) == ("hold for flash fw.bin", outcome)

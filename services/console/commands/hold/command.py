@@ -8,6 +8,7 @@ from functools import partial
 from typing import Annotated, Final
 
 import click
+import msgspec
 
 from holdfast.services.console.local import LocalOption, run_remote_or_local
 from holdfast.services.console.outcome import StepsOption, make_step_printer, print_outcome
@@ -38,6 +39,7 @@ from holdfast.shared.terminal.options import (
 from holdfast.shared.terminal.output import print_error, print_status
 from holdfast.shared.terminal.parameters import Argument, Option
 
+from .command_text import describe_command
 from .runner import DEFAULT_DAEMON_WAIT_S, HoldRunner
 
 _IDENTITY_FIELD_NAMES: Final = ", ".join(IdentityField)
@@ -156,7 +158,8 @@ def hold(
 
         make_runner = partial(HoldRunner, max_s=max_s, detached_wait_s=daemon_wait_s)
         run = partial(HoldRunner.run_before_command_after, command=words, before=before, after=after)
-        return await _run_under_hold(session, devices, options, make_runner, run, as_json=as_json, verbose=verbose)
+        terms = msgspec.structs.replace(options, command=describe_command(words))
+        return await _run_under_hold(session, devices, terms, make_runner, run, as_json=as_json, verbose=verbose)
 
     run_remote_or_local(target, hold_and_run, local=local, wait_s=wait)
 
@@ -259,16 +262,16 @@ async def _run_under_hold(
             try:
                 code = await run(runner)
             finally:
-                release_code = await _release_hold(client, as_json=as_json, verbose=verbose)
+                release_code = await _release_hold(client, runner.step_exit_code, as_json=as_json, verbose=verbose)
                 if runner.command_failure:  # last, because a final "kept" reads as success
                     print_error(runner.command_failure)
         return code or release_code
 
 
-async def _release_hold(client: HoldClient, *, as_json: bool, verbose: bool) -> int:
+async def _release_hold(client: HoldClient, exit_code: int | None, *, as_json: bool, verbose: bool) -> int:
     """Release the hold and print the outcome. Return its exit code, which must not hide a failure of the command."""
     try:
-        outcomes = await client.release()
+        outcomes = await client.release(exit_code)
     except Failure as failure:
         print_error(str(failure))
         return failure.code

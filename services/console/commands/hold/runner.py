@@ -45,6 +45,14 @@ class HoldRunner:
         self._keeper_died = False  # if so, this process signals the tool itself
         self._pending_signal: asyncio.Future[int] = asyncio.get_running_loop().create_future()  # between steps
 
+    @property
+    def step_exit_code(self) -> int | None:
+        """The exit code of the first step that has failed, or 0. None if the result of the command is not known."""
+        codes = [result.code if isinstance(result, Failure) else result for result in self._results.values()]
+        if self._keeper_died or not (any(codes) or HoldStep.COMMAND in self._results):
+            return None
+        return int(next(filter(None, codes), 0))
+
     async def run_before_command_after(self, command: Sequence[str], *, before: str | None, after: str | None) -> int:
         """Run `before`, the command unless `before` has failed, and `after`. Return the first exit code other than 0.
 

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime
 from typing import Protocol, TypeVar
 
+from holdfast.shared.device_state import DeviceFacts
 from holdfast.shared.linux import RemovalBlocker, Uevent
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.requests import DriverCall, DriverReply
@@ -96,6 +97,9 @@ class HostKernel(Protocol):
 
     def list_dead_functions(self) -> tuple[Address, ...]:
         """Return the functions whose driver itself reports that it has given up."""
+
+    def read_device(self, function: Address) -> DeviceFacts:
+        """Return the kernel's state of a function. On Linux this blocks while the kernel resets the function."""
 
     def load_state(self, name: str) -> bytes | None:
         """Return what `store_state` has stored, usually in this boot; None if nothing. Raises OSError."""

@@ -12,6 +12,7 @@ from typing import Final
 import structlog
 
 from holdfast.shared.atomic_file import replace_file
+from holdfast.shared.device_state import DeviceFacts
 from holdfast.shared.file_format import read_stored
 from holdfast.shared.kernel_threads import KernelThreads
 from holdfast.shared.linux import (
@@ -22,6 +23,7 @@ from holdfast.shared.linux import (
     describe_vfio_users,
     is_runtime_suspended,
     parse_address_or_none,
+    read_device_facts,
     read_text,
     resolve_links,
     write_in_subprocess,
@@ -110,6 +112,9 @@ class LinuxHost:
 
     def list_dead_functions(self) -> tuple[Address, ...]:
         return list_dead_controllers(self._files.root)
+
+    def read_device(self, function: Address) -> DeviceFacts:
+        return read_device_facts(self._files.function_directory(function))
 
     def load_state(self, name: str) -> bytes | None:
         try:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from holdfast.shared.lazy import make_lazy_getattr
 
+from ._device_facts import read_device_facts
 from ._sysfs import (
     GONE_ERRNOS,
     HostUnreadableError,
@@ -82,6 +83,7 @@ __all__ = [
     "parse_address_or_none",
     "parse_uevent_datagram",
     "raise_if_local_error",
+    "read_device_facts",
     "read_pending_uevents",
     "read_text",
     "receive_uevents",

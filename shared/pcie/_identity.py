@@ -11,6 +11,10 @@ from ._classes import class_name
 
 _DISPLAY_BASE_CLASS: Final = 0x03  # base class (PCI Code and ID Assignment r1.11 §1.4)
 _BRIDGE_BASE_CLASS: Final = 0x06  # §1.7
+# Mass storage, network, display and accelerator; then Fibre Channel and InfiniBand, which are serial buses.
+_ESSENTIAL_BASE_CLASSES: Final = frozenset({0x01, 0x02, _DISPLAY_BASE_CLASS, 0x12})
+_ESSENTIAL_SUBCLASSES: Final = frozenset({0x0C04, 0x0C06})
+_BMC_VENDORS: Final = frozenset({0x1A03, 0x102B, 0x19E5})  # the consoles of ASPEED, Matrox and Huawei
 
 
 class IdentityField(StrEnum):
@@ -47,6 +51,13 @@ class Identity(msgspec.Struct, frozen=True):
     def is_bridge(self) -> bool:
         """Whether the class is that of a bridge, to which no device driver binds."""
         return self.class_code >> 16 == _BRIDGE_BASE_CLASS
+
+    @property
+    def is_essential(self) -> bool:
+        """Whether jobs are likely to need the function: a GPU, accelerator, drive, storage controller or NIC."""
+        if self.is_display and self.vendor in _BMC_VENDORS:
+            return False
+        return self.class_code >> 16 in _ESSENTIAL_BASE_CLASSES or self.class_code >> 8 in _ESSENTIAL_SUBCLASSES
 
     def differences(self, other: Identity) -> frozenset[IdentityField]:
         """Return the fields in which the two identities differ; empty if they may be the same device."""

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from holdfast.services.kernel.interface import KernelStream
+from holdfast.shared.device_state import DeviceFacts
 from holdfast.shared.linux import RemovalBlocker, Uevent
 from holdfast.shared.pcie import Address
 
@@ -72,6 +73,9 @@ class SimulatedHostKernel:
 
     def list_dead_functions(self) -> tuple[Address, ...]:
         return ()
+
+    def read_device(self, function: Address) -> DeviceFacts:
+        return DeviceFacts(is_present=self.has_function(function), driver=self.driver_name(function))
 
     def load_state(self, name: str) -> bytes | None:
         return self._kernel.state_files.get(name)

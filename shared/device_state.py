@@ -1,0 +1,118 @@
+"""Decide whether a device works, from the kernel's state. No I/O: `linux.read_device_facts` reads that state.
+
+Every operation and every health check uses `judge_device`, so they cannot disagree about one state.
+"""
+
+from collections.abc import Mapping
+from enum import StrEnum
+from typing import Final, NamedTuple
+
+import msgspec
+
+
+class Condition(StrEnum):
+    """The result for one function."""
+
+    WORKING = "working"
+    NO_DRIVER = "no_driver"  # a fault only if it had one before an operation, or if a driver has failed to start it
+    STARTING = "starting"  # its driver is starting, restarting or stopping it
+    UNKNOWN = "unknown"  # its driver exports a state that the table lacks
+    ABSENT = "absent"
+    SILENT = "silent"  # its config space reads all ones
+    UNASSIGNED = "unassigned"  # the kernel has found no address for a memory BAR
+    GAVE_UP = "gave_up"
+
+
+class ExportedState(NamedTuple):
+    """The state of one object that a driver has registered for a function, such as ("nvme", "nvme3", "dead")."""
+
+    kind: str
+    name: str
+    value: str
+
+
+# Each kind has the values that its source in Linux can return.
+EXPORTED_STATES: Final[Mapping[str, Mapping[str, Condition]]] = {
+    # drivers/nvme/host/sysfs.c, nvme_sysfs_show_state
+    "nvme": {
+        "live": Condition.WORKING,
+        "new": Condition.STARTING,
+        "resetting": Condition.STARTING,
+        "connecting": Condition.STARTING,
+        "deleting": Condition.STARTING,
+        "deleting (no IO)": Condition.STARTING,
+        "dead": Condition.GAVE_UP,
+    },
+    # drivers/scsi/scsi_sysfs.c, shost_states
+    "scsi_host": {
+        "running": Condition.WORKING,
+        "recovery": Condition.WORKING,  # the error handler also runs for a single disk, as when it spins up
+        "created": Condition.STARTING,
+        "cancel": Condition.STARTING,
+        "cancel/recovery": Condition.STARTING,
+        "deleted": Condition.GAVE_UP,
+        "deleted/recovery": Condition.GAVE_UP,
+    },
+    # net/core/dev.c, netif_device_detach, for an interface that is up. Its carrier depends on the cable.
+    "net": {"attached": Condition.WORKING, "detached": Condition.GAVE_UP},
+    # drivers/infiniband/core/sysfs.c, state_show. A port's state depends on the cable and the subnet manager, but the
+    # read fails if the adapter does not execute the query.
+    "infiniband": {
+        **dict.fromkeys(("NOP", "DOWN", "INIT", "ARMED", "ACTIVE", "ACTIVE_DEFER"), Condition.WORKING),
+        "not responding": Condition.GAVE_UP,
+    },
+    # drivers/gpu/drm/drm_drv.c, drm_dev_register, and drivers/gpu/drm/xe/xe_survivability_mode.c. DRM exports no other
+    # state: a wedged GPU only causes a uevent.
+    "drm": {"registered": Condition.WORKING, "in survivability mode": Condition.GAVE_UP},
+}
+_FAILED: Final = frozenset({Condition.ABSENT, Condition.SILENT, Condition.UNASSIGNED, Condition.GAVE_UP})
+_WORST_FIRST: Final = {
+    Condition.GAVE_UP: "its driver has given up",
+    Condition.UNKNOWN: "its driver reports a state that Holdfast does not know",
+    Condition.STARTING: "its driver is starting or stopping it",
+}
+
+
+class DeviceFacts(msgspec.Struct, frozen=True, kw_only=True):
+    """The kernel's state of one function. `responds` is None if it was not read, because that would wake it."""
+
+    is_present: bool = True
+    responds: bool | None = None
+    has_unassigned_bar: bool = False
+    driver: str | None = None
+    exported: tuple[ExportedState, ...] = ()
+
+
+class DeviceState(NamedTuple):
+    """Whether a function works. `why` is empty only if it does."""
+
+    condition: Condition
+    why: str = ""
+
+    @property
+    def works(self) -> bool:
+        """Whether a driver is bound, and nothing shows a fault."""
+        return self.condition is Condition.WORKING
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether it was observed not to work, with or without a driver."""
+        return self.condition in _FAILED
+
+
+def judge_device(facts: DeviceFacts) -> DeviceState:
+    """Return whether a function works: it is present, responds, has its BARs and a driver, and the driver runs it."""
+    if not facts.is_present:
+        return DeviceState(Condition.ABSENT, "the kernel does not list it")
+    if facts.responds is False:
+        return DeviceState(Condition.SILENT, "it does not respond")
+    exported = {EXPORTED_STATES[item.kind].get(item.value, Condition.UNKNOWN): item for item in facts.exported}
+    # A driver that has registered its objects has every BAR that it needs.
+    if facts.has_unassigned_bar and not exported:
+        return DeviceState(Condition.UNASSIGNED, "the kernel has not assigned an address to each of its memory BARs")
+    if facts.driver is None:
+        return DeviceState(Condition.NO_DRIVER, "no driver is bound")
+    for condition, why in _WORST_FIRST.items():
+        if (item := exported.get(condition)) is not None:
+            return DeviceState(condition, f"{why} ({item.name} is {item.value})")
+    return DeviceState(Condition.WORKING)

@@ -1,0 +1,115 @@
+"""Read the kernel's state of a function for `device_state.judge_device`. Nothing here wakes a suspended device."""
+
+import errno
+import os
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from holdfast.shared.device_state import DeviceFacts, ExportedState
+
+from ._driver_queries import is_interface_attached, query_with_timeout
+from ._sysfs import is_runtime_suspended, link_target_name, list_directory, raise_if_local_error, read_text
+
+_COMMAND_OFFSET: Final = 0x04  # the Vendor ID of a virtual function always reads all ones
+_BAR_COUNT: Final = 6
+_FIRST_BAR_OFFSET: Final = 0x10
+_BAR_IS_IO, _BAR_IS_64_BIT = 0x1, 0x4
+_RESOURCE_MEMORY, _RESOURCE_UNSET = 0x200, 0x20000000  # linux include/linux/ioport.h
+_INTERFACE_IS_UP: Final = 0x1  # IFF_UP
+# The devices that libata and virtio put between a function and its objects.
+_INTERMEDIATE_DEVICE: Final = re.compile(r"(ata|virtio|host)\d+")
+_ADAPTER_ERRNOS: Final = frozenset({errno.EIO, errno.ENOLINK, errno.ETIMEDOUT})
+
+
+def read_device_facts(directory: Path) -> DeviceFacts:
+    """Read the function with this sysfs directory. Raises HostUnreadableError.
+
+    The kernel blocks the call while it resets the function.
+    """
+    if not (entries := list_directory(directory)):
+        return DeviceFacts(is_present=False)
+    header = None if is_runtime_suspended(directory) else _read_header(directory / "config")
+    responds = None if header is None else bool(header[_COMMAND_OFFSET:].strip(b"\xff"))
+    driver = link_target_name(directory / "driver")
+    is_endpoint = "pci_bus" not in entries
+    return DeviceFacts(
+        responds=responds,
+        has_unassigned_bar=is_endpoint and _has_unassigned_bar(directory, header if responds else None),
+        driver=driver,
+        exported=tuple(_read_exported_states(directory, entries, is_awake=bool(responds))) if driver else (),
+    )
+
+
+def _read_header(file: Path) -> bytes | None:
+    size = _FIRST_BAR_OFFSET + 4 * _BAR_COUNT
+    try:
+        with os.fdopen(os.open(file, os.O_RDONLY | os.O_NONBLOCK), "rb", buffering=0) as config:  # a copy may be a FIFO
+            header = config.read(size)
+    except OSError as error:
+        raise_if_local_error(error, file)
+        return None
+    return header if header and len(header) == size else None
+
+
+def _has_unassigned_bar(directory: Path, header: bytes | None) -> bool:
+    """Return whether a memory BAR has no address. Many servers have no room for I/O BARs, and few drivers use them.
+
+    The kernel marks such a resource as unset, or clears it. Only the BAR's type bits then show that it exists.
+    """
+    try:
+        lines = (read_text(directory / "resource") or "").splitlines()[:_BAR_COUNT]
+        resources = [(int(start, 16), int(flags, 16)) for start, _, flags in map(str.split, lines)]
+    except ValueError:  # a damaged copy
+        return False
+    is_upper_half = False
+    for index, (start, flags) in enumerate(resources):
+        offset = _FIRST_BAR_OFFSET + 4 * index
+        bar = 0 if header is None or is_upper_half else int.from_bytes(header[offset : offset + 4], "little")
+        is_memory = bar != 0 and not bar & _BAR_IS_IO
+        if (flags & _RESOURCE_MEMORY and (flags & _RESOURCE_UNSET or not start)) or (is_memory and not flags):
+            return True
+        is_upper_half = is_memory and bool(bar & _BAR_IS_64_BIT)
+    return False
+
+
+def _read_exported_states(directory: Path, entries: tuple[str, ...], *, is_awake: bool) -> Iterator[ExportedState]:
+    for entry in entries:
+        if entry in {"nvme", "scsi_host"}:
+            states = (
+                (name, read_text(directory / entry / name / "state")) for name in list_directory(directory / entry)
+            )
+            yield from (ExportedState(entry, name, value) for name, value in states if value)
+        elif entry == "net" and is_awake:  # many drivers detach an interface while they suspend it
+            yield from query_with_timeout(entry, _read_interfaces, directory / entry)
+        elif entry == "infiniband" and is_awake:
+            yield from query_with_timeout(entry, _read_infiniband_ports, directory / entry)
+        elif entry == "drm":
+            yield from (ExportedState(entry, name, "registered") for name in list_directory(directory / entry)[:1])
+        elif entry == "survivability_mode":
+            yield ExportedState("drm", "the GPU", "in survivability mode")
+        elif _INTERMEDIATE_DEVICE.fullmatch(entry):
+            yield from _read_exported_states(directory / entry, list_directory(directory / entry), is_awake=is_awake)
+
+
+def _read_interfaces(directory: Path) -> Iterator[ExportedState]:
+    if not directory.resolve().is_relative_to("/sys"):  # a copy, perhaps of another host
+        return
+    for name in list_directory(directory):
+        flags, index = read_text(directory / name / "flags"), read_text(directory / name / "ifindex")
+        is_up = flags and int(flags, 16) & _INTERFACE_IS_UP
+        if is_up and index and (is_attached := is_interface_attached(name, int(index))) is not None:
+            yield ExportedState("net", name, "attached" if is_attached else "detached")
+
+
+def _read_infiniband_ports(directory: Path) -> Iterator[ExportedState]:
+    for name in list_directory(directory):
+        for port in list_directory(directory / name / "ports")[:1]:  # each query is a command to the same firmware
+            try:
+                state = (directory / name / "ports" / port / "state").read_text(errors="replace")
+            except OSError as error:
+                if error.errno in _ADAPTER_ERRNOS:
+                    yield ExportedState("infiniband", name, "not responding")
+            else:
+                yield ExportedState("infiniband", name, state.partition(": ")[2].strip())

@@ -1,0 +1,113 @@
+"""Whether a device works, from directories shaped like the kernel's."""
+
+import socket
+import threading
+from pathlib import Path
+
+import pytest
+
+from holdfast.shared.device_state import Condition, judge_device
+from holdfast.shared.linux import _driver_queries, read_device_facts
+
+NO_RESOURCE = "0x0000000000000000 0x0000000000000000 0x0000000000000000\n"
+ASSIGNED = "0x00000038fe000000 0x00000038fe003fff 0x0000000000140204\n"
+HIGH_BAR = (0x38_FE00_0004).to_bytes(8, "little")
+
+
+@pytest.fixture
+def judge(tmp_path):
+    def write_and_judge(files=(), *, driver="some", bars=HIGH_BAR, resource=ASSIGNED, config=None):
+        (tmp_path / "config").write_bytes(config or (b"\x86\x80\x53\x09\x06".ljust(16, b"\0") + bars).ljust(64, b"\0"))
+        (tmp_path / "resource").write_text(resource + NO_RESOURCE * 12)
+        if driver:
+            (tmp_path / "driver").symlink_to(f"../drivers/{driver}")
+        for name, content in dict(files).items():
+            (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / name).write_text(f"{content}\n")
+        return judge_device(read_device_facts(tmp_path))
+
+    return write_and_judge
+
+
+@pytest.mark.parametrize(
+    ("file", "content", "condition"),
+    [
+        ("nvme/nvme3/state", "live", Condition.WORKING),
+        ("nvme/nvme3/state", "dead", Condition.GAVE_UP),
+        ("nvme/nvme3/state", "connecting", Condition.STARTING),
+        ("nvme/nvme3/state", "unknown state", Condition.UNKNOWN),
+        ("host4/scsi_host/host4/state", "running", Condition.WORKING),
+        ("host4/scsi_host/host4/state", "deleted/recovery", Condition.GAVE_UP),
+        ("ata2/host1/scsi_host/host1/state", "recovery", Condition.WORKING),
+        ("virtio0/host0/scsi_host/host0/state", "deleted", Condition.GAVE_UP),
+        ("infiniband/mlx5_0/ports/1/state", "1: DOWN", Condition.WORKING),
+        ("infiniband/mlx5_0/ports/1/state", "9: UNKNOWN", Condition.UNKNOWN),
+        ("net/eth0/operstate", "down", Condition.WORKING),
+        ("drm/card1/dev", "226:1", Condition.WORKING),
+        ("survivability_mode", "Boot", Condition.GAVE_UP),
+    ],
+)
+def test_exported_state_decides(judge, file, content, condition):
+    assert judge({file: content}).condition is condition
+
+
+def test_worst_object_is_named(judge):
+    state = judge({"nvme/nvme3/state": "dead", "nvme/nvme4/state": "live"})
+    assert state.has_failed
+    assert state.why == "its driver has given up (nvme3 is dead)"
+
+
+def test_function_without_driver_neither_works_nor_has_failed(judge):
+    state = judge(driver=None)
+    assert (state.works, state.has_failed) == (False, False)
+
+
+def test_missing_function_is_absent(tmp_path):
+    assert judge_device(read_device_facts(tmp_path / "gone")).condition is Condition.ABSENT
+
+
+def test_all_ones_outrank_a_live_controller(judge):
+    assert judge({"nvme/nvme0/state": "live"}, config=b"\xff" * 64).condition is Condition.SILENT
+
+
+def test_virtual_function_responds(judge):
+    assert judge(config=b"\xff" * 4 + bytes(60)).works
+
+
+def test_suspended_function_is_not_read(judge):
+    assert judge({"power/runtime_status": "suspended"}, config=b"\xff" * 64).works
+
+
+@pytest.mark.parametrize(
+    ("bars", "resource", "files", "condition"),
+    [
+        (b"\x0c", NO_RESOURCE, {}, Condition.UNASSIGNED),
+        (b"", "0x0000000000000000 0x0000000000003fff 0x0000000020040200\n", {}, Condition.UNASSIGNED),
+        (b"\x01", NO_RESOURCE, {}, Condition.WORKING),  # an I/O BAR
+        (b"\x0c", NO_RESOURCE, {"nvme/nvme0/state": "live"}, Condition.WORKING),
+    ],
+)
+def test_memory_bar_needs_an_address(judge, bars, resource, files, condition):
+    assert judge(files, bars=bars, resource=resource).condition is condition
+
+
+def test_interface_is_identified_by_name_and_index():
+    index = socket.if_nametoindex("lo")
+    assert _driver_queries.is_interface_attached("lo", index) is True
+    assert _driver_queries.is_interface_attached("lo", index + 1) is None
+    assert _driver_queries.is_interface_attached("no-such-if", index) is None
+
+
+def test_blocked_query_is_no_evidence_and_is_not_repeated(monkeypatch):
+    monkeypatch.setattr(_driver_queries, "_TIMEOUT_S", 0.01)
+    release, calls = threading.Event(), []
+
+    def query(_directory):
+        release.wait()
+        calls.append(1)
+        yield "late"
+
+    assert [_driver_queries.query_with_timeout("blocked", query, Path()) for _ in range(3)] == [()] * 3
+    release.set()
+    _driver_queries._blocked_by_kind.pop("blocked").join()
+    assert calls == [1]

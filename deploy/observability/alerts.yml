@@ -383,7 +383,7 @@ groups:
         annotations:
           summary: >-
             {{ $labels.host }}: {{ $labels.function }}{{ with $labels.slot }} in slot {{ . }}{{ end }} had {{ $value }}
-            {{ if eq $labels.kind "outage" }}recovered outages{{ else }}correctable errors{{ end }} in {{ $labels.period }}
+            {{ if eq $labels.kind "outage" }}outages{{ else }}correctable errors{{ end }} in {{ $labels.period }}
           description: >-
             The card still works, but keeps failing. Run
             `holdfast history {{ $labels.function }} --since 1d --explain --host {{ $labels.host }}`, and plan its replacement.

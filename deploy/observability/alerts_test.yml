@@ -736,7 +736,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, host: a, function: "0000:03:00.0", slot: "1", kind: outage, period: 1 h}
             exp_annotations:
-              summary: "a: 0000:03:00.0 in slot 1 had 8 recovered outages in 1 h"
+              summary: "a: 0000:03:00.0 in slot 1 had 8 outages in 1 h"
               description: >-
                 The card still works, but keeps failing. Run
                 `holdfast history 0000:03:00.0 --since 1d --explain --host a`, and plan its replacement.

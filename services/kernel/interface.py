@@ -110,6 +110,9 @@ class HostKernel(Protocol):
     def store_state(self, name: str, content: bytes) -> bool:
         """Store data atomically, for the next instance of the service. Log a failure, and return False."""
 
+    def find_controller(self, name: str, /) -> Address | None:
+        """Return the function that its driver calls `nvme1` or the like in the log; None if there is none."""
+
     def is_suspended(self, function: Address) -> bool:
         """Return whether a config read would have to wake this function."""
 

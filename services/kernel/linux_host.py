@@ -21,6 +21,7 @@ from holdfast.shared.linux import (
     RemovalInspector,
     Uevent,
     describe_vfio_users,
+    find_controller,
     is_runtime_suspended,
     parse_address_or_none,
     read_device_facts,
@@ -137,6 +138,9 @@ class LinuxHost:
             _log.error("cannot store the state for a restart", file=str(file), why=str(error))
             return False
         return True
+
+    def find_controller(self, name: str, /) -> Address | None:
+        return find_controller(self._files.root / "sys/bus/pci/devices", name)
 
     def is_suspended(self, function: Address) -> bool:
         return is_runtime_suspended(self._files.function_directory(function))

@@ -44,8 +44,8 @@ class KernelEventSink(Protocol):
     def on_event(self, event: KernelEvent) -> None:
         """Handle an event from a uevent or a tracepoint."""
 
-    def on_log_line(self, line: str, event: KernelEvent | None) -> None:
-        """Handle a line that the kernel has logged, and its event if it has one."""
+    def on_log_line(self, line: str, event: KernelEvent | None, at: datetime) -> None:
+        """Handle a line that the kernel has logged at this time, and its event if it has one."""
 
     def on_log_gap(self, suspects: Collection[Address] | None) -> None:
         """Handle lost records. Only the `suspects` can have had a recovery meanwhile; with None, any function."""
@@ -161,7 +161,7 @@ class KernelReader:
             self._sink.on_log_gap(self._suspects)
         if record.is_from_kernel:
             at, event = self._clock.to_wall_clock(record.time_s), parse_log_record(record)
-            self._sink.on_log_line(record.text, event and msgspec.structs.replace(event, at=at))
+            self._sink.on_log_line(record.text, event and msgspec.structs.replace(event, at=at), at)
         self._next_sequence = record.sequence + 1
 
     async def _follow_uevents(self) -> None:

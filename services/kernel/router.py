@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
+from datetime import datetime
 from typing import Final
 
 import msgspec
@@ -12,6 +13,7 @@ from holdfast.shared.protocol.requests import DriverCall, DriverReply, DriverRes
 from holdfast.shared.runtime.service import ServiceContext
 
 from .blocked_calls import BlockedCallWatch
+from .driver_resets import DriverResetReporter
 from .errors import ErrorRateLimiter
 from .event_data import make_error_event
 from .events import KernelEvent, KernelEventType
@@ -46,6 +48,7 @@ class KernelEventRouter:
         recoveries.on_change = self._on_recovery_changed
         self._errors = ErrorRateLimiter(lambda error, at: context.events.publish(error, error.function, at=at))
         self._blocked_calls = BlockedCallWatch(kernel)
+        self._driver_resets = DriverResetReporter(context, kernel)
         self._kernel, self._links = kernel, links
         self._on_log_line = on_log_line
         self._reads_vmd = context.settings.mode is Mode.OBSERVE  # as the fabric does
@@ -106,11 +109,12 @@ class KernelEventRouter:
             self._recoveries.failures.on_uevent(event)
             self.actor.enqueue(event)
 
-    def on_log_line(self, line: str, event: KernelEvent | None) -> None:
-        """Handle a line that the kernel has logged, and its event if it has one."""
+    def on_log_line(self, line: str, event: KernelEvent | None, at: datetime) -> None:
+        """Handle a line that the kernel has logged at this time, and its event if it has one."""
         is_new = not self._recoveries.is_looking_back
         if is_new:
             self._on_log_line(line)
+            self._driver_resets.on_log_line(line, at)
         if event is not None and not self._is_ignored(event.address):
             self._recoveries.on_logged_event(event)
             if is_new and event.kind in _ACTOR_LOG_EVENT_TYPES:

@@ -58,7 +58,7 @@ async def read_error_counts(session: Session, host: HostTopology) -> ErrorCounts
     for port in ports:  # one by one, so that the server filters out the operations on other ports
         context |= await _read_recent(session, CONTEXT_PATTERNS, limits.period_s, port)
     identities = await _read_earlier_identities(session, context)
-    history = (event for _, event in sorted((context | correctable).items()))
+    history = (event for _, event in sorted((context | correctable | starts).items()))
     by_port = count_errors(history, topology, identities) if ports else {}
     rates = {
         port: rate

@@ -116,7 +116,7 @@ async def read_unstable_cards(session: Session) -> tuple[UnstableCard, ...]:
     errors = await read_error_counts(session, host)
     functions = {function.address: function for function in host.topology}
     observation = HostObservation(functions=functions, errors=errors)
-    records = await session.devices_at(card.function for card in observation.list_unstable_cards())
+    records = await session.devices_at(Address.parse(str(card.function)) for card in observation.list_unstable_cards())
     return msgspec.structs.replace(observation, devices=records).list_unstable_cards()
 
 

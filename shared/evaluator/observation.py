@@ -79,6 +79,14 @@ class HostObservation(msgspec.Struct, frozen=True, kw_only=True):
     errors: ErrorCounts = ErrorCounts()
     boot_id: str = ""
 
+    def find_card_port(self, address: Address) -> Address:
+        """Return the address under which the errors of a function count: that of its port, or else its own."""
+        if address in self.functions and self.functions[address].is_port:
+            return address
+        above = (item for item in self.functions.values() if item.is_port and item.routes_to(address))
+        nearest = max(above, key=lambda port: port.secondary_bus, default=None)
+        return address if nearest is None else nearest.address
+
     def list_unstable_cards(self) -> tuple[UnstableCard, ...]:
         """Return the cards that keep failing. One that has been removed is no longer a problem of this kind."""
         removed = {address for address, device in self.devices.items() if not device.present}

@@ -53,7 +53,7 @@ def assess_host(observation: HostObservation, evaluation: Evaluation) -> Assesse
     problems: dict[Address, tuple[AuditFinding, ...]] = {}
     for finding in sorted((*evaluation.findings, *evaluation.recoveries), key=lambda item: -health_rank(item.health)):
         if finding.health is not Health.HEALTHY:
-            owner = _find_owner(Address.parse(finding.function), observation)
+            owner = observation.find_card_port(Address.parse(finding.function))
             problems[owner] = (*problems.get(owner, ()), finding)
     below = group_by_port(observation)
     ports = tuple(_assess_port(port, below[port.function.address], problems, observation) for port in observation.ports)
@@ -66,15 +66,6 @@ def assess_finding(component: Address, finding: AuditFinding) -> Assessment:
     # The advice for a register is too long for a status line.
     advice = "run `holdfast audit`" if finding.register else finding.advice
     return Assessment(str(component), finding.health, "; ".join(filter(None, (subject + finding.description, advice))))
-
-
-def _find_owner(address: Address, observation: HostObservation) -> Address:
-    """Return the function itself if it is a port or has none above it, and otherwise the nearest port above it."""
-    if address in observation.functions and observation.functions[address].is_port:
-        return address
-    above = (port.function for port in observation.ports if port.function.routes_to(address))
-    nearest = max(above, key=lambda port: port.secondary_bus, default=None)
-    return address if nearest is None else nearest.address
 
 
 def _assess_port(

@@ -1,6 +1,6 @@
 """The rule for a card that works, but keeps failing. docs/reference/health.md has the sources of the limits.
 
-The readers count: `error_history` from the audit log, and `check` from the kernel's log and counters.
+`outages` has the rule for what counts.
 """
 
 import math
@@ -18,26 +18,26 @@ from .findings import AuditFinding, make_finding
 
 UNSTABLE_CHECK: Final = "unstable"
 CORRECTABLE_PERIOD_S: Final = 600.0  # a short burst is averaged out
-SAME_OUTAGE_S: Final = 2.0  # a link drop this soon after a recovery or reset belongs to it
-MAX_LINK_DROP_S: Final = 10.0  # a card that is away for longer may have been reseated or replaced by hand
 ADVISORY_ERROR_NAME: Final = "NonFatalErr"  # software causes this correctable error by probing, so it does not count
 SLOWEST_LINK: Final = LinkRate(speed=1, width=1)
 _FASTEST_LINK: Final = LinkRate(speed=max(GT_PER_S_BY_SPEED_CODE), width=16)
 _BIT_ERROR_RATE: Final = 1e-12  # that the specification allows a link
 _ADVICE: Final = "see `holdfast history {0} --since 1d --explain`, then replace the card, or check its slot and cable"
+_RELOAD_ADVICE: Final = "; if a tool resets or reloads the card on purpose, run it as `holdfast hold {0} -- COMMAND`"
 _TIME_UNITS: Final = ((3600, "h"), (60, "min"), (1, "s"))
 
 
 class ErrorKind(StrEnum):
-    """The counted events. One outage counts once, as the first kind that applies."""
+    """The counted events. An outage with several signs counts once."""
 
     CONTAINMENT = "containment"
     FATAL = "fatal error"
     LINK_DROP = "link drop"
+    DRIVER_RESET = "driver reset"
     CORRECTABLE = "correctable error"
 
 
-_OUTAGE_KINDS: Final[tuple[ErrorKind, ...]] = (ErrorKind.CONTAINMENT, ErrorKind.FATAL, ErrorKind.LINK_DROP)
+_OUTAGE_KINDS: Final[tuple[ErrorKind, ...]] = tuple(kind for kind in ErrorKind if kind is not ErrorKind.CORRECTABLE)
 
 
 class ErrorCounts(msgspec.Struct, frozen=True):
@@ -59,7 +59,7 @@ class ErrorCounts(msgspec.Struct, frozen=True):
 class UnstableCard(msgspec.Struct, frozen=True):
     """A card that has reached a limit. `counts` has either its correctable errors or its outages."""
 
-    function: Address
+    function: Address | str  # or its driver's name for it, if a log does not show more
     slot: int | None
     counts: Mapping[ErrorKind, int]
     period_s: float
@@ -80,12 +80,14 @@ class UnstableCard(msgspec.Struct, frozen=True):
         """The count, the period and the slot."""
         counts = ", ".join(f"{count} {kind}{'s' * (count != 1)}" for kind, count in self.counts.items())
         card = "the device" if self.slot is None else f"the card in slot {self.slot}"
-        verb = "had" if ErrorKind.CORRECTABLE in self.counts else "has recovered from"
+        is_result_known = self.counts.keys().isdisjoint({ErrorKind.CORRECTABLE, ErrorKind.DRIVER_RESET})
+        verb = "has recovered from" if is_result_known else "had"
         return f"unstable: {card} {verb} {counts} in the last {self.period}"
 
     def to_finding(self) -> AuditFinding:
         """Return its finding."""
-        advice = _ADVICE.format(self.function)
+        may_be_reload = not self.counts.keys().isdisjoint({ErrorKind.CONTAINMENT, ErrorKind.LINK_DROP})
+        advice = (_ADVICE + _RELOAD_ADVICE * may_be_reload).format(self.function)
         return make_finding(self.function, UNSTABLE_CHECK, Health.DEGRADED, self.description, advice)
 
 

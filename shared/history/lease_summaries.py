@@ -121,7 +121,7 @@ class RecentActivity:
         count_error(self.error_counts, event)
         if is_error(event):
             self._errors.append(event)
-        if (finding := event.read(events.FindingMade)) is not None:
+        if (finding := event.read(events.FindingMade)) is not None and finding.kind != events.PLANNED_RESET_FINDING:
             self.findings.append({"port": event.port, "at": event.at, **msgspec.structs.asdict(finding)})
         self._add_context(event)
         if event.lease is None:

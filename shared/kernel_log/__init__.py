@@ -26,6 +26,7 @@ if TYPE_CHECKING:
         parse_log,
         read_logs,
         strip_prefix,
+        strip_timestamp,
     )
     from ._source import DECOMPRESSION_ERRORS, unpack_files
 else:  # the kernel service runs as root and parses only single lines, so it must not load the readers of files
@@ -42,6 +43,7 @@ else:  # the kernel service runs as root and parses only single lines, so it mus
                 "parse_log",
                 "read_logs",
                 "strip_prefix",
+                "strip_timestamp",
             ),
             "._source": ("DECOMPRESSION_ERRORS", "unpack_files"),
         },
@@ -73,5 +75,6 @@ __all__ = [
     "select_events",
     "split_timestamp",
     "strip_prefix",
+    "strip_timestamp",
     "unpack_files",
 ]

@@ -75,6 +75,14 @@ def has_pager_cuts(broken_lines: Iterable[logged.BrokenLine]) -> bool:
     return any(broken.why == _CUT_BY_PAGER_REASON for broken in broken_lines)
 
 
+def strip_timestamp(raw: str) -> str:
+    """Return a line as the kernel has logged it, or the whole line if it is truncated."""
+    try:
+        return split_timestamp(LineUnwrapper().unwrap(clean_line(raw)) or raw).body
+    except TruncatedLineError:
+        return raw
+
+
 def strip_prefix(raw: str) -> str:
     """Return a line's message without timestamp and prefix, or the whole line if it is truncated."""
     try:

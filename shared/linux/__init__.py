@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from holdfast.shared.lazy import make_lazy_getattr
 
+from ._controllers import find_controller
 from ._device_facts import read_device_facts
 from ._sysfs import (
     GONE_ERRNOS,
@@ -73,6 +74,7 @@ __all__ = [
     "configure_trace_buffer",
     "describe_vfio_users",
     "describe_vfio_users_by_slot",
+    "find_controller",
     "find_open_nodes",
     "find_tracefs",
     "is_runtime_suspended",

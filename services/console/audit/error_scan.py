@@ -13,6 +13,7 @@ import re
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -26,10 +27,13 @@ from holdfast.shared.evaluator.stability import (
     CORRECTABLE_PERIOD_S,
     ErrorCounts,
     ErrorKind,
+    UnstableCard,
     select_link_rate,
+    select_over_limit,
 )
 from holdfast.shared.failures import Failure
 from holdfast.shared.health import ErrorLimits
+from holdfast.shared.linux import HostUnreadableError, find_controller
 from holdfast.shared.pcie import Address, LinkRate
 from holdfast.shared.pcie.registers import LINK_CAPABILITIES, LINK_STATUS
 from holdfast.shared.settings_file import SETTINGS_FILE
@@ -47,6 +51,7 @@ _FIELD_BY_SETTING: Final = {
     "HOLDFAST_UNSTABLE_CORRECTABLE": "correctable_per_minute",
 }
 _SETTING_LINE: Final = re.compile(r"""^\s*(HOLDFAST_UNSTABLE_\w+)\s*=\s*["']?(.*?)["']?\s*$""", re.MULTILINE)
+_DRIVER_BY_CLASS: Final = {0x010802: "nvme"}  # a dump may not name the drivers
 _UPTIME: Final = re.compile(rb"\[ *(\d+\.\d+)\]")
 
 
@@ -66,32 +71,50 @@ def find_unstable_cards(
     except ValueError as error:
         return (make_unknown("settings", "unread", f"HOLDFAST_UNSTABLE_* is invalid: {error}", "correct the setting"),)
 
-    def find_port(address: Address) -> Address:
-        view = observation.views.get(address)
-        port = None if view is None or view.function.is_port else view.parent_port
-        return address if port is None else port.function.address
-
-    counts: dict[Address, Counter[ErrorKind]] = {}
-    if log is not None and log.boots and (end_s := log.boots[-1].last_timestamp) is not None:
-        from .logged_errors import count_logged_errors  # noqa: PLC0415 - slow, and not needed without a log
-
-        now_s = end_s if host_tree is None else max(end_s, time.monotonic())
-        periods_s = (limits.period_s, CORRECTABLE_PERIOD_S)
-        for part in (
-            _reread_ends(log, [now_s - s for s in periods_s]) if host_tree is not None and log.floods else (log,)
-        ):
-            for port, found in count_logged_errors(part, now_s, limits.period_s, find_port).items():
-                counts[port] = counts.get(port, Counter()) | found
+    counts = {} if log is None else _count_in_log(observation, log, host_tree, limits.period_s)
     for function, count in ({} if host_tree is None else _count_since_earlier_checks(observation, host_tree)).items():
-        port = find_port(function)
+        port = observation.find_card_port(function)
         counts[port] = counts.get(port, Counter()) | Counter({ErrorKind.CORRECTABLE: count})
-    rates = {
-        port: _read_link_rate(observation, port)
-        for port, found in counts.items()
-        if found and port in observation.views
-    }
-    cards = msgspec.structs.replace(observation, errors=ErrorCounts(counts, limits, rates)).list_unstable_cards()
-    return tuple(card.to_finding() for card in cards)
+    by_port = {port: found for port, found in counts.items() if isinstance(port, Address) and found}
+    rates = {port: _read_link_rate(observation, port) for port in by_port if port in observation.views}
+    cards = msgspec.structs.replace(observation, errors=ErrorCounts(by_port, limits, rates)).list_unstable_cards()
+    # This host no longer has a controller that sysfs does not list, but a log file may just lack its address.
+    unplaced = (
+        UnstableCard(name, None, excess, limits.period_s)
+        for name, found in counts.items()
+        if isinstance(name, str) and host_tree is None and (excess := select_over_limit(found, limits, None))
+    )
+    return tuple(card.to_finding() for card in (*cards, *unplaced))
+
+
+def _count_in_log(
+    observation: HostObservation, log: KernelLog, host_tree: Path | None, period_s: float
+) -> dict[Address | str, Counter[ErrorKind]]:
+    from .logged_errors import count_logged_errors  # noqa: PLC0415 - slow, and not needed without a log
+
+    counts: dict[Address | str, Counter[ErrorKind]] = {}
+    if not log.boots or (end_s := log.boots[-1].last_timestamp) is None:
+        return counts
+    now_s = end_s if host_tree is None else max(end_s, time.monotonic())
+    find = cache(partial(_find_controller, observation, log, host_tree))
+    starts_s = (now_s - period_s, now_s - CORRECTABLE_PERIOD_S)
+    for part in _reread_ends(log, starts_s) if host_tree is not None and log.floods else (log,):
+        for port, found in count_logged_errors(part, now_s, period_s, observation, find).items():
+            counts[port] = counts.get(port, Counter()) | found
+    return counts
+
+
+def _find_controller(observation: HostObservation, log: KernelLog, host_tree: Path | None, name: str) -> Address | None:
+    """Return the function with a name such as `nvme1`: from sysfs, or else the only one that has this driver."""
+    if host_tree is not None:
+        with contextlib.suppress(HostUnreadableError):
+            return find_controller(host_tree, name)
+    bound = (
+        (address, _DRIVER_BY_CLASS.get(view.function.identity.class_code, view.image.driver))
+        for address, view in observation.views.items()
+    )
+    functions = {address for address, driver in (*bound, *log.mentions) if driver and name.startswith(driver)}
+    return functions.pop() if len(functions) == 1 else None
 
 
 def _read_link_rate(observation: HostObservation, port: Address) -> LinkRate:

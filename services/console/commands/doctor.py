@@ -24,7 +24,7 @@ from holdfast.shared.evaluator.ports import DEGRADED_LINK_CHECKS, AssessedHost, 
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.health import Assessment, Health, describe_dead_service, worst_health
 from holdfast.shared.pcie import Address
-from holdfast.shared.protocol.events import EventType, FindingMade
+from holdfast.shared.protocol.events import DRIVER_RESET_FINDING, PLANNED_RESET_FINDING, EventType, FindingMade
 from holdfast.shared.protocol.fabric import HostTopology, LeaseList, Mode, PortService, PortSupport
 from holdfast.shared.protocol.requests import DriverStates
 from holdfast.shared.protocol.routes import User
@@ -96,6 +96,7 @@ _UNREPORTED_NOTE: Final = (
 _CONTAINED_CHECK: Final = "contained"
 _MASK_CHECK: Final = "masked"
 _REPORTED_SEPARATELY: Final = frozenset({_MASK_CHECK, ABANDONED_LEASE_CHECK, QUARANTINE_CHECK, *DEGRADED_LINK_CHECKS})
+_COUNTED_FINDINGS: Final = frozenset({DRIVER_RESET_FINDING, PLANNED_RESET_FINDING})  # for the limit of an unstable card
 _FINDINGS_MAX_AGE: Final = timedelta(days=1)
 _STATUS_BY_HEALTH: Final = {
     Health.HEALTHY: CheckStatus.OK,
@@ -384,7 +385,7 @@ async def _read_recent_findings(session: Session) -> dict[tuple[str, str], Findi
     async for _, event in session.read_events_newest_first((FindingMade.event_type,)):
         if event.at < since:
             break
-        if (finding := event.read(FindingMade)) is not None:
+        if (finding := event.read(FindingMade)) is not None and finding.kind not in _COUNTED_FINDINGS:
             findings.setdefault((finding.kind, str(event.port)), finding)
     return dict(reversed(findings.items()))
 

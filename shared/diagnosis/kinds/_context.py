@@ -4,6 +4,8 @@ from collections.abc import Mapping
 from enum import StrEnum
 from typing import Final
 
+from holdfast.shared.kernel_log.resets import FPGA_LOAD_PATTERNS
+
 
 class ContextLineKind(StrEnum):
     """The meaning of such a line."""
@@ -71,15 +73,7 @@ REGEXES_BY_CONTEXT: Final[Mapping[ContextLineKind, tuple[str, ...]]] = {
         r"controller is down; will reset", r"resetting fusion adapter", r"resetting before reading",
         r"starting health recovery flow",
     ),
-    ContextLineKind.FPGA_LOAD: (
-        r"fpga_manager: writing ", r"icap_download\w*: (?!.*(?i:fail|err))", r"Starting CvP", r"starting CvP",
-        *(
-            rf"{verb} (?:the |new )?(?i:FPGA|bitstream|xclbin)\b(?!.*(?i:fail|err))"
-            for word in ("loading", "downloading", "programming", "reprogramming", "reconfiguring", "reloading", "writing")
-            for verb in (word, word.capitalize())
-        ),
-        r"FPGA (?:image )?(?:re)?(?:load|program|configur)\w*(?: start\w*| requested| triggered|$)",
-    ),
+    ContextLineKind.FPGA_LOAD: FPGA_LOAD_PATTERNS,
     ContextLineKind.CONFIG_SAVED: (r"save config 0x", r"saving config space at"),
     ContextLineKind.CONFIG_RESTORED: (r"restore config 0x", r"restoring config space at", r"disconnected; not waiting"),
     ContextLineKind.SUSPEND: (r"PME# enabled", r"power state changed by ACPI to D3", r"PM: suspend entry"),

@@ -15,6 +15,7 @@ from holdfast.shared.diagnosis._log_view import Certainty, Evidence, LogView
 from holdfast.shared.diagnosis._report import IncidentOutcome
 from holdfast.shared.diagnosis._states import Signal
 from holdfast.shared.kernel_log import PCI_CORE_PREFIXES, LogEvent, LogLine, logged, parse_logged_address, select_events
+from holdfast.shared.kernel_log.resets import is_reset_after_fault
 from holdfast.shared.pcie import Address
 
 from . import _errors, _known_failures, _recovery, _slots
@@ -221,6 +222,8 @@ def _select_unrecognised_line(line: LogLine, remark: logged.ClassifiedLine) -> l
     if line.function is not None:
         return None if line.driver in PCI_CORE_PREFIXES else remark
     has_driver_and_name = line.instance is not None and line.instance[0].isalpha() and line.driver not in line.instance
+    if line.instance is not None and is_reset_after_fault(line.message):
+        return remark  # `check` counts it
     return remark if has_driver_and_name or line.driver in PCI_DRIVERS_WITHOUT_ADDRESS else None
 
 

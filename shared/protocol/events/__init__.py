@@ -6,6 +6,8 @@ ignore unknown fields, because a later release may add some. Interrupt notificat
 """
 
 from ._errors import (
+    DRIVER_RESET_FINDING,
+    PLANNED_RESET_FINDING,
     ContainedPortError,
     ContainmentEntered,
     ContainmentIgnored,
@@ -70,7 +72,9 @@ from ._slots import (
 )
 
 __all__ = [
+    "DRIVER_RESET_FINDING",
     "EVENT_DATA_CLASSES",
+    "PLANNED_RESET_FINDING",
     "ClearedErrors",
     "ContainedPortError",
     "ContainmentEntered",

@@ -124,6 +124,11 @@ class ContainmentReleased(EventData, frozen=True):
     released: str
 
 
+# The kinds of finding that the kernel service makes itself, each from one line. The evaluator counts outages with them.
+DRIVER_RESET_FINDING: Final = "driver_reset"
+PLANNED_RESET_FINDING: Final = "planned_reset"  # without `devices`: an FPGA load that names no function
+
+
 class FindingMade(EventData, frozen=True):
     """A diagnosis, named as in `shared/diagnosis/findings.toml`, with its supporting log lines.
 

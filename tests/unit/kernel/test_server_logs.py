@@ -8,6 +8,7 @@ from collections import Counter
 import pytest
 
 from holdfast.services.console.audit.logged_errors import count_logged_errors
+from holdfast.shared.client import read_host
 from holdfast.shared.evaluator.stability import ErrorKind
 from holdfast.shared.history.operations import RowBuilder
 from holdfast.shared.kernel_log import parse_log
@@ -145,9 +146,9 @@ async def test_firmware_first_error_has_the_severity_of_its_record_or_reset(swit
 
 
 @pytest.mark.parametrize(("lines", "causes"), FIRMWARE_FIRST.values(), ids=FIRMWARE_FIRST)
-async def test_check_counts_the_same_outages(lines, causes):
+async def test_check_counts_the_same_outages(switch_rig, lines, causes):
     log = parse_log("".join(f"[{100 + index / 20:.6f}] {line}\n" for index, line in enumerate(lines)), "log")
-    counts = count_logged_errors(log, 200, 3600, lambda function: BAY if function == DRIVE else function)
+    counts = count_logged_errors(log, 200, 3600, (await read_host(switch_rig.session)).observation, lambda _: None)
     outages = counts.get(BAY, Counter())
     assert (outages[ErrorKind.FATAL], outages[ErrorKind.CONTAINMENT]) == (causes.count(FATAL), causes.count("dpc"))
 

@@ -87,6 +87,9 @@ class SimulatedHostKernel:
         self._kernel.state_files[name] = content
         return True
 
+    def find_controller(self, _name: str, /) -> None:
+        return None  # its drivers log their addresses
+
     def is_suspended(self, function: Address) -> bool:
         return False
 

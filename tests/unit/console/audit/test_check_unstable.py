@@ -141,3 +141,28 @@ def test_the_reports_of_a_card_and_of_its_port_are_not_added_up(check_at):
     at_port = tuple(line.replace(f"nvme {DRIVE}", f"pcieport {PORT}") for line in CORRECTED)
     assert check_at(1500, *[CORRECTED, at_port] * 20, every_s=5)[0] == OK
     assert "had 21 correctable errors" in check_at(1500, *[CORRECTED, at_port] * 21, every_s=5)[1]
+
+
+NVME_RESET = ("nvme nvme1: I/O 311 QID 9 timeout, reset controller", "nvme nvme1: 48/0/0 default/read/poll queues")
+
+
+def test_resets_by_the_driver_count_with_the_other_outages(check_at):
+    announced = (f"nvme nvme1: pci function {DRIVE}", *NVME_RESET)
+    assert check_at(2000, announced, NVME_RESET)[0] == OK
+    assert "slot 41 had 1 containment, 2 driver resets in the" in check_at(2000, announced, NVME_RESET, CONTAINED)[1]
+
+
+def test_controller_that_the_log_does_not_announce(check_at, host, tmp_path):
+    file = host / "dmesg.txt"
+    assert check_at(2000, *[NVME_RESET] * 3)[0] == OK  # this host has no nvme1
+    assert f"WARNING - {DRIVE}: unstable" in check("--for", "nagios", "--log", str(file))[1]  # its only drive
+    file.write_text(file.read_text() + "[ 1200.0] nvme 0000:02:00.0: enabling device (0000 -> 0002)\n")
+    assert "WARNING - nvme1: unstable" in check("--for", "nagios", "--log", str(file))[1]
+    (next(tmp_path.rglob(str(DRIVE))) / "nvme/nvme1").mkdir(parents=True)
+    assert f"WARNING - {DRIVE}: unstable" in check_at(2000, *[NVME_RESET] * 3)[1]
+
+
+def test_link_drops_of_planned_reloads_do_not_count(check_at):
+    reloaded = (f"xclmgmt {DRIVE}: icap_download_bitstream_axlf: incoming xclbin: 3f2a", *DROPPED)
+    assert check_at(2000, *[reloaded] * 4)[0] == OK
+    assert "from 3 link drops" in check_at(2000, DROPPED, reloaded, DROPPED, reloaded, DROPPED)[1]

@@ -73,6 +73,7 @@ services:
     volumes:
       - /sys:/sys
       - /run/holdfast:/run/holdfast
+      - fabric:/state # for the list of cards
     secrets: [ca, {source: kernel-host, target: credential}]
     depends_on: &above-the-fabric
       fabric: {condition: service_healthy}

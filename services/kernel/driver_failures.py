@@ -69,7 +69,6 @@ class DriverFailures:
         finished = self._slow_rebinds.difference(kernel.drivers.stopped_functions)
         self._update(cleared=filter(kernel.driver_name, finished))
         failed = {function for function, binding in self._failed.items() if self._is_current(function, binding)}
-        failed.update(kernel.list_dead_functions())
         unknown = (
             UnknownDriver(function, why)
             for function, (binding, why) in sorted(self._unknown.items())

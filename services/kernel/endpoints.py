@@ -35,7 +35,11 @@ class KernelEndpoints:
         self._drivers = drivers
         self._router = router
         self.driver_calls = DriverCallServer(
-            context.host, self._handle_driver_call, router.read_driver_states, self._is_undone
+            context.host,
+            self._handle_driver_call,
+            router.read_driver_states,
+            self._is_undone,
+            router.refresh_driver_states,
         )
         self._reply_tasks: set[asyncio.Task[Any]] = set()
 

@@ -5,10 +5,14 @@ one contract.
 """
 
 from collections.abc import Iterable, Sequence
+from collections.abc import Set as AbstractSet
 from datetime import datetime
 from typing import Protocol, TypeVar
 
 from holdfast.shared.device_state import DeviceFacts
+from holdfast.shared.evaluator.device_states import FunctionReading
+from holdfast.shared.evaluator.findings import AuditFinding
+from holdfast.shared.evaluator.inventory import Evidence
 from holdfast.shared.linux import RemovalBlocker, Uevent
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.requests import DriverCall, DriverReply
@@ -95,8 +99,16 @@ class HostKernel(Protocol):
     def binding_id(self, function: Address) -> int:
         """Return a number that changes whenever a driver is bound to a function; 0 if none is bound."""
 
-    def list_dead_functions(self) -> tuple[Address, ...]:
-        """Return the functions whose driver itself reports that it has given up."""
+    def is_booting(self) -> bool:
+        """Return whether drivers may still be starting the devices of this boot."""
+
+    async def read_card_functions(self, busy: AbstractSet[Address]) -> tuple[FunctionReading, ...]:
+        """Return the functions of the cards, without the state of those below `busy`. Raises CallTimeoutError."""
+
+    async def update_inventory(
+        self, functions: Sequence[FunctionReading], evidence: Evidence
+    ) -> tuple[AuditFinding, ...]:
+        """Bring the list of cards up to date, and return its findings. Raises CallTimeoutError."""
 
     def read_device(self, function: Address) -> DeviceFacts:
         """Return the kernel's state of a function. On Linux this blocks while the kernel resets the function."""

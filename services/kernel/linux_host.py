@@ -5,25 +5,34 @@
 import asyncio
 import itertools
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from collections.abc import Set as AbstractSet
 from datetime import UTC, datetime
+from functools import partial
 from typing import Final
 
 import structlog
 
 from holdfast.shared.atomic_file import replace_file
 from holdfast.shared.device_state import DeviceFacts
+from holdfast.shared.evaluator.device_states import FunctionReading
+from holdfast.shared.evaluator.findings import AuditFinding
+from holdfast.shared.evaluator.inventory import Evidence
 from holdfast.shared.file_format import read_stored
 from holdfast.shared.kernel_threads import KernelThreads
 from holdfast.shared.linux import (
+    BlockingCallRunner,
+    InventoryFile,
     PciSysfs,
     RemovalBlocker,
     RemovalInspector,
     Uevent,
     describe_vfio_users,
     find_controller,
+    is_booting,
     is_runtime_suspended,
     parse_address_or_none,
+    read_card_functions,
     read_device_facts,
     read_text,
     resolve_links,
@@ -34,9 +43,9 @@ from holdfast.shared.runtime import Settings
 
 from .drivers import SysfsDriverBinder
 from .interface import KernelStream
-from .nvme import list_dead_controllers
 from .sources import LineStream, TraceStream, UeventStream, explain_kmsg_error
 
+_CARDS_TIMEOUT_S: Final = 70.0  # a read waits for a reset, and the kernel waits up to 60 s for the device
 _VFIO_NAME_PART: Final = "vfio"  # occurs in the name of every VFIO driver: vfio-pci, mlx5_vfio_pci
 
 _log = structlog.get_logger()
@@ -52,6 +61,8 @@ class LinuxHost:
         self._run_dir = settings.run_dir
         self._threads = KernelThreads(files.root)
         self._removals = RemovalInspector(files)
+        self._calls = BlockingCallRunner()
+        self._inventory = InventoryFile(settings.ledger, files.root / "sys", self.boot_id)
 
     def uptime_s(self) -> float:
         return time.clock_gettime(time.CLOCK_MONOTONIC_RAW)  # NTP does not adjust the log's clock either
@@ -111,8 +122,18 @@ class LinuxHost:
         except FileNotFoundError:
             return 0
 
-    def list_dead_functions(self) -> tuple[Address, ...]:
-        return list_dead_controllers(self._files.root)
+    def is_booting(self) -> bool:
+        return is_booting(self._files.root / "proc/uptime")
+
+    async def read_card_functions(self, busy: AbstractSet[Address]) -> tuple[FunctionReading, ...]:
+        read = partial(read_card_functions, self._files.root / "sys/bus/pci/devices", busy)
+        return await self._calls.run("cards", read, timeout_s=_CARDS_TIMEOUT_S)
+
+    async def update_inventory(
+        self, functions: Sequence[FunctionReading], evidence: Evidence
+    ) -> tuple[AuditFinding, ...]:
+        update = partial(self._inventory.update, functions, evidence, is_booting=self.is_booting())
+        return await self._calls.run("inventory", update, timeout_s=_CARDS_TIMEOUT_S)
 
     def read_device(self, function: Address) -> DeviceFacts:
         return read_device_facts(self._files.function_directory(function))

@@ -7,20 +7,11 @@ import time
 from pathlib import Path
 from typing import Final
 
-from holdfast.shared.linux import SysfsError, list_directory, parse_address_or_none, read_text, write_text
-from holdfast.shared.pcie import Address
+from holdfast.shared.linux import SysfsError, list_directory, read_text, write_text
 
 _STATE_POLL_INTERVAL_S: Final = 0.05
 # See Documentation/ABI/stable/sysfs-nvme.
 _STARTING_CONTROLLER_STATES: Final = frozenset({"new", "resetting", "connecting"})
-
-
-def list_dead_controllers(root: Path) -> tuple[Address, ...]:
-    """Return the functions whose driver has given up. The kernel logs a successful recovery even if its reset fails."""
-    directory = root / "sys/class/nvme"
-    dead = (name for name in list_directory(directory) if read_text(directory / name / "state") == "dead")
-    # The address of a controller on a network is no PCI address.
-    return tuple(filter(None, (parse_address_or_none(read_text(directory / name / "address") or "") for name in dead)))
 
 
 def restart_controller(function: Path, timeout_s: float) -> None:

@@ -7,12 +7,14 @@ from typing import Final
 
 import msgspec
 
+from holdfast.shared.evaluator.devices import DRIVER_FAILED_CHECK
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.fabric import Mode
-from holdfast.shared.protocol.requests import DriverCall, DriverReply, DriverResult, DriverStates, Vote
+from holdfast.shared.protocol.requests import DeviceFault, DriverCall, DriverReply, DriverResult, DriverStates, Vote
 from holdfast.shared.runtime.service import ServiceContext
 
 from .blocked_calls import BlockedCallWatch
+from .card_watch import CardWatch
 from .driver_resets import DriverResetReporter
 from .errors import ErrorRateLimiter
 from .event_data import make_error_event
@@ -49,6 +51,7 @@ class KernelEventRouter:
         self._errors = ErrorRateLimiter(lambda error, at: context.events.publish(error, error.function, at=at))
         self._blocked_calls = BlockedCallWatch(kernel)
         self._driver_resets = DriverResetReporter(context, kernel)
+        self.cards: Final = CardWatch(context, kernel, self._read_recovery_results)
         self._kernel, self._links = kernel, links
         self._on_log_line = on_log_line
         self._reads_vmd = context.settings.mode is Mode.OBSERVE  # as the fabric does
@@ -57,14 +60,29 @@ class KernelEventRouter:
         """Follow the kernel until cancelled."""
         try:
             async with asyncio.TaskGroup() as tasks:
-                for part in (self._reader, self._reporter, self._blocked_calls, self.actor):
+                for part in (self._reader, self._reporter, self._blocked_calls, self.actor, self.cards):
                     tasks.create_task(part.run())
         finally:
             self._recoveries.close()
             self._errors.flush_and_close()
             await self._leases.close()
 
+    async def refresh_driver_states(self) -> DriverStates:
+        """Return the state of the drivers and of the cards at this moment."""
+        await self.cards.refresh()
+        return self.read_driver_states()
+
     def read_driver_states(self) -> DriverStates:
+        """Return the state of the drivers, and that of the cards at their last reading."""
+        states, findings = self._read_recovery_results(), self.cards.faults
+        # Earlier releases read only `failed`.
+        dead = (Address.parse(item.function) for item in findings if item.check == DRIVER_FAILED_CHECK)
+        faults = (
+            DeviceFault(item.function, item.check, item.health, item.description, item.advice) for item in findings
+        )
+        return msgspec.structs.replace(states, failed=tuple(sorted({*states.failed, *dead})), faults=tuple(faults))
+
+    def _read_recovery_results(self) -> DriverStates:
         """Return the state of the drivers, including all that the kernel has logged up to now."""
         obstacle = self._reader.catch_up()
         running = (recovery for recovery in self._recoveries.state.recoveries if recovery.is_running)
@@ -92,7 +110,8 @@ class KernelEventRouter:
         failures.on_call_done(call, reply, was_recovered=failures.success_counts[function] != successes)
         is_rebound = self._kernel.binding_id(function) not in {0, binding}
         has_started = isinstance(reply, DriverResult) and (is_rebound or reply.vote is Vote.RECOVERED)
-        if has_started and function not in self._kernel.list_dead_functions():  # `check` then ignores its earlier lines
+        self.cards.on_driver_changed()
+        if has_started:  # `check` then ignores its earlier lines, and judges it by its state
             position = self._kernel.boot_id, self._reader.last_record_time_s
             store_state(self._kernel, f"restarted-{function}.json", position)
         return reply
@@ -107,6 +126,7 @@ class KernelEventRouter:
             self._errors.add_error(make_error_event(event), event.at)
         else:
             self._recoveries.failures.on_uevent(event)
+            self.cards.on_driver_changed()
             self.actor.enqueue(event)
 
     def on_log_line(self, line: str, event: KernelEvent | None, at: datetime) -> None:

@@ -10,9 +10,8 @@ from holdfast.shared.config_access import read_op
 from holdfast.shared.evaluator.devices import (
     DRIVER_STOPPED_CHECK,
     DRIVER_UNREAD_CHECK,
+    evaluate_driver_states,
     evaluate_losses,
-    make_driver_failure,
-    make_unknown_result,
 )
 from holdfast.shared.evaluator.evaluate import Evaluation, confirm, evaluate, needs_second_reading
 from holdfast.shared.evaluator.findings import AuditFinding, make_unknown
@@ -89,9 +88,8 @@ async def _read_driver_problems(session: Session, topology: Topology) -> tuple[A
     unread = (make_unknown("drivers", DRIVER_UNREAD_CHECK, states.source_error),) if states.source_error else ()
     unstable = (card.to_finding() for card in await read_unstable_cards(session))
     return (
-        *map(make_driver_failure, states.failed),
+        *evaluate_driver_states(states),
         *stopped,
-        *map(make_unknown_result, states.unknown),
         *unread,
         *unstable,
     )

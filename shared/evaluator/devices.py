@@ -12,7 +12,7 @@ from .findings import AuditFinding, make_finding, make_unknown
 
 if TYPE_CHECKING:
     from holdfast.shared.protocol.records import Device
-    from holdfast.shared.protocol.requests import UnknownDriver
+    from holdfast.shared.protocol.requests import DriverStates, UnknownDriver
 
 DRIVER_FAILED_CHECK: Final = "driver_failed"
 DRIVER_STOPPED_CHECK: Final = "driver_stopped"
@@ -35,6 +35,24 @@ def make_driver_failure(function: Address) -> AuditFinding:
     """Return the finding for a function whose driver has failed."""
     why = "its recovery or reset has failed, and no driver has started it since"
     return make_finding(function, DRIVER_FAILED_CHECK, Health.FAILED, why, RESTART_ADVICE.format(function))
+
+
+def evaluate_driver_states(states: DriverStates) -> tuple[AuditFinding, ...]:
+    """Return the worst finding of each device that the kernel service reports as not working, or as unknown."""
+    faults = [make_finding(item.subject, item.check, item.health, item.why, item.advice) for item in states.faults]
+    # The kernel's state describes a failure better than the result of the last recovery does.
+    described = (fault for fault in faults if fault.health is Health.FAILED)
+    others = (fault for fault in faults if fault.health is not Health.FAILED)
+    findings = (
+        *described,
+        *map(make_driver_failure, states.failed),
+        *map(make_unknown_result, states.unknown),
+        *others,
+    )
+    worst: dict[str, AuditFinding] = {}
+    for finding in findings:
+        worst.setdefault(finding.function, finding)
+    return tuple(worst.values())
 
 
 def evaluate_losses(devices: Iterable[Device], boot_id: str) -> Iterator[AuditFinding]:

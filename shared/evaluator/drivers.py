@@ -13,18 +13,21 @@ from .devices import (
     DRIVER_UNREAD_CHECK,
     FROZEN_CHECK,
     RESTART_ADVICE,
+    evaluate_driver_states,
     make_driver_failure,
-    make_unknown_result,
 )
 from .findings import AuditFinding, make_finding, make_unknown
+from .inventory import INVENTORY_CHECKS
 from .observation import HostObservation
 
 
 def evaluate_drivers(observation: HostObservation) -> Iterator[AuditFinding]:
     """Yield a finding for each function that its driver is not using. A blocked driver call also blocks a reset."""
-    programs = {entry.function: entry.program for entry in observation.drivers.blocked} if observation.drivers else {}
+    programs = (
+        {str(entry.function): entry.program for entry in observation.drivers.blocked} if observation.drivers else {}
+    )
     for finding in _evaluate_states(observation):
-        program = programs.get(Address.parse(finding.function))
+        program = programs.get(finding.function)
         yield finding if program is None else msgspec.structs.replace(finding, advice=_advise_on_blocked_call(program))
     for address, program in programs.items():
         if program:  # otherwise the driver may just be slow
@@ -40,16 +43,18 @@ def _advise_on_blocked_call(program: str) -> str:
 
 def _evaluate_states(observation: HostObservation) -> Iterator[AuditFinding]:
     states = observation.drivers
-    failed, stopped, recovering = ((), (), ()) if states is None else (states.failed, states.stopped, states.recovering)
-    unknown = {} if states is None else {entry.function: entry for entry in states.unknown}
+    stopped, recovering = ((), ()) if states is None else (states.stopped, states.recovering)
+    reported = {} if states is None else {finding.function: finding for finding in evaluate_driver_states(states)}
+    of_inventory = {item.function: item for item in reported.values() if item.check in INVENTORY_CHECKS}
+    yield from of_inventory.values()
     error = observation.drivers_error or ("" if states is None else states.source_error)
     for address in _list_present_functions(observation):
         device = observation.devices.get(address)
         # The record is only a substitute: it outlasts a reset that has restarted the driver.
-        if address in failed or (observation.drivers_error and device is not None and device.has_failed):
+        if observation.drivers_error and device is not None and device.has_failed:
             yield make_driver_failure(address)
-        elif address in unknown:
-            yield make_unknown_result(unknown[address])
+        elif str(address) in reported and str(address) not in of_inventory:
+            yield reported[str(address)]
         elif address in recovering or (device is not None and device.is_frozen):
             yield make_finding(address, FROZEN_CHECK, Health.DEGRADED, "it is waiting for the end of a recovery")
         elif address in stopped:

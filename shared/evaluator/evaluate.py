@@ -8,6 +8,7 @@ import msgspec
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address
 
+from .device_states import UNANSWERED_CHECK
 from .devices import (
     DRIVER_BLOCKED_CHECK,
     DRIVER_FAILED_CHECK,
@@ -17,6 +18,7 @@ from .devices import (
 )
 from .drivers import evaluate_drivers
 from .findings import AuditFinding, make_finding
+from .inventory import INVENTORY_CHECK, INVENTORY_CHECKS
 from .leases import (
     ABANDONED_LEASE_CHECK,
     QUARANTINE_CHECK,
@@ -31,10 +33,9 @@ from .register_rules import evaluate_registers
 from .stability import UNSTABLE_CHECK
 from .views import index_ports_by_bus
 
-UNANSWERED_CHECK: Final = "unanswered"
 _NO_LINK_CHECK: Final = "no_link"
 _PAST_RESULT_CHECKS: Final = frozenset(
-    {DRIVER_FAILED_CHECK, DRIVER_BLOCKED_CHECK, RESULT_UNKNOWN_CHECK, UNSTABLE_CHECK}
+    {DRIVER_FAILED_CHECK, DRIVER_BLOCKED_CHECK, RESULT_UNKNOWN_CHECK, UNSTABLE_CHECK, *INVENTORY_CHECKS}
 )
 # These come from a service, so they cannot be an artefact of the moment at which a register was read.
 _RECORDED_CHECKS: Final = frozenset({QUARANTINE_CHECK, ABANDONED_LEASE_CHECK, *_PAST_RESULT_CHECKS})
@@ -67,6 +68,9 @@ def evaluate(observation: HostObservation) -> Evaluation:
     quarantines = {finding.function for finding in findings if finding.check == QUARANTINE_CHECK}
     explained = []
     for finding in _list_findings(observation):
+        if finding.check == INVENTORY_CHECK:  # about no single function
+            findings.append(finding)
+            continue
         address = Address.parse(finding.function)
         ports = (port for port in covers if is_at_or_below(address, port, observation.functions))
         port = next(
@@ -102,7 +106,10 @@ def _list_findings(observation: HostObservation) -> Iterator[AuditFinding]:
         )
         why = "does not respond: removed, powered off, in reset or hung"
         yield make_finding(address, UNANSWERED_CHECK, Health.FAILED, why, advice)
-    yield from evaluate_drivers(observation)
+    silent = {str(address) for address in observation.unanswered}
+    for finding in (*observation.faults, *evaluate_drivers(observation)):
+        if finding.check != UNANSWERED_CHECK or finding.function not in silent:
+            yield finding
     yield from evaluate_occupancy(observation)
     yield from observation.gaps
 

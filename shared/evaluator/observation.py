@@ -71,6 +71,7 @@ class HostObservation(msgspec.Struct, frozen=True, kw_only=True):
     views: FunctionViews = {}  # those that respond
     unanswered: tuple[Address, ...] = ()  # those that should respond, and do not
     gaps: tuple[AuditFinding, ...] = ()  # what the reader has skipped, or could not read
+    faults: tuple[AuditFinding, ...] = ()  # by the kernel's state, if the reader has read that itself
     leases: LeaseWindow | None = None
     devices: Mapping[Address, Device] = {}  # the registry
     drivers: DriverStates | None = None

@@ -13,6 +13,7 @@ from holdfast.shared.pcie.registers import LINK_STATUS
 
 from .evaluate import Evaluation
 from .findings import AuditFinding
+from .inventory import CARD_MISSING_CHECK, INVENTORY_CHECK
 from .leases import ABANDONED_LEASE_CHECK, QUARANTINE_CHECK, RECOVERY_CHECK
 from .observation import HostObservation, HostPort
 from .occupancy import evaluate_vacant_port, group_by_port, is_vacant
@@ -39,28 +40,37 @@ class AssessedHost(msgspec.Struct, frozen=True):
     """The ports of a host. `other_problems`: those of the functions that are below no port, by function."""
 
     ports: tuple[AssessedPort, ...]
-    other_problems: Mapping[Address, tuple[AuditFinding, ...]]
+    other_problems: Mapping[Address | str, tuple[AuditFinding, ...]]
+
+    @property
+    def problems_by_owner(self) -> dict[Address | str, tuple[AuditFinding, ...]]:
+        """The problems of each port, and then the others."""
+        owners: dict[Address | str, tuple[AuditFinding, ...]] = {
+            entry.port.function.address: entry.problems for entry in self.ports
+        }
+        return owners | dict(self.other_problems)
 
     @property
     def problems(self) -> tuple[Assessment, ...]:
         """The ports and other functions that have a fault of their own."""
-        owners = {**{entry.port.function.address: entry.problems for entry in self.ports}, **self.other_problems}
-        return tuple(assess_finding(owner, findings[0]) for owner, findings in owners.items() if findings)
+        return tuple(assess_finding(owner, items[0]) for owner, items in self.problems_by_owner.items() if items)
 
 
 def assess_host(observation: HostObservation, evaluation: Evaluation) -> AssessedHost:
     """Return the health of each port."""
-    problems: dict[Address, tuple[AuditFinding, ...]] = {}
+    problems: dict[Address | str, tuple[AuditFinding, ...]] = {}
     for finding in sorted((*evaluation.findings, *evaluation.recoveries), key=lambda item: -health_rank(item.health)):
         if finding.health is not Health.HEALTHY:
-            owner = observation.find_card_port(Address.parse(finding.function))
+            # The address of a missing card may now lead to another one.
+            is_unplaced = finding.check in {CARD_MISSING_CHECK, INVENTORY_CHECK}
+            owner = finding.function if is_unplaced else observation.find_card_port(Address.parse(finding.function))
             problems[owner] = (*problems.get(owner, ()), finding)
     below = group_by_port(observation)
     ports = tuple(_assess_port(port, below[port.function.address], problems, observation) for port in observation.ports)
     return AssessedHost(ports, {owner: findings for owner, findings in problems.items() if owner not in below})
 
 
-def assess_finding(component: Address, finding: AuditFinding) -> Assessment:
+def assess_finding(component: Address | str, finding: AuditFinding) -> Assessment:
     """Return the assessment of a port or function whose worst problem is this one."""
     subject = "" if finding.function == str(component) else f"{finding.function}: "
     # The advice for a register is too long for a status line.
@@ -71,7 +81,7 @@ def assess_finding(component: Address, finding: AuditFinding) -> Assessment:
 def _assess_port(
     port: HostPort,
     devices: Sequence[Device],
-    problems: Mapping[Address, tuple[AuditFinding, ...]],
+    problems: Mapping[Address | str, tuple[AuditFinding, ...]],
     observation: HostObservation,
 ) -> AssessedPort:
     address = port.function.address

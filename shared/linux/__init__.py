@@ -8,8 +8,10 @@ from typing import TYPE_CHECKING
 
 from holdfast.shared.lazy import make_lazy_getattr
 
+from ._cards import is_booting, read_card_functions
 from ._controllers import find_controller
 from ._device_facts import read_device_facts
+from ._inventory import InventoryFile
 from ._sysfs import (
     GONE_ERRNOS,
     HostUnreadableError,
@@ -66,6 +68,7 @@ __all__ = [
     "BlockingCallRunner",
     "CallTimeoutError",
     "HostUnreadableError",
+    "InventoryFile",
     "PciSysfs",
     "RemovalBlocker",
     "RemovalInspector",
@@ -77,6 +80,7 @@ __all__ = [
     "find_controller",
     "find_open_nodes",
     "find_tracefs",
+    "is_booting",
     "is_runtime_suspended",
     "link_target_name",
     "list_directory",
@@ -85,6 +89,7 @@ __all__ = [
     "parse_address_or_none",
     "parse_uevent_datagram",
     "raise_if_local_error",
+    "read_card_functions",
     "read_device_facts",
     "read_pending_uevents",
     "read_text",

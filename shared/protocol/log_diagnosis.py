@@ -27,6 +27,7 @@ class DiagnoseLog(Message, frozen=True):
 
     lines: tuple[tuple[float, str], ...]
     episode: LogEpisode = LogEpisode()
+    only_probes: bool = False  # the lines are those of a whole boot about some functions; return `failed_probes`
 
 
 class LogDiagnosed(Message, frozen=True, tag="log_diagnosed"):
@@ -39,6 +40,7 @@ class LogDiagnosed(Message, frozen=True, tag="log_diagnosed"):
     episode: LogEpisode
     findings: tuple[tuple[Address, FindingMade], ...] = ()
     pause_s: float = 0.0
+    failed_probes: tuple[Address, ...] | None = None  # the functions whose last probe has ended with an error
 
 
 DiagnoseLogReply: TypeAlias = LogDiagnosed | Refused

@@ -5,6 +5,7 @@ from typing import Annotated, Any, ClassVar, Final
 
 import msgspec
 
+from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address, IdentityField
 
 from ._base import Message, Refused
@@ -296,6 +297,16 @@ class BlockedDriver(msgspec.Struct, frozen=True):
     program: str = ""  # for example "vfio/9 is open in python (312)"; empty if no process was found
 
 
+class DeviceFault(msgspec.Struct, frozen=True):
+    """A finding about a device that does not work or is missing. `subject` is its address, or `cards` for all."""
+
+    subject: str
+    check: str
+    health: Health
+    why: str
+    advice: str = ""
+
+
 class DriverStates(Message, frozen=True, tag="drivers"):
     """The functions whose driver is not running, which no register shows."""
 
@@ -307,6 +318,7 @@ class DriverStates(Message, frozen=True, tag="drivers"):
     source_error: str = ""  # why it has not been read to its end; the state of every driver is then unknown
     source_remedy: str = ""  # the likely cause of that error, and what to do
     blocked: tuple[BlockedDriver, ...] = ()
+    faults: tuple[DeviceFault, ...] = ()  # by the kernel's state and the list of cards; empty on the simulator
 
 
 DriverStatesReply = DriverStates | Refused

@@ -55,10 +55,14 @@ def demote(finding: AuditFinding) -> AuditFinding:
     return msgspec.structs.replace(finding, severity=FindingSeverity.NOTE, description=description, advice="")
 
 
-def acknowledge(name: str, occurrences: Sequence[Occurrence], problems: Iterable[AuditFinding]) -> list[AuditFinding]:
+def acknowledge(
+    name: str, occurrences: Sequence[Occurrence], problems: Iterable[AuditFinding], *, may_be_none: bool = False
+) -> list[AuditFinding]:
     """Acknowledge and return the findings of one function. `problems` are all that `check` reports. Raises Failure."""
     function = str(parse_address_or_none(name) or name)
     chosen = [item for item in occurrences if item.finding.function == function]
+    if not chosen and may_be_none:
+        return []
     if not chosen:
         raise UsageError(_explain_refusal(function, occurrences, problems))
     try:

@@ -14,6 +14,7 @@ from click.exceptions import Exit
 
 from holdfast.services.console.offline.source import LspciOption, SysfsOption
 from holdfast.shared.evaluator.findings import assess_findings, select_exit_code
+from holdfast.shared.evaluator.inventory import INVENTORY_CHECK
 from holdfast.shared.failures import ExitCode, Failure, UsageError
 from holdfast.shared.health import Health
 from holdfast.shared.target import DEFAULT_HOST, DEFAULT_NATS_URL, HOST_LEDGER_PATH, BusTarget
@@ -22,6 +23,7 @@ from holdfast.shared.terminal.output import print_json, print_line, print_status
 from holdfast.shared.terminal.parameters import Option
 
 from .acknowledgements import acknowledge
+from .card_scan import accept_change
 from .health_scan import HealthScan, ScanSources, scan_health
 from .service_scan import HOLDFAST_HEALTH_CHECKS
 
@@ -31,7 +33,8 @@ _AcknowledgeOption = Annotated[
     Option(
         "--acknowledge",
         metavar="FUNCTION",
-        help="Stop reporting what this host's kernel has logged about a function, until it occurs again.",
+        help="Accept that a card is missing, or stop reporting what the kernel has logged about it until that recurs. "
+        "`cards` accepts the present cards as they are.",
     ),
 ]
 
@@ -86,7 +89,9 @@ def check(
         target, is_option or nats not in {None, _PACKAGED_NATS_URL}, lspci, sysfs, log, ledger, is_option
     )
     if acknowledged is not None and not sources.has_acknowledgements:
-        raise UsageError("--acknowledge applies only to this host's own kernel log; omit --lspci, --sysfs and --log")
+        raise UsageError(
+            "--acknowledge applies only to this host's own cards and kernel log; omit --lspci, --sysfs and --log"
+        )
     try:
         scan = _scan_and_export(sources, textfile, acknowledged)
     except Failure as failure:
@@ -117,9 +122,8 @@ def _scan_and_export(sources: ScanSources, textfile: Path | None, acknowledged: 
     try:
         scan = scan_health(sources)
         if acknowledged is not None:
-            for finding in acknowledge(acknowledged, scan.occurrences, scan.problems):
-                print_status(f"acknowledged {finding.function}: {finding.description}")
-            scan = scan.apply_acknowledgements()
+            _acknowledge(acknowledged, scan, sources)
+            scan = scan_health(sources)
     except Failure:
         raise
     except Exception as error:  # a traceback exits with 1, which drains a node or reads as a mere warning
@@ -130,6 +134,16 @@ def _scan_and_export(sources: ScanSources, textfile: Path | None, acknowledged: 
 
             write_metrics(textfile, scan, sources.sysfs_tree)
     return scan
+
+
+def _acknowledge(name: str, scan: HealthScan, sources: ScanSources) -> None:
+    """Acknowledge what the log and the list of cards have about a function. Raises Failure if neither has anything."""
+    assert sources.sysfs_tree is not None
+    accepted = accept_change(name, sources.ledger, sources.sysfs_tree)
+    for finding in acknowledge(name, scan.occurrences, scan.problems, may_be_none=bool(accepted)):
+        accepted.append(f"{finding.function}: {finding.description}")
+    for line in accepted:
+        print_status(f"acknowledged {line}")
 
 
 # --- Output for monitoring systems ---
@@ -211,7 +225,9 @@ def summarize_scan(system: MonitoringSystem | None, scan: HealthScan) -> tuple[s
     if not worst:
         asleep = f" ({len(scan.dump.suspended)} suspended and not read)" if scan.dump.suspended else ""
         known = f" ({scan.acknowledged_count} acknowledged)" if scan.acknowledged_count else ""
-        return format_status_line(system, HealthStatus.OK, f"{functions} functions{asleep}, no problems{known}", suffix)
+        notes = "".join(f"; {item.description}" for item in scan.findings if item.check == INVENTORY_CHECK)
+        message = f"{functions} functions{asleep}, no problems{known}{notes}"
+        return format_status_line(system, HealthStatus.OK, message, suffix)
     first = scan.problems[0]
     # The findings of an audit have an explanation after the colon.
     description = (

@@ -1,7 +1,9 @@
 """`holdfast audit`: report abnormal register state of a live host, an lspci dump or a sysfs tree."""
 
+from pathlib import Path
 from typing import Annotated, Final
 
+import msgspec
 from click.exceptions import Exit
 from rich.text import Text
 
@@ -21,6 +23,7 @@ from holdfast.shared.terminal.output import print_json, print_status
 from holdfast.shared.terminal.parameters import Option
 from holdfast.shared.terminal.rich_output import print_table
 
+from .card_scan import read_cards
 from .live import AuditReport, audit_host, fix_host
 
 _SEVERITY_STYLES: Final = {
@@ -59,7 +62,7 @@ def audit(
             raise UsageError(
                 "--fix needs the running services or --local; it cannot be combined with --lspci or --sysfs"
             )
-        raise Exit(_audit_offline(*loaded, is_whole_host=sysfs is not None, as_json=as_json))
+        raise Exit(_audit_offline(*loaded, sysfs, as_json=as_json))
 
     async def audit_live_host(session: Session) -> ExitCode:
         report = await audit_host(session)
@@ -70,10 +73,12 @@ def audit(
     run_remote_or_local(target, audit_live_host, local=local, dry_run=dry_run)
 
 
-def _audit_offline(source: str, dump: HostDump, *, is_whole_host: bool, as_json: bool) -> ExitCode:
+def _audit_offline(source: str, dump: HostDump, tree: Path | None, *, as_json: bool) -> ExitCode:
     """Audit a dump or sysfs tree. Raises Failure if it has too little data for any check."""
-    observation = observe_dump(dump, is_whole_host=is_whole_host)
+    observation = observe_dump(dump, is_whole_host=tree is not None)
     require_checkable(source, dump, observation)
+    if tree is not None:
+        observation = msgspec.structs.replace(observation, faults=read_cards(tree).faults)
     report = AuditReport(source, len(dump.functions), evaluate(observation).findings)
     if not as_json and any(finding.check in LEASE_FIXABLE_CHECKS for finding in report.findings):
         print_status("leases are not visible offline, so ports masked by an open lease are also reported")

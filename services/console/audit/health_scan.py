@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from holdfast.services.console.offline.source import read_offline_source
+from holdfast.shared.evaluator.device_states import UNANSWERED_CHECK
 from holdfast.shared.evaluator.dump import observe_dump, require_checkable
-from holdfast.shared.evaluator.evaluate import UNANSWERED_CHECK, Evaluation, confirm, evaluate, needs_second_reading
+from holdfast.shared.evaluator.evaluate import Evaluation, confirm, evaluate, needs_second_reading
 from holdfast.shared.evaluator.findings import AuditFinding, assess_findings
 from holdfast.shared.evaluator.image import HostDump
 from holdfast.shared.evaluator.observation import HostObservation, LeaseWindow
@@ -23,6 +24,7 @@ from holdfast.shared.health import Health, health_rank
 from holdfast.shared.target import HOST_LEDGER_PATH, BusTarget
 
 from .acknowledgements import Occurrence, demote, select_acknowledged
+from .card_scan import CardReading, read_cards, remember_cards
 from .error_scan import find_unstable_cards
 from .ledger_scan import LEDGER_CHECKS, FabricProcess, find_fabric_process, read_ledger
 from .lost_devices import LOST_CHECK, find_lost_devices
@@ -117,10 +119,17 @@ def scan_health(sources: ScanSources) -> HealthScan:
         sources.target, sources.ledger, names_nats=sources.names_nats, is_local_host=sources.is_local_host
     )
     leases, ledger_findings = read_ledger(sources.ledger)
-    first = evaluate(observation)
-    if needs_second_reading(first, Evaluation()):
+    cards = _read_cards(sources, leases)
+    first, troubled = (
+        evaluate(msgspec.structs.replace(observation, faults=cards.faults)),
+        {fault.function for fault in cards.faults},
+    )
+    if troubled or needs_second_reading(first, Evaluation()):
         time.sleep(_RESCAN_DELAY_S)
         source, dump, observation = _observe_registers(sources)
+        cards = _read_cards(sources, leases)
+        faults = tuple(fault for fault in cards.faults if fault.function in troubled)
+        observation = msgspec.structs.replace(observation, faults=faults)
     fabric = find_fabric_process(sources.ledger)
     if leases is not None and leases.leases and fabric is FabricProcess.NONE:
         leases, ledger_findings = read_ledger(sources.ledger)  # a `--local` command may have closed them and exited
@@ -129,7 +138,20 @@ def scan_health(sources: ScanSources) -> HealthScan:
     past, others = _scan_log(sources, dump, observation, services)
     findings = (*ledger_findings, *of_host, *(item.finding for item in past), *others)
     scan = HealthScan(source, dump, _merge(findings, services), observation.views, leases, past)
-    return scan.apply_acknowledgements() if sources.has_acknowledgements else scan
+    if not sources.has_acknowledgements:
+        return scan
+    scan = scan.apply_acknowledgements()
+    if cards.functions is None:
+        return scan
+    switched_off = () if leases is None else leases.switched_off
+    findings = remember_cards(sources.ledger, cards.functions, observation, scan.findings, switched_off)
+    return msgspec.structs.replace(scan, findings=findings)
+
+
+def _read_cards(sources: ScanSources, leases: LeaseList | None) -> CardReading:
+    assert sources.sysfs_tree is not None
+    busy = set() if leases is None else {lease.port for lease in leases.leases}
+    return read_cards(sources.sysfs_tree, busy, is_local_host=sources.is_local_host)
 
 
 def _merge(findings: tuple[AuditFinding, ...], services: ServiceScan) -> tuple[AuditFinding, ...]:

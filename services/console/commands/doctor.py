@@ -208,9 +208,8 @@ def _check_service_health(state: ServiceState) -> CheckResult:
 
 def _check_devices(assessed: AssessedHost) -> Iterator[CheckResult]:
     """Report the worst problem of each port, except for the faults that have their own checks."""
-    problems = {**{entry.port.function.address: entry.problems for entry in assessed.ports}, **assessed.other_problems}
     reported = False
-    for address, findings in problems.items():
+    for address, findings in assessed.problems_by_owner.items():
         if (finding := next((item for item in findings if item.check not in _REPORTED_SEPARATELY), None)) is not None:
             reported = True
             code = ExitCode.FAILED if finding.health is Health.FAILED else ExitCode.OK

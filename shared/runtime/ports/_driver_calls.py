@@ -5,10 +5,10 @@ runs as a task, so a slow driver delays no other.
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from typing import Any, Final, TypeAlias, cast
 
-from holdfast.shared.evaluator.devices import make_driver_failure, make_unknown_result
+from holdfast.shared.evaluator.devices import evaluate_driver_states
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Message, Reason, Refused, subjects
 from holdfast.shared.protocol.requests import DriverCall, DriverReply, DriverStates, DriverStep, ListDrivers
@@ -40,8 +40,13 @@ class DriverCallServer:
         handler: DriverCallHandler,
         read_states: Callable[[], DriverStates],
         is_undone: Callable[[DriverCall], bool] = lambda _: False,
+        refresh_states: Callable[[], Awaitable[DriverStates]] | None = None,
     ) -> None:
-        """`is_undone` returns whether a finished call has lost its effect, so that a new holder's must run again."""
+        """`is_undone` returns whether a finished call has lost its effect, so that a new holder's must run again.
+
+        `refresh_states` replaces `read_states` for a request, which unlike a scrape can wait.
+        """
+        self._refresh_states = refresh_states
         self._is_undone = is_undone
         self._read_states = read_states
         self._host = host
@@ -58,10 +63,8 @@ class DriverCallServer:
         }
 
     def read_gauges(self) -> Iterator[GaugeSample]:
-        """Yield a health sample for each function whose driver has failed, or may have."""
-        states = self._read_states()
-        findings = (*map(make_driver_failure, states.failed), *map(make_unknown_result, states.unknown))
-        return sample_findings(self._host, findings)
+        """Yield a health sample for each function that does not work or is missing, or whose driver may have failed."""
+        return sample_findings(self._host, evaluate_driver_states(self._read_states()))
 
     async def close(self) -> None:
         """Cancel all running calls, including hung ones. They stay unanswered, as with a dead kernel."""
@@ -72,7 +75,7 @@ class DriverCallServer:
 
     def _on_states_request(self, request: Request) -> None:
         async def respond() -> None:
-            await request.respond(self._read_states())
+            await request.respond(await self._refresh_states() if self._refresh_states else self._read_states())
 
         self._start_task(respond())
 

@@ -30,12 +30,19 @@ RECOVERED, FAILED = "AER: device recovery successful", "AER: device recovery fai
 RECOVERY_S = 0.42
 
 
+class InlineCalls:
+    """A simulation has no threads."""
+
+    async def run(self, _key, call, **_options):
+        return call()
+
+
 class ScriptedLinux(LinuxHost):
     """Linux with a sysfs tree on disk, and with ring buffers for its streams."""
 
     def __init__(self, settings, rig):
         super().__init__(settings, PciSysfs(rig.root))
-        self._rig = rig
+        self._rig, self._calls = rig, InlineCalls()
 
     def uptime_s(self):
         return self._rig.messages.clock()
@@ -64,7 +71,7 @@ class KernelRig:
         self.root = root
         self.loop = loop = asyncio.get_running_loop()
         self.server = MemoryServer()
-        self.settings = Settings(hosts=("lab",), run_dir=root / "run", **settings_fields)
+        self.settings = Settings(hosts=("lab",), run_dir=root / "run", ledger=root / "ledger", **settings_fields)
         topology = topology or slot(1) + slot(2)
         self.host = SimulatedHost(loop, topology, self.server, self.settings, random.Random(0))  # noqa: S311
         self.bus = MemoryBus(self.server, {"instance": "test", "hosts": "lab"})

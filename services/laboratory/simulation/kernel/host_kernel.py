@@ -5,11 +5,15 @@ Virtual functions, VFIO and lockdown are not simulated.
 
 # ruff: noqa: ARG002, D102 - the protocol names and documents the parameters
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from collections.abc import Set as AbstractSet
 from typing import Final
 
 from holdfast.services.kernel.interface import KernelStream
 from holdfast.shared.device_state import DeviceFacts
+from holdfast.shared.evaluator.device_states import FunctionReading
+from holdfast.shared.evaluator.findings import AuditFinding
+from holdfast.shared.evaluator.inventory import Evidence
 from holdfast.shared.linux import RemovalBlocker, Uevent
 from holdfast.shared.pcie import Address
 
@@ -71,8 +75,16 @@ class SimulatedHostKernel:
         device = self._devices.by_address.get(function)
         return 0 if device is None or device.driver is None else self._devices.bind_count_by_address[function] + 1
 
-    def list_dead_functions(self) -> tuple[Address, ...]:
+    def is_booting(self) -> bool:
+        return False
+
+    async def read_card_functions(self, busy: AbstractSet[Address]) -> tuple[FunctionReading, ...]:
         return ()
+
+    async def update_inventory(
+        self, functions: Sequence[FunctionReading], evidence: Evidence
+    ) -> tuple[AuditFinding, ...]:
+        return ()  # a simulated kernel is never rebooted
 
     def read_device(self, function: Address) -> DeviceFacts:
         return DeviceFacts(is_present=self.has_function(function), driver=self.driver_name(function))

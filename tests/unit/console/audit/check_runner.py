@@ -21,3 +21,7 @@ def check(*arguments: str) -> tuple[int, str]:
 def check_with_log(host, ring_buffer):
     (host / "dmesg.txt").write_text(ring_buffer)
     return check("--for", "slurm")[0]
+
+
+def refusal(*arguments):
+    return str(CliRunner().invoke(app, ["check", "--acknowledge", *arguments]).exception)

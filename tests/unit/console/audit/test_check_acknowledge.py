@@ -5,13 +5,11 @@ import os
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from click.testing import CliRunner
 
-from holdfast.services.console.app import app
 from holdfast.services.console.audit import acknowledgements
 from holdfast.shared.evaluator.findings import AuditFinding, FindingSeverity
 from tests.unit.console.audit.audit_images import DRIVE, PORT, drive
-from tests.unit.console.audit.check_runner import BOOT, DEAD, LATER, check, check_with_log
+from tests.unit.console.audit.check_runner import BOOT, DEAD, LATER, check, check_with_log, refusal
 
 
 def failure(at):
@@ -23,10 +21,6 @@ def failed(host, tree):
     tree(drive())
     assert check_with_log(host, BOOT + failure(500)) == 1
     return host
-
-
-def refusal(*arguments):
-    return str(CliRunner().invoke(app, ["check", "--acknowledge", *arguments]).exception)
 
 
 def test_acknowledged_finding_is_counted_until_it_occurs_again(failed):
@@ -77,7 +71,7 @@ def test_present_state_cannot_be_acknowledged(host, tree):
 
 
 def test_log_file_is_neither_acknowledged_nor_affected(failed):
-    assert "only to this host's own kernel log" in refusal(str(DRIVE), "--log", str(failed / "dmesg.txt"))
+    assert "only to this host's own cards and kernel log" in refusal(str(DRIVE), "--log", str(failed / "dmesg.txt"))
     check("--acknowledge", str(DRIVE))
     assert check("--log", str(failed / "dmesg.txt"))[0] == 7
 

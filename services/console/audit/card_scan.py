@@ -1,0 +1,119 @@
+"""The part of `holdfast check` that reads the state of each card, and maintains the list of cards."""
+
+from collections.abc import Iterable, Sequence
+from collections.abc import Set as AbstractSet
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from holdfast.shared.evaluator.device_states import FunctionReading, evaluate_device_states
+from holdfast.shared.evaluator.findings import AuditFinding
+from holdfast.shared.evaluator.inventory import (
+    INVENTORY_CHECKS,
+    NOT_STARTED_CHECK,
+    WHOLE_INVENTORY,
+    Evidence,
+    make_unread_states,
+)
+from holdfast.shared.evaluator.observation import HostObservation
+from holdfast.shared.failures import UsageError
+from holdfast.shared.health import Health
+from holdfast.shared.linux import (
+    HostUnreadableError,
+    InventoryFile,
+    is_booting,
+    parse_address_or_none,
+    read_card_functions,
+)
+from holdfast.shared.pcie import Address
+
+from . import lost_devices, state_files
+
+SYS_DIRECTORY: Final = Path("/sys")
+_WITNESS: Final = "check"
+
+
+class CardReading(NamedTuple):
+    """The functions of the cards, which are None if they could not be read, and the faults that their state shows."""
+
+    functions: tuple[FunctionReading, ...] | None
+    faults: tuple[AuditFinding, ...]
+
+
+def read_cards(tree: Path, busy: AbstractSet[Address] = frozenset(), *, is_local_host: bool = False) -> CardReading:
+    """Read the kernel's state of the cards, except of those below the ports that are `busy`."""
+    try:
+        functions = read_card_functions(tree, busy)
+    except HostUnreadableError as error:
+        return CardReading(None, (make_unread_states(str(error)),))
+    is_early = is_local_host and is_booting(lost_devices.UPTIME_FILE)
+    return CardReading(functions, tuple(evaluate_device_states(functions, is_booting=is_early)))
+
+
+def remember_cards(
+    ledger: Path,
+    functions: Sequence[FunctionReading],
+    observation: HostObservation,
+    findings: Sequence[AuditFinding],
+    switched_off: Iterable[Address],
+) -> tuple[AuditFinding, ...]:
+    """Record this scan's findings in the list of cards. Return them with those of the list."""
+    others = [finding for finding in findings if finding.check not in INVENTORY_CHECKS]
+    evidence = msgspec.structs.replace(_collect_evidence(others, observation, functions), switched_off={*switched_off})
+    of_list = _open_inventory(ledger).update(functions, evidence, is_booting=is_booting(lost_devices.UPTIME_FILE))
+    failed = {finding.function for finding in others if finding.health is Health.FAILED}
+    own = (item for item in of_list if item.check != NOT_STARTED_CHECK or item.function not in failed)
+    # The services may keep a list elsewhere, as they do in a container.
+    known = {finding.function for finding in of_list} | failed
+    of_services = (item for item in findings if item.check in INVENTORY_CHECKS and item.function not in known)
+    return (*others, *own, *of_services)
+
+
+def _collect_evidence(
+    findings: Sequence[AuditFinding], observation: HostObservation, functions: Sequence[FunctionReading]
+) -> Evidence:
+    by_address = [(address, item) for item in findings if (address := parse_address_or_none(item.function))]
+    logged = [(address, item.health) for address, item in by_address if item.check == lost_devices.LOST_CHECK]
+    failed_in_log = {address for address, health in logged if health is Health.FAILED}
+    troubled = {address for address, item in by_address if item.health is not Health.HEALTHY}
+    is_complete = all(finding.health is not Health.UNKNOWN for finding in findings)
+    off = (view.function for view in observation.views.values() if view.is_slot_off and is_complete)
+    listed = {*observation.views, *observation.unanswered, *(hop for function in functions for hop in function.path)}
+    return Evidence(
+        witness=_WITNESS,
+        overrules=is_complete,
+        failed={address for address, item in by_address if item.health is Health.FAILED},
+        lost=[path for address in failed_in_log - listed if len(path := _find_path(address, observation)) > 1],
+        failed_probes=failed_in_log,  # it counts only for a function without a driver
+        powered_off={
+            port.address for port in off if not any(at == port.address or port.routes_to(at) for at in troubled)
+        },
+        accepted={address for address, health in logged if health is Health.HEALTHY},
+    )
+
+
+def _find_path(address: Address, observation: HostObservation) -> tuple[Address, ...]:
+    above = (item for item in observation.functions.values() if item.kind.is_bridge and item.routes_to(address))
+    return (*(bridge.address for bridge in sorted(above, key=lambda bridge: bridge.secondary_bus)), address)
+
+
+def accept_change(name: str, ledger: Path, tree: Path) -> list[str]:
+    """Accept that a card is missing or did not start, or with `cards` that all are. Describe each. Raises Failure."""
+    if (address := parse_address_or_none(name)) is None and name != WHOLE_INVENTORY:
+        return []
+    inventory = _open_inventory(ledger)
+    try:
+        cards = inventory.accept(read_card_functions(tree), address)
+    except ValueError:  # the list is reported, and has nothing to accept
+        return []
+    except (OSError, HostUnreadableError) as error:
+        hint = "; run as root" if isinstance(error, PermissionError) else ""
+        cause = error.strerror if isinstance(error, OSError) else error
+        raise UsageError(f"not acknowledged: {inventory.path} cannot be written: {cause}{hint}") from error
+    accepted = [f"{card.address}: the {card.description} is no longer expected" for card in cards]
+    return accepted if address is not None else [*accepted, f"{WHOLE_INVENTORY}: the present ones are the new list"]
+
+
+def _open_inventory(ledger: Path) -> InventoryFile:
+    return InventoryFile(ledger, SYS_DIRECTORY, state_files.read_boot_id())

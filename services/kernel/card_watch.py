@@ -1,0 +1,118 @@
+"""Find the cards that do not work or are missing, as `holdfast check` does without the services.
+
+The kernel announces neither a controller that has died nor a card that has stopped responding. Their state is therefore
+read for every request, and periodically for the metrics and the list of cards.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Final
+
+from holdfast.shared.evaluator.device_states import FunctionReading, evaluate_device_states
+from holdfast.shared.evaluator.devices import evaluate_losses
+from holdfast.shared.evaluator.findings import AuditFinding
+from holdfast.shared.evaluator.inventory import Evidence, make_unread_states
+from holdfast.shared.health import Health
+from holdfast.shared.linux import CallTimeoutError, HostUnreadableError
+from holdfast.shared.pcie import Address
+from holdfast.shared.protocol.fabric import LeaseList
+from holdfast.shared.protocol.requests import DriverStates
+from holdfast.shared.runtime import BusError
+from holdfast.shared.runtime.ports import DeviceRegistry, FabricReader, RefusedError
+from holdfast.shared.runtime.service import ServiceContext
+
+from .failed_probes import ProbeLog
+from .interface import HostKernel
+
+_WITNESS: Final = "kernel"
+_REPLY_DELAY_S: Final = 2.0  # a client waits 3 s; it then gets the result of the previous reading
+_CONFIRMATION_DELAY_S: Final = 0.5  # the hardware acts before a lease accounts for that
+
+
+class CardWatch:
+    """The faults of one host's cards. `read_drivers` returns the results of the recoveries and resets."""
+
+    def __init__(self, context: ServiceContext, kernel: HostKernel, read_drivers: Callable[[], DriverStates]) -> None:
+        self.faults: tuple[AuditFinding, ...] = (make_unread_states("the kernel service has just started"),)
+        self._context, self._kernel, self._read_drivers = context, kernel, read_drivers
+        self._fabric = FabricReader(context.bus, context.host)
+        self._probes = ProbeLog(context, kernel)
+        self._of_states: tuple[AuditFinding, ...] = ()
+        self._seen: set[Address] = set()
+        self._wanted = asyncio.Event()
+        self._next_reading = asyncio.Event()  # set when a reading that has not started yet has ended
+
+    async def run(self) -> None:
+        """Read the cards until cancelled."""
+        with contextlib.closing(self._probes):
+            while True:
+                self._wanted.clear()
+                this_reading, self._next_reading = self._next_reading, asyncio.Event()
+                try:
+                    self.faults = await self._read_faults()
+                except (BusError, RefusedError):  # the fabric is reported instead; a read might disturb its reset
+                    pass
+                except (CallTimeoutError, HostUnreadableError) as error:
+                    self.faults = (make_unread_states(str(error)),)
+                this_reading.set()
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self._wanted.wait(), self._context.settings.reconcile_s)
+
+    def on_driver_changed(self) -> None:
+        """Check at once whether a fault has ended. A healthy host is not read for each of a switch's many uevents."""
+        if self.faults:
+            self._wanted.set()
+
+    async def refresh(self) -> None:
+        """Wait for a reading that starts after this call, unless that takes too long."""
+        self._wanted.set()
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._next_reading.wait(), _REPLY_DELAY_S)
+
+    async def _read_faults(self) -> tuple[AuditFinding, ...]:
+        leases, functions, of_states = await self._read_states()
+        if not {*of_states} <= {*self._of_states}:
+            troubled = {fault.function for fault in of_states}
+            await asyncio.sleep(_CONFIRMATION_DELAY_S)
+            leases, functions, of_states = await self._read_states()
+            of_states = tuple(fault for fault in of_states if fault.function in troubled)
+        self._of_states = of_states
+        evidence = Evidence(
+            witness=_WITNESS,
+            failed={
+                *_select_failed(of_states),
+                *self._read_drivers().failed,
+                *await self._list_lost(functions, leases),
+            },
+            failed_probes=await self._probes.list_failed(functions),
+            switched_off=leases.switched_off,
+        )
+        of_inventory = await self._kernel.update_inventory(functions, evidence)
+        return *of_states, *(finding for finding in of_inventory if finding.health is not Health.HEALTHY)
+
+    async def _read_states(self) -> tuple[LeaseList, Sequence[FunctionReading], tuple[AuditFinding, ...]]:
+        """Read the functions that nothing is resetting. The others keep their faults."""
+        leases = await self._fabric.list_leases()
+        covered = (*(lease.port for lease in leases.leases), *(entry.port for entry in leases.quarantines))
+        functions = await self._kernel.read_card_functions(
+            {*covered, *leases.open_edr_ports, *self._read_drivers().recovering}
+        )
+        unread = {str(function.address) for function in functions if function.state is None}
+        kept = (fault for fault in self._of_states if fault.function in unread and fault.health is Health.FAILED)
+        return leases, functions, (*evaluate_device_states(functions, is_booting=self._kernel.is_booting()), *kept)
+
+    async def _list_lost(self, functions: Sequence[FunctionReading], leases: LeaseList) -> Iterable[Address]:
+        """Return the ports that have lost a card. Raises BusError, RefusedError."""
+        present = {function.address for function in functions}
+        self._seen |= present
+        quarantined = [quarantine.port for quarantine in leases.quarantines]
+        if self._seen == present:
+            return quarantined
+        registry = DeviceRegistry(self._context)  # the hotplug service maintains some of the records
+        await registry.load()
+        return *quarantined, *_select_failed(evaluate_losses(registry.records.values(), self._kernel.boot_id))
+
+
+def _select_failed(findings: Iterable[AuditFinding]) -> Iterator[Address]:
+    return (Address.parse(finding.function) for finding in findings if finding.health is Health.FAILED)

@@ -1,0 +1,52 @@
+"""Turn the kernel's state of each function into findings."""
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+import msgspec
+
+from holdfast.shared.device_state import Condition, DeviceState
+from holdfast.shared.health import Health
+from holdfast.shared.pcie import Address, Identity
+
+from .devices import DRIVER_FAILED_CHECK
+from .findings import AuditFinding, make_finding
+
+UNANSWERED_CHECK: Final = "unanswered"
+DEVICE_STARTING_CHECK: Final = "device_starting"
+BOOT_S: Final = 300.0  # until then, drivers are expected to be starting their devices and creating their buses
+_RESET_ADVICE: Final = "run `holdfast reset {}`"
+_RULES: Final = {
+    Condition.SILENT: (UNANSWERED_CHECK, Health.FAILED, _RESET_ADVICE),
+    Condition.GAVE_UP: (DRIVER_FAILED_CHECK, Health.FAILED, _RESET_ADVICE),
+    Condition.UNASSIGNED: ("bar_unassigned", Health.FAILED, "run `holdfast explain` for the cause and the remedy"),
+    Condition.STARTING: (DEVICE_STARTING_CHECK, Health.DEGRADED, "if that lasts, " + _RESET_ADVICE),
+    Condition.UNKNOWN: ("device_state_unknown", Health.UNKNOWN, "upgrade Holdfast"),
+}
+
+
+class FunctionReading(msgspec.Struct, frozen=True):
+    """One function of a card. `path`: the bridges above it from the root down, and then the function itself."""
+
+    path: tuple[Address, ...]
+    identity: Identity
+    has_driver: bool
+    state: DeviceState | None  # None if it was not read
+
+    @property
+    def address(self) -> Address:
+        """The address of the function."""
+        return self.path[-1]
+
+
+def evaluate_device_states(functions: Iterable[FunctionReading], *, is_booting: bool) -> Iterator[AuditFinding]:
+    """Yield a finding for each function that does not work. One without a driver may simply be unused."""
+    for function in functions:
+        if (state := function.state) is None or state.condition not in _RULES:
+            continue
+        is_expected = is_booting and state.condition is Condition.STARTING
+        # Parts of a chipset have BARs that Linux ignores on purpose.
+        is_unused = state.condition is Condition.UNASSIGNED and not function.identity.is_essential
+        if not (is_expected or is_unused):
+            check, health, advice = _RULES[state.condition]
+            yield make_finding(function.address, check, health, state.why, advice.format(function.address))

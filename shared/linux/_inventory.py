@@ -1,0 +1,178 @@
+"""Store the list of a host's cards. `evaluator.inventory` has the rules.
+
+A list that cannot be used is never overwritten without an operator's request, because it may name a missing card.
+"""
+
+import contextlib
+import fcntl
+import hashlib
+import os
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from holdfast.shared.atomic_file import replace_file, sync_directory
+from holdfast.shared.evaluator.device_states import FunctionReading
+from holdfast.shared.evaluator.findings import AuditFinding, make_note, make_unknown
+from holdfast.shared.evaluator.inventory import (
+    ACCEPT_COMMAND,
+    INVENTORY_CHECK,
+    WHOLE_INVENTORY,
+    Card,
+    Evidence,
+    evaluate_cards,
+    update_cards,
+)
+from holdfast.shared.file_format import FILE_FORMAT, NewerFormatError, read_stored
+from holdfast.shared.pcie import Address
+
+_FILE_NAME: Final = "cards.json"
+_LOCK_ATTEMPTS, _LOCK_RETRY_S = 40, 0.05
+# Below /sys. A machine that has none of them cannot be distinguished from another.
+_MACHINE_FILES: Final = (
+    "class/dmi/id/product_uuid",
+    "class/dmi/id/product_serial",
+    "class/dmi/id/product_name",
+    "firmware/devicetree/base/serial-number",
+)
+
+
+class _Inventory(msgspec.Struct, frozen=True, kw_only=True):
+    format: int = FILE_FORMAT
+    machine: str
+    cards: tuple[Card, ...]
+    moved_in: str = ""  # the boot that has found the list of another machine
+
+
+class InventoryFile:
+    """The list of cards, which is kept beside the ledger. `sys_directory` is /sys except in tests."""
+
+    def __init__(self, ledger: Path, sys_directory: Path, boot_id: str) -> None:
+        self.path: Final = ledger.parent / _FILE_NAME
+        self._sys_directory = sys_directory
+        self._boot_id = boot_id.strip()
+
+    def update(
+        self, functions: Sequence[FunctionReading], evidence: Evidence, *, is_booting: bool
+    ) -> tuple[AuditFinding, ...]:
+        """Bring the list up to date, and return its findings. A list that cannot be stored is still compared."""
+        with contextlib.ExitStack() as stack:
+            obstacle: OSError | None = None
+            try:
+                stack.enter_context(self._lock())
+            except OSError as error:
+                obstacle = error
+            try:
+                stored = self._load()
+                inventory = self._apply(stored, functions, evidence)
+            except (OSError, ValueError) as error:
+                return (self._explain_unusable(error),)
+            if inventory != stored and obstacle is None:
+                try:
+                    self._store(inventory)
+                except OSError as error:
+                    obstacle = error
+        notes = []
+        if inventory.moved_in == self._boot_id:
+            notes.append("the list of cards was that of other hardware, and starts anew")
+        if obstacle is not None and inventory != stored:
+            notes.append(
+                f"changes of the cards are not remembered, because {self.path} cannot be written: {obstacle.strerror}"
+            )
+        return (
+            *evaluate_cards(inventory.cards, functions, self._boot_id, is_booting=is_booting),
+            *(make_note(WHOLE_INVENTORY, INVENTORY_CHECK, note) for note in notes),
+        )
+
+    def accept(self, functions: Sequence[FunctionReading], address: Address | None) -> tuple[Card, ...]:
+        """Forget that a card is missing or did not start; with None, all. Return those cards. Raises OSError.
+
+        With None, a list that cannot be used is renamed. Otherwise it raises ValueError.
+        """
+        with self._lock():
+            try:
+                stored = self._load()
+            except ValueError:
+                if address is not None:
+                    raise
+                self.path.replace(f"{self.path}.old")
+                stored = None
+            before = self._apply(stored, functions, Evidence(witness=""))
+            present = {function.address for function in functions}
+            affected = tuple(
+                card
+                for card in before.cards
+                if (card.boot_id != self._boot_id or card.address not in present or card.unstarted)
+                and (address is None or address.shares_device(card.address))
+            )
+            self._store(
+                self._apply(before, functions, Evidence(witness="", accepted=[item.address for item in affected]))
+            )
+        return affected
+
+    def _apply(self, stored: _Inventory | None, functions: Sequence[FunctionReading], evidence: Evidence) -> _Inventory:
+        machine = self._identify_machine()
+        if stored is None or stored.machine != machine:
+            stored = _Inventory(machine=machine, cards=(), moved_in="" if stored is None else self._boot_id)
+        return msgspec.structs.replace(stored, cards=update_cards(stored.cards, functions, evidence, self._boot_id))
+
+    def _identify_machine(self) -> str:
+        """Return a digest, because only root may read the serial numbers. Raises PermissionError."""
+        digest = hashlib.sha256()
+        for name in _MACHINE_FILES:
+            with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+                digest.update((self._sys_directory / name).read_bytes().strip().lower())
+        return digest.hexdigest()[:32]
+
+    def _explain_unusable(self, error: OSError | ValueError) -> AuditFinding:
+        advice = f"count the cards, then start a new list: {ACCEPT_COMMAND.format(WHOLE_INVENTORY)}"
+        if isinstance(error, OSError):
+            cause = f"{error.filename or self.path} cannot be read ({error.strerror})"
+            advice = "run as root" if isinstance(error, PermissionError) else ""
+        elif isinstance(error, NewerFormatError):
+            cause, advice = f"{self.path} is of a later release", f"install that release, or {advice}"
+        else:
+            cause = f"{self.path} is damaged"
+        return make_unknown(WHOLE_INVENTORY, INVENTORY_CHECK, f"{cause}, so a card may be missing", advice)
+
+    def _load(self) -> _Inventory | None:
+        """Return the stored list; None if there is none. Raises OSError, ValueError."""
+        try:
+            inventory = msgspec.json.decode(read_stored(self.path), type=_Inventory, dec_hook=_decode_address)
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        if not all(card.path for card in inventory.cards):
+            raise ValueError("a card has no address")
+        return inventory
+
+    def _store(self, inventory: _Inventory) -> None:
+        # The next thing that happens to a host with a lost card is often a power cycle.
+        replace_file(self.path, msgspec.json.encode(inventory, enc_hook=str), mode=0o644, sync=True)
+        sync_directory(self.path.parent)
+
+    @contextlib.contextmanager
+    def _lock(self) -> Iterator[None]:
+        """Exclude other writers. A frozen one must not stop a health check, so this gives up. Raises OSError."""
+        self.path.parent.mkdir(0o755, exist_ok=True)
+        lock = os.open(self.path.with_suffix(".lock"), os.O_WRONLY | os.O_CREAT, 0o600)
+        try:
+            for attempt in range(1, _LOCK_ATTEMPTS + 1):
+                try:
+                    fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    break
+                except BlockingIOError:
+                    if attempt == _LOCK_ATTEMPTS:
+                        raise
+                    time.sleep(_LOCK_RETRY_S)
+            yield
+        finally:
+            os.close(lock)
+
+
+def _decode_address(kind: type, value: Any) -> Any:
+    if kind is not Address or not isinstance(value, str):
+        raise TypeError(f"expected an address, got {value!r}")
+    return Address.parse(value)

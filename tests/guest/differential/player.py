@@ -47,7 +47,8 @@ class Player:
             time.sleep(event.after_s)
             self._perform(event)
         state = self._wait_until_quiet(alone, before.inode)
-        if state.is_set_up:  # taking the slot again must do no damage either
+        # Taking the slot again must do no damage either. It stays with pciehp while a VF is bound to vfio-pci.
+        if state.is_set_up and self._slot.card is not Card.SR_IOV:
             self.wait_for_protection()
             state = self._read()
         works = self._call("works")

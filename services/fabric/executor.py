@@ -170,7 +170,9 @@ class EffectExecutor:
         images = await self.registers.read_config_images(addresses)
         if self.state.topology.has_kernel:  # the simulator has no device memory
             images = await self.registers.add_msix_tables(images)
-        return classify_by_response(images, self.state.acpiphp)
+        result = classify_by_response(images, self.state.acpiphp)
+        identities = ((item, self.kernel.read_enumerated_identity(item)) for item in result.unresponsive_functions)
+        return msgspec.structs.replace(result, silent_endpoints={item: ids for item, ids in identities if ids})
 
     def append_entries(self, *entries: LedgerEntry, sync: bool = True) -> None:
         """Write entries to the ledger. They become durable with the next sync."""

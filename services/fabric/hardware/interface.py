@@ -15,7 +15,7 @@ import msgspec
 
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.injection import AerError
-from holdfast.shared.pcie import Address, Function, Topology
+from holdfast.shared.pcie import Address, Function, Identity, Topology
 from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, Mode, PortService, Use
 
 
@@ -196,6 +196,9 @@ class Kernel(Protocol):
 
     def has_driver(self, function: Address) -> bool:
         """Return whether a driver is bound to a function."""
+
+    def read_enumerated_identity(self, function: Address) -> Identity | None:
+        """Return the IDs that the kernel read when it enumerated a function; None for a bridge or a virtual function."""
 
     def filter_passthrough(self, functions: Iterable[Address]) -> tuple[Address, ...]:
         """Return those of the functions that have a VFIO driver, which leaves their configuration to its user."""

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Mapping
 
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.injection import AerError
-from holdfast.shared.pcie import Address, Function, Topology
+from holdfast.shared.pcie import Address, Function, Identity, Topology
 from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, PortService, Use
 
 from .interface import SlotName
@@ -54,6 +54,9 @@ class NoKernel:
 
     def has_driver(self, function: Address) -> bool:
         return False
+
+    def read_enumerated_identity(self, function: Address) -> Identity | None:
+        return None
 
     def filter_passthrough(self, functions: Iterable[Address]) -> tuple[Address, ...]:
         return ()

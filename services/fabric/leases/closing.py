@@ -172,10 +172,16 @@ async def finish_close(state: FabricState, lease_id: str) -> tuple[CloseReply, F
     outcomes = {str(outcome.function): (str(outcome.result), *outcome.changed_fields) for outcome in closed.outcomes}
     closed_event = make_event(LeaseClosed(outcomes=outcomes), lease.port, lease.id, lease.cause)
     state = await PersistEntry(retired, events=(closed_event,))
-    if topology.has_kernel and any(outcome.result is FunctionResult.REMOVED for outcome in closed.outcomes):
-        # Functions that the kernel has removed meanwhile were kept only for this lease.
+    if topology.has_kernel and _needs_rescan(state, closed.outcomes):
         state = await rescan_functions(state, lease.port) or state
     return Closed(lease=lease.ref, outcomes=closed.outcomes), await send_edr_answers(state)
+
+
+def _needs_rescan(state: FabricState, outcomes: tuple[FunctionOutcome, ...]) -> bool:
+    """Return whether a function was kept only for a lease, although the kernel has removed it, or has only a stand-in."""
+    snapshots = filter(None, (state.snapshot_of(outcome.function) for outcome in outcomes))
+    has_stand_in = any(not snapshot.registers for snapshot in snapshots)
+    return has_stand_in or any(outcome.result is FunctionResult.REMOVED for outcome in outcomes)
 
 
 async def _record_pending_rebinds(state: FabricState, lease: Lease, quarantined: tuple[Address, ...]) -> FabricState:

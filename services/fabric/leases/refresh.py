@@ -8,13 +8,13 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
-from holdfast.services.fabric.ledger.discovery import EnumerationResult, merge_snapshots
+from holdfast.services.fabric.ledger.discovery import EnumerationResult, make_stand_in, merge_snapshots
 from holdfast.services.fabric.ledger.effects import EnumerateFunctions, PersistEntry
 from holdfast.services.fabric.ledger.entries import FunctionsEnumerated, FunctionsUpdated, LeaseGranted
 from holdfast.services.fabric.ledger.snapshot import FunctionSnapshot
 from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.shared.config_access import read_op, read_port_view, run_operations
-from holdfast.shared.pcie import SLOT_CHANGE_BITS, Address, Function, all_ones, is_answered
+from holdfast.shared.pcie import SLOT_CHANGE_BITS, Address, Function, Owner, all_ones, is_answered
 from holdfast.shared.pcie.registers import (
     BAR,
     COMMAND,
@@ -127,10 +127,28 @@ async def rescan_functions(
         # One that pciehp has removed is gone, also below a contained port or during the kernel's recovery.
         hidden = frozenset(address for address in hidden if address in listed or _is_masked(state, address))
     snapshots = merge_enumeration(state, discovered, hidden, scanned)
+    snapshots = await _add_stand_ins(state, snapshots, enumeration)
     if root is not None:
         return await _persist_snapshots(state, scanned, snapshots)
     is_current = snapshots == state.snapshots and not state.snapshots_predate_boot
     return state if is_current else await PersistEntry(FunctionsEnumerated(snapshots=snapshots))
+
+
+async def _add_stand_ins(
+    state: FabricState, snapshots: tuple[FunctionSnapshot, ...], enumeration: EnumerationResult
+) -> tuple[FunctionSnapshot, ...]:
+    """Add the functions without a snapshot that the kernel lists, and that read all ones although their link is up."""
+    silent = enumeration.silent_endpoints.keys() - {snapshot.function.address for snapshot in snapshots}
+    added = []
+    for port in (snapshot.function for snapshot in snapshots if silent and snapshot.function.is_port):
+        below = [address for address in silent if port.routes_to(address) and address.bus == port.secondary_bus]
+        # On a port that Holdfast drives, hotplug removes such a card.
+        if below and state.topology.control(port.address).errors is not Owner.HOLDFAST:
+            view = await read_port_view(port)
+            for address in below if view is not None and view.link_up else ():
+                identity = enumeration.silent_endpoints[address]
+                added.append(make_stand_in(address, identity, port.address, state.topology.find(address)))
+    return tuple(sorted((*snapshots, *added), key=lambda snapshot: snapshot.function.address))
 
 
 def _known_functions_below(state: FabricState, root: Function) -> tuple[Function, ...]:

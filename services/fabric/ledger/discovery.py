@@ -13,6 +13,7 @@ from holdfast.shared.pcie import (
     Address,
     Capabilities,
     Function,
+    Identity,
     Topology,
     is_same_device,
     parse_topology,
@@ -25,6 +26,7 @@ from holdfast.shared.pcie.registers import (
     SLOT_STATUS,
     VENDOR_ID,
     Command,
+    DeviceType,
     LinkStatus,
     SlotStatus,
 )
@@ -38,6 +40,7 @@ class EnumerationResult(msgspec.Struct, frozen=True):
     snapshots: tuple[FunctionSnapshot, ...]  # of the functions that respond
     not_ready_functions: frozenset[Address]  # present, but responding with RRS
     unresponsive_functions: frozenset[Address] = frozenset()  # known to the kernel, but reading all ones
+    silent_endpoints: Mapping[Address, Identity] = {}  # those of them whose IDs the kernel still has
 
 
 def classify_by_response(images: Mapping[Address, bytes], acpiphp: Collection[Address] = ()) -> EnumerationResult:
@@ -71,6 +74,16 @@ def _without_implausible_slot_status(port: Function, image: bytes) -> Function:
     if port.slot_capabilities is None or link & LinkStatus.LINK_ACTIVE or slot & SlotStatus.PRESENCE:
         return port
     return msgspec.structs.replace(port, slot_capabilities=None, link_active_reporting=False)
+
+
+def make_stand_in(address: Address, identity: Identity, port: Address, known: Function | None) -> FunctionSnapshot:
+    """Return a snapshot without registers for a function that reads all ones, so that it can be leased and reset.
+
+    Nothing can be restored from it, so the kernel service has the function enumerated again after the reset.
+    """
+    if known is None or msgspec.structs.replace(known.identity, serial=None) != identity:
+        known = Function(address, DeviceType.ENDPOINT, identity, Capabilities(), parent=port)
+    return FunctionSnapshot(known)
 
 
 def build_topology(snapshots: Iterable[FunctionSnapshot]) -> Topology:

@@ -22,9 +22,10 @@ from holdfast.shared.linux import (
     SysfsError,
     describe_vfio_users,
     describe_vfio_users_by_slot,
+    read_text,
     retry_while_unreadable,
 )
-from holdfast.shared.pcie import Address, Function, Topology
+from holdfast.shared.pcie import Address, Function, Identity, Topology
 from holdfast.shared.protect_risks import Overrides, RiskKind
 from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, PortService, Use, UseKind
 from holdfast.shared.runtime import timeouts
@@ -62,6 +63,7 @@ from .uses import DeviceInUse, list_uses
 _PCIEPORT_DRIVER: Final = "pcieport"  # bound to the ports themselves; its unbind never blocks
 _PROGRAM_SEARCH_WAIT_S: Final = timeouts.FABRIC_ATTEMPT_TIMEOUT_S / 2
 _RESCAN_WAIT_S: Final = 0.1  # the caller polls until the rescan has finished
+_IDENTITY_FILES: Final = ("vendor", "device", "class", "revision", "subsystem_vendor", "subsystem_device")
 
 _log = structlog.get_logger()
 
@@ -203,6 +205,17 @@ class LinuxKernel:
     def has_driver(self, function: Address) -> bool:
         """Return whether a driver is bound to a function."""
         return self._files.driver_name(function) is not None
+
+    def read_enumerated_identity(self, function: Address) -> Identity | None:
+        """Return the IDs that the kernel read when it enumerated a function; None for a bridge or a virtual function."""
+        directory = self._files.function_directory(function)
+        try:
+            ids = [int(read_text(directory / name) or "", 16) for name in _IDENTITY_FILES]
+        except (HostUnreadableError, ValueError):
+            return None
+        vendor, device, class_code, revision, subsystem_vendor, subsystem_device = ids
+        identity = Identity(vendor, device, class_code, revision, subsystem_device << 16 | subsystem_vendor)
+        return None if identity.is_bridge or (directory / "physfn").exists() else identity
 
     def filter_passthrough(self, functions: Iterable[Address]) -> tuple[Address, ...]:
         """Return those of the functions that have a VFIO driver, or whose driver cannot be read."""

@@ -254,6 +254,9 @@ class SimulatedKernel:
         """Return whether a driver is bound to a function."""
         return (device := self.devices.by_address.get(function)) is not None and device.driver is not None
 
+    def read_enumerated_identity(self, function: Address) -> None:
+        """Return None: no simulated card stays silent while its link is up."""
+
     def filter_passthrough(self, functions: Iterable[Address]) -> tuple[Address, ...]:  # noqa: ARG002 - required by the protocol
         """Return no function: VFIO is not simulated."""
         return ()

@@ -5,7 +5,7 @@ Every operation and every health check uses `judge_device`, so they cannot disag
 
 from collections.abc import Mapping
 from enum import StrEnum
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -19,7 +19,7 @@ class Condition(StrEnum):
     UNKNOWN = "unknown"  # its driver exports a state that the table lacks
     ABSENT = "absent"
     SILENT = "silent"  # its config space reads all ones
-    UNASSIGNED = "unassigned"  # the kernel has found no address for a memory BAR
+    UNASSIGNED = "unassigned"  # the kernel has found no address for a memory BAR, or a reset has cleared it
     GAVE_UP = "gave_up"
 
 
@@ -65,6 +65,8 @@ EXPORTED_STATES: Final[Mapping[str, Mapping[str, Condition]]] = {
     # state: a wedged GPU only causes a uevent.
     "drm": {"registered": Condition.WORKING, "in survivability mode": Condition.GAVE_UP},
 }
+# Before Linux 6.2, nvme unbinds itself from a controller that it gives up (nvme_remove_dead_ctrl).
+SELF_UNBINDING_DRIVERS: Final = frozenset({"nvme"})
 _FAILED: Final = frozenset({Condition.ABSENT, Condition.SILENT, Condition.UNASSIGNED, Condition.GAVE_UP})
 _WORST_FIRST: Final = {
     Condition.GAVE_UP: "its driver has given up",
@@ -79,6 +81,7 @@ class DeviceFacts(msgspec.Struct, frozen=True, kw_only=True):
     is_present: bool = True
     responds: bool | None = None
     has_unassigned_bar: bool = False
+    is_unconfigured: bool = False  # a reset has cleared the BARs that the kernel assigned; only operations read this
     driver: str | None = None
     exported: tuple[ExportedState, ...] = ()
 
@@ -100,6 +103,9 @@ class DeviceState(NamedTuple):
         return self.condition in _FAILED
 
 
+BLOCKED_STATE: Final = DeviceState(Condition.STARTING, "the kernel blocks its config space, as during a reset")
+
+
 def judge_device(facts: DeviceFacts) -> DeviceState:
     """Return whether a function works: it is present, responds, has its BARs and a driver, and the driver runs it."""
     if not facts.is_present:
@@ -110,9 +116,26 @@ def judge_device(facts: DeviceFacts) -> DeviceState:
     # A driver that has registered its objects has every BAR that it needs.
     if facts.has_unassigned_bar and not exported:
         return DeviceState(Condition.UNASSIGNED, "the kernel has not assigned an address to each of its memory BARs")
+    if facts.is_unconfigured and Condition.GAVE_UP not in exported:
+        return DeviceState(Condition.UNASSIGNED, "it was reset, and its config space has not been restored")
     if facts.driver is None:
         return DeviceState(Condition.NO_DRIVER, "no driver is bound")
     for condition, why in _WORST_FIRST.items():
         if (item := exported.get(condition)) is not None:
             return DeviceState(condition, f"{why} ({item.name} is {item.value})")
     return DeviceState(Condition.WORKING)
+
+
+def explain_failure(state: DeviceState, *, had_driver: bool) -> str:
+    """Return why a function does not work after an operation; an empty string if nothing shows that.
+
+    The caller has waited for a driver that was starting.
+    """
+    if state.condition is Condition.NO_DRIVER:
+        return "its driver is no longer bound" if had_driver else ""
+    return state.why if state.has_failed or state.condition is Condition.STARTING else ""
+
+
+def describe_failures(why_by_function: Mapping[Any, str]) -> str:
+    """Return one line about the functions that do not work."""
+    return "; ".join(f"{function} does not work: {why}" for function, why in sorted(why_by_function.items()))

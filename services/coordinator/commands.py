@@ -43,8 +43,15 @@ from holdfast.shared.protocol.requests import (
 from holdfast.shared.recovery import find_lockdown_hold_refusal, is_bus_reset_blocked_by_cxl, supported_function_resets
 from holdfast.shared.runtime import Requester
 
-from .decisions.plan import ChosenReset, choose_reset, choose_reset_without_sbr, is_function_removed
+from .decisions.plan import (
+    ChosenReset,
+    choose_reset,
+    choose_reset_without_sbr,
+    choose_restarting_reset,
+    is_function_removed,
+)
 from .decisions.second_stage import find_unconfigured_functions
+from .sessions.devices import read_device_state
 from .sessions.hold import HoldSession, ResetSession
 from .sessions.journal import Journal, new_journal_record
 from .sessions.registry import SessionTable
@@ -137,6 +144,12 @@ async def _choose_reset_method(sessions: SessionTable, request: Reset | PlanRese
         chosen = choose_reset_without_sbr(function, topology, request.method, supported)
     else:
         chosen = choose_reset(function, topology, request.method, supported, allow_subtree=request.whole_subtree)
+        if request.method is None and isinstance(chosen, ChosenReset):
+            condition = (await read_device_state(sessions.context, request.function)).condition
+            chosen = (
+                choose_restarting_reset(function, topology, supported, condition, allow_subtree=request.whole_subtree)
+                or chosen
+            )
     gone = isinstance(chosen, ChosenReset) and await sessions.run_read_only(is_function_removed(function, topology))
     return _make_absent_refusal(request.function) if gone else chosen
 

@@ -68,7 +68,7 @@ async def serve_kernel(context: ServiceContext, kernel: HostKernel) -> None:
     findings = LogForwarder(context)
     links = LinkMonitor(context, kernel, findings.add_line)
     router = KernelEventRouter(context, kernel, links, findings.add_line)
-    endpoints = KernelEndpoints(context, router, kernel.drivers)
+    endpoints = KernelEndpoints(context, router, kernel)
     coroutines = [
         router.run(),
         links.run(),

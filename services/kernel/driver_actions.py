@@ -3,7 +3,8 @@
 from enum import Enum, auto
 from typing import Final
 
-from holdfast.shared.protocol.fabric import DRIVERS_WITH_RESET_CALLBACKS, STATELESS_DRIVERS
+from holdfast.shared.device_state import Condition, DeviceFacts, judge_device
+from holdfast.shared.protocol.fabric import DRIVERS_WITH_RESET_CALLBACKS, STATELESS_DRIVERS, driver_handles_reset
 from holdfast.shared.protocol.requests import ChannelState, DriverCall, DriverStep
 
 NVME_DRIVER: Final = "nvme"
@@ -47,3 +48,8 @@ def _choose_after_missed_reset(driver: str) -> DriverAction:
     if driver == NVME_DRIVER:
         return DriverAction.RESTART_CONTROLLER
     return DriverAction.RESET_FOR_CALLBACKS if driver in DRIVERS_WITH_RESET_CALLBACKS else DriverAction.DECLINE
+
+
+def survives_reset(driver: str, facts: DeviceFacts) -> bool:
+    """Return whether a driver may stay bound during a reset by the kernel. Only a probe restarts one that has given up."""
+    return driver_handles_reset(driver) and judge_device(facts).condition is not Condition.GAVE_UP

@@ -19,15 +19,17 @@ import msgspec
 import structlog
 
 from holdfast.shared.atomic_file import replace_file
+from holdfast.shared.device_state import DeviceFacts
 from holdfast.shared.file_format import read_stored
 from holdfast.shared.handover.execute import enumerate_again
-from holdfast.shared.handover.slot import SysfsSlot, is_locked_down, is_unconfigured
+from holdfast.shared.handover.slot import SysfsSlot, is_unconfigured
 from holdfast.shared.linux import (
     BlockingCallRunner,
     CallTimeoutError,
     PciSysfs,
     SysfsError,
     link_target_name,
+    read_device_facts,
     read_text,
     resolve_links,
     retry_while_unreadable,
@@ -35,16 +37,17 @@ from holdfast.shared.linux import (
 )
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Reason, Refused
-from holdfast.shared.protocol.fabric import Mode, driver_handles_reset
+from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.protocol.requests import DriverCall, DriverReply, DriverResult, DriverStep, Vote
 
-from .driver_actions import REBIND_STEPS, DriverAction, choose_driver_action
+from .driver_actions import REBIND_STEPS, DriverAction, choose_driver_action, survives_reset
 from .nvme import restart_controller
 
 _DRIVERS_DIR: Final = "sys/bus/pci/drivers"
 _UNBOUND_DRIVERS_FILE_NAME: Final = "drivers.json"  # in the run directory: function -> UnboundDriver
 _PCIEPORT_DRIVER: Final = "pcieport"
 _NUMVFS_FILE: Final = "sriov_numvfs"
+_READ_TIMEOUT_S: Final = 1.5  # less than a requester waits for the reply
 _NO_DRIVER_OVERRIDE: Final = frozenset({None, "", "(null)"})  # driver_override of a function that has none
 
 _log = structlog.get_logger()
@@ -55,7 +58,7 @@ class UnboundDriver(msgspec.Struct, frozen=True, omit_defaults=True):
 
     `device_inode`: the inode of the function's sysfs directory, which differs for another card in the same slot.
     `offline`: the function must be enumerated again before a driver is bound. A failed recovery has left the kernel's
-    device marked as offline, or lockdown has kept a hold from restoring it.
+    device marked as offline, or the fabric could not restore its config space.
     """
 
     driver: str
@@ -117,6 +120,23 @@ class SysfsDriverBinder:
             return DriverResult(vote=Vote.DISCONNECT, driver=self._files.driver_name(call.function))
 
     @retry_while_unreadable
+    async def read_device(self, function: Address) -> DeviceFacts | None:
+        """Return the kernel's state of a function; None while the kernel blocks its config space."""
+        try:  # not in the function's own thread, where a driver may hang
+            return await self._calls.run((function,), partial(self._read_facts, function), timeout_s=_READ_TIMEOUT_S)
+        except CallTimeoutError:
+            return None
+
+    def _read_facts(self, function: Address) -> DeviceFacts:
+        facts = read_device_facts(self._files.function_directory(function))
+        return msgspec.structs.replace(facts, is_unconfigured=bool(facts.responds) and self._has_lost_bars(function))
+
+    def _has_lost_bars(self, function: Address) -> bool:
+        """Return whether a reset has cleared a function's BARs. Those of a virtual function always read zero."""
+        directory = self._files.function_directory(function)
+        return link_target_name(directory / "physfn") is None and is_unconfigured(directory)
+
+    @retry_while_unreadable
     async def _run_in_thread(self, call: DriverCall) -> DriverResult:
         step = partial(self._execute_call, call)
         return await self._calls.run(call.function, step, timeout_s=self._timeout_s)
@@ -127,6 +147,8 @@ class SysfsDriverBinder:
         vote = Vote.NONE
         match choose_driver_action(call, driver, was_unbound=function in self._unbound):
             case DriverAction.REBIND:
+                if call.step is DriverStep.RESET_DONE and driver is None:
+                    self._record_if_unconfigured(function)
                 return self._restore_function(function)
             case DriverAction.RESET:
                 return self._reset_function(function, driver)
@@ -164,7 +186,8 @@ class SysfsDriverBinder:
 
     def _driver_survives_reset(self, function: Address, driver: str) -> bool:
         """Return whether the driver handles a reset. The kernel does not notify the drivers of virtual functions."""
-        return driver_handles_reset(driver) and not any(map(self._files.driver_name, self._enabled_vfs(function)))
+        has_vf_drivers = any(map(self._files.driver_name, self._enabled_vfs(function)))
+        return not has_vf_drivers and survives_reset(driver, self._read_facts(function))
 
     def _write_sysfs_reset(self, function: Address) -> None:
         if not write_text(self._files.function_directory(function) / "reset", "1"):
@@ -209,6 +232,12 @@ class SysfsDriverBinder:
         )
         self._store_unbound_record(function, record)
 
+    def _record_if_unconfigured(self, function: Address) -> None:
+        """Have a function that never had a driver enumerated again too, if it has lost its BARs."""
+        inode = self._files.device_inode(function)
+        if function not in self._unbound and inode is not None and self._has_lost_bars(function):
+            self._record_as_offline(function, UnboundDriver("", (), inode))
+
     def _bus_directory(self, function: Address) -> str:
         bridge = resolve_links(self._files.function_directory(function)).parent
         return str(bridge / "pci_bus" / str(function).rpartition(":")[0])
@@ -226,14 +255,16 @@ class SysfsDriverBinder:
         return self._rebind_driver(function, self._files.driver_name(function))
 
     def _is_unrestorable(self, function: Address) -> bool:
-        """Return whether a function was reset while it had no driver, and lockdown forbids restoring it."""
+        """Return whether a function was reset while it had no driver, and the fabric has not restored it.
+
+        Lockdown forbids that. Or the fabric has no values, because it has never seen the function configured.
+        """
         record = self._unbound.get(function)
         return (
             record is not None
             and not record.offline
             and record.device_inode == self._files.device_inode(function)
-            and is_locked_down(self._files.root)
-            and is_unconfigured(self._files.function_directory(function))
+            and self._has_lost_bars(function)
         )
 
     def _enumerate_offline_function(self, function: Address) -> None:
@@ -268,11 +299,7 @@ class SysfsDriverBinder:
         for directory in slot.list_functions():
             function, inode = Address.parse(directory.name), directory.stat().st_ino
             previous = self._unbound.get(function)
-            if (
-                is_locked_down(self._files.root)
-                and not self._files.driver_name(function)
-                and is_unconfigured(directory)
-            ):
+            if not self._files.driver_name(function) and self._has_lost_bars(function):
                 self._record_as_offline(function, previous or UnboundDriver("", (), inode))
             if (record := self._unbound.get(function)) and record.offline and record.device_inode == inode:
                 self._store_unbound_record(function, msgspec.structs.replace(record, removing=True))

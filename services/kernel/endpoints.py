@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 from typing import Any, Final
 
+from holdfast.shared.device_state import DeviceFacts
 from holdfast.shared.pcie import Address, AddressError
 from holdfast.shared.protocol import Message, Reason, Refused, subjects
 from holdfast.shared.protocol.requests import (
@@ -11,6 +12,7 @@ from holdfast.shared.protocol.requests import (
     DriverReply,
     DriverResult,
     DriverStep,
+    ReadDevice,
     SlotReports,
     SlotRequest,
     Vote,
@@ -19,7 +21,7 @@ from holdfast.shared.runtime import BusError, Request, Subscription, cancel_and_
 from holdfast.shared.runtime.ports import DriverCallServer, RefusedError
 from holdfast.shared.runtime.service import ServiceContext
 
-from .interface import DriverBinder
+from .interface import HostKernel
 from .router import KernelEventRouter
 
 SERVICE_NAME: Final = "kernel"
@@ -29,15 +31,17 @@ _SLOT_REQUEST_NAMES: Final = ("power_on", "power_off", "status")
 class KernelEndpoints:
     """The kernel service's request handlers: slot requests and driver calls."""
 
-    def __init__(self, context: ServiceContext, router: KernelEventRouter, drivers: DriverBinder) -> None:
+    def __init__(self, context: ServiceContext, router: KernelEventRouter, kernel: HostKernel) -> None:
         self._context = context
         self._host = router.actor
-        self._drivers = drivers
+        self._kernel = kernel
+        self._drivers = kernel.drivers
         self._router = router
         self.driver_calls = DriverCallServer(
             context.host,
             self._handle_driver_call,
             router.read_driver_states,
+            self._read_device,
             self._is_undone,
             router.refresh_driver_states,
         )
@@ -63,6 +67,11 @@ class KernelEndpoints:
         reply = await self._router.record_call(call, self._drivers.handle_call)
         is_outdated = isinstance(reply, DriverResult) and reply.vote is Vote.UNBOUND and self._is_undone(call)
         return await self._handle_driver_call(call) if is_outdated else reply
+
+    async def _read_device(self, request: ReadDevice) -> DeviceFacts | None:
+        if request.driver_only:
+            return DeviceFacts(driver=self._kernel.driver_name(request.device))
+        return await self._drivers.read_device(request.device)
 
     def _is_undone(self, call: DriverCall) -> bool:
         """Return whether the kernel may have bound a driver again, to a card that it has enumerated since the call."""

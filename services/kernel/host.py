@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from holdfast.shared.backoff import Backoff
 from holdfast.shared.config_access import read_op
+from holdfast.shared.device_state import Condition, judge_device
 from holdfast.shared.pcie import Address, Function, Owner, PortView, Topology, port_view_registers
 from holdfast.shared.protocol.events import EventData, RecoveryClosed, RecoveryStarted, SlotButton
 from holdfast.shared.protocol.records import Verdict
@@ -46,6 +47,7 @@ class KernelEventActor(Actor[KernelEvent]):
         self._context = context
         self._fabric = FabricReader(context.bus, context.host)
         self._devices = DeviceReconciler(context, kernel)
+        self._drivers = kernel.drivers
         self._recoveries = recoveries
         self._leases = leases
         self._deadlock_guard = DeadlockGuard(context, kernel, self._leases)
@@ -226,7 +228,10 @@ class KernelEventActor(Actor[KernelEvent]):
                 functions=(function,), holder=KERNEL_HOLDER_NAME, enclosing_lease=inside
             )
         else:
-            event_data = RecoveryClosed(verdicts={str(function): Verdict.KEPT})
+            facts = await self._drivers.read_device(function)
+            state = None if facts is None else judge_device(facts)
+            why = state.why if state is not None and state.condition is Condition.GAVE_UP else None
+            event_data = RecoveryClosed(verdicts={str(function): Verdict.FAILED if why else Verdict.KEPT}, why=why)
         self._context.events.publish(event_data, port, cause=Cause.USER_RESET, at=event.at)
 
     # --- Scanning ---

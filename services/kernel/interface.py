@@ -51,6 +51,9 @@ class DriverBinder(Protocol):
     async def handle_call(self, call: DriverCall) -> DriverReply:
         """Execute the equivalent of one callback. A driver that hangs or rejects its device votes DISCONNECT."""
 
+    async def read_device(self, function: Address) -> DeviceFacts | None:
+        """Return the kernel's state of a function for an operation; None while the kernel blocks its config space."""
+
 
 class HostKernel(Protocol):
     """The kernel of one host. Every query may raise HostUnreadableError."""

@@ -7,15 +7,19 @@ import time
 from pathlib import Path
 from typing import Final
 
-from holdfast.shared.linux import SysfsError, list_directory, read_text, write_text
+from holdfast.shared.device_state import Condition, explain_failure, judge_device
+from holdfast.shared.linux import (
+    SysfsError,
+    list_directory,
+    read_device_facts,
+    write_text,
+)
 
 _STATE_POLL_INTERVAL_S: Final = 0.05
-# See Documentation/ABI/stable/sysfs-nvme.
-_STARTING_CONTROLLER_STATES: Final = frozenset({"new", "resetting", "connecting"})
 
 
 def restart_controller(function: Path, timeout_s: float) -> None:
-    """Have the driver reinitialise the controller of a function, and block until it is live. Raises SysfsError."""
+    """Have the driver reinitialise the controller of a function, and block until it works. Raises SysfsError."""
     deadline = time.monotonic() + timeout_s
     controllers = [function / "nvme" / name for name in list_directory(function / "nvme")]
     if not controllers:
@@ -24,10 +28,13 @@ def restart_controller(function: Path, timeout_s: float) -> None:
         try:
             write_text(controller / "reset_controller", "1")
         except SysfsError:
-            # In a starting state, the driver has begun a reset itself.
-            if read_text(controller / "state") not in _STARTING_CONTROLLER_STATES:
+            if not _is_starting(function):  # otherwise the driver has begun a reset itself
                 raise
-        while (state := read_text(controller / "state")) in _STARTING_CONTROLLER_STATES and time.monotonic() < deadline:
-            time.sleep(_STATE_POLL_INTERVAL_S)
-        if state != "live":
-            raise SysfsError(f"NVMe controller {controller.name} is {state or 'gone'} after a controller reset")
+    while _is_starting(function) and time.monotonic() < deadline:
+        time.sleep(_STATE_POLL_INTERVAL_S)
+    if why := explain_failure(judge_device(read_device_facts(function)), had_driver=True):
+        raise SysfsError(f"{function.name} does not work after a controller reset: {why}")
+
+
+def _is_starting(function: Path) -> bool:
+    return judge_device(read_device_facts(function)).condition is Condition.STARTING

@@ -10,12 +10,19 @@ for JetStream trusts the mark.
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final
 
 from holdfast.shared.backoff import Backoff
+from holdfast.shared.device_state import (
+    BLOCKED_STATE,
+    SELF_UNBINDING_DRIVERS,
+    Condition,
+    describe_failures,
+    judge_device,
+)
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Reason, Refused
 from holdfast.shared.protocol.events import ContainmentReleased, EventData, RecoveryClosed, RecoveryStarted
@@ -31,6 +38,7 @@ from .leases import KERNEL_HOLDER_NAME, LEASE_ID_SUFFIX_BYTES, KernelActivityLea
 from .recoveries import RecoveryFollower
 from .recovery_tracker import KernelRecovery
 from .second_stage import request_second_stage
+from .verdicts import explain_false_success
 
 _DEDUP_ID_BYTES: Final = 12
 _RECENT_S: Final = 2.0  # an older recovery may have run before the lease that covers its port now
@@ -142,6 +150,7 @@ class RecoveryReporter:
     # --- Events ---
 
     async def _publish_start_and_end(self, progress: _Progress, recovery: KernelRecovery) -> None:
+        may_unbind = [item for item in recovery.functions if self._kernel.driver_name(item) in SELF_UNBINDING_DRIVERS]
         reply = await progress.first_reply
         blocker = None
         if isinstance(reply, Refused) and not (_is_temporary(reply) or _is_below(reply, recovery)):
@@ -156,10 +165,28 @@ class RecoveryReporter:
             recovery = self._recoveries.state.find(progress.sequence) or recovery
             if recovery.cause is Cause.DPC and recovery.result is Verdict.KEPT:
                 self._publish(recovery, ContainmentReleased(released="dpc"))
-            self._publish(recovery, _make_closed_event(recovery), progress.lease_id)
+            failures = await self._find_failed_drivers(recovery, may_unbind)
+            self._publish(recovery, _make_closed_event(recovery, failures), progress.lease_id)
         while self._context.bus.statistics().events_pending:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
         self._recoveries.record_progress(progress.sequence, is_published=True)
+
+    async def _find_failed_drivers(
+        self, recovery: KernelRecovery, may_unbind: Collection[Address]
+    ) -> dict[Address, str]:
+        """Return the functions that do not work although the kernel has logged a success, each with the reason."""
+        loop, failures = asyncio.get_running_loop(), dict[Address, str]()
+        deadline = loop.time() + self._context.settings.driver_s
+        for function in (item for item, verdict in recovery.verdicts.items() if verdict is Verdict.KEPT):
+            while self._is_last_at_port(recovery):  # otherwise the state is the result of a later recovery
+                facts = await self._kernel.drivers.read_device(function)
+                state = BLOCKED_STATE if facts is None else judge_device(facts)
+                if state.condition is not Condition.STARTING or loop.time() >= deadline:
+                    had_driver = function in may_unbind and function not in self._kernel.drivers.unbound_functions
+                    failures[function] = explain_false_success(state, had_driver=had_driver)
+                    break
+                await asyncio.sleep(_POLL_S)
+        return {function: why for function, why in failures.items() if why}
 
     def _publish(self, recovery: KernelRecovery, data: EventData, lease: str | None = None) -> None:
         sent = (self._recoveries.state.find(recovery.sequence) or recovery).sent_at_by_event
@@ -267,7 +294,7 @@ class RecoveryReporter:
             await wait_for_first(progress.ended.wait(), timeout_s=duration_s)
 
 
-def _make_closed_event(recovery: KernelRecovery) -> RecoveryClosed:
+def _make_closed_event(recovery: KernelRecovery, failures: Mapping[Address, str]) -> RecoveryClosed:
     why = next(iter(recovery.doubts.values()), None)
     if recovery.is_skipped:
         why = "the recovery of a port above has included it"
@@ -276,7 +303,8 @@ def _make_closed_event(recovery: KernelRecovery) -> RecoveryClosed:
     elif recovery.result is Verdict.FAILED and not (why or recovery.was_reset or recovery.cause is None):
         why = "the kernel has given up, and has reset nothing"
     verdicts = {str(function): verdict for function, verdict in recovery.verdicts.items()}
-    return RecoveryClosed(verdicts=verdicts, duration_s=recovery.duration_s, why=why)
+    verdicts |= dict.fromkeys(map(str, failures), Verdict.FAILED)
+    return RecoveryClosed(verdicts=verdicts, duration_s=recovery.duration_s, why=describe_failures(failures) or why)
 
 
 def _is_recent(recovery: KernelRecovery) -> bool:

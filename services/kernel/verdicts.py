@@ -6,10 +6,12 @@ The kernel logs one result for all functions below a port, and it can be wrong f
   driver, so a function works unless its driver has stopped it in error_detected.
 - Linux 5.7 to 5.10 and RHEL 8.3 and 8.4 replace the votes with the result of the reset. They then report success even
   if a function has no callbacks, and have called slot_reset for no driver.
+- It reports success even if nvme then fails to restart its controller.
 """
 
 from typing import Final, NamedTuple
 
+from holdfast.shared.device_state import Condition, DeviceState, explain_failure
 from holdfast.shared.protocol.records import Verdict
 
 # By the error_detected callback of each driver, for pci_channel_io_normal.
@@ -51,3 +53,12 @@ def decide_function_result(recovery: RecoveryFacts, driver: str | None, *, has_c
     # If every function has callbacks, the recovery has failed because a driver gave up.
     is_cause = not recovery.lacks_callback and recovery.drivers - _CONTINUING_DRIVERS <= {driver}
     return FunctionResult(Verdict.FAILED) if is_cause else FunctionResult(doubt=_NOT_RESUMED)
+
+
+def explain_false_success(state: DeviceState, *, had_driver: bool) -> str:
+    """Return why a function does not work after a recovery that the kernel calls successful; empty if it may.
+
+    No lease kept the port meanwhile. If the function is gone or silent, the next fault has begun.
+    """
+    is_next_fault = state.condition in {Condition.ABSENT, Condition.SILENT, Condition.UNASSIGNED}
+    return "" if is_next_fault else explain_failure(state, had_driver=had_driver)

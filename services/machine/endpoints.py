@@ -5,9 +5,10 @@ from typing import Any, Final, cast
 
 import structlog
 
+from holdfast.shared.device_state import DeviceFacts
 from holdfast.shared.pcie import AddressError
 from holdfast.shared.protocol import Message, Reason, make_refusal, subjects
-from holdfast.shared.protocol.requests import Injected, InjectRequest
+from holdfast.shared.protocol.requests import Injected, InjectRequest, ReadDevice
 from holdfast.shared.runtime import cancel_and_wait, start_tracked_task
 from holdfast.shared.runtime.bus import Bus, EndpointTable, Request, Subscription
 from holdfast.shared.runtime.ports import DriverCallServer
@@ -26,7 +27,9 @@ class MachineEndpoints:
     def __init__(self, machine: Machine, host: str) -> None:
         self._machine = machine
         self._host = host
-        self.driver_calls = DriverCallServer(host, machine.call_driver, machine.board.drivers.read_states)
+        self.driver_calls = DriverCallServer(
+            host, machine.call_driver, machine.board.drivers.read_states, self._read_device
+        )
         self._injection_tasks: set[asyncio.Task[Any]] = set()
 
     async def serve(self, bus: Bus) -> Subscription:
@@ -44,6 +47,9 @@ class MachineEndpoints:
         """Cancel all running injections and driver callbacks, including those that hang."""
         await cancel_and_wait(*self._injection_tasks)
         await self.driver_calls.close()
+
+    async def _read_device(self, request: ReadDevice) -> DeviceFacts:
+        return self._machine.board.drivers.read_device(request.device)
 
     async def _handle_inject(self, request: Request) -> None:
         message = cast("InjectRequest", request.message)

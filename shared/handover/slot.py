@@ -64,6 +64,7 @@ _DPC_TRIGGER: Final = 0x1
 # include/linux/ioport.h
 _IORESOURCE_MEM: Final = 0x200
 _IORESOURCE_MEM_64: Final = 0x10_0000
+_IORESOURCE_PCI_FIXED: Final = 0x10  # as with Enhanced Allocation, where the BAR itself reads zero
 _IORESOURCE_UNSET: Final = 0x2000_0000
 # With these values of `pci=`, only a hotplug driver sets the payload size (drivers/pci/probe.c, pci_configure_mps).
 _PERFORMANCE_TUNING: Final = "pcie_bus_perf"
@@ -387,7 +388,7 @@ def _read_assigned_registers(function: Path) -> Iterator[int]:
         yield config.read(_SECONDARY_BUS, 1)
     for index, line in enumerate(read_attribute(function / "resource").splitlines()[:_BAR_COUNT]):
         start, _, flags = (int(field, 16) for field in line.split())
-        if start and flags & _IORESOURCE_MEM and not flags & _IORESOURCE_UNSET:
+        if start and flags & _IORESOURCE_MEM and not flags & (_IORESOURCE_UNSET | _IORESOURCE_PCI_FIXED):
             yield config.read(_BAR0 + 4 * index, 8 if flags & _IORESOURCE_MEM_64 else 4) & ~_BAR_FLAG_BITS
 
 

@@ -279,6 +279,27 @@ class DriverResult(Message, frozen=True, tag="answer"):
 DriverReply = DriverResult | Refused
 
 
+class ReadDevice(Message, frozen=True):
+    """Request whether a function works. With `driver_only`, only its driver is read, which needs no config access.
+
+    It shares the subject of `DriverCall`, so that existing keys permit it. Releases up to 0.5 refuse it as malformed.
+    """
+
+    device: Address
+    driver_only: bool = False
+
+
+class DeviceReport(Message, frozen=True, tag="device"):
+    """The state of a function. `condition` is `working`, or else `why` explains it."""
+
+    condition: str
+    why: str = ""
+    driver: str | None = None
+
+
+DeviceReply = DeviceReport | Refused
+
+
 class ListDrivers(Message, frozen=True):
     """Request the functions whose driver is not running."""
 

@@ -243,6 +243,10 @@ def _driver_and_inject_routes() -> Iterator[Route]:
     receivers = frozenset({User.MACHINE, User.KERNEL})
     yield _request_route(injectors, inject, inject_description, requests.Inject, requests.InjectReply, _OPERATOR_ONLY)
     yield _request_route(receivers, call, "Run a driver callback.", requests.DriverCall, requests.DriverReply, callers)
+    read = _request_route(
+        receivers, call, "Read whether a device works.", requests.ReadDevice, requests.DeviceReply, callers
+    )
+    yield msgspec.structs.replace(read, name="read_device")
     states, description = subjects.drivers(_HOST), "List the drivers that are not running."
     yield _request_route(receivers, states, description, requests.ListDrivers, requests.DriverStatesReply, HUMAN_USERS)
 

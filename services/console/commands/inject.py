@@ -49,6 +49,7 @@ Fields of --driver; without the option, the driver is unbound:
   never=true       the callbacks never return
   callbacks=false  the driver has no error callbacks
   in_kernel=true   the driver is unbound for a reset
+  dead=true        the driver has given up, until it is bound again
 
 The fields of --card are those of a [[function]] in a topology file, such as 0.device=0x1234.
 """

@@ -27,7 +27,8 @@ def reset(
         ResetMethod | None,
         Option(
             case_sensitive=False,
-            help="Reset method. Default: the first of these that the device supports; kernel needs a real host.",
+            help="Reset method. Default: the first of these that the device supports, or one that can restart a "
+            "failed device; kernel needs a real host.",
         ),
     ] = None,
     domain: Annotated[

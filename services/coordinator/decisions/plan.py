@@ -7,6 +7,8 @@ because masking depends on the port and not on the method.
 On a real host the kernel's own reset comes first: only the kernel can call a bound driver, and so reset a function
 without unbinding it. A function for which the kernel disables bus reset, because it may break the device, gets one only
 on explicit request.
+
+The kernel's order suits a function that works. For one that has failed, see `choose_restarting_reset`.
 """
 
 from typing import Final
@@ -14,6 +16,7 @@ from typing import Final
 import msgspec
 
 from holdfast.shared.config_access import decode_port_view, port_view_ops, read_op, run_operation_groups
+from holdfast.shared.device_state import Condition
 from holdfast.shared.pcie import Address, Function, Topology, is_same_device
 from holdfast.shared.pcie.registers import VENDOR_ID, DeviceType
 from holdfast.shared.protocol import Reason, Refused, make_refusal
@@ -50,6 +53,7 @@ _DEFAULT_METHODS_BY_HAS_KERNEL: Final = {
     True: tuple(ResetMethod),
     False: tuple(option for option in ResetMethod if option is not ResetMethod.KERNEL),
 }
+_CONDITIONS_TO_RESTART: Final = frozenset({Condition.GAVE_UP, Condition.SILENT, Condition.UNASSIGNED})
 _CLASS_CODE_SHIFT: Final = 8
 _HOST_BRIDGE_CLASS: Final = 0x0600  # base class and sub-class (PCI Code and ID Assignment 1.7)
 
@@ -116,6 +120,39 @@ def choose_reset(
             best_refusal = refusal  # a policy refusal is more useful than "not supported"
     assert best_refusal is not None
     return best_refusal
+
+
+def choose_restarting_reset(
+    function: Function,
+    topology: Topology,
+    supported: frozenset[ResetMethod],
+    condition: Condition,
+    *,
+    allow_subtree: bool,
+) -> ChosenReset | None:
+    """Return the default reset of a function that has failed; None if it has not, or if only the usual choice remains.
+
+    The kernel's reset would keep a driver that has given up, and would save and restore the config space that the
+    function has lost. Every other method rebinds the driver. A bus reset is the most thorough one, and the only one that
+    reaches a function that reads all ones. If the function responds, its siblings are spared where possible.
+    """
+    if condition not in _CONDITIONS_TO_RESTART or topology.locked_down or _find_unresettable_refusal(function):
+        return None
+    bus = _try_default_method(ResetMethod.BUS, function, topology, supported)
+    bus_resets = []
+    # A virtual function must not take its physical function down.
+    if isinstance(bus, ChosenReset) and function.physical_function is None:
+        bus_resets = [bus] if allow_subtree or not bus.functions_of_other_devices else []
+    if condition is Condition.SILENT:
+        return next(iter(bus_resets), None)
+    own = {function, *_virtual_functions(function, topology)}
+    methods = (method for method in ResetMethod if method in supported)
+    options = (
+        *(option for option in bus_resets if {*option.affected} <= own),
+        *(_choose_method_if_supported(method, function, topology, supported) for method in methods),
+        *bus_resets,
+    )
+    return next((option for option in options if isinstance(option, ChosenReset)), None)
 
 
 def _choose_reset_under_lockdown(

@@ -10,13 +10,14 @@ NO_HANDLER does not affect the other functions: only that function's driver is r
 gives up only its own function. Both are the bottom of the lattice, and are evaluated per function in the verdict.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from typing import Final
 
 import msgspec
 
 from holdfast.shared.decision import DecisionRow, DecisionTable, when
+from holdfast.shared.device_state import DeviceState, explain_failure
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.fabric import FunctionOutcome, FunctionResult
 from holdfast.shared.protocol.records import RecoveryRecord, Verdict
@@ -80,9 +81,10 @@ class VerdictConditions(msgspec.Struct, frozen=True):
     got_perm_failure: bool  # its driver was notified of a permanent failure, so the device came back too late
     binding: DriverBindingOutcome
     driver_gave_up: bool
+    works: bool = True  # the kernel's state at the end shows nothing else
 
 
-_RECOVERED_IN_TIME: Final = when(hardware_result=FunctionResult.RECOVERED, got_perm_failure=False)
+_RECOVERED_IN_TIME: Final = when(hardware_result=FunctionResult.RECOVERED, got_perm_failure=False, works=True)
 
 VERDICT_TABLE: Final = DecisionTable(
     VerdictConditions,
@@ -99,6 +101,8 @@ VERDICT_TABLE: Final = DecisionTable(
     DecisionRow("V8", _RECOVERED_IN_TIME | when(binding=DriverBindingOutcome.KEPT, driver_gave_up=True),
         Verdict.FAILED, "its driver reported that it cannot recover"),
     DecisionRow("V9", _RECOVERED_IN_TIME | when(binding=DriverBindingOutcome.KEPT, driver_gave_up=False), Verdict.KEPT),
+    DecisionRow("V10", when(hardware_result=FunctionResult.RECOVERED, got_perm_failure=False, works=False),
+        Verdict.FAILED, "it does not work, whatever its driver has voted"),
 )  # fmt: skip
 
 
@@ -108,6 +112,22 @@ def decide_verdicts(outcomes: Iterable[FunctionOutcome], record: RecoveryRecord)
         str(outcome.function): VERDICT_TABLE.evaluate(_verdict_conditions(outcome, record)).result
         for outcome in outcomes
     }
+
+
+def list_surviving_functions(outcomes: Iterable[FunctionOutcome], record: RecoveryRecord) -> tuple[Address, ...]:
+    """Return the functions that are kept or rebound, unless the kernel's state shows that they do not work."""
+    verdicts = decide_verdicts(outcomes, with_device_states(record, {}))
+    return tuple(
+        Address.parse(name) for name, verdict in verdicts.items() if verdict in {Verdict.KEPT, Verdict.REBOUND}
+    )
+
+
+def with_device_states(record: RecoveryRecord, states: Mapping[Address, DeviceState]) -> RecoveryRecord:
+    """Return the journal with the functions that do not work in these states."""
+    driven = record.details.driven_functions
+    reasons = {function: explain_failure(state, had_driver=function in driven) for function, state in states.items()}
+    not_working = {function: why for function, why in reasons.items() if why}
+    return msgspec.structs.replace(record, details=msgspec.structs.replace(record.details, not_working=not_working))
 
 
 def rebound_functions(record: RecoveryRecord) -> tuple[Address, ...]:
@@ -129,6 +149,7 @@ def _verdict_conditions(outcome: FunctionOutcome, record: RecoveryRecord) -> Ver
         got_perm_failure=function in record.get_votes(ChannelState.PERM_FAILURE),
         binding=_driver_binding(function, record),
         driver_gave_up=has_driver_given_up(function, record),
+        works=function not in record.details.not_working,
     )
 
 

@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 
 from holdfast.services.coordinator.decisions.plan import ChosenReset, choose_reset
+from holdfast.shared.device_state import SELF_UNBINDING_DRIVERS
 from holdfast.shared.pcie import Address, timing
 from holdfast.shared.protocol.events import EventType, RecoveryProgress
 from holdfast.shared.protocol.fabric import FunctionOutcome, FunctionResult
@@ -24,6 +25,7 @@ from holdfast.shared.recovery import FUNCTION_RESET_METHODS
 from holdfast.shared.runtime import BusError, Requester, declare_failpoints, wait_for_first
 from holdfast.shared.runtime.ports import FencedError, LeaseHandle, RefusedError
 
+from .devices import read_driver_name
 from .session import HostAccess, LeaseSession
 
 HELD_STEP: Final = "held"  # the journal step during which the tool runs
@@ -72,6 +74,8 @@ class HoldSession(LeaseSession):
             if self.journal.record.details.unbinds_drivers:
                 await self.begin_step(DriverStep.UNBIND)
                 await self.call_drivers(DriverStep.UNBIND, self.non_bridge_functions)
+            elif self.topology.has_kernel:
+                await self._note_self_unbinding_drivers()
             if not await self.complete_mask() and Vote.DISCONNECT not in self.votes_in_step(DriverStep.UNBIND).values():
                 # The client starts no tool after this vote (P1). The port's driver here is pciehp.
                 self.journal.record_vote(DriverStep.UNBIND, self.port, Vote.DISCONNECT)
@@ -90,6 +94,14 @@ class HoldSession(LeaseSession):
         ]
         await self.restart_drivers(verified, recovered)
         await self.finish_all_callbacks(recovered)
+
+    async def _note_self_unbinding_drivers(self) -> None:
+        """Expect the drivers that unbind themselves if they fail. The tool is free to unload any other."""
+        functions = self.non_bridge_functions
+        drivers = await asyncio.gather(*(read_driver_name(self.context, function) for function in functions))
+        self.expect_drivers(
+            item for item, name in zip(functions, drivers, strict=True) if name in SELF_UNBINDING_DRIVERS
+        )
 
     async def _wait_for_release(self) -> None:
         """Wait until the client releases the hold, or has been revoked and its heartbeat has timed out."""
@@ -150,6 +162,7 @@ class ResetSession(LeaseSession):
                 try:
                     await self.refresh_topology()
                     await self.run_steps()
+                    await self.check_devices()
                 except RefusedError as refused:
                     self.publish_event(RecoveryProgress(step=self.journal.record.step, why=str(refused)))
                     failed = self._affected_functions(self._reset_from_journal())

@@ -14,8 +14,13 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from holdfast.services.coordinator.decisions.votes import decide_verdicts, rebound_functions
+from holdfast.services.coordinator.decisions.votes import (
+    decide_verdicts,
+    list_surviving_functions,
+    rebound_functions,
+)
 from holdfast.shared.config_access import RunOperations
+from holdfast.shared.device_state import describe_failures
 from holdfast.shared.effects import EffectCoroutine, run_with_effects
 from holdfast.shared.pcie import Address, RegisterValue, Topology, timing
 from holdfast.shared.protocol import Reason, Refused, subjects
@@ -28,6 +33,7 @@ from holdfast.shared.runtime import BusError, WrongRevision, cancel_and_wait, wa
 from holdfast.shared.runtime.ports import FabricClient, FencedError, LeaseHandle, RefusedError, keep_alive
 from holdfast.shared.runtime.service import ServiceContext
 
+from .devices import record_device_states, wait_for_device_states
 from .drivers import DriverCaller
 from .journal import Journal
 
@@ -127,6 +133,7 @@ class LeaseSession(ABC):
         self.close_requested = False  # close was requested, and the fabric completes it in any case
         self.refusal_message = ""  # set if a refusal by the fabric aborted the session
         self._drivers = DriverCaller(host.context, partial(host.fabric.confirm_lease, handle))
+        self._hardware_outcomes: tuple[FunctionOutcome, ...] = ()  # of the last roll forward
         self._current_callback = ""  # as the journal names it
         self._start_time = asyncio.get_running_loop().time() - handle.lease.age_s
 
@@ -154,6 +161,7 @@ class LeaseSession(ABC):
         async def work() -> tuple[FunctionOutcome, ...]:
             await self.refresh_topology()
             await self.run_steps()
+            await self.check_devices()
             return await self._close_lease()
 
         try:
@@ -175,6 +183,24 @@ class LeaseSession(ABC):
     def _log_abort(self, explanation: str, error: Exception | None = None) -> None:
         fields = {} if error is None else {"error": str(error) or repr(error)}
         self.context.log.warning("operation aborted", lease=self.id, port=str(self.port), why=explanation, **fields)
+
+    async def check_devices(self) -> None:
+        """Record which of the functions that have come back do not work. A vote does not prove that one does.
+
+        This precedes the close, after which a hold's client no longer waits for the journal.
+        """
+        record = self.journal.record
+        surviving = {*list_surviving_functions(self._hardware_outcomes, record)}
+        functions = [function for function in self.non_bridge_functions if function in surviving]
+        timeout_s = self.context.settings.driver_s if record.broken_by is None else BROKEN_LEASE_CALLBACK_TIMEOUT_S
+        states = await wait_for_device_states(self.context, functions, timeout_s)
+        record_device_states(self.journal, self.context, states)
+
+    def expect_drivers(self, functions: Iterable[Address]) -> None:
+        """Record that these functions have a driver, so that they fail if it is gone at the end."""
+        driven = self.journal.record.details.driven_functions
+        if added := {*functions}.difference(driven):
+            self.journal.update_record_details(driven_functions=(*driven, *sorted(added)))
 
     async def _close_lease(self) -> tuple[FunctionOutcome, ...]:
         """Close the lease, with one retry if the refusal can be fixed. Return the outcome of each function."""
@@ -216,7 +242,10 @@ class LeaseSession(ABC):
         )
         took_s = round(asyncio.get_running_loop().time() - self._start_time, 3)
         self.journal.update_record_details(duration_s=took_s)
-        await self.journal.close(RecoveryClosed(verdicts=function_verdicts, degraded=degraded, duration_s=took_s))
+        why = describe_failures(self.journal.record.details.not_working) or None
+        await self.journal.close(
+            RecoveryClosed(verdicts=function_verdicts, degraded=degraded, duration_s=took_s, why=why)
+        )
 
     # --- Building blocks for subclasses ---
 
@@ -254,13 +283,15 @@ class LeaseSession(ABC):
         settings, record = self.context.settings, self.journal.record
         # After a lease is broken, slow functions are not waited for and fail.
         ready_s = settings.ready_s if record.broken_by is None else min(settings.ready_s, timing.VENDOR_ID_MAX_S)
-        return await self.fabric.roll_forward(
+        verified = await self.fabric.roll_forward(
             self.handle,
             link_timeout_s=min(max(settings.link_s, link_timeout_s), ready_s),
             ready_timeout_s=ready_s,
             hold_down=record.quarantine,
             errors_only=errors_only,
         )
+        self._hardware_outcomes = verified.outcomes
+        return verified
 
     async def request_reset(
         self, targets: Sequence[Address], method: ResetMethod, *, after_s: float = 0.0
@@ -305,6 +336,8 @@ class LeaseSession(ABC):
             for vote in votes:
                 self.journal.record_vote(key, vote.function, vote.vote, answered=vote.answered)
                 self.publish_event(msgspec.structs.replace(vote, step=key), vote.function)
+            if self.topology.has_kernel and step not in _UNBINDING_STEPS:
+                self.expect_drivers(vote.function for vote in votes if vote.driver)
             if any(not vote.answered or vote.duration_s > SLOW_CALLBACK_THRESHOLD_S for vote in votes):
                 await self.journal.save()  # a successor can simply repeat the fast calls
 

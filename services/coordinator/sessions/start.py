@@ -5,13 +5,15 @@ journal lists the driver callbacks that were already made, so they are not repea
 """
 
 import asyncio
+import contextlib
 from collections.abc import Sequence
 from typing import Final
 
 import msgspec
 
 from holdfast.services.coordinator.decisions.plan import PLAN_BY_CAUSE
-from holdfast.services.coordinator.decisions.votes import decide_verdicts
+from holdfast.services.coordinator.decisions.votes import decide_verdicts, list_surviving_functions
+from holdfast.shared.device_state import Condition
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Reason
 from holdfast.shared.protocol.events import EventData, RecoveryBroken, RecoveryClosed, RecoveryProgress
@@ -29,6 +31,7 @@ from holdfast.shared.protocol.records import BROKEN_BY_HOLDFAST, RecoveryRecord,
 from holdfast.shared.protocol.requests import Accepted, Cause, DriverStep, ResetMethod
 from holdfast.shared.runtime.ports import LeaseHandle, RefusedError
 
+from .devices import read_device_state, record_device_states
 from .hold import HELD_STEP, HoldSession, ResetSession
 from .journal import Journal, new_journal_record
 from .recovery import RecoverySession
@@ -150,8 +153,20 @@ async def resume_under_new_lease(sessions: SessionTable, record: RecoveryRecord,
             return
         if reply.reason is not Reason.UNKNOWN_PORT:  # otherwise the card was removed, along with its drivers
             return  # another lease covers the port: the next scan retries, or finds a new journal
-    function_verdicts = decide_verdicts(retired.outcomes if retired else (), record)
-    await Journal(sessions.context, record).close(RecoveryClosed(verdicts=function_verdicts, preempted_by=successor))
+    journal = Journal(sessions.context, record)
+    if retired is not None and successor is None and not retired.from_earlier_boot and record.step != Step.CLOSE:
+        await _check_devices_after_expiry(sessions, journal, retired)
+    function_verdicts = decide_verdicts(retired.outcomes if retired else (), journal.record)
+    await journal.close(RecoveryClosed(verdicts=function_verdicts, preempted_by=successor))
+
+
+async def _check_devices_after_expiry(sessions: SessionTable, journal: Journal, retired: RetiredLease) -> None:
+    """Record the functions that do not work. The port's actor cannot wait for those that are starting."""
+    surviving = filter(None, map(sessions.topology.find, list_surviving_functions(retired.outcomes, journal.record)))
+    functions = [function.address for function in surviving if not function.kind.is_bridge]
+    states = await asyncio.gather(*(read_device_state(sessions.context, function) for function in functions))
+    settled = (item for item in zip(functions, states, strict=True) if item[1].condition is not Condition.STARTING)
+    record_device_states(journal, sessions.context, dict(settled))
 
 
 def _without_stale_preparation(record: RecoveryRecord, retired: RetiredLease | None) -> RecoveryRecord:
@@ -213,6 +228,11 @@ class ForcedCloseSession(LeaseSession):
             await self.roll_forward()
         except RefusedError as refused:  # the same failure again: close whatever the fabric allows
             self.publish_event(RecoveryProgress(step=Step.RELEASE, why=refused.refused.message))
+
+    async def check_devices(self) -> None:
+        """Check the devices, unless that is what keeps failing."""
+        with contextlib.suppress(Exception):
+            await super().check_devices()
 
     async def record_verdicts(self, outcomes: Sequence[FunctionOutcome]) -> None:
         """Record the verdicts. A function whose driver is still frozen or prepared for a reset has failed."""

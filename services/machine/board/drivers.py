@@ -3,8 +3,11 @@
 import asyncio
 from collections.abc import Callable, Iterable
 
+import msgspec
+
 from holdfast.services.machine.functions.function import SimulatedFunction
 from holdfast.services.machine.topology.specs import DriverSpec, FunctionSpec
+from holdfast.shared.device_state import DeviceFacts, ExportedState, judge_device
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.requests import ChannelState, DriverCall, DriverResult, DriverStates, DriverStep, Vote
 
@@ -44,9 +47,9 @@ class SimulatedDrivers:
         if step is DriverStep.BIND or (step is DriverStep.RESET_DONE and function in self._unbound_for_reset):
             self._unbound_for_reset.discard(function)
             device = self._find_function(function)
-            self.bound_drivers[function] = self._injected_drivers.get(
-                function, device.spec.driver if device is not None else None
-            )
+            probed = self._injected_drivers.get(function, device.spec.driver if device is not None else None)
+            stays_dead = is_query and self._is_dead(function)
+            self.bound_drivers[function] = probed and msgspec.structs.replace(probed, dead=stays_dead)
         self._record_stop(function, step, call.channel)  # before the wait, because the driver may hang
         hang = asyncio.get_running_loop().call_later(_HUNG_AFTER_S, self._failed_functions.add, function)
         try:
@@ -61,7 +64,7 @@ class SimulatedDrivers:
         vote = _get_vote(driver, step)
         if step is DriverStep.UNBIND:
             self.bound_drivers[function] = None
-        if step is DriverStep.RESET_PREPARE and driver.in_kernel:
+        if step is DriverStep.RESET_PREPARE and vote is Vote.UNBOUND:
             self._unbound_for_reset.add(function)
             self.bound_drivers[function] = None
         return DriverResult(
@@ -72,7 +75,18 @@ class SimulatedDrivers:
 
     def read_states(self) -> DriverStates:
         """Return the functions whose driver is not running."""
-        return DriverStates(failed=tuple(sorted(self._failed_functions)), stopped=tuple(sorted(self.stopped_functions)))
+        failed = {*self._failed_functions, *filter(self._is_dead, self.bound_drivers)}
+        return DriverStates(failed=tuple(sorted(failed)), stopped=tuple(sorted(self.stopped_functions)))
+
+    def read_device(self, function: Address) -> DeviceFacts:
+        """Return the state of a function's driver. Whether the function responds is left to the fabric."""
+        if (driver := self.bound_drivers.get(function)) is None:
+            return DeviceFacts()
+        state = ExportedState("nvme", driver.name, "dead" if driver.dead else "live")
+        return DeviceFacts(driver=driver.name, exported=(state,))
+
+    def _is_dead(self, function: Address) -> bool:
+        return judge_device(self.read_device(function)).has_failed
 
     def _record_stop(self, function: Address, step: DriverStep, channel: ChannelState) -> None:
         driver = self.bound_drivers.get(function)
@@ -108,7 +122,7 @@ def _callback_duration_s(driver: DriverSpec, step: DriverStep) -> float | None:
 def _get_vote(driver: DriverSpec, step: DriverStep) -> Vote:
     if step in {DriverStep.BIND, DriverStep.UNBIND}:
         return Vote.NONE
-    if driver.in_kernel and step in {DriverStep.RESET_PREPARE, DriverStep.RESET_DONE}:
+    if (driver.in_kernel or driver.dead) and step in {DriverStep.RESET_PREPARE, DriverStep.RESET_DONE}:
         return Vote.UNBOUND if step is DriverStep.RESET_PREPARE else Vote.NONE
     if driver.in_kernel or not driver.has_error_callbacks:
         return Vote.NO_HANDLER

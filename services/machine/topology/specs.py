@@ -100,6 +100,8 @@ class DriverSpec(_TopologyTable, frozen=True):
     hangs: bool | tuple[DriverStep, ...] = msgspec.field(default=False, name="never")  # the callback never returns
     has_error_callbacks: bool = msgspec.field(default=True, name="callbacks")
     in_kernel: bool = False  # not callable from user space: unbound for a reset (docs/do-you-need-it.md#modes)
+    # It has given up, as nvme does with a dead controller: its callbacks succeed, but only a new probe restarts it.
+    dead: bool = False
 
 
 class SriovSpec(_TopologyTable, frozen=True):

@@ -5,15 +5,24 @@ runs as a task, so a slow driver delays no other.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from typing import Any, Final, TypeAlias, cast
 
+from holdfast.shared.device_state import BLOCKED_STATE, DeviceFacts, judge_device
 from holdfast.shared.evaluator.devices import evaluate_driver_states
 from holdfast.shared.pcie import Address
-from holdfast.shared.protocol import Message, Reason, Refused, subjects
-from holdfast.shared.protocol.requests import DriverCall, DriverReply, DriverStates, DriverStep, ListDrivers
+from holdfast.shared.protocol import Reason, Refused, subjects
+from holdfast.shared.protocol.requests import (
+    DeviceReport,
+    DriverCall,
+    DriverReply,
+    DriverStates,
+    DriverStep,
+    ListDrivers,
+    ReadDevice,
+)
 from holdfast.shared.runtime._tasks import cancel_and_wait
-from holdfast.shared.runtime.bus import Request
+from holdfast.shared.runtime.bus import EndpointTable, Request
 from holdfast.shared.runtime.metrics import GaugeSample, sample_findings
 
 MAX_LEASES_PER_FUNCTION: Final = 8
@@ -39,13 +48,16 @@ class DriverCallServer:
         host: str,
         handler: DriverCallHandler,
         read_states: Callable[[], DriverStates],
+        read_device: Callable[[ReadDevice], Awaitable[DeviceFacts | None]],
         is_undone: Callable[[DriverCall], bool] = lambda _: False,
         refresh_states: Callable[[], Awaitable[DriverStates]] | None = None,
     ) -> None:
-        """`is_undone` returns whether a finished call has lost its effect, so that a new holder's must run again.
+        """Create the server. `read_device` returns None while the kernel blocks the function's config space.
 
+        `is_undone` returns whether a finished call has lost its effect, so that a new holder's must run again.
         `refresh_states` replaces `read_states` for a request, which unlike a scrape can wait.
         """
+        self._read_device = read_device
         self._refresh_states = refresh_states
         self._is_undone = is_undone
         self._read_states = read_states
@@ -55,10 +67,10 @@ class DriverCallServer:
         self._tasks: set[asyncio.Task[Any]] = set()
 
     @property
-    def endpoints(self) -> Mapping[str, tuple[type[Message], Callable[[Request], None]]]:
+    def endpoints(self) -> EndpointTable:
         """The endpoints to pass to `Bus.serve`."""
         return {
-            subjects.driver(self._host, "*"): (DriverCall, self._on_request),
+            subjects.driver(self._host, "*"): ((ReadDevice, DriverCall), self._on_request),
             subjects.drivers(self._host): (ListDrivers, self._on_states_request),
         }
 
@@ -80,6 +92,9 @@ class DriverCallServer:
         self._start_task(respond())
 
     async def _handle_request(self, request: Request) -> None:
+        if isinstance(request.message, ReadDevice):
+            await request.respond(_make_report(await self._read_device(request.message)))
+            return
         call = cast("DriverCall", request.message)
         if request.subject != subjects.driver(self._host, call.function):
             message = f"the subject {request.subject} does not match function {call.function}"
@@ -117,3 +132,8 @@ class DriverCallServer:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
+
+
+def _make_report(facts: DeviceFacts | None) -> DeviceReport:
+    state = BLOCKED_STATE if facts is None else judge_device(facts)
+    return DeviceReport(condition=state.condition, why=state.why, driver=None if facts is None else facts.driver)

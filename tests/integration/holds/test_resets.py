@@ -149,3 +149,15 @@ async def test_p3_reenumerate_policy_rebinds_and_reregisters_the_device(rebindin
 
     await rebinding.eventually(is_registered_again, "a new generation")
     assert not rebinding.events(EventType.DEVICE_REMOVED, above, since)
+
+
+async def test_p10_dead_driver_fails_a_recovery_and_is_restarted_by_a_plain_reset(bench: Bench) -> None:
+    drive, above = "0000:01:00.0", "0000:00:01.0"
+    await bench.inject("driver", drive, driver={"dead": True})
+    since = bench.mark()
+    await bench.inject("error", drive, names=["MalfTLP"])
+    closed = await bench.wait_event(EventType.RECOVERY_CLOSED, above, since=since)
+    assert closed.data["verdicts"][drive] == "failed"
+    reply = await request_reset(bench, drive)
+    assert isinstance(reply, Accepted), reply
+    assert verdicts(await bench.wait_closed(above, reply.lease))[drive] == "rebound"

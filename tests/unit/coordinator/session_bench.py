@@ -33,7 +33,16 @@ from holdfast.shared.protocol.fabric import (
 )
 from holdfast.shared.protocol.procedures import ApplyReset, ResetApplied, RollForward, RollForwardResult
 from holdfast.shared.protocol.records import RecoveryRecord
-from holdfast.shared.protocol.requests import Cause, DriverCall, DriverResult, DriverStep, ResetMethod, Vote
+from holdfast.shared.protocol.requests import (
+    Cause,
+    DeviceReport,
+    DriverCall,
+    DriverResult,
+    DriverStep,
+    ReadDevice,
+    ResetMethod,
+    Vote,
+)
 from holdfast.shared.runtime import NoReply, Settings, WrongRevision
 from holdfast.shared.runtime.ports import FencedError, LeaseHandle
 from holdfast.shared.runtime.service import EventPublisher
@@ -62,6 +71,7 @@ class SessionBench:
         self.calls: list[DriverCall] = []
         self.answers: dict[DriverCall, DriverResult] = {}
         self.votes: dict[tuple[Address, DriverStep], Vote | str] = {}
+        self.read_device: Callable[[ReadDevice], Message] = lambda _: DeviceReport(condition="working", driver="test")
         self.before_call: Callable[[DriverCall], None] = lambda _: None
         self.stop_before = ""  # a journalled step at which the coordinator dies
         self.journal_writes_to_drop = 0  # this many journal writes get no reply
@@ -109,7 +119,11 @@ class SessionBench:
 
     # --- Bus: only driver calls are sent here ---
 
-    async def request(self, _subject: str, message: DriverCall, _reply: Any, *, timeout_s: float) -> DriverResult:
+    async def request(
+        self, _subject: str, message: DriverCall | ReadDevice, _reply: Any, *, timeout_s: float
+    ) -> Message:
+        if isinstance(message, ReadDevice):
+            return self.read_device(message)
         if (cached := self.answers.get(message)) is not None:
             return cached  # calls with the same lease, step and channel are one call
         self.calls.append(message)

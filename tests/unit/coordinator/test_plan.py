@@ -3,7 +3,14 @@
 import msgspec
 import pytest
 
-from holdfast.services.coordinator.decisions.plan import ERROR_CAUSES, PLAN_BY_CAUSE, ChosenReset, choose_reset
+from holdfast.services.coordinator.decisions.plan import (
+    ERROR_CAUSES,
+    PLAN_BY_CAUSE,
+    ChosenReset,
+    choose_reset,
+    choose_restarting_reset,
+)
+from holdfast.shared.device_state import Condition
 from holdfast.shared.pcie import Address, Capabilities, Function, Identity, Topology
 from holdfast.shared.pcie.registers import DeviceType, SlotCapabilities
 from holdfast.shared.protocol import Reason, Refused
@@ -215,3 +222,30 @@ def test_kernel_method_is_refused_in_the_simulator() -> None:
     refusal = expect_refused(card, topology(card), ResetMethod.KERNEL)
     assert refusal.reason is Reason.UNSUPPORTED
     assert "requires a real host" in refusal.message
+
+
+@pytest.mark.parametrize(
+    ("condition", "sibling", "supported", "flags", "method"),
+    [
+        (Condition.WORKING, None, {FLR}, {}, None),
+        (Condition.UNKNOWN, None, {FLR}, {}, None),
+        (Condition.GAVE_UP, None, {FLR}, {}, ResetMethod.BUS),
+        (Condition.UNASSIGNED, None, {FLR}, {}, ResetMethod.BUS),
+        (Condition.GAVE_UP, SECOND, {FLR}, {}, FLR),
+        (Condition.GAVE_UP, SECOND, set(), {}, ResetMethod.BUS),
+        (Condition.GAVE_UP, None, {FLR}, {"no_bus_reset": (CARD,)}, FLR),
+        (Condition.GAVE_UP, None, {FLR}, {"locked_down": True}, None),
+        (Condition.SILENT, SECOND, {FLR}, {}, ResetMethod.BUS),
+        (Condition.SILENT, OTHER_DEVICE, {FLR}, {}, None),
+        (Condition.SILENT, None, {FLR}, {"no_bus_reset": (CARD,)}, None),
+    ],
+)
+def test_default_reset_of_a_failed_function_can_restart_it(condition, sibling, supported, flags, method) -> None:
+    tree = msgspec.structs.replace(topology(*map(function, filter(None, (CARD, sibling)))), **flags)
+    chosen = choose_restarting_reset(tree.get(CARD), tree, frozenset(supported), condition, allow_subtree=False)
+    assert (chosen and chosen.method) == method
+
+
+def test_failed_virtual_function_gets_no_bus_reset() -> None:
+    tree = topology(function(CARD), function(SECOND, physical_function=CARD))
+    assert not choose_restarting_reset(tree.get(SECOND), tree, frozenset({FLR}), Condition.SILENT, allow_subtree=True)

@@ -286,6 +286,8 @@ async def test_drivers_of_one_device_are_called_serially() -> None:
     request, active, together = rig.request, set[Address](), list[set[Address]]()
 
     async def tracked(subject: str, message: DriverCall, reply: Any, *, timeout_s: float) -> DriverResult:
+        if not isinstance(message, DriverCall):
+            return await request(subject, message, reply, timeout_s=timeout_s)
         active.add(message.function)
         together.append(set(active))
         answer = await request(subject, message, reply, timeout_s=timeout_s)

@@ -43,6 +43,10 @@ class ScriptedLinux(LinuxHost):
     def __init__(self, settings, rig):
         super().__init__(settings, PciSysfs(rig.root))
         self._rig, self._calls = rig, InlineCalls()
+        self.drivers.read_device = self._read_device_without_thread
+
+    async def _read_device_without_thread(self, function):
+        return self.drivers._read_facts(function)
 
     def uptime_s(self):
         return self._rig.messages.clock()

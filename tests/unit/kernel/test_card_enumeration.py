@@ -150,9 +150,10 @@ async def test_function_that_does_not_return_fails_alone(tree):
 
 
 @pytest.mark.parametrize(
-    ("locked_down", "is_reset", "enumerations"), [(True, True, ["pciehp"]), (True, False, []), (False, True, [])]
+    ("locked_down", "is_reset", "enumerations"),
+    [(True, True, ["pciehp"]), (True, False, []), (False, True, ["pciehp"]), (False, False, [])],
 )
-async def test_rebind_enumerates_only_a_card_that_was_reset_under_lockdown(tree, locked_down, is_reset, enumerations):
+async def test_rebind_enumerates_only_a_card_that_was_not_restored(tree, locked_down, is_reset, enumerations):
     if locked_down:
         tree.lock_down()
     await tree.call(DriverStep.UNBIND, FIRST, SECOND)
@@ -160,6 +161,22 @@ async def test_rebind_enumerates_only_a_card_that_was_reset_under_lockdown(tree,
         tree.reset_card()
     assert await tree.call(DriverStep.BIND, FIRST, SECOND) == [NVME, NVME]
     assert (tree.enumerations, tree.start_service().unbound_functions) == (enumerations, ())
+
+
+async def test_card_without_a_driver_is_configured_again_after_a_reset_and_gets_no_driver(tree):
+    for function in (FIRST, SECOND):
+        tree.set_driver(function, None)
+    tree.reset_card()
+    assert (await tree.start_service().read_device(FIRST)).is_unconfigured
+    await tree.call(DriverStep.RESET_DONE, FIRST)
+    assert not (await tree.start_service().read_device(FIRST)).is_unconfigured
+    assert tree.files.driver_name(FIRST) is None
+
+
+async def test_function_with_fixed_resources_is_not_taken_for_unconfigured(tree):
+    tree.reset_card()
+    (tree.port / f"{FIRST}/resource").write_text(f"{BAR_ADDRESS:#x} {BAR_ADDRESS + 0xFFF:#x} 0x230\n")
+    assert not (await tree.start_service().read_device(FIRST)).is_unconfigured
 
 
 async def test_card_that_cannot_get_its_payload_size_stays_and_does_not_affect_the_next_one(tree):

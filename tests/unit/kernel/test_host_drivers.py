@@ -246,6 +246,16 @@ async def test_nvme_controller_is_restarted_and_must_be_live(
     assert (controller / "reset_controller").read_text() == "1"
 
 
+@pytest.mark.parametrize(("state", "vote"), [("live", Vote.RECOVERED), ("dead", Vote.UNBOUND)])
+async def test_reset_by_the_kernel_rebinds_nvme_only_if_it_has_given_up(
+    sysfs: FakeSysfs, state: str, vote: Vote
+) -> None:
+    sysfs.file(CARD, "nvme/nvme0").mkdir(parents=True)
+    sysfs.file(CARD, "nvme/nvme0/state").write_text(f"{state}\n")
+    sysfs.file(CARD, "reset").write_text("")
+    assert await make_drivers(sysfs).handle_call(make_call(DriverStep.RESET)) == DriverResult(vote=vote, driver="nvme")
+
+
 async def test_mode_observe_touches_no_driver(sysfs: FakeSysfs) -> None:
     refused = await make_drivers(sysfs, Mode.OBSERVE).handle_call(make_call(DriverStep.UNBIND))
     assert isinstance(refused, Refused)

@@ -8,10 +8,12 @@ from collections import defaultdict
 from collections.abc import Coroutine
 from typing import Any
 
-from holdfast.services.kernel.driver_actions import DriverAction, choose_driver_action
+import msgspec
+
+from holdfast.services.kernel.driver_actions import DriverAction, choose_driver_action, survives_reset
+from holdfast.shared.device_state import DeviceFacts
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.pcie import Address
-from holdfast.shared.protocol.fabric import driver_handles_reset
 from holdfast.shared.protocol.requests import DriverCall, DriverReply, DriverResult, DriverStep, Vote
 
 from .devices import KernelPciDevice
@@ -58,6 +60,14 @@ class DriverBinderModel:
             except _WriteFailedError:
                 return DriverResult(vote=Vote.DISCONNECT, driver=self._driver_name(call.function))
 
+    async def read_device(self, function: Address) -> DeviceFacts | None:
+        """Return the kernel's state of a function; None while the kernel blocks its config space."""
+        if function in self._kernel.driver_core.in_reset:
+            return None
+        device = self._devices.by_address.get(function)
+        has_lost_bars = device is not None and self._devices.has_lost_bars(device)
+        return msgspec.structs.replace(self._devices.read_facts(function), is_unconfigured=has_lost_bars)
+
     async def _execute_call(self, call: DriverCall) -> DriverResult:
         function, driver, core = call.function, self._driver_name(call.function), self._kernel.driver_core
         vote = Vote.NONE
@@ -93,7 +103,7 @@ class DriverBinderModel:
 
     async def _reset_function(self, device: KernelPciDevice) -> DriverResult:
         driver, record = device.driver, self._unbound.get(device.address)
-        if driver is not None and not driver_handles_reset(driver):
+        if driver is not None and not survives_reset(driver, self._devices.read_facts(device.address)):
             await self._unbind_driver(device, for_reset=True)
         elif driver is not None or record is None or not record.only_for_reset:
             await self._write(self._kernel.driver_core.reset_function(device))
@@ -107,6 +117,9 @@ class DriverBinderModel:
 
     async def _restore_function(self, function: Address) -> DriverResult:
         async with self._lock_by_bus[function.bus]:
+            record = self._unbound.get(function)
+            if record and self._devices.is_registered(record.device) and self._devices.has_lost_bars(record.device):
+                self._unbound[function] = record._replace(offline=True)
             if (record := self._unbound.get(function)) is not None and record.offline:
                 await self._enumerate_offline_function(record)
         return await self._rebind_driver(function)

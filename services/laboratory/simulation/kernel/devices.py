@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from holdfast.services.machine.functions.function import SimulatedFunction
 from holdfast.services.machine.machine import Machine
+from holdfast.shared.device_state import DeviceFacts, ExportedState
 from holdfast.shared.pcie import Address, timing
 from holdfast.shared.pcie import registers as r
 
@@ -32,6 +33,7 @@ class KernelPciDevice:
     driver: str | None = None  # a bridge has none here, because the port driver is never unbound
     device_lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # held during a driver callback
     removing: bool = False
+    is_dead: bool = False  # its driver has given up, as nvme does with a controller, and stays bound
     # Ground truth, which no service can read:
     resets_known_to_driver: int = 0  # of the function's resets, those after which its driver has set it up
     is_stopped: bool = False  # its driver was notified of a fatal error, and has neither resumed nor been restarted
@@ -142,6 +144,13 @@ class KernelDeviceList:
         """Return whether a function responds, but without the BAR that the kernel assigned."""
         has_bar = bool(device.function.spec.bars) and self.function_responds(device.address)
         return has_bar and self.read_register(device.address, r.BAR[0]) != self._saved_config[device.address][r.BAR[0]]
+
+    def read_facts(self, address: Address) -> DeviceFacts:
+        """Return what sysfs shows about a function."""
+        if (device := self.by_address.get(address)) is None:
+            return DeviceFacts(is_present=False)
+        exported = (ExportedState("nvme", "its controller", "dead"),) if device.is_dead else ()
+        return DeviceFacts(responds=self.function_responds(address), driver=device.driver, exported=exported)
 
     def save_register(self, address: Address, register: r.Register, value: int) -> None:
         """Set the value that `restore_config_space` writes."""

@@ -29,7 +29,7 @@ class DriverCoreModel:
         async with device.device_lock:
             if device.driver is not None and self._devices.is_registered(device):
                 await asyncio.sleep(_PROBE_S)
-                device.driver = None
+                device.driver, device.is_dead = None, False
                 self._devices.messages.send_uevent("unbind", device.address)
         return True
 
@@ -45,7 +45,7 @@ class DriverCoreModel:
     async def restart_controller(self, device: KernelPciDevice) -> bool:
         """Have the bound driver initialise its device again."""
         async with device.device_lock:
-            is_started = device.driver is not None and await self._initialize(device)
+            is_started = device.driver is not None and not device.is_dead and await self._initialize(device)
             device.has_failed_restart |= not is_started
             return is_started
 

@@ -10,12 +10,12 @@ from collections.abc import Set as AbstractSet
 from typing import Final
 
 from holdfast.services.kernel.interface import KernelStream
-from holdfast.shared.device_state import DeviceFacts
+from holdfast.shared.device_state import DeviceFacts, judge_device
 from holdfast.shared.evaluator.device_states import FunctionReading
 from holdfast.shared.evaluator.findings import AuditFinding
 from holdfast.shared.evaluator.inventory import Evidence
 from holdfast.shared.linux import RemovalBlocker, Uevent
-from holdfast.shared.pcie import Address
+from holdfast.shared.pcie import Address, Identity
 
 from .binder import DriverBinderModel
 from .kernel import SimulatedKernel
@@ -79,7 +79,14 @@ class SimulatedHostKernel:
         return False
 
     async def read_card_functions(self, busy: AbstractSet[Address]) -> tuple[FunctionReading, ...]:
-        return ()
+        readings = []
+        for address in self.list_endpoints():
+            device = self._devices.by_address[address]
+            spec, path = device.function.spec, tuple(item.address for item in self._devices.path_to_root(device))[::-1]
+            identity = Identity(spec.vendor, spec.device, spec.class_code or 0, revision=0, subsystem=0)
+            state = judge_device(self.read_device(address)) if busy.isdisjoint(path) else None
+            readings.append(FunctionReading(path, identity, device.driver is not None, state))
+        return tuple(readings)
 
     async def update_inventory(
         self, functions: Sequence[FunctionReading], evidence: Evidence
@@ -87,7 +94,7 @@ class SimulatedHostKernel:
         return ()  # a simulated kernel is never rebooted
 
     def read_device(self, function: Address) -> DeviceFacts:
-        return DeviceFacts(is_present=self.has_function(function), driver=self.driver_name(function))
+        return self._devices.read_facts(function)
 
     def load_state(self, name: str) -> bytes | None:
         return self._kernel.state_files.get(name)

@@ -19,10 +19,11 @@ from holdfast.services.local.janitor import CleanupOnDeathProcess
 from holdfast.services.local.stack import local_settings, run_local_stack
 from holdfast.shared import client
 from holdfast.shared.client import HostClient
+from holdfast.shared.device_state import DeviceState, judge_device
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.injection import AER_INJECT_MODULE
-from holdfast.shared.linux import PciSysfs, SysfsError, read_text, write_text
-from holdfast.shared.pcie import Address, parse_topology
+from holdfast.shared.linux import PciSysfs, SysfsError, read_device_facts, read_text, write_text
+from holdfast.shared.pcie import Address, Topology, parse_topology
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.pcie.errors import Severity
 from holdfast.shared.protocol.fabric import Mode, Use
@@ -76,6 +77,7 @@ class LinuxHost:
         topology = msgspec.structs.replace(parse_topology(images), owned_ports=(), **flags)
         names = await kernel.read_device_names()
         self._is_firmware_first = info.firmware_first
+        device_states = {} if port is None else await asyncio.to_thread(self._judge_endpoints, topology)
         return HostState(
             topology=topology,
             images=images,
@@ -84,6 +86,7 @@ class LinuxHost:
             names={address: tuple(sorted(name for name in names if address in names[name])) for address in addresses},
             enumerations={address: inode for address in addresses if (inode := files.device_inode(address))},
             bindings={address: self._read_binding(address) for address in addresses},
+            device_states=device_states,
             reset_methods={address: self._read_reset_methods(address) for address in addresses},
             error_counts={
                 (address, severity): _read_total(files.function_directory(address) / name)
@@ -91,6 +94,10 @@ class LinuxHost:
                 for severity, name in _COUNTER_FILES.items()
             },
         )
+
+    def _judge_endpoints(self, topology: Topology) -> dict[Address, DeviceState]:
+        endpoints = (function.address for function in topology if not function.kind.is_bridge)
+        return {item: judge_device(read_device_facts(self._files.function_directory(item))) for item in endpoints}
 
     def _list_bridges_above(self, address: Address) -> Iterator[Address]:
         if (above := self._files.parent_bridge(address)) is not None:

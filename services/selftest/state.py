@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from holdfast.shared.device_state import DeviceState, describe_failures, explain_failure
 from holdfast.shared.pcie import Address, Function, LinkRate, Topology, implemented_registers, read_from_image
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.pcie.errors import Severity, uncorrectable_error_names
@@ -49,6 +50,7 @@ class HostState(msgspec.Struct, frozen=True, kw_only=True):
     enumerations: Mapping[Address, int] = {}
     bindings: Mapping[Address, int] = {}
     error_counts: Mapping[tuple[Address, Severity], int] = {}
+    device_states: Mapping[Address, DeviceState] = {}  # only on a real host, and only below one port
     reset_methods: Mapping[Address, str] = {}  # the kernel's, as `reset_method` lists them
 
     def read(self, function: Function, register: reg.Register) -> int:
@@ -130,13 +132,16 @@ def was_removed(before: HostState, after: HostState, port: Address) -> bool:
 
 
 def compare_binding(before: HostState, after: HostState, address: Address, survival: Survival) -> Iterator[str]:
-    """Yield the differences in a function's enumeration, driver and names."""
+    """Yield the differences in a function's enumeration, driver and names, and why it does not work."""
     driver, new_driver = before.drivers.get(address), after.drivers.get(address)
     if survival is not Survival.IDENTITY and before.enumerations.get(address) != after.enumerations.get(address):
         yield f"{address} was removed and enumerated again"
     elif survival is Survival.BINDING and new_driver and before.bindings.get(address) != after.bindings.get(address):
         yield f"{new_driver} was unbound from {address} and bound again"
-    if driver != new_driver:
+    state = after.device_states.get(address)
+    if state is not None and (why := explain_failure(state, had_driver=driver is not None)):
+        yield describe_failures({address: why})
+    elif driver != new_driver:
         yield f"the driver of {address} was {driver or 'none'} and is now {new_driver or 'none'}"
     names, new_names = set(before.names.get(address, ())), set(after.names.get(address, ()))
     if lost := ", ".join(sorted(name for name in names - new_names if not name.startswith(_GPU_UUID_PREFIX))):

@@ -19,6 +19,7 @@ from holdfast.services.selftest.report import (
     select_messages,
 )
 from holdfast.services.selftest.state import HostState, Survival, compare
+from holdfast.shared.device_state import Condition, DeviceState
 from holdfast.shared.examples import DATA_DIRECTORY
 from holdfast.shared.injection import AerError, find_error_obstacle
 from holdfast.shared.pcie import Address, parse_topology
@@ -74,6 +75,7 @@ def changed(state, *flips, flags=(), **fields):
         ([], {"services": {PORT: SERVICES & ~PortService.HOTPLUG}}, "pciehp driver is still unbound"),
         ([], {"names": {NIC: ("eth0",)}}, f"ens41 of {NIC} was renamed to eth0"),
         ([], {"drivers": {}}, "was mlx5_core and is now none"),
+        ([], {"device_states": {NIC: DeviceState(Condition.GAVE_UP, "ens41 is detached")}}, "does not work: ens41"),
         ([], {"enumerations": {NIC: 2}}, "was removed and enumerated again"),
         ([], {"bindings": {NIC: 2}}, "was unbound"),
         ([], {"error_counts": {(NIC, Severity.NONFATAL): 1}}, "1 uncorrectable errors"),

@@ -87,12 +87,19 @@ class KernelModeRun(SimulationRun):
             *check_no_needless_removal(self._kernel, faults=self._has_faults),
             *self._monitor.violations.values(),
             *self._expiry_violations,
+            *self._check_dead_drivers(),
             *(unsettled or await self._check_health(self._kernel, self._list_inconclusive_functions())),
         ]
 
     async def _inject(self, inject: Inject) -> bool:
         """Inject directly, not through NATS, so that the ground truth changes in the same instant as the hardware."""
-        if inject.what is Injection.DRIVER:  # in the kernel model a driver can only give up in slot_reset
+        if inject.driver.get("dead"):
+            device = self._kernel.devices.by_address.get(inject.target)
+            if device is None or device.driver is None:
+                return False
+            device.is_dead = True
+            return True
+        if inject.what is Injection.DRIVER:  # otherwise, a driver of the kernel model can only give up in slot_reset
             self._kernel.recovery.failing_functions.add(inject.target)
             return True
         with self._racing_with_writes(inject.target, _RACE_WINDOW_S):
@@ -103,6 +110,9 @@ class KernelModeRun(SimulationRun):
         for device in self._kernel.devices.devices_below(inject.target):
             device.was_disturbed |= inject.what in _DISRUPTIVE_INJECTIONS
         return True
+
+    def _is_driver_dead(self, function: Address) -> bool:
+        return (device := self._kernel.devices.by_address.get(function)) is not None and device.is_dead
 
     async def _perform_request(self, action: OperatorRequest) -> None:
         """Carry out a request. A link that a tool drops counts as a disturbance only if its hold was lost."""
@@ -213,14 +223,14 @@ class KernelModeRun(SimulationRun):
 
     async def _list_unsettled_conditions(self) -> list[str]:
         state, topology = await self._read_host_state(), await self._request_topology()
-        history = tuple(self.iter_events())
+        history, died = tuple(self.iter_events()), [death.function for death in self._dead_drivers]
         return [
             *list_open_work(state),
             *check_slot_owners(self._kernel, topology, self._plan.mode),
             *check_kernel_matches_hardware(self._kernel),
             *check_drivers_work(self._kernel, history),
             *check_registry_matches_kernel(self._kernel, state.registry),
-            *(() if self._may_log_have_overflowed() else check_recoveries_recorded(self._kernel, history)),
+            *(() if self._may_log_have_overflowed() else check_recoveries_recorded(self._kernel, history, died)),
             *(() if self._kernel.is_idle else ("progress: the kernel is still busy",)),
             *self._list_unfinished_recoveries(),
         ]

@@ -27,6 +27,7 @@ _SERVICES: Final = ("fabric", "hotplug", "aer", "dpc", "coordinator")
 _FAULT_PRONE_SERVICES: Final = ("fabric", "coordinator")  # others must finish their work, so they fail more often
 _WORKLOAD_COUNT_RANGE: Final = (1, 5)  # injections and operator requests in a run
 _FAILING_DRIVER_PROBABILITY: Final = 0.3
+_DEAD_DRIVER_PROBABILITY: Final = 0.25
 _UNSEEN_CHANGE_PROBABILITY: Final = 0.1
 _RECOVERY_SERIES_PROBABILITY: Final = 0.4
 _SAME_SUBTREE_PROBABILITY: Final = 0.8  # that an action targets the chosen root port's subtree
@@ -164,7 +165,8 @@ def generate_plan(seed: int, *, faults: bool = True, mode: Mode = Mode.OWN) -> S
     fault_actions = tuple(_generate_faults(_make_seeded_rng(seed, "faults"), _SERVICES)) if faults else ()
     slow = any(table.get("ready_s") == SLOW_READY_DELAY_S for table in topology)
     failing = _generate_failing_driver(_make_seeded_rng(seed, "driver"), topology)
-    actions = sorted((*failing, *work, *fault_actions), key=lambda action: action.at)
+    dead = _generate_dead_driver(_make_seeded_rng(seed, "dead"), topology, mode)
+    actions = sorted((*failing, *dead, *work, *fault_actions), key=lambda action: action.at)
     return SimulationPlan(
         seed=seed, topology=topology, actions=tuple(actions), periodic_reconcile=bool(fault_actions) or slow
     )
@@ -180,6 +182,32 @@ def _generate_failing_driver(rng: random.Random, topology: tuple[FunctionTomlTab
         )
 
 
+def _generate_dead_driver(
+    rng: random.Random, topology: tuple[FunctionTomlTable, ...], mode: Mode
+) -> Iterator[PlannedAction]:
+    """In some runs, let nvme give up a controller. Then perhaps hold or recover it, and usually request a plain reset."""
+    drives = [table for table in topology if table.get("driver", {}).get("name") == "nvme"]
+    if not drives or not random_chance(rng, _DEAD_DRIVER_PROBABILITY):
+        return
+    function, at = Address.parse(rng.choice(drives)["address"]), rng.uniform(0.0, ACTION_WINDOW_S / 2)
+    yield HardwareInjection(at=at, inject=Inject(what=Injection.DRIVER, target=function, driver={"dead": True}))
+    match rng.choice(("none", "hold", "error")):
+        case "hold":
+            port = [
+                table
+                for table in topology
+                if _is_port_table(table) and table["bus"][0] <= function.bus <= table["bus"][1]
+            ][-1]
+            drivers = None if mode is Mode.OWN else HoldDriverPolicy.KEEP
+            yield OperatorRequest(at=at + 0.5, operation="hold", target=Address.parse(port["address"]), drivers=drivers)
+        case "error":
+            yield HardwareInjection(
+                at=at + 0.5, inject=Inject(what=Injection.ERROR, target=function, names=("MalfTLP",))
+            )
+    if random_chance(rng, 0.7):
+        yield OperatorRequest(at=at + rng.uniform(0.1, ACTION_WINDOW_S / 2), operation="reset", target=function)
+
+
 def _generate_kernel_plan(
     seed: int, topology: tuple[FunctionTomlTable, ...], mode: Mode, *, faults: bool
 ) -> SimulationPlan:
@@ -190,7 +218,8 @@ def _generate_kernel_plan(
     series = tuple(_generate_recovery_series(streams_rng, topology))
     late_reads = _generate_late_reads(streams_rng, series[0].at if series else 0.0) if faults else ()
     outage = _generate_unseen_change(_make_seeded_rng(seed, f"{mode} outage"), topology, mode) if faults else ()
-    actions = tuple(sorted((*work, *fault_actions, *series, *late_reads, *outage), key=lambda action: action.at))
+    dead = _generate_dead_driver(_make_seeded_rng(seed, f"{mode} dead"), topology, mode)
+    actions = tuple(sorted((*work, *fault_actions, *series, *late_reads, *outage, *dead), key=lambda action: action.at))
     firmware_first = random_chance(_make_seeded_rng(seed, "firmware"), 0.3)
     host = KernelConfig(firmware_first=firmware_first, has_new_uevents=has_new_uevents)
     plan = SimulationPlan(seed=seed, topology=topology, actions=actions)

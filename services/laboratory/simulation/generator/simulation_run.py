@@ -18,6 +18,7 @@ from holdfast.services.laboratory.simulation.invariants.completion import (
     check_no_repeated_registration,
     check_run_completed,
 )
+from holdfast.services.laboratory.simulation.invariants.dead_drivers import DeadDriver, check_dead_drivers
 from holdfast.services.laboratory.simulation.invariants.final_state import (
     HostState,
     check_final_state,
@@ -50,6 +51,7 @@ from .topologies import bus_range_below
 _HOST_NAME: Final = "lab"
 _MAX_LATENCY_S: Final = 2e-4  # one way, on a loopback interface
 _POLL_INTERVAL_S: Final = 0.5
+_DEAD_DRIVER_POLL_S: Final = 0.05
 _RACE_WINDOW_S: Final = 0.001  # between a service's read of a register and its next write
 _LONGER_THAN_ANY_RUN_S: Final = 1e6  # longer than any run
 _LEASE_EXPIRY_TIMEOUT_S: Final = 120.0  # heartbeat timeout, grace, and a device that is never ready
@@ -102,6 +104,7 @@ class SimulationRun:
         self._armed_faults: list[tuple[ServiceFault, list[int]]] = []
         self._expiry_violations: list[str] = []  # leases that never expired
         self._card_swaps: list[tuple[datetime, Address]] = []  # functions whose card was swapped
+        self._dead_drivers: list[DeadDriver] = []
         self._archived_events: dict[str, bytes] = {}  # survives a server that loses its storage
         # The checks read the whole history at every poll.
         self._decode_event: Callable[[bytes], Event] = cache(lambda data: decode(data, Event))
@@ -153,8 +156,31 @@ class SimulationRun:
                 undisturbed=frozenset(self._undisturbed_functions(topology)),
                 registry_lost=bool(self._server.incarnation),
             ),
+            *self._check_dead_drivers(),
             *await self._check_health(None),
         ]
+
+    def _check_dead_drivers(self) -> Iterator[str]:
+        is_calm = all(
+            isinstance(action, plan_types.OperatorRequest) and action.operation in {"reset", "hold"}
+            for action in self._plan.actions
+            if not (isinstance(action, plan_types.HardwareInjection) and action.inject.driver.get("dead"))
+        )
+        return check_dead_drivers(self._dead_drivers, self.iter_events(), is_calm=is_calm)
+
+    def _is_driver_dead(self, function: Address) -> bool:
+        driver = self._host.machine.board.drivers.bound_drivers.get(function)
+        return driver is not None and driver.dead
+
+    def _note_dead_driver(self, inject: Inject) -> None:
+        if inject.driver.get("dead"):
+            self._dead_drivers.append(DeadDriver(inject.target, wall_clock(), wall_clock()))
+            self._follow_dead_driver(self._dead_drivers[-1])
+
+    def _follow_dead_driver(self, death: DeadDriver) -> None:
+        if self._is_driver_dead(death.function):
+            death.last_seen = wall_clock()
+            self.loop.call_later(_DEAD_DRIVER_POLL_S, self._follow_dead_driver, death)
 
     async def _check_health(
         self, kernel: SimulatedKernel | None, may_be_unknown: Collection[Address] = ()
@@ -194,6 +220,7 @@ class SimulationRun:
                 at = self.loop.now
                 if await self._inject(action.inject):
                     self.injected.append((at, action.inject))
+                    self._note_dead_driver(action.inject)
                     self._card_swaps = [
                         swap for swap in self._card_swaps if not self._is_on_nested_card(action.inject, swap[1])
                     ]

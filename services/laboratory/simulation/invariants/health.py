@@ -37,7 +37,9 @@ def list_working_functions(machine: Machine, kernel: SimulatedKernel | None) -> 
         if function.spec.is_bridge:
             continue
         if kernel is None:
-            works[address] = address in reachable and address not in machine.board.drivers.stopped_functions
+            drivers = machine.board.drivers
+            is_dead = (driver := drivers.bound_drivers.get(address)) is not None and driver.dead
+            works[address] = address in reachable and address not in drivers.stopped_functions and not is_dead
         elif function.spec.parent not in kernel.devices.by_address:
             continue
         elif (device := kernel.devices.by_address.get(address)) is None or address not in reachable:
@@ -45,7 +47,7 @@ def list_working_functions(machine: Machine, kernel: SimulatedKernel | None) -> 
         elif function.spec.driver is None:
             if not (device.recovery_failed or kernel.devices.has_lost_bars(device)):  # no driver is affected
                 works[address] = True
-        elif device.driver is None or device.is_stopped or kernel.devices.has_lost_bars(device):
+        elif device.driver is None or device.is_stopped or device.is_dead or kernel.devices.has_lost_bars(device):
             works[address] = False
         elif device.function is function and not _is_undecided(device):
             works[address] = True

@@ -1,7 +1,7 @@
 """Check P3, P4, P8 and P10 against the simulated kernel, and that every slot has a hotplug driver."""
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from holdfast.services.laboratory.simulation.kernel.devices import KernelPciDevice
@@ -109,7 +109,7 @@ def check_drivers_work(kernel: SimulatedKernel, history: Sequence[Event]) -> Ite
     unless the lease has claimed to have unbound it since.
     """
     for address, device in sorted(kernel.devices.by_address.items()):
-        if device.was_disturbed or device.was_recovered or device.function.spec.driver is None:
+        if device.was_disturbed or device.was_recovered or device.is_dead or device.function.spec.driver is None:
             continue
         if device.driver is None:
             yield f"P3: {address} has been left without its driver"
@@ -122,8 +122,13 @@ def _was_reported_unbound(device: KernelPciDevice, history: Sequence[Event]) -> 
     return any(vote.function == device.address and vote.vote is Vote.UNBOUND for vote in votes)
 
 
-def check_recoveries_recorded(kernel: SimulatedKernel, history: Iterable[Event]) -> Iterator[str]:
-    """Yield the differences between the kernel's recoveries and their records: one each, with its cause and result."""
+def check_recoveries_recorded(
+    kernel: SimulatedKernel, history: Iterable[Event], died: Collection[Address] = ()
+) -> Iterator[str]:
+    """Yield the differences between the kernel's recoveries and their records: one each, with its cause and result.
+
+    `died`: the functions whose driver has given up. They fail even if the kernel's recovery succeeds.
+    """
     records = [
         (event, closed)
         for event in history
@@ -137,7 +142,13 @@ def check_recoveries_recorded(kernel: SimulatedKernel, history: Iterable[Event])
     kept = Counter(event.port for event, closed in records if Verdict.KEPT in closed.verdicts.values())
     yield from (f"P10: a failed recovery of {port} is recorded as successful" for port in sorted(kept - succeeded))
     failures = Counter(recovery.port for recovery in kernel.recovery.finished if not recovery.succeeded)
-    failed = Counter(event.port for event, closed in records if Verdict.FAILED in closed.verdicts.values())
+    failed = Counter(
+        event.port
+        for event, closed in records
+        if any(
+            verdict is Verdict.FAILED and Address.parse(name) not in died for name, verdict in closed.verdicts.items()
+        )
+    )
     yield from (f"P10: a successful recovery of {port} is recorded as failed" for port in sorted(failed - failures))
 
 

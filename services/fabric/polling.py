@@ -41,7 +41,15 @@ class _LastNotification(NamedTuple):
 class InterruptPoller:
     """Notifies the services of a port of latched events. A simulated port raises interrupts itself."""
 
-    def __init__(self, executor: EffectExecutor, hardware: Hardware, publish: PublishNotification) -> None:
+    def __init__(
+        self,
+        executor: EffectExecutor,
+        hardware: Hardware,
+        publish: PublishNotification,
+        on_event: Callable[[Function], Awaitable[None]],
+    ) -> None:
+        """`on_event` is awaited after each notification, with the port's lock held."""
+        self._on_event = on_event
         self._executor = executor
         self._hardware = hardware
         self._publish = publish
@@ -98,6 +106,7 @@ class InterruptPoller:
         async with self._executor.locks.lock_subtree_of(port.address):
             self._waiting.discard((port.address, *services))
             await self._publish(port, services)
+            await self._on_event(port)
 
     async def stop(self) -> None:
         """Cancel the notifications that are waiting for a lock."""

@@ -79,6 +79,7 @@ class SlotProtection:
         # After a restart the slots stay taken for one timeout, in which hotplug reconnects.
         self._progress_age_s = 0.0 if executor.state.taken_ports else self._timeout_s
         self._has_reported_progress = False
+        self._has_hotplug_stopped = False  # in order; the slots stay protected for one timeout, as it may be restarting
         self._no_hotplug_reason = _REASON_NO_HOTPLUG
         self._ability_at_last_reconcile = False, False  # `_is_hotplug_alive` and `_can_protect`
         self._stopped = False
@@ -120,18 +121,27 @@ class SlotProtection:
             f"{self._stalls.pause_s:.0f} s; check the host's load, memory and disk"
         )
 
-    def on_progress(self) -> None:
+    def on_progress(self, report: HotplugProgress) -> None:
         """Record that the hotplug service is keeping up with its slots."""
-        if not (self._is_hotplug_alive and self._has_reported_progress):
+        if not (self._is_hotplug_alive and self._has_reported_progress) or self._has_hotplug_stopped:
             self._wake.set()
+        self._has_hotplug_stopped = report.is_last
         self._progress_age_s, self._has_reported_progress, self._no_hotplug_reason = 0.0, True, _REASON_NO_HOTPLUG
+
+    async def on_slot_event(self, port: Function) -> None:
+        """Leave an event to pciehp at once if the hotplug service has stopped. The caller holds the slot's lock."""
+        state = self._executor.state
+        if self._has_hotplug_stopped and self.takeovers.is_protected(port.address):
+            slots = [slot.address for slot in state.topology.hotplug_slots(port.address)]
+            if not any(map(state.leases_covering, slots)):
+                await self.takeovers.return_slots(self.takeovers.slots.intersection(slots))
 
     async def handle_command(self, request: HandOver | HotplugProgress | HotplugHeartbeat) -> HeartbeatAck | Refused:
         """Execute a command of the hotplug service. For a hand-over, the caller holds the slot's lock."""
         if isinstance(request, HandOver):
             return await self._hand_over(request)
         if isinstance(request, HotplugProgress):
-            self.on_progress()
+            self.on_progress(request)
         else:  # that release would do the work of pciehp itself
             self._no_hotplug_reason = _REASON_OLD_HOTPLUG
         return HeartbeatAck()
@@ -258,7 +268,8 @@ class SlotProtection:
 
     def has_settled_slots(self) -> bool:
         """Return whether `take_settled_slots` has work to do."""
-        return self._has_reported_progress and bool(self.takeovers.list_settled_slots())
+        is_reporting = self._has_reported_progress and not self._has_hotplug_stopped
+        return is_reporting and bool(self.takeovers.list_settled_slots())
 
     async def take_settled_slots(self) -> None:
         """Take the chosen slots whose cards have their drivers and names. The caller must hold no lock."""

@@ -73,8 +73,8 @@ class RequestHandler:
     def accept_heartbeat(self, role_request: RequestWithRole) -> bool:
         """Accept a valid heartbeat. This needs no lock. Return False if it is not valid."""
         match role_request.request.message:
-            case fabric.HotplugProgress():
-                self._protection.on_progress()
+            case fabric.HotplugProgress() as report:
+                self._protection.on_progress(report)
                 return True
             case fabric.ClientHeartbeat() as heartbeat:
                 return self._hold_clients.accept_heartbeat_without_lock(heartbeat)

@@ -82,7 +82,9 @@ class FabricServer(Actor[FabricMessage]):
         grace_s, renew_watchdog = context.settings.grace_s, self._protection.renew_watchdog
         self._expiry = LeaseExpiry(executor, self._procedures, activity, self._hold_clients, grace_s, renew_watchdog)
         self.port_owner = PortOwnershipReconciler(executor, self._protection)
-        self._polling = InterruptPoller(executor, hardware, self._interrupts.publish_notification)
+        self._polling = InterruptPoller(
+            executor, hardware, self._interrupts.publish_notification, self._protection.on_slot_event
+        )
         self._rescan_retries = RescanRetries(self.on_hardware_event)
         self._changes = HardwareChangeHandler(executor, self.port_owner, self._interrupts, self._rescan_retries)
         self._requests = RequestHandler(

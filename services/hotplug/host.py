@@ -71,6 +71,11 @@ class HotplugHost:
                 await self._actors.run()
         finally:
             await cancel_and_wait(reports)
+            if self._actors.topology.kernel_recovers and self._context.stopping.is_set():
+                with contextlib.suppress(BusError, RefusedError, TimeoutError):
+                    await asyncio.wait_for(
+                        self._fabric.report_hotplug_progress(is_last=True), _SHUTDOWN_REPLY_TIMEOUT_S
+                    )
             await requests.close()
             if self._reply_tasks:
                 await asyncio.wait(self._reply_tasks, timeout=_SHUTDOWN_REPLY_TIMEOUT_S)

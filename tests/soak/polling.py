@@ -54,7 +54,7 @@ async def polling_host(files: Path, count: int, mode: Mode) -> AsyncIterator[tup
 
     locks = FabricLocks(lambda: state.topology)
     executor: Any = SimpleNamespace(locks=locks, host_info_changed=asyncio.Event(), state=state)
-    yield InterruptPoller(executor, hardware, ignore), device_dir / "config", snapshots[-1].function
+    yield InterruptPoller(executor, hardware, ignore, ignore), device_dir / "config", snapshots[-1].function
 
 
 def latch(config: Path, port: Function) -> None:

@@ -99,7 +99,12 @@ class HotplugHeartbeat(Message, frozen=True):
 
 
 class HotplugProgress(Message, frozen=True):
-    """The hotplug service is keeping up with all of its slots. The fabric returns them to pciehp when these stop."""
+    """The hotplug service is keeping up with all of its slots. The fabric returns them to pciehp when these stop.
+
+    `is_last`: the service is stopping, so a slot that has an event must not wait for it.
+    """
+
+    is_last: bool = False
 
 
 class HandOver(Message, frozen=True):

@@ -91,9 +91,9 @@ class FabricClient(FabricReader):
         reply = await self._send_command("acknowledge", command, fabric.AcknowledgeReply, timeout_s)
         return values_from_wire(raise_if_refused(reply).values)
 
-    async def report_hotplug_progress(self) -> None:
+    async def report_hotplug_progress(self, *, is_last: bool = False) -> None:
         """Report that the hotplug service is keeping up with its slots. Raises BusError, RefusedError."""
-        command, timeout_s = fabric.HotplugProgress(), timeouts.FABRIC_ATTEMPT_TIMEOUT_S
+        command, timeout_s = fabric.HotplugProgress(is_last=is_last), timeouts.FABRIC_ATTEMPT_TIMEOUT_S
         raise_if_refused(await self._send_command("progress", command, fabric.HeartbeatReply, timeout_s))
 
     async def hand_over(self, command: fabric.HandOver) -> None:

@@ -30,7 +30,7 @@ _ENTITY_REGEX: Final = re.compile(r"&#?\w{1,8};")
 
 _MIN_SCREEN_COLUMNS: Final = 40
 _CUT_MARKS: Final = (">", "\u2026")  # of `less -S`, which journalctl runs, and of systemctl
-_BRACKETED_END_REGEX: Final = re.compile(r"<(?:[^<>\d][^<>]*|\w*)>$|\s[-=>]>$")  # <TASK>, <access denied>, an arrow
+_BRACKETED_END_REGEX: Final = re.compile(r"<(?:[^<>\d][^<>]*|\w*)>$|(?:\s[-=]|--|==|>)>$")  # <TASK>, an arrow, <<all>>
 # The rules between the sections of nvidia-bug-report.log, and of SUSE's supportconfig.
 _SECTION_RULE_REGEX: Final = re.compile(r"_{20,}|#==\[ .* \]=+#")
 

@@ -17,7 +17,7 @@ from typing import IO, Final
 import msgspec
 
 from holdfast.shared.limits import LimitError
-from holdfast.shared.pasted import clean_line, is_cut_by_pager
+from holdfast.shared.pasted import clean_line
 from holdfast.shared.pcie import Address
 
 from . import logged
@@ -34,6 +34,7 @@ from ._report import (
     continues_advisory_report,
     is_record_start,
 )
+from ._screen_edge import ScreenEdge
 from ._source import DECOMPRESSION_ERRORS, open_log_sources
 from ._unwrap import LineUnwrapper, split_joined_lines
 from .logged import LogEvent
@@ -159,6 +160,7 @@ class _LogReader:
         self._firmware_record: list[ReportPart] = []  # the lines read so far
         self._mentions: dict[tuple[Address, str], None] = {}
         self._broken_lines: list[logged.BrokenLine] = []
+        self._screen_edge = ScreenEdge()
         self._headless_lines: list[logged.BrokenLine] = []  # broken only if most other lines have timestamps
         self._incomplete_line: _IncompleteLine | None = None
         self._timed_lines = self._untimed_lines = 0
@@ -179,6 +181,10 @@ class _LogReader:
         for function in tuple(self._report_parts_by_function):
             self._finish_report(function)
         self._finish_firmware_record()
+        whole = self._screen_edge.list_whole_lines()
+        self._broken_lines = [
+            broken for broken in self._broken_lines if broken.why != _CUT_BY_PAGER_REASON or broken.line not in whole
+        ]
         if self._timed_lines > self._untimed_lines:
             self._broken_lines.extend(self._headless_lines)
         return KernelLog(
@@ -225,7 +231,8 @@ class _LogReader:
         body = stamp.body.rstrip()
         previous = self._incomplete_line
         self._incomplete_line = None
-        parsed = self._parse_body(body, is_timed=timed, is_cut=is_cut_by_pager(text))
+        is_cut = self._screen_edge.add_line(number, text, is_timed=timed)
+        parsed = self._parse_body(body, is_timed=timed, is_cut=is_cut)
         headless = not timed and not parsed.has_prefix and not text.startswith("-- ")  # not a note of journalctl
         if headless and previous is not None and self._try_join_wrapped_line(previous, body):
             return

@@ -165,3 +165,26 @@ def test_file_name_that_is_not_utf8_is_escaped(tmp_path: Path, capsys: pytest.Ca
     first, second = map(json.loads, capsys.readouterr().out.splitlines())
     assert first["log"] == second["file"][0] == f"{tmp_path}/caf\\xe9.log"
     assert "caf\\xe9.log" in page.read_text()
+
+
+LONG_LINE = "[   80.000000] EXT4-fs (sda3): mounted filesystem with ordered data mode. Quota mode: none.\n"
+
+
+@pytest.mark.parametrize(
+    ("lines", "is_cut"),
+    [
+        ("[   70.000000] selftest: the expected output is <<all of it>>\n", False),
+        ("[   70.000000] acme: ------------ start of the dump ------------>\n", False),
+        ("[   70.000000] acme: the queue depth is now <32 entries>\n" + LONG_LINE, False),
+        ("[   70.000000] console: waiting for input at the prompt fw>\n" * 2 + LONG_LINE, False),
+        ("[   70.000000] igb 0000:21:00.0 eth0: the adapter has b>\nIs this a problem? " + "Please help. " * 9, True),
+        (
+            "[   70.000000] igb 0000:21:00.0: the adapter has b>\n[   71.000000] igb 0000:21:00.0: and its link is n>\n"
+            + LONG_LINE,
+            True,
+        ),
+    ],
+    ids=["brackets", "arrow", "a longer line", "repeated", "longer prose", "two in one column"],
+)
+def test_final_angle_bracket_is_a_cut_only_at_the_edge_of_the_screen(lines: str, is_cut: bool) -> None:
+    assert any("pager" in broken.why for broken in read(lines.encode()).broken_lines) == is_cut

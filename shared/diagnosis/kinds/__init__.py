@@ -7,7 +7,7 @@ from ._claims import DeviceCondition, conditions_shown_by, is_contradicted
 from ._context import ContextLineKind
 from ._kinds import FINDING_KINDS, FindingKind, classify_line, find_evidence
 from ._recovery import DRIVER_FAILURE_WORDS_REGEX
-from ._silence import Silence, rate_silence
+from ._silence import Silence, is_about_peripheral, rate_silence
 from ._values import (
     describe_line,
     fill_placeholders,
@@ -41,6 +41,7 @@ __all__ = [
     "fill_placeholders",
     "find_evidence",
     "has_all_values",
+    "is_about_peripheral",
     "is_contradicted",
     "is_debug_output",
     "lowercase_first_letter",

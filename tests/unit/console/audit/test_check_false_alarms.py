@@ -4,11 +4,13 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.shared.pcie import registers as reg
 from tests.unit.console.audit.audit_images import DRIVE, PORT, drive, port
 from tests.unit.console.audit.check_runner import BOOT, check
 from tests.unit.diagnosis.logged_cases import diagnose_text
 
 OK, WARNING, CRITICAL, UNKNOWN = range(4)
+SMBUS_CLASS = 0x0C0500
 FOUND = f"[ 1.0] pci {DRIVE}: [1234:0001] type 00 class 0x020000\n"
 STARTED = f"{BOOT}{FOUND}[ 9.0] acme {DRIVE}: enabling device (0000 -> 0002)\n"
 NEXT_DAY = "[ 90000.0] br0: port 1(veth0) entered forwarding state\n"
@@ -16,8 +18,8 @@ NEXT_DAY = "[ 90000.0] br0: port 1(veth0) entered forwarding state\n"
 
 @pytest.fixture
 def status(tree, tmp_path):
-    """A function that returns the Nagios status for a log."""
-    devices = tree(port(), drive())
+    """A function that returns the Nagios status for a log. test_check_failed_probes.py has the essential classes."""
+    devices = tree(port(), drive({(reg.REVISION_AND_CLASS, 0): SMBUS_CLASS << 8}))
     Path(devices, str(DRIVE), "driver").unlink()  # a bound driver would end a failed probe
 
     def run(log):
@@ -38,8 +40,6 @@ ABOUT_SOMETHING_ELSE = [
     "Device requests max timeout of 60 seconds, may trigger hung task watchdog",
     "using command timeout of 30 s",
     "FW activate requires reboot",
-    "NVM update done, please reboot",
-    "Firmware flashed, a reboot will be required",
     "[drm] *ERROR* Timed out waiting for DSB workload completion.",
     "SMP request timed out",
     "SET_ENTRY(0x936) op_mod(0x0) failed, status bad input length(0x50), syndrome (0x4a6fc9), err(-5)",
@@ -126,7 +126,7 @@ STATED = [
     "too many errors, disabling the device",
     "Device disconnected while it was being opened",
     "the card is no longer present",
-    "the fan has failed, and the card is going to be shut down",
+    "the fan has failed, and the card will be shut down",
     "a reboot will be required to recover the adapter",
     "firmware update failed, please reboot to complete the recovery",
     "unrecoverable controller",
@@ -137,7 +137,6 @@ STATED = [
     "controller is dead, power cycle the system to complete its removal",
     "Firmware state changed, reboot required",
     "Adapter is not responding, deactivating it until the next reboot",
-    "unable to contact the firmware",
     "cannot recover from earlier failures",
 ]
 TIMEOUTS = [

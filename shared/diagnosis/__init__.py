@@ -6,9 +6,10 @@ Causes are separate: `findings.toml` defines each kind, `_episodes` groups relat
 findings in each group. `_incidents` joins the two.
 """
 
-from ._diagnose import diagnose
+from ._diagnose import diagnose, find_failed_probes
 from ._log_view import Certainty, LogView, format_time_span
 from ._platform import find_host_bridge, read_host_bridges
+from ._probes import PASSTHROUGH_DRIVERS, FailedProbe
 from ._report import (
     Diagnosis,
     FunctionStatus,
@@ -24,8 +25,10 @@ from .kinds import FINDING_KINDS, classify_line
 
 __all__ = [
     "FINDING_KINDS",
+    "PASSTHROUGH_DRIVERS",
     "Certainty",
     "Diagnosis",
+    "FailedProbe",
     "FunctionState",
     "FunctionStatus",
     "Incident",
@@ -37,6 +40,7 @@ __all__ = [
     "QuotedLine",
     "classify_line",
     "diagnose",
+    "find_failed_probes",
     "find_host_bridge",
     "format_time_span",
     "read_host_bridges",

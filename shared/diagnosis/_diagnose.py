@@ -8,10 +8,12 @@ from typing import Final
 import msgspec
 
 from holdfast.shared.kernel_log import Boot, KernelLog, LogEvent, has_pager_cuts, split_timestamp
+from holdfast.shared.pcie import Address
 
 from ._devices import list_devices
 from ._incidents import BootAnalysis
 from ._matches import build_legacy_matches
+from ._probes import FailedProbe, list_failed_probes
 from ._report import Diagnosis, FunctionStatus, Incident, IncidentOutcome, LogDevice, LogFinding
 from ._states import FunctionState, Signal
 from ._tree import InferredHierarchy
@@ -37,6 +39,23 @@ def diagnose(log: KernelLog, *, may_be_excerpt: bool = True, needs_silence: bool
     if any(incident.is_problem for incident in diagnosis.incidents):
         return diagnosis
     return _diagnose_in_scope(log, ReportingScope.UNEXPLAINED_EXCERPT, needs_silence=needs_silence)
+
+
+def find_failed_probes(log: KernelLog) -> dict[Address, FailedProbe]:
+    """Return the functions whose last probe ended with an error, in the last boot of a log from `classify_line`.
+
+    This alone decides from a log that a probe failed. The caller adds the state: the probe has failed if no driver is
+    bound now. That excludes a function which no driver has claimed, one that an operator has unbound after a good
+    probe, a deferred probe, a probe of vfio-pci, and an integrated function that lacks only a firmware file.
+    """
+    probes: dict[Address, FailedProbe] = {}
+    last_restart = max((boot.index for boot in log.boots if boot.has_boot_banner), default=0)
+    for boot, part in _split_into_boots(log):
+        if boot.index >= last_restart:  # a step of the clock may look like another boot
+            tree = InferredHierarchy(part)
+            probes = {function: probe for function, probe in probes.items() if not tree.driver_of(function)}
+            probes |= {probe.function: probe for probe in list_failed_probes(part, tree)}
+    return probes
 
 
 def _diagnose_in_scope(log: KernelLog, scope: ReportingScope, *, needs_silence: bool) -> Diagnosis:

@@ -353,6 +353,7 @@ class _HistoryFolder:
             port, Observation(Signal.FAILURE if has_card else Signal.NO_LINK, event, text)
         ):
             outage.slow_link_observation = None
+            outage.reset = outage.reset or (reset if outage.device == port and len(devices) == 1 else ())
 
     def _on_retraining(self, event: logged.Retraining) -> None:
         self._retrained_ports.add(event.function)

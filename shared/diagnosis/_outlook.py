@@ -4,29 +4,36 @@ import re
 from typing import Final
 
 from holdfast.shared.kernel_log import KernelLog, LogEvent, logged, strip_prefix
+from holdfast.shared.pcie import Address
 
 from ._history import Histories, Observation, Outage
+from ._probes import MAX_BIND_DELAY_S, PROBE_KIND
 from ._states import FunctionState, Signal
+from ._tree import InferredHierarchy
 from ._triggers import follows_closely
 from .kinds import FINDING_KINDS, Silence, rate_silence
 
-_MAX_BIND_DELAY_S: Final = 120.0  # from an enumeration until udev has loaded the driver
-_MAX_FIRST_ACCESS_DELAY_S: Final = 30.0  # the same on most hosts
+_MAX_FIRST_ACCESS_DELAY_S: Final = 30.0  # from an enumeration until its driver has started, on most hosts
 _MAX_VFIO_REQUEST_GAP_S: Final = 300.0  # while it waits, it logs every 100 s (vfio_pci_core_request)
-_PROBE_KIND: Final = "driver_did_not_start"
-_START_KINDS: Final = frozenset({_PROBE_KIND, "gpu_did_not_start", "hot_added_without_room", "bar_conflict"})
+_START_KINDS: Final = frozenset({PROBE_KIND, "gpu_did_not_start", "hot_added_without_room", "bar_conflict"})
+_SLOT_SIGNALS: Final = frozenset({Signal.FAILURE, Signal.NO_LINK, Signal.REMOVAL, Signal.DEGRADATION, Signal.STALL})
 _START_WORDS_REGEX: Final = re.compile(r"probe|(?<![a-z])init(?:iali[sz]\w+)?(?![a-z])", re.IGNORECASE)
 _STARTED_REGEX: Final = re.compile(r"Xid|after resume")  # only a function that has started gets that far
 _NO_RESPONSE_ERRNO_REGEX: Final = re.compile(r"error -(?:5|62|110)\b")  # EIO, ETIME, ETIMEDOUT
 
 
-def never_started(outage: Outage, histories: Histories, log: KernelLog) -> bool:
-    """Return whether a driver declined a function, or failed to start it when it first appeared in this boot."""
+def never_started(outage: Outage, histories: Histories, log: KernelLog, tree: InferredHierarchy) -> bool:
+    """Return whether a driver declined a function, or failed to start it when it first appeared in this boot.
+
+    For a port: whether the card in its slot has never been enumerated.
+    """
+    if tree.is_bridge(outage.device) and _has_only_failed_insertions(outage, tree):
+        return True
     if outage.state not in {FunctionState.FAILED, FunctionState.UNKNOWN} or not (outage.is_first and outage.troubles):
         return False
     if any(trouble.is_from_port_above for trouble in outage.troubles):
         return False
-    if any(_PROBE_KIND in _kinds_of(trouble) for trouble in outage.troubles) and all(
+    if any(PROBE_KIND in _kinds_of(trouble) for trouble in outage.troubles) and all(
         _is_refusal(trouble, log) for trouble in outage.troubles
     ):
         return True
@@ -35,13 +42,25 @@ def never_started(outage: Outage, histories: Histories, log: KernelLog) -> bool:
     if has_worked or _STARTED_REGEX.search(log.source_line(first.line)):
         return False
     start = _find_appearance(outage, log)
-    if not (follows_closely(start, first, _MAX_BIND_DELAY_S) if first.at is not None else start.line > 0):
+    if not (follows_closely(start, first, MAX_BIND_DELAY_S) if first.at is not None else start.line > 0):
         return False
     last = outage.troubles[-1].event
     if failed_starts := [trouble.event for trouble in outage.troubles if _is_failed_start(trouble, log)]:
         # Another driver may have bound without a message, and a much later failure is then that of a working function.
-        return follows_closely(failed_starts[-1], last, _MAX_BIND_DELAY_S)
+        return follows_closely(failed_starts[-1], last, MAX_BIND_DELAY_S)
     return _is_noise_of_a_start(outage, start, log)
+
+
+def _has_only_failed_insertions(outage: Outage, tree: InferredHierarchy) -> bool:
+    """Return whether a slot has reported a card without a link or a response, and has never held a working one."""
+    failure = outage.find_first(Signal.FAILURE)
+    if failure is None or not outage.is_first or not isinstance(outage.device, Address):
+        return False
+    if tree.descendants(outage.device) or outage.recovery is not None or outage.reset:
+        return False
+    # A removal before the first failure took away a card that may have worked.
+    was_removed = any(step.signal is Signal.REMOVAL and step.event.line < failure.event.line for step in outage.steps)
+    return not was_removed and all(step.is_from_port_above and step.signal in _SLOT_SIGNALS for step in outage.troubles)
 
 
 def _is_noise_of_a_start(outage: Outage, start: LogEvent, log: KernelLog) -> bool:
@@ -52,7 +71,7 @@ def _is_noise_of_a_start(outage: Outage, start: LogEvent, log: KernelLog) -> boo
     if is_dead and not follows_closely(start, first, _MAX_FIRST_ACCESS_DELAY_S):
         return False
     is_unrecognised = all(trouble.signal is Signal.UNRECOGNISED for trouble in outage.troubles)
-    return is_unrecognised and last.at is not None and follows_closely(start, last, _MAX_BIND_DELAY_S)
+    return is_unrecognised and last.at is not None and follows_closely(start, last, MAX_BIND_DELAY_S)
 
 
 def was_released(outage: Outage, log: KernelLog) -> bool:
@@ -90,7 +109,7 @@ def _find_appearance(outage: Outage, log: KernelLog) -> LogEvent:
 def _is_refusal(trouble: Observation, log: KernelLog) -> bool:
     """Return whether a line is part of a failed probe, and does not suggest that the hardware is the reason."""
     text = strip_prefix(log.source_line(trouble.event.line))
-    if _PROBE_KIND in _kinds_of(trouble):
+    if PROBE_KIND in _kinds_of(trouble):
         return _NO_RESPONSE_ERRNO_REGEX.search(text) is None
     if trouble.signal is Signal.UNRECOGNISED:
         return rate_silence(text) is Silence.NONE

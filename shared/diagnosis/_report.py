@@ -119,7 +119,11 @@ class FunctionStatus(msgspec.Struct, frozen=True):
         bool, _described_as("Hotplug removed it, and the log does not show that it was enumerated again.")
     ] = msgspec.field(default=False, name="removed")
     never_started: Annotated[
-        bool, _described_as("Its driver declined it, or failed to start it when it first appeared in this boot.")
+        bool,
+        _described_as(
+            "Its driver declined it, or failed to start it when it first appeared in this boot. For a port: "
+            "its card has never been enumerated."
+        ),
     ] = False
     is_transient: Annotated[
         bool, _described_as("Its state is unknown only because of timeouts, which most devices survive.")

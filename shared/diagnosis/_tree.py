@@ -35,7 +35,7 @@ _LINK_LOSS_OUTCOMES: Final = logged.CARD_LOST_OUTCOMES | {KernelOutcome.NO_LINK}
 # Values of `kinds.ContextLineKind`, which imports this module.
 _RESET_CONTEXT_KINDS: Final = frozenset({"reset", "driver_reset", "config_restored", "fpga_load"})
 # Drivers log these in their remove callbacks.
-_TEARDOWN_REGEX: Final = re.compile(
+TEARDOWN_REGEX: Final = re.compile(
     r"remov(?:e|ed|ing|al)|(?:de|un)regist|unload|unbind|detach|tear(?:ing)? ?down|clean(?:ing)? ?up|finishing device"
     r"|shutting down|(?<![a-z])(?:fini|uninit|deinit|exit)(?![a-z])|PCI INT \w disabled",
     re.IGNORECASE,
@@ -57,6 +57,7 @@ class InferredHierarchy:
         for function, driver in log.mentions:
             if self.drivers.get(function, "pci") in PCI_CORE_PREFIXES:
                 self.drivers[function] = driver
+        self._mentions = frozenset(log.mentions)
         self.ports = {function for function, driver in log.mentions if driver in _PORT_DRIVERS}
         self._slots = {event.function for event in select_events(log.events, KernelDecision, slot=bool)}
         found = reversed(tuple(select_events(log.events, logged.FunctionFound)))
@@ -78,7 +79,7 @@ class InferredHierarchy:
         self._functions_by_family: dict[str, list[Address]] = {}
         for function, driver in self.drivers.items():
             if driver and driver not in PCI_CORE_PREFIXES:
-                self._functions_by_family.setdefault(_driver_family(driver), []).append(function)
+                self._functions_by_family.setdefault(driver_family(driver), []).append(function)
         self._infer_from_bus_ranges(tuple(select_events(log.events, logged.BusRange)))
         self._infer_from_hotplug(log)
         self._infer_from_events(log.events)
@@ -155,13 +156,23 @@ class InferredHierarchy:
             return _driver_of_instance(self._instance_by_function.get(function, ""))
         return driver
 
+    def name_driver_family(self, device: DeviceRef) -> str:
+        """Return `driver_family` for the driver of an endpoint or an instance; empty if the log does not name it."""
+        return driver_family(
+            self.driver_of(device) if isinstance(device, Address) else _driver_of_instance(device or "")
+        )
+
+    def has_logged(self, function: Address, driver: str) -> bool:
+        """Return whether a driver has logged a line with the address of a function in its prefix."""
+        return (function, driver) in self._mentions
+
     def has_instance_name(self, function: Address) -> bool:
         """Return whether a driver has announced its name for a function."""
         return function in self._instance_by_function
 
     def functions_of_driver(self, name: str) -> list[Address]:
         """Return the functions of the driver that a module or a prefix belongs to, such as `mlx5_ib` or `mlx5`."""
-        return self._functions_by_family.get(_driver_family(name), [])
+        return self._functions_by_family.get(driver_family(name), [])
 
     def device_of(self, event: LogEvent) -> Address | str | None:
         """Return the function that an event concerns or, if that is unknown, its driver's name for it."""
@@ -240,7 +251,7 @@ class InferredHierarchy:
             elif recent and isinstance(function := self.device_of(event), Address):
                 is_teardown = getattr(event, "what", None) is KernelOutcome.REMOVED or (
                     isinstance(event, logged.ClassifiedLine)
-                    and _TEARDOWN_REGEX.search(log.source_line(event.line)) is not None
+                    and TEARDOWN_REGEX.search(log.source_line(event.line)) is not None
                 )
                 if not (is_teardown or isinstance(event, logged.FunctionFound)):
                     continue
@@ -333,7 +344,7 @@ def _driver_of_instance(name: str) -> str:
     return _DRIVER_BY_PREFIX.get(driver, driver)
 
 
-def _driver_family(name: str) -> str:
+def driver_family(name: str) -> str:
     """Return the part of a name that the modules of one driver share."""
     name = _DRIVER_BY_PREFIX.get(name, name).replace("-", "_")
     return name if name.startswith(_SHARED_DRIVER_PREFIXES) else name.partition("_")[0]

@@ -21,6 +21,7 @@ import msgspec
 from holdfast.shared.kernel_log import KernelLog, LogEvent, logged, select_events, strip_prefix
 from holdfast.shared.pcie import Address
 
+from ._probes import MAX_BIND_DELAY_S
 from ._traces import read_traces
 from ._tree import ENUMERATION_EVENT_TYPES, DeviceRef, InferredHierarchy
 from ._triggers import follows_closely
@@ -41,7 +42,6 @@ UNRECOGNISED_KINDS: Final = frozenset({UNRECOGNISED_ERROR_KIND, UNRECOGNISED_MES
 
 _RESET_CONTEXTS: Final = frozenset({ContextLineKind.RESET, ContextLineKind.DRIVER_RESET})
 _VFIO_DRIVER: Final = "vfio-pci"  # it resets a device whenever a VM starts or stops
-_MAX_BIND_DELAY_S: Final = 120.0  # from the boot or an enumeration until udev has loaded the driver
 _MAX_PHASE_S: Final = 15.0  # of a probe, a suspend or a resume
 _MAX_PROBE_LEAD_S: Final = 2.0  # from the start of a probe to a line that shows it
 _WARNING_LEVEL: Final = 4  # KERN_WARNING
@@ -98,9 +98,14 @@ def choose_kind(facts: LineFacts, scope: ReportingScope) -> str | None:
     return UNRECOGNISED_ERROR_KIND if scope >= narrowest else None
 
 
-def mark_unrecognised_lines(log: KernelLog, tree: InferredHierarchy, scope: ReportingScope) -> tuple[LogEvent, ...]:
-    """Return the events of one boot, with a kind on each unrecognised line that counts."""
-    return tuple(_LineMarker(log, tree, scope).mark_lines())
+def mark_unrecognised_lines(
+    log: KernelLog, tree: InferredHierarchy, scope: ReportingScope, probe_errors: frozenset[int]
+) -> tuple[LogEvent, ...]:
+    """Return the events of one boot, with a kind on each unrecognised line that counts.
+
+    `probe_errors`: the lines that end a probe which seems to have failed.
+    """
+    return tuple(_LineMarker(log, tree, scope, probe_errors).mark_lines())
 
 
 def is_unrecognised(event: LogEvent) -> bool:
@@ -109,8 +114,10 @@ def is_unrecognised(event: LogEvent) -> bool:
 
 
 class _LineMarker:
-    def __init__(self, log: KernelLog, tree: InferredHierarchy, scope: ReportingScope) -> None:
-        self._log, self._tree, self._scope = log, tree, scope
+    def __init__(
+        self, log: KernelLog, tree: InferredHierarchy, scope: ReportingScope, probe_errors: frozenset[int]
+    ) -> None:
+        self._log, self._tree, self._scope, self._probe_errors = log, tree, scope, probe_errors
         self._traces = read_traces(log)
         self._has_nvme_addresses = log.boots[log.events[0].boot].has_boot_banner and any(
             isinstance(event, logged.DriverInstance) for event in log.events
@@ -151,12 +158,14 @@ class _LineMarker:
         if reports_refusal(message):
             self._last_refusal_by_device[device] = event
         refusal = self._last_refusal_by_device.get(device)
+        is_in_setup = self._phases.is_in_setup(event, device) or (
+            not is_silent and any(self._phases.is_near_probe_line(event, key) for key in (device, event.driver))
+        )
         facts = LineFacts(
             is_error=not is_debug_output(text)
             and (reports_error(message, event.level) or (is_silent and (event.level or 0) <= _WARNING_LEVEL)),
             is_from_pci_driver=is_from_pci_driver,
-            is_in_setup=self._phases.is_in_setup(event, device)
-            or (not is_silent and any(self._phases.is_near_probe_line(event, key) for key in (device, event.driver))),
+            is_in_setup=is_in_setup and event.line not in self._probe_errors,
             suggests_no_response=reports_no_response(message),
             is_refusal=refusal is not None and _is_same_burst(refusal, event) and not is_silent,
             works_later=device is not None and self._last_working_line_by_device.get(device, 0) > event.line,
@@ -250,7 +259,7 @@ class _SetupPhases:
         # A driver may bind silently, and then its first message is not from its probe.
         appeared = self._enumeration_by_device.get(device, self._boot_start)
         is_probe = self._is_untimed_boot or (
-            first.at is not None and follows_closely(appeared, first, _MAX_BIND_DELAY_S)
+            first.at is not None and follows_closely(appeared, first, MAX_BIND_DELAY_S)
         )
         starts = (first if is_probe else None, self._bind_by_device.get(device), self._sleep)
         return any(start is not None and follows_closely(start, event, _MAX_PHASE_S) for start in starts)

@@ -10,6 +10,7 @@ import contextlib
 import io
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final
 
@@ -21,15 +22,16 @@ from holdfast.shared.evaluator.findings import AuditFinding, FindingSeverity, ma
 from holdfast.shared.evaluator.image import DumpError, HostDump
 from holdfast.shared.evaluator.views import FunctionViews
 from holdfast.shared.failures import Failure, UsageError
-from holdfast.shared.linux import HostUnreadableError, link_target_name, parse_address_or_none
+from holdfast.shared.linux import HostUnreadableError, parse_address_or_none
 from holdfast.shared.pcie import Address, Function, parse_function
 from holdfast.shared.terminal.output import open_input_file
 
 from .acknowledgements import Occurrence
+from .failed_starts import Binding, describe_failed_probe, rate_failed_probe, read_binding
 from .state_files import load_list, read_boot_id, save_list
 
 if TYPE_CHECKING:
-    from holdfast.shared.diagnosis import Diagnosis, FunctionStatus, Incident
+    from holdfast.shared.diagnosis import Diagnosis, FailedProbe, FunctionStatus, Incident
     from holdfast.shared.kernel_log import KernelLog
 
 LOST_CHECK: Final = "lost"
@@ -47,6 +49,7 @@ _CORRECTABLE_KINDS: Final = frozenset(
 _WHOLE_LOG: Final = "kernel log"  # stands for the function if the log names none
 
 LogHandler = Callable[["KernelLog"], object]
+BindingReader = Callable[[str], Binding]
 
 
 class LostFunction(msgspec.Struct, frozen=True):
@@ -72,14 +75,15 @@ def find_lost_devices(
     read only once. Raises Failure if `log` cannot be read.
     """
     unread: tuple[AuditFinding, ...] = ()
+    binding_of = partial(read_binding, dump=dump, views=views, tree=tree)
     if log is not None:
         with open_input_file(log) as (name, stream):
-            latest = _read_losses(stream, name, on_log)
+            latest = _read_losses(stream, name, on_log, binding_of)
         saved: tuple[LostFunction, ...] = ()
     else:
         saved = load_list(*_LOSSES_FILE, LostFunction)
         try:
-            latest = _read_host_losses(saved, tree, on_log)
+            latest = _read_host_losses(saved, tree, on_log, binding_of)
         except Failure as failure:
             latest, unread = {}, (make_unknown(_WHOLE_LOG, "log", f"not read ({failure})", "run as root"),)
     logged = (msgspec.structs.replace(loss, inode=_read_inode(tree, loss)) for loss in latest.values() if loss)
@@ -163,7 +167,7 @@ def _select_still_lost(
         if port is not None and loss.is_back_if_listed:
             if port.is_port and (address.domain, port.secondary_bus) not in buses:
                 yield loss
-        elif _is_still_failed(address, loss, views, tree):
+        elif _is_still_failed(loss, read_binding(loss.function, dump, views, tree), tree):
             yield loss
 
 
@@ -176,9 +180,9 @@ def _rate_absence(
     return msgspec.structs.replace(loss, severity=severity if has_place else FindingSeverity.UNKNOWN)
 
 
-def _is_still_failed(address: Address, loss: LostFunction, views: FunctionViews, tree: Path | None) -> bool:
+def _is_still_failed(loss: LostFunction, binding: Binding, tree: Path | None) -> bool:
     """Return whether a function that the kernel lists is the one that has failed, and has not been probed since."""
-    if loss.is_back_if_listed or (loss.is_back_if_bound and _has_driver(address, views, tree)):
+    if loss.is_back_if_listed or (loss.is_back_if_bound and binding.driver is not None):
         return False
     return loss.inode == _read_inode(tree, loss)
 
@@ -207,14 +211,6 @@ def _read_suspended_bridges(names: Iterable[str], tree: Path | None) -> Iterator
                 yield function
 
 
-def _has_driver(address: Address, views: FunctionViews, tree: Path | None) -> bool:
-    if address in views:
-        return views[address].image.driver is not None
-    with contextlib.suppress(HostUnreadableError):
-        return tree is not None and link_target_name(tree / str(address) / "driver") is not None
-    return False
-
-
 def _read_inode(tree: Path | None, loss: LostFunction) -> int | None:
     try:
         return None if tree is None else (tree / loss.function).stat().st_ino
@@ -226,11 +222,12 @@ def _read_inode(tree: Path | None, loss: LostFunction) -> int | None:
 
 
 def _read_host_losses(
-    saved: Iterable[LostFunction], tree: Path | None, on_log: LogHandler
+    saved: Iterable[LostFunction], tree: Path | None, on_log: LogHandler, binding_of: BindingReader
 ) -> dict[str, LostFunction | None]:
     """Return the losses in this host's log, without the functions about which `saved` knows more. Raises Failure."""
     content = read_boot_log()
-    latest = _read_losses(io.BytesIO(content), "this boot", on_log, is_one_boot=True) if content.strip() else {}
+    stream = io.BytesIO(content)
+    latest = _read_losses(stream, "this boot", on_log, binding_of, is_one_boot=True) if content.strip() else {}
     # This host has survived what the log attributes to no device, and only a reboot could clear that.
     latest.pop(_WHOLE_LOG, None)
     if FIRST_KERNEL_MESSAGE in content:
@@ -251,13 +248,13 @@ def _is_understated(saved: LostFunction, latest: Mapping[str, LostFunction | Non
 
 
 def _read_losses(
-    stream: IO[bytes], name: str, on_log: LogHandler, *, is_one_boot: bool = False
+    stream: IO[bytes], name: str, on_log: LogHandler, binding_of: BindingReader, *, is_one_boot: bool = False
 ) -> dict[str, LostFunction | None]:
     """Return the loss of each function that the log shows in trouble; None if it ended otherwise. Raises Failure.
 
     `is_one_boot`: it is this host's log of the current boot, even if a step of its clock looks like a restart.
     """
-    from holdfast.shared.diagnosis import classify_line, diagnose  # noqa: PLC0415 - slow, and not needed without a log
+    from holdfast.shared.diagnosis import classify_line, diagnose, find_failed_probes  # noqa: PLC0415 - slow to load
     from holdfast.shared.kernel_log import LogError, read_logs  # noqa: PLC0415
 
     losses: dict[str, LostFunction | None] = {}
@@ -265,11 +262,27 @@ def _read_losses(
         for log in read_logs(stream, name, classify_line):
             on_log(log)
             diagnosis = diagnose(log, may_be_excerpt=not is_one_boot, needs_silence=True)
-            for function, loss in _list_final_states(diagnosis, 0 if is_one_boot else _find_last_restart(log)):
+            probes = {str(function): probe for function, probe in find_failed_probes(log).items()}
+            first_boot = 0 if is_one_boot else _find_last_restart(log)
+            for function, loss in _list_final_states(diagnosis, first_boot, probes, binding_of):
                 losses[function] = loss and _expire(loss, log.boots[-1].last_timestamp)
+            for function, probe in probes.items():
+                if loss := _add_failed_probe(losses.get(function), probe, binding_of(function)):
+                    losses[function] = loss
     except LogError as error:
         raise UsageError(str(error)) from error
     return losses
+
+
+def _add_failed_probe(known: LostFunction | None, probe: FailedProbe, binding: Binding) -> LostFunction | None:
+    """Return the loss of a function whose last probe ended with an error, unless `known` is at least as severe."""
+    severity = rate_failed_probe(probe, binding)
+    if severity is None or (
+        known is not None and (severity is not FindingSeverity.ERROR or known.severity is severity)
+    ):
+        return known
+    text = describe_failed_probe(probe, binding)
+    return LostFunction(str(probe.function), text, severity, False, is_back_if_bound=True, logged_at=probe.event.at)
 
 
 def _find_last_restart(log: KernelLog) -> int:
@@ -290,8 +303,11 @@ def _list_failed_probes(incidents: Iterable[Incident]) -> set[str]:
     }
 
 
-def _list_final_states(diagnosis: Diagnosis, first_boot: int) -> Iterator[tuple[str, LostFunction | None]]:
+def _list_final_states(
+    diagnosis: Diagnosis, first_boot: int, probes: Mapping[str, FailedProbe], binding_of: BindingReader
+) -> Iterator[tuple[str, LostFunction | None]]:
     """Yield each function that had an outage since `first_boot`, with its loss unless it ended well."""
+    from holdfast.shared.diagnosis import Certainty  # noqa: PLC0415 - as above
     from holdfast.shared.kernel_log import has_pager_cuts  # noqa: PLC0415 - as above
 
     if diagnosis.is_register_dump:
@@ -299,23 +315,11 @@ def _list_final_states(diagnosis: Diagnosis, first_boot: int) -> Iterator[tuple[
     recent = [incident for incident in diagnosis.incidents if incident.boot >= first_boot]
     incidents = {device: incident for incident in reversed(recent) for device in incident.devices}  # the worst of each
     failed_probes = _list_failed_probes(recent)
+    stated_probes = {name for name, probe in probes.items() if probe.certainty is Certainty.CERTAIN}
     current = [status for status in diagnosis.functions if status.boot >= first_boot]
     for status in sorted(current, key=lambda status: status.boot):
-        if (severity := _choose_severity(status, incidents.get(status.name))) is None:
-            yield status.name, None
-            continue
-        text = status.summary.partition(": ")[2] or status.state
-        is_lost = status.was_removed or severity is FindingSeverity.ERROR
-        loss = LostFunction(status.name, f"lost, {text}" if is_lost else text, severity, status.was_removed)
-        is_unfinished = severity is FindingSeverity.UNKNOWN and _has_known_failure(incidents.get(status.name))
-        loss = msgspec.structs.replace(
-            loss,
-            is_back_if_bound=status.name in failed_probes,
-            is_lost_if_absent=is_unfinished,
-            logged_at=status.last_trouble_at,
-            is_transient=status.is_transient,
-        )
-        yield status.name, loss
+        is_probe = status.name in failed_probes or (status.never_started and status.name in stated_probes)
+        yield status.name, _make_loss(status, incidents.get(status.name), binding_of, is_back_if_bound=is_probe)
     if has_pager_cuts(diagnosis.skipped_lines):
         yield _WHOLE_LOG, LostFunction(_WHOLE_LOG, "a pager has cut some of its lines", FindingSeverity.UNKNOWN, False)
     # A crash, an NMI or a driver's message may name no function.
@@ -326,12 +330,44 @@ def _list_final_states(diagnosis: Diagnosis, first_boot: int) -> Iterator[tuple[
             return
 
 
+def _make_loss(
+    status: FunctionStatus, incident: Incident | None, binding_of: BindingReader, *, is_back_if_bound: bool
+) -> LostFunction | None:
+    """Return the loss that the final state of a function amounts to, or None if it is no problem."""
+    if status.never_started:
+        severity = _rate_failed_start(status, binding_of(status.name))
+    else:
+        severity = _choose_severity(status, incident)
+    if severity is None:
+        return None
+    text = status.summary.partition(": ")[2] or status.state
+    is_lost = not status.never_started and (status.was_removed or severity is FindingSeverity.ERROR)
+    return LostFunction(
+        status.name,
+        f"lost, {text}" if is_lost else text,
+        severity,
+        status.was_removed,
+        is_back_if_bound=is_back_if_bound,
+        is_lost_if_absent=severity is FindingSeverity.UNKNOWN and _has_known_failure(incident),
+        logged_at=status.last_trouble_at,
+        is_transient=status.is_transient,
+    )
+
+
+def _rate_failed_start(status: FunctionStatus, binding: Binding) -> FindingSeverity | None:
+    """Return the severity of a function that has never worked in this boot. Many hosts have one that no job needs."""
+    from holdfast.shared.diagnosis import PASSTHROUGH_DRIVERS, FunctionState  # noqa: PLC0415 - as above
+
+    if binding.driver in PASSTHROUGH_DRIVERS:
+        return None
+    has_failed = status.state is FunctionState.FAILED and status.driver not in PASSTHROUGH_DRIVERS
+    return FindingSeverity.ERROR if has_failed and binding.is_essential else FindingSeverity.WARNING
+
+
 def _choose_severity(status: FunctionStatus, incident: Incident | None) -> FindingSeverity | None:
     """Return the severity of a function's final state, or None if it is no problem."""
     from holdfast.shared.diagnosis import FunctionState, IncidentOutcome  # noqa: PLC0415 - as above
 
-    if status.never_started:  # no job depends on it, and many hosts have such a function
-        return FindingSeverity.WARNING
     # A reset may not cure a failure, so the function counts as dead until a line shows that it works.
     if status.is_resetting or status.state in {FunctionState.FAILED, FunctionState.HUNG}:
         return FindingSeverity.ERROR

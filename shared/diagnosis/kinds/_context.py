@@ -49,7 +49,7 @@ REGEXES_BY_CONTEXT: Final[Mapping[ContextLineKind, tuple[str, ...]]] = {
     ContextLineKind.ROUTINE: (
         r"renamed from", r"Link (?:is )?[Dd]own(?:$| *\()", r"entered \w+ mode", r"promiscuous mode", r"left \w+ mode",
         r"can't (?:derive routing|claim|disable ASPM)", r"Direct firmware load for", r"firmware: failed to load",
-        r"Shutdown timeout set", r"D3 entry latency", r"PME# disabled",
+        r"Shutdown timeout set", r"D3 entry latency", r"PME# disabled", r"deferred probe pending",
         r"module verification failed", r"loading out-of-tree module", r"Removing device \S+ from group",
         r"Cannot find any crtc", r"Timeout enabled", r"Reset timeout\s+:",
         r"vfio_ecap_init: ", r"vfio_cap_init: ", r"iommu group \d", r"loading NVIDIA UNIX",

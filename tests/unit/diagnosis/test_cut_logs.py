@@ -5,6 +5,7 @@ import io
 import msgspec
 import pytest
 
+from holdfast.services.console.audit.failed_starts import Binding
 from holdfast.services.console.audit.lost_devices import _read_losses
 from holdfast.shared.evaluator.findings import FindingSeverity
 from tests.unit.diagnosis.log_lines import (
@@ -65,7 +66,9 @@ def test_failure_long_after_a_reset_began_is_its_result():
 
 @pytest.mark.parametrize("name", STATE_BY_ENDING)
 def test_health_check_keeps_a_listed_device_lost_until_a_line_shows_that_it_works(name):
-    loss = _read_losses(io.BytesIO("\n".join(STATE_BY_ENDING[name][0]).encode()), "some.log", lambda _log: None)[CARD]
+    loss = _read_losses(
+        io.BytesIO("\n".join(STATE_BY_ENDING[name][0]).encode()), "some.log", lambda _log: None, lambda _name: Binding()
+    )[CARD]
     assert (loss.severity, loss.is_back_if_listed) == (FindingSeverity.ERROR, False)
 
 

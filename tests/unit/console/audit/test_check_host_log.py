@@ -98,7 +98,7 @@ def test_failed_probe_is_over_once_a_driver_is_bound(host, tree):
     link = Path(tree(drive()), str(DRIVE), "driver")
     link.unlink()
     probe = f"[    5.000000] nouveau: probe of {DRIVE} failed with error -12\n"
-    assert (check_with_log(host, BOOT + probe), check("--for", "nagios")[0]) == (0, 1)
+    assert (check_with_log(host, BOOT + probe), check("--for", "nagios")[0]) == (1, 2)
     link.symlink_to(host / "drivers/vfio-pci")  # which logs nothing
     assert check("--for", "nagios")[0] == 0
     failure = f"[  900.000000] NVRM: GPU {DRIVE}: GPU has fallen off the bus.\n"

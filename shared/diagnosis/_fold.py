@@ -6,7 +6,7 @@ recovery) also apply to the functions below it. `_states.NEXT_STATE_BY_STATE_AND
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final
 
 import msgspec
@@ -31,8 +31,9 @@ from ._log_view import AerReport
 from ._resources import MISSING_RESOURCE_KIND
 from ._states import FunctionState, Signal
 from ._traces import read_traces
-from ._tree import DeviceRef, InferredHierarchy
+from ._tree import DeviceRef, InferredHierarchy, driver_family
 from ._triggers import (
+    FIXED_FUNCTION_DRIVER_REGEX,
     RecoveryTracker,
     ResetTracker,
     follows_closely,
@@ -84,6 +85,12 @@ def _is_reset_overdue(outage: Outage, reset: LogEvent, log: KernelLog) -> bool:
 def _is_near_end_of_boot(event: LogEvent, log: KernelLog) -> bool:
     boot = log.boots[event.boot]
     return follows_closely(event, LogEvent(line=boot.last_line, at=boot.last_timestamp), _RESET_WINDOW_S)
+
+
+def _is_restarting(outage: Outage) -> bool:
+    """Return whether the last line about a function is from its driver's return after the reset in a recovery."""
+    last = outage.steps[-1].event
+    return isinstance(last, logged.CallbackEvent) and last.step is not DriverStep.ERROR_DETECTED
 
 
 class _HistoryFolder:
@@ -576,12 +583,13 @@ class _HistoryFolder:
         self._signal_devices([None], observation)
 
     def _on_crash(self, observation: Observation, *, is_lockup: bool) -> None:
-        """Attribute a crash to the last trouble, else to the devices in trouble that its call trace points to."""
+        """Attribute a crash to the last trouble, unless its call trace points elsewhere, or to the devices in that."""
         trace = self._traces[observation.event.line]
         if trace.is_in_pciehp:
             observation = msgspec.structs.replace(observation, text=f"{observation.text} in the pciehp thread")
+        recent = self._list_recent_trouble(observation.event, _LOCKUP_WINDOW_S if is_lockup else _CRASH_WINDOW_S)
         candidates: tuple[Sequence[DeviceRef], ...] = (
-            self._list_recent_trouble(observation.event, _LOCKUP_WINDOW_S if is_lockup else _CRASH_WINDOW_S),
+            recent if trace.is_in_pciehp else self._select_by_modules(recent, trace.modules),
             self._last_removal if trace.is_in_pciehp else [],
             *map(self._tree.functions_of_driver, trace.modules),
         )
@@ -593,6 +601,20 @@ class _HistoryFolder:
             self._signal_devices([None], observation)
         else:
             self.histories.unattributed_crash_lines.add(observation.event.line)
+
+    def _select_by_modules(self, devices: list[DeviceRef], modules: Collection[str]) -> list[DeviceRef]:
+        """Return those of the devices in trouble that a crash in these modules may be about."""
+        tree = self._tree
+        drivers = {device: driver for device in devices if (driver := tree.name_driver_family(device))}
+        if not modules or not drivers:
+            return devices
+        if own := [device for device, driver in drivers.items() if driver in map(driver_family, modules)]:
+            return own
+        if any(tree.functions_of_driver(module) or FIXED_FUNCTION_DRIVER_REGEX.match(module) for module in modules):
+            return []
+        # A file system or another layer above a driver may crash over a device that has failed or is gone.
+        outages = filter(None, map(self.histories.find_open_outage, devices))
+        return devices if any(not _is_restarting(outage) for outage in outages) else []
 
     def _list_recent_trouble(self, event: LogEvent, window_s: float) -> list[DeviceRef]:
         """Return the devices of the last trouble before an event, or of the whole removal of which that was a part."""

@@ -58,10 +58,24 @@ def describe_outage(outage: Outage, histories: Histories, tree: InferredHierarch
         )
         events = separator.join(dict.fromkeys(_list_event_clauses(outage, is_port=tree.is_bridge(outage.device))))
     state = _describe_state(outage, histories, is_last_boot=is_last_boot)
-    if outage.final_state is FunctionState.FAILED and tree.is_bridge(outage.device) and not _list_failure_steps(outage):
+    if _lacks_only_callbacks(outage):
+        subject = "the devices below it" if tree.is_bridge(outage.device) else "it"
+        state = f"the kernel did not restart {subject}, and no line shows whether the hardware responds"
+    elif (
+        outage.final_state is FunctionState.FAILED and tree.is_bridge(outage.device) and not _list_failure_steps(outage)
+    ):
         state = f"the devices below it are {state}"  # a failed recovery is no evidence against the port itself
     sentence = "; ".join(filter(None, (events, state)))
     return f"{label}: {sentence}" if label else sentence
+
+
+def _lacks_only_callbacks(outage: Outage) -> bool:
+    """Return whether a function counts as failed only because a driver could not take part in its recovery."""
+    recovery = outage.recovery
+    if outage.final_state is not FunctionState.FAILED or recovery is None or not recovery.lacks_error_callbacks:
+        return False
+    has_reset_failed = any(getattr(event, "what", None) is KernelOutcome.RESET_FAILED for event in recovery.events)
+    return not has_reset_failed and not _list_failure_steps(outage)
 
 
 def _list_event_clauses(outage: Outage, *, is_port: bool) -> list[str]:

@@ -23,6 +23,7 @@ _UNRELATED_MODULE_REGEX: Final = re.compile(
 )
 _BUS_ABORT_REGEX: Final = re.compile(r"external abort|SError")  # how Arm reports a failed read from a device
 _HARDWARE_PANIC_REGEX: Final = re.compile(r"machine check|hardware error|exception handler|\bNMI\b", re.IGNORECASE)
+_PANIC_AFTER_CRASH_REGEX: Final = re.compile(r"not syncing: (?:Fatal exception|Oops|softlockup|Hard LOCKUP)")
 _CRASH_KINDS: Final = frozenset(name for name, kind in FINDING_KINDS.items() if kind.signal is Signal.CRASH)
 
 
@@ -48,9 +49,13 @@ def read_traces(log: KernelLog) -> dict[int, CallTrace]:
     """Return the traces of one boot, by the line of their report."""
     traces: dict[int, CallTrace] = {}
     trace: CallTrace | None = None
+    previous: CallTrace | None = None
     for event in log.events:
         if is_crash(event) or isinstance(event, logged.HungTask):
-            trace = traces[event.line] = CallTrace(event)
+            # One crash logs `BUG:` and `Oops:` before its trace, and may log a panic after it.
+            is_same = previous is not None and is_crash(event) and _continues_crash(previous, event, log)
+            trace = traces[event.line] = CallTrace(event, modules=previous.modules if previous and is_same else {})
+            previous = trace
         elif trace is not None and isinstance(event, logged.ClassifiedLine):
             is_header = ContextLineKind.BACKTRACE in event.kinds
             if (is_header and trace.header) or not follows_closely(trace.report, event, _MAX_TRACE_DURATION_S):
@@ -60,6 +65,15 @@ def read_traces(log: KernelLog) -> dict[int, CallTrace]:
             elif ContextLineKind.FRAME in event.kinds:
                 trace.modules[event.driver] = None
     return traces
+
+
+def _continues_crash(previous: CallTrace, event: LogEvent, log: KernelLog) -> bool:
+    if not is_crash(previous.report) or not follows_closely(previous.report, event, _MAX_TRACE_DURATION_S):
+        return False
+    return (
+        not (previous.header or previous.modules)
+        or _PANIC_AFTER_CRASH_REGEX.search(log.source_line(event.line)) is not None
+    )
 
 
 def are_crashes_unrelated(

@@ -18,8 +18,8 @@ _MAX_RESET_S: Final = 5.0  # from a reset, or the end of a recovery, to pciehp's
 _MAX_FPGA_LOAD_S: Final = 30.0  # over a serial interface
 _MAX_UNTIMED_LINES: Final = 100  # stands in for any window if the log has no timestamps
 _MAX_CLOCK_JITTER_S: Final = 1.0
-# Their cards are no FPGAs.
-_FIXED_FUNCTION_DRIVER_REGEX: Final = re.compile(
+# Common PCI drivers. Their cards are no FPGAs.
+FIXED_FUNCTION_DRIVER_REGEX: Final = re.compile(
     r"nvme|nvidia|amdgpu|mlx|ixgbe|i40e|ig[bc]|e1000|bnxt|mpt|megaraid|[xe]hci"
 )
 _SEVERITY_BY_SOURCE: Final[dict[object, Severity]] = {
@@ -206,7 +206,7 @@ class ResetTracker:
         if not cards or "" in drivers:
             return True
         if is_fpga_load(event):
-            return not all(map(_FIXED_FUNCTION_DRIVER_REGEX.match, drivers))
+            return not all(map(FIXED_FUNCTION_DRIVER_REGEX.match, drivers))
         is_same_driver = not {*cards}.isdisjoint(self._tree.functions_of_driver(getattr(event, "driver", "")))
         return is_same_driver and not all(map(self._tree.has_instance_name, cards))
 

@@ -39,6 +39,7 @@ from .report import (
     print_real_host_modes,
 )
 from .run import ReplayResult, merge_as_json, run_replay
+from .topology import TopologyConflictError
 
 _DEFAULT_TIMEOUT_S: Final = 180.0
 _DEMO_LOG_FILE_NAME: Final = "03.txt"
@@ -113,36 +114,43 @@ def _print_next_steps() -> None:
     print_line(f"  {command} inject dpc slot:41")
 
 
-def _replay_log(log: KernelLog, planned: tuple[ReplayPlan, ...], options: _ReplayOptions) -> None:
+def _replay_log(log: KernelLog, planned: tuple[ReplayPlan, ...] | str, options: _ReplayOptions) -> None:
     for bad_line in log.broken_lines:  # with --json, on stderr
         print_line((f"{log.name}: skipped line {bad_line.line}: {bad_line.why}", "dim"), stderr=options.as_json)
-    if not planned:
-        _print_diagnosis_only(log, as_json=options.as_json)
+    if isinstance(planned, str):
+        _print_diagnosis_only(log, planned, as_json=options.as_json)
         return
     results = tuple(_run_and_report(plan, options) for plan in planned)
     if options.as_json:
         print_json(merge_as_json(results))
 
 
-def _select_log_and_plans(name: str, stream: IO[bytes]) -> tuple[KernelLog, tuple[ReplayPlan, ...]]:
-    """Return the first replayable log in a file with its plans; otherwise the first log, without plans."""
+def _select_log_and_plans(name: str, stream: IO[bytes]) -> tuple[KernelLog, tuple[ReplayPlan, ...] | str]:
+    """Return the first replayable log in a file with its plans; otherwise a log, and why it has none."""
     try:
         logs = tuple(read_logs(stream, name, classify_line))
     except LogError as error:
         raise UsageError(str(error)) from error
     if not any(log.mentions_pcie for log in logs):
         raise UsageError(f"{logs[0].name}: no PCIe line found; {EXPECTED_INPUT_HINT}")
-    return next(((log, planned) for log in logs if (planned := make_replay_plans(log))), (logs[0], ()))
+    conflicts = []
+    for log in logs:
+        try:
+            if planned := make_replay_plans(log):
+                return log, planned
+        except TopologyConflictError as error:
+            conflicts.append((log, f"it does not show how its devices are connected ({error})"))
+    return conflicts[0] if conflicts else (logs[0], _NOT_REPLAYABLE_REASON)
 
 
-def _print_diagnosis_only(log: KernelLog, *, as_json: bool) -> None:
-    """Print the diagnosis of a log that has nothing to replay."""
+def _print_diagnosis_only(log: KernelLog, reason: str, *, as_json: bool) -> None:
+    """Print the diagnosis of a log that cannot be replayed."""
     diagnosis = diagnose(log)
     if as_json:
         nothing: dict[str, list[object]] = {"devices": [], "real_host": [], "facts": [], "leases": []}
-        print_json({"log": log.name, **nothing, "why": _NOT_REPLAYABLE_REASON, "diagnosis": diagnosis})
+        print_json({"log": log.name, **nothing, "why": reason, "diagnosis": diagnosis})
         return
-    print_line((f"{log.name} cannot be replayed: {_NOT_REPLAYABLE_REASON}. Diagnosis:", "bold"))
+    print_line((f"{log.name} cannot be replayed: {reason}. Diagnosis:", "bold"))
     print_line()
     print_diagnosis(diagnosis)
 

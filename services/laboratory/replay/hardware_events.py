@@ -1,7 +1,7 @@
 """Extract from a log the events that the hardware caused: errors, link losses, card changes and buttons. No I/O.
 
 It builds on the diagnosis of `explain`, which provides the ports, devices and hierarchy. A pciehp message such as "Link
-Down" is the kernel's conclusion. It counts as a hardware event only if no error or reset explains it.
+Down" is the kernel's conclusion. It counts as a hardware event only if no error explains it.
 """
 
 from bisect import bisect_right
@@ -9,27 +9,49 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby, islice
 from typing import Final, TypeAlias
 
-from holdfast.shared.diagnosis import LogView
-from holdfast.shared.kernel_log import KernelDecision, KernelOutcome, LogEvent, find_event, logged, select_events
+import msgspec
+
+from holdfast.shared.diagnosis import LogView, diagnose
+from holdfast.shared.kernel_log import (
+    KernelDecision,
+    KernelOutcome,
+    LogEvent,
+    classify_firmware_error,
+    find_event,
+    logged,
+    select_events,
+)
 from holdfast.shared.pcie import Address
-from holdfast.shared.pcie.errors import Severity
+from holdfast.shared.pcie.errors import Severity, uncorrectable_error_names
 from holdfast.shared.protocol.requests import Injection
+
+from .premises import PremiseSource
 
 _SEPARATE_FAILURE_GAP_S: Final = 5.0  # after the end of a recovery; a later error is a new failure
 _MAX_CLOCK_STEP_BACK_S: Final = 1.0  # a larger step means that another log was appended
 _SAME_CAUSE_WINDOW_S: Final = 1.0  # hotplug may see a link go down before its error is reported
-_RESET_EFFECT_WINDOW_S: Final = 5.0
 _MAX_FLAP_S: Final = 2.0  # a longer absence is a removal; reseating takes longer than this
 _MAX_CHANGES_PER_SLOT: Final = 4  # further changes add no information
 _RECOVERY_END_DECISIONS: Final = frozenset({KernelOutcome.RECOVERED, KernelOutcome.FAILED})
+_RESET_OR_END_DECISIONS: Final = _RECOVERY_END_DECISIONS | {KernelOutcome.SLOT_RESET, KernelOutcome.RESET_FAILED}
 _NO_DEVICE_KINDS: Final = frozenset({"link_does_not_train", "slot_without_device"})
+_REMOVAL_BY_RESET_KINDS: Final = frozenset(
+    {"removed_in_reset", "removed_by_a_reset", "lost_in_a_reset", "fpga_reprogrammed"}
+)
+_UNCORRECTABLE_NAMES: Final = frozenset(uncorrectable_error_names(0xFFFF_FFFF))
+_PCIE_SECTION: Final = "PCIe error"
 DEFAULT_FLAP_S: Final = 0.05  # if the log does not show how long the link was down
 
 
-class ErrorOfUnknownType(logged.FunctionEvent, frozen=True):
-    """An error whose type the log does not show, because its device did not respond or the log starts too late."""
+class IncompleteError(logged.FunctionEvent, frozen=True):
+    """An error without a complete AER report: the firmware reported it, or the log lacks some of its lines.
+
+    `names` is empty if the log does not name it. `severity_basis`: how its severity is known.
+    """
 
     severity: Severity
+    severity_basis: PremiseSource = PremiseSource.LOG
+    names: tuple[str, ...] = ()
 
 
 class SlotChange(logged.FunctionEvent, frozen=True):
@@ -40,18 +62,25 @@ class SlotChange(logged.FunctionEvent, frozen=True):
     for_s: float | None = None
 
 
-HardwareError: TypeAlias = logged.HardwareFault | ErrorOfUnknownType
-HardwareEvent: TypeAlias = HardwareError | SlotChange
+class LinkReset(logged.FunctionEvent, frozen=True):
+    """A reset on purpose, which took the link below a port down. `stays_down`: the log shows no link after it."""
+
+    stays_down: bool
+
+
+HardwareError: TypeAlias = logged.HardwareFault | IncompleteError
+HardwareEvent: TypeAlias = HardwareError | SlotChange | LinkReset
 
 
 def extract_hardware_events(view: LogView) -> tuple[HardwareEvent, ...]:
     """Return the events that the hardware caused, in log order."""
-    reported = [event for event in view.events if isinstance(event, logged.HardwareFault | logged.ErrorMessage)]
+    reported = [event for event in view.events if _is_error_report(event)]
     callbacks = [event for event in view.events if isinstance(event, logged.NoCallback | logged.CallbackEvent)]
     errors = _find_independent_errors(view, reported) or _find_independent_errors(view, callbacks)
     slot_messages: dict[Address, list[logged.FunctionEvent]] = {}
+    resets = _find_removals_by_reset(view)
     for event in select_events(view.events, logged.FunctionEvent):
-        if _classify_slot_message(event) is not None and not _is_caused_by_error_or_reset(event, errors, view):
+        if _classify_slot_message(event) is not None and not _is_caused_by_error(event, errors, view):
             earlier = slot_messages.setdefault(event.function, [])
             # Without an earlier removal, the insertion is all that there is to replay.
             was_removed = any(_classify_slot_message(message) == "gone" for message in earlier[-1:])
@@ -60,7 +89,7 @@ def extract_hardware_events(view: LogView) -> tuple[HardwareEvent, ...]:
     changes = (
         change
         for events in slot_messages.values()
-        for change in islice(_infer_slot_changes(events), _MAX_CHANGES_PER_SLOT)
+        for change in islice(_infer_slot_changes(events, resets, view), _MAX_CHANGES_PER_SLOT)
     )
     return tuple(sorted((*errors, *changes), key=lambda hardware_event: hardware_event.line))
 
@@ -68,32 +97,70 @@ def extract_hardware_events(view: LogView) -> tuple[HardwareEvent, ...]:
 # --- Errors ---
 
 
+def _is_error_report(event: LogEvent) -> bool:
+    if isinstance(event, logged.FirmwareReport):
+        return event.section == _PCIE_SECTION and not event.is_from_previous_boot
+    return isinstance(event, logged.HardwareFault | logged.ErrorMessage | logged.PartialReport)
+
+
 def _find_independent_errors(view: LogView, candidates: Iterable[LogEvent]) -> list[HardwareError]:
     """Return the errors that are not consequences of others, each represented by its most informative line."""
     errors: list[HardwareError] = []
     for event in candidates:
-        error = event if isinstance(event, logged.HardwareFault) else _infer_unnamed_error(event, view)
-        if error is None or getattr(event, "severity", None) is Severity.CORRECTABLE:
+        error = event if isinstance(event, logged.HardwareFault) else _infer_error(event, view)
+        if error is None or getattr(error, "severity", None) is Severity.CORRECTABLE:
             continue
         earlier = next((number for number, known in enumerate(errors) if _belongs_to_error(error, known, view)), None)
         if earlier is None:
             errors.append(error)
-        elif isinstance(errors[earlier], ErrorOfUnknownType) and isinstance(error, logged.HardwareFault):
-            errors[earlier] = error
+        elif isinstance(known := errors[earlier], IncompleteError):
+            errors[earlier] = error if isinstance(error, logged.HardwareFault) else _merge_errors(known, error)
     return errors
 
 
-def _infer_unnamed_error(event: LogEvent, view: LogView) -> ErrorOfUnknownType | None:
-    """Return the error implied by a port's error message or a driver's callback."""
+def _merge_errors(first: IncompleteError, later: IncompleteError) -> IncompleteError:
+    """Combine two lines about one error. That which names it also shows which function has detected it."""
+    named = later if later.names and not first.names else first
+    rated = (
+        later if later.severity_basis is PremiseSource.LOG and first.severity_basis is not PremiseSource.LOG else first
+    )
+    return msgspec.structs.replace(
+        first, function=named.function, names=named.names, severity=rated.severity, severity_basis=rated.severity_basis
+    )
+
+
+def _infer_error(event: LogEvent, view: LogView) -> IncompleteError | None:
+    """Return the error implied by a firmware record, part of a report, a port's message or a driver's callback."""
     function: Address | None = getattr(event, "function", None)
     if isinstance(place := view.tree.device_of(event), Address) and place in view.tree.drivers:
         function = place
-    severity = getattr(event, "severity", Severity.FATAL)
-    return (
-        None
-        if function is None
-        else ErrorOfUnknownType(line=event.line, at=event.at, function=function, severity=severity)
+    if function is None:
+        return None
+    names = tuple(name for name in getattr(event, "names", ()) if name in _UNCORRECTABLE_NAMES)
+    severity, basis = _infer_severity(event, function, view)
+    return IncompleteError(
+        line=event.line, at=event.at, function=function, severity=severity, severity_basis=basis, names=names
     )
+
+
+def _infer_severity(event: LogEvent, function: Address, view: LogView) -> tuple[Severity, PremiseSource]:
+    """Return the severity with which the kernel handled an error. Only a fatal one makes it reset the link."""
+    stated: Severity | None = getattr(event, "severity", None)
+    if is_record := isinstance(event, logged.FirmwareReport):
+        stated = classify_firmware_error(stated)
+    if stated is not None and not (is_record and stated is Severity.NONFATAL):
+        return stated, PremiseSource.LOG
+    path = tuple(view.tree.path_to_root(function))
+    result = find_event(view.events, KernelDecision, after=event.line, what=_RESET_OR_END_DECISIONS, function=path)
+    if result is not None and result.what not in _RECOVERY_END_DECISIONS:
+        return Severity.FATAL, PremiseSource.INFERRED
+    if stated is not None:
+        return stated, PremiseSource.LOG
+    if "frozen" in view.log.source_line(event.line):  # the channel state of a fatal error
+        return Severity.FATAL, PremiseSource.INFERRED
+    # The kernel prints the bits before it resets the link, so a log with them and the result would show a reset.
+    is_whole = result is not None and isinstance(event, logged.PartialReport)
+    return (Severity.NONFATAL, PremiseSource.INFERRED) if is_whole else (Severity.FATAL, PremiseSource.ASSUMED)
 
 
 def _belongs_to_error(event: logged.FunctionEvent, error: HardwareError, view: LogView) -> bool:
@@ -153,16 +220,30 @@ def _is_arrival_without_device(event: logged.FunctionEvent, view: LogView) -> bo
     return False
 
 
-def _is_caused_by_error_or_reset(event: logged.FunctionEvent, errors: list[HardwareError], view: LogView) -> bool:
-    """Return whether an error or a requested reset caused this pciehp message."""
-    return any(_belongs_to_error(event, error, view) for error in errors) or any(
-        logged.is_within(reset, event, _RESET_EFFECT_WINDOW_S) and view.tree.are_related(reset.function, event.function)
-        for reset in select_events(view.events, logged.Resetting, done=False)
-    )
+def _is_caused_by_error(event: logged.FunctionEvent, errors: list[HardwareError], view: LogView) -> bool:
+    return any(_belongs_to_error(event, error, view) for error in errors)
 
 
-def _infer_slot_changes(slot_messages: list[logged.FunctionEvent]) -> Iterator[SlotChange]:
-    """Yield the changes at one slot that its pciehp messages imply."""
+def _find_removals_by_reset(view: LogView) -> set[int]:
+    """Return the lines of the removals that the diagnosis attributes to a reset."""
+    if find_event(view.events, KernelDecision, what=logged.CARD_LOST_OUTCOMES) is None:
+        return set()
+    findings = (finding for finding in diagnose(view.log).findings if finding.kind in _REMOVAL_BY_RESET_KINDS)
+    # Reversing the order of the lines twice gives the original numbers.
+    return {view.log.file_line_number(quote.line) for finding in findings for quote in finding.evidence}
+
+
+def _stays_down(removal: logged.FunctionEvent, view: LogView) -> bool:
+    """Return whether the next message about a slot's link after a removal says that there is none."""
+    outcomes = frozenset({KernelOutcome.NO_LINK, KernelOutcome.LINK_UP})
+    link = find_event(view.events, KernelDecision, after=removal.line, what=outcomes, function=removal.function)
+    return link is not None and link.what is KernelOutcome.NO_LINK
+
+
+def _infer_slot_changes(
+    slot_messages: list[logged.FunctionEvent], resets: set[int], view: LogView
+) -> Iterator[SlotChange | LinkReset]:
+    """Yield the changes at one slot that its pciehp messages imply. `resets`: the lines of removals by a reset."""
     runs = [(category, list(events)) for category, events in groupby(slot_messages, _classify_slot_message)]
     is_down = False  # the link is down, but the card is present
     while runs:
@@ -171,6 +252,12 @@ def _infer_slot_changes(slot_messages: list[logged.FunctionEvent]) -> Iterator[S
         gap_s = logged.seconds_between(first, runs[0][1][0]) if runs else None
         for_s = None
         match category:
+            case "gone" if any(event.line in resets for event in (first, *rest)):
+                yield LinkReset(
+                    line=first.line, at=first.at, function=first.function, stays_down=_stays_down(first, view)
+                )
+                del runs[: next_category == "here"]
+                continue
             case "button" if next_category == "here":
                 injection, reason = Injection.INSERT, "the attention button powers the slot on"
                 runs.pop(0)

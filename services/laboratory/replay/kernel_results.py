@@ -21,7 +21,7 @@ from holdfast.shared.kernel_log import (
 )
 from holdfast.shared.pcie import Address
 
-from .hardware_events import SlotChange
+from .hardware_events import LinkReset, SlotChange
 from .plan import ReplayPlan
 from .real_host import LoggedOutcome
 
@@ -117,7 +117,9 @@ def read_logged_outcome(plan: ReplayPlan, function: Address, result: DeviceResul
         return event is not None and (removal is None or event.line < removal.line)
 
     has_named_driver = no_callback is not None and bool(no_callback.driver)
-    return LoggedOutcome(result, has_named_driver or precedes_removal(no_callback), precedes_removal(failed_reset))
+    was_reset = find_event(plan.hardware_events, LinkReset, function=ports) is not None
+    lacks_callbacks = has_named_driver or precedes_removal(no_callback)
+    return LoggedOutcome(result, lacks_callbacks, precedes_removal(failed_reset), was_reset)
 
 
 def find_failure_after_insertion(plan: ReplayPlan, function: Address) -> str | None:
@@ -172,7 +174,9 @@ def _concerns_function(decision: KernelDecision, function: Address) -> bool:
 
 def _format_delay(start: LogEvent, event: LogEvent) -> str:
     elapsed_s = logged.seconds_between(start, event)
-    return "" if elapsed_s is None or isinstance(start, SlotChange) else f" {elapsed_s:.1f} s after the error"
+    return (
+        "" if elapsed_s is None or isinstance(start, SlotChange | LinkReset) else f" {elapsed_s:.1f} s after the error"
+    )
 
 
 def _describe_readdition(log: KernelLog, function: Address, removal_start: KernelDecision | None) -> str:

@@ -9,6 +9,8 @@ from typing import Final
 
 import msgspec
 
+from holdfast.services.machine.topology.loader import parse_topology
+from holdfast.services.machine.topology.specs import InvalidHardwareError
 from holdfast.shared.diagnosis import LogView
 from holdfast.shared.kernel_log import KernelLog
 from holdfast.shared.pcie import Address
@@ -17,7 +19,7 @@ from holdfast.shared.protocol.requests import Injection
 from .hardware_events import HardwareEvent, SlotChange, extract_hardware_events
 from .premises import PremiseSource, ReplayPremise
 from .steps import InjectionPlanner, LinkOutcome, TimedInjection, possible_link_outcomes
-from .topology import LINK_TRAINING_S, InferredTopology
+from .topology import LINK_TRAINING_S, InferredTopology, TopologyConflictError
 
 _BASIS_DISPLAY_ORDER: Final = tuple(PremiseSource)
 _MAX_PCI_DOMAIN: Final = 0xFFFF  # Linux invents higher ones for devices behind Intel VMD
@@ -43,7 +45,10 @@ class ReplayPlan(msgspec.Struct, frozen=True):
 
 
 def make_replay_plans(log: KernelLog) -> tuple[ReplayPlan, ...]:
-    """Return one plan for each outcome that the log leaves open; none if there is nothing to replay."""
+    """Return one plan for each outcome that the log leaves open; none if there is nothing to replay.
+
+    Raises TopologyConflictError.
+    """
     view = LogView(log)
     hardware_events = tuple(
         hardware_event
@@ -71,6 +76,10 @@ def _make_plan(view: LogView, hardware_events: tuple[HardwareEvent, ...], ending
         if isinstance(hardware_event, SlotChange) and hardware_event.injection is Injection.INSERT
     }
     topology = inferred.render_topology(empty, steps.surprise_down_ports)
+    try:
+        parse_topology(topology)
+    except InvalidHardwareError as error:
+        raise TopologyConflictError(str(error)) from error
     premises = (*steps.premises, *inferred.premises, *_COMMON_PREMISES)
     return ReplayPlan(
         log=view.log,

@@ -33,6 +33,7 @@ class LoggedOutcome(msgspec.Struct, frozen=True):
     result: DeviceResult = DeviceResult.UNKNOWN
     lacks_callbacks: bool = False
     reset_failed: bool = False
+    was_reset_on_purpose: bool = False
 
 
 class RealHostResult(msgspec.Struct, frozen=True):
@@ -74,6 +75,8 @@ def _classify_result(result: DeviceResult, conditions: _SurvivorConditions) -> t
             return (), f"{_SIMULATOR_ONLY_TEXT}: {why}"
         case DeviceResult.FAILED | DeviceResult.UNKNOWN:
             return (), f"{_SIMULATOR_ONLY_TEXT}: on a real host the outcome depends on the kernel and the driver."
+        case _ if conditions.logged.was_reset_on_purpose:
+            return (), "no mode keeps a card that does not come back from its reset."
         case _:
             return tuple(Mode), "any mode gives this result: it is ordinary hotplug, which pciehp handles too."
 
@@ -82,6 +85,9 @@ def _classify_survivor(device: _SurvivorConditions) -> tuple[tuple[Mode, ...], s
     """Return the modes and the reason of the first rule that applies."""
     logged = device.logged
     rules: tuple[tuple[bool, tuple[Mode, ...], str], ...] = (
+        (not device.was_recovered and logged.was_reset_on_purpose, (Mode.GUARD, Mode.PROTECT, Mode.OWN),
+            ("modes guard, protect and own give this result if the reset is done with `holdfast reset`, or its tool "
+            "runs under `holdfast hold`.")),
         (not device.was_recovered and logged.result in _REMOVED_RESULTS, (Mode.OWN,),
             ("only mode own gives this result. The kernel ran no recovery, so in mode protect the card has lost its "
             "configuration, and pciehp removes it and adds it again.")),

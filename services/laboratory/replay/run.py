@@ -13,13 +13,16 @@ from holdfast.services.laboratory.stack.experiment import (
     ObservedStack,
     start_experiment,
 )
+from holdfast.shared.client import RecoveryEventBuffer, run_recovery_request
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import to_builtins
 from holdfast.shared.protocol.events import Event
 from holdfast.shared.protocol.fabric import RetiredLease
 from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.requests import Reset, ResetMethod
 
+from .hardware_events import LinkReset
 from .kernel_results import (
     classify_kernel_result,
     find_failure_after_insertion,
@@ -135,7 +138,10 @@ async def execute_plan(experiment: ObservedStack, plan: ReplayPlan, report: Prog
         if step.wait_until_idle:
             await _wait_until_idle(experiment, report)
         report(f"injecting (log line {step.line}): {step.description}")
-        await experiment.inject(step.inject)
+        if isinstance(step.inject, LinkReset):
+            await _reset_link(experiment, plan, step.inject.function)
+        else:
+            await experiment.inject(step.inject)
     await _wait_until_idle(experiment, report)
     after, leases, events = await session.devices(), await session.leases(), experiment.events
     devices, results, logged = [], {}, {}
@@ -166,6 +172,17 @@ async def execute_plan(experiment: ObservedStack, plan: ReplayPlan, report: Prog
             for row in predict_real_host_results(results, events, logged)
         ),
     )
+
+
+async def _reset_link(experiment: ObservedStack, plan: ReplayPlan, port: Address) -> None:
+    """Reset the bus of a card below a port under a lease, unless an earlier step has removed it. Raises Failure."""
+    session, devices = experiment.session, await experiment.session.devices()
+    cards = (card for card, ports in plan.ports_by_endpoint.items() if port in ports)
+    if (card := next((card for card in cards if card in devices and devices[card].present), None)) is None:
+        return
+    request, nearest = Reset(function=card, method=ResetMethod.BUS, whole_subtree=True), plan.ports_by_endpoint[card][0]
+    await run_recovery_request(session, "reset", request, nearest, RecoveryEventBuffer(session), what=f"reset {card}")
+    experiment.reset_idle_timer()
 
 
 async def _wait_until_idle(experiment: ObservedStack, report: ProgressReporter) -> None:

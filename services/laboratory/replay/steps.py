@@ -13,7 +13,7 @@ from holdfast.shared.pcie.errors import Severity
 from holdfast.shared.pcie.registers import DpcReason, RpPio
 from holdfast.shared.protocol.requests import Inject, Injection
 
-from .hardware_events import DEFAULT_FLAP_S, ErrorOfUnknownType, HardwareEvent, SlotChange
+from .hardware_events import DEFAULT_FLAP_S, HardwareEvent, IncompleteError, LinkReset, SlotChange
 from .premises import PremiseSource, ReplayPremise
 from .topology import InferredTopology
 
@@ -44,7 +44,7 @@ class TimedInjection(msgspec.Struct, frozen=True):
     """One injection, `after_s` seconds after the previous one and, with `wait_until_idle`, after its effects."""
 
     after_s: float
-    inject: Inject
+    inject: Inject | LinkReset
     description: str
     line: int
     wait_until_idle: bool = False
@@ -145,21 +145,14 @@ class InjectionPlanner:
         self._add_premise(short, PremiseSource.ASSUMED, line)
         return _COMPRESSED_GAP_S, True
 
-    def _injections_for(self, hardware_event: HardwareEvent) -> Iterator[tuple[Inject, str]]:
+    def _injections_for(self, hardware_event: HardwareEvent) -> Iterator[tuple[Inject | LinkReset, str]]:
         report, function = _find_error_report(self._view, hardware_event), hardware_event.function
         if isinstance(hardware_event, SlotChange):
             yield self._slot_injection(hardware_event)
-        elif isinstance(hardware_event, ErrorOfUnknownType):
-            name = _ASSUMED_ERROR_BY_SEVERITY[hardware_event.severity]
-            description = f"{hardware_event.severity} error at {function}"
-            self._add_premise(f"a {description}", PremiseSource.LOG, hardware_event.line)
-            self._add_premise(
-                f"the log does not name the error; using {name}", PremiseSource.ASSUMED, hardware_event.line
-            )
-            yield (
-                Inject(what=Injection.ERROR, target=function, names=(name,), severity=str(hardware_event.severity)),
-                description,
-            )
+        elif isinstance(hardware_event, LinkReset):
+            yield from self._reset_injections(hardware_event)
+        elif isinstance(hardware_event, IncompleteError):
+            yield self._incomplete_error_injection(hardware_event)
         elif isinstance(hardware_event, logged.LinkLost):
             self._add_premise(f"the link below {function} goes down", PremiseSource.LOG, hardware_event.line)
             error = f"{function} reports the loss of its link as a fatal Surprise Down error"
@@ -183,6 +176,29 @@ class InjectionPlanner:
                 severity=str(report.severity),
             )
             yield inject, description
+
+    def _incomplete_error_injection(self, error: IncompleteError) -> tuple[Inject, str]:
+        names = error.names or (_ASSUMED_ERROR_BY_SEVERITY[error.severity],)
+        subject = " ".join(filter(None, ("error", ", ".join(error.names), f"at {error.function}")))
+        if error.severity_basis is PremiseSource.LOG:
+            self._add_premise(f"a {error.severity} {subject}", PremiseSource.LOG, error.line)
+        else:
+            self._add_premise(f"an uncorrectable {subject}", PremiseSource.LOG, error.line)
+            self._add_premise(f"the error at {error.function} is {error.severity}", error.severity_basis, error.line)
+        if not error.names:
+            self._add_premise(f"the log does not name the error; using {names[0]}", PremiseSource.ASSUMED, error.line)
+        inject = Inject(what=Injection.ERROR, target=error.function, names=names, severity=str(error.severity))
+        return inject, f"{error.severity} {subject}"
+
+    def _reset_injections(self, reset: LinkReset) -> Iterator[tuple[Inject | LinkReset, str]]:
+        port, line = reset.function, reset.line
+        self._add_premise(f"a reset takes the link below {port} down", PremiseSource.INFERRED, line)
+        self._add_premise("that reset is a bus reset by `holdfast reset`", PremiseSource.ASSUMED, line)
+        if reset.stays_down:
+            description = f"the link below {port} does not train again"
+            self._add_premise(description, PremiseSource.INFERRED, line)
+            yield Inject(what=Injection.STUCK_TRAINING, target=port), description
+        yield reset, f"a bus reset at {port}"
 
     def _slot_injection(self, change: SlotChange) -> tuple[Inject, str]:
         description, for_s = f"{change.function}: {change.reason}", change.for_s

@@ -25,11 +25,18 @@ _PORT_KINDS: Final = frozenset({_ROOT, _DOWNSTREAM})
 _PLACEHOLDER_DEVICE_IDS: Final = {"vendor": 0x1B36, "device": 0x000C}  # any IDs will do: a recovery only compares them
 
 
+class TopologyConflictError(ValueError):
+    """The addresses in a log fit no hierarchy that the simulator can build. The message says why."""
+
+
 class InferredTopology:
     """The functions of a replay with their parents. `premises` records the basis of each inference."""
 
     def __init__(self, view: LogView, targets: Collection[Address]) -> None:
-        """Infer the topology. `targets` are the functions with hardware events; a port among them gets a card."""
+        """Infer the topology. `targets` are the functions with hardware events; a port among them gets a card.
+
+        Raises TopologyConflictError.
+        """
         self.premises: list[ReplayPremise] = []
         self.bridge_by_placeholder: dict[Address, Address] = {}
         self._view = view
@@ -72,7 +79,10 @@ class InferredTopology:
         address: Address | None = function
         while address is not None:
             yield address
-            address = self._parent_by_address.get(address)
+            parent = self._parent_by_address.get(address)
+            if parent is not None and not 0 <= parent.bus < address.bus:
+                raise TopologyConflictError(f"no bus is left for a port above {address}")
+            address = parent
 
     def _root_of(self, function: Address) -> Address:
         return tuple(self.path_to_root(function))[-1]
@@ -97,23 +107,26 @@ class InferredTopology:
 
     def _add_ports(self, concerned: set[Address]) -> None:
         bridges = {event.function for event in select_events(self._view.events, logged.BusRange)}
+        records = select_events(self._view.events, logged.FirmwareReport, port_type=lambda name: "port" in name)
+        bridges |= {record.function for record in records if record.function is not None}
         ports = sorted((self._view.tree.ports | bridges) & concerned)
-        for port in ports:
-            shared = any(other != port and (other.domain, other.bus) == (port.domain, port.bus) for other in ports)
-            if port.bus == min(other.bus for other in ports if other.domain == port.domain):
-                self._kinds[port] = _ROOT
-            elif (
-                shared
-                or port.device
-                or port.function
-                or find_event(self._view.events, KernelDecision, function=port, slot=bool)
-            ):
-                self._kinds[port] = _DOWNSTREAM
-            else:
-                self._kinds[port] = _UPSTREAM
-        for port in [port for port in ports if self._kinds[port] == _DOWNSTREAM]:  # logs rarely name the upstream port
+        self._kinds |= {port: self._infer_port_kind(port, ports, concerned) for port in ports}
+        # The internal bus of a switch has only ports, even if the log names some of them without their driver.
+        internal = {(port.domain, port.bus) for port in ports if self._kinds[port] == _DOWNSTREAM}
+        downstream = sorted(address for address in concerned if (address.domain, address.bus) in internal)
+        for port in downstream:  # logs rarely name the upstream port
+            self._kinds[port] = _DOWNSTREAM
             above = self._parent_by_address[port] = Address(port.domain, port.bus - 1, 0, 0)
             self._kinds.setdefault(above, _UPSTREAM)
+
+    def _infer_port_kind(self, port: Address, ports: list[Address], concerned: set[Address]) -> str:
+        if port.bus == min(other.bus for other in ports if other.domain == port.domain):
+            return _ROOT
+        # Other functions of the same device may be endpoints, beside an upstream port.
+        neighbours = (other for other in concerned if other in ports or not other.shares_device(port))
+        shared = any(other != port and (other.domain, other.bus) == (port.domain, port.bus) for other in neighbours)
+        has_slot = find_event(self._view.events, KernelDecision, function=port, slot=bool) is not None
+        return _DOWNSTREAM if shared or port.device or port.function or has_slot else _UPSTREAM
 
     def _unattached_functions(self) -> list[Address]:
         """Return the functions at the lower end of a link whose port is not known yet."""
@@ -192,9 +205,9 @@ class InferredTopology:
         ports = [address for address, kind in self._kinds.items() if kind in _PORT_KINDS and address.domain == domain]
         sibling = max((other for other in ports if other.bus < bus), key=lambda port: port.bus, default=None)
         bus_number = 0 if sibling is None else sibling.bus
-        port = next(
-            free for number in range(1, 32) if (free := Address(domain, bus_number, number, 0)) not in self._kinds
-        )
+        candidates = (Address(domain, bus_number, number, 0) for number in range(1, 32))
+        if (port := next((free for free in candidates if free not in self._kinds), None)) is None:
+            raise TopologyConflictError(f"no address is left for a port above bus {bus:02x}")
         self._kinds[port] = _ROOT if sibling is None else self._kinds[sibling]
         if sibling in self._parent_by_address:
             self._parent_by_address[port] = self._parent_by_address[sibling]
@@ -221,7 +234,9 @@ class InferredTopology:
 
     def _add_function(self, kind: str, parent: Address) -> Address:
         taken = {address.bus for address in self._kinds if address.domain == parent.domain}
-        new_address = Address(parent.domain, next(bus for bus in range(parent.bus + 1, 256) if bus not in taken), 0, 0)
+        if (free := next((bus for bus in range(parent.bus + 1, 256) if bus not in taken), None)) is None:
+            raise TopologyConflictError(f"no bus is left below {parent}")
+        new_address = Address(parent.domain, free, 0, 0)
         self._kinds[new_address], self._parent_by_address[new_address] = kind, parent
         return new_address
 

@@ -1,5 +1,5 @@
-# A node-problem-detector for the PCIeProblem condition. If you already run one, add this rule, these mounts and
-# hostNetwork to it.
+# A node-problem-detector for the conditions PCIeProblem and PCIeDegraded. If you already run one (v0.8.19 or later), add
+# both configuration files, these mounts and hostNetwork to it.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -18,7 +18,11 @@ spec:
       containers:
         - name: node-problem-detector
           image: registry.k8s.io/node-problem-detector/node-problem-detector:v0.8.19
-          command: [/node-problem-detector, --logtostderr, --config.custom-plugin-monitor=/config/holdfast.json]
+          command:
+            - /node-problem-detector
+            - --logtostderr
+            # Two files, because the first result of a file reports its other conditions as false.
+            - --config.custom-plugin-monitor=/config/holdfast.json,/config/holdfast-degraded.json
           args: [--port=0, --prometheus-port=0] # another node-problem-detector may use these ports of the host
           env:
             - name: NODE_NAME

@@ -3,4 +3,4 @@ namespace: kube-system
 resources: [daemonset.yaml]
 configMapGenerator:
   - name: holdfast-node-problem-detector
-    files: [holdfast.json, holdfast-check]
+    files: [holdfast.json, holdfast-degraded.json, holdfast-check]

@@ -62,6 +62,27 @@ def test_node_problem_detector_rule_sees_a_device_fail_and_recover(tmp_path: Pat
     assert run(*command)[0] == 0
 
 
+@pytest.mark.parametrize(
+    ("status", "code", "condition"), [("OK", 0, 0), ("WARNING", 1, 1), ("CRITICAL", 2, 1), ("UNKNOWN", 3, 3)]
+)
+def test_node_problem_detector_has_a_condition_for_a_degraded_node(
+    tmp_path: Path, status: str, code: int, condition: int
+) -> None:
+    (rule,) = json.loads((INTEGRATIONS / "node-problem-detector/holdfast-degraded.json").read_text())["rules"]
+    chroot = f'[ "$3" = nagios ] && echo "PCIE {status} - {DRIVE}: slow - x1 | functions=2 errors=0"; exit {code}'
+    script = install_script(tmp_path, "node-problem-detector/holdfast-check", chroot=chroot)
+    assert run(script, *rule["args"]) == (condition, f"{DRIVE}: slow - x1")
+
+
+@pytest.mark.parametrize("name", ["holdfast.json", "holdfast-degraded.json"])
+def test_restart_of_node_problem_detector_reports_no_condition_before_its_check(name: str) -> None:
+    directory = INTEGRATIONS / "node-problem-detector"
+    document = json.loads((directory / name).read_text())
+    assert (document["pluginConfig"]["skip_initial_status"], len(document["conditions"])) == (True, 1)
+    assert f"/config/{name}" in (directory / "daemonset.yaml").read_text()
+    assert name in (directory / "kustomization.yaml").read_text()
+
+
 def test_node_problem_detector_can_reach_the_nats_server_of_its_node() -> None:
     manifest = (INTEGRATIONS / "node-problem-detector/daemonset.yaml").read_text()
     assert "\n      hostNetwork: true" in manifest

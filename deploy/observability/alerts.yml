@@ -197,7 +197,7 @@ groups:
       - alert: HoldfastCannotRecover
         expr: |
           group by (host, component) (
-            holdfast_health{state=~"failed|unknown", component!~"NATS|ledger|fabric|.*:.*"} == 1
+            holdfast_health{state=~"failed|unknown", component!~"NATS|ledger|fabric|cards|.*:.*"} == 1
             unless on (instance) holdfast:target_outage
             unless on (instance, endpoint) max_over_time(
               ALERTS{alertname=~"HoldfastServiceDown|HoldfastBusDisconnected", instance!="", alertstate="firing"}[1m]
@@ -230,7 +230,7 @@ groups:
       - alert: HoldfastDegraded
         expr: |
           max by (host, component) (
-            holdfast_health{state="degraded", component!~".*:.*"} == 1
+            holdfast_health{state="degraded", component!~"cards|.*:.*"} == 1
             unless (holdfast_health{component=~"NATS|ledger"} and on (host) holdfast:cause{component="disk"})
           )
         for: 5s
@@ -351,10 +351,11 @@ groups:
           runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastquarantine
 
       # Longer than the second stage usually needs to restart a driver. A quarantine has its own alert, also while the
-      # fabric is down, and function 0 stands for the other functions of its device. A degraded component is a port.
+      # fabric is down, and function 0 stands for the other functions of a card. Its device number is 0, unlike
+      # that of a group of root ports.
       - alert: HoldfastDeviceFailed
         expr: |
-          max by (host, component) (holdfast_health{component=~".*:.*"}) == 1
+          max by (host, component) (holdfast_health{component=~".*:.*", state="failed"}) == 1
           unless on (host, component) label_join(holdfast_quarantined, "component", "", "port")
           unless on (host, component) label_join(
             holdfast_quarantined_function
@@ -362,23 +363,54 @@ groups:
             "component", "", "function"
           )
           unless on (host, component) (
-            label_replace(holdfast_health{component=~".*:.*\\.[1-7]", state!="degraded"}, "device", "$1", "component", "(.*)\\..")
+            label_replace(holdfast_health{component=~".*:00\\.[1-7]", state="failed"}, "device", "$1", "component", "(.*)\\..")
             and on (host, device)
-            label_replace(holdfast_health{component=~".*:.*\\.0", state!="degraded"}, "device", "$1", "component", "(.*)\\..")
+            label_replace(holdfast_health{component=~".*:.*\\.0", state="failed"}, "device", "$1", "component", "(.*)\\..")
           )
         for: 30s
         labels: {severity: critical}
-        annotations:
+        annotations: &device_failed
           summary: "{{ $labels.host }}: the device at {{ $labels.component }} has failed or is lost"
           description: Run `holdfast doctor --host {{ $labels.host }}` for the reason and the remedy.
           runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastdevicefailed
+
+      # The worst fault in the registers, which only the monitor reads. `check --textfile` has alerts of its own for them.
+      - record: holdfast:monitored_device
+        expr: |
+          max by (host, component, state) (holdfast_host_health{component=~".*:.*"})
+          unless on (host, state) holdfast_health{component=~".*:.*"}
+          unless on (host) (holdfast:target_host and on (instance) holdfast_pcie_health)
+
+      # Longer than the fabric needs to count a mask, and than every `for` above.
+      - alert: HoldfastDeviceFailed
+        expr: |
+          max by (host, component) (holdfast:monitored_device{state="failed"})
+          unless on (host) max_over_time(ALERTS{severity="critical", source="", alertstate="firing"}[1m])
+        for: 65s
+        labels: {severity: critical, source: monitor}
+        annotations: *device_failed
+
+      - alert: HoldfastDeviceNotHealthy
+        expr: |
+          max by (host, component, state) (
+            holdfast_health{component=~"cards|.*:.*", state=~"degraded|unknown"} == 1
+            or holdfast:monitored_device{state=~"degraded|unknown"} unless on (host) holdfast_unstable_errors
+          )
+          unless on (host, component) label_join(holdfast_quarantined, "component", "", "port")
+          unless on (host, component) label_join(holdfast_quarantined_function, "component", "", "function")
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.host }}: the health of {{ $labels.component }} is {{ $labels.state }}"
+          description: Run `holdfast doctor --host {{ $labels.host }}` for the reason and the remedy.
+          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastdevicenothealthy
 
       # The monitor applies the host's limits. A card that has failed, or is quarantined, has its own alert.
       - alert: HoldfastDeviceUnstable
         expr: |
           max by (host, function, slot, kind, period) (holdfast_unstable_errors)
           unless on (host, function) holdfast_quarantined_function
-          unless on (host, function) label_join(holdfast_health{component=~".*:.*"}, "function", "", "component")
+          unless on (host, function) label_join(holdfast_health{component=~".*:.*", state="failed"}, "function", "", "component")
         labels: {severity: warning}
         annotations:
           summary: >-
@@ -435,7 +467,7 @@ groups:
             )
             or group by (instance, function) (
               group by (host, function) (
-                label_join(max_over_time(holdfast_health{component=~".*:.*"}[3m]), "function", "", "component")
+                label_join(max_over_time(holdfast_health{component=~".*:.*", state="failed"}[3m]), "function", "", "component")
                 or label_join(max_over_time(holdfast_quarantined[3m]), "function", "", "port")
                 or max_over_time(holdfast_quarantined_function[3m])
               )

@@ -221,6 +221,45 @@ tests:
               description: Run `holdfast doctor --host lab` for the reason and the remedy.
               runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastdevicefailed
 
+  - name: a card that is degraded or unknown is a warning, as in every command
+    interval: 5s
+    input_series:
+      - {series: 'holdfast_health{service="hotplug",host="lab",component="0000:00:03.0",state="degraded"}', values: "1x12"}
+      - {series: 'holdfast_health{service="kernel",host="lab",component="cards",state="unknown"}', values: "1x12"}
+    alert_rule_test:
+      - {alertname: HoldfastDeviceFailed, eval_time: 40s, exp_alerts: []}
+      - {alertname: HoldfastCannotRecover, eval_time: 40s, exp_alerts: []}
+      - {alertname: HoldfastDeviceNotHealthy, eval_time: 20s, exp_alerts: []}
+      - alertname: HoldfastDeviceNotHealthy
+        eval_time: 40s
+        exp_alerts:
+          - exp_labels: {severity: warning, host: lab, component: "0000:00:03.0", state: degraded}
+            exp_annotations:
+              summary: "lab: the health of 0000:00:03.0 is degraded"
+              description: Run `holdfast doctor --host lab` for the reason and the remedy.
+              runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastdevicenothealthy
+          - exp_labels: {severity: warning, host: lab, component: cards, state: unknown}
+            exp_annotations:
+              summary: "lab: the health of cards is unknown"
+              description: Run `holdfast doctor --host lab` for the reason and the remedy.
+              runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastdevicenothealthy
+
+  - name: a fault that only the monitor has read pages, unless another alert does
+    interval: 5s
+    input_series:
+      - {series: 'holdfast_host_health{host="a",component="0000:00:02.0",state="failed"}', values: "1x20"}
+      - {series: 'holdfast_host_health{host="b",component="0000:00:02.0",state="failed"}', values: "1x20"}
+      - {series: 'holdfast_orphan_masks{host="b"}', values: "0x11 1x8"}
+    alert_rule_test:
+      - alertname: HoldfastDeviceFailed
+        eval_time: 90s
+        exp_alerts:
+          - exp_labels: {severity: critical, host: a, component: "0000:00:02.0", source: monitor}
+            exp_annotations:
+              summary: "a: the device at 0000:00:02.0 has failed or is lost"
+              description: Run `holdfast doctor --host a` for the reason and the remedy.
+              runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastdevicefailed
+
   - name: a host without an owner
     interval: 5s
     input_series:
@@ -708,8 +747,8 @@ tests:
       - {series: 'holdfast_health{instance="a:kernel",service="kernel",host="a",component="0000:3b:00.1",state="failed"}', values: "1x70"}
       - {series: 'holdfast_health{instance="a:kernel",service="kernel",host="a",component="0000:5e:00.0",state="failed"}', values: "1x70"}
       - {series: 'holdfast_health{instance="a:kernel",service="kernel",host="a",component="0000:5e:00.1",state="failed"}', values: "1x70"}
-      - {series: 'holdfast_health{instance="a:hotplug",service="hotplug",host="a",component="0000:00:1c.0",state="degraded"}', values: "1x70"}
-      - {series: 'holdfast_health{instance="a:hotplug",service="hotplug",host="a",component="0000:00:1c.4",state="degraded"}', values: "1x70"}
+      - {series: 'holdfast_health{instance="a:hotplug",service="hotplug",host="a",component="0000:00:1c.0",state="failed"}', values: "1x70"}
+      - {series: 'holdfast_health{instance="a:hotplug",service="hotplug",host="a",component="0000:00:1c.4",state="failed"}', values: "1x70"}
       - {series: 'holdfast_pcie_health{instance="node:9100",host="a",state="failed"}', values: "1x70"}
       - {series: 'holdfast_pcie_trouble{instance="node:9100",host="a",function="0000:00:02.0",check="quarantine",severity="error"}', values: "1x70"}
       - {series: 'holdfast_pcie_trouble{instance="node:9100",host="a",function="0000:3b:00.1",check="driver_failed",severity="error"}', values: "1x70"}

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.shared.pcie import Address, Owner, Presence, is_answered
+from holdfast.shared.pcie import Address, Owner, is_answered
 from holdfast.shared.protocol import Reason, Refused, make_refusal, subjects
 from holdfast.shared.protocol.events import SlotChanged
 from holdfast.shared.protocol.requests import AcceptReply, ReleaseQuarantine, SlotReport
@@ -193,7 +193,9 @@ class SlotActor(DeviceTrackingActor):
         card = self.devices_below() if decision.unregister_card else ()
         for function in (*decision.functions_to_unregister, *(device.function for device in card)):
             boot_id = self.host.working_boot_by_function.get(function) if decision.is_card_lost else None
-            await self.host.registry.mark_removed(function, lease=None, why=decision.reason, lost_in_boot=boot_id)
+            await self.host.registry.mark_removed(
+                function, lease=None, why=decision.reason, lost_in_boot=boot_id, was_pulled=observation.is_card_pulled
+            )
         if decision.register_enabled_functions:
             await self.register_configured_functions(observation, decision.reason)
         if decision.compare_identities:
@@ -230,7 +232,7 @@ class SlotActor(DeviceTrackingActor):
                     is_quarantined = observation.covering_quarantine(self.port) is not None
                     await self._operations.disable_slot(lease, why, is_quarantined=is_quarantined)
                 case SlotOperationKind.REMOVE:
-                    await self._operations.remove_card(lease, why, pulled=observation.presence is Presence.ABSENT)
+                    await self._operations.remove_card(lease, why, observation)
         except CardNotReadyError as failure:
             if why.startswith(REASON_POWER_ON_REQUEST):  # the operator expects a device again
                 await self.host.registry.set_outage_boot(self.port, self.host.topology.boot_id)

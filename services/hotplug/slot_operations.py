@@ -9,6 +9,7 @@ the operation check with the fabric, whose reply is authoritative (P9).
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Coroutine
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -26,6 +27,7 @@ from holdfast.shared.runtime import BusError, cancel_and_wait, run_until_stopped
 from holdfast.shared.runtime.ports import FencedError, LeaseHandle, RefusedError, keep_alive
 
 from .decisions.configure import CardNotReadyError, ReadTopology, bring_up_card
+from .decisions.observation import PortObservation
 from .decisions.slot_control import kernel_removal_operations, power_down_slot, set_indicators_op
 from .devices import DeviceTrackingActor
 from .host_resources import SharedHostState
@@ -196,20 +198,20 @@ class SlotOperations:
         await self._host.registry.set_outage_boot(self._slot.port, msgspec.UNSET)
         await self._power_down(lease)
 
-    async def remove_card(self, lease: SlotOperationLease, why: str, *, pulled: bool) -> None:
+    async def remove_card(self, lease: SlotOperationLease, why: str, observation: PortObservation) -> None:
         """Remove every function below the slot, because the card is gone, replaced or without power.
 
-        Raises CardInUseError, unless the card was `pulled`: an empty slot is powered down even if its devices are in
-        use.
+        Raises CardInUseError, unless the slot is empty: then it is powered down even if its devices are in use.
         """
         self._previous_topology = self._host.topology
         try:
             await self._remove_from_kernel(lease)
         except CardInUseError:
-            if not pulled:
+            if observation.presence is not Presence.ABSENT:
                 raise
         # Update the registry first: the removal must not wait for a driver that is stuck on a vanished device.
-        removed = [device for device in self._slot.devices_below() if await self._mark_lost(lease, device, why)]
+        mark_lost = partial(self._mark_lost, lease, why=why, was_pulled=observation.is_card_pulled)
+        removed = [device for device in self._slot.devices_below() if await mark_lost(device)]
         await asyncio.gather(
             *(
                 self._unbind_driver(lease, device, ChannelState.PERM_FAILURE)
@@ -219,10 +221,12 @@ class SlotOperations:
         )
         await self._power_down(lease)
 
-    async def _mark_lost(self, lease: SlotOperationLease, device: Device, why: str) -> bool:
+    async def _mark_lost(self, lease: SlotOperationLease, device: Device, *, why: str, was_pulled: bool) -> bool:
         """Record a surprise removal, also if no frozen channel has recorded the outage before."""
         boot_id = self._host.working_boot_by_function.get(device.function)
-        return await self._host.registry.mark_removed(device.function, lease=lease.id, why=why, lost_in_boot=boot_id)
+        return await self._host.registry.mark_removed(
+            device.function, lease=lease.id, why=why, lost_in_boot=boot_id, was_pulled=was_pulled
+        )
 
     async def _remove_from_kernel(self, lease: SlotOperationLease) -> None:
         """On a real host, have the kernel unbind and remove the card. Raises CardInUseError if it cannot."""

@@ -1,6 +1,7 @@
 """Distribute the kernel's events as they are read. Only the rereading of state goes through a mailbox."""
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable, Collection
 from datetime import datetime
 from typing import Final
@@ -8,6 +9,7 @@ from typing import Final
 import msgspec
 
 from holdfast.shared.evaluator.devices import DRIVER_FAILED_CHECK
+from holdfast.shared.linux import HostUnreadableError
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.protocol.requests import DeviceFault, DriverCall, DriverReply, DriverResult, DriverStates, Vote
@@ -70,7 +72,11 @@ class KernelEventRouter:
     async def refresh_driver_states(self) -> DriverStates:
         """Return the state of the drivers and of the cards at this moment."""
         await self.cards.refresh()
-        return self.read_driver_states()
+        states = self.read_driver_states()
+        with contextlib.suppress(HostUnreadableError):
+            suspended = filter(self._kernel.is_suspended, self._kernel.list_functions())
+            states = msgspec.structs.replace(states, suspended=tuple(suspended))
+        return states
 
     def read_driver_states(self) -> DriverStates:
         """Return the state of the drivers, and that of the cards at their last reading."""

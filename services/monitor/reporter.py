@@ -37,9 +37,11 @@ class HostReporter:
         interval_s = SUMMARY_INTERVAL_S
         while True:
             await self._subscribe_once()
-            self._event_arrived.clear()
             started, previous = loop.time(), None if self.latest is None else self.latest.health
-            summary = await self._report()
+            # A fault in the registers comes with an event, so those of an idle, healthy host are left alone.
+            reads_registers = previous is not Health.HEALTHY or self._event_arrived.is_set()
+            self._event_arrived.clear()
+            summary = await self._report(reads_registers=reads_registers)
             interval_s = next_interval_s(previous, summary.health, interval_s)
             await asyncio.sleep(MIN_PAUSE_S)
             await wait_for_first(self._event_arrived.wait(), timeout_s=max(0.0, started + interval_s - loop.time()))
@@ -59,8 +61,8 @@ class HostReporter:
             return ()
         return self.unstable_cards if summary.mode is None else await read_unstable_cards(self._session)
 
-    async def _report(self) -> HostSummary:
-        summary = await summarize_host(self._session)
+    async def _report(self, *, reads_registers: bool) -> HostSummary:
+        summary = await summarize_host(self._session, reads_registers=reads_registers)
         self.hub_link = await read_hub_link(self._session)
         hardware = "" if self.hub_link is None else self.hub_link.hardware
         summary = msgspec.structs.replace(summary, installation=self._installation, hardware=hardware)

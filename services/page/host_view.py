@@ -6,7 +6,8 @@ from typing import Final
 
 import msgspec
 
-from holdfast.shared.health import Assessment, Health, describe_dead_service, health_rank, worst_health
+from holdfast.shared.evaluator.order import order_problems
+from holdfast.shared.health import Assessment, Health, describe_dead_service, worst_health
 from holdfast.shared.protocol.fabric import HostTopology, Mode
 from holdfast.shared.protocol.routes import User
 from holdfast.shared.remedies import RemedyTarget
@@ -60,26 +61,24 @@ def build_host_view(observed: HostObservations) -> HostView:
         else service
         for service in observed.services
     ] or [Assessment("Services", Health.UNKNOWN, "not checked yet")]
-    if stale_reason is None:
-        names = {str(port.port): port.name for port in observed.ports}
-        assessments += [
-            Assessment(names.get(problem.component, problem.component), problem.health, problem.reason)
-            for problem in observed.device_problems
-        ]
-    else:
+    names = {str(port.port): port.name for port in observed.ports}
+    of_devices = [
+        Assessment(names.get(problem.component, problem.component), problem.health, problem.reason)
+        for problem in (observed.device_problems if stale_reason is None else ())
+    ]
+    if stale_reason is not None:
         assessments.append(Assessment("Ports", Health.UNKNOWN, stale_reason))
     if observed.events_error is not None:
         assessments.append(Assessment("Events", Health.UNKNOWN, observed.events_error))
     qualify = RemedyTarget(observed.host).qualify
-    unhealthy = (item for item in assessments if item.health is not Health.HEALTHY)
+    unhealthy = order_problems(of_devices, assessments)
     problems = [msgspec.structs.replace(item, reason=qualify(item.reason)) for item in unhealthy]
-    problems.sort(key=lambda problem: health_rank(problem.health), reverse=True)
     topology = observed.topology
     is_simulated = topology is not None and not topology.kernel_release
     description = "" if topology is None else _MODE_DESCRIPTIONS[topology.mode]
     return HostView(
         host=observed.host,
-        health=worst_health(assessment.health for assessment in assessments),
+        health=worst_health(assessment.health for assessment in (*of_devices, *assessments)),
         problems=tuple(problems),
         services=tuple(observed.services),
         stale_reason=stale_reason and qualify(stale_reason),

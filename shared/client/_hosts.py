@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 
+from holdfast.shared.evaluator.order import order_problems
 from holdfast.shared.failures import Failure
 from holdfast.shared.health import NATS_COMPONENT, Assessment, Health, health_rank, worst_health
 from holdfast.shared.protocol import ProtocolError
@@ -18,7 +19,7 @@ from holdfast.shared.protocol.routes import User
 from holdfast.shared.runtime import Bus, BusError, ReceivedSummary, wall_clock
 from holdfast.shared.target import BusTarget
 
-from ._observation import read_recorded_problems
+from ._observation import read_device_problems
 from ._services import report_services
 from ._session import Session
 
@@ -46,33 +47,29 @@ class HostRow(msgspec.Struct, frozen=True, kw_only=True):
     silent_s: float | None = None
 
 
-async def summarize_host(session: Session) -> HostSummary:
+async def summarize_host(session: Session, *, reads_registers: bool = True) -> HostSummary:
     """Evaluate the services and devices of a host, without waking a suspended device. Never raises."""
     report = await report_services(session)
-    assessments, mode, leases = list(report.assessments), None, None
+    of_devices, mode, leases = list[Assessment](), None, None
     fabric = next((state for state in report.services if state.service == User.FABRIC and state.alive), None)
+    assessments = list(report.assessments)
     try:
         if fabric is not None:
             host = await session.call("fabric.topology", GetTopology(only_trees_of=()), HostTopology)
             mode = str(host.mode) if host.kernel_release else SIMULATOR_MODE_NAME
             leases = len((await session.leases()).leases)
-            findings = await read_recorded_problems(session)
-            assessments += (Assessment(item.function, item.health, item.description) for item in findings)
+            findings = await read_device_problems(session, reads_registers=reads_registers)
+            of_devices += (Assessment(item.function, item.health, item.description) for item in findings)
     except (Failure, BusError, ProtocolError) as error:
         assessments.append(Assessment("devices", Health.UNKNOWN, str(error)))
     return HostSummary(
         at=wall_clock(),
-        health=worst_health(item.health for item in assessments),
-        problems=_worst_first(assessments)[:_MAX_PROBLEMS],
+        health=worst_health(item.health for item in (*of_devices, *assessments)),
+        problems=order_problems(of_devices, assessments)[:_MAX_PROBLEMS],
         mode=mode,
         version=next((state.version for state in (fabric, *report.services) if state and state.version), None),
         open_leases=leases,
     )
-
-
-def _worst_first(assessments: Sequence[Assessment]) -> tuple[Assessment, ...]:
-    problems = (item for item in assessments if item.health is not Health.HEALTHY)
-    return tuple(sorted(problems, key=lambda item: -health_rank(item.health)))
 
 
 async def list_host_names(bus: Bus) -> tuple[str, ...]:
@@ -139,7 +136,7 @@ def assess_summaries(host: str, summaries: Sequence[ReceivedSummary]) -> HostRow
         problems.append(Assessment("clock", Health.DEGRADED, reason))
     health = worst_health((summary.health, *(item.health for item in problems)))
     return msgspec.structs.replace(
-        HostRow(host=host, health=health, problems=_worst_first(problems), open_leases=summary.open_leases), **heard
+        HostRow(host=host, health=health, problems=order_problems(problems), open_leases=summary.open_leases), **heard
     )
 
 

@@ -2,27 +2,25 @@
 
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping
+from enum import Enum, auto
 from typing import Final
 
 import msgspec
 
 from holdfast.shared.config_access import read_op
 from holdfast.shared.evaluator.devices import (
-    DRIVER_STOPPED_CHECK,
     DRIVER_UNREAD_CHECK,
-    evaluate_driver_states,
-    evaluate_losses,
 )
 from holdfast.shared.evaluator.evaluate import Evaluation, confirm, evaluate, needs_second_reading
 from holdfast.shared.evaluator.findings import AuditFinding, make_unknown
 from holdfast.shared.evaluator.image import ConfigImage
 from holdfast.shared.evaluator.observation import HostObservation, HostPort, LeaseWindow
+from holdfast.shared.evaluator.order import order_findings
 from holdfast.shared.evaluator.ports import AssessedHost, assess_host
 from holdfast.shared.evaluator.register_rules import list_needed_registers
 from holdfast.shared.evaluator.stability import UnstableCard
 from holdfast.shared.evaluator.views import FunctionView, FunctionViews, connect_views
 from holdfast.shared.failures import ExitCode, Failure
-from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address, Function, Owner, PortView, Topology, all_ones, is_answered
 from holdfast.shared.pcie.registers import COMMAND, PM_CONTROL, PM_POWER_STATE, Register
 from holdfast.shared.protocol.fabric import HostTopology, LeaseList, PortService, find_highest_quarantine
@@ -36,6 +34,14 @@ from ._session import ServiceUnavailable, Session
 _MAX_READ_ATTEMPTS: Final = 5  # if cards are removed while the host is read
 _SECOND_READING_DELAY_S: Final = 1.0  # far longer than a recovery needs to take its lease
 _NO_FINDINGS: Final = Evaluation()
+
+
+class RegisterScope(Enum):
+    """The functions whose registers are read."""
+
+    ALL = auto()
+    AWAKE = auto()  # none if the kernel service does not report which are suspended
+    NONE = auto()
 
 
 class HostReading(msgspec.Struct, frozen=True):
@@ -53,59 +59,26 @@ class HostReading(msgspec.Struct, frozen=True):
         return assess_host(self.observation, self.evaluation)
 
 
-async def read_host(session: Session, previous: Evaluation = _NO_FINDINGS) -> HostReading:
+async def read_host(
+    session: Session, previous: Evaluation = _NO_FINDINGS, scope: RegisterScope = RegisterScope.ALL
+) -> HostReading:
     """Read and evaluate the host, twice if it has a problem that the `previous` evaluation does not confirm."""
-    first = await _read_with_retry(session)
+    first = await _read_with_retry(session, scope)
     if not needs_second_reading(first.evaluation, previous):
         return first
     await asyncio.sleep(_SECOND_READING_DELAY_S)
-    second = await _read_with_retry(session)
+    second = await _read_with_retry(session, scope)
     return msgspec.structs.replace(second, evaluation=confirm(second.evaluation, first.evaluation))
 
 
-async def read_device_problems(session: Session) -> tuple[AuditFinding, ...]:
-    """Return the problems that sysfs does not show: all on the simulator, and those of the drivers on a real host.
-
-    A real host's registers are not read, because that would wake suspended devices. Raises Failure.
-    """
-    topology = await session.topology()
-    if not topology.has_kernel:
-        findings = (await read_host(session)).evaluation.findings
-        return tuple(finding for finding in findings if finding.health is not Health.HEALTHY)
-    return await _read_driver_problems(session, topology)
-
-
-async def _read_driver_problems(session: Session, topology: Topology) -> tuple[AuditFinding, ...]:
-    before = await session.leases()
-    states = await session.call("drivers", ListDrivers(), DriverStates)
-    observation = HostObservation(
-        functions={function.address: function for function in topology},
-        devices=await session.devices_at(states.stopped),
-        leases=LeaseWindow(before, await session.leases()),
-        drivers=states,
-    )
-    stopped = (finding for finding in evaluate(observation).findings if finding.check == DRIVER_STOPPED_CHECK)
-    unread = (make_unknown("drivers", DRIVER_UNREAD_CHECK, states.source_error),) if states.source_error else ()
-    unstable = (card.to_finding() for card in await read_unstable_cards(session))
-    return (
-        *evaluate_driver_states(states),
-        *stopped,
-        *unread,
-        *unstable,
-    )
-
-
-async def read_recorded_problems(session: Session) -> tuple[AuditFinding, ...]:
-    """Return the problems that need no register: failed drivers, quarantines, expired leases and lost cards.
-
-    The simulator's registers are not read either, so that a rehearsal shows what a real host would.
-    """
-    topology = await session.topology()
-    findings = await _read_driver_problems(session, topology)
-    leases, devices = await session.leases(), await session.devices()
-    of_leases = evaluate(HostObservation(functions={}, leases=LeaseWindow(leases, leases))).findings
-    # A quarantine comes first, because it is the reason why the drivers below it have failed.
-    return (*of_leases, *findings, *evaluate_losses(devices.values(), topology.boot_id))
+async def read_device_problems(session: Session, *, reads_registers: bool = True) -> tuple[AuditFinding, ...]:
+    """Return the problems that `status` shows, the worst first, but wake no suspended device. Raises Failure."""
+    reading = await read_host(session, scope=RegisterScope.AWAKE if reads_registers else RegisterScope.NONE)
+    findings, states = reading.evaluation.findings, reading.observation.drivers
+    if error := reading.observation.drivers_error if states is None else states.source_error:
+        others = (finding for finding in findings if finding.check != DRIVER_UNREAD_CHECK)
+        findings = (*others, make_unknown("drivers", DRIVER_UNREAD_CHECK, error))  # one cause, and not one per device
+    return order_findings(findings)
 
 
 async def read_unstable_cards(session: Session) -> tuple[UnstableCard, ...]:
@@ -118,28 +91,28 @@ async def read_unstable_cards(session: Session) -> tuple[UnstableCard, ...]:
     return msgspec.structs.replace(observation, devices=records).list_unstable_cards()
 
 
-async def _read_with_retry(session: Session) -> HostReading:
+async def _read_with_retry(session: Session, scope: RegisterScope) -> HostReading:
     """Retry if a card is removed between the topology query and the register reads."""
     for _ in range(_MAX_READ_ATTEMPTS - 1):
         try:
-            return await _read_once(session)
+            return await _read_once(session, scope)
         except Failure as failure:
             if failure.code is not ExitCode.ABSENT:
                 raise
-    return await _read_once(session)
+    return await _read_once(session, scope)
 
 
-async def _read_once(session: Session) -> HostReading:
+async def _read_once(session: Session, scope: RegisterScope) -> HostReading:
     started = asyncio.get_running_loop().time()
     before, host = await session.leases(), await session.host_topology()
     topology = host.topology
-    # A virtual function has no link, port or error state of its own.
-    functions = tuple(function for function in topology if function.physical_function is None)
+    drivers, drivers_error = await _read_driver_states(session)
+    unread = _select_unread(topology, scope, drivers)
+    functions = [function for function in topology if function.address not in unread]
     values = await _read_registers(session, functions)
     ports = [function for function in functions if function.is_port]
     bound = await session.bound_services(ports) if topology.has_kernel else {}
-    unbound = await session.unbound_slots(topology)
-    drivers, drivers_error = await _read_driver_states(session)
+    unbound = await session.unbound_slots(topology) if ports else frozenset()
     devices, after = await session.devices(), await session.leases()
 
     def make_view(function: Function) -> FunctionView:
@@ -164,14 +137,13 @@ async def _read_once(session: Session) -> HostReading:
         _select_expected((item.address for item in functions if item.address not in values), topology, devices, after)
     )
     responding = (make_view(function) for function in functions if function.address in values)
-    views = connect_views(responding, (*values, *unanswered))
+    views = connect_views(responding, (*values, *unanswered, *unread))
     observation = HostObservation(
         functions={function.address: function for function in topology},
         views=views,
         unanswered=unanswered,
         leases=LeaseWindow(before, after),
-        # Mode observe may have left records of functions behind Intel VMD, which the other modes do not read.
-        devices={address: device for address, device in devices.items() if topology.includes_domain_of(address)},
+        devices=_select_records(devices, topology),
         drivers=drivers,
         drivers_error=drivers_error,
         ports=tuple(_describe_port(port, topology, views, after, bound.get(port.address)) for port in ports),
@@ -180,6 +152,20 @@ async def _read_once(session: Session) -> HostReading:
     )
     duration_s = asyncio.get_running_loop().time() - started
     return HostReading(host, after, observation, evaluate(observation), bound, duration_s)
+
+
+def _select_records(devices: Mapping[Address, Device], topology: Topology) -> dict[Address, Device]:
+    """Leave out the records that mode observe has made behind Intel VMD, where the other modes read nothing."""
+    return {address: device for address, device in devices.items() if topology.includes_domain_of(address)}
+
+
+def _select_unread(topology: Topology, scope: RegisterScope, drivers: DriverStates | None) -> set[Address]:
+    # A virtual function has no link, port or error state of its own.
+    virtual = {function.address for function in topology if function.physical_function is not None}
+    if scope is RegisterScope.ALL or (scope is RegisterScope.AWAKE and not topology.has_kernel):
+        return virtual
+    suspended = drivers.suspended if drivers is not None and scope is RegisterScope.AWAKE else None
+    return {function.address for function in topology} if suspended is None else virtual.union(suspended)
 
 
 def _select_expected(

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 import msgspec
 
 from holdfast.shared.evaluator.devices import DRIVER_FAILED_CHECK
+from holdfast.shared.evaluator.order import order_problems
 from holdfast.shared.evaluator.ports import AssessedPort
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.health import Assessment, Health, worst_health
@@ -50,7 +51,7 @@ class HostStatus(msgspec.Struct, frozen=True):
     """The ports and services of a host. `version` is the client's version.
 
     `health` is the worst state of NATS, the services, the ledger and all ports. `problems` has those that are not
-    healthy.
+    healthy, the worst first.
     """
 
     host: str
@@ -70,7 +71,7 @@ async def read_host_status(session: Session) -> HostStatus:
     rows = tuple(_make_port_row(entry, slots.get(entry.port.function.address)) for entry in assessed.ports)
     assessments = (*report.assessments, *assessed.problems)
     rows = tuple(msgspec.structs.replace(row, reason=qualify(row.reason)) for row in rows)
-    unhealthy = (item for item in assessments if item.health is not Health.HEALTHY)
+    unhealthy = order_problems(assessed.problems, report.assessments)
     problems = tuple(msgspec.structs.replace(item, reason=qualify(item.reason)) for item in unhealthy)
     health = worst_health(item.health for item in assessments)
     return HostStatus(session.host, report.services, rows, health=health, problems=problems)

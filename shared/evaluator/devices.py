@@ -22,6 +22,7 @@ DRIVER_UNREAD_CHECK: Final = "driver_unread"
 FROZEN_CHECK: Final = "frozen"
 NO_DEVICE_CHECK: Final = "no_device"
 RESTART_ADVICE: Final = "see `holdfast history {0} --explain`, then run `holdfast reset {0}`"
+LOSS_ADVICE: Final = "see `holdfast history {0} --explain`; if the slot is meant to be unused: holdfast power off {0}"
 _FORGET_ADVICE: Final = "delete unknown-drivers.json in HOLDFAST_RUN_DIR (/run/holdfast)"
 
 
@@ -63,13 +64,15 @@ def evaluate_losses(devices: Iterable[Device], boot_id: str) -> Iterator[AuditFi
     for port, records in below.items():
         health, why = evaluate_empty_slot(records, boot_id, "")
         if health is not Health.HEALTHY and not any(device.present for device in records):
-            yield make_finding(port, NO_DEVICE_CHECK, health, why)
+            yield make_finding(port, NO_DEVICE_CHECK, health, why, LOSS_ADVICE.format(port))
 
 
 def evaluate_empty_slot(removed: Sequence[Device], boot_id: str, description: str) -> tuple[Health, str]:
-    """Evaluate a slot without a card. A dead card can lose its presence signal, and then looks like a pulled one."""
+    """Evaluate a slot without a card. A dead card can lose its presence signal, so only an orderly removal is healthy."""
     # Every card has the first function. The records of the others may be those of an earlier card.
     first = min(removed, key=lambda device: device.function, default=None)
-    if first is not None and first.outage_boot_id == boot_id:
-        return Health.DEGRADED, f"{first.function} disappeared after an error or a link loss, and has not returned"
-    return Health.HEALTHY, description
+    if first is None or first.outage_boot_id != boot_id:
+        return Health.HEALTHY, description
+    if first.was_pulled:  # that does not take a host out of service
+        return Health.DEGRADED, f"{first.function} disappeared without an error; its card was probably pulled"
+    return Health.FAILED, f"{first.function} disappeared after an error, a link loss or a hold, and has not returned"

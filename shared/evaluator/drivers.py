@@ -68,5 +68,5 @@ def _evaluate_states(observation: HostObservation) -> Iterator[AuditFinding]:
 
 def _list_present_functions(observation: HostObservation) -> list[Address]:
     """Leave out removed functions: one still responds in a slot that is off, but has no power controller."""
-    unregistered = observation.views.keys() - observation.devices.keys()
+    unregistered = observation.functions.keys() - observation.devices.keys() - {*observation.unanswered}
     return sorted(unregistered | {address for address, device in observation.devices.items() if device.present})

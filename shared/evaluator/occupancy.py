@@ -5,28 +5,31 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
-from holdfast.shared.health import Health
+from holdfast.shared.health import Health, worst_health
 from holdfast.shared.pcie import Address, PortView
 
-from .devices import NO_DEVICE_CHECK, evaluate_empty_slot
+from .devices import LOSS_ADVICE, NO_DEVICE_CHECK, evaluate_empty_slot, evaluate_losses
 from .findings import AuditFinding, make_finding, make_unknown
 from .observation import HostObservation, HostPort
 
 if TYPE_CHECKING:
     from holdfast.shared.protocol.records import Device
 
-_LOSS_ADVICE: Final = "see `holdfast history {0} --explain`; if the slot is meant to be unused: holdfast power off {0}"
-_SEATED_ADVICE: Final = "to bring the card back: holdfast power on {0}; " + _LOSS_ADVICE
+_SEATED_ADVICE: Final = "to bring the card back: holdfast power on {0}; " + LOSS_ADVICE
 
 
 def evaluate_occupancy(observation: HostObservation) -> Iterator[AuditFinding]:
     """Compare the registry with the ports: yield the devices that are missing, and the cards without a device."""
+    below = group_by_port(observation)
+    unread = observation.functions.keys() - below.keys()
+    yield from evaluate_losses(
+        (item for item in observation.devices.values() if item.port in unread), observation.boot_id
+    )
     if not observation.ports:
         return
     for device in observation.devices.values():
         if device.present and device.function not in observation.functions:
             yield make_unknown(device.function, "unread", "it is registered, but the fabric has not found it")
-    below = group_by_port(observation)
     for port in observation.ports:
         devices = below[port.function.address]
         if port.view is not None and is_vacant(port, devices):
@@ -34,7 +37,7 @@ def evaluate_occupancy(observation: HostObservation) -> Iterator[AuditFinding]:
             if health is not Health.HEALTHY:
                 address = port.function.address
                 is_seated = port.is_owned and port.function.hotplug_capable and port.view.presence_detected
-                advice = _SEATED_ADVICE if is_seated else _LOSS_ADVICE
+                advice = _SEATED_ADVICE if is_seated else LOSS_ADVICE
                 yield make_finding(address, NO_DEVICE_CHECK, health, why, advice.format(address))
 
 
@@ -61,16 +64,15 @@ def evaluate_vacant_port(port: HostPort, view: PortView, removed: Sequence[Devic
         return evaluate_empty_slot(removed, boot_id, "powered off")
     if view.presence_detected is False and not view.link_active:
         return evaluate_empty_slot(removed, boot_id, "empty")
+    # A card without a device is failed only if it was lost in this boot. The gauges apply that rule without registers.
+    health = worst_health((evaluate_empty_slot(removed, boot_id, "")[0], Health.DEGRADED))
     if removed and view.presence_detected is None and not view.link_active:
-        return Health.DEGRADED, f"{removed[0].function} was removed, although the port has no slot"
+        return health, f"{removed[0].function} was removed, although the port has no slot"
     if removed and not view.powered and not port.is_owned:  # the registers do not show whether that was requested
-        return Health.DEGRADED, f"the kernel has removed {removed[0].function} and powered its card off"
+        return health, f"the kernel has removed {removed[0].function} and powered its card off"
     if removed:
         power = "on" if view.powered else "off"
-        return (
-            Health.FAILED,
-            f"{removed[0].function} was removed, but its card is still present, with its power {power}",
-        )
+        return health, f"{removed[0].function} was removed, but its card is still present, with its power {power}"
     if port.function.hotplug_capable:  # elsewhere Presence Detect State is often hardwired
-        return Health.FAILED if port.is_owned else Health.DEGRADED, "a card is present, but no device was found"
+        return health, "a card is present, but no device was found"
     return Health.HEALTHY, "empty"

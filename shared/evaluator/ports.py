@@ -17,6 +17,7 @@ from .inventory import CARD_MISSING_CHECK, INVENTORY_CHECK
 from .leases import ABANDONED_LEASE_CHECK, QUARANTINE_CHECK, RECOVERY_CHECK
 from .observation import HostObservation, HostPort
 from .occupancy import evaluate_vacant_port, group_by_port, is_vacant
+from .order import rank_finding
 
 if TYPE_CHECKING:
     from holdfast.shared.protocol.records import Device
@@ -44,16 +45,15 @@ class AssessedHost(msgspec.Struct, frozen=True):
 
     @property
     def problems_by_owner(self) -> dict[Address | str, tuple[AuditFinding, ...]]:
-        """The problems of each port, and then the others."""
-        owners: dict[Address | str, tuple[AuditFinding, ...]] = {
-            entry.port.function.address: entry.problems for entry in self.ports
-        }
-        return owners | dict(self.other_problems)
+        """The problems of the ports and other functions that have any, the worst first."""
+        of_ports = ((entry.port.function.address, entry.problems) for entry in self.ports if entry.problems)
+        owners = (*of_ports, *self.other_problems.items())
+        return dict(sorted(owners, key=lambda pair: min(map(rank_finding, pair[1]))))
 
     @property
     def problems(self) -> tuple[Assessment, ...]:
-        """The ports and other functions that have a fault of their own."""
-        return tuple(assess_finding(owner, items[0]) for owner, items in self.problems_by_owner.items() if items)
+        """The ports and other functions that have a fault of their own, the worst first."""
+        return tuple(assess_finding(owner, items[0]) for owner, items in self.problems_by_owner.items())
 
 
 def assess_host(observation: HostObservation, evaluation: Evaluation) -> AssessedHost:

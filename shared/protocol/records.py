@@ -134,6 +134,8 @@ class Device(Message, frozen=True):
     # The boot in which its channel left the normal state or it was removed by surprise; unset while it works. This
     # distinguishes a lost device from one that was removed in order, or while the host was off.
     outage_boot_id: str | msgspec.UnsetType = msgspec.UNSET
+    # Its slot became empty without an error, a hold or a reset, so an operator has probably pulled the card.
+    was_pulled: bool | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def is_frozen(self) -> bool:

@@ -335,6 +335,7 @@ class DriverStates(Message, frozen=True, tag="drivers"):
     stopped: tuple[Address, ...] = ()  # their driver was stopped or unbound for a lease
     recovering: tuple[Address, ...] = ()  # the kernel has logged the start of a recovery, and no result yet
     unknown: tuple[UnknownDriver, ...] = ()  # the kernel log does not show whether a recovery has left them failed
+    suspended: tuple[Address, ...] | None = None  # a config read would wake them; None if that is not known
     source: str = ""  # from which the results of the kernel's recoveries are read; empty on the simulator
     source_error: str = ""  # why it has not been read to its end; the state of every driver is then unknown
     source_remedy: str = ""  # the likely cause of that error, and what to do

@@ -15,6 +15,7 @@ from click.exceptions import Exit
 from holdfast.services.console.offline.source import LspciOption, SysfsOption
 from holdfast.shared.evaluator.findings import assess_findings, select_exit_code
 from holdfast.shared.evaluator.inventory import INVENTORY_CHECK
+from holdfast.shared.evaluator.order import HOLDFAST_HEALTH_CHECKS
 from holdfast.shared.failures import ExitCode, Failure, UsageError
 from holdfast.shared.health import Health
 from holdfast.shared.target import DEFAULT_HOST, DEFAULT_NATS_URL, HOST_LEDGER_PATH, BusTarget
@@ -25,7 +26,6 @@ from holdfast.shared.terminal.parameters import Option
 from .acknowledgements import acknowledge
 from .card_scan import accept_change
 from .health_scan import HealthScan, ScanSources, scan_health
-from .service_scan import HOLDFAST_HEALTH_CHECKS
 
 _PACKAGED_NATS_URL: Final = "tls://127.0.0.1:4222"  # the package's wrapper sets it even if the services are disabled
 _AcknowledgeOption = Annotated[

@@ -7,28 +7,32 @@ from __future__ import annotations
 
 import time
 from collections import deque
+from itertools import filterfalse
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from holdfast.services.console.offline.source import read_offline_source
-from holdfast.shared.evaluator.device_states import UNANSWERED_CHECK
+from holdfast.shared.evaluator.devices import NO_DEVICE_CHECK
 from holdfast.shared.evaluator.dump import observe_dump, require_checkable
 from holdfast.shared.evaluator.evaluate import Evaluation, confirm, evaluate, needs_second_reading
 from holdfast.shared.evaluator.findings import AuditFinding, assess_findings
 from holdfast.shared.evaluator.image import HostDump
 from holdfast.shared.evaluator.observation import HostObservation, LeaseWindow
+from holdfast.shared.evaluator.order import order_findings
 from holdfast.shared.evaluator.views import FunctionViews
 from holdfast.shared.health import Health, health_rank
+from holdfast.shared.linux import parse_address_or_none
+from holdfast.shared.pcie import Address
 from holdfast.shared.target import HOST_LEDGER_PATH, BusTarget
 
 from .acknowledgements import Occurrence, demote, select_acknowledged
 from .card_scan import CardReading, read_cards, remember_cards
 from .error_scan import find_unstable_cards
-from .ledger_scan import LEDGER_CHECKS, FabricProcess, find_fabric_process, read_ledger
+from .ledger_scan import FabricProcess, find_fabric_process, read_ledger
 from .lost_devices import LOST_CHECK, find_lost_devices
-from .service_scan import HOLDFAST_HEALTH_CHECKS, ServiceScan, read_services
+from .service_scan import ServiceScan, read_services
 
 if TYPE_CHECKING:
     from holdfast.shared.kernel_log import KernelLog
@@ -36,7 +40,6 @@ if TYPE_CHECKING:
 
 SYSFS_PCI_DEVICES: Final = Path("/sys/bus/pci/devices")
 _RESCAN_DELAY_S: Final = 0.5
-_LOST_DEVICE_CHECKS: Final = frozenset({LOST_CHECK, UNANSWERED_CHECK})
 
 
 class ScanSources(msgspec.Struct, frozen=True):
@@ -90,18 +93,8 @@ class HealthScan(msgspec.Struct, frozen=True):
 
     @property
     def problems(self) -> tuple[AuditFinding, ...]:
-        """The findings other than notes, worst first. Among equals: the ledger, lost devices, others, services."""
-        return tuple(
-            sorted(
-                (finding for finding in self.findings if finding.health is not Health.HEALTHY),
-                key=lambda finding: (
-                    -health_rank(finding.health),
-                    finding.check in HOLDFAST_HEALTH_CHECKS,
-                    finding.check not in LEDGER_CHECKS,
-                    finding.check not in _LOST_DEVICE_CHECKS,
-                ),
-            )
-        )
+        """The findings other than notes, the worst first."""
+        return order_findings(self.findings)
 
 
 def scan_health(sources: ScanSources) -> HealthScan:
@@ -112,7 +105,9 @@ def scan_health(sources: ScanSources) -> HealthScan:
         findings = (*evaluate(observation).findings, *(item.finding for item in past), *others)
         if sources.has_nats_option:
             findings = _merge(
-                findings, read_services(sources.target, sources.ledger, names_nats=True, is_local_host=False)
+                findings,
+                read_services(sources.target, sources.ledger, names_nats=True, is_local_host=False),
+                observation.views,
             )
         return HealthScan(source, dump, findings, observation.views)
     services = read_services(
@@ -137,7 +132,7 @@ def scan_health(sources: ScanSources) -> HealthScan:
     of_host = confirm(evaluate(msgspec.structs.replace(observation, leases=window)), first).findings
     past, others = _scan_log(sources, dump, observation, services)
     findings = (*ledger_findings, *of_host, *(item.finding for item in past), *others)
-    scan = HealthScan(source, dump, _merge(findings, services), observation.views, leases, past)
+    scan = HealthScan(source, dump, _merge(findings, services, observation.views), observation.views, leases, past)
     if not sources.has_acknowledgements:
         return scan
     scan = scan.apply_acknowledgements()
@@ -154,9 +149,27 @@ def _read_cards(sources: ScanSources, leases: LeaseList | None) -> CardReading:
     return read_cards(sources.sysfs_tree, busy, is_local_host=sources.is_local_host)
 
 
-def _merge(findings: tuple[AuditFinding, ...], services: ServiceScan) -> tuple[AuditFinding, ...]:
-    known = {(finding.function, finding.check) for finding in findings}
-    return (*findings, *(finding for finding in services.findings if (finding.function, finding.check) not in known))
+def _merge(findings: tuple[AuditFinding, ...], services: ServiceScan, views: FunctionViews) -> tuple[AuditFinding, ...]:
+    """Add the findings of the services, except those that the host itself has shown to be at least as severe.
+
+    They report a loss at its port, and the log at its function, where it can also be acknowledged.
+    """
+
+    def is_known(theirs: AuditFinding) -> bool:
+        return any(
+            health_rank(ours.health) >= health_rank(theirs.health)
+            and ((ours.function, ours.check) == (theirs.function, theirs.check) or _is_same_loss(ours, theirs, views))
+            for ours in findings
+        )
+
+    return (*findings, *filterfalse(is_known, services.findings))
+
+
+def _is_same_loss(logged: AuditFinding, recorded: AuditFinding, views: FunctionViews) -> bool:
+    if (logged.check, recorded.check) != (LOST_CHECK, NO_DEVICE_CHECK):
+        return False
+    function, port = parse_address_or_none(logged.function), Address.parse(recorded.function)
+    return function is not None and (function == port or (port in views and views[port].function.routes_to(function)))
 
 
 def _observe_registers(sources: ScanSources) -> tuple[str, HostDump, HostObservation]:

@@ -13,14 +13,12 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from holdfast.shared.evaluator.findings import AuditFinding, FindingSeverity, make_unknown
-from holdfast.shared.evaluator.leases import ABANDONED_LEASE_CHECK
 from holdfast.shared.proc_stat import parse_proc_stat
 
 if TYPE_CHECKING:
     from holdfast.shared.protocol.fabric import LeaseList
 
 _LEDGER_CHECK: Final = "ledger"
-LEDGER_CHECKS: Final = frozenset({_LEDGER_CHECK, ABANDONED_LEASE_CHECK})
 _LEDGER_TIMEOUT_S: Final = 10.0
 _STOPPED_PROCESS_STATES: Final = ("T", "t")  # proc_pid_stat(5)
 

@@ -15,7 +15,6 @@ from holdfast.shared.target import BusTarget
 
 from .ledger_scan import FabricProcess, find_fabric_process
 
-HOLDFAST_HEALTH_CHECKS: Final = frozenset({"service", "disk"})  # about Holdfast itself; they show no fault of a device
 SYSTEMD_UNITS_DIRECTORY: Final = Path("/run/systemd/units")  # has a link `invocation:UNIT` for each running service
 _UNIT_PREFIXES: Final = ("invocation:holdfast@", "invocation:holdfast-nats.", "invocation:holdfast-ports.")
 _PACKAGED_NATS_DIRECTORY: Final = Path("/var/lib/holdfast-nats")

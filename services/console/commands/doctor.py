@@ -132,7 +132,7 @@ async def doctor(session: Session, *, as_json: JsonOption = False) -> ExitCode:
         host = await session.host_topology(support=True)
         reading = await read_host(session)
         lease_list, assessed = reading.leases, reading.assess()
-        assessments += assessed.problems
+        assessments[:0] = assessed.problems
         checks += [
             *_report_host_mode(host, reading.bound_services),
             *_check_recovery_source(reading.observation.drivers),

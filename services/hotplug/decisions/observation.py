@@ -156,6 +156,13 @@ class PortObservation(msgspec.Struct, frozen=True):
         return self.topology.kernel_recovers
 
     @property
+    def is_card_pulled(self) -> bool:
+        """Whether the slot is empty, and no recovery, hold or reset suggests that the card has failed instead."""
+        covering = self.covering_lease(self.port.address)
+        causes = self.causes_since_comparison | ({covering.cause} if covering else set())
+        return self.presence is Presence.ABSENT and causes <= {Cause.SLOT_OPERATION}
+
+    @property
     def is_taken_from_pciehp(self) -> bool:
         """Whether mode protect has unbound pciehp from the slot."""
         return self.lease_list.takeover_id is not msgspec.UNSET

@@ -42,7 +42,7 @@ GaugeSource: TypeAlias = Callable[[], Iterable[GaugeSample]]
 HEALTH_GAUGE: Final = GaugeSpec(
     "holdfast_health",
     "1 for the current state (healthy, degraded, failed or unknown) of this service, of NATS or of the ledger, else 0. "
-    "A failed device, or the port of a lost one, is a component too, named by its address.",
+    "A device that is not healthy, or the port of a lost one, is a component too, named by its address.",
     ("host", "component", "state"),
 )
 DISK_FAULT_GAUGE: Final = GaugeSpec(

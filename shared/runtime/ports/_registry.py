@@ -152,7 +152,13 @@ class DeviceRegistry:
             self._being_added.discard(function.address)
 
     async def mark_removed(
-        self, function: Address, *, lease: str | None, why: str, lost_in_boot: str | None = None
+        self,
+        function: Address,
+        *,
+        lease: str | None,
+        why: str,
+        lost_in_boot: str | None = None,
+        was_pulled: bool = False,
     ) -> bool:
         """Mark a function as removed. Return False if another slot's actor has done so or is doing so.
 
@@ -163,7 +169,9 @@ class DeviceRegistry:
             return False
         event = DeviceRemoved(function=function, generation=device.generation, why=why)
         if lost_in_boot is not None:
-            device = msgspec.structs.replace(device, outage_boot_id=lost_in_boot)
+            device = msgspec.structs.replace(
+                device, outage_boot_id=lost_in_boot, was_pulled=was_pulled or msgspec.UNSET
+            )
         self._being_removed.add(function)
         try:
             await self._update(device, event, lease, present=False, driver=None, channel=ChannelState.PERM_FAILURE)
@@ -218,8 +226,8 @@ class DeviceRegistry:
     async def set_outage_boot(self, port: Address, boot_id: str | msgspec.UnsetType) -> None:
         """Report the removed devices of a port as lost in this boot, or with UNSET no longer."""
         for device in self.records_of_port(port):
-            if not device.present and device.outage_boot_id != boot_id:
-                await self._update(device, outage_boot_id=boot_id)
+            if not device.present and (device.outage_boot_id != boot_id or device.was_pulled):
+                await self._update(device, outage_boot_id=boot_id, was_pulled=msgspec.UNSET)
 
     def publish_device_kept(self, device: Device, *, lease: str | None, why: str) -> None:
         """Publish that the same device still responds."""

@@ -140,18 +140,14 @@ async def test_hung_driver_counts_as_failed(lab):
     assert (NIC, "driver_failed") in [(finding["function"], finding["check"]) for finding in findings]
 
 
-async def test_hosts_names_the_cause_and_reads_no_link(lab):
+async def test_hosts_names_the_cause(lab):
     async def list_problems():
         _, out, _ = await Cli(lab).run("hosts", "--json")
         return [problem["component"] for problem in json.loads(out)["problems"]]
 
-    await run(lab, "inject", "degraded_link", "slot:41", "--speed", "1", "--width", "1")
-    await run(lab, "inject", "dpc", "slot:41")
-    assert (await Cli(lab).json("status"))["health"] == "degraded"
-    assert await list_problems() == []  # as on a real host, whose monitor reads no register
-    for _ in range(5):
+    for _ in range(6):
         await run(lab, "inject", "dpc", "slot:41")
-    assert (await list_problems())[:2] == [NIC_PORT, NIC]  # the quarantine, and then its devices
+    assert (await list_problems()) == [NIC_PORT]  # the quarantine stands for its devices
     lab.kill("fabric")
     await asyncio.sleep(60)
     first, *others = await list_problems()

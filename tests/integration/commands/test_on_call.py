@@ -135,11 +135,11 @@ async def test_commands_agree_about_a_lost_card_that_is_powered_off_and_on(lab):
 
     await run(lab, "inject", "link_down", "slot:1")
     await asyncio.sleep(15)
-    assert await read_states() == ("failed", "degraded")
+    assert await read_states() == ("failed", "failed")
     await run(lab, "power", "off", "slot:1", "--yes")
     assert await read_states() == ("healthy", "healthy")
     assert "reseat or replace the card" in await run(lab, "power", "on", "slot:1", expected=7)
-    assert await read_states() == ("failed", "degraded")
+    assert await read_states() == ("failed", "failed")
     await run(lab, "power", "off", "slot:1", "--yes")
     await run(lab, "inject", "link_up", "slot:1")
     await run(lab, "power", "on", "slot:1")

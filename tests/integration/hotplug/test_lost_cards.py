@@ -43,10 +43,10 @@ async def test_card_that_disappears_during_a_recovery_is_reported_until_it_retur
     await bench.wait_event(EventType.DEVICE_CHANNEL, PORT, since=since)
     await bench.inject("remove", PORT)
     await bench.unhang_driver(DRIVE)
-    await wait_for_status(bench, Health.DEGRADED, f"{DRIVE} disappeared")
+    await wait_for_status(bench, Health.FAILED, f"{DRIVE} disappeared")
 
     await bench.restart("hotplug")
-    await wait_for_status(bench, Health.DEGRADED, f"{DRIVE} disappeared")
+    await wait_for_status(bench, Health.FAILED, f"{DRIVE} disappeared")
 
     await bench.inject("insert", PORT)
     await wait_for_status(bench, Health.HEALTHY)
@@ -54,7 +54,7 @@ async def test_card_that_disappears_during_a_recovery_is_reported_until_it_retur
 
 async def test_power_off_acknowledges_a_card_that_is_gone(bench):
     await bench.inject("remove", PORT)
-    await wait_for_status(bench, Health.DEGRADED, f"{DRIVE} disappeared")
+    await wait_for_status(bench, Health.FAILED, f"{DRIVE} disappeared")  # the removal has triggered DPC
     await power_off(bench, PORT)
     await wait_for_status(bench, Health.HEALTHY)
 

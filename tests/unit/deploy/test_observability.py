@@ -53,7 +53,9 @@ def known_labels() -> frozenset[str]:
     labels = {name for measure in event_metrics for name in measure.label_names}
     labels |= {label for gauge in gauges.ALL_GAUGES for label in gauge.labels}
     labels |= {"slot", "kind", "period"}  # of the monitor's count for an unstable card
-    return frozenset({*labels, *_PROMETHEUS_LABELS, *_RULE_LABELS, "service", "host", "state", "endpoint", "check"})
+    return frozenset(
+        {*labels, *_PROMETHEUS_LABELS, *_RULE_LABELS, "service", "host", "state", "endpoint", "check", "source"}
+    )
 
 
 def dashboard() -> dict[str, Any]:

@@ -9,13 +9,12 @@ import pytest
 
 from holdfast.services.kernel.drivers import SysfsDriverBinder
 from holdfast.shared.client import _hosts, read_device_problems, read_host, summarize_host
-from holdfast.shared.failures import Failure
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.fabric import LeaseList, Quarantine
 from tests.simulated import simulated
 
-from .rig import CARD, CONTAINED, FAILED, PORT
+from .rig import CARD, CONTAINED, FAILED, OTHER_CARD, OTHER_PORT, PORT
 
 pytestmark = simulated()
 
@@ -86,8 +85,9 @@ async def test_recorded_failure_is_reported_while_the_drivers_cannot_be_queried(
 
 async def test_drivers_that_cannot_be_queried_are_not_taken_for_working_ones(rig):
     await stop_kernel_service(rig)
-    with pytest.raises(Failure):
-        await read_device_problems(rig.session)
+    assert [(item.function, item.health) for item in await read_device_problems(rig.session)] == [
+        ("drivers", "unknown")
+    ]
 
 
 async def test_driver_that_was_left_unbound_is_a_problem_once_no_lease_accounts_for_it(rig, monkeypatch):
@@ -103,7 +103,15 @@ async def test_driver_that_was_left_unbound_is_a_problem_once_no_lease_accounts_
 # --- What a hub learns ---
 
 
-async def test_summary_has_a_quarantine_and_a_lost_card(rig, monkeypatch):
+async def list_summary(rig, monkeypatch, **options):
+    async def no_services(_session):
+        return SimpleNamespace(assessments=(), services=(SimpleNamespace(service="fabric", alive=True, version="0"),))
+
+    monkeypatch.setattr(_hosts, "report_services", no_services)
+    return [(item.component, item.health) for item in (await summarize_host(rig.session, **options)).problems]
+
+
+async def test_summary_without_registers_has_a_quarantine_and_a_lost_card(rig, monkeypatch):
     session = rig.session
     card, boot_id = (await session.devices())[CARD], (await session.topology()).boot_id
 
@@ -111,14 +119,27 @@ async def test_summary_has_a_quarantine_and_a_lost_card(rig, monkeypatch):
         return {CARD: msgspec.structs.replace(card, present=False, outage_boot_id=boot_id)}
 
     async def read_leases():
-        return LeaseList(leases=(), quarantines=(Quarantine(port=PORT, why="storm", lease="r-1"),))
+        return LeaseList(leases=(), quarantines=(Quarantine(port=OTHER_PORT, why="storm", lease="r-1"),))
 
-    async def no_services(_session):
-        return SimpleNamespace(assessments=(), services=(SimpleNamespace(service="fabric", alive=True, version="0"),))
-
-    monkeypatch.setattr(_hosts, "report_services", no_services)
-    assert (await summarize_host(session)).problems == ()
+    assert await list_summary(rig, monkeypatch) == []
     session.devices, session.leases = read_devices, read_leases
-    first, second = (await summarize_host(session)).problems
-    assert (first.health, first.reason) == ("failed", "quarantined (storm)")
-    assert (second.health, "disappeared" in second.reason) == ("degraded", True)
+    assert await list_summary(rig, monkeypatch, reads_registers=False) == [
+        (str(OTHER_PORT), "failed"),
+        (str(PORT), "failed"),
+    ]
+
+
+async def test_summary_wakes_no_suspended_function(rig, monkeypatch):
+    (power := rig.sysfs_dir(CARD) / "power").mkdir()
+    (power / "runtime_status").write_text("suspended\n")
+    read, accessed = rig.session.read, set()
+
+    async def record(operations):
+        operations = tuple(operations)
+        accessed.update(operation.function for operation in operations)
+        return await read(operations)
+
+    rig.session.read = record
+    assert (await list_summary(rig, monkeypatch, reads_registers=False), accessed) == ([], set())
+    assert await list_summary(rig, monkeypatch) == []
+    assert accessed & {CARD, PORT, OTHER_CARD} == {PORT, OTHER_CARD}

@@ -16,9 +16,10 @@ pytestmark = pytest.mark.virtual_time
 class Host:
     def __init__(self):
         self.health, self.is_connected = Health.HEALTHY, True
-        self.published, self.handlers = [], []
+        self.published, self.handlers, self.register_reads = [], [], 0
 
-    async def summarize(self, _session):
+    async def summarize(self, _session, *, reads_registers):
+        self.register_reads += reads_registers
         return HostSummary(wall_clock(), self.health)
 
     async def publish(self, subject, summary):
@@ -49,6 +50,10 @@ async def test_idle_host_is_reported_at_the_start_and_every_interval(host):
     task = start(host)
     await asyncio.sleep(301)
     assert (len(host.published), len(host.handlers)) == (11, 1)
+    assert host.register_reads == 1
+    host.handlers[0](None)
+    await asyncio.sleep(100)
+    assert host.register_reads == 2
     task.cancel()
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from itertools import takewhile
 from typing import Final
 
-from holdfast.shared.diagnosis import FINDING_KINDS, FunctionState, LogFinding, classify_line, diagnose
+from holdfast.shared.diagnosis import FINDING_KINDS, FunctionState, LogFinding, classify_line, diagnose, find_failed_probes
 from holdfast.shared.kernel_log import LineParser, LogEvent, logged, parse_log
 from holdfast.shared.pcie import Address, AddressError
 from holdfast.shared.protocol import events
@@ -68,6 +68,9 @@ class LiveDiagnosis:
         Leading irrelevant lines are only skipped. The sender's delay then starts at the first line of evidence.
         """
         lines, episode = request.lines, request.episode
+        if request.only_probes:
+            log = parse_log("\n".join(f"[{at:12.6f}] {line}" for at, line in lines), "", classify_line)
+            return LogDiagnosed(line_count=len(lines), episode=episode, failed_probes=tuple(find_failed_probes(log)))
         skipped = next((index for index, (_, line) in enumerate(lines) if self._is_relevant(line)), len(lines))
         if skipped or not lines:
             is_over = skipped > 0 and lines[skipped - 1][0] - episode.last_line_time > _EPISODE_GAP_S

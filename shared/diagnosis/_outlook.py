@@ -7,7 +7,7 @@ from holdfast.shared.kernel_log import KernelLog, LogEvent, logged, strip_prefix
 from holdfast.shared.pcie import Address
 
 from ._history import Histories, Observation, Outage
-from ._probes import MAX_BIND_DELAY_S, PROBE_KIND
+from ._probes import MAX_BIND_DELAY_S, PROBE_KIND, START_WORDS_REGEX
 from ._states import FunctionState, Signal
 from ._tree import InferredHierarchy
 from ._triggers import follows_closely
@@ -17,7 +17,6 @@ _MAX_FIRST_ACCESS_DELAY_S: Final = 30.0  # from an enumeration until its driver 
 _MAX_VFIO_REQUEST_GAP_S: Final = 300.0  # while it waits, it logs every 100 s (vfio_pci_core_request)
 _START_KINDS: Final = frozenset({PROBE_KIND, "gpu_did_not_start", "hot_added_without_room", "bar_conflict"})
 _SLOT_SIGNALS: Final = frozenset({Signal.FAILURE, Signal.NO_LINK, Signal.REMOVAL, Signal.DEGRADATION, Signal.STALL})
-_START_WORDS_REGEX: Final = re.compile(r"probe|(?<![a-z])init(?:iali[sz]\w+)?(?![a-z])", re.IGNORECASE)
 _STARTED_REGEX: Final = re.compile(r"Xid|after resume")  # only a function that has started gets that far
 _NO_RESPONSE_ERRNO_REGEX: Final = re.compile(r"error -(?:5|62|110)\b")  # EIO, ETIME, ETIMEDOUT
 
@@ -118,4 +117,4 @@ def _is_refusal(trouble: Observation, log: KernelLog) -> bool:
 
 def _is_failed_start(trouble: Observation, log: KernelLog) -> bool:
     text = strip_prefix(log.source_line(trouble.event.line))
-    return not _START_KINDS.isdisjoint(_kinds_of(trouble)) or _START_WORDS_REGEX.search(text) is not None
+    return not _START_KINDS.isdisjoint(_kinds_of(trouble)) or START_WORDS_REGEX.search(text) is not None

@@ -22,6 +22,7 @@ from .kinds import FINDING_KINDS, ContextLineKind, is_about_peripheral, is_debug
 PASSTHROUGH_DRIVERS: Final = frozenset({"vfio-pci", "vfio_pci", "pci-stub", "pciback"})  # they do not start a function
 PROBE_KIND: Final = "driver_did_not_start"
 MAX_BIND_DELAY_S: Final = 120.0  # from an enumeration until udev has loaded the driver
+START_WORDS_REGEX: Final = re.compile(r"probe|(?<![a-z])init(?:iali[sz]\w+)?(?![a-z])", re.IGNORECASE)
 _USUAL_PROBE_S: Final = 15.0
 _MAX_PROBE_S: Final = 600.0  # RAID drivers wait minutes for their firmware, and retry
 _MAX_UNWIND_S: Final = 1.0
@@ -40,8 +41,8 @@ _STATED_FAILURE_REGEX: Final = re.compile(r"probe\w* fail|fail\w* (?:to probe|pr
 class FailedProbe(msgspec.Struct, frozen=True):
     """The last probe of a function, which ended with an error. It has failed unless a driver is bound now.
 
-    `certainty`: certain if the line states that the probe failed, and likely for another error in its first seconds.
-    It is possible for a later error or a refused request, with which a good probe may end too.
+    `certainty`: certain if the line states that the probe failed, and likely for another error in its first seconds
+    or about its initialisation. It is possible for any other, with which a good probe may end too.
     """
 
     function: Address
@@ -122,7 +123,8 @@ def _name_driver(event: logged.ClassifiedLine, function: Address, tree: Inferred
     )
     if is_own or PROBE_KIND in event.kinds or function in tree.functions_of_driver(event.driver):
         return event.driver
-    return tree.driver_of(function) if not _STARTED_CONTEXTS.isdisjoint(event.kinds) else ""
+    is_from_instance = event.function is None and event.instance is not None
+    return tree.driver_of(function) if is_from_instance or not _STARTED_CONTEXTS.isdisjoint(event.kinds) else ""
 
 
 def _shows_bind(event: logged.ClassifiedLine, text: str) -> bool:
@@ -154,8 +156,12 @@ def _add_line(probe: _Probe, function: Address, event: logged.ClassifiedLine, te
         if not (is_unwinding and TEARDOWN_REGEX.search(message)):
             probe.failure = None
     elif follows_closely(probe.start, event, _MAX_PROBE_S) and not is_about_peripheral(message):
-        is_early = probe.is_expected and follows_closely(probe.start, event, _USUAL_PROBE_S)
-        certainty = Certainty.LIKELY if is_early and not reports_refusal(message) else Certainty.POSSIBLE
+        is_of_probe = follows_closely(probe.start, event, _USUAL_PROBE_S) or START_WORDS_REGEX.search(message)
+        certainty = (
+            Certainty.LIKELY
+            if probe.is_expected and is_of_probe and not reports_refusal(message)
+            else Certainty.POSSIBLE
+        )
         probe.failure = FailedProbe(function, probe.driver, message, certainty, event)
 
 

@@ -50,6 +50,7 @@ SILENT_FAILURES = [
     "lpfc @: enabling device (0140 -> 0142)|lpfc @: 0:1421 Failed to set up hba",
     "mlx4_core @: enabling device (0000 -> 0002)|mlx4_core @: Failed to obtain HW semaphore|mlx4_core @: cleaning up",
     "megaraid_sas @: Waiting for FW to come to ready state|190s>megaraid_sas @: Failed from megasas_init_fw 6406",
+    "mpi3mr @: enabling device (0000 -> 0002)|mpi3mr0: initializing IOC failed",
     "acme @: 64 bit DMA|acme @: setup failed|4000s>acme @: 64 bit DMA|acme @: setup failed",
     "acme @: eth0: NIC Link is Up|4000s>acme @: enabling device (0000 -> 0002)|acme @: cannot map the queues",
 ]
@@ -119,7 +120,10 @@ def test_function_that_is_not_read_is_judged_by_its_attributes(status, files, ex
 
 
 @pytest.mark.usefixtures("tree")
-@pytest.mark.parametrize(("messages", "expected"), [(SILENT_FAILURES[0], WARNING), (STATED_FAILURES[0], CRITICAL)])
+@pytest.mark.parametrize(
+    ("messages", "expected"),
+    [(SILENT_FAILURES[0], WARNING), (SILENT_FAILURES[3], WARNING), (STATED_FAILURES[0], CRITICAL)],
+)
 def test_dump_without_drivers_is_critical_only_if_the_log_states_the_failure(tmp_path, messages, expected):
     (tmp_path / "dump").write_text(format_dump(port(), drive()))
     (tmp_path / "log").write_text(boot(messages))

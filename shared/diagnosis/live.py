@@ -6,7 +6,14 @@ from collections.abc import Iterable
 from itertools import takewhile
 from typing import Final
 
-from holdfast.shared.diagnosis import FINDING_KINDS, FunctionState, LogFinding, classify_line, diagnose, find_failed_probes
+from holdfast.shared.diagnosis import (
+    FINDING_KINDS,
+    FunctionState,
+    LogFinding,
+    classify_line,
+    diagnose,
+    find_failed_probes,
+)
 from holdfast.shared.kernel_log import LineParser, LogEvent, logged, parse_log
 from holdfast.shared.pcie import Address, AddressError
 from holdfast.shared.protocol import events

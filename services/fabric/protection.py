@@ -278,7 +278,7 @@ class SlotProtection:
         self._is_reconcile_requested |= bool(obstacles)
         for slot in (slot for slot in slots if slot not in obstacles):
             async with self._executor.locks.lock_subtree_of(slot):
-                may_take = self._can_protect and not self._watchdog_failure
+                may_take = self._can_protect and not (self._watchdog_failure or self._has_hotplug_stopped)
                 if may_take and await self.takeovers.take_slot(slot):
                     await self._notify(self._executor.state.topology.get(slot))
 

@@ -151,17 +151,27 @@ class Campaign:
         endings: dict[Sequence, Ending] = {}
         running: set[Sequence] = set()
         mode = "Linux" if bed.holdfast is None else "protect"
-        turns, first_failure = _Turns(at_once), threading.Lock()
+        turns, first_failure, has_restarted = _Turns(at_once), threading.Lock(), threading.Event()
+
+        def wait_for_all_slots() -> None:
+            """Wait for the takeovers, which keep an emulated processor busy."""
+            has_restarted.clear()
+            for slot in SLOTS if bed.holdfast is not None else ():
+                Player(bed, slot).wait_for_protection()
 
         def run_slot(own: list[Sequence]) -> None:
             for sequence in own:
                 with turns.take(sequence.slot):
                     player, started = Player(bed, sequence.slot), time.strftime("%X")
                     try:
+                        if at_once == 1 and has_restarted.is_set():  # the other slots are to be idle
+                            wait_for_all_slots()
                         player.prepare()
                         running.add(sequence)
                         ending = player.play(sequence, self.alone[sequence] if mode == "protect" else [])
                         self._report(f"{started} {mode}: {sequence} -> {ending}")
+                        if sequence.has(Kind.RESTART):
+                            has_restarted.set()
                         player.prepare()
                     except _GUEST_FAILURES as error:
                         if first_failure.acquire(blocking=False):
@@ -173,8 +183,7 @@ class Campaign:
                     running.remove(sequence)
 
         with suppress(*_GUEST_FAILURES):  # `run_slot` reports it
-            for slot in SLOTS if bed.holdfast is not None else ():
-                Player(bed, slot).wait_for_protection()  # taking all slots keeps an emulated processor busy
+            wait_for_all_slots()
         by_slot = ([sequence for sequence in sequences if sequence.slot == slot] for slot in SLOTS)
         with ThreadPoolExecutor(len(SLOTS)) as threads:
             list(threads.map(run_slot, filter(None, by_slot)))

@@ -34,10 +34,12 @@ spec:
           securityContext: {privileged: true} # config space, and the kernel's log
           volumeMounts:
             - {name: host, mountPath: /host, readOnly: true, mountPropagation: HostToContainer}
+            - {name: state, mountPath: /host/var/lib/holdfast} # the check keeps its list of cards there
             - {name: config, mountPath: /config, readOnly: true}
             - {name: config, mountPath: /usr/bin/holdfast-check, subPath: holdfast-check, readOnly: true}
       volumes:
         - {name: host, hostPath: {path: /}}
+        - {name: state, hostPath: {path: /var/lib/holdfast, type: DirectoryOrCreate}}
         - {name: config, configMap: {name: holdfast-node-problem-detector, defaultMode: 0755}}
 ---
 apiVersion: v1

@@ -390,10 +390,24 @@ groups:
         labels: {severity: critical, source: monitor}
         annotations: *device_failed
 
+      # A card that may only have been pulled, or whose state is unknown. It has this name in every release.
+      - alert: HoldfastDeviceFailed
+        expr: |
+          max by (host, component) (holdfast_health{component=~".*:.*", state=~"degraded|unknown"}) == 1
+          unless on (host, component) holdfast_health{state="failed"}
+          unless on (host, component) label_join(holdfast_quarantined, "component", "", "port")
+          unless on (host, component) label_join(holdfast_quarantined_function, "component", "", "function")
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.host }}: the device at {{ $labels.component }} is missing, or may have failed"
+          description: Run `holdfast doctor --host {{ $labels.host }}` for the reason and the remedy.
+          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastdevicefailed
+
       - alert: HoldfastDeviceNotHealthy
         expr: |
           max by (host, component, state) (
-            holdfast_health{component=~"cards|.*:.*", state=~"degraded|unknown"} == 1
+            holdfast_health{component="cards", state=~"degraded|unknown"} == 1
             or holdfast:monitored_device{state=~"degraded|unknown"} unless on (host) holdfast_unstable_errors
           )
           unless on (host, component) label_join(holdfast_quarantined, "component", "", "port")

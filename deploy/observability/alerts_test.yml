@@ -227,17 +227,19 @@ tests:
       - {series: 'holdfast_health{service="hotplug",host="lab",component="0000:00:03.0",state="degraded"}', values: "1x12"}
       - {series: 'holdfast_health{service="kernel",host="lab",component="cards",state="unknown"}', values: "1x12"}
     alert_rule_test:
-      - {alertname: HoldfastDeviceFailed, eval_time: 40s, exp_alerts: []}
+      - alertname: HoldfastDeviceFailed
+        eval_time: 40s
+        exp_alerts:
+          - exp_labels: {severity: warning, host: lab, component: "0000:00:03.0"}
+            exp_annotations:
+              summary: "lab: the device at 0000:00:03.0 is missing, or may have failed"
+              description: Run `holdfast doctor --host lab` for the reason and the remedy.
+              runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastdevicefailed
       - {alertname: HoldfastCannotRecover, eval_time: 40s, exp_alerts: []}
       - {alertname: HoldfastDeviceNotHealthy, eval_time: 20s, exp_alerts: []}
       - alertname: HoldfastDeviceNotHealthy
         eval_time: 40s
         exp_alerts:
-          - exp_labels: {severity: warning, host: lab, component: "0000:00:03.0", state: degraded}
-            exp_annotations:
-              summary: "lab: the health of 0000:00:03.0 is degraded"
-              description: Run `holdfast doctor --host lab` for the reason and the remedy.
-              runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastdevicenothealthy
           - exp_labels: {severity: warning, host: lab, component: cards, state: unknown}
             exp_annotations:
               summary: "lab: the health of cards is unknown"

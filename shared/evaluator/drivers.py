@@ -17,7 +17,7 @@ from .devices import (
     make_driver_failure,
 )
 from .findings import AuditFinding, make_finding, make_unknown
-from .inventory import INVENTORY_CHECKS
+from .inventory import CARD_MISSING_CHECK
 from .observation import HostObservation
 
 
@@ -44,17 +44,17 @@ def _advise_on_blocked_call(program: str) -> str:
 def _evaluate_states(observation: HostObservation) -> Iterator[AuditFinding]:
     states = observation.drivers
     stopped, recovering = ((), ()) if states is None else (states.stopped, states.recovering)
-    reported = {} if states is None else {finding.function: finding for finding in evaluate_driver_states(states)}
-    of_inventory = {item.function: item for item in reported.values() if item.check in INVENTORY_CHECKS}
-    yield from of_inventory.values()
+    reported = _select_reported(observation)
+    yield from reported
+    described = {finding.function for finding in reported if finding.check != CARD_MISSING_CHECK}
     error = observation.drivers_error or ("" if states is None else states.source_error)
     for address in _list_present_functions(observation):
+        if str(address) in described:
+            continue
         device = observation.devices.get(address)
         # The record is only a substitute: it outlasts a reset that has restarted the driver.
         if observation.drivers_error and device is not None and device.has_failed:
             yield make_driver_failure(address)
-        elif str(address) in reported and str(address) not in of_inventory:
-            yield reported[str(address)]
         elif address in recovering or (device is not None and device.is_frozen):
             yield make_finding(address, FROZEN_CHECK, Health.DEGRADED, "it is waiting for the end of a recovery")
         elif address in stopped:
@@ -64,6 +64,13 @@ def _evaluate_states(observation: HostObservation) -> Iterator[AuditFinding]:
             yield make_unknown(
                 address, DRIVER_UNREAD_CHECK, f"its driver's state is unknown: {error}", "run `holdfast doctor`"
             )
+
+
+def _select_reported(observation: HostObservation) -> list[AuditFinding]:
+    """Return the kernel service's findings, except those about a function that has been removed in this boot."""
+    removed = {str(address) for address, device in observation.devices.items() if not device.present}
+    findings = () if observation.drivers is None else evaluate_driver_states(observation.drivers)
+    return [finding for finding in findings if finding.function not in removed or finding.check == CARD_MISSING_CHECK]
 
 
 def _list_present_functions(observation: HostObservation) -> list[Address]:

@@ -78,7 +78,6 @@ def _collect_evidence(
     failed_in_log = {address for address, health in logged if health is Health.FAILED}
     troubled = {address for address, item in by_address if item.health is not Health.HEALTHY}
     is_complete = all(finding.health is not Health.UNKNOWN for finding in findings)
-    off = (view.function for view in observation.views.values() if view.is_slot_off and is_complete)
     listed = {*observation.views, *observation.unanswered, *(hop for function in functions for hop in function.path)}
     return Evidence(
         witness=_WITNESS,
@@ -86,11 +85,15 @@ def _collect_evidence(
         failed={address for address, item in by_address if item.health is Health.FAILED},
         lost=[path for address in failed_in_log - listed if len(path := _find_path(address, observation)) > 1],
         failed_probes=failed_in_log,  # it counts only for a function without a driver
-        powered_off={
-            port.address for port in off if not any(at == port.address or port.routes_to(at) for at in troubled)
-        },
+        powered_off=_list_unused_slots(observation, troubled) if is_complete else (),
         accepted={address for address, health in logged if health is Health.HEALTHY},
     )
+
+
+def _list_unused_slots(observation: HostObservation, troubled: AbstractSet[Address]) -> set[Address]:
+    """Return the slots that are off without a finding. pciehp also switches off a slot whose card it has lost."""
+    off = (view.function for view in observation.views.values() if view.is_slot_off)
+    return {port.address for port in off if port.address not in troubled and not any(map(port.routes_to, troubled))}
 
 
 def _find_path(address: Address, observation: HostObservation) -> tuple[Address, ...]:

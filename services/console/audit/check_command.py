@@ -28,6 +28,16 @@ from .card_scan import accept_change
 from .health_scan import HealthScan, ScanSources, scan_health
 
 _PACKAGED_NATS_URL: Final = "tls://127.0.0.1:4222"  # the package's wrapper sets it even if the services are disabled
+_LedgerOption = Annotated[
+    Path,
+    Option(
+        envvar="HOLDFAST_LEDGER",
+        readable=False,  # only root can read it; other users get "unknown"
+        metavar="FILE",
+        help="The fabric's ledger. Ports under a lease of a running fabric are not reported. The list of cards is kept "
+        "beside it.",
+    ),
+]
 _AcknowledgeOption = Annotated[
     str | None,
     Option(
@@ -46,15 +56,7 @@ def check(
         Path | None,
         Option(readable=False, metavar="FILE", help="Kernel log to read. Default: this host's kernel ring buffer."),
     ] = None,
-    ledger: Annotated[
-        Path,
-        Option(
-            envvar="HOLDFAST_LEDGER",
-            readable=False,  # only root can read it; other users get "unknown"
-            metavar="FILE",
-            help="The fabric's ledger. Ports under a lease of a running fabric are not reported.",
-        ),
-    ] = HOST_LEDGER_PATH,
+    ledger: _LedgerOption = HOST_LEDGER_PATH,
     caller: Annotated[
         MonitoringSystem | None,
         Option(
@@ -80,7 +82,7 @@ def check(
 ) -> None:
     """Print a one-line PCIe health summary for monitoring.
 
-    Reports the most severe problem in config space, the kernel log and, if they run on this host, Holdfast's services.
+    Reports the most severe problem in the state of the devices, the kernel log and, if they run here, Holdfast's services.
     Exits with 7 if there is one, and with 2 if something could not be read. Run it as root. It changes no device.
     """
     target = BusTarget(nats or DEFAULT_NATS_URL, host, credentials=current_credentials.get())

@@ -42,6 +42,12 @@ class _Turns:
                 yield
 
 
+def _wait_for_takeovers(bed: DifferentialBed) -> None:
+    """Wait until all slots are taken, which keeps an emulated processor busy."""
+    for slot in SLOTS if bed.holdfast is not None else ():
+        Player(bed, slot).wait_for_protection()
+
+
 class Campaign:
     """The runs on one kernel. A guest that has crashed or hung is booted again; the logs of each are in `directory`."""
 
@@ -151,28 +157,20 @@ class Campaign:
         endings: dict[Sequence, Ending] = {}
         running: set[Sequence] = set()
         mode = "Linux" if bed.holdfast is None else "protect"
-        turns, first_failure, has_restarted = _Turns(at_once), threading.Lock(), threading.Event()
-
-        def wait_for_all_slots() -> None:
-            """Wait for the takeovers, which keep an emulated processor busy."""
-            has_restarted.clear()
-            for slot in SLOTS if bed.holdfast is not None else ():
-                Player(bed, slot).wait_for_protection()
+        turns, first_failure = _Turns(at_once), threading.Lock()
 
         def run_slot(own: list[Sequence]) -> None:
             for sequence in own:
                 with turns.take(sequence.slot):
                     player, started = Player(bed, sequence.slot), time.strftime("%X")
                     try:
-                        if at_once == 1 and has_restarted.is_set():  # the other slots are to be idle
-                            wait_for_all_slots()
                         player.prepare()
                         running.add(sequence)
                         ending = player.play(sequence, self.alone[sequence] if mode == "protect" else [])
                         self._report(f"{started} {mode}: {sequence} -> {ending}")
-                        if sequence.has(Kind.RESTART):
-                            has_restarted.set()
                         player.prepare()
+                        if at_once == 1 and sequence.has(Kind.RESTART):  # the other slots are to be idle
+                            _wait_for_takeovers(bed)
                     except _GUEST_FAILURES as error:
                         if first_failure.acquire(blocking=False):
                             self._report(f"The guest is lost in mode {mode}, at seed {sequence.seed}: {error}")
@@ -183,7 +181,7 @@ class Campaign:
                     running.remove(sequence)
 
         with suppress(*_GUEST_FAILURES):  # `run_slot` reports it
-            wait_for_all_slots()
+            _wait_for_takeovers(bed)
         by_slot = ([sequence for sequence in sequences if sequence.slot == slot] for slot in SLOTS)
         with ThreadPoolExecutor(len(SLOTS)) as threads:
             list(threads.map(run_slot, filter(None, by_slot)))

@@ -20,6 +20,8 @@ class DeviceReconciler:
         self._registry = DeviceRegistry(context)
         self._kernel = kernel
         self._unbound_functions: set[Address] = set()  # their next bind starts a new generation
+        self._leaving_by_surprise: set[Address] = set()  # pciehp has logged that, and has yet to remove them
+        self._boot_id = ""  # as the fabric reports it
         self._has_reconciled = False
 
     async def load_registry(self) -> None:
@@ -51,6 +53,7 @@ class DeviceReconciler:
         def is_ours(device: Device) -> bool:
             return topology.control(device.port).hotplug is Owner.KERNEL
 
+        self._boot_id = topology.boot_id
         await self._registry.repeat_unconfirmed_writes(is_ours)
         enumerated = frozenset(self._kernel.list_functions())
         for device in self._registry.present_devices():
@@ -81,6 +84,17 @@ class DeviceReconciler:
         self._unbound_functions.discard(function)
         if self._registry.is_present(function):
             await self._registry.mark_removed(function, lease=None, why="removed by the kernel")
+        if function in self._leaving_by_surprise:
+            await self._registry.mark_pulled(function, self._boot_id)
+            self._leaving_by_surprise.discard(function)
+
+    async def on_surprise_removal(self, port: Address) -> None:
+        """Record that pciehp removes a card that has left or lost its link. The uevents may come before or after this."""
+        for device in self._registry.records_of_port(port):
+            if device.present:
+                self._leaving_by_surprise.add(device.function)
+            else:
+                await self._registry.mark_pulled(device.function, self._boot_id)
 
     async def on_unbound(self, function: Address) -> None:
         """Record that a driver was unbound. The kernel is not asked, as it may already have the next device."""

@@ -197,6 +197,8 @@ class KernelEventActor(Actor[KernelEvent]):
             await self._devices.on_unbound(address)
         elif event.kind is KernelEventType.DEVICE_REMOVED:
             await self._devices.on_removed(address)
+        elif event.removes_card:
+            await self._devices.on_surprise_removal(address)
         if event.kind in _DEVICE_EVENT_TYPES and not await self._update_registry_for_function(address, event.kind):
             self._schedule_delayed_event(None, _RESCAN_EVENT, self._backoff.next_delay_s())
         if (slot := self._find_slot_above(address)) is not None:

@@ -62,14 +62,14 @@ def evaluate_vacant_port(port: HostPort, view: PortView, removed: Sequence[Devic
     # Hotplug also switches a slot off after a power fault. Only a request to do so acknowledges the loss.
     if port.is_switched_off or not (view.powered or (removed and view.presence_detected)):
         return evaluate_empty_slot(removed, boot_id, "powered off")
+    if not (view.powered or port.is_owned):  # the kernel service records whether pciehp had lost the card
+        return evaluate_empty_slot(removed, boot_id, "powered off")
     if view.presence_detected is False and not view.link_active:
         return evaluate_empty_slot(removed, boot_id, "empty")
     # A card without a device is failed only if it was lost in this boot. The gauges apply that rule without registers.
     health = worst_health((evaluate_empty_slot(removed, boot_id, "")[0], Health.DEGRADED))
     if removed and view.presence_detected is None and not view.link_active:
         return health, f"{removed[0].function} was removed, although the port has no slot"
-    if removed and not view.powered and not port.is_owned:  # the registers do not show whether that was requested
-        return health, f"the kernel has removed {removed[0].function} and powered its card off"
     if removed:
         power = "on" if view.powered else "off"
         return health, f"{removed[0].function} was removed, but its card is still present, with its power {power}"

@@ -229,6 +229,12 @@ class DeviceRegistry:
             if not device.present and (device.outage_boot_id != boot_id or device.was_pulled):
                 await self._update(device, outage_boot_id=boot_id, was_pulled=msgspec.UNSET)
 
+    async def mark_pulled(self, function: Address, boot_id: str) -> None:
+        """Record that a removed function has left by surprise, unless an error in this boot explains that."""
+        device = self._devices[function]
+        if not device.present and device.outage_boot_id != boot_id:
+            await self._update(device, outage_boot_id=boot_id, was_pulled=True)
+
     def publish_device_kept(self, device: Device, *, lease: str | None, why: str) -> None:
         """Publish that the same device still responds."""
         event = DeviceKept(function=device.function, generation=device.generation, why=why)

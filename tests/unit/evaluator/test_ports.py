@@ -27,7 +27,7 @@ def assess(*, device=None, records=(), **port):
         ({"device": False, "up": True, "is_owned": False}, Health.DEGRADED),
         ({"device": False, "up": True, "device_responds": True}, Health.DEGRADED),
         ({"device": False, "powered": False}, Health.DEGRADED),
-        ({"device": False, "powered": False, "is_owned": False}, Health.DEGRADED),
+        ({"device": False, "powered": False, "is_owned": False}, Health.HEALTHY),
         ({"device": False, "slot": None}, Health.DEGRADED),
         ({"slot": None}, Health.HEALTHY),
         ({}, Health.DEGRADED),

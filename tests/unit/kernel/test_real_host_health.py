@@ -9,9 +9,11 @@ import pytest
 
 from holdfast.services.kernel.drivers import SysfsDriverBinder
 from holdfast.shared.client import _hosts, read_device_problems, read_host, summarize_host
+from holdfast.shared.evaluator.devices import evaluate_losses
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.fabric import LeaseList, Quarantine
+from holdfast.shared.protocol.requests import Inject, Injection
 from tests.simulated import simulated
 
 from .rig import CARD, CONTAINED, FAILED, OTHER_CARD, OTHER_PORT, PORT
@@ -143,3 +145,17 @@ async def test_summary_wakes_no_suspended_function(rig, monkeypatch):
     assert (await list_summary(rig, monkeypatch, reads_registers=False), accessed) == ([], set())
     assert await list_summary(rig, monkeypatch) == []
     assert accessed & {CARD, PORT, OTHER_CARD} == {PORT, OTHER_CARD}
+
+
+# --- A slot that pciehp drives ---
+
+
+@pytest.mark.parametrize(("steps", "is_reported"), [("log remove", True), ("remove log", True), ("remove", False)])
+async def test_only_a_surprise_removal_is_degraded(rig, steps, is_reported):
+    rig.host.inject(Inject(what=Injection.REMOVE, target=PORT))
+    for step in steps.split():
+        rig.log("pciehp: Slot(1): Card not present") if step == "log" else rig.remove()
+        await asyncio.sleep(1)
+    device = (await rig.session.devices())[CARD]
+    losses = evaluate_losses([device], (await rig.session.topology()).boot_id)
+    assert [finding.health for finding in losses] == ["degraded"] * is_reported

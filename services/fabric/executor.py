@@ -149,7 +149,7 @@ class EffectExecutor:
             case InjectAerError():
                 return self.kernel.inject_error(effect.error)
             case QueryKernelActivity():
-                ports = effect.ports if topology.kernel_recovers else ()
+                ports = effect.ports if topology.kernel_recovers or effect.in_any_mode else ()
                 return await self.kernel.get_recovery_activity(ports, topology)
         raise AssertionError(f"the fabric cannot execute {effect}")
 

@@ -22,8 +22,10 @@ from holdfast.services.fabric.rules.quarantine import find_quarantine_refusal
 from holdfast.services.fabric.rules.recovery_needed import find_needless_recovery_refusal
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Reason, Refused, make_refusal
-from holdfast.shared.protocol.fabric import Lease, Open, Priority, Role, Scope
+from holdfast.shared.protocol.fabric import Lease, Mode, Open, Priority, Role, Scope
 from holdfast.shared.protocol.requests import Cause
+
+from .kernel_recoveries import find_link_recovery_refusal
 
 
 @dataclass
@@ -134,7 +136,11 @@ async def check_kernel_idle(candidate: Candidate) -> Refused | None:
     """Refuse while the kernel is powering a slot on or off, or recovering the port."""
     state, request, port = candidate.state, candidate.request, candidate.port
     refusal = await find_power_transition_refusal(state, request, port)
-    return refusal or await find_kernel_busy_refusal(state, request, candidate.role, port)
+    refusal = refusal or await find_kernel_busy_refusal(state, request, candidate.role, port)
+    is_requested = candidate.existing is None and request.priority in {Priority.USER, Priority.HOLD}
+    if refusal is None and is_requested and state.mode is Mode.GUARD:
+        return await find_link_recovery_refusal(port, state.topology)
+    return refusal
 
 
 async def check_config_accessible(candidate: Candidate) -> Refused | None:

@@ -3,9 +3,10 @@
 from typing import Final
 
 from holdfast.services.fabric.ledger.effects import QueryKernelActivity
-from holdfast.shared.config_access import Pause, read_op, run_operations
+from holdfast.shared.config_access import Pause, read_op, read_port_view, run_operations
 from holdfast.shared.pcie import Address, Function, Owner, Topology, is_answered, timing
 from holdfast.shared.pcie.registers import DPC_STATUS, DpcStatus
+from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.fabric import KernelActivity, Lease
 
 _POLL_INTERVAL_S: Final = 0.25
@@ -35,6 +36,20 @@ async def wait_for_kernel_recoveries(lease: Lease, topology: Topology, timeout_s
         busy_at = now if is_busy else busy_at
         now = await Pause(_POLL_INTERVAL_S)
         contained = await _find_contained(ports)
+
+
+async def find_link_recovery_refusal(port: Address, topology: Topology) -> Refused | None:
+    """Refuse a new hold or reset while the kernel recovers a link that is down, below which nothing can be masked.
+
+    As a rule the kernel service has a lease by then, but it cannot open one while that of an earlier recovery closes.
+    """
+    for function in (item for item in topology.subtree(port) if item.is_port):
+        view = await read_port_view(function)
+        if view is not None and (view.contained or not view.link_up):
+            activity = await QueryKernelActivity((function.address,), in_any_mode=True)
+            if activity.get(function.address) is KernelActivity.RECOVERING:
+                return make_refusal(Reason.LEASE_CONFLICT, f"the kernel is recovering {function.address}")
+    return None
 
 
 async def _find_contained(ports: list[Function]) -> tuple[Address, ...]:

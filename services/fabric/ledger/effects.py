@@ -76,9 +76,10 @@ class QueryBlockedFunctions(msgspec.Struct, Effect[frozenset[Address]], frozen=T
 
 
 class QueryKernelActivity(msgspec.Struct, Effect[Mapping[Address, KernelActivity]], frozen=True):
-    """Query whether the host's kernel is recovering these ports. Outside mode protect the result is empty."""
+    """Query whether the host's kernel is recovering these ports. Outside mode protect the result is empty by default."""
 
     ports: tuple[Address, ...]
+    in_any_mode: bool = False  # the other modes have no probes, and inspect the threads
 
 
 class QueryVfioFunctions(msgspec.Struct, Effect[tuple[Address, ...]], frozen=True):

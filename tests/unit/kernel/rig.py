@@ -114,6 +114,20 @@ class KernelRig:
     def sysfs_dir(self, function):
         return self.root / f"sys/bus/pci/devices/{function}"
 
+    def add_drive(self):
+        """Give the card the files of a live NVMe drive, and return its directory."""
+        directory = self.sysfs_dir(CARD)
+        (directory / "nvme/nvme0").mkdir(parents=True)
+        for name, value in {
+            "vendor": "0x144d",
+            "device": "0xa80a",
+            "class": "0x010802",
+            "nvme/nvme0/state": "live",
+        }.items():
+            (directory / name).write_text(value)
+        (directory / "config").write_bytes(bytes(64))
+        return directory
+
     def bind(self, function=CARD, driver="nvme"):
         """Make a new `driver` link. As in sysfs, it never has the inode of an earlier one."""
         self.unbind(function)

@@ -17,13 +17,7 @@ pytestmark = simulated()
 
 @pytest.fixture
 def drive(rig):
-    directory = rig.sysfs_dir(CARD)
-    for name, value in {"vendor": "0x144d", "device": "0xa80a", "class": "0x010802"}.items():
-        (directory / name).write_text(value)
-    (directory / "config").write_bytes(bytes(64))
-    (directory / "nvme/nvme0").mkdir(parents=True)
-    (directory / "nvme/nvme0/state").write_text("live")
-    return directory
+    return rig.add_drive()
 
 
 async def list_problems(rig):

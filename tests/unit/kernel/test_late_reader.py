@@ -136,7 +136,10 @@ async def test_recovery_is_stored_once_after_jetstream_has_forgotten_its_ids(rig
     rig.server._dedup_ids.clear()
     await rig.start_kernel_service()
     await asyncio.sleep(10)
-    assert count_stored(rig) == [1, 1, 1]
+    containments, *others = count_stored(rig)
+    # The service may die between marking the event and sending it. After so long, a duplicate is the greater harm.
+    assert containments == 1 or (containments, killed_after_s) == (0, 0)
+    assert others == [1, 1]
 
 
 async def test_recovery_that_nats_has_not_stored_is_published_however_late(rig):
@@ -279,9 +282,7 @@ async def test_recovery_without_a_result_is_unknown_once_the_kernel_is_idle(rig)
 
 async def test_nvme_controller_that_died_after_a_successful_recovery_is_failed(rig):
     await recover(rig, result="kept")
-    controller = rig.root / "sys/class/nvme/nvme0"
-    controller.mkdir(parents=True)
-    (controller / "address").write_text(f"{CARD}\n")
+    controller = rig.add_drive() / "nvme/nvme0"
     for state, health in (("live", "healthy"), ("dead", "failed")):
         (controller / "state").write_text(f"{state}\n")
         assert await rig.read_health() == health

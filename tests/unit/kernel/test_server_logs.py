@@ -240,7 +240,10 @@ async def test_success_after_a_reset_behind_a_driver_is_a_failure(switch_rig, pl
         (record(BAY, "recoverable") + forwarded(BAY) + BAY_RECOVERS, r"\): fatal error .* succeeded"),
         (forwarded(BAY, 0) + BAY_RECOVERS, r"\): fatal error, AER recovery succeeded"),
         (record(BAY, "recoverable") + forwarded(BAY) + recovered(BAY), r"\): non-fatal error .* succeeded"),
-        (error(GPU_PORT) + no_callback() + reset(GPU_PORT) + recovered(GPU_PORT), "reported success; not working"),
+        (
+            error(GPU_PORT) + no_callback() + reset(GPU_PORT) + recovered(GPU_PORT),
+            "reported success; the kernel did not restart it",
+        ),
         (record(BAY, "fatal") + forwarded(BAY, 0, kind="uncor_"), "^(?!.*whether it works)"),
     ],
     ids=["a reset", "no record", "no reset", "reset behind the driver", "false alarm"],

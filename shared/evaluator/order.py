@@ -13,7 +13,7 @@ _CHECK_GROUPS: Final = (
     ("ledger", "abandoned_lease"),  # they leave a slot masked
     ("quarantine",),  # it explains the state of the devices below it
     ("lost", "unanswered", "no_device", "card_missing"),
-    ("driver_failed", "driver_stopped", "not_started", "no_link", "not_enumerated"),
+    ("driver_failed", "driver_stopped", "not_started", "bar_unassigned", "no_link", "not_enumerated"),
 )
 _GROUP_BY_CHECK: Final = {
     **{check: index for index, checks in enumerate(_CHECK_GROUPS) for check in checks},

@@ -59,7 +59,7 @@ class AssessedHost(msgspec.Struct, frozen=True):
 def assess_host(observation: HostObservation, evaluation: Evaluation) -> AssessedHost:
     """Return the health of each port."""
     problems: dict[Address | str, tuple[AuditFinding, ...]] = {}
-    for finding in sorted((*evaluation.findings, *evaluation.recoveries), key=lambda item: -health_rank(item.health)):
+    for finding in sorted((*evaluation.findings, *evaluation.recoveries), key=rank_finding):
         if finding.health is not Health.HEALTHY:
             # The address of a missing card may now lead to another one.
             is_unplaced = finding.check in {CARD_MISSING_CHECK, INVENTORY_CHECK}

@@ -89,7 +89,12 @@ def _format_service_state(state: ServiceState) -> Text:
 def _format_port_rows(row: PortRow, names: Mapping[Address, Sequence[str]]) -> Iterator[tuple[object, ...]]:
     """Yield one line for each device of the port. Only the first line has the port's own columns."""
     link = Text(row.link or "no response", style="" if row.link_could is None else "yellow")
-    has_failed_card = row.state is SlotState.OFF and row.powered and row.health is Health.FAILED and not row.quarantine
+    has_failed_card = (
+        row.state is SlotState.OFF
+        and row.powered
+        and row.health in {Health.FAILED, Health.DEGRADED}
+        and not row.quarantine
+    )
     port_cells: tuple[object, ...] = (row.port, row.slot, "on, no device" if has_failed_card else row.state, link)
     if not row.devices:
         yield (*port_cells, None, None, None)

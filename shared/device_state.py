@@ -31,7 +31,7 @@ class ExportedState(NamedTuple):
     value: str
 
 
-# Each kind has the values that its source in Linux can return.
+# Each kind has the values that its source in Linux can return. `registered`: the object exists, and was not queried.
 EXPORTED_STATES: Final[Mapping[str, Mapping[str, Condition]]] = {
     # drivers/nvme/host/sysfs.c, nvme_sysfs_show_state
     "nvme": {
@@ -54,11 +54,11 @@ EXPORTED_STATES: Final[Mapping[str, Mapping[str, Condition]]] = {
         "deleted/recovery": Condition.GAVE_UP,
     },
     # net/core/dev.c, netif_device_detach, for an interface that is up. Its carrier depends on the cable.
-    "net": {"attached": Condition.WORKING, "detached": Condition.GAVE_UP},
+    "net": {"registered": Condition.WORKING, "attached": Condition.WORKING, "detached": Condition.GAVE_UP},
     # drivers/infiniband/core/sysfs.c, state_show. A port's state depends on the cable and the subnet manager, but the
     # read fails if the adapter does not execute the query.
     "infiniband": {
-        **dict.fromkeys(("NOP", "DOWN", "INIT", "ARMED", "ACTIVE", "ACTIVE_DEFER"), Condition.WORKING),
+        **dict.fromkeys(("registered", "NOP", "DOWN", "INIT", "ARMED", "ACTIVE", "ACTIVE_DEFER"), Condition.WORKING),
         "not responding": Condition.GAVE_UP,
     },
     # drivers/gpu/drm/drm_drv.c, drm_dev_register, and drivers/gpu/drm/xe/xe_survivability_mode.c. DRM exports no other

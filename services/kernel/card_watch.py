@@ -9,13 +9,15 @@ import contextlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
+from holdfast.shared.config_access import read_op
 from holdfast.shared.evaluator.device_states import FunctionReading, evaluate_device_states
 from holdfast.shared.evaluator.devices import evaluate_losses
 from holdfast.shared.evaluator.findings import AuditFinding
-from holdfast.shared.evaluator.inventory import Evidence, make_unread_states
+from holdfast.shared.evaluator.inventory import INVENTORY_CHECK, Evidence, make_unread_states
 from holdfast.shared.health import Health
 from holdfast.shared.linux import CallTimeoutError, HostUnreadableError
-from holdfast.shared.pcie import Address
+from holdfast.shared.pcie import Address, is_answered
+from holdfast.shared.pcie.registers import SLOT_CONTROL, SlotControl
 from holdfast.shared.protocol.fabric import LeaseList
 from holdfast.shared.protocol.requests import DriverStates
 from holdfast.shared.runtime import BusError
@@ -39,7 +41,8 @@ class CardWatch:
         self._fabric = FabricReader(context.bus, context.host)
         self._probes = ProbeLog(context, kernel)
         self._of_states: tuple[AuditFinding, ...] = ()
-        self._seen: set[Address] = set()
+        self._seen: set[tuple[Address, ...]] = set()  # the paths of the functions
+        self._notes: set[str] = set()  # already logged
         self._wanted = asyncio.Event()
         self._next_reading = asyncio.Event()  # set when a reading that has not started yet has ended
 
@@ -78,17 +81,23 @@ class CardWatch:
             leases, functions, of_states = await self._read_states()
             of_states = tuple(fault for fault in of_states if fault.function in troubled)
         self._of_states = of_states
+        lost, powered_off = await self._classify_vacant_ports(functions)
+        quarantined = (quarantine.port for quarantine in leases.quarantines)
         evidence = Evidence(
             witness=_WITNESS,
-            failed={
-                *_select_failed(of_states),
-                *self._read_drivers().failed,
-                *await self._list_lost(functions, leases),
-            },
+            failed={*_select_failed(of_states), *self._read_drivers().failed, *quarantined, *lost},
             failed_probes=await self._probes.list_failed(functions),
             switched_off=leases.switched_off,
+            powered_off=powered_off,
+            is_booting=self._kernel.is_booting(),
         )
         of_inventory = await self._kernel.update_inventory(functions, evidence)
+        notes = {
+            item.description for item in of_inventory if item.check == INVENTORY_CHECK and item.health is Health.HEALTHY
+        }
+        for note in notes - self._notes:
+            self._context.log.warning("list of cards", why=note)
+        self._notes = notes
         return *of_states, *(finding for finding in of_inventory if finding.health is not Health.HEALTHY)
 
     async def _read_states(self) -> tuple[LeaseList, Sequence[FunctionReading], tuple[AuditFinding, ...]]:
@@ -102,16 +111,28 @@ class CardWatch:
         kept = (fault for fault in self._of_states if fault.function in unread and fault.health is Health.FAILED)
         return leases, functions, (*evaluate_device_states(functions, is_booting=self._kernel.is_booting()), *kept)
 
-    async def _list_lost(self, functions: Sequence[FunctionReading], leases: LeaseList) -> Iterable[Address]:
-        """Return the ports that have lost a card. Raises BusError, RefusedError."""
-        present = {function.address for function in functions}
+    async def _classify_vacant_ports(self, functions: Sequence[FunctionReading]) -> tuple[set[Address], set[Address]]:
+        """Return the ports that have lost their card, and those that are off without a loss. Raises BusError, RefusedError."""
+        present = {function.path for function in functions}
         self._seen |= present
-        quarantined = [quarantine.port for quarantine in leases.quarantines]
-        if self._seen == present:
-            return quarantined
+        if not (vacant := {path[-2] for path in self._seen - present if len(path) > 1}):
+            return set(), set()
         registry = DeviceRegistry(self._context)  # the hotplug service maintains some of the records
         await registry.load()
-        return *quarantined, *_select_failed(evaluate_losses(registry.records.values(), self._kernel.boot_id))
+        topology = await self._fabric.read_topology()
+        losses = tuple(evaluate_losses(registry.records.values(), topology.boot_id))
+        # A record that is still present may be about to become a loss.
+        unsettled = {device.port for device in registry.present_devices()} | {
+            Address.parse(item.function) for item in losses
+        }
+        slots = [port for port in map(topology.find, sorted(vacant - unsettled)) if port and port.hotplug_capable]
+        controls = await self._fabric.read([read_op(slot, SLOT_CONTROL) for slot in slots]) if slots else ()
+        off = (
+            slot
+            for slot, value in zip(slots, controls, strict=True)
+            if is_answered(value) and value & SlotControl.POWER_OFF
+        )
+        return set(_select_failed(losses)), {slot.address for slot in off}
 
 
 def _select_failed(findings: Iterable[AuditFinding]) -> Iterator[Address]:

@@ -132,7 +132,7 @@ class LinuxHost:
     async def update_inventory(
         self, functions: Sequence[FunctionReading], evidence: Evidence
     ) -> tuple[AuditFinding, ...]:
-        update = partial(self._inventory.update, functions, evidence, is_booting=self.is_booting())
+        update = partial(self._inventory.update, functions, evidence)
         return await self._calls.run("inventory", update, timeout_s=_CARDS_TIMEOUT_S)
 
     def read_device(self, function: Address) -> DeviceFacts:

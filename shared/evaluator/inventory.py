@@ -9,7 +9,7 @@ A card that leaves during a boot is reported by the rules that saw it leave. The
 it failed, and reports the card from the next boot on.
 
 Bus numbers move when a card is added or removed. A card is therefore recognised by its place, which is the device and
-function numbers on the way from the root, and by its model. Any new card of the same kind replaces a missing one.
+function numbers on the way from the root, and by its model. A new card of the same kind replaces a missing one.
 """
 
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
@@ -18,7 +18,7 @@ from typing import Final
 import msgspec
 
 from holdfast.shared.health import Health
-from holdfast.shared.pcie import Address, class_name
+from holdfast.shared.pcie import Address, Identity, class_name
 
 from .device_states import FunctionReading
 from .findings import AuditFinding, make_finding, make_unknown
@@ -41,7 +41,8 @@ class Card(msgspec.Struct, frozen=True, omit_defaults=True):
     class_code: int = 0
     failed_by: str = ""  # the witness that has called it failed in that boot
     unstarted: tuple[int, ...] = ()  # the functions that a driver has failed to start, and none has started since
-    accepted_in: str = ""  # the boot in which an operator has accepted those
+    accepted: tuple[int, ...] = ()  # such functions that an operator does not need
+    is_excused: bool = False  # it is absent on purpose, and is listed only so that its return replaces no other card
 
     @property
     def address(self) -> Address:
@@ -52,6 +53,11 @@ class Card(msgspec.Struct, frozen=True, omit_defaults=True):
     def place(self) -> Hashable:
         """Its position in the tree, without the bus numbers that the firmware or the kernel assigns to bridges."""
         return self.path[0], *((hop.device, hop.function) for hop in self.path[1:])
+
+    @property
+    def is_essential(self) -> bool:
+        """Whether jobs are likely to need it."""
+        return Identity(self.vendor, self.device, self.class_code, revision=0, subsystem=0).is_essential
 
     @property
     def description(self) -> str:
@@ -69,7 +75,11 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
     failed_probes: Collection[Address] = ()
     switched_off: Collection[Address] = ()  # ports that Holdfast keeps off on request, also after a reboot
     powered_off: Collection[Address] = ()  # ports whose slot is off, and about which nothing is reported
-    accepted: Collection[Address] = ()  # by an operator
+    acknowledged: Collection[
+        Address
+    ] = ()  # functions and ports whose failure in this boot an operator has acknowledged
+    accepted: Collection[Address] = ()  # cards whose absence an operator is accepting, by their last address
+    is_booting: bool = False
 
 
 # From the most to the least exact. Two cards are the same, or one replaces the other, if a key is equal.
@@ -123,12 +133,17 @@ def _match(remembered: Iterable[Card], found: Iterable[Card]) -> tuple[dict[Card
             candidates.setdefault(key(card), []).append(card)
         left = []
         for card in missing:
-            if same := candidates.get(key(card)):
-                pairs[same.pop(0)] = card
+            same = candidates.get(key(card), []) if key is _MATCH_KEYS[0] or not card.is_excused else []
+            # A card that has failed may appear with another class, as one does that waits for its firmware.
+            if match := next((other for other in same if other.is_essential or not card.is_essential), None):
+                same.remove(match)
+                pairs[match] = card
             else:
                 left.append(card)
         missing, new = left, [card for card in new if card not in pairs]
-    for card, unidentified in zip(new, [card for card in missing if not card.vendor], strict=False):
+    for card, unidentified in zip(
+        new, [card for card in missing if not (card.vendor or card.is_excused)], strict=False
+    ):
         pairs[card] = unidentified
         missing.remove(unidentified)
     return pairs, missing
@@ -145,35 +160,45 @@ def _update_present(
         failed_by = failed_by or evidence.witness
     elif evidence.overrules or failed_by == evidence.witness:
         failed_by = ""
-    idle = [function for function in functions if function.identity.is_essential and not function.has_driver]
-    is_accepted = previous.accepted_in == card.boot_id or not addresses.isdisjoint(evidence.accepted)
-    unstarted = (
-        function.address.function
-        for function in idle
-        if function.address in evidence.failed_probes or function.address.function in previous.unstarted
+    return _update_starts(msgspec.structs.replace(card, failed_by=failed_by), previous, functions, evidence)
+
+
+def _update_starts(card: Card, previous: Card, functions: Sequence[FunctionReading], evidence: Evidence) -> Card:
+    """Return a card with those of its functions that a driver has failed to start."""
+    essential = [function for function in functions if function.identity.is_essential]
+    idle = {function.address.function for function in essential if not _has_started(function, evidence)}
+    failed = (
+        item.address.function for item in essential if not item.has_driver and item.address in evidence.failed_probes
     )
+    unstarted, accepted = idle & {*previous.unstarted, *failed}, idle & {*previous.accepted}
+    if any(item.address in evidence.accepted or item.address in evidence.acknowledged for item in functions):
+        accepted |= unstarted
     return msgspec.structs.replace(
-        card,
-        failed_by=failed_by,
-        unstarted=() if is_accepted else tuple(unstarted),
-        accepted_in=card.boot_id if is_accepted and idle else "",
+        card, unstarted=tuple(sorted(unstarted - accepted)), accepted=tuple(sorted(accepted))
     )
+
+
+def _has_started(function: FunctionReading, evidence: Evidence) -> bool:
+    """Return whether a driver has started a function. Sysfs shows a driver from the start of its probe."""
+    works = function.state is not None and function.state.works
+    return works and (function.is_registered or not evidence.is_booting)
 
 
 def _update_missing(card: Card, evidence: Evidence, boot_id: str) -> Card | None:
-    """Return the record of a card that is absent; None if its absence is intended."""
+    """Return the record of a card that is absent; None once an intended absence has outlasted a boot."""
     path = set(card.path)
+    excused = msgspec.structs.replace(card, boot_id=boot_id, failed_by="", unstarted=(), is_excused=True)
     if card.address in evidence.accepted or not path.isdisjoint(evidence.switched_off):
-        return None
+        return excused
     if card.boot_id != boot_id:  # its addresses may now be those of other cards
-        return card
-    if not path.isdisjoint(evidence.accepted):
-        return None
+        return None if card.is_excused else card
+    if card.is_excused or not path.isdisjoint(evidence.acknowledged):
+        return excused
     if not path.isdisjoint(evidence.failed):
         return msgspec.structs.replace(card, failed_by=card.failed_by or evidence.witness)
     # Only software removes a function from a root bus, as a hypervisor does with a volume that is detached.
     is_orderly = len(card.path) == 1 or not path.isdisjoint(evidence.powered_off)
-    return None if is_orderly and not (card.failed_by or card.unstarted) else card
+    return excused if is_orderly and not (card.failed_by or card.unstarted) else card
 
 
 def evaluate_cards(
@@ -185,11 +210,12 @@ def evaluate_cards(
     for card in cards:
         accept = f"if it is not needed: {ACCEPT_COMMAND.format(card.address)}"
         if card.boot_id == boot_id:
-            for number in card.unstarted if card.address in present else ():
+            for number in (*card.unstarted, *card.accepted) if card.address in present else ():
                 why = f"the driver of this {card.description} has failed, and none has started it since"
                 function = Address(card.address.domain, card.address.bus, card.address.device, number)
+                health = Health.FAILED if number in card.unstarted else Health.HEALTHY
                 advice = f"run `holdfast explain`; to try again: echo {function} > /sys/bus/pci/drivers_probe; {accept}"
-                yield make_finding(function, NOT_STARTED_CHECK, Health.FAILED, why, advice)
+                yield make_finding(function, NOT_STARTED_CHECK, health, why, advice)
         elif card.failed_by or card.unstarted:
             why = f"missing: this {card.description} had failed before a reboot, and is not back"
             advice = f"switch the host off and on, or check the card; {accept}"

@@ -12,6 +12,8 @@ from holdfast.shared.pcie import Address, Identity
 from ._device_facts import read_device_facts
 from ._sysfs import link_target_name, list_directory, parse_address_or_none, read_text, resolve_links
 
+_PLACEHOLDER_IDS: Final = (0x1000, 0x02B2)  # a Broadcom switch shows this endpoint at a port without a link
+_VF_DEVICE_FILE: Final = "sriov_vf_device"
 _IDENTITY_FILES: Final = ("vendor", "device", "class")  # the kernel's copies, which are valid for a dead card too
 
 
@@ -28,11 +30,22 @@ def read_card_functions(tree: Path, busy: AbstractSet[Address] = frozenset()) ->
             continue
         above = map(parse_address_or_none, reversed(resolve_links(directory).parent.parts))
         path = (*reversed([bridge for bridge in itertools.takewhile(bool, above) if bridge]), address)
-        is_card = identity.is_essential or (len(path) > 1 and not identity.is_bridge)
-        if is_card and read_text(directory / "removable") != "removable":
-            state = judge_device(read_device_facts(directory)) if busy.isdisjoint(path) else None
-            functions.append(FunctionReading(path, identity, link_target_name(directory / "driver") is not None, state))
+        if _is_card(directory, identity, path):
+            facts = read_device_facts(directory) if busy.isdisjoint(path) else None
+            state, has_driver = facts and judge_device(facts), link_target_name(directory / "driver") is not None
+            functions.append(FunctionReading(path, identity, has_driver, state, bool(facts and facts.exported)))
     return tuple(functions)
+
+
+def _is_card(directory: Path, identity: Identity, path: tuple[Address, ...]) -> bool:
+    if not (identity.is_essential or (len(path) > 1 and not identity.is_bridge)):
+        return False
+    if (identity.vendor, identity.device) == _PLACEHOLDER_IDS or read_text(directory / "removable") == "removable":
+        return False
+    # The kernel deletes the link `physfn` before it removes a virtual function.
+    parent, is_first = resolve_links(directory).parent, (path[-1].device, path[-1].function) == (0, 0)
+    siblings = () if is_first or len(path) == 1 or read_text(directory / _VF_DEVICE_FILE) else list_directory(parent)
+    return all(read_text(parent / name / _VF_DEVICE_FILE) != f"{identity.device:x}" for name in siblings if ":" in name)
 
 
 def is_booting(uptime_file: Path) -> bool:

@@ -1,6 +1,5 @@
 """Read the kernel's state of a function for `device_state.judge_device`. Nothing here wakes a suspended device."""
 
-import errno
 import os
 import re
 from collections.abc import Iterator
@@ -9,8 +8,15 @@ from typing import Final
 
 from holdfast.shared.device_state import DeviceFacts, ExportedState
 
-from ._driver_queries import is_interface_attached, query_with_timeout
-from ._sysfs import is_runtime_suspended, link_target_name, list_directory, raise_if_local_error, read_text
+from ._driver_queries import query_driver
+from ._sysfs import (
+    is_runtime_suspended,
+    link_target_name,
+    list_directory,
+    raise_if_local_error,
+    read_text,
+    resolve_links,
+)
 
 _COMMAND_OFFSET: Final = 0x04  # the Vendor ID of a virtual function always reads all ones
 _BAR_COUNT: Final = 6
@@ -20,7 +26,6 @@ _RESOURCE_MEMORY, _RESOURCE_UNSET = 0x200, 0x20000000  # linux include/linux/iop
 _INTERFACE_IS_UP: Final = 0x1  # IFF_UP
 # The devices that libata and virtio put between a function and its objects.
 _INTERMEDIATE_DEVICE: Final = re.compile(r"(ata|virtio|host)\d+")
-_ADAPTER_ERRNOS: Final = frozenset({errno.EIO, errno.ENOLINK, errno.ETIMEDOUT})
 
 
 def read_device_facts(directory: Path) -> DeviceFacts:
@@ -81,10 +86,11 @@ def _read_exported_states(directory: Path, entries: tuple[str, ...], *, is_awake
                 (name, read_text(directory / entry / name / "state")) for name in list_directory(directory / entry)
             )
             yield from (ExportedState(entry, name, value) for name, value in states if value)
-        elif entry == "net" and is_awake:  # many drivers detach an interface while they suspend it
-            yield from query_with_timeout(entry, _read_interfaces, directory / entry)
-        elif entry == "infiniband" and is_awake:
-            yield from query_with_timeout(entry, _read_infiniband_ports, directory / entry)
+        elif entry in _QUERIES:
+            for name in list_directory(directory / entry):
+                # Many drivers detach an interface while they suspend it.
+                state = _QUERIES[entry](directory / entry / name) if is_awake else ""
+                yield ExportedState(entry, name, state or "registered")
         elif entry == "drm":
             yield from (ExportedState(entry, name, "registered") for name in list_directory(directory / entry)[:1])
         elif entry == "survivability_mode":
@@ -93,23 +99,17 @@ def _read_exported_states(directory: Path, entries: tuple[str, ...], *, is_awake
             yield from _read_exported_states(directory / entry, list_directory(directory / entry), is_awake=is_awake)
 
 
-def _read_interfaces(directory: Path) -> Iterator[ExportedState]:
-    if not directory.resolve().is_relative_to("/sys"):  # a copy, perhaps of another host
-        return
-    for name in list_directory(directory):
-        flags, index = read_text(directory / name / "flags"), read_text(directory / name / "ifindex")
-        is_up = flags and int(flags, 16) & _INTERFACE_IS_UP
-        if is_up and index and (is_attached := is_interface_attached(name, int(index))) is not None:
-            yield ExportedState("net", name, "attached" if is_attached else "detached")
+def _query_interface(directory: Path) -> str:
+    if not resolve_links(directory).is_relative_to("/sys"):  # a copy, perhaps of another host
+        return ""
+    flags, index = read_text(directory / "flags"), read_text(directory / "ifindex")
+    return query_driver("net", directory.name, index) if flags and int(flags, 16) & _INTERFACE_IS_UP and index else ""
 
 
-def _read_infiniband_ports(directory: Path) -> Iterator[ExportedState]:
-    for name in list_directory(directory):
-        for port in list_directory(directory / name / "ports")[:1]:  # each query is a command to the same firmware
-            try:
-                state = (directory / name / "ports" / port / "state").read_text(errors="replace")
-            except OSError as error:
-                if error.errno in _ADAPTER_ERRNOS:
-                    yield ExportedState("infiniband", name, "not responding")
-            else:
-                yield ExportedState("infiniband", name, state.partition(": ")[2].strip())
+def _query_adapter(directory: Path) -> str:
+    """Query the first port of an InfiniBand adapter. Each query is a command to the same firmware."""
+    ports = list_directory(directory / "ports")
+    return query_driver("infiniband", str(directory.absolute() / "ports" / ports[0] / "state")) if ports else ""
+
+
+_QUERIES: Final = {"net": _query_interface, "infiniband": _query_adapter}

@@ -1,63 +1,90 @@
-"""Queries that take a lock of the kernel or call into a driver, and so can block for as long as a driver hangs."""
+"""Queries that take a lock of the kernel or call into a driver, and so can block for as long as a driver hangs.
 
-import array
+A process with a blocked thread can neither exit nor close its output, so a health check would never deliver its result.
+The queries therefore run in a child process, one for each kind, which exits at the end of its input.
+"""
+
 import contextlib
-import errno
-import fcntl
-import struct
+import os
+import select
+import sys
 import threading
-from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
-from ._sysfs import HostUnreadableError
+import msgspec
 
+_WORKER: Final = Path(__file__).with_name("_query_worker.py")
+_START_TIMEOUT_S: Final = 3.0
 _TIMEOUT_S: Final = 1.0
-_SIOCETHTOOL: Final = 0x8946  # linux include/uapi/linux/sockios.h
-_ETHTOOL_GMSGLVL: Final = 0x7  # needs no privilege, and no driver accesses its hardware for it
-_IFREQ_BYTES: Final = 40
-
-T = TypeVar("T")
-_blocked_by_kind: dict[str, threading.Thread] = {}
+_MAX_REPLY_BYTES: Final = 4096
 
 
-def query_with_timeout(kind: str, query: Callable[[Path], Iterable[T]], directory: Path) -> tuple[T, ...]:
-    """Return the results that a query has produced in time; none while an earlier one of its kind is blocked.
+class _Worker:
+    """One child process, with at most one query outstanding."""
+
+    def __init__(self) -> None:
+        requests, self._requests = os.pipe()
+        self._replies, replies = os.pipe()
+        self._timeout_s, self._is_blocked = _START_TIMEOUT_S, False
+        discard = (os.POSIX_SPAWN_OPEN, 2, os.devnull, os.O_WRONLY, 0)
+        streams = [(os.POSIX_SPAWN_DUP2, requests, 0), (os.POSIX_SPAWN_DUP2, replies, 1), discard]
+        try:
+            self._pid = os.posix_spawn(sys.executable, (sys.executable, "-I", "-S", _WORKER), {}, file_actions=streams)
+        except OSError:
+            self._close_pipes()
+            raise
+        finally:
+            os.close(requests)
+            os.close(replies)
+
+    def query(self, request: bytes) -> str:
+        """Return the reply; an empty string if it is late, or if an earlier one still is. Raises OSError."""
+        if self._is_blocked:
+            self._receive(0.0)
+        if self._is_blocked:
+            return ""
+        os.write(self._requests, request + b"\n")
+        timeout_s, self._timeout_s = self._timeout_s, _TIMEOUT_S
+        return self._receive(timeout_s)
+
+    def _receive(self, timeout_s: float) -> str:
+        poll = select.poll()
+        poll.register(self._replies, select.POLLIN)
+        self._is_blocked = not poll.poll(timeout_s * 1000)
+        if self._is_blocked:
+            return ""
+        reply = os.read(self._replies, _MAX_REPLY_BYTES)
+        if not reply:
+            raise BrokenPipeError
+        return reply.decode(errors="replace").strip()
+
+    def close(self) -> None:
+        """Release a process that has failed."""
+        self._close_pipes()
+        with contextlib.suppress(ChildProcessError):
+            os.waitpid(self._pid, 0)
+
+    def _close_pipes(self) -> None:
+        os.close(self._requests)
+        os.close(self._replies)
+
+
+_workers: dict[str, _Worker] = {}
+_lock: Final = threading.Lock()
+
+
+def query_driver(kind: str, *arguments: str) -> str:
+    """Return the state of an interface or an InfiniBand port; an empty string if it could not be read in time.
 
     A delay is no evidence: the lock is shared by all devices of the kind, and is often held on a busy host.
     """
-    if (blocked := _blocked_by_kind.get(kind)) is not None and blocked.is_alive():
-        return ()
-    results: list[T] = []
-
-    def run() -> None:
-        with contextlib.suppress(OSError, HostUnreadableError):
-            results.extend(query(directory))
-
-    thread = threading.Thread(target=run, name=f"query {kind}", daemon=True)
-    thread.start()
-    thread.join(_TIMEOUT_S)
-    if thread.is_alive():
-        _blocked_by_kind[kind] = thread
-    return tuple(results)
-
-
-def is_interface_attached(name: str, index: int) -> bool | None:
-    """Return whether a driver has not detached its interface; None if this network namespace lacks it. Raises OSError.
-
-    Sysfs does not show that state, but the kernel refuses every ethtool command for a detached interface.
-    """
-    import socket  # noqa: PLC0415 - slow to load, and not needed for a dump
-
-    command = array.array("I", (_ETHTOOL_GMSGLVL, 0))
-    request = struct.pack("16sP", name.encode(errors="surrogateescape"), command.buffer_info()[0])
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as any_socket:
+    with _lock:
         try:
-            fcntl.ioctl(any_socket, _SIOCETHTOOL, request.ljust(_IFREQ_BYTES, b"\0"))
-            is_attached = True
-        except OSError as error:
-            is_attached = error.errno != errno.ENODEV
-    try:
-        return is_attached if socket.if_nametoindex(name) == index else None
-    except OSError:  # it was renamed, moved or removed meanwhile, which has the same error code
-        return None
+            if kind not in _workers:
+                _workers[kind] = _Worker()
+            return _workers[kind].query(msgspec.json.encode((kind, *arguments)))
+        except (OSError, UnicodeError):
+            if (failed := _workers.pop(kind, None)) is not None:
+                failed.close()
+            return ""

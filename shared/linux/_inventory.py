@@ -55,9 +55,7 @@ class InventoryFile:
         self._sys_directory = sys_directory
         self._boot_id = boot_id.strip()
 
-    def update(
-        self, functions: Sequence[FunctionReading], evidence: Evidence, *, is_booting: bool
-    ) -> tuple[AuditFinding, ...]:
+    def update(self, functions: Sequence[FunctionReading], evidence: Evidence) -> tuple[AuditFinding, ...]:
         """Bring the list up to date, and return its findings. A list that cannot be stored is still compared."""
         with contextlib.ExitStack() as stack:
             obstacle: OSError | None = None
@@ -83,7 +81,7 @@ class InventoryFile:
                 f"changes of the cards are not remembered, because {self.path} cannot be written: {obstacle.strerror}"
             )
         return (
-            *evaluate_cards(inventory.cards, functions, self._boot_id, is_booting=is_booting),
+            *evaluate_cards(inventory.cards, functions, self._boot_id, is_booting=evidence.is_booting),
             *(make_note(WHOLE_INVENTORY, INVENTORY_CHECK, note) for note in notes),
         )
 
@@ -106,6 +104,7 @@ class InventoryFile:
                 card
                 for card in before.cards
                 if (card.boot_id != self._boot_id or card.address not in present or card.unstarted)
+                and not card.is_excused
                 and (address is None or address.shares_device(card.address))
             )
             self._store(

@@ -18,7 +18,7 @@ DRIVE_PORT, NIC_PORT, SPARE_PORT = "0000:00:08.0", "0000:00:09.0", "0000:00:0a.0
 DRIVE, NIC, SPARE = "0000:01:00.0", "0000:02:00.0", "0000:03:00.0"
 DEVICES = (
     "pcie-root-port,id=slot1,addr=0x8,chassis=1,slot=1",
-    "nvme,bus=slot1,id=drive,serial=drive",
+    "nvme,bus=slot1,id=ssd,serial=ssd",
     "pcie-root-port,id=slot2,addr=0x9,chassis=2,slot=2",
     "e1000e,bus=slot2,id=nic,romfile=,addr=0.0,multifunction=on",
     "pci-testdev,bus=slot2,id=driverless,addr=0.1",

@@ -1,13 +1,15 @@
 """Whether a device works, from directories shaped like the kernel's."""
 
+import os
 import socket
-import threading
-from pathlib import Path
+import subprocess
+import sys
 
 import pytest
 
 from holdfast.shared.device_state import Condition, judge_device
 from holdfast.shared.linux import _driver_queries, read_device_facts
+from holdfast.shared.linux._driver_queries import query_driver
 
 NO_RESOURCE = "0x0000000000000000 0x0000000000000000 0x0000000000000000\n"
 ASSIGNED = "0x00000038fe000000 0x00000038fe003fff 0x0000000000140204\n"
@@ -15,7 +17,10 @@ HIGH_BAR = (0x38_FE00_0004).to_bytes(8, "little")
 
 
 @pytest.fixture
-def judge(tmp_path):
+def judge(tmp_path, monkeypatch):
+    monkeypatch.setattr(_driver_queries, "_START_TIMEOUT_S", 100)
+    monkeypatch.setattr(_driver_queries, "_TIMEOUT_S", 100)
+
     def write_and_judge(files=(), *, driver="some", bars=HIGH_BAR, resource=ASSIGNED, config=None):
         (tmp_path / "config").write_bytes(config or (b"\x86\x80\x53\x09\x06".ljust(16, b"\0") + bars).ljust(64, b"\0"))
         (tmp_path / "resource").write_text(resource + NO_RESOURCE * 12)
@@ -84,6 +89,7 @@ def test_suspended_function_is_not_read(judge):
         (b"\x0c", NO_RESOURCE, {}, Condition.UNASSIGNED),
         (b"", "0x0000000000000000 0x0000000000003fff 0x0000000020040200\n", {}, Condition.UNASSIGNED),
         (b"\x01", NO_RESOURCE, {}, Condition.WORKING),  # an I/O BAR
+        (b"\x0c", NO_RESOURCE, {"net/eth0/flags": "0x1002"}, Condition.WORKING),
         (b"\x0c", NO_RESOURCE, {"nvme/nvme0/state": "live"}, Condition.WORKING),
     ],
 )
@@ -91,23 +97,20 @@ def test_memory_bar_needs_an_address(judge, bars, resource, files, condition):
     assert judge(files, bars=bars, resource=resource).condition is condition
 
 
-def test_interface_is_identified_by_name_and_index():
+def test_interface_is_identified_by_name_and_index(monkeypatch):
+    monkeypatch.setattr(_driver_queries, "_START_TIMEOUT_S", 100)
+    monkeypatch.setattr(_driver_queries, "_TIMEOUT_S", 100)
     index = socket.if_nametoindex("lo")
-    assert _driver_queries.is_interface_attached("lo", index) is True
-    assert _driver_queries.is_interface_attached("lo", index + 1) is None
-    assert _driver_queries.is_interface_attached("no-such-if", index) is None
+    queries = (("lo", index), ("lo", index + 1), ("no-such-if", index))
+    assert [query_driver("net", name, str(number)) for name, number in queries] == ["attached", "", ""]
 
 
-def test_blocked_query_is_no_evidence_and_is_not_repeated(monkeypatch):
-    monkeypatch.setattr(_driver_queries, "_TIMEOUT_S", 0.01)
-    release, calls = threading.Event(), []
-
-    def query(_directory):
-        release.wait()
-        calls.append(1)
-        yield "late"
-
-    assert [_driver_queries.query_with_timeout("blocked", query, Path()) for _ in range(3)] == [()] * 3
-    release.set()
-    _driver_queries._blocked_by_kind.pop("blocked").join()
-    assert calls == [1]
+def test_blocked_query_is_no_evidence_and_does_not_keep_the_process(tmp_path):
+    os.mkfifo(tmp_path / "state")
+    program = f"""
+from holdfast.shared.linux import _driver_queries
+_driver_queries._START_TIMEOUT_S = 0.01
+print([_driver_queries.query_driver("infiniband", "{tmp_path}/state") for _ in range(3)])
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "['', '', '']\n"
+    (tmp_path / "state").write_text("4: ACTIVE\n")  # returns only if the child is still waiting, and lets it exit

@@ -29,6 +29,7 @@ from holdfast.shared.linux import (
 from holdfast.shared.pcie import Address
 
 from . import lost_devices, state_files
+from .acknowledgements import demote
 
 SYS_DIRECTORY: Final = Path("/sys")
 _WITNESS: Final = "check"
@@ -61,7 +62,10 @@ def remember_cards(
     """Record this scan's findings in the list of cards. Return them with those of the list."""
     others = [finding for finding in findings if finding.check not in INVENTORY_CHECKS]
     evidence = msgspec.structs.replace(_collect_evidence(others, observation, functions), switched_off={*switched_off})
-    of_list = _open_inventory(ledger).update(functions, evidence, is_booting=is_booting(lost_devices.UPTIME_FILE))
+    of_list = _open_inventory(ledger).update(functions, evidence)
+    accepted = {item.function for item in of_list if item.check == NOT_STARTED_CHECK and item.health is Health.HEALTHY}
+    is_accepted = {item: item.check == lost_devices.LOST_CHECK and item.function in accepted for item in others}
+    others = [demote(item) if is_accepted[item] and item.health is not Health.HEALTHY else item for item in others]
     failed = {finding.function for finding in others if finding.health is Health.FAILED}
     own = (item for item in of_list if item.check != NOT_STARTED_CHECK or item.function not in failed)
     # The services may keep a list elsewhere, as they do in a container.
@@ -86,7 +90,8 @@ def _collect_evidence(
         lost=[path for address in failed_in_log - listed if len(path := _find_path(address, observation)) > 1],
         failed_probes=failed_in_log,  # it counts only for a function without a driver
         powered_off=_list_unused_slots(observation, troubled) if is_complete else (),
-        accepted={address for address, health in logged if health is Health.HEALTHY},
+        is_booting=is_booting(lost_devices.UPTIME_FILE),
+        acknowledged={address for address, health in logged if health is Health.HEALTHY},
     )
 
 
@@ -101,21 +106,21 @@ def _find_path(address: Address, observation: HostObservation) -> tuple[Address,
     return (*(bridge.address for bridge in sorted(above, key=lambda bridge: bridge.secondary_bus)), address)
 
 
-def accept_change(name: str, ledger: Path, tree: Path) -> list[str]:
-    """Accept that a card is missing or did not start, or with `cards` that all are. Describe each. Raises Failure."""
+def accept_change(name: str, ledger: Path, tree: Path) -> dict[str, str]:
+    """Accept that a card is missing or did not start, or with `cards` that all are. Describe each by name. Raises Failure."""
     if (address := parse_address_or_none(name)) is None and name != WHOLE_INVENTORY:
-        return []
+        return {}
     inventory = _open_inventory(ledger)
     try:
         cards = inventory.accept(read_card_functions(tree), address)
     except ValueError:  # the list is reported, and has nothing to accept
-        return []
+        return {}
     except (OSError, HostUnreadableError) as error:
         hint = "; run as root" if isinstance(error, PermissionError) else ""
         cause = error.strerror if isinstance(error, OSError) else error
         raise UsageError(f"not acknowledged: {inventory.path} cannot be written: {cause}{hint}") from error
-    accepted = [f"{card.address}: the {card.description} is no longer expected" for card in cards]
-    return accepted if address is not None else [*accepted, f"{WHOLE_INVENTORY}: the present ones are the new list"]
+    accepted = {str(card.address): f"the {card.description} is no longer expected" for card in cards}
+    return accepted if address is not None else accepted | {WHOLE_INVENTORY: "the present ones are the new list"}
 
 
 def _open_inventory(ledger: Path) -> InventoryFile:

@@ -142,10 +142,11 @@ def _acknowledge(name: str, scan: HealthScan, sources: ScanSources) -> None:
     """Acknowledge what the log and the list of cards have about a function. Raises Failure if neither has anything."""
     assert sources.sysfs_tree is not None
     accepted = accept_change(name, sources.ledger, sources.sysfs_tree)
-    for finding in acknowledge(name, scan.occurrences, scan.problems, may_be_none=bool(accepted)):
-        accepted.append(f"{finding.function}: {finding.description}")
-    for line in accepted:
-        print_status(f"acknowledged {line}")
+    for function in dict.fromkeys((name, *accepted)):
+        for finding in acknowledge(function, scan.occurrences, scan.problems, may_be_none=bool(accepted)):
+            accepted[finding.function] = finding.description
+    for function, description in accepted.items():
+        print_status(f"acknowledged {function}: {description}")
 
 
 # --- Output for monitoring systems ---

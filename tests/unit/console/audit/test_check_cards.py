@@ -186,6 +186,32 @@ def test_card_of_another_kind_elsewhere_replaces_nothing(server):
     assert status() == WARNING
 
 
+@pytest.mark.parametrize("model", [(0x1000, 0x02B2, 0x088000), (0x15B3, 0x0212, 0x058000)], ids=["switch", "recovery"])
+def test_placeholder_does_not_replace_a_lost_card(server, model):
+    lose_second_gpu(server)
+    server.boot((FIRST, 10), (SECOND, 11, model))
+    assert status() == CRITICAL
+
+
+def test_card_that_is_switched_off_and_on_does_not_replace_a_lost_one(server):
+    lose_second_gpu(server)
+    server.boot((FIRST, 10))
+    status()
+    server.remove(FIRST)
+    evidence = Evidence(witness="kernel", switched_off={card_scan.Address.parse("00:0a.0")})
+    InventoryFile(server.root / "ledger", server.root / "sys", "boot-2").update((), evidence)
+    server.add(FIRST, 10)
+    assert status() == CRITICAL
+
+
+def test_virtual_function_that_is_being_removed_is_not_listed(server):
+    (server.directory(SECOND) / "sriov_vf_device").write_text("101e\n")
+    server.add("0000:2a:02.0", 11, (0x15B3, 0x101E, 0x020000))
+    assert status() == OK
+    server.boot((FIRST, 10), (SECOND, 11))
+    assert status() == OK
+
+
 def test_virtual_functions_and_further_functions_are_not_counted(server):
     server.add("0000:2a:00.1", 11, SOUND)
     server.add("0000:2a:02.0", 11)
@@ -210,6 +236,8 @@ def test_card_that_did_not_start_stays_critical_until_a_driver_is_bound(server):
     code, line = check("--for", "slurm")
     assert (code, SECOND in line, "more" in line) == (1, True, False)
     (server.directory(SECOND) / "driver").symlink_to("../drivers/nvidia")
+    assert status() == CRITICAL  # the probe has only begun
+    (server.directory(SECOND) / "drm/card1").mkdir(parents=True)
     assert status() == OK
     (server.directory(SECOND) / "driver").unlink()
     assert status() == OK
@@ -221,7 +249,7 @@ def test_slot_that_holdfast_keeps_off_expects_no_card(server):
     functions = read_card_functions(server.root / "bus")
     port = json.loads(server.list.read_text())["cards"][1]["path"][0]
     evidence = Evidence(witness="kernel", switched_off={card_scan.Address.parse(port)})
-    InventoryFile(server.root / "ledger", server.root / "sys", "boot-2").update(functions, evidence, is_booting=False)
+    InventoryFile(server.root / "ledger", server.root / "sys", "boot-2").update(functions, evidence)
     assert status() == OK
 
 
@@ -229,7 +257,7 @@ def test_service_does_not_clear_a_failure_that_only_check_has_seen(server):
     server.log(FALLEN)
     assert status() == CRITICAL
     inventory = InventoryFile(server.root / "ledger", server.root / "sys", "boot-1")
-    inventory.update(read_card_functions(server.root / "bus"), Evidence(witness="kernel"), is_booting=False)
+    inventory.update(read_card_functions(server.root / "bus"), Evidence(witness="kernel"))
     server.boot((FIRST, 10))
     assert status() == CRITICAL
 
@@ -244,6 +272,27 @@ def test_accepted_card_is_no_longer_expected(server, name):
     assert check("--acknowledge", name)[0] == 0
     server.boot((FIRST, 10))
     assert status() == OK
+
+
+@pytest.mark.parametrize("name", [SECOND, "cards"])
+def test_accepted_card_may_fail_its_probe_in_every_boot_until_it_has_worked(server, name):
+    def boot(driver, log):
+        server.boot((FIRST, 10), (SECOND, 11, GPU, driver), log=log)
+        return status()
+
+    assert boot(None, FAILED_PROBE) == CRITICAL
+    assert check("--acknowledge", name)[0] == 0
+    assert [boot(None, FAILED_PROBE), boot("nvidia", ""), boot(None, FAILED_PROBE)] == [OK, OK, CRITICAL]
+
+
+def test_acknowledging_another_card_at_its_address_leaves_a_lost_card_missing(server):
+    lose_second_gpu(server)
+    server.boot((SECOND, 10))
+    evidence = Evidence(witness="check", acknowledged={card_scan.Address.parse(SECOND)})
+    InventoryFile(server.root / "ledger", server.root / "sys", "boot-2").update(
+        read_card_functions(server.root / "bus"), evidence
+    )
+    assert status() == CRITICAL
 
 
 def test_accepting_one_card_leaves_the_other_missing(server):
@@ -326,7 +375,7 @@ def test_writers_at_the_same_time_lose_no_failure(server, monkeypatch):
     def report(address):
         inventory = InventoryFile(server.root / "ledger", server.root / "sys", "boot-1")
         evidence = Evidence(witness=address, failed={card_scan.Address.parse(address)})
-        return inventory.update(functions, evidence, is_booting=False)
+        return inventory.update(functions, evidence)
 
     with ThreadPoolExecutor(len(addresses)) as threads:
         assert list(threads.map(report, addresses)) == [()] * len(addresses)

@@ -32,7 +32,8 @@ def read_card_functions(tree: Path, busy: AbstractSet[Address] = frozenset()) ->
         path = (*reversed([bridge for bridge in itertools.takewhile(bool, above) if bridge]), address)
         if _is_card(directory, identity, path):
             facts = read_device_facts(directory) if busy.isdisjoint(path) else None
-            state, has_driver = facts and judge_device(facts), link_target_name(directory / "driver") is not None
+            state = None if facts is None else judge_device(facts)
+            has_driver = link_target_name(directory / "driver") is not None
             functions.append(FunctionReading(path, identity, has_driver, state, bool(facts and facts.exported)))
     return tuple(functions)
 

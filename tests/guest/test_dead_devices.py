@@ -87,7 +87,8 @@ def assert_services_report(bed: RecoveryBed, *, critical: bool) -> None:
     bed.guest.eventually(lambda: ("failed" in holdfast.run("status")[1]) is critical, "the state in `status`")
     assert ("failed" in (hosts := holdfast.run("hosts")[1])) is critical, hosts
     code, output = holdfast.run("doctor")
-    assert (code == ExitCode.FAILED, f"holdfast reset {DRIVE}" in output) == (critical, critical), output
+    is_named = any("  failed  " in line and DRIVE in line for line in output.splitlines())
+    assert (code == ExitCode.FAILED, is_named) == (critical, critical), output
     assert bool(read_health_gauges(bed)) is critical
     assert_checks(bed, critical=critical)
 

@@ -3,6 +3,7 @@
 `check` keeps its list in another directory than the services do, so neither can rely on the other.
 """
 
+import json
 import shlex
 import sys
 
@@ -36,7 +37,7 @@ def run_alone(guest, arguments):
 def assert_critical(guest, holdfast, text):
     code, line = run_alone(guest, "check --for slurm")
     assert (code, DRIVE in line) == (1, True), line
-    (row,) = holdfast.run_json("hosts")
+    row = json.loads(holdfast.run("hosts", "--json")[1])
     assert (row["health"], text in row["problems"][0]["reason"]) == ("failed", True), row
     assert holdfast.run_json("status")[-1]["health"] == "failed"
     assert (result := holdfast.run("doctor"))[0] == 7, result

@@ -54,6 +54,7 @@ class FailedProbe(msgspec.Struct, frozen=True):
 
 class _Probe(msgspec.Struct):
     start: LogEvent
+    first_message: str
     driver: str
     is_expected: bool  # the function has just appeared, or a line shows that a driver binds
     has_succeeded: bool = False
@@ -80,7 +81,9 @@ def list_failed_probes(log: KernelLog, tree: InferredHierarchy) -> Iterator[Fail
             if probe is None or _starts_another_probe(event, text, driver, probe):
                 appeared = enumerations.get(function, boot_start)
                 is_prompt = probe is None and follows_closely(appeared, event, MAX_BIND_DELAY_S)
-                probe = probes[function] = _Probe(event, driver, is_prompt or _shows_bind(event, text))
+                probe = probes[function] = _Probe(
+                    event, strip_prefix(text), driver, is_prompt or _shows_bind(event, text)
+                )
                 # The start of the log may be lost, and with it a good probe.
                 probe.has_succeeded = not probe.is_expected and function not in enumerations
             _add_line(probe, function, event, text)
@@ -136,7 +139,8 @@ def _starts_another_probe(event: logged.ClassifiedLine, text: str, driver: str, 
     if driver in PASSTHROUGH_DRIVERS or probe.driver in PASSTHROUGH_DRIVERS:
         return driver != probe.driver
     if probe.failure is None:
-        return _shows_bind(event, text) and not follows_closely(probe.start, event, _USUAL_PROBE_S)
+        is_repeated = strip_prefix(text) == probe.first_message
+        return _shows_bind(event, text) and (is_repeated or not follows_closely(probe.start, event, _USUAL_PROBE_S))
     is_over = probe.failure.certainty is Certainty.CERTAIN
     if is_over and event.at is None:
         return driver != probe.failure.driver or ContextLineKind.DRIVER_BOUND in event.kinds

@@ -168,3 +168,16 @@ def test_bay_that_never_had_a_working_card_is_only_degraded(tree, tmp_path, log,
     (tmp_path / "log").write_text(log + LATER)
     code, text = check("--for", "nagios", "--sysfs", tree(port()), "--log", str(tmp_path / "log"))
     assert (code, "lost" in text) == (expected, expected == CRITICAL)
+
+
+def test_probe_that_fails_soon_after_a_good_one_is_found():
+    log = parse_log(
+        "[    0.0] Linux version 6.1.0\n"
+        "[    3.8] nvme nvme0: pci function 0000:01:00.0\n"
+        "[    3.9] nvme nvme0: 2/0/0 default/read/poll queues\n"
+        "[    9.2] nvme nvme0: pci function 0000:01:00.0\n"
+        "[    9.8] nvme nvme0: Device not ready; aborting initialisation, CSTS=0x0\n",
+        "",
+        classify_line,
+    )
+    assert list(map(str, find_failed_probes(log))) == ["0000:01:00.0"]

@@ -113,9 +113,6 @@ class HostKernel(Protocol):
     ) -> tuple[AuditFinding, ...]:
         """Bring the list of cards up to date, and return its findings. Raises CallTimeoutError."""
 
-    def read_device(self, function: Address) -> DeviceFacts:
-        """Return the kernel's state of a function. On Linux this blocks while the kernel resets the function."""
-
     def load_state(self, name: str) -> bytes | None:
         """Return what `store_state` has stored, usually in this boot; None if nothing. Raises OSError."""
 

@@ -14,7 +14,6 @@ from typing import Final
 import structlog
 
 from holdfast.shared.atomic_file import replace_file
-from holdfast.shared.device_state import DeviceFacts
 from holdfast.shared.evaluator.device_states import FunctionReading
 from holdfast.shared.evaluator.findings import AuditFinding
 from holdfast.shared.evaluator.inventory import Evidence
@@ -33,7 +32,6 @@ from holdfast.shared.linux import (
     is_runtime_suspended,
     parse_address_or_none,
     read_card_functions,
-    read_device_facts,
     read_text,
     resolve_links,
     write_in_subprocess,
@@ -134,9 +132,6 @@ class LinuxHost:
     ) -> tuple[AuditFinding, ...]:
         update = partial(self._inventory.update, functions, evidence)
         return await self._calls.run("inventory", update, timeout_s=_CARDS_TIMEOUT_S)
-
-    def read_device(self, function: Address) -> DeviceFacts:
-        return read_device_facts(self._files.function_directory(function))
 
     def load_state(self, name: str) -> bytes | None:
         try:

@@ -102,7 +102,8 @@ def _list_findings(observation: HostObservation) -> Iterator[AuditFinding]:
         port = ports.get((address.domain, address.bus))
         above = "the port above it" if port is None else f"{port.function.address}, the port above it"
         advice = (
-            f"check presence, link and DPC status on {above}; a GPU that is powered down to save energy looks the same"
+            f"run `holdfast reset {address}`, or check presence, link and DPC status on {above}; "
+            "a GPU that is powered down to save energy looks the same"
         )
         why = "does not respond: removed, powered off, in reset or hung"
         yield make_finding(address, UNANSWERED_CHECK, Health.FAILED, why, advice)

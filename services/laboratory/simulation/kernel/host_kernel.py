@@ -84,7 +84,7 @@ class SimulatedHostKernel:
             device = self._devices.by_address[address]
             spec, path = device.function.spec, tuple(item.address for item in self._devices.path_to_root(device))[::-1]
             identity = Identity(spec.vendor, spec.device, spec.class_code or 0, revision=0, subsystem=0)
-            state = judge_device(self.read_device(address)) if busy.isdisjoint(path) else None
+            state = judge_device(self._read_device(address)) if busy.isdisjoint(path) else None
             readings.append(FunctionReading(path, identity, device.driver is not None, state))
         return tuple(readings)
 
@@ -93,7 +93,7 @@ class SimulatedHostKernel:
     ) -> tuple[AuditFinding, ...]:
         return ()  # a simulated kernel is never rebooted
 
-    def read_device(self, function: Address) -> DeviceFacts:
+    def _read_device(self, function: Address) -> DeviceFacts:
         return self._devices.read_facts(function)
 
     def load_state(self, name: str) -> bytes | None:

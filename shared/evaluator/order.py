@@ -8,6 +8,7 @@ from holdfast.shared.health import Assessment, Health, health_rank
 from .findings import AuditFinding
 
 HOLDFAST_HEALTH_CHECKS: Final = frozenset({"service", "disk"})  # about Holdfast itself; they show no fault of a device
+_SIMULATOR: Final = "machine"
 # Among problems of one severity. Those of cards that still work follow, and Holdfast's own come last.
 _CHECK_GROUPS: Final = (
     ("ledger", "abandoned_lease"),  # they leave a slot masked
@@ -34,4 +35,5 @@ def order_findings(findings: Iterable[AuditFinding]) -> tuple[AuditFinding, ...]
 def order_problems(of_devices: Iterable[Assessment], others: Iterable[Assessment] = ()) -> tuple[Assessment, ...]:
     """Merge the problems of the devices, in the order of their findings, with those of Holdfast itself."""
     problems = (item for item in (*of_devices, *others) if item.health is not Health.HEALTHY)
-    return tuple(sorted(problems, key=lambda item: -health_rank(item.health)))
+    # No simulated device responds while the simulator is down.
+    return tuple(sorted(problems, key=lambda item: (-health_rank(item.health), item.component != _SIMULATOR)))

@@ -42,7 +42,9 @@ _ATTACKED_SETTINGS: Final = {"driver_s": 3, "reconcile_s": 2}
 def _make_fixtures(name: str, **settings: object) -> tuple[Any, Any]:
     """Return two fixtures: a stack of processes that all tests share, and a simulated stack for each test."""
     text = (TOPOLOGIES / f"{name}.toml").read_text()
-    return stack_fixture(text, scope="session", **settings), stack_fixture(text, scope="function", **settings)
+    # The errors that earlier tests have injected must not make a shared card unstable.
+    shared = stack_fixture(text, scope="session", unstable_outages=10**6, unstable_correctable=10**6, **settings)
+    return shared, stack_fixture(text, scope="function", **settings)
 
 
 bench_of_processes, simulated_bench = _make_fixtures("bench", **_BENCH_SETTINGS)

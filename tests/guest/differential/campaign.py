@@ -23,6 +23,7 @@ from .sequences import Kind, Sequence
 _REPETITIONS: Final = 2
 _MAX_RUNS_ALONE: Final = 3  # Linux alone has races too; only what it does every time is expected of mode protect
 _MAX_BOOTS_WITHOUT_PROGRESS: Final = 3
+_RENAMING_S: Final = 5.0  # until the fabric has returned the slots whose names it corrects
 _GUEST_FAILURES: Final = (OSError, AssertionError, subprocess.TimeoutExpired)
 
 
@@ -43,9 +44,11 @@ class _Turns:
 
 
 def _wait_for_takeovers(bed: DifferentialBed) -> None:
-    """Wait until all slots are taken, which keeps an emulated processor busy."""
-    for slot in SLOTS if bed.holdfast is not None else ():
-        Player(bed, slot).wait_for_protection()
+    """Wait until all slots are taken and have their names, which keeps an emulated processor busy."""
+    for pause_s in (0.0, _RENAMING_S) if bed.holdfast is not None else ():
+        time.sleep(pause_s)
+        for slot in SLOTS:
+            Player(bed, slot).wait_for_protection()
 
 
 class Campaign:
@@ -169,7 +172,9 @@ class Campaign:
                         ending = player.play(sequence, self.alone[sequence] if mode == "protect" else [])
                         self._report(f"{started} {mode}: {sequence} -> {ending}")
                         player.prepare()
-                        if at_once == 1 and sequence.has(Kind.RESTART):  # the other slots are to be idle
+                        if at_once == 1 and (
+                            sequence.has(Kind.RESTART) or sequence.slot.bays
+                        ):  # the other slots are to be idle
                             _wait_for_takeovers(bed)
                     except _GUEST_FAILURES as error:
                         if first_failure.acquire(blocking=False):

@@ -287,7 +287,9 @@ async def verify_and_unmask_slot(
         because = f"the attention button was pressed during the lease: slot {port.slot_number} will be powered off"
         row = msgspec.structs.replace(row, explanation=because)
         latched |= _BUTTON_PRESSED
-    await RunOperations(_unmask_operations(port, slot, topology, changed))
+    # A containment that has just begun hides the card. The hand-over waits for the kernel's recovery, and judges it then.
+    is_hidden = view is not None and view.contained and not any(finding.responds for finding in findings)
+    await RunOperations(_unmask_operations(port, slot, topology, () if is_hidden else changed))
     return msgspec.structs.replace(
         _make_unmasked_event(row, rounds, cleared),
         latched=latched,

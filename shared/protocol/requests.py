@@ -340,7 +340,7 @@ class DriverStates(Message, frozen=True, tag="drivers"):
     source_error: str = ""  # why it has not been read to its end; the state of every driver is then unknown
     source_remedy: str = ""  # the likely cause of that error, and what to do
     blocked: tuple[BlockedDriver, ...] = ()
-    faults: tuple[DeviceFault, ...] = ()  # by the kernel's state and the list of cards; empty on the simulator
+    faults: tuple[DeviceFault, ...] = ()  # by the state of the devices, and the list of cards
 
 
 DriverStatesReply = DriverStates | Refused

@@ -8,8 +8,17 @@ import msgspec
 from holdfast.services.machine.functions.function import SimulatedFunction
 from holdfast.services.machine.topology.specs import DriverSpec, FunctionSpec
 from holdfast.shared.device_state import DeviceFacts, ExportedState, judge_device
+from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address
-from holdfast.shared.protocol.requests import ChannelState, DriverCall, DriverResult, DriverStates, DriverStep, Vote
+from holdfast.shared.protocol.requests import (
+    ChannelState,
+    DeviceFault,
+    DriverCall,
+    DriverResult,
+    DriverStates,
+    DriverStep,
+    Vote,
+)
 
 _NO_DRIVER_REPLY = DriverResult(vote=Vote.NONE)
 _HUNG_AFTER_S = 60.0  # the coordinator's default timeout for a callback
@@ -75,8 +84,17 @@ class SimulatedDrivers:
 
     def read_states(self) -> DriverStates:
         """Return the functions whose driver is not running."""
-        failed = {*self._failed_functions, *filter(self._is_dead, self.bound_drivers)}
-        return DriverStates(failed=tuple(sorted(failed)), stopped=tuple(sorted(self.stopped_functions)))
+        states = {function: judge_device(self.read_device(function)) for function in self.bound_drivers}
+        dead = {function: state.why for function, state in sorted(states.items()) if state.has_failed}
+        faults = (
+            DeviceFault(str(at), "driver_failed", Health.FAILED, why, f"run `holdfast reset {at}`")
+            for at, why in dead.items()
+        )
+        return DriverStates(
+            failed=tuple(sorted({*self._failed_functions, *dead})),
+            stopped=tuple(sorted(self.stopped_functions)),
+            faults=tuple(faults),
+        )
 
     def read_device(self, function: Address) -> DeviceFacts:
         """Return the state of a function's driver. Whether the function responds is left to the fabric."""

@@ -287,15 +287,23 @@ async def verify_and_unmask_slot(
         because = f"the attention button was pressed during the lease: slot {port.slot_number} will be powered off"
         row = msgspec.structs.replace(row, explanation=because)
         latched |= _BUTTON_PRESSED
-    # A containment that has just begun hides the card. The hand-over waits for the kernel's recovery, and judges it then.
-    is_hidden = view is not None and view.contained and not any(finding.responds for finding in findings)
-    await RunOperations(_unmask_operations(port, slot, topology, () if is_hidden else changed))
+    await RunOperations(_unmask_operations(port, slot, topology, _select_for_hand_over(changed, view, rounds)))
     return msgspec.structs.replace(
         _make_unmasked_event(row, rounds, cleared),
         latched=latched,
         enables=slot.enables,
         surprise_down_masked=slot.surprise_down_masked,
     )
+
+
+def _select_for_hand_over(
+    changed: tuple[IdentityCheckResult, ...], view: PortView | None, rounds: int
+) -> tuple[IdentityCheckResult, ...]:
+    """Return no findings if a containment hides a card that the previous round has verified.
+
+    A plain hand-over then waits for the kernel's recovery. A card that was not verified may have been swapped.
+    """
+    return () if rounds and view is not None and view.contained else changed
 
 
 def _make_unmasked_event(row: DecisionRow[SlotCloseAction], rounds: int = 0, cleared: int = 0) -> LeaseUnmasked:

@@ -27,7 +27,7 @@ from holdfast.shared.runtime.service import ServiceContext
 from .failed_probes import ProbeLog
 from .interface import HostKernel
 
-_WITNESS: Final = "kernel"
+_REPORTER: Final = "kernel"
 _REPLY_DELAY_S: Final = 2.0  # a client waits 3 s; it then gets the result of the previous reading
 _CONFIRMATION_DELAY_S: Final = 0.5  # the hardware acts before a lease accounts for that
 
@@ -84,7 +84,7 @@ class CardWatch:
         lost, powered_off = await self._classify_vacant_ports(functions)
         quarantined = (quarantine.port for quarantine in leases.quarantines)
         evidence = Evidence(
-            witness=_WITNESS,
+            reporter=_REPORTER,
             failed={*_select_failed(of_states), *self._read_drivers().failed, *quarantined, *lost},
             failed_probes=await self._probes.list_failed(functions),
             switched_off=leases.switched_off,

@@ -39,7 +39,7 @@ class Card(msgspec.Struct, frozen=True, omit_defaults=True):
     vendor: int = 0
     device: int = 0
     class_code: int = 0
-    failed_by: str = ""  # the witness that has called it failed in that boot
+    failed_by: str = ""  # the reporter that has called it failed in that boot
     unstarted: tuple[int, ...] = ()  # the functions that a driver has failed to start, and none has started since
     accepted: tuple[int, ...] = ()  # such functions that an operator does not need
     is_excused: bool = False  # it is absent on purpose, and is listed only so that its return replaces no other card
@@ -66,10 +66,10 @@ class Card(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Evidence(msgspec.Struct, frozen=True, kw_only=True):
-    """What a witness knows about this boot, apart from the functions that the kernel lists."""
+    """What a reporter knows about this boot, apart from the functions that the kernel lists."""
 
-    witness: str
-    overrules: bool = False  # it has asked the other witness, so a card that it does not call failed is not
+    reporter: str
+    overrules: bool = False  # it has asked the other reporter, so a card that it does not call failed is not
     failed: Collection[Address] = ()  # functions and ports
     lost: Collection[tuple[Address, ...]] = ()  # the paths of those failed functions that the kernel does not list
     failed_probes: Collection[Address] = ()
@@ -102,7 +102,7 @@ def update_cards(
     cards = [_update_present(card, previous.get(card), group, evidence) for card, group in found.items()]
     for path in evidence.lost:
         if not any(path[-1].shares_device(card.address) or path[-1] in card.path for card in (*cards, *missing)):
-            missing.append(Card(path, boot_id, failed_by=evidence.witness))
+            missing.append(Card(path, boot_id, failed_by=evidence.reporter))
     cards += filter(None, (_update_missing(card, evidence, boot_id) for card in missing))
     return tuple(sorted(cards, key=lambda card: card.path))
 
@@ -157,8 +157,8 @@ def _update_present(
     addresses = {function.address for function in functions}
     failed_by = previous.failed_by if previous.boot_id == card.boot_id else ""
     if not addresses.union(card.path).isdisjoint(evidence.failed):
-        failed_by = failed_by or evidence.witness
-    elif evidence.overrules or failed_by == evidence.witness:
+        failed_by = failed_by or evidence.reporter
+    elif evidence.overrules or failed_by == evidence.reporter:
         failed_by = ""
     return _update_starts(msgspec.structs.replace(card, failed_by=failed_by), previous, functions, evidence)
 
@@ -195,7 +195,7 @@ def _update_missing(card: Card, evidence: Evidence, boot_id: str) -> Card | None
     if card.is_excused or not path.isdisjoint(evidence.acknowledged):
         return excused
     if not path.isdisjoint(evidence.failed):
-        return msgspec.structs.replace(card, failed_by=card.failed_by or evidence.witness)
+        return msgspec.structs.replace(card, failed_by=card.failed_by or evidence.reporter)
     # Only software removes a function from a root bus, as a hypervisor does with a volume that is detached.
     is_orderly = len(card.path) == 1 or not path.isdisjoint(evidence.powered_off)
     return excused if is_orderly and not (card.failed_by or card.unstarted) else card

@@ -98,7 +98,7 @@ class InventoryFile:
                     raise
                 self.path.replace(f"{self.path}.old")
                 stored = None
-            before = self._apply(stored, functions, Evidence(witness=""))
+            before = self._apply(stored, functions, Evidence(reporter=""))
             present = {function.address for function in functions}
             affected = tuple(
                 card
@@ -108,7 +108,7 @@ class InventoryFile:
                 and (address is None or address.shares_device(card.address))
             )
             self._store(
-                self._apply(before, functions, Evidence(witness="", accepted=[item.address for item in affected]))
+                self._apply(before, functions, Evidence(reporter="", accepted=[item.address for item in affected]))
             )
         return affected
 

@@ -32,7 +32,7 @@ from . import lost_devices, state_files
 from .acknowledgements import demote
 
 SYS_DIRECTORY: Final = Path("/sys")
-_WITNESS: Final = "check"
+_REPORTER: Final = "check"
 
 
 class CardReading(NamedTuple):
@@ -84,7 +84,7 @@ def _collect_evidence(
     is_complete = all(finding.health is not Health.UNKNOWN for finding in findings)
     listed = {*observation.views, *observation.unanswered, *(hop for function in functions for hop in function.path)}
     return Evidence(
-        witness=_WITNESS,
+        reporter=_REPORTER,
         overrules=is_complete,
         failed={address for address, item in by_address if item.health is Health.FAILED},
         lost=[path for address in failed_in_log - listed if len(path := _find_path(address, observation)) > 1],

@@ -198,7 +198,7 @@ def test_card_that_is_switched_off_and_on_does_not_replace_a_lost_one(server):
     server.boot((FIRST, 10))
     status()
     server.remove(FIRST)
-    evidence = Evidence(witness="kernel", switched_off={card_scan.Address.parse("00:0a.0")})
+    evidence = Evidence(reporter="kernel", switched_off={card_scan.Address.parse("00:0a.0")})
     InventoryFile(server.root / "ledger", server.root / "sys", "boot-2").update((), evidence)
     server.add(FIRST, 10)
     assert status() == CRITICAL
@@ -248,7 +248,7 @@ def test_slot_that_holdfast_keeps_off_expects_no_card(server):
     server.boot((FIRST, 10))
     functions = read_card_functions(server.root / "bus")
     port = json.loads(server.list.read_text())["cards"][1]["path"][0]
-    evidence = Evidence(witness="kernel", switched_off={card_scan.Address.parse(port)})
+    evidence = Evidence(reporter="kernel", switched_off={card_scan.Address.parse(port)})
     InventoryFile(server.root / "ledger", server.root / "sys", "boot-2").update(functions, evidence)
     assert status() == OK
 
@@ -257,7 +257,7 @@ def test_service_does_not_clear_a_failure_that_only_check_has_seen(server):
     server.log(FALLEN)
     assert status() == CRITICAL
     inventory = InventoryFile(server.root / "ledger", server.root / "sys", "boot-1")
-    inventory.update(read_card_functions(server.root / "bus"), Evidence(witness="kernel"))
+    inventory.update(read_card_functions(server.root / "bus"), Evidence(reporter="kernel"))
     server.boot((FIRST, 10))
     assert status() == CRITICAL
 
@@ -288,7 +288,7 @@ def test_accepted_card_may_fail_its_probe_in_every_boot_until_it_has_worked(serv
 def test_acknowledging_another_card_at_its_address_leaves_a_lost_card_missing(server):
     lose_second_gpu(server)
     server.boot((SECOND, 10))
-    evidence = Evidence(witness="check", acknowledged={card_scan.Address.parse(SECOND)})
+    evidence = Evidence(reporter="check", acknowledged={card_scan.Address.parse(SECOND)})
     InventoryFile(server.root / "ledger", server.root / "sys", "boot-2").update(
         read_card_functions(server.root / "bus"), evidence
     )
@@ -374,7 +374,7 @@ def test_writers_at_the_same_time_lose_no_failure(server, monkeypatch):
 
     def report(address):
         inventory = InventoryFile(server.root / "ledger", server.root / "sys", "boot-1")
-        evidence = Evidence(witness=address, failed={card_scan.Address.parse(address)})
+        evidence = Evidence(reporter=address, failed={card_scan.Address.parse(address)})
         return inventory.update(functions, evidence)
 
     with ThreadPoolExecutor(len(addresses)) as threads:

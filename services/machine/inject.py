@@ -18,6 +18,7 @@ from .board.interrupts import PORT_SERVICE_NAMES
 from .functions.containment import RpPioError
 from .functions.errors import DetectedError, detect_and_report_error, latch_error_status, trigger_dpc
 from .functions.function import SimulatedFunction
+from .functions.hang import Cure, Hang, Symptom, list_possible_cures
 from .functions.port import CardFunctionSpecs, SimulatedPort
 from .functions.slot import SimulatedSlot
 from .topology.loader import make_driver_spec, make_function_spec, replace_spec_fields
@@ -48,6 +49,7 @@ class FaultInjector:
             Injection.REMOVE: lambda target, _: _get_port(target).remove_card(),
             Injection.INSERT: self._insert_card,
             Injection.SWAP: self._swap_card,
+            Injection.HANG: self._hang_card,
             Injection.LINK_FLAP: self._flap_link,
             Injection.LINK_DOWN: self._take_link_down,
             Injection.LINK_UP: lambda target, _: _get_port(target).clear_link_faults(),
@@ -134,6 +136,24 @@ class FaultInjector:
         port.remove_card()
         self._board.settle_links()
         port.replace_card(card)
+
+    def _hang_card(self, target: SimulatedFunction, request: Inject) -> None:
+        """Hang the card. If the request names one function, only that function's driver gives up."""
+        port, drivers = _get_port(target), self._board.drivers
+        if not port.has_card:
+            raise InvalidHardwareError(f"hang needs a card; there is none below {target.address}")
+        hang = _parse_hang(request)
+        if hang.symptom is Symptom.DRIVER:
+            card = [function.address for child in target.children for function in child.component_functions()]
+            named = [request.target] if request.target in card else card
+            hang = hang._replace(functions=frozenset(filter(drivers.bound_drivers.get, named)))
+            if not hang.functions:
+                raise InvalidHardwareError(
+                    f"{request.target} has no driver that could give up; use the reason all_ones or link_down"
+                )
+        port.hang = hang
+        for function in hang.functions:
+            drivers.give_up(function)
 
     # --- Links ---
 
@@ -247,6 +267,22 @@ def _validate_fields(request: Inject) -> None:
         _validate_dpc_reason(request)
     elif kind is Injection.ERROR:
         _parse_error(request)
+    elif kind is Injection.HANG:
+        _parse_hang(request)
+
+
+def _parse_hang(request: Inject) -> Hang:
+    """Return the hang that the request describes, without its functions. Raises InvalidHardwareError."""
+    reason = (request.reason or Symptom.DRIVER).replace("-", "_")
+    until = (request.until or Cure.BUS_RESET).replace("-", "_")
+    for label, name, known in (("reason for a hang", reason, Symptom), ("step", until, Cure)):
+        if name not in tuple(known):
+            raise InvalidHardwareError(unknown_name_message(label, name, [str(member) for member in known]))
+    if until not in (cures := list_possible_cures(Symptom(reason))):
+        raise InvalidHardwareError(
+            f"{until} needs a card that responds, so it cannot cure {reason}; use one of {', '.join(cures)}"
+        )
+    return Hang(Symptom(reason), Cure(until))
 
 
 def _validate_dpc_reason(request: Inject) -> None:

@@ -371,6 +371,7 @@ class Injection(StrEnum):
     INTERRUPT = "interrupt"
     INTERRUPT_DELAY = "interrupt_delay"
     INTERRUPT_LOST = "interrupt_lost"
+    HANG = "hang"
 
 
 # A name in braces is a field of Inject.
@@ -385,6 +386,7 @@ INJECTION_HELP: Final = {
     Injection.DEGRADED_LINK: "The link trains below its capability ({speed}, {width}; optional: {for_s})",
     Injection.UNSTABLE_LINK: "The link drops again shortly after training (optional: {for_s}; {count}, 0 for always)",
     Injection.SLOW_READY: "The device is slow to become ready after link-up ({for_s})",
+    Injection.HANG: "The card stops working until it is reset or replaced (optional: {reason}, {until})",
     Injection.REMOVE: "Surprise removal of the card",
     Injection.INSERT: "The last card is inserted again (optional changes: {card})",
     Injection.SWAP: "The card is replaced in an instant (changes: {card})",
@@ -421,7 +423,9 @@ class Inject(Message, frozen=True):
     names: tuple[str, ...] = ()  # kernel short names, "MalfTLP", "CmpltTO" ...; DPC's RP PIO: "memory_timeout" ...
     header: tuple[int, ...] = ()  # four doublewords
     severity: str | None = None  # ERROR: "fatal" or "nonfatal" overrides the severity register for this error
-    reason: str | None = None  # DPC: "uncorrectable" (the default), "err_nonfatal", "err_fatal", "rp_pio", "software"
+    # DPC: "uncorrectable" (the default), "err_nonfatal", "err_fatal", "rp_pio", "software".
+    # HANG: "driver" (the default), "all_ones", "link_down".
+    reason: str | None = None
     source: Address | None = None  # DPC: the requester of the message received
     service: str | None = None  # "hotplug", "aer" or "dpc"
     state: bool | None = None
@@ -431,6 +435,8 @@ class Inject(Message, frozen=True):
     driver: dict[str, Any] = msgspec.field(default_factory=dict)
     count: int = 1  # ERROR (floods), INTERRUPT_LOST, UNSTABLE_LINK: how many times
     overrides: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET  # on a real host: "firmware-first"
+    # HANG: the mildest cure: "function_reset", "bus_reset" (the default), "enumeration", "slot_power", "never".
+    until: str | msgspec.UnsetType = msgspec.UNSET
 
     @classmethod
     def canonical_fields(cls, fields: dict[str, Any]) -> dict[str, Any]:

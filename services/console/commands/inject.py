@@ -19,7 +19,13 @@ from holdfast.shared.terminal.output import print_error, print_json, print_statu
 from holdfast.shared.terminal.parameters import Argument, Option
 
 _TLP_HEADER_DWORDS: Final = 4
-_DPC_REASON_HELP: Final = "uncorrectable (default), err_nonfatal, err_fatal, rp_pio or software."
+_REASON_HELP: Final = (
+    "For dpc: uncorrectable (default), err_nonfatal, err_fatal, rp_pio or software. "
+    "For hang: driver (it gives up; default), all_ones or link_down."
+)
+_UNTIL_HELP: Final = (
+    "The mildest cure of a hang: function_reset, bus_reset (default), enumeration, slot_power or never."
+)
 _DWORD_MAX: Final = 0xFFFF_FFFF
 
 
@@ -77,7 +83,8 @@ def inject(
     severity: Annotated[
         str | None, Option(metavar="fatal|nonfatal", help="Overrides the AER severity register.")
     ] = None,
-    reason: Annotated[str | None, Option("--reason", metavar="REASON", help=_DPC_REASON_HELP)] = None,
+    reason: Annotated[str | None, Option("--reason", metavar="REASON", help=_REASON_HELP)] = None,
+    until: Annotated[str | None, Option(metavar="STEP", help=_UNTIL_HELP)] = None,
     source: Annotated[str | None, Option(metavar="DEVICE", help="The function that sent the error message.")] = None,
     service: Annotated[str | None, Option(metavar="hotplug|aer|dpc", help="The port service.")] = None,
     state: Annotated[bool | None, Option("--open/--closed", help="State of the retention latch.")] = None,
@@ -103,7 +110,7 @@ def inject(
         "severity": severity, "reason": reason, "source": source, "service": service, "state": state, "speed": speed,
         "width": width,
         "card": parse_card_fields(card or []), "driver": parse_driver_fields(driver or []), "count": count,
-    } | ({"overrides": override} if override else {})  # fmt: skip
+    } | ({"overrides": override} if override else {}) | ({"until": until} if until else {})  # fmt: skip
     _check_options_apply(what, fields)
     injections = () if file is None else read_injection_toml(file)
 

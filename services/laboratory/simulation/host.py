@@ -107,6 +107,8 @@ class SimulatedHost:
     def inject(self, request: Inject) -> None:
         """Inject a fault or a hotplug event at once, without NATS. Raises InvalidHardwareError."""
         self._loop.context_for(self._board).run(self.machine.inject, request)
+        for device in () if self.kernel is None else self.kernel.devices.by_address.values():
+            device.notice_hang()
 
     def leased_ports(self) -> frozenset[Address]:
         """Return the ports of the leases that mask or reset, according to the newest fabric, also if it is dead."""

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 import msgspec
 
 from holdfast.services.machine.functions.function import SimulatedFunction
+from holdfast.services.machine.functions.hang import Cure
 from holdfast.services.machine.topology.specs import DriverSpec, FunctionSpec
 from holdfast.shared.device_state import DeviceFacts, ExportedState, judge_device
 from holdfast.shared.health import Health
@@ -48,6 +49,11 @@ class SimulatedDrivers:
         if function in self._replaced_events:
             self._replaced_events.pop(function).set()
 
+    def give_up(self, function: Address) -> None:
+        """Have the function's driver give up, if it has one."""
+        driver = self.bound_drivers.get(function)
+        self.bound_drivers[function] = driver and msgspec.structs.replace(driver, dead=True)
+
     async def run_callback(self, call: DriverCall) -> DriverResult:
         """Run one callback. A driver that hangs never returns."""
         function, step = call.function, call.step
@@ -57,7 +63,10 @@ class SimulatedDrivers:
             self._unbound_for_reset.discard(function)
             device = self._find_function(function)
             probed = self._injected_drivers.get(function, device.spec.driver if device is not None else None)
-            stays_dead = is_query and self._is_dead(function)
+            above = None if device is None else device.port_above()
+            if above is not None and call.lease is None and not is_query:  # hotplug has added the function
+                above.apply_cure(Cure.ENUMERATION, function)
+            stays_dead = (is_query and self._is_dead(function)) or (device is not None and device.defeats_driver)
             self.bound_drivers[function] = probed and msgspec.structs.replace(probed, dead=stays_dead)
         self._record_stop(function, step, call.channel)  # before the wait, because the driver may hang
         hang = asyncio.get_running_loop().call_later(_HUNG_AFTER_S, self._failed_functions.add, function)

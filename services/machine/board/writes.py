@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from holdfast.services.machine.functions.errors import trigger_dpc
 from holdfast.services.machine.functions.function import SimulatedFunction
+from holdfast.services.machine.functions.hang import Cure
 from holdfast.services.machine.functions.port import hot_reset
 from holdfast.shared.pcie import registers as r
 from holdfast.shared.pcie import timing
@@ -89,12 +90,19 @@ def _apply_function_reset(
     elif function.spec.pm_reset and (before.power_state, _read_control_state(function).power_state) == (_D3HOT, _D0):
         function.config_space.hot_reset()
         function.ready_at = now + timing.PM_D3HOT_TO_D0_S
+    else:
+        return
+    if (above := function.port_above()) is not None:
+        above.apply_cure(Cure.FUNCTION_RESET, function.address)
 
 
 def _apply_secondary_bus_reset(
     bridge: SimulatedFunction, before: SideEffectBits, after: SideEffectBits, now: float
 ) -> None:
     """Reset the functions below a bridge. Below a port the link going down resets them again, which is harmless."""
+    if after.in_reset and not before.in_reset:
+        for port in filter(None, (function.port for function in bridge.subtree())):
+            port.apply_cure(Cure.BUS_RESET)
     for child in bridge.children:
         if after.in_reset and not before.in_reset:
             hot_reset(child.subtree())

@@ -18,6 +18,7 @@ from holdfast.shared.pcie import (
 from holdfast.shared.pcie import registers as r
 
 from .clock import HardwareScheduler
+from .hang import Cure, Hang, Symptom
 from .link import SimulatedLink
 from .slot import SimulatedSlot
 
@@ -30,6 +31,13 @@ class DownstreamPortProtocol(Protocol):
     link: SimulatedLink
     slot: SimulatedSlot | None
     clock: HardwareScheduler
+    hang: Hang | None
+
+    def is_hung(self, symptom: Symptom) -> bool:
+        """Return whether the card has hung in this way."""
+
+    def apply_cure(self, step: Cure, function: Address | None = None) -> None:
+        """Record a step on one function of the card, or on all. It may end a hang."""
 
     def start_with_link_up(self) -> None:
         """Put the link into the state that firmware leaves at boot."""
@@ -94,6 +102,12 @@ class SimulatedFunction(RegisterFile):
         """Whether the function exists. A virtual one does while its physical function enables it (§9.3.3.3.1)."""
         physical = self.physical_function
         return physical is None or (physical.vfs_enabled and self.vf_index < physical.get_register(r.NUM_VFS))
+
+    @property
+    def defeats_driver(self) -> bool:
+        """Whether the function has hung so that any driver gives up on it."""
+        port = self.port_above()
+        return port is not None and port.hang is not None and self.address in port.hang.functions
 
     def virtual_functions(self) -> Iterator[SimulatedFunction]:
         """Yield the function's virtual functions, enabled or not."""

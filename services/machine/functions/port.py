@@ -4,11 +4,13 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from holdfast.services.machine.topology.specs import FunctionSpec
+from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as r
 
 from .clock import HardwareScheduler, Timer
 from .errors import DetectedError, detect_and_report_error
 from .function import SimulatedFunction
+from .hang import Cure, Hang, Symptom
 from .link import LinkState, SimulatedLink
 from .slot import SimulatedSlot
 
@@ -36,6 +38,7 @@ class SimulatedPort:
         self._link_up_at = 0.0  # loop time at which the link came up
         self._presence_timer: Timer | None = None
         # Set by injections:
+        self.hang: Hang | None = None
         self._is_link_cut = False
         self._injected_ready_delay_s: float | None = None  # from link up until the card responds
         self._drop_after_s = 0.0  # the link drops this long after it comes up ...
@@ -70,6 +73,8 @@ class SimulatedPort:
     def update_link_and_slot(self) -> bool:
         """Update link and presence. Return whether anything changed, so that the other ports must be updated again."""
         held_down, powered = self._is_link_held_down(), self._is_powered()
+        # A hung link reports no Surprise Down: the recovery from that error would be the bus reset that cures it.
+        held_down = held_down or self.is_hung(Symptom.LINK_DOWN)
         may_be_up = self.has_card and not self._is_link_cut and not held_down
         changed = False
         if self.link.state is LinkState.DOWN and may_be_up:
@@ -80,6 +85,7 @@ class SimulatedPort:
             changed = True
         if self._was_powered and not powered and self.has_card:
             self.insert_card(self.card)  # power loss resets the card completely, including its sticky bits
+            self.apply_cure(Cure.SLOT_POWER)
         self._was_powered = powered
         return self._update_presence() or changed
 
@@ -176,6 +182,15 @@ class SimulatedPort:
         """Cut the link, or repair it, without changing the card's presence."""
         self._is_link_cut = is_cut
 
+    def is_hung(self, symptom: Symptom) -> bool:
+        """Return whether the card has hung in this way."""
+        return self.hang is not None and self.hang.symptom is symptom
+
+    def apply_cure(self, step: Cure, function: Address | None = None) -> None:
+        """Record a step on one function of the card, or on all. It may end a hang."""
+        if self.hang is not None:
+            self.hang = self.hang.after(step, function)
+
     def clear_link_faults(self) -> None:
         """Undo all injected link faults, so that the link comes up and stays up."""
         self.set_link_cut(False)
@@ -183,7 +198,8 @@ class SimulatedPort:
         self.link.restart_hung_training()
 
     def replace_card(self, card: CardFunctionSpecs) -> None:
-        """Insert another card. This also ends an injected link instability."""
+        """Insert another card. This also ends an injected link instability, and a hang."""
+        self.hang = None
         self.make_link_unstable(0.0, 0)
         self.insert_card(card)
 

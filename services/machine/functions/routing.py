@@ -7,6 +7,7 @@ from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as r
 
 from .function import SimulatedFunction
+from .hang import Symptom
 from .link import LinkState
 
 _ARI_FORWARDING: Final = int(r.DeviceControl2.ARI_FORWARDING_ENABLE)
@@ -77,7 +78,8 @@ def _addressable_children(bridge: SimulatedFunction) -> Iterator[SimulatedFuncti
 
 
 def _forwards_requests(bridge: SimulatedFunction) -> bool:
-    """Return whether requests pass the bridge: its link is active and its secondary bus is not in reset."""
+    """Return whether requests pass the bridge: its link is active, and the other end is neither in reset nor hung."""
     if bridge.get_register(r.BRIDGE_CONTROL) & _SECONDARY_BUS_RESET:
         return False
-    return bridge.port is None or bridge.port.link.state is LinkState.ACTIVE
+    port = bridge.port
+    return port is None or (port.link.state is LinkState.ACTIVE and not port.is_hung(Symptom.ALL_ONES))

@@ -8,6 +8,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from holdfast.services.machine.functions.function import SimulatedFunction
+from holdfast.services.machine.functions.hang import Cure
 from holdfast.services.machine.machine import Machine
 from holdfast.shared.device_state import DeviceFacts, ExportedState
 from holdfast.shared.pcie import Address, timing
@@ -54,6 +55,11 @@ class KernelPciDevice:
     def set_up(self) -> None:
         """Record that its driver has initialised it."""
         self.resets_known_to_driver = self.function.config_space.reset_count
+        self.notice_hang()
+
+    def notice_hang(self) -> None:
+        """Have its driver give up if the function has hung."""
+        self.is_dead |= self.driver is not None and self.function.defeats_driver
 
     @property
     def address(self) -> Address:
@@ -198,6 +204,8 @@ class KernelDeviceList:
             is_new = address not in self.by_address and await self.wait_device_ready(address)
             if is_new and (function := board.find_function(address)) is not None:
                 self.restore_config_space(address)
+                if (port := function.port_above()) is not None:
+                    port.apply_cure(Cure.ENUMERATION, address)
                 self.bind_count_by_address[address] += address not in self.by_address
                 added.append(self.by_address.setdefault(address, KernelPciDevice(function, hot_added=True)))
                 self.messages.log(address, "[8086:0001] type 00 class 0x020000", None)

@@ -38,6 +38,7 @@ class DriverCoreModel:
         async with device.device_lock:
             if device.driver is None and await self._initialize(device):
                 device.driver = driver
+                device.notice_hang()
                 self._devices.bind_count_by_address[device.address] += 1
                 self._devices.messages.send_uevent("bind", device.address)
         return device.driver == driver

@@ -21,11 +21,13 @@ from holdfast.shared.version import __version__
 
 if TYPE_CHECKING:
     from holdfast.shared.client import (
+        Escalation,
         HoldClient,
         HoldTerms,
         HostClient,
         HostStatus,
         LeaseLost,
+        NextAction,
         Outcome,
         PortRow,
         ResetMethodName,
@@ -61,6 +63,7 @@ else:
 __all__ = [
     "Address",
     "Device",
+    "Escalation",
     "Event",
     "ExitCode",
     "Failure",
@@ -70,6 +73,7 @@ __all__ = [
     "HostStatus",
     "Injected",
     "LeaseLost",
+    "NextAction",
     "Outcome",
     "PortRow",
     "ResetMethod",

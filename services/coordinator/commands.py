@@ -28,16 +28,19 @@ from holdfast.shared.protocol.records import SessionDetails
 from holdfast.shared.protocol.requests import (
     Accepted,
     BreakLease,
+    CardReport,
     Cause,
     Hold,
     HoldDriverPolicy,
     PlanReset,
+    ReadCard,
     ReleaseHold,
     ReleaseQuarantine,
     Repair,
     Reset,
     ResetMethod,
     ResetPlan,
+    ResetStep,
     SecondStage,
 )
 from holdfast.shared.recovery import find_lockdown_hold_refusal, is_bus_reset_blocked_by_cxl, supported_function_resets
@@ -50,8 +53,9 @@ from .decisions.plan import (
     choose_restarting_reset,
     is_function_removed,
 )
+from .decisions.reset_steps import choose_function_reset, choose_port_step
 from .decisions.second_stage import find_unconfigured_functions
-from .sessions.devices import read_device_state
+from .sessions.devices import read_device_report, read_device_state
 from .sessions.hold import HoldSession, ResetSession
 from .sessions.journal import Journal, new_journal_record
 from .sessions.registry import SessionTable
@@ -96,14 +100,25 @@ async def start_reset(
     chosen = await _choose_reset_method(sessions, request)
     if isinstance(chosen, Refused):
         return chosen
-    details = SessionDetails(function=request.function, method=chosen.method, enclosing_lease=request.lease)
+    if request.step and request.lease is not None:
+        return make_refusal(Reason.POLICY, "a step needs a lease of its own, so it cannot run inside a hold")
+    method = None if request.step is ResetStep.ENUMERATION else chosen.method
+    details = SessionDetails(
+        function=request.function,
+        method=method,
+        reset_step=request.step or None,
+        probe=request.probe or (),
+        enclosing_lease=request.lease,
+    )
     requested_by = _requester_name(requester)
     started = RecoveryStarted(
         functions=(request.function,),
-        method=chosen.method,
+        method=method,
         scope=chosen.scope,
         holder=requested_by,
         enclosing_lease=request.lease,
+        escalation=request.escalation,
+        step=request.step,
     )
     if request.lease is not None:
         return _start_reset_inside_hold(sessions, port, details, started, request.key, requester)
@@ -132,12 +147,32 @@ async def plan_reset(
     )
 
 
+async def read_card(
+    sessions: SessionTable, port: Address, _request: ReadCard, _requester: Requester | None = None
+) -> CardReport:
+    """Return the state of the functions below a port. Clients may not request it from the drivers' service."""
+    await sessions.refresh_topology()
+    subtree = sessions.topology.subtree(port) if sessions.topology.find(port) else ()
+    functions = [item.address for item in subtree if not item.kind.is_bridge]
+    reports = await asyncio.gather(*(read_device_report(sessions.context, function) for function in functions))
+    return CardReport(functions=dict(zip(functions, reports, strict=True)))
+
+
 async def _choose_reset_method(sessions: SessionTable, request: Reset | PlanReset) -> ChosenReset | Refused:
     await sessions.refresh_topology()
     topology = sessions.topology
     function = topology.find(request.function)
     if function is None:
         return _make_absent_refusal(request.function)
+    if request.step is ResetStep.FUNCTION_RESET:
+        default = await _choose_reset_method(sessions, PlanReset(function=request.function))
+        state = await read_device_state(sessions.context, request.function)
+        return choose_function_reset(default, has_failed=state.has_failed)
+    if request.step:
+        overrides = request.overrides or ()
+        return await sessions.run_read_only(
+            choose_port_step(request.step, function, topology, overrides, allow_subtree=request.whole_subtree)
+        )
     supported = await sessions.run_read_only(supported_function_resets(function))
     port = topology.lease_port(request.function)
     if port is not None and await sessions.run_read_only(is_bus_reset_blocked_by_cxl(port)):
@@ -402,6 +437,7 @@ COMMAND_HANDLERS: Final[Mapping[type[Message], Callable[..., Awaitable[Message]]
     Reset: start_reset,
     SecondStage: start_second_stage,
     PlanReset: plan_reset,
+    ReadCard: read_card,
     Hold: start_hold,
     ReleaseHold: release_hold,
     BreakLease: break_lease,

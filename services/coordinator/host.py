@@ -23,6 +23,7 @@ from holdfast.shared.protocol.requests import (
     Cause,
     Hold,
     PlanReset,
+    ReadCard,
     Recover,
     ReleaseHold,
     ReleaseQuarantine,
@@ -52,10 +53,10 @@ from .sessions.start import finish_pending_callbacks, restore_storm_count, resum
 
 # Keyed by the last token of the subject, as in `pcie.<host>.recover`. `port_actor` handles the first request type, and
 # `commands` all others.
-_REQUEST_TYPE_BY_SUBJECT_TOKEN: Final[dict[str, type[Message]]] = {
+_REQUEST_TYPE_BY_SUBJECT_TOKEN: Final[dict[str, type[Message] | tuple[type[Message], ...]]] = {
     "recover": Recover,
     "reset": Reset,
-    "plan": PlanReset,
+    "plan": (ReadCard, PlanReset),
     "hold": Hold,
     "release": ReleaseHold,
     "break": BreakLease,
@@ -198,8 +199,8 @@ class HostCoordinator(Actor[Request]):
         match request:
             case Recover() | SecondStage():
                 return await self._resolve_lease_port(request.port, allow_portless=True)
-            case PlanReset():
-                return await self._resolve_lease_port(request.function, allow_portless=True)
+            case PlanReset(function=address) | ReadCard(card=address):
+                return await self._resolve_lease_port(address, allow_portless=True)
             case Hold():
                 return await self._resolve_lease_port(request.port)
             case ReleaseQuarantine() | Repair():

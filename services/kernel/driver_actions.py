@@ -20,8 +20,17 @@ class DriverAction(Enum):
     UNBIND_OFFLINE = auto()  # after a failed recovery, with or without a driver: it must be enumerated again
     REBIND = auto()  # if it was unbound by an earlier call
     RESET = auto()  # by the kernel
+    ENUMERATE = auto()  # the functions below this port
+    PROBE = auto()
     RESTART_CONTROLLER = auto()
     RESET_FOR_CALLBACKS = auto()  # the only way to have the driver's reset callbacks called; declined if impossible
+
+
+_ACTION_BY_KERNEL_STEP: Final = {
+    DriverStep.RESET: DriverAction.RESET,
+    DriverStep.ENUMERATE: DriverAction.ENUMERATE,
+    DriverStep.PROBE: DriverAction.PROBE,
+}
 
 
 def choose_driver_action(call: DriverCall, driver: str | None, *, was_unbound: bool) -> DriverAction:
@@ -32,8 +41,8 @@ def choose_driver_action(call: DriverCall, driver: str | None, *, was_unbound: b
         return DriverAction.REBIND
     if call.step is DriverStep.UNBIND and call.channel is ChannelState.FROZEN:
         return DriverAction.UNBIND_OFFLINE
-    if call.step is DriverStep.RESET:
-        return DriverAction.RESET
+    if call.step in _ACTION_BY_KERNEL_STEP:
+        return _ACTION_BY_KERNEL_STEP[call.step]
     if driver is None:
         return DriverAction.NOTHING
     if call.step in {DriverStep.UNBIND, DriverStep.RESET_PREPARE}:

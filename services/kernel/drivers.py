@@ -44,6 +44,7 @@ from .driver_actions import REBIND_STEPS, DriverAction, choose_driver_action, su
 from .nvme import restart_controller
 
 _DRIVERS_DIR: Final = "sys/bus/pci/drivers"
+_PROBE_FILE: Final = "sys/bus/pci/drivers_probe"
 _UNBOUND_DRIVERS_FILE_NAME: Final = "drivers.json"  # in the run directory: function -> UnboundDriver
 _PCIEPORT_DRIVER: Final = "pcieport"
 _NUMVFS_FILE: Final = "sriov_numvfs"
@@ -147,11 +148,15 @@ class SysfsDriverBinder:
         vote = Vote.NONE
         match choose_driver_action(call, driver, was_unbound=function in self._unbound):
             case DriverAction.REBIND:
-                if call.step is DriverStep.RESET_DONE and driver is None:
-                    self._record_if_unconfigured(function)
-                return self._restore_function(function)
+                return self._restore_function(function, was_reset=call.step is DriverStep.RESET_DONE and driver is None)
             case DriverAction.RESET:
                 return self._reset_function(function, driver)
+            case DriverAction.ENUMERATE:
+                self._enumerate_below(function)
+                driver = None  # that of the port is of no interest
+            case DriverAction.PROBE:
+                write_text(self._files.root / _PROBE_FILE, str(function))
+                driver = self._files.driver_name(function)
             case DriverAction.UNBIND_OFFLINE:
                 self._unbind_offline_function(function, driver)
             case DriverAction.UNBIND:
@@ -242,8 +247,10 @@ class SysfsDriverBinder:
         bridge = resolve_links(self._files.function_directory(function)).parent
         return str(bridge / "pci_bus" / str(function).rpartition(":")[0])
 
-    def _restore_function(self, function: Address) -> DriverResult:
+    def _restore_function(self, function: Address, *, was_reset: bool) -> DriverResult:
         """Bind the driver that was unbound from a function, after a new enumeration if it needs one. Idempotent."""
+        if was_reset:
+            self._record_if_unconfigured(function)
         record = self._unbound.get(function)
         if record is None:
             return DriverResult(vote=Vote.NONE, driver=self._files.driver_name(function))
@@ -279,7 +286,7 @@ class SysfsDriverBinder:
             self._store_unbound_record(function, None)  # the card was pulled meanwhile
             return
         if inode in {record.device_inode, None}:
-            self._enumerate_card(Path(record.bus_dir))
+            self._enumerate_card(Path(record.bus_dir), may_bind_pciehp=self._mode is not Mode.OWN)
         if (inode := self._files.device_inode(function)) in {record.device_inode, None}:
             self._store_unbound_record(function, None)
             raise SysfsError(f"{function} was not enumerated again")
@@ -292,7 +299,18 @@ class SysfsDriverBinder:
             function, UnboundDriver(record.driver, record.vf_drivers, inode) if record.driver else None
         )
 
-    def _enumerate_card(self, bus_dir: Path) -> None:
+    def _enumerate_below(self, port: Address) -> None:
+        """Scan the bus of a port, after removing its offline functions. Those without a driver keep the one they get."""
+        bus_dir = next(resolve_links(self._files.function_directory(port)).glob("pci_bus/*"), None)
+        if bus_dir is None:
+            raise SysfsError(f"{port} has been removed")
+        with self._enumeration_lock_by_bus[str(bus_dir)]:
+            self._enumerate_card(bus_dir, may_bind_pciehp=False)
+            for function, record in self._unbound.items():
+                if record.bus_dir == str(bus_dir) and not (record.driver or record.driver_override):
+                    self._store_unbound_record(function, None)
+
+    def _enumerate_card(self, bus_dir: Path, *, may_bind_pciehp: bool) -> None:
         """Enumerate all offline functions of a bus together, because pciehp can only do that for a whole card."""
         slot = SysfsSlot(self._files.root, bus_dir.parent.parent.name)
         stale: dict[Address, UnboundDriver | None] = {}  # with the previous record
@@ -305,7 +323,9 @@ class SysfsDriverBinder:
                 self._store_unbound_record(function, msgspec.structs.replace(record, removing=True))
                 stale[function] = previous
         try:
-            enumerate_again(slot, [self._files.function_directory(function) for function in stale])
+            enumerate_again(
+                slot, [self._files.function_directory(function) for function in stale], may_bind_pciehp=may_bind_pciehp
+            )
         finally:
             # A record that nobody completes, or of a function that was not removed, would be applied to the next card.
             for function, previous in stale.items():

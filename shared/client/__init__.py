@@ -6,8 +6,11 @@ with `_client`. `_session` has the queries, and `_holds` keeps ports masked for 
 
 from holdfast.shared.health import NATS_COMPONENT
 
-from ._client import HostClient, ResetMethodName, build_injection
+from ._cards import find_card, find_lost_card
+from ._client import ESCALATE_WITH_METHOD, HostClient, ResetMethodName, build_injection
 from ._connection import connect_to_host, connect_to_nats, open_client
+from ._escalation import Escalator
+from ._escalation_rules import Escalation, NextAction, StepReport, StepResult
 from ._heartbeats import LeaseLost
 from ._hold_terms import HoldOptions, HoldTerms, check_lease_loss_terms, parse_identity_fields
 from ._holds import HoldClient, ports_to_hold
@@ -40,7 +43,10 @@ from ._sync_calls import reset, status
 from ._sync_hold import hold
 
 __all__ = [
+    "ESCALATE_WITH_METHOD",
     "NATS_COMPONENT",
+    "Escalation",
+    "Escalator",
     "HoldClient",
     "HoldOptions",
     "HoldTerms",
@@ -50,6 +56,7 @@ __all__ = [
     "HostStatus",
     "HubLinkState",
     "LeaseLost",
+    "NextAction",
     "Outcome",
     "PortRow",
     "RecoveryEventBuffer",
@@ -57,6 +64,8 @@ __all__ = [
     "ServiceState",
     "ServicesReport",
     "Session",
+    "StepReport",
+    "StepResult",
     "advertise_root_keys",
     "assess_services",
     "build_injection",
@@ -68,6 +77,8 @@ __all__ = [
     "determine_outcome",
     "enclosing_leases",
     "exit_code_of_verdicts",
+    "find_card",
+    "find_lost_card",
     "format_serial",
     "hold",
     "is_os_device_name",

@@ -4,7 +4,8 @@ import asyncio
 import os
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Literal, TypeAlias, Unpack
+from functools import partial
+from typing import Any, Final, Literal, TypeAlias, Unpack
 
 import msgspec
 
@@ -13,9 +14,12 @@ from holdfast.shared.keeper.messages import LEASE_KEY_ENV_VARIABLE
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import ProtocolError, from_builtins
 from holdfast.shared.protocol.events import Event
-from holdfast.shared.protocol.requests import Inject, Injected, Reset, ResetMethod
+from holdfast.shared.protocol.requests import Inject, Injected, Reset, ResetMethod, ResetStep
 from holdfast.shared.runtime import BusError
 
+from ._cards import find_card, find_lost_card
+from ._escalation import Escalator
+from ._escalation_rules import Escalation
 from ._hold_terms import DeviceNames, HoldTerms, flatten_device_names, parse_hold_terms
 from ._holds import HoldClient
 from ._names import is_subject_token, parse_literal_address, reset_target_of
@@ -26,6 +30,7 @@ from ._session import ServiceUnavailable, Session, seconds_until
 from ._status import HostStatus, read_host_status
 
 ResetMethodName: TypeAlias = Literal["kernel", "device_specific", "flr", "af_flr", "pm", "slot", "bus"]
+ESCALATE_WITH_METHOD: Final = "an escalation chooses its own methods; give either --escalate or --method"
 
 
 class HostClient(Session):
@@ -79,14 +84,15 @@ class HostClient(Session):
         override: str | Sequence[str] = (),
         wait_s: float = 0.0,
         check: bool = False,
+        escalate: bool = False,
         domain: bool = False,
         despite: str | Sequence[str] = (),
         steps: RecoveryEventBuffer | None = None,
     ) -> Outcome:
         """Reset a function under a lease and return the outcome. The arguments match the options of `holdfast reset`.
 
-        With `check`, raise Failure if a device is removed, replaced or failed afterwards. `domain` and `despite` are
-        the earlier names of `subtree` and `override`.
+        With `escalate`, and for a lost card, the outcome is an Escalation. With `check`, raise Failure if a device is
+        removed, replaced or failed afterwards. `domain` and `despite` are the earlier names of `subtree` and `override`.
         """
         if method is not None and method not in tuple(ResetMethod):
             raise UsageError(f"unknown reset method {method!r}; choose from {', '.join(ResetMethod)}")
@@ -96,11 +102,31 @@ class HostClient(Session):
             "whole_subtree": subtree or domain,
             "overrides": overrides,
         }
-        outcome = await self._reset(str(device), fields, wait_s, steps or RecoveryEventBuffer(self))
-        if overrides:
-            await self._warn_about_unused_overrides(overrides, outcome.lease)
+        if escalate and method is not None:
+            raise UsageError(ESCALATE_WITH_METHOD)
+        outcome: Outcome
+        deadline = asyncio.get_running_loop().time() + wait_s
+        find = find_card if escalate else partial(find_lost_card, method=method)
+        if (card := await find(self, str(device), wait_s=wait_s)) is not None:
+            escalator = Escalator(
+                self, card, subtree=subtree or domain, overrides=overrides, wait_s=wait_s, events=steps
+            )
+            only = None if escalate else ResetStep.BUS_RESET
+            outcome = await escalator.run(await escalator.read_first_state(), lambda _: None, only)
+        else:
+            outcome = await self._reset(
+                str(device), fields, seconds_until(deadline), steps or RecoveryEventBuffer(self)
+            )
+            if overrides:
+                await self._warn_about_unused_overrides(overrides, outcome.lease)
         if check and outcome.exit_code is not ExitCode.OK:
-            raise Failure(outcome.exit_code, f"after the reset: {describe_lost_functions(outcome.verdicts)}")
+            advice = outcome.advice if isinstance(outcome, Escalation) else ""
+            lost = (
+                f"after the reset: {describe_lost_functions(outcome.verdicts)}"
+                if outcome.verdicts or not advice
+                else ""
+            )
+            raise Failure(outcome.exit_code, ". ".join(filter(None, (lost, advice))))
         return outcome
 
     async def _warn_about_unused_overrides(self, overrides: Sequence[str], lease: str) -> None:

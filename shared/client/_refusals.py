@@ -33,12 +33,20 @@ _EXIT_CODE_BY_VERDICT: Final[dict[Verdict, ExitCode]] = {
 }
 
 
+class RequestRefused(Failure):
+    """A service has refused a request."""
+
+    def __init__(self, refused: Refused, message: str) -> None:
+        super().__init__(_EXIT_CODE_BY_REASON[refused.reason], message)
+        self.refused = refused
+
+
 def refusal_to_failure(refused: Refused, action: str) -> Failure:
     """Convert a refusal of `action` to a Failure that names the conflicting lease."""
     message = f"{action}: {refused.message}"
     if refused.lease is not None and refused.lease.id not in refused.message:
         message += f"; lease {refused.lease.description}"
-    return Failure(_EXIT_CODE_BY_REASON[refused.reason], message)
+    return RequestRefused(refused, message)
 
 
 def describe_unused_overrides(

@@ -40,12 +40,13 @@ def reset(
     override: str | Sequence[str] = (),
     wait_s: float = 0.0,
     check: bool = False,
+    escalate: bool = False,
     **connection: Unpack[ConnectionTerms],
 ) -> Outcome:
     """Reset a function, as `HostClient.reset` does. See `connect` for the other arguments. Raises Failure."""
     return _call(
         lambda client: client.reset(
-            device, method=method, subtree=subtree, override=override, wait_s=wait_s, check=check
+            device, method=method, subtree=subtree, override=override, wait_s=wait_s, check=check, escalate=escalate
         ),
         connection,
     )

@@ -79,12 +79,12 @@ def _is_kernel_recovering(slot: SysfsSlot) -> bool:
     return False
 
 
-def enumerate_again(slot: SysfsSlot, functions: Collection[Path]) -> None:
+def enumerate_again(slot: SysfsSlot, functions: Collection[Path], *, may_bind_pciehp: bool = True) -> None:
     """Remove functions below a port and have them enumerated again, without a power cycle. Raises OSError.
 
     pciehp does so if they are the whole card of its slot. Without `functions`, this completes an interrupted call.
     """
-    facts = slot.read_facts({}) if slot.service is not None else None
+    facts = slot.read_facts({}) if may_bind_pciehp and slot.service is not None else None
     is_whole_card = {function.name for function in slot.list_functions()} <= {function.name for function in functions}
     if facts is not None and is_whole_card and not (facts.has_pciehp or facts.has_power_controller):
         write_in_order(slot, [*_removal_writes(functions), *_bind_writes(slot)])

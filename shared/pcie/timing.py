@@ -48,3 +48,4 @@ HOLD_CLIENT_TIMEOUT_S: Final = 300.0  # heartbeat timeout of a remote hold's cli
 HOLD_TIMEOUT_MAX_S: Final = 86_400.0
 LEASE_RENEW_ATTEMPT_S: Final = 1.0  # no heartbeat timeout may be shorter
 HEARTBEATS_PER_TIMEOUT: Final = 3
+DEAD_CARD_LINK_S: Final = 10.0  # our choice: a card that restarts may load its firmware before it trains its link

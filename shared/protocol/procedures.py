@@ -20,7 +20,9 @@ from .requests import ResetMethod
 class ApplyReset(Message, frozen=True):
     """Reset `targets`: ports by Secondary Bus Reset, which rolling forward clears, or individual functions.
 
-    The reset starts after `delay_s` seconds. The delay is cut short if the card is removed (P8).
+    The reset starts after `delay_s` seconds. The delay is cut short if the card is removed (P8). With `cuts_power`,
+    the slot also loses its power until it is rolled forward. With `is_card_lost`, a slot that detects no card is reset
+    too, unless its presence pins show that it is empty.
     """
 
     token: int
@@ -28,6 +30,8 @@ class ApplyReset(Message, frozen=True):
     targets: tuple[Address, ...]
     method: ResetMethod = ResetMethod.BUS
     delay_s: float = msgspec.field(default=0.0, name="after_s")
+    cuts_power: bool | msgspec.UnsetType = msgspec.UNSET
+    is_card_lost: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 SKIPPED_UNDER_DRIVER: Final = "a driver has been bound meanwhile; repeat the reset"

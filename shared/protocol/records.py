@@ -14,7 +14,7 @@ from holdfast.shared.pcie import Address, Identity
 
 from ._base import Message
 from .fabric import Priority, Scope
-from .requests import ChannelState, ResetMethod, Vote
+from .requests import ChannelState, ResetMethod, ResetStep, Vote
 
 BROKEN_BY_HOLDFAST: Final = "holdfast"  # in `broken_by`: aborted after repeated failures, not by an operator
 
@@ -78,6 +78,8 @@ class SessionDetails(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     escalated: bool = False  # escalated to a reset, which the cause alone does not require
     function: Address | None = None  # user reset: the target
     method: ResetMethod | None = None  # user reset: the method
+    reset_step: ResetStep | None = None  # user reset: the step of an escalation, or the bus reset of a lost card
+    probe: tuple[Address, ...] = ()  # user reset: the functions for which the kernel looks for a driver afterwards
     enclosing_lease: str | None = msgspec.field(default=None, name="inside")  # user reset inside another lease
     legacy_reset_prepare: tuple[Address, ...] = msgspec.field(default=(), name="prepares")  # now kept by the fabric
     unbinds_drivers: bool = msgspec.field(default=False, name="unbinds")  # hold: unbound while the tool runs

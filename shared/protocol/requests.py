@@ -46,6 +46,20 @@ class ResetMethod(StrEnum):
     BUS = "bus"
 
 
+class ResetStep(StrEnum):
+    """One step of `reset --escalate`, from the mildest to the strongest."""
+
+    FUNCTION_RESET = "function_reset"
+    BUS_RESET = "bus_reset"
+    ENUMERATION = "enumeration"  # the kernel removes the card's functions, if it lists any, and scans their bus
+    SLOT_POWER = "slot_power"
+
+    @property
+    def label(self) -> str:
+        """The name in messages."""
+        return self.value.replace("_", " ")
+
+
 class Recover(Message, frozen=True):
     """Request the recovery of `port` and its subtree. The reply comes at once; the outcome is published as an event.
 
@@ -74,6 +88,10 @@ class Reset(Message, frozen=True):
 
     Without `whole_subtree`, a reset that would affect other devices is refused. `overrides`: uses to override, as in
     `fabric.Open`. `dry_run`: the same as `PlanReset`, which early releases lack.
+
+    `step` replaces `method`, and is refused if it is not safe. With it, `function` may be the port of a lost card, and
+    the kernel then looks for a driver for the functions in `probe`. The steps of one command share an `escalation` id.
+    Releases up to 0.5 ignore these fields, so send `ReadCard` first.
     """
 
     function: Address
@@ -83,6 +101,9 @@ class Reset(Message, frozen=True):
     overrides: tuple[str, ...] = msgspec.field(default=(), name="despite")
     dry_run: bool | msgspec.UnsetType = msgspec.UNSET
     key: str | msgspec.UnsetType = msgspec.UNSET
+    step: ResetStep | msgspec.UnsetType = msgspec.UNSET
+    probe: tuple[Address, ...] | msgspec.UnsetType = msgspec.UNSET
+    escalation: Annotated[str, msgspec.Meta(max_length=64)] | msgspec.UnsetType = msgspec.UNSET
 
 
 class PlanReset(Message, frozen=True):
@@ -91,6 +112,17 @@ class PlanReset(Message, frozen=True):
     function: Address
     method: ResetMethod | None = None
     whole_subtree: bool = msgspec.field(default=False, name="domain")
+    step: ResetStep | msgspec.UnsetType = msgspec.UNSET
+    overrides: tuple[str, ...] | msgspec.UnsetType = msgspec.field(default=msgspec.UNSET, name="despite")  # of a step
+
+
+class ReadCard(Message, frozen=True):
+    """Request the state of the functions below the port `card`, or of a function that has no port.
+
+    It shares the subject of `PlanReset`, so that existing keys permit it. Releases up to 0.5 refuse it as malformed.
+    """
+
+    card: Address
 
 
 class HoldDriverPolicy(StrEnum):
@@ -235,6 +267,8 @@ class DriverStep(StrEnum):
     RESET_PREPARE = "reset_prepare"
     RESET_DONE = "reset_done"
     RESET = "reset"  # not a callback: the kernel resets the function, and calls the two above itself
+    ENUMERATE = "enumerate"  # not a callback: the kernel scans a port's bus, and replaces its offline functions
+    PROBE = "probe"  # not a callback: the kernel looks for a driver, if the function has none
 
 
 class Vote(StrEnum):
@@ -297,7 +331,14 @@ class DeviceReport(Message, frozen=True, tag="device"):
     driver: str | None = None
 
 
+class CardReport(Message, frozen=True, tag="card"):
+    """The state of each function, except bridges."""
+
+    functions: dict[Address, DeviceReport]
+
+
 DeviceReply = DeviceReport | Refused
+CardReply = CardReport | Refused
 
 
 class ListDrivers(Message, frozen=True):

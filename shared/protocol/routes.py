@@ -219,6 +219,9 @@ def _coordinator_routes() -> Iterator[Route]:
         ),
     ):
         yield _request_route(User.COORDINATOR, subjects.coordinator(_HOST, name), description, message, reply, senders)
+    plan, description = subjects.coordinator(_HOST, "plan"), "Read whether the functions of a card work."
+    read = _request_route(User.COORDINATOR, plan, description, requests.ReadCard, requests.CardReply, HUMAN_USERS)
+    yield msgspec.structs.replace(read, name="read_card")
 
 
 def _slot_routes() -> Iterator[Route]:

@@ -30,7 +30,7 @@ from ._reactions import (
     is_bus_reset_blocked_by_cxl,
     read_link_down_reactions,
 )
-from ._resets import FUNCTION_RESET_METHODS, apply_reset, supported_function_resets, wait_unless_removed
+from ._resets import FUNCTION_RESET_METHODS, apply_reset, cut_slot_power, supported_function_resets, wait_unless_removed
 from ._restore import (
     disable_reporting_ops,
     disabled_reporting_bits,
@@ -54,6 +54,7 @@ __all__ = [
     "command_register_read_op",
     "compare_identity",
     "configuration_read_ops",
+    "cut_slot_power",
     "describe_error_owner",
     "describe_hotplug_owner",
     "disable_reporting_ops",

@@ -91,6 +91,8 @@ async def release_link_holds(
     """
     view = await read_port_view(port)
     if view is not None and view.in_reset:
+        if not view.powered:
+            await _finish_power_cycle(port)
         await Pause(timing.SECONDARY_BUS_RESET_HOLD_S)
         await _release_link(
             port, modify_op(port, reg.BRIDGE_CONTROL, mask=int(reg.BridgeControl.SECONDARY_BUS_RESET), value=0)
@@ -105,6 +107,25 @@ async def release_link_holds(
     if not view.contained:
         return PortResult.UP
     return PortResult.FIRMWARE_OWNED if firmware_owned else await _release_containment(port, view)
+
+
+async def _finish_power_cycle(port: Function) -> None:
+    """Power a slot on after `cut_slot_power`, unless its latch has been opened or its card pulled (§6.7.1.8)."""
+    await Pause(timing.POWER_OFF_SETTLE_S)
+    view, capabilities = await read_port_view(port), port.slot_capabilities or 0
+    if view is None or (view.in_band_presence_disabled and not view.presence_detected):
+        return
+    if (
+        capabilities & reg.SlotCapabilities.MRL_SENSOR
+        and view.register_value(reg.SLOT_STATUS) & reg.SlotStatus.MRL_OPEN
+    ):
+        return
+    mask, value = int(reg.SlotControl.POWER_OFF), 0
+    if capabilities & reg.SlotCapabilities.POWER_INDICATOR:  # it is off if hotplug has given the card up
+        mask, value = mask | reg.POWER_INDICATOR, reg.Indicator.ON << reg.POWER_INDICATOR_SHIFT
+    # As pciehp does: a latched power fault keeps the controller off.
+    clear_fault = write_op(port, reg.SLOT_STATUS, int(reg.SlotStatus.POWER_FAULT_DETECTED))
+    await RunOperations((clear_fault, modify_op(port, reg.SLOT_CONTROL, mask=mask, value=value)))
 
 
 async def _release_link(port: Function, operation: Operation) -> None:

@@ -2,6 +2,9 @@
 
 The function resets are FLR, Advanced Features FLR of conventional PCI, and power management. This module does not wait
 for devices or restore them: rolling forward clears the reset bit and does the rest.
+
+A power cycle is a bus reset during which the slot has no power. The registers alone then show that it is unfinished, so
+any successor completes it: no other operation leaves Secondary Bus Reset set on a slot that is off.
 """
 
 from typing import Final
@@ -48,7 +51,7 @@ async def supported_function_resets(function: Function) -> frozenset[ResetMethod
     return frozenset(supported)
 
 
-async def apply_reset(function: Function, method: ResetMethod) -> str | None:
+async def apply_reset(function: Function, method: ResetMethod, *, is_card_lost: bool = False) -> str | None:
     """Reset a function by one of FUNCTION_RESET_METHODS, or else the bus below it. Return why it was skipped, or None."""
     match method:
         case ResetMethod.FLR:
@@ -64,7 +67,23 @@ async def apply_reset(function: Function, method: ResetMethod) -> str | None:
         case ResetMethod.KERNEL:
             return "the kernel performs this reset"
         case _:
-            return await _reset_bus(function)
+            return await _reset_bus(function, is_card_lost=is_card_lost)
+    return None
+
+
+async def cut_slot_power(port: Function) -> str | None:
+    """Begin a power cycle. Return why it was skipped, or None.
+
+    The reset comes first, because a link that it has taken down cannot cause a Surprise Down (§3.2.1).
+    """
+    view = await read_port_view(port)
+    if view is None:
+        return "the port does not respond"
+    if not (view.presence_detected or view.link_active):
+        return "no card is present"
+    await set_bit(port, reg.BRIDGE_CONTROL, reg.BridgeControl.SECONDARY_BUS_RESET)
+    await Pause(timing.SECONDARY_BUS_RESET_HOLD_S)
+    await set_bit(port, reg.SLOT_CONTROL, reg.SlotControl.POWER_OFF)
     return None
 
 
@@ -80,18 +99,22 @@ async def wait_unless_removed(ports: tuple[Function, ...], seconds: float) -> No
         now = await Pause(min(_PRESENCE_POLL_S, deadline - now))
 
 
-async def _reset_bus(port: Function) -> str | None:
-    """Set Secondary Bus Reset, unless containment has already reset the link or the card is gone (P8)."""
+async def _reset_bus(port: Function, *, is_card_lost: bool) -> str | None:
+    """Set Secondary Bus Reset, unless containment has already reset the link or the card is gone (P8).
+
+    In-band presence cannot distinguish a lost card from a pulled one, and the reset of an empty slot does no harm.
+    """
     view = await read_port_view(port)
     if view is None:
         return "the port does not respond"
     if view.contained:
         return "DPC has already reset the link"
-    if view.is_card_apparently_absent:
+    if view.is_card_certainly_absent if is_card_lost else view.is_card_apparently_absent:
         return "the card was removed"
     if await is_bus_reset_blocked_by_cxl(port):
         return "the CXL port masks Secondary Bus Reset"
     bit = int(reg.BridgeControl.SECONDARY_BUS_RESET)
-    preconditions = () if port.slot_capabilities is None else (Precondition(port=port.address, present=True),)
+    needs_presence = port.slot_capabilities is not None and not is_card_lost
+    preconditions = (Precondition(port=port.address, present=True),) if needs_presence else ()
     (written,) = await RunOperations((modify_op(port, reg.BRIDGE_CONTROL, mask=bit, value=bit),), preconditions)
     return None if is_answered(written) else "no card is present"

@@ -6,7 +6,8 @@ A lease's subtree may be in any state between "reset bit just written" and "heal
 successor, or the fabric itself after the lease has expired, knows only what the registers show. So rolling forward
 never undoes anything, and does not depend on how far the holder got. It reads, does what is missing, and reads again:
 
-    RELEASE   clear Secondary Bus Reset (held 2 ms), Link Disable, DPC Trigger (link down, root port idle)
+    RELEASE   clear Secondary Bus Reset (held 2 ms), Link Disable, DPC Trigger (link down, root port idle). A slot
+              that is both in reset and off is in a power cycle: power it on first
     LINK      wait for the link. No card and no link at the timeout: gone. A card but no link: retrain once.
               Slower or narrower than before: retrain once more, and report it if it stays so
     READY     wait 100 ms, then poll vendor IDs until the functions respond

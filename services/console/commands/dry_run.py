@@ -5,10 +5,12 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from holdfast.shared.client import (
+    Escalator,
     HoldOptions,
     Session,
     describe_unused_overrides,
     enclosing_leases,
+    find_lost_card,
     parse_literal_address,
     ports_to_hold,
     refusal_to_failure,
@@ -29,7 +31,7 @@ from holdfast.shared.protocol.fabric import (
     kernel_reset_override,
 )
 from holdfast.shared.protocol.records import Device
-from holdfast.shared.protocol.requests import HoldDriverPolicy, PlanReset, ResetMethod, ResetPlan
+from holdfast.shared.protocol.requests import HoldDriverPolicy, PlanReset, ResetMethod, ResetPlan, ResetStep
 from holdfast.shared.recovery import find_lockdown_hold_refusal
 from holdfast.shared.terminal.output import print_json, print_status
 from holdfast.shared.terminal.rich_output import print_table
@@ -115,10 +117,14 @@ async def dry_run_reset(
     session: Session, device: str, method: ResetMethod | None, overrides: Sequence[str], *, subtree: bool, as_json: bool
 ) -> ExitCode:
     """Print the plan for a reset. Raises Failure with the exit code of the refusal, if there would be one."""
-    resolved, topology = await session.resolve(device, nearby=True)
-    # A slot stands for its device.
-    address = reset_target_of(resolved, topology) if parse_literal_address(device) is None else resolved
-    request = PlanReset(function=address, method=method, whole_subtree=subtree)
+    if (card := await find_lost_card(session, device, method=method)) is not None:
+        topology = (await Escalator(session, card, overrides=overrides).read_first_state()).topology
+        request = PlanReset(function=card.port, step=ResetStep.BUS_RESET)
+    else:
+        resolved, topology = await session.resolve(device, nearby=True)
+        # A slot stands for its device.
+        address = reset_target_of(resolved, topology) if parse_literal_address(device) is None else resolved
+        request = PlanReset(function=address, method=method, whole_subtree=subtree)
     reply, refused = await _request_reset_plan(session, request)
     preview = None if reply is None else await _request_reset_checks(session, reply, overrides)
     if refused is None and preview is not None:

@@ -1,19 +1,20 @@
 """`holdfast reset`: request a reset, print its steps, and print the outcome for each function."""
 
-from functools import partial
 from typing import Annotated
 
 from holdfast.services.console.local import LocalOption, run_remote_or_local
 from holdfast.services.console.outcome import StepsOption, make_step_printer, print_outcome
 from holdfast.services.console.questions import ask_about_reset
-from holdfast.shared.client import HostClient
+from holdfast.shared.client import ESCALATE_WITH_METHOD, Escalation, HostClient, find_lost_card
 from holdfast.shared.command.connection import add_connection_options, call_with_client
-from holdfast.shared.failures import ExitCode
+from holdfast.shared.failures import ExitCode, UsageError
 from holdfast.shared.protocol.requests import ResetMethod
 from holdfast.shared.target import BusTarget
 from holdfast.shared.terminal.options import JsonOption, OverrideOption, WaitOption, YesOption
 from holdfast.shared.terminal.output import confirm
 from holdfast.shared.terminal.parameters import Argument, Option
+
+from .escalation import ask_about_escalation, print_escalation, run_escalation
 
 
 @add_connection_options
@@ -31,6 +32,14 @@ def reset(
             "failed device; kernel needs a real host.",
         ),
     ] = None,
+    escalate: Annotated[
+        bool,
+        Option(
+            "--escalate",
+            help="Bring a dead or lost device back: try a function reset, a bus reset, an enumeration and the slot's "
+            "power, until it works.",
+        ),
+    ] = False,
     domain: Annotated[
         bool,
         Option("--subtree", "--domain", help="Allow a reset that also affects other devices below the port."),
@@ -48,14 +57,35 @@ def reset(
     """Reset a device without hotplug removing it.
 
     Holdfast takes a lease, resets the function and verifies its identity. If the method takes the link down, hotplug is
-    masked meanwhile. It prints the result for each function of the slot.
+    masked meanwhile. It prints the result for each function of the slot. If the card has left the kernel, Holdfast
+    resets its empty port, and has the card enumerated.
     """
+    if escalate and method is not None:
+        raise UsageError(ESCALATE_WITH_METHOD)
+
+    async def ask(session: HostClient) -> str:
+        if escalate:
+            return await ask_about_escalation(session, function, wait_s=wait)
+        if (card := await find_lost_card(session, function, method=method, wait_s=wait)) is not None:
+            return f"Reset the empty port {card.port}{session.remedy_target.on_host}, and enumerate its card?"
+        return await ask_about_reset(session, function, method, subtree=domain, wait_s=wait)
+
     if not dry_run:
-        ask = partial(ask_about_reset, device=function, method=method, subtree=domain, wait_s=wait)
         # Local services may have to clean up after an earlier run, which must not happen before the answer.
         confirm(f"Reset {function}?" if local else lambda: call_with_client(target, ask), yes=yes)
 
     async def run(session: HostClient) -> ExitCode:
+        if escalate:
+            return await run_escalation(
+                session,
+                function,
+                subtree=domain,
+                overrides=despite or [],
+                wait_s=wait,
+                dry_run=dry_run,
+                verbose=verbose,
+                as_json=as_json,
+            )
         if dry_run:
             from .dry_run import dry_run_reset  # noqa: PLC0415 - it imports rich
 
@@ -64,7 +94,10 @@ def reset(
         outcome = await session.reset(
             function, method=method, domain=domain, despite=despite or (), wait_s=wait, steps=steps
         )
-        print_outcome(outcome, as_json=as_json, verbose=verbose)
+        if isinstance(outcome, Escalation) and not as_json:
+            await print_escalation(session, outcome)
+        else:
+            print_outcome(outcome, as_json=as_json, verbose=verbose)
         return outcome.exit_code
 
     run_remote_or_local(target, run, local=local, wait_s=wait, dry_run=dry_run)

@@ -26,6 +26,13 @@ async def read_device_state(context: ServiceContext, function: Address) -> Devic
     return _to_state(await _request(context, ReadDevice(device=function), retry_s=0.0))
 
 
+async def read_device_report(context: ServiceContext, function: Address) -> DeviceReport:
+    """Return the state and the driver of a function, after one attempt."""
+    report = await _request(context, ReadDevice(device=function), retry_s=0.0)
+    state = _to_state(report)
+    return DeviceReport(condition=state.condition, why=state.why, driver=None if report is None else report.driver)
+
+
 async def read_driver_name(context: ServiceContext, function: Address) -> str | None:
     """Return the name of a function's driver without accessing the device; None if it has none, or if that is unknown."""
     request = ReadDevice(device=function, driver_only=True)

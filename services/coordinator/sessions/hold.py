@@ -201,7 +201,7 @@ class ResetSession(LeaseSession):
             elif SKIPPED_UNDER_DRIVER in await self.request_reset((chosen.reset_address,), chosen.method):
                 for function in affected:  # it fails, like a reset whose driver could not be unbound
                     self.journal.record_vote(DriverStep.RESET_PREPARE, function, Vote.DISCONNECT)
-        verified = await self.roll_forward()
+        verified = await self.roll_forward(link_timeout_s=timing.DEAD_CARD_LINK_S if record.details.reset_step else 0.0)
         self._roll_forward_outcomes = verified.outcomes
         recovered = [
             function
@@ -211,6 +211,7 @@ class ResetSession(LeaseSession):
         await self.begin_step(DriverStep.RESET_DONE)
         if self.enclosing_hold_id is None:
             await self.finish_all_callbacks(recovered)
+            await self.call_drivers(DriverStep.PROBE, (item for item in record.details.probe if item in recovered))
         else:
             await self._finish_inside_hold(verified, affected, recovered)
         notified = {*affected, *self.notified_functions(DriverStep.RESET_PREPARE, DriverStep.ERROR_DETECTED)}

@@ -28,10 +28,11 @@ from holdfast.shared.protocol.fabric import (
     kernel_reset_override,
 )
 from holdfast.shared.protocol.records import BROKEN_BY_HOLDFAST, RecoveryRecord, RecoveryState, Step
-from holdfast.shared.protocol.requests import Accepted, Cause, DriverStep, ResetMethod
+from holdfast.shared.protocol.requests import Accepted, Cause, DriverStep, ResetMethod, ResetStep
 from holdfast.shared.runtime.ports import LeaseHandle, RefusedError
 
 from .devices import read_device_state, record_device_states
+from .enumeration import EnumerationSession
 from .hold import HELD_STEP, HoldSession, ResetSession
 from .journal import Journal, new_journal_record
 from .recovery import RecoverySession
@@ -71,6 +72,11 @@ def create_session(sessions: SessionTable, handle: LeaseHandle, record: Recovery
         return RecoverySession(sessions, handle, record)
     if record.cause == Cause.SECOND_STAGE:
         return SecondStageSession(sessions, handle, record)
+    details = record.details
+    if details.reset_step is ResetStep.ENUMERATION or (
+        details.reset_step and details.function == record.port and record.scope is Scope.LINK_RESET
+    ):
+        return EnumerationSession(sessions, handle, record)
     session_class = ResetSession if record.priority is Priority.USER else HoldSession
     return session_class(sessions, handle, record)
 

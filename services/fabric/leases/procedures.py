@@ -37,6 +37,7 @@ from holdfast.shared.recovery import (
     LinkAndReadyTimeouts,
     apply_reset,
     clear_errors_and_verify,
+    cut_slot_power,
     hold_link_down,
     roll_forward,
     wait_unless_removed,
@@ -181,7 +182,13 @@ async def _apply_reset(topology: Topology, procedure: ApplyReset) -> ResetApplie
         await wait_unless_removed(tuple(target for target in targets.values() if target is not None), procedure.delay_s)
     skipped = {}
     for address, function in targets.items():
-        why = "the function is not present" if function is None else await apply_reset(function, procedure.method)
+        why: str | None
+        if function is None:
+            why = "the function is not present"
+        elif procedure.cuts_power:
+            why = await cut_slot_power(function)
+        else:
+            why = await apply_reset(function, procedure.method, is_card_lost=bool(procedure.is_card_lost))
         if why is not None:
             skipped[address] = why
     return ResetApplied(skipped=skipped)

@@ -50,9 +50,16 @@ def writes_reset_bit(operation: Operation, function: Function, priority: Priorit
     """
     bits = [(reg.BRIDGE_CONTROL, int(reg.BridgeControl.SECONDARY_BUS_RESET))] if function.kind.is_bridge else []
     bits += _PORT_RESET_BITS if function.is_port else ()
-    if function.slot_capabilities is not None and priority is not Priority.SLOT_OPERATION:
-        bits.append((reg.SLOT_CONTROL, int(reg.SlotControl.POWER_OFF)))
+    if priority is not Priority.SLOT_OPERATION and writes_power_off(operation, function):
+        return True
     return any(written_bits(operation, function, register).bits_written_as_one(bit) for register, bit in bits)
+
+
+def writes_power_off(operation: Operation, function: Function) -> bool:
+    """Return whether the operation switches the power of a slot off."""
+    return function.slot_capabilities is not None and bool(
+        written_bits(operation, function, reg.SLOT_CONTROL).bits_written_as_one(int(reg.SlotControl.POWER_OFF))
+    )
 
 
 def lease_masks_slot(lease: Lease, function: Function) -> bool:

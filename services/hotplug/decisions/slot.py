@@ -88,6 +88,7 @@ class RememberedSlotState(msgspec.Struct, frozen=True, kw_only=True):
     button_deadline: float | None = None  # the end of the attention button's grace period
     retry_time: float | None = None  # when to retry a card that did not respond
     retry_count: int = 0  # consecutive attempts
+    last_user_reset: str | None = None  # the lease of the port's last one; each gives a lost card one more attempt
 
     # Link and presence changes
     suspected_removal: SlotAction | None = None  # acted on if it persists ...

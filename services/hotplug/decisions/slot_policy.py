@@ -13,6 +13,7 @@ from holdfast.shared.pcie import registers as r
 from holdfast.shared.protocol import Reason, make_refusal
 from holdfast.shared.protocol.events import IgnoreReason, SlotDeferred, SlotIgnored
 from holdfast.shared.protocol.fabric import Precondition, Quarantine
+from holdfast.shared.protocol.requests import Cause, SlotState
 
 from .observation import PortObservation
 from .slot import PowerFaultState, RememberedSlotState, SlotDecision, SlotDecisionInputs, SlotDelays, SlotOperationKind
@@ -97,6 +98,7 @@ def evaluate_slot(
     """Evaluate link, presence and identities with the slot table, and return the context for the decision."""
     port = observation.port.address
     lease = observation.covering_lease(port)
+    slot = _follow_user_reset(slot, observation)
     presence = (
         slot.presence if observation.is_unresponsive else slot.presence.with_current_presence(observation.slot_view)
     )
@@ -124,6 +126,17 @@ def evaluate_slot(
         suspected_removal=slot.suspected_removal if slot.suspected_removal is row.result else None,
     )
     return SlotDecisionInputs(slot, observation, row, requests, now, delays)
+
+
+def _follow_user_reset(slot: RememberedSlotState, observation: PortObservation) -> RememberedSlotState:
+    """Stop ignoring the card of a vacant slot once a user has reset its port, even if no change has latched."""
+    port = observation.port.address
+    own = (retired.lease for retired in observation.closed_leases(port) if retired.lease.port == str(port))
+    newest = next((lease.id for lease in own if lease.cause == Cause.USER_RESET), None)
+    if newest in {None, slot.last_user_reset}:
+        return slot
+    is_wanted = slot.state is SlotState.OFF and not observation.is_switched_off
+    return slot.with_fields(last_user_reset=newest, off_reason=None if is_wanted else slot.off_reason)
 
 
 def _ignored_event(context: SlotDecisionInputs, reason: IgnoreReason, latched: int) -> SlotIgnored:

@@ -8,13 +8,16 @@ from holdfast.shared.pcie import Address
 from holdfast.shared.pcie.errors import ErrorReport
 from holdfast.shared.protocol.fabric import Scope
 from holdfast.shared.protocol.records import Verdict
-from holdfast.shared.protocol.requests import Cause, ResetMethod, Vote
+from holdfast.shared.protocol.requests import Cause, ResetMethod, ResetStep, Vote
 
 from ._event import EventData
 
 
 class RecoveryStarted(EventData, frozen=True):
-    """A recovery, reset or hold has started. `method` applies to a reset, and `holder` and `command` to a hold."""
+    """A recovery, reset or hold has started. `method` applies to a reset, and `holder` and `command` to a hold.
+
+    The resets of one `reset --escalate` have the same `escalation`, and each has its own `step`.
+    """
 
     functions: tuple[Address, ...]
     scope: Scope | None = msgspec.field(default=None, name="reach")
@@ -23,6 +26,8 @@ class RecoveryStarted(EventData, frozen=True):
     holder: str | None = None
     enclosing_lease: str | None = msgspec.field(default=None, name="inside")
     command: str | msgspec.UnsetType = msgspec.UNSET
+    escalation: str | msgspec.UnsetType = msgspec.UNSET
+    step: ResetStep | msgspec.UnsetType = msgspec.UNSET
 
 
 class RecoveryJoined(EventData, frozen=True):

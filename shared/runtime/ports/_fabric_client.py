@@ -153,12 +153,25 @@ class FabricClient(FabricReader):
             return values_from_wire(raise_if_refused(reply).values)
 
     async def reset_targets(
-        self, handle: LeaseHandle, targets: Sequence[Address], method: ResetMethod, *, after_s: float = 0.0
+        self,
+        handle: LeaseHandle,
+        targets: Sequence[Address],
+        method: ResetMethod,
+        *,
+        after_s: float = 0.0,
+        cuts_power: bool = False,
+        is_card_lost: bool = False,
     ) -> dict[Address, str]:
         """Reset ports or functions. Return the skipped ones with a reason. Raises FencedError, RefusedError."""
         handle.sequence += 1
         command = ApplyReset(
-            token=handle.token, sequence=handle.sequence, targets=tuple(targets), method=method, delay_s=after_s
+            token=handle.token,
+            sequence=handle.sequence,
+            targets=tuple(targets),
+            method=method,
+            delay_s=after_s,
+            cuts_power=cuts_power or msgspec.UNSET,
+            is_card_lost=is_card_lost or msgspec.UNSET,
         )
         skipped: dict[Address, str] = (await self._run_procedure(handle, "reset", command, ResetReply)).skipped
         return skipped

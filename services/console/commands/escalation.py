@@ -1,0 +1,70 @@
+"""`holdfast reset --escalate`: print the state of the card, each step, and the result."""
+
+from holdfast.services.console.outcome import make_step_printer
+from holdfast.shared.client import Escalation, Escalator, HostClient, StepReport, StepResult, find_card
+from holdfast.shared.failures import ExitCode, Failure
+from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.requests import ResetStep
+from holdfast.shared.terminal.output import print_json, print_status
+
+
+async def ask_about_escalation(session: HostClient, device: str, *, wait_s: float) -> str:
+    """Return the question of the confirmation prompt."""
+    card = await find_card(session, device, wait_s=wait_s)
+    kind = "" if card.identity is None else f" ({card.identity})"
+    return f"Reset {card}{kind}{session.remedy_target.on_host}, and cut the power of its slot if nothing milder helps?"
+
+
+async def run_escalation(
+    session: HostClient,
+    device: str,
+    *,
+    subtree: bool,
+    overrides: list[str],
+    wait_s: float,
+    dry_run: bool,
+    verbose: bool,
+    as_json: bool,
+) -> ExitCode:
+    """Run an escalation, or print its plan."""
+    card = await find_card(session, device, wait_s=wait_s)
+    events = make_step_printer(session, quiet=as_json or not verbose, verbose=verbose)
+    escalator = Escalator(session, card, subtree=subtree, overrides=overrides, wait_s=wait_s, events=events)
+    first = await escalator.read_first_state()
+    print_step = (lambda _: None) if as_json else _print_step
+    if not as_json:
+        print_status(f"{card}{session.remedy_target.on_host}: {first.why}{' (dry run)' if dry_run else ''}")
+    result = await (escalator.plan(first) if dry_run else escalator.run(first, print_step))
+    if as_json:
+        print_json(result)
+    if dry_run:
+        for report in result.steps:
+            print_step(report)
+        if result.refused is not None:
+            raise Failure(result.exit_code, f"reset {card}: {result.refused}; nothing was changed")
+    elif not as_json:
+        await print_escalation(session, result)
+    return result.exit_code
+
+
+def _print_step(report: StepReport) -> None:
+    width = max(len(step.label) for step in ResetStep)
+    prefix = "" if report.result is StepResult.CURED else f"{report.result}: "
+    duration = "" if report.duration_s is None else f" ({report.duration_s:.1f} s)"
+    print_status(f"  {report.step.label:{width}}  {prefix}{report.why}{duration}")
+
+
+async def print_escalation(session: HostClient, result: Escalation) -> None:
+    """Print the verdict of each function, what has not been restored, and what to do next."""
+    # A name can change only with the driver. The query calls into GPU drivers, so it is not made for a failed card.
+    has_new_names = result.exit_code is ExitCode.OK and Verdict.REBOUND in result.verdicts.values()
+    names = (
+        {str(function): found for function, found in (await session.device_names()).items()} if has_new_names else {}
+    )
+    for function, verdict in sorted(result.verdicts.items()):
+        name = f"; it is {', '.join(names[function])}" if function in names else ""
+        degraded = ", but its link is degraded; see `holdfast status`" if function in result.degraded else ""
+        print_status(f"{function} {verdict}{session.remedy_target.on_host}{name}{degraded}")
+    for item in result.not_restored:
+        print_status(f"not restored: {item}")
+    print_status(f"next: {result.advice or 'nothing else needs to be done'}")

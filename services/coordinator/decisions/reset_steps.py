@@ -1,0 +1,151 @@
+"""Decide whether one step of `reset --escalate` is possible and safe. The client chooses the order of the steps.
+
+Unlike `--method`, a step never forces anything. UNSUPPORTED means that the hardware lacks the step, and POLICY that it
+could do harm.
+"""
+
+from collections.abc import Collection
+from typing import Final, assert_never
+
+import msgspec
+
+from holdfast.shared.config_access import read_port_view, run_operations
+from holdfast.shared.pcie import Function, Topology, is_answered, is_same_device
+from holdfast.shared.pcie import registers as reg
+from holdfast.shared.protocol import Reason, Refused, make_refusal
+from holdfast.shared.protocol.fabric import Operation, ReactionKind, Verb
+from holdfast.shared.protocol.requests import ResetMethod, ResetStep
+from holdfast.shared.recovery import (
+    LOCKDOWN_REASON,
+    has_native_hotplug,
+    is_bus_reset_blocked_by_cxl,
+    read_link_down_reactions,
+)
+
+from .plan import ChosenReset
+
+# PCIe r6.2 §7.8.6: each Resizable BAR Control follows its Capability, whose bit n + 4 stands for the size code n.
+_CAPABILITY_BEFORE_CONTROL: Final = 4
+_SIZE_CODE_SHIFT: Final = 8
+_SIZE_CODE: Final = 0x3F
+_SUPPORTED_SIZES_SHIFT: Final = 4
+
+
+def choose_function_reset(default: ChosenReset | Refused, *, has_failed: bool) -> ChosenReset | Refused:
+    """Return the reset that `reset` makes without options, unless that is a bus reset."""
+    if isinstance(default, ChosenReset) and default.method not in {ResetMethod.BUS, ResetMethod.SLOT}:
+        return default
+    if isinstance(default, Refused) and default.reason is Reason.ABSENT:
+        return default
+    return _unsupported("it may not restart that driver" if has_failed else "the function has none")
+
+
+async def choose_port_step(
+    step: ResetStep, target: Function, topology: Topology, overrides: Collection[str], *, allow_subtree: bool
+) -> ChosenReset | Refused:
+    """Return the functions that a step on the port of `target` affects, or a refusal. `target` may be that port."""
+    port = topology.lease_port(target.address)
+    if port is None or not port.is_port:
+        return _unsupported(f"{target.address} is not below a PCIe port")
+    if target.physical_function is not None:
+        return _unsafe(f"it would also affect the physical function {target.physical_function}; name that instead")
+    below = topology.descendants(port.address)
+    if target.kind.is_bridge and (target != port or (below and step is not ResetStep.ENUMERATION)):
+        return _unsupported(f"{target.address} is a bridge: name a function below it")
+    card = tuple(function for function in below if target != port and is_same_device(target, function))
+    others = tuple(function for function in below if function not in card)
+    chosen = ChosenReset(ResetMethod.BUS, port.address, below, others)
+    match step:
+        case ResetStep.ENUMERATION:
+            return await _find_removal_refusal(card) or msgspec.structs.replace(
+                chosen, affected=card, functions_of_other_devices=()
+            )
+        case ResetStep.SLOT_POWER:
+            refusal = await _find_power_refusal(port, topology, overrides)
+        case ResetStep.BUS_RESET | ResetStep.FUNCTION_RESET:
+            refusal = await _find_bus_reset_refusal(port, below, topology)
+        case _:
+            assert_never(step)
+    if refusal is None and others and not allow_subtree:
+        names = ", ".join(str(other.address) for other in others)
+        refusal = _unsafe(f"it would also reset other devices ({names}); use --subtree to reset them all")
+    return refusal or chosen
+
+
+async def _find_bus_reset_refusal(port: Function, below: Collection[Function], topology: Topology) -> Refused | None:
+    if topology.locked_down:
+        return _unsafe(LOCKDOWN_REASON)
+    if await is_bus_reset_blocked_by_cxl(port):
+        return _unsupported(f"the CXL port {port.address} masks Secondary Bus Reset")
+    for function in below:
+        if function.address in topology.no_bus_reset:
+            return _unsafe(f"the kernel disables it for {function.address}, because it may break the device")
+    return None
+
+
+async def _find_power_refusal(port: Function, topology: Topology, overrides: Collection[str]) -> Refused | None:
+    slot, capabilities = f"slot {port.slot_number}", port.slot_capabilities
+    if capabilities is None:
+        return _unsupported(f"{port.address} has no slot")
+    if reg.SlotCapabilities.POWER_CONTROLLER not in capabilities:
+        return _unsupported(f"{slot} has no power controller")
+    if not await has_native_hotplug(topology, port):
+        return _unsupported(f"the firmware controls the power of {slot}")
+    if topology.locked_down:
+        return _unsafe(f"{LOCKDOWN_REASON}; write 0 and then 1 to the file `power` of {slot} in /sys/bus/pci/slots")
+    view = await read_port_view(port)
+    if view is None or not (view.presence_detected or view.link_active):
+        return _unsupported(f"{slot} detects no card")
+    if (
+        reg.SlotCapabilities.MRL_SENSOR in capabilities
+        and view.register_value(reg.SLOT_STATUS) & reg.SlotStatus.MRL_OPEN
+    ):
+        return _unsafe(f"the latch (MRL) of {slot} is open; close it first")
+    # The specification rules out a Surprise Down here. A hold does not rely on ports to obey it either.
+    kind = ReactionKind.SURPRISE_DOWN
+    reactions = await read_link_down_reactions(topology, (port,), firmware_owned=topology.firmware_first)
+    if kind not in overrides and any(item.kind == kind and item.why and not item.unlikely for item in reactions):
+        return _unsafe(
+            f"the firmware owns the errors of {slot}, and may restart the host if the port reports the loss of power; "
+            f"to accept that, add --override {kind}"
+        )
+    return None
+
+
+async def _find_removal_refusal(card: Collection[Function]) -> Refused | None:
+    """Refuse to remove a card for which the kernel may find no address space again."""
+    for function in card:
+        if function.physical_function is not None:
+            return _unsafe(f"{function.physical_function} has virtual functions; write 0 to its sriov_numvfs first")
+        if await _may_have_resized_bar(function):
+            return _unsafe(f"{function.address} may have a resized BAR, for which the kernel may find no room again")
+    return None
+
+
+async def _may_have_resized_bar(function: Function) -> bool:
+    """Return whether a resizable BAR is larger than its smallest size, or cannot be read. Its first size is unknown."""
+    if not function.capabilities.resizable_bar:
+        return False
+    count = 1
+    for index, register in enumerate(reg.RESIZABLE_BAR_CONTROL):
+        if index >= count:
+            break
+        offset = function.register_offset(register)
+        supported, control = await run_operations(
+            Operation(verb=Verb.READ, function=function.address, offset=start)
+            for start in (offset - _CAPABILITY_BEFORE_CONTROL, offset)
+        )
+        if not (is_answered(supported) and is_answered(control)):
+            return True
+        if supported >> _SUPPORTED_SIZES_SHIFT & (1 << (control >> _SIZE_CODE_SHIFT & _SIZE_CODE)) - 1:
+            return True
+        count = count if index else (control & reg.RESIZABLE_BARS) >> reg.RESIZABLE_BARS_SHIFT
+    return False
+
+
+def _unsupported(why: str) -> Refused:
+    return make_refusal(Reason.UNSUPPORTED, why)
+
+
+def _unsafe(why: str) -> Refused:
+    return make_refusal(Reason.POLICY, why)

@@ -1,0 +1,275 @@
+"""Run `reset --escalate`, and the reset of a lost card.
+
+Theory of operation
+-------------------
+Each step is one reset request, which the coordinator runs under a lease of its own. This process holds nothing, so it
+may die at any time. A step's verdict does not decide whether the next one runs, because hotplug may remove or enumerate
+the card after the lease has closed. The card is read again instead, once it has settled.
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import msgspec
+
+from holdfast.shared.failures import ExitCode, Failure, UsageError
+from holdfast.shared.pcie import Address
+from holdfast.shared.protocol import Reason, Refused
+from holdfast.shared.protocol.fabric import (
+    UNBINDS_DRIVERS_OVERRIDE,
+    LeasePreview,
+    PreviewLease,
+    Priority,
+    Scope,
+    kernel_reset_override,
+)
+from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.requests import PlanReset, Reset, ResetMethod, ResetPlan, ResetStep
+from holdfast.shared.runtime import random_id
+
+from ._cards import Card, CardReading, read_card
+from ._escalation_rules import (
+    PEERS_OVERRIDE,
+    CardState,
+    Escalation,
+    NextAction,
+    StepReport,
+    StepResult,
+    advise_after_last_step,
+    advise_on_blocked_kernel,
+    find_peer_link,
+    list_remaining_steps,
+    list_unrestored,
+)
+from ._outcome import Outcome, RecoveryEventBuffer, enclosing_leases, run_recovery_request
+from ._refusals import RequestRefused, refusal_to_failure
+from ._session import Session
+
+_POLL_S: Final = 0.5
+QUIET_S: Final = 5.0  # without a change, after which hotplug and udev are not going to act on the card
+MAX_SETTLE_S: Final = 90.0  # the kernel waits 60 s for a device, and a hand-over corrects a slot for 30 s
+_SERVICE_RESTART_S: Final = 30.0  # also how long a later step waits for a lease of hotplug
+_SKIPPING_REASONS: Final = frozenset({Reason.UNSUPPORTED, Reason.POLICY, Reason.ABSENT, Reason.UNKNOWN_PORT})
+
+
+class Escalator:
+    """One escalation. `events` gets the events of each step's lease."""
+
+    def __init__(
+        self,
+        session: Session,
+        card: Card,
+        *,
+        subtree: bool = False,
+        overrides: Sequence[str] = (),
+        wait_s: float = 0.0,
+        events: RecoveryEventBuffer | None = None,
+    ) -> None:
+        self._session, self._card, self._subtree, self._wait_s = session, card, subtree, wait_s
+        self._overrides = tuple(overrides)
+        self._events = events or RecoveryEventBuffer(session)
+        self._driven: set[Address] = set()
+        self._reports: list[StepReport] = []
+        self._outcomes: list[Outcome] = []
+        self._has_been_unlisted = False
+
+    async def read_first_state(self) -> CardReading:
+        """Read the card, and raise Failure if it must be left alone."""
+        card = self._card
+        if enclosing_leases():
+            raise UsageError("each step needs a lease of its own, so run this command before or after the hold")
+        reading = await self._read(self._wait_s)
+        path = reading.topology.path_to_root(card.port)
+        for quarantine in reading.leases.quarantines:
+            if quarantine.port in path:
+                raise refusal_to_failure(quarantine.refusal, f"reset {card}")
+        if card.port in reading.leases.switched_off:
+            why = f"its slot was switched off on request; run `holdfast power on {card.port}`"
+            raise Failure(ExitCode.ABSENT if card.function else ExitCode.POLICY, f"reset {card}: {why}")
+        if card.function is None and not reading.is_detected:
+            raise Failure(ExitCode.POLICY, f"reset {card}: the slot is empty, and no card is known to have been in it")
+        if (refused := (await self._preview(card.port, Scope.NO_MASK)).refused) and refused.reason is Reason.POLICY:
+            raise refusal_to_failure(refused, f"reset {card}")  # the mode, which no step could get past
+        self._refuse_if_linked_to_peers(reading)
+        return reading
+
+    async def plan(self, first: CardReading) -> Escalation:
+        """Return the steps that would run if none of them changed the card's state."""
+        refusal = None
+        for step in list_remaining_steps(first.state, ()):
+            request = self._make_request(step, first, msgspec.UNSET)
+            query = PlanReset(
+                function=request.function, whole_subtree=self._subtree, step=step, overrides=self._overrides
+            )
+            plan = await self._session.request("plan", query, what=f"reset {self._card}")
+            if isinstance(plan, Refused):
+                self._reports.append(StepReport(step, StepResult.SKIPPED, plan.message))
+                continue
+            refused = await self._find_lease_refusal(plan)
+            if refused is not None and not any(item.result is StepResult.PLANNED for item in self._reports):
+                refusal = refusal or refused.message
+            affected = ", ".join(map(str, plan.affected)) or f"the empty port {plan.port}"
+            why = f"it affects {affected}" if refused is None else f"it would be refused: {refused.message}"
+            self._reports.append(StepReport(step, StepResult.PLANNED, why))
+        steps = tuple(self._reports)
+        return Escalation("", str(self._card.port), {}, found=first.why, steps=steps, refused=refusal)
+
+    async def run(
+        self, first: CardReading, on_step: Callable[[StepReport], object], only: ResetStep | None = None
+    ) -> Escalation:
+        """Run steps until the card works or none is left. With `only`, run just that one, or raise its refusal."""
+        reading, escalation = first, msgspec.UNSET if only else random_id(6)
+        while reading.blocked_by is None and not self._is_replaced(reading):
+            tried = [report.step for report in self._reports]
+            remaining = list_remaining_steps(reading.state, tried) if only is None else () if tried else (only,)
+            if (
+                not remaining
+                or reading.state is CardState.PULLED
+                or (self._outcomes and reading.state is CardState.WORKING)
+            ):
+                break
+            try:
+                reading = await self._run_step(self._make_request(remaining[0], reading, escalation))
+            except RequestRefused as error:
+                if only is None and error.refused.reason is Reason.IN_USE:
+                    return self._conclude(first, reading, error.refused.message)
+                if only is not None or error.refused.reason not in _SKIPPING_REASONS:
+                    raise
+                self._reports.append(StepReport(remaining[0], StepResult.SKIPPED, error.refused.message))
+                reading = await self._read(_SERVICE_RESTART_S)
+            on_step(self._reports[-1])
+        if not self._outcomes and reading.state is CardState.WORKING and reading.blocked_by is None:
+            raise Failure(ExitCode.POLICY, f"reset {self._card}: no step is possible, so it was not reset")
+        return self._conclude(first, reading, None)
+
+    def _make_request(self, step: ResetStep, reading: CardReading, escalation: str | msgspec.UnsetType) -> Reset:
+        """Return the request for a step. The port stands for a card, or a function of it, that is to be found."""
+        listed = [function.address for function in reading.functions]
+        named = self._card.function
+        if named is not None and (named in listed or (listed and reading.topology.find(named))):
+            target = named
+        else:
+            target = listed[0] if listed and step is not ResetStep.ENUMERATION else self._card.port
+        return Reset(
+            function=target,
+            whole_subtree=self._subtree,
+            overrides=self._overrides,
+            step=step,
+            probe=tuple(sorted({*reading.missing_drivers, *self._driven})),
+            escalation=escalation,
+        )
+
+    async def _run_step(self, request: Reset) -> CardReading:
+        assert request.step
+        loop = asyncio.get_running_loop()
+        started, wait_s = loop.time(), max(self._wait_s, _SERVICE_RESTART_S if self._reports else 0.0)
+        what = f"{request.step.label} of {self._card}"
+        outcome = await run_recovery_request(
+            self._session, "reset", request, self._card.port, self._events, what=what, wait_s=wait_s
+        )
+        self._outcomes.append(outcome)
+        reading = await self._wait_until_settled()
+        record = await self._session.recovery(self._card.port)
+        has_hung = record is not None and record.lease == outcome.lease and record.details.timed_out_drivers
+        if has_hung and reading.state is not CardState.WORKING and reading.blocked_by is None:
+            reading = msgspec.structs.replace(reading, blocked_by=())
+        is_cured = reading.state is CardState.WORKING and reading.blocked_by is None
+        why = reading.why if reading.blocked_by is None else "a driver has not returned"
+        result = StepResult.CURED if is_cured else StepResult.FAILED
+        self._reports.append(StepReport(request.step, result, why, outcome.lease, round(loop.time() - started, 1)))
+        return reading
+
+    async def _wait_until_settled(self) -> CardReading:
+        """Return the card's state once it works with all its drivers, or has stopped changing."""
+        loop = asyncio.get_running_loop()
+        deadline, changed_at, previous = loop.time() + MAX_SETTLE_S, loop.time(), None
+        while True:
+            reading = await self._read(_SERVICE_RESTART_S)
+            summary = (reading.state, reading.why, reading.drivers)
+            if reading.is_changing or reading.is_starting or summary != previous:
+                changed_at, previous = loop.time(), summary
+            # A new function may yet get a driver, and that may fail.
+            is_complete = all(reading.drivers.values()) or not self._has_been_unlisted
+            is_working = reading.state is CardState.WORKING and is_complete and not reading.is_changing
+            if is_working or reading.blocked_by or loop.time() >= min(changed_at + QUIET_S, deadline):
+                return reading
+            await asyncio.sleep(_POLL_S)
+
+    async def _read(self, wait_s: float) -> CardReading:
+        reading = await read_card(self._session, self._card, self._driven, wait_s=wait_s)
+        self._driven.update(function for function, driver in reading.drivers.items() if driver)
+        self._has_been_unlisted |= not reading.functions
+        return reading
+
+    def _is_replaced(self, reading: CardReading) -> bool:
+        """Return whether another device is in the card's place, which the user did not mean to reset."""
+        known, found = self._card.identity, reading.topology.find(self._card.function or self._card.port)
+        if known is None or found is None or not self._outcomes:
+            return False
+        has_other_serial = None not in {known.serial, found.identity.serial} and known.serial != found.identity.serial
+        return has_other_serial or (known.vendor, known.device) != (found.identity.vendor, found.identity.device)
+
+    def _conclude(self, first: CardReading, last: CardReading, in_use: str | None) -> Escalation:
+        card, verdicts = self._card, self._decide_verdicts(last) if self._outcomes or in_use is None else {}
+        if in_use is not None:
+            action, advice = NextAction.STOP_PROCESSES, f"The card is {in_use}"
+        elif last.blocked_by is not None:
+            action, advice = advise_on_blocked_kernel(last.blocked_by)
+        elif self._is_replaced(last):
+            action = NextAction.CHECK_CARD
+            advice = "Another device responds in its place. An FPGA does so when it has lost its bitstream"
+        elif last.state is CardState.WORKING:
+            action, advice = NextAction.NOTHING, ""
+        elif last.is_detected and list_remaining_steps(last.state, [report.step for report in self._reports]):
+            action, advice = (
+                NextAction.ESCALATE,
+                f"It does not work: {last.why}. Run `holdfast reset {card} --escalate`",
+            )
+        else:
+            action, advice = advise_after_last_step(last.state, self._reports, card.port, is_detected=last.is_detected)
+        rebound = (item for item in last.functions if verdicts.get(str(item.address)) is Verdict.REBOUND)
+        outcome = self._outcomes[-1] if self._outcomes else Outcome("", str(card.port), {})
+        return Escalation(
+            **msgspec.structs.asdict(msgspec.structs.replace(outcome, verdicts=verdicts)),
+            found=first.why,
+            steps=tuple(self._reports),
+            next_action=action,
+            advice=advice,
+            not_restored=list_unrestored(item.identity for item in rebound if last.drivers[item.address]),
+            refused=in_use,
+        )
+
+    def _decide_verdicts(self, last: CardReading) -> dict[str, Verdict]:
+        if self._is_replaced(last):
+            return {str(self._card): Verdict.REPLACED}
+        if last.state is not CardState.WORKING or last.blocked_by is not None:
+            return {str(self._card): Verdict.FAILED if last.is_detected else Verdict.REMOVED}
+        verdicts = {}
+        for address in (str(function.address) for function in last.functions):
+            is_kept = all(outcome.verdicts.get(address) is Verdict.KEPT for outcome in self._outcomes)
+            verdicts[address] = Verdict.KEPT if is_kept and not self._has_been_unlisted else Verdict.REBOUND
+        # With --subtree, the other devices that the last step has reset count too.
+        others = self._outcomes[-1].verdicts.items() if self._subtree else ()
+        return {address: verdict for address, verdict in others if address != str(self._card.port)} | verdicts
+
+    def _refuse_if_linked_to_peers(self, reading: CardReading) -> None:
+        card = self._card
+        link = None if card.identity is None else find_peer_link(card.identity, card.port, reading.topology)
+        if link is not None and PEERS_OVERRIDE not in self._overrides:
+            raise Failure(
+                ExitCode.POLICY,
+                f"reset {card}: it is probably linked to other GPUs by {link[0]}, and its reset could hang them. Stop all "
+                f"GPU jobs, and run `holdfast hold {card.port} --drivers keep -- {link[1]}`, naming the port of each "
+                f"GPU. To reset it alone, add --override {PEERS_OVERRIDE}",
+            )
+
+    async def _find_lease_refusal(self, plan: ResetPlan) -> Refused | None:
+        by_kernel = (kernel_reset_override(plan.function),) if plan.method is ResetMethod.KERNEL else ()
+        scope = Scope.NO_MASK if plan.port in plan.affected else Scope.LINK_RESET
+        return (await self._preview(plan.function, scope, *by_kernel)).refused
+
+    async def _preview(self, address: Address, scope: Scope, *overrides: str) -> LeasePreview:
+        overrides = (*self._overrides, *overrides, UNBINDS_DRIVERS_OVERRIDE)
+        request = PreviewLease(port=address, priority=Priority.USER, scope=scope, overrides=overrides)
+        return await self._session.call("fabric.preview", request, LeasePreview, what=f"reset {self._card}")

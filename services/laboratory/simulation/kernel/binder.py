@@ -4,6 +4,7 @@ A call runs in the kernel service, which may be killed between two of its writes
 """
 
 import asyncio
+import contextlib
 from collections import defaultdict
 from collections.abc import Coroutine
 from typing import Any
@@ -76,6 +77,10 @@ class DriverBinderModel:
                 return await self._restore_function(function)
             case DriverAction.RESET:
                 return await self._reset_function(self._get_device(function))
+            case DriverAction.ENUMERATE:
+                await self._enumerate_below(self._get_device(function))
+            case DriverAction.PROBE:
+                driver = await self._probe(self._get_device(function))
             case DriverAction.UNBIND_OFFLINE:
                 await self._unbind_offline_function(self._get_device(function))
             case DriverAction.UNBIND:
@@ -130,28 +135,40 @@ class DriverBinderModel:
             del self._unbound[function]  # the card was pulled meanwhile
             return
         if by_address.get(function) in {record.device, None}:
-            await self._enumerate_card(record.device)
+            assert record.device.function.parent is not None
+            await self._enumerate_card(record.device.function.parent.address, may_bind_pciehp=True)
         if (device := by_address.get(function)) is None or device is record.device:
             del self._unbound[function]
             raise _WriteFailedError
         self._unbound[function] = UnboundDriver(record.driver, device)
 
-    async def _enumerate_card(self, member: KernelPciDevice) -> None:
-        assert member.function.parent is not None
-        bridge = member.function.parent.address
-        stale = [
-            record
-            for record in self._unbound.values()
-            if record.offline and record.device.address.bus == member.address.bus
-            if self._devices.is_registered(record.device)
-        ]
+    async def _probe(self, device: KernelPciDevice) -> str | None:
+        """Return the driver that is bound afterwards. A probe that fails does not fail the write."""
+        if (spec := device.function.spec.driver) is not None:
+            with contextlib.suppress(_WriteFailedError):
+                await self._write(self._kernel.driver_core.bind(device, spec.name))
+        return device.driver
+
+    async def _enumerate_below(self, port: KernelPciDevice) -> None:
+        assert port.function.spec.bus is not None
+        async with self._lock_by_bus[port.function.spec.bus[0]]:
+            await self._enumerate_card(port.address, may_bind_pciehp=False)
+            for record in self._list_offline_records(port.address):
+                if not record.driver:
+                    del self._unbound[record.device.address]
+
+    def _list_offline_records(self, bridge: Address) -> list[UnboundDriver]:
+        return [item for item in self._unbound.values() if item.offline and item.device.function.spec.parent == bridge]
+
+    async def _enumerate_card(self, bridge: Address, *, may_bind_pciehp: bool) -> None:
+        stale = [record for record in self._list_offline_records(bridge) if self._devices.is_registered(record.device)]
         for record in stale:
             self._unbound[record.device.address] = record._replace(removing=True)
-        await self._write(self._enumerate_again(bridge, [record.device for record in stale]))
+        await self._write(self._enumerate_again(bridge, [record.device for record in stale], may_bind_pciehp))
 
-    async def _enumerate_again(self, bridge: Address, stale: list[KernelPciDevice]) -> bool:
+    async def _enumerate_again(self, bridge: Address, stale: list[KernelPciDevice], may_bind_pciehp: bool) -> bool:
         """Do what `handover.execute.enumerate_again` does, in a process that outlives the service."""
-        devices, slot = self._devices, self._kernel.slots.get(bridge)
+        devices, slot = self._devices, self._kernel.slots.get(bridge) if may_bind_pciehp else None
         for device in stale:
             await devices.remove_device(device, by_holdfast=True)
         if slot is not None and not (devices.devices_below(bridge) or slot.is_bound or slot.has_power_controller):

@@ -55,6 +55,9 @@ class DriverCoreModel:
         devices, address = self._devices, device.address
         is_usable = devices.function_responds(address) and not (devices.has_lost_bars(device) or device.recovery_failed)
         if is_usable and devices.is_registered(device):
+            hardware = devices.machine.board.find_function(address)
+            if hardware is not None and hardware.spec is device.function.spec:  # a loss of power rebuilds the same card
+                device.function = hardware
             device.set_up()
             device.is_stopped = False
             return True

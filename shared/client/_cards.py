@@ -134,7 +134,7 @@ async def read_card(session: Session, card: Card, driven: Collection[Address], *
 
     `wait_s`: how long a service may be away, as during its restart.
     """
-    reports = await _request_reports(session, card.port, wait_s)
+    reports = await _request_reports(session, card, wait_s)
     _, topology = await session.resolve(str(card.port), wait_s=wait_s)
     port, named = topology.get(card.port), topology.find(card.function or card.port)
     listed = (topology.find(address) for address, item in reports.items() if item.condition != Condition.ABSENT)
@@ -192,16 +192,18 @@ def _belongs_to(named: Function | None, function: Function) -> bool:
     )
 
 
-async def _request_reports(session: Session, port: Address, wait_s: float) -> Mapping[Address, DeviceReport]:
+async def _request_reports(session: Session, card: Card, wait_s: float) -> Mapping[Address, DeviceReport]:
     """Return the state of each function below a port. An unknown state justifies neither a step nor a success."""
-    what, loop = f"read the state of the card at {port}", asyncio.get_running_loop()
+    what, loop = f"read the state of {card}", asyncio.get_running_loop()
     deadline = loop.time() + wait_s
     while True:
         try:
-            reply = await session.call("read_card", ReadCard(card=port), CardReport, what=what, wait_s=wait_s)
+            reply = await session.call("read_card", ReadCard(card=card.port), CardReport, what=what, wait_s=wait_s)
         except RequestRefused as error:
             if error.refused.reason is Reason.MALFORMED:
-                raise Failure(ExitCode.POLICY, f"{what}: the services are too old for this; upgrade them") from error
+                is_lost = card.function is not None and (await session.topology()).find(card.function) is None
+                code = ExitCode.ABSENT if is_lost else ExitCode.POLICY  # as those releases refuse a reset
+                raise Failure(code, f"{what}: the services are too old for this; upgrade them") from error
             raise
         unknown = [item.why for item in reply.functions.values() if item.condition == Condition.UNKNOWN]
         if not unknown:

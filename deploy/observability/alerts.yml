@@ -371,7 +371,10 @@ groups:
         labels: {severity: critical}
         annotations: &device_failed
           summary: "{{ $labels.host }}: the device at {{ $labels.component }} has failed or is lost"
-          description: Run `holdfast doctor --host {{ $labels.host }}` for the reason and the remedy.
+          description: >-
+            Run `holdfast doctor --host {{ $labels.host }}` for the reason and the remedy. For a device that has died in
+            this boot, that is `holdfast reset {{ $labels.component }} --escalate --host {{ $labels.host }}`, in a mode
+            other than observe.
           runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastdevicefailed
 
       # The worst fault in the registers, which only the monitor reads. `check --textfile` has alerts of its own for them.

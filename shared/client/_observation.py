@@ -23,7 +23,7 @@ from holdfast.shared.evaluator.views import FunctionView, FunctionViews, connect
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.pcie import Address, Function, Owner, PortView, Topology, all_ones, is_answered
 from holdfast.shared.pcie.registers import COMMAND, PM_CONTROL, PM_POWER_STATE, Register
-from holdfast.shared.protocol.fabric import HostTopology, LeaseList, PortService, find_highest_quarantine
+from holdfast.shared.protocol.fabric import HostTopology, LeaseList, Mode, PortService, find_highest_quarantine
 from holdfast.shared.protocol.records import Device
 from holdfast.shared.protocol.requests import DriverStates, ListDrivers
 
@@ -149,6 +149,7 @@ async def _read_once(session: Session, scope: RegisterScope) -> HostReading:
         ports=tuple(_describe_port(port, topology, views, after, bound.get(port.address)) for port in ports),
         errors=await read_error_counts(session, host),
         boot_id=topology.boot_id,
+        is_read_only=host.mode is Mode.OBSERVE,
     )
     duration_s = asyncio.get_running_loop().time() - started
     return HostReading(host, after, observation, evaluate(observation), bound, duration_s)

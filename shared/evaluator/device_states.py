@@ -9,18 +9,17 @@ from holdfast.shared.device_state import Condition, DeviceState
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address, Identity
 
-from .devices import DRIVER_FAILED_CHECK
+from .devices import DRIVER_FAILED_CHECK, RESET_ADVICE
 from .findings import AuditFinding, make_finding
 
 UNANSWERED_CHECK: Final = "unanswered"
 DEVICE_STARTING_CHECK: Final = "device_starting"
 BOOT_S: Final = 300.0  # until then, drivers are expected to be starting their devices and creating their buses
-_RESET_ADVICE: Final = "run `holdfast reset {}`"
 _RULES: Final = {
-    Condition.SILENT: (UNANSWERED_CHECK, Health.FAILED, _RESET_ADVICE),
-    Condition.GAVE_UP: (DRIVER_FAILED_CHECK, Health.FAILED, _RESET_ADVICE),
+    Condition.SILENT: (UNANSWERED_CHECK, Health.FAILED, RESET_ADVICE),
+    Condition.GAVE_UP: (DRIVER_FAILED_CHECK, Health.FAILED, RESET_ADVICE),
     Condition.UNASSIGNED: ("bar_unassigned", Health.FAILED, "run `holdfast explain` for the cause and the remedy"),
-    Condition.STARTING: (DEVICE_STARTING_CHECK, Health.DEGRADED, "if that lasts, " + _RESET_ADVICE),
+    Condition.STARTING: (DEVICE_STARTING_CHECK, Health.DEGRADED, "if that lasts, " + RESET_ADVICE),
     Condition.UNKNOWN: ("device_state_unknown", Health.UNKNOWN, "upgrade Holdfast"),
 }
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address
+from holdfast.shared.remedies import ESCALATE_COMMAND
 
 from .findings import AuditFinding, make_finding, make_unknown
 
@@ -21,21 +22,21 @@ RESULT_UNKNOWN_CHECK: Final = "recovery_result_unknown"
 DRIVER_UNREAD_CHECK: Final = "driver_unread"
 FROZEN_CHECK: Final = "frozen"
 NO_DEVICE_CHECK: Final = "no_device"
-RESTART_ADVICE: Final = "see `holdfast history {0} --explain`, then run `holdfast reset {0}`"
-LOSS_ADVICE: Final = "see `holdfast history {0} --explain`; if the slot is meant to be unused: holdfast power off {0}"
+RESET_ADVICE: Final = f"run `{ESCALATE_COMMAND}`"
+_UNUSED_SLOT_ADVICE: Final = "if the slot is meant to be unused: holdfast power off {}"
 _FORGET_ADVICE: Final = "delete unknown-drivers.json in HOLDFAST_RUN_DIR (/run/holdfast)"
 
 
 def make_unknown_result(driver: UnknownDriver) -> AuditFinding:
     """Return the finding for a driver that a recovery may have left failed."""
-    advice = f"if it does not work, run `holdfast reset {driver.function}`; if it does, {_FORGET_ADVICE}"
+    advice = f"if it does not work, {RESET_ADVICE.format(driver.function)}; if it does, {_FORGET_ADVICE}"
     return make_unknown(driver.function, RESULT_UNKNOWN_CHECK, f"its driver may have failed: {driver.why}", advice)
 
 
 def make_driver_failure(function: Address) -> AuditFinding:
     """Return the finding for a function whose driver has failed."""
     why = "its recovery or reset has failed, and no driver has started it since"
-    return make_finding(function, DRIVER_FAILED_CHECK, Health.FAILED, why, RESTART_ADVICE.format(function))
+    return make_finding(function, DRIVER_FAILED_CHECK, Health.FAILED, why, RESET_ADVICE.format(function))
 
 
 def evaluate_driver_states(states: DriverStates) -> tuple[AuditFinding, ...]:
@@ -64,7 +65,14 @@ def evaluate_losses(devices: Iterable[Device], boot_id: str) -> Iterator[AuditFi
     for port, records in below.items():
         health, why = evaluate_empty_slot(records, boot_id, "")
         if health is not Health.HEALTHY and not any(device.present for device in records):
-            yield make_finding(port, NO_DEVICE_CHECK, health, why, LOSS_ADVICE.format(port))
+            yield make_finding(port, NO_DEVICE_CHECK, health, why, advise_on_vacant_port(port, health))
+
+
+def advise_on_vacant_port(port: Address, health: Health, *, has_card: bool = False) -> str:
+    """Return the remedy for a port without a device. No reset brings back a card that was probably pulled."""
+    is_pulled = health is not Health.FAILED and not has_card
+    first = f"see `holdfast history {port} --explain`" if is_pulled else RESET_ADVICE.format(port)
+    return f"{first}; {_UNUSED_SLOT_ADVICE.format(port)}"
 
 
 def evaluate_empty_slot(removed: Sequence[Device], boot_id: str, description: str) -> tuple[Health, str]:

@@ -12,7 +12,7 @@ from .devices import (
     DRIVER_STOPPED_CHECK,
     DRIVER_UNREAD_CHECK,
     FROZEN_CHECK,
-    RESTART_ADVICE,
+    RESET_ADVICE,
     evaluate_driver_states,
     make_driver_failure,
 )
@@ -59,7 +59,7 @@ def _evaluate_states(observation: HostObservation) -> Iterator[AuditFinding]:
             yield make_finding(address, FROZEN_CHECK, Health.DEGRADED, "it is waiting for the end of a recovery")
         elif address in stopped:
             why = "its driver was stopped for a recovery, reset or hold, and has not started again"
-            yield make_finding(address, DRIVER_STOPPED_CHECK, Health.FAILED, why, RESTART_ADVICE.format(address))
+            yield make_finding(address, DRIVER_STOPPED_CHECK, Health.FAILED, why, RESET_ADVICE.format(address))
         elif error and device is not None and device.driver:
             yield make_unknown(
                 address, DRIVER_UNREAD_CHECK, f"its driver's state is unknown: {error}", "run `holdfast doctor`"

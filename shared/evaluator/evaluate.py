@@ -7,6 +7,7 @@ import msgspec
 
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address
+from holdfast.shared.remedies import note_read_only_mode
 
 from .device_states import UNANSWERED_CHECK
 from .devices import (
@@ -14,10 +15,11 @@ from .devices import (
     DRIVER_FAILED_CHECK,
     DRIVER_UNREAD_CHECK,
     FROZEN_CHECK,
+    RESET_ADVICE,
     RESULT_UNKNOWN_CHECK,
 )
 from .drivers import evaluate_drivers
-from .findings import AuditFinding, make_finding
+from .findings import AuditFinding, make_finding, reword_advice
 from .inventory import INVENTORY_CHECK, INVENTORY_CHECKS
 from .leases import (
     ABANDONED_LEASE_CHECK,
@@ -31,7 +33,6 @@ from .observation import HostObservation
 from .occupancy import evaluate_occupancy
 from .register_rules import evaluate_registers
 from .stability import UNSTABLE_CHECK
-from .views import index_ports_by_bus
 
 _NO_LINK_CHECK: Final = "no_link"
 _PAST_RESULT_CHECKS: Final = frozenset(
@@ -83,7 +84,8 @@ def evaluate(observation: HostObservation) -> Evaluation:
         elif finding.check != FROZEN_CHECK:  # any lease freezes its devices, even without a recovery
             explained.append(ExplainedFinding(finding, covers[port]))
     recoveries = tuple(finding for finding in of_leases if finding.check == RECOVERY_CHECK)
-    return Evaluation(tuple(findings), tuple(explained), recoveries)
+    advised = reword_advice(findings, note_read_only_mode) if observation.is_read_only else tuple(findings)
+    return Evaluation(advised, tuple(explained), recoveries)
 
 
 def _follows_power_off(finding: AuditFinding, observation: HostObservation) -> bool:
@@ -94,17 +96,12 @@ def _follows_power_off(finding: AuditFinding, observation: HostObservation) -> b
 
 def _list_findings(observation: HostObservation) -> Iterator[AuditFinding]:
     yield from (card.to_finding() for card in observation.list_unstable_cards())  # explains their latched errors
-    views, ports = observation.views, index_ports_by_bus(observation.views)
+    views = observation.views
     for address in sorted({*views, *observation.unanswered}):
         if address in views:
             yield from evaluate_registers(views[address])
             continue
-        port = ports.get((address.domain, address.bus))
-        above = "the port above it" if port is None else f"{port.function.address}, the port above it"
-        advice = (
-            f"run `holdfast reset {address}`, or check presence, link and DPC status on {above}; "
-            "a GPU that is powered down to save energy looks the same"
-        )
+        advice = f"{RESET_ADVICE.format(address)}; a GPU that is powered down to save energy looks the same"
         why = "does not respond: removed, powered off, in reset or hung"
         yield make_finding(address, UNANSWERED_CHECK, Health.FAILED, why, advice)
     silent = {str(address) for address in observation.unanswered}

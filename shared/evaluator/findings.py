@@ -1,6 +1,6 @@
 """A finding, and the health and the exit code that follow from some findings."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from enum import StrEnum
 from pathlib import Path
 from typing import Final
@@ -57,6 +57,11 @@ def select_exit_code(findings: Iterable[AuditFinding]) -> ExitCode:
     if states & {Health.FAILED, Health.DEGRADED}:
         return ExitCode.FAILED
     return ExitCode.USAGE if Health.UNKNOWN in states else ExitCode.OK
+
+
+def reword_advice(findings: Iterable[AuditFinding], reword: Callable[[str], str]) -> tuple[AuditFinding, ...]:
+    """Return the findings with their advice adapted to a host or to a reader."""
+    return tuple(msgspec.structs.replace(finding, advice=reword(finding.advice)) for finding in findings)
 
 
 def make_note(function: Address | str, check: str, description: str) -> AuditFinding:

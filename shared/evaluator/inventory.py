@@ -21,6 +21,7 @@ from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address, Identity, class_name
 
 from .device_states import FunctionReading
+from .devices import RESET_ADVICE
 from .findings import AuditFinding, make_finding, make_unknown
 
 CARD_MISSING_CHECK: Final = "card_missing"
@@ -214,7 +215,7 @@ def evaluate_cards(
                 why = f"the driver of this {card.description} has failed, and none has started it since"
                 function = Address(card.address.domain, card.address.bus, card.address.device, number)
                 health = Health.FAILED if number in card.unstarted else Health.HEALTHY
-                advice = f"run `holdfast explain`; to try again: echo {function} > /sys/bus/pci/drivers_probe; {accept}"
+                advice = f"see `holdfast explain`, then {RESET_ADVICE.format(function)}; {accept}"
                 yield make_finding(function, NOT_STARTED_CHECK, health, why, advice)
         elif card.failed_by or card.unstarted:
             why = f"missing: this {card.description} had failed before a reboot, and is not back"

@@ -79,6 +79,7 @@ class HostObservation(msgspec.Struct, frozen=True, kw_only=True):
     ports: tuple[HostPort, ...] = ()  # only with a registry that describes the same hardware
     errors: ErrorCounts = ErrorCounts()
     boot_id: str = ""
+    is_read_only: bool = False  # its services run in mode observe
 
     def find_card_port(self, address: Address) -> Address:
         """Return the address under which the errors of a function count: that of its port, or else its own."""

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from holdfast.shared.health import Health, worst_health
 from holdfast.shared.pcie import Address, PortView
 
-from .devices import LOSS_ADVICE, NO_DEVICE_CHECK, evaluate_empty_slot, evaluate_losses
+from .devices import NO_DEVICE_CHECK, advise_on_vacant_port, evaluate_empty_slot, evaluate_losses
 from .findings import AuditFinding, make_finding, make_unknown
 from .observation import HostObservation, HostPort
 
 if TYPE_CHECKING:
     from holdfast.shared.protocol.records import Device
-
-_SEATED_ADVICE: Final = "to bring the card back: holdfast power on {0}; " + LOSS_ADVICE
 
 
 def evaluate_occupancy(observation: HostObservation) -> Iterator[AuditFinding]:
@@ -36,9 +34,8 @@ def evaluate_occupancy(observation: HostObservation) -> Iterator[AuditFinding]:
             health, why = evaluate_vacant_port(port, port.view, devices, observation.boot_id)
             if health is not Health.HEALTHY:
                 address = port.function.address
-                is_seated = port.is_owned and port.function.hotplug_capable and port.view.presence_detected
-                advice = _SEATED_ADVICE if is_seated else LOSS_ADVICE
-                yield make_finding(address, NO_DEVICE_CHECK, health, why, advice.format(address))
+                advice = advise_on_vacant_port(address, health, has_card=bool(port.view.presence_detected))
+                yield make_finding(address, NO_DEVICE_CHECK, health, why, advice)
 
 
 def group_by_port(observation: HostObservation) -> dict[Address, list[Device]]:

@@ -1,9 +1,12 @@
 """A remedy names its host, so that it can be pasted anywhere."""
 
+import re
+from pathlib import Path
+
 import pytest
 
-from holdfast.shared.remedies import RemedyTarget
-from holdfast.shared.target import DEFAULT_NATS_URL
+from holdfast.shared.remedies import RemedyTarget, note_read_only_mode
+from holdfast.shared.target import DEFAULT_NATS_URL, LOCAL_MODE_HOST_NAME
 
 NOTE = " (log in to host node2 for this)"
 
@@ -34,7 +37,7 @@ def test_commands_get_the_host_once(text, expected):
 )  # fmt: skip
 def test_only_the_simulators_default_host_goes_without_saying(monkeypatch, host, variable, is_hub, named):
     monkeypatch.setattr("os.environ", {"HOLDFAST_HOST": variable} if variable else {})
-    assert RemedyTarget.from_connection(host, DEFAULT_NATS_URL, is_hub=is_hub) == (named, "")
+    assert RemedyTarget.from_connection(host, DEFAULT_NATS_URL, is_hub=is_hub) == RemedyTarget(named)
 
 
 def test_server_from_the_command_line_is_repeated_without_its_password(monkeypatch):
@@ -42,3 +45,30 @@ def test_server_from_the_command_line_is_repeated_without_its_password(monkeypat
     target = RemedyTarget.from_connection("lab", "nats://ann:secret@127.0.0.1:4333", is_hub=False)
     once = target.qualify("`holdfast doctor`")
     assert once == target.qualify(once) == "`holdfast doctor --nats nats://127.0.0.1:4333`"
+
+
+def test_escalation_is_local_without_services():
+    qualify = RemedyTarget.from_connection(LOCAL_MODE_HOST_NAME, DEFAULT_NATS_URL, is_hub=False).qualify
+    once = qualify("see `holdfast explain`, then run `holdfast reset 03:00.0 --escalate`")
+    assert once == qualify(once) == "see `holdfast explain`, then run `holdfast reset --local 03:00.0 --escalate`"
+
+
+def test_only_an_escalation_gets_the_note_on_mode_observe():
+    once = note_read_only_mode("run `holdfast reset 03:00.0 --escalate`")
+    assert "HOLDFAST_MODE=guard" in once
+    assert note_read_only_mode(once) == once
+    assert note_read_only_mode("run `holdfast doctor`") == "run `holdfast doctor`"
+
+
+def test_no_remedy_names_the_global_rescan():
+    """It enumerates the cards of every port, also one that is being reset, and can deadlock with a removal."""
+    root = Path(__file__).parents[2]
+    files = [
+        file
+        for directory in ("shared", "services", "deploy", "docs")
+        for file in (root / directory).rglob("*")
+        if file.is_file() and file.suffix != ".pyc"
+    ]
+    assert root / "shared/diagnosis/findings.toml" in files
+    advice = re.compile(rb">\s*/sys/bus/pci/rescan|tee\s+/sys/bus/pci/rescan")
+    assert [file for file in files if advice.search(file.read_bytes())] == []

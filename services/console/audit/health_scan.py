@@ -17,7 +17,7 @@ from holdfast.services.console.offline.source import read_offline_source
 from holdfast.shared.evaluator.devices import NO_DEVICE_CHECK
 from holdfast.shared.evaluator.dump import observe_dump, require_checkable
 from holdfast.shared.evaluator.evaluate import Evaluation, confirm, evaluate, needs_second_reading
-from holdfast.shared.evaluator.findings import AuditFinding, assess_findings
+from holdfast.shared.evaluator.findings import AuditFinding, assess_findings, reword_advice
 from holdfast.shared.evaluator.image import HostDump
 from holdfast.shared.evaluator.observation import HostObservation, LeaseWindow
 from holdfast.shared.evaluator.order import order_findings
@@ -99,17 +99,19 @@ class HealthScan(msgspec.Struct, frozen=True):
 
 def scan_health(sources: ScanSources) -> HealthScan:
     """Scan the host, and scan again to confirm any problem. Raises Failure if no registers can be checked."""
+    scan, services = _scan_sources(sources)
+    return msgspec.structs.replace(scan, findings=reword_advice(scan.findings, services.adapt_advice))
+
+
+def _scan_sources(sources: ScanSources) -> tuple[HealthScan, ServiceScan]:
     source, dump, observation = _observe_registers(sources)
     if sources.lspci is not None:
         past, others = _scan_log(sources, dump, observation, ServiceScan())
         findings = (*evaluate(observation).findings, *(item.finding for item in past), *others)
+        services = ServiceScan()
         if sources.has_nats_option:
-            findings = _merge(
-                findings,
-                read_services(sources.target, sources.ledger, names_nats=True, is_local_host=False),
-                observation.views,
-            )
-        return HealthScan(source, dump, findings, observation.views)
+            services = read_services(sources.target, sources.ledger, names_nats=True, is_local_host=False)
+        return HealthScan(source, dump, _merge(findings, services, observation.views), observation.views), services
     services = read_services(
         sources.target, sources.ledger, names_nats=sources.names_nats, is_local_host=sources.is_local_host
     )
@@ -134,13 +136,13 @@ def scan_health(sources: ScanSources) -> HealthScan:
     findings = (*ledger_findings, *of_host, *(item.finding for item in past), *others)
     scan = HealthScan(source, dump, _merge(findings, services, observation.views), observation.views, leases, past)
     if not sources.has_acknowledgements:
-        return scan
+        return scan, services
     scan = scan.apply_acknowledgements()
     if cards.functions is None:
-        return scan
+        return scan, services
     switched_off = () if leases is None else leases.switched_off
     findings = remember_cards(sources.ledger, cards.functions, observation, scan.findings, switched_off)
-    return msgspec.structs.replace(scan, findings=findings)
+    return msgspec.structs.replace(scan, findings=findings), services
 
 
 def _read_cards(sources: ScanSources, leases: LeaseList | None) -> CardReading:

@@ -7,7 +7,7 @@ import msgspec
 from holdfast.services.console.outcome import make_step_printer
 from holdfast.shared.client import Outcome, Session, read_host, run_recovery_request
 from holdfast.shared.evaluator.evaluate import ExplainedFinding
-from holdfast.shared.evaluator.findings import AuditFinding, assess_findings
+from holdfast.shared.evaluator.findings import AuditFinding, assess_findings, reword_advice
 from holdfast.shared.evaluator.register_rules import LEASE_FIXABLE_CHECKS
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address, Topology
@@ -33,8 +33,7 @@ async def audit_host(session: Session) -> AuditReport:
     """Read and evaluate the host."""
     reading = await read_host(session)
     functions, evaluation = len(reading.observation.functions), reading.evaluation
-    qualify = session.remedy_target.qualify
-    findings = tuple(msgspec.structs.replace(item, advice=qualify(item.advice)) for item in evaluation.findings)
+    findings = reword_advice(evaluation.findings, session.remedy_target.qualify)
     return AuditReport(f"host {session.host}", functions, findings, evaluation.explained)
 
 

@@ -12,12 +12,14 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
+from shlex import quote
 from typing import IO, TYPE_CHECKING, Final
 
 import msgspec
 
 from holdfast.services.console.offline.source import FIRST_KERNEL_MESSAGE, read_boot_log
 from holdfast.services.console.offline.sysfs import read_function
+from holdfast.shared.evaluator.devices import RESET_ADVICE
 from holdfast.shared.evaluator.findings import AuditFinding, FindingSeverity, make_unknown
 from holdfast.shared.evaluator.image import DumpError, HostDump
 from holdfast.shared.evaluator.views import FunctionViews
@@ -36,7 +38,7 @@ if TYPE_CHECKING:
 
 LOST_CHECK: Final = "lost"
 _LOSSES_FILE: Final = ("lost.json", "losses")
-_LOST_ADVICE: Final = "run `holdfast explain`; if the device works, or is not needed: holdfast check --acknowledge {}"
+_LOST_ADVICE: Final = "see `holdfast explain`{}; if the device works, or is not needed: holdfast check --acknowledge {}"
 _RUN_DIRECTORY: Final = "/run/holdfast"  # the default of the setting, whose module is slow to load
 _TRANSIENT_EXPIRY_S: Final = 3600.0  # a function that still hangs makes its driver log the timeout again much sooner
 UPTIME_FILE: Final = Path("/proc/uptime")
@@ -99,7 +101,8 @@ def find_lost_devices(
 
 
 def _make_occurrence(loss: LostFunction) -> Occurrence:
-    advice = _LOST_ADVICE.format(loss.function)
+    reset = "" if loss.function == _WHOLE_LOG else f", then {RESET_ADVICE.format(quote(loss.function))}"
+    advice = _LOST_ADVICE.format(reset, loss.function)
     finding = AuditFinding(loss.function, LOST_CHECK, loss.severity, loss.description, advice)
     return Occurrence(finding, loss.description if loss.logged_at is None else f"{loss.logged_at:.6f}")
 

@@ -6,11 +6,10 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import msgspec
-
-from holdfast.shared.evaluator.findings import AuditFinding, FindingSeverity, make_finding, make_unknown
+from holdfast.shared.evaluator.findings import AuditFinding, FindingSeverity, make_finding, make_unknown, reword_advice
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.health import Assessment, Health
+from holdfast.shared.remedies import RemedyTarget, has_escalation, note_read_only_mode
 from holdfast.shared.target import BusTarget
 
 from .ledger_scan import FabricProcess, find_fabric_process
@@ -30,6 +29,14 @@ class ServiceScan(NamedTuple):
     findings: tuple[AuditFinding, ...] = ()
     is_fabric_down: bool = False
     has_read_devices: bool = False
+    remedy_target: RemedyTarget = RemedyTarget(is_local=True)
+    is_read_only: bool = False  # they run in mode observe
+
+    def adapt_advice(self, advice: str) -> str:
+        """Make the reset in the advice of another source fit these services, or a host without any."""
+        if not has_escalation(advice):
+            return advice
+        return self.remedy_target.qualify(note_read_only_mode(advice) if self.is_read_only else advice)
 
 
 def read_services(target: BusTarget, ledger: Path, *, names_nats: bool, is_local_host: bool) -> ServiceScan:
@@ -38,7 +45,8 @@ def read_services(target: BusTarget, ledger: Path, *, names_nats: bool, is_local
     has_units = is_local_host and _has_running_units()
     if not (names_nats or has_fabric or has_units):
         return ServiceScan()
-    states, of_devices = _query_services(target)
+    states, queried = _query_services(target)
+    of_devices = queried.findings
     services = (
         make_finding(state.component, "service", state.health, state.reason, "run `holdfast doctor`")
         # A service that does not respond is the likely cause of what the others report.
@@ -48,7 +56,9 @@ def read_services(target: BusTarget, ledger: Path, *, names_nats: bool, is_local
     disks = (*_check_disk(ledger.parent), *(_check_disk(_PACKAGED_NATS_DIRECTORY) if has_units else ()))
     is_fabric_down = any(state.component == "fabric" and state.health is Health.FAILED for state in states)
     has_read_devices = _can_read_devices(states) and not any(item.check == "service" for item in of_devices)
-    return ServiceScan((*of_devices, *disks, *services), is_fabric_down, has_read_devices)
+    return queried._replace(
+        findings=(*of_devices, *disks, *services), is_fabric_down=is_fabric_down, has_read_devices=has_read_devices
+    )
 
 
 def _can_read_devices(states: list[Assessment]) -> bool:
@@ -73,34 +83,37 @@ def _check_disk(directory: Path) -> Iterator[AuditFinding]:
         yield AuditFinding(str(directory), "disk", FindingSeverity.ERROR, why, "free space, then run `holdfast doctor`")
 
 
-def _query_services(target: BusTarget) -> tuple[list[Assessment], list[AuditFinding]]:
+def _query_services(target: BusTarget) -> tuple[list[Assessment], ServiceScan]:
     """Return the health of the services, and the problems of the devices that they know."""
     import asyncio  # noqa: PLC0415 - slow, and not needed on a host without services
 
     from holdfast.shared.client import assess_services, connect_to_nats, open_client, read_device_problems  # noqa: PLC0415
+    from holdfast.shared.protocol.fabric import Mode  # noqa: PLC0415
     from holdfast.shared.runtime import BusError  # noqa: PLC0415
 
     # Both are kept if closing the connection fails.
     states: list[Assessment] = []
-    findings: list[AuditFinding] = []
+    scan = ServiceScan(remedy_target=RemedyTarget())
 
     async def query() -> None:
+        nonlocal scan
         connect = partial(connect_to_nats, refused_timeout_s=_REFUSED_TIMEOUT_S)
         async with asyncio.timeout(_TIMEOUT_S), open_client(target, connect) as session:
             states.extend(await assess_services(session))
             if _can_read_devices(states):
-                findings.append(make_unknown("devices", "service", "their records could not be read"))
-                qualify = session.remedy_target.qualify
+                unread = make_unknown("devices", "service", "their records could not be read")
+                scan = ServiceScan((unread,), remedy_target=session.remedy_target)
+                scan = scan._replace(is_read_only=(await session.host_topology()).mode is Mode.OBSERVE)
                 problems = await read_device_problems(session)
-                findings[:] = (msgspec.structs.replace(item, advice=qualify(item.advice)) for item in problems)
+                scan = scan._replace(findings=reword_advice(problems, session.remedy_target.qualify))
 
     try:
         asyncio.run(query())
     except TimeoutError:
-        return states or [Assessment("NATS", Health.FAILED, f"no response within {_TIMEOUT_S:g} s")], findings
+        return states or [Assessment("NATS", Health.FAILED, f"no response within {_TIMEOUT_S:g} s")], scan
     except (Failure, BusError) as failure:
         health = (
             Health.FAILED if isinstance(failure, Failure) and failure.code is ExitCode.UNREACHABLE else Health.UNKNOWN
         )
-        return states or [Assessment("NATS", health, str(failure))], findings
-    return states, findings
+        return states or [Assessment("NATS", health, str(failure))], scan
+    return states, scan

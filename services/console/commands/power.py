@@ -16,6 +16,7 @@ from holdfast.shared.pcie.registers import SlotCapabilities
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.protocol.requests import ReleaseQuarantine, SlotReport, SlotRequest, SlotState
+from holdfast.shared.remedies import ESCALATE_COMMAND
 from holdfast.shared.target import BusTarget
 from holdfast.shared.terminal.options import JsonOption, PortArgument, YesOption
 from holdfast.shared.terminal.output import confirm, print_json, print_line, print_status
@@ -97,7 +98,7 @@ async def _set_power(session: Session, power_state: str, name: str, *, as_json: 
         print_json(report)
     if report.state is not SlotState(power_state):
         reason = reasons[-1] if reasons else f"its state is {report.state}"
-        reason += "; reseat or replace the card" if power_state == "on" else ""
+        reason += f"; run `{ESCALATE_COMMAND.format(port.address)}`" if power_state == "on" else ""
         raise Failure(
             ExitCode.FAILED, f"slot {report.slot_number} ({port.address}) did not power {power_state}: {reason}"
         )

@@ -104,7 +104,7 @@ class SimulatedDrivers:
         states = {function: judge_device(self.read_device(function)) for function in self.bound_drivers}
         dead = {function: state.why for function, state in sorted(states.items()) if state.has_failed}
         faults = (
-            DeviceFault(str(at), "driver_failed", Health.FAILED, why, f"run `holdfast reset {at}`")
+            DeviceFault(str(at), "driver_failed", Health.FAILED, why, f"run `holdfast reset {at} --escalate`")
             for at, why in dead.items()
         )
         return DriverStates(

@@ -138,7 +138,7 @@ async def test_commands_agree_about_a_lost_card_that_is_powered_off_and_on(lab):
     assert await read_states() == ("failed", "failed")
     await run(lab, "power", "off", "slot:1", "--yes")
     assert await read_states() == ("healthy", "healthy")
-    assert "reseat or replace the card" in await run(lab, "power", "on", "slot:1", expected=7)
+    assert " --escalate`" in await run(lab, "power", "on", "slot:1", expected=7)
     assert await read_states() == ("failed", "failed")
     await run(lab, "power", "off", "slot:1", "--yes")
     await run(lab, "inject", "link_up", "slot:1")
@@ -170,3 +170,19 @@ async def test_history_of_a_device_has_the_recoveries_further_up_but_not_those_o
         (row,) = (await run(lab, "history", "04:00.0", *options)).splitlines()[1:]
         _, port, _, event, outcome, by, _ = re.split("  +", row)
         assert (port, event, outcome[:11], by) == ("0000:00:01.0", "DPC recovery", "device kept", "coordinator")
+
+
+@pytest.mark.parametrize(
+    ("reason", "until"), [("driver", "enumeration"), ("all_ones", "bus_reset"), ("link_down", "bus_reset")]
+)
+async def test_pasted_remedy_brings_a_dead_or_lost_card_back(lab, reason, until):
+    await run(lab, "inject", "hang", "slot:2", "--reason", reason, "--until", until)
+    await asyncio.sleep(15)
+    remedies = set()
+    for command in ("doctor", "status", "audit"):
+        _, text, _ = await Cli(lab).run(command, "--json")
+        assert (remedy := re.search("`holdfast (reset [^`]* --escalate)`", text)), (command, text)
+        remedies.add(remedy[1].replace(" --host lab", ""))
+    (remedy,) = remedies
+    await run(lab, *shlex.split(remedy), "--yes")
+    assert (await Cli(lab).json("status"))["health"] == "healthy"

@@ -19,11 +19,18 @@ def test_a_card_without_a_device(powered, state, power):
     shown, reason = show(powered=powered)
     assert shown == state
     assert f"with its power {power}" in reason
-    assert f"holdfast power on {PORT}" in reason
+    assert f"holdfast reset {PORT} --escalate" in reason
 
 
 @pytest.mark.parametrize("port", [{"card": False}, {"is_switched_off": True}], ids=["empty", "switched off"])
 def test_a_slot_that_is_meant_to_be_vacant_is_off(port):
     shown, reason = show(**port)
     assert shown == "off"
-    assert "holdfast power on" not in reason
+    assert "holdfast reset" not in reason
+
+
+@pytest.mark.parametrize("was_pulled", [True, False])
+def test_only_a_card_that_was_not_pulled_is_worth_a_reset(was_pulled):
+    (entry,) = assess_port(records=[record(False, outage_boot_id="boot", was_pulled=was_pulled)], card=False).ports
+    assert f"holdfast power off {PORT}" in entry.assessment.reason
+    assert (f"holdfast reset {PORT} --escalate" in entry.assessment.reason) is not was_pulled

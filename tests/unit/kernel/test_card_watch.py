@@ -2,12 +2,15 @@
 
 import asyncio
 import signal
+from functools import partial
 
+import msgspec
 import pytest
 
 from holdfast.shared.client import read_device_problems, read_host
 from holdfast.shared.evaluator.devices import evaluate_driver_states
 from holdfast.shared.health import Health
+from holdfast.shared.protocol.fabric import Mode
 from tests.simulated import simulated
 
 from .rig import CARD, CONTAINED
@@ -87,3 +90,13 @@ async def test_function_without_a_driver_is_failed_only_after_a_failed_probe(rig
     assert await list_problems(rig) == [(str(CARD), "not_started", Health.FAILED)] * is_failed
     rig.bind()
     assert await list_problems(rig) == []
+
+
+@pytest.mark.parametrize("mode", [Mode.OBSERVE, Mode.GUARD])
+async def test_remedy_says_how_to_leave_mode_observe(rig, drive, mode, monkeypatch):
+    host = msgspec.structs.replace(await rig.session.host_topology(), mode=mode)
+    monkeypatch.setattr(rig.session, "host_topology", partial(asyncio.sleep, 0, host))  # the simulator has no such mode
+    (drive / "nvme/nvme0/state").write_text("dead")
+    (problem,) = await read_device_problems(rig.session)
+    assert f"`holdfast reset {CARD} --escalate`" in problem.advice
+    assert ("HOLDFAST_MODE=guard" in problem.advice) is (mode is Mode.OBSERVE)

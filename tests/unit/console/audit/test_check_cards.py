@@ -380,3 +380,14 @@ def test_writers_at_the_same_time_lose_no_failure(server, monkeypatch):
     with ThreadPoolExecutor(len(addresses)) as threads:
         assert list(threads.map(report, addresses)) == [()] * len(addresses)
     assert [card["failed_by"] for card in json.loads(server.list.read_text())["cards"][2:]] == addresses
+
+
+# --- Remedies ---
+
+
+def test_remedy_for_a_dead_or_lost_card_needs_no_services(server):
+    server.set_controller(FIRST, "dead")
+    lose_second_gpu(server)
+    advice = {finding["function"]: finding["todo"] for finding in json.loads(check("--json")[1])["findings"]}
+    for card in (FIRST, SECOND):
+        assert f"`holdfast reset --local {card} --escalate`" in advice[card]

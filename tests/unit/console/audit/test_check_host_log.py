@@ -116,7 +116,8 @@ def test_saved_losses_are_not_writable_by_other_users_whatever_the_umask(host):
 
 def test_url_of_the_package_selects_the_services_only_as_an_option(host, monkeypatch):
     monkeypatch.setattr(check_command, "_PACKAGED_NATS_URL", "tls://packaged")
-    monkeypatch.setattr(service_scan, "_query_services", lambda _: ([Assessment("NATS", Health.FAILED, "down")], []))
+    down = [Assessment("NATS", Health.FAILED, "down")], service_scan.ServiceScan()
+    monkeypatch.setattr(service_scan, "_query_services", lambda _: down)
     monkeypatch.setenv("HOLDFAST_NATS_URL", "tls://packaged")
     assert check_with_log(host, BOOT) == 0
     assert check("--nats", "tls://packaged") == (7, "NATS: down")

@@ -13,7 +13,7 @@ from holdfast.shared.config_access import read_op
 from holdfast.shared.evaluator.device_states import FunctionReading, evaluate_device_states
 from holdfast.shared.evaluator.devices import evaluate_losses
 from holdfast.shared.evaluator.findings import AuditFinding
-from holdfast.shared.evaluator.inventory import INVENTORY_CHECK, Evidence, make_unread_states
+from holdfast.shared.evaluator.inventory import INVENTORY_CHECK, Evidence, list_lost_names, make_unread_states
 from holdfast.shared.health import Health
 from holdfast.shared.linux import CallTimeoutError, HostUnreadableError
 from holdfast.shared.pcie import Address, is_answered
@@ -25,6 +25,7 @@ from holdfast.shared.runtime.ports import DeviceRegistry, FabricReader, RefusedE
 from holdfast.shared.runtime.service import ServiceContext
 
 from .failed_probes import ProbeLog
+from .gpu_uuids import GpuUuidLog
 from .interface import HostKernel
 
 _REPORTER: Final = "kernel"
@@ -37,9 +38,11 @@ class CardWatch:
 
     def __init__(self, context: ServiceContext, kernel: HostKernel, read_drivers: Callable[[], DriverStates]) -> None:
         self.faults: tuple[AuditFinding, ...] = (make_unread_states("the kernel service has just started"),)
+        self.lost_names: dict[str, tuple[Address, ...]] = {}
         self._context, self._kernel, self._read_drivers = context, kernel, read_drivers
         self._fabric = FabricReader(context.bus, context.host)
         self._probes = ProbeLog(context, kernel)
+        self._gpu_uuids = GpuUuidLog(kernel)
         self._of_states: tuple[AuditFinding, ...] = ()
         self._seen: set[tuple[Address, ...]] = set()  # the paths of the functions
         self._notes: set[str] = set()  # already logged
@@ -48,7 +51,7 @@ class CardWatch:
 
     async def run(self) -> None:
         """Read the cards until cancelled."""
-        with contextlib.closing(self._probes):
+        with contextlib.closing(self._probes), contextlib.closing(self._gpu_uuids):
             while True:
                 self._wanted.clear()
                 this_reading, self._next_reading = self._next_reading, asyncio.Event()
@@ -90,8 +93,10 @@ class CardWatch:
             switched_off=leases.switched_off,
             powered_off=powered_off,
             is_booting=self._kernel.is_booting(),
+            logged_names=await self._gpu_uuids.read(),
         )
         of_inventory = await self._kernel.update_inventory(functions, evidence)
+        self.lost_names = list_lost_names(self._kernel.list_cards(), functions)
         notes = {
             item.description for item in of_inventory if item.check == INVENTORY_CHECK and item.health is Health.HEALTHY
         }

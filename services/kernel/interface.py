@@ -12,7 +12,7 @@ from typing import Protocol, TypeVar
 from holdfast.shared.device_state import DeviceFacts
 from holdfast.shared.evaluator.device_states import FunctionReading
 from holdfast.shared.evaluator.findings import AuditFinding
-from holdfast.shared.evaluator.inventory import Evidence
+from holdfast.shared.evaluator.inventory import Card, Evidence
 from holdfast.shared.linux import RemovalBlocker, Uevent
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.requests import DriverCall, DriverReply
@@ -112,6 +112,9 @@ class HostKernel(Protocol):
         self, functions: Sequence[FunctionReading], evidence: Evidence
     ) -> tuple[AuditFinding, ...]:
         """Bring the list of cards up to date, and return its findings. Raises CallTimeoutError."""
+
+    def list_cards(self) -> tuple[Card, ...]:
+        """Return the list of cards as of its last update."""
 
     def load_state(self, name: str) -> bytes | None:
         """Return what `store_state` has stored, usually in this boot; None if nothing. Raises OSError."""

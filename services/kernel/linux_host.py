@@ -16,7 +16,7 @@ import structlog
 from holdfast.shared.atomic_file import replace_file
 from holdfast.shared.evaluator.device_states import FunctionReading
 from holdfast.shared.evaluator.findings import AuditFinding
-from holdfast.shared.evaluator.inventory import Evidence
+from holdfast.shared.evaluator.inventory import Card, Evidence
 from holdfast.shared.file_format import read_stored
 from holdfast.shared.kernel_threads import KernelThreads
 from holdfast.shared.linux import (
@@ -132,6 +132,9 @@ class LinuxHost:
     ) -> tuple[AuditFinding, ...]:
         update = partial(self._inventory.update, functions, evidence)
         return await self._calls.run("inventory", update, timeout_s=_CARDS_TIMEOUT_S)
+
+    def list_cards(self) -> tuple[Card, ...]:
+        return self._inventory.cards
 
     def load_state(self, name: str) -> bytes | None:
         try:

@@ -86,7 +86,12 @@ class KernelEventRouter:
         faults = (
             DeviceFault(item.function, item.check, item.health, item.description, item.advice) for item in findings
         )
-        return msgspec.structs.replace(states, failed=tuple(sorted({*states.failed, *dead})), faults=tuple(faults))
+        return msgspec.structs.replace(
+            states,
+            failed=tuple(sorted({*states.failed, *dead})),
+            faults=tuple(faults),
+            lost_names=self.cards.lost_names,
+        )
 
     def _read_recovery_results(self) -> DriverStates:
         """Return the state of the drivers, including all that the kernel has logged up to now."""

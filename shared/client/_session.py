@@ -30,6 +30,7 @@ from holdfast.shared.protocol import Message, Reason, Refused, fabric, subjects
 from holdfast.shared.protocol.events import Event
 from holdfast.shared.protocol.fabric import LeaseList, Operation, PortService, Verb
 from holdfast.shared.protocol.records import Device, RecoveryRecord
+from holdfast.shared.protocol.requests import DriverStates, ListDrivers
 from holdfast.shared.protocol.routes import HUMAN_USERS, ROUTES, User
 from holdfast.shared.remedies import RemedyTarget
 from holdfast.shared.runtime import Bus, KvRecordEntry, NoReply, NoResponders, NotPermitted, run_uncancellable
@@ -343,8 +344,12 @@ class Session:
         query = fabric.GetTopology(include_names=True if any(map(_names.is_os_device_name, texts)) else msgspec.UNSET)
         host = await self._get_topology(query, texts if nearby else (), wait_s, repeats=repeats)
 
+        names = host.names or {}
+        if any(_names.is_os_device_name(text) and text.removeprefix("/dev/") not in names for text in texts):
+            names = await self._read_lost_names() | names
+
         def resolve_names(devices: Iterable[Device] = ()) -> tuple[tuple[Address, ...], Topology]:
-            addresses = (_names.resolve_device(text, host.topology, devices, host.names or {}) for text in texts)
+            addresses = (_names.resolve_device(text, host.topology, devices, names) for text in texts)
             return tuple(addresses), host.topology
 
         try:
@@ -354,6 +359,12 @@ class Session:
                 raise
         # The registry takes one request per device, so it is read only for a device that was removed.
         return resolve_names((await self.devices()).values())
+
+    async def _read_lost_names(self) -> dict[str, tuple[Address, ...]]:
+        """Return the names that devices had before they were lost; none without the kernel service."""
+        with contextlib.suppress(Failure):
+            return (await self.call("drivers", ListDrivers(), DriverStates)).lost_names
+        return {}
 
     async def _get_topology(
         self, query: fabric.GetTopology, near: Sequence[str], wait_s: float, *, repeats: bool

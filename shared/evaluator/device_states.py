@@ -32,6 +32,7 @@ class FunctionReading(msgspec.Struct, frozen=True):
     has_driver: bool
     state: DeviceState | None  # None if it was not read
     is_registered: bool = False  # its driver has registered a device, which it does late in its probe
+    names: tuple[str, ...] = ()  # of its interfaces, controllers and disks
 
     @property
     def address(self) -> Address:

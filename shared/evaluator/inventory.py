@@ -30,6 +30,7 @@ INVENTORY_CHECK: Final = "card_list"
 INVENTORY_CHECKS: Final = frozenset({CARD_MISSING_CHECK, NOT_STARTED_CHECK, INVENTORY_CHECK})
 WHOLE_INVENTORY: Final = "cards"  # stands for the function in a finding about the list itself
 ACCEPT_COMMAND: Final = "holdfast check --acknowledge {}"
+_MAX_FORMER_NAMES: Final = 64  # of one card; container runtimes give an interface random names
 
 
 class Card(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -44,11 +45,16 @@ class Card(msgspec.Struct, frozen=True, omit_defaults=True):
     unstarted: tuple[int, ...] = ()  # the functions that a driver has failed to start, and none has started since
     accepted: tuple[int, ...] = ()  # such functions that an operator does not need
     is_excused: bool = False  # it is absent on purpose, and is listed only so that its return replaces no other card
+    names: tuple[tuple[str, int], ...] = ()  # that it has had in that boot, each with the number of its function
 
     @property
     def address(self) -> Address:
         """Its last address."""
         return self.path[-1]
+
+    def has_function(self, address: Address) -> bool:
+        """Return whether an address is that of one of its functions. On a root bus, each function is a card."""
+        return self.address.shares_device(address) if len(self.path) > 1 else self.address == address
 
     @property
     def place(self) -> Hashable:
@@ -81,6 +87,7 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
     ] = ()  # functions and ports whose failure in this boot an operator has acknowledged
     accepted: Collection[Address] = ()  # cards whose absence an operator is accepting, by their last address
     is_booting: bool = False
+    logged_names: Collection[tuple[str, Address]] = ()  # names that sysfs does not have
 
 
 # From the most to the least exact. Two cards are the same, or one replaces the other, if a key is equal.
@@ -99,13 +106,16 @@ def update_cards(
     """Return the new list: the cards that are present, and those that are missing without an excuse."""
     by_card = _group_by_card(functions)
     found = {_make_card(group[0], boot_id): group for group in by_card}
+    # The next boot gives the names to other devices.
+    remembered = (card if card.boot_id == boot_id else msgspec.structs.replace(card, names=()) for card in remembered)
     previous, missing = _match(remembered, found)
     cards = [_update_present(card, previous.get(card), group, evidence) for card, group in found.items()]
     for path in evidence.lost:
         if not any(path[-1].shares_device(card.address) or path[-1] in card.path for card in (*cards, *missing)):
             missing.append(Card(path, boot_id, failed_by=evidence.reporter))
     cards += filter(None, (_update_missing(card, evidence, boot_id) for card in missing))
-    return tuple(sorted(cards, key=lambda card: card.path))
+    current = {*evidence.logged_names, *((name, item.address) for item in functions for name in item.names)}
+    return tuple(_update_names(card, current, boot_id) for card in sorted(cards, key=lambda card: card.path))
 
 
 def _group_by_card(functions: Iterable[FunctionReading]) -> Iterable[list[FunctionReading]]:
@@ -161,7 +171,10 @@ def _update_present(
         failed_by = failed_by or evidence.reporter
     elif evidence.overrules or failed_by == evidence.reporter:
         failed_by = ""
-    return _update_starts(msgspec.structs.replace(card, failed_by=failed_by), previous, functions, evidence)
+    card = msgspec.structs.replace(
+        card, failed_by=failed_by, names=previous.names if previous.path == card.path else ()
+    )
+    return _update_starts(card, previous, functions, evidence)
 
 
 def _update_starts(card: Card, previous: Card, functions: Sequence[FunctionReading], evidence: Evidence) -> Card:
@@ -200,6 +213,33 @@ def _update_missing(card: Card, evidence: Evidence, boot_id: str) -> Card | None
     # Only software removes a function from a root bus, as a hypervisor does with a volume that is detached.
     is_orderly = len(card.path) == 1 or not path.isdisjoint(evidence.powered_off)
     return excused if is_orderly and not (card.failed_by or card.unstarted) else card
+
+
+def _update_names(card: Card, current: Collection[tuple[str, Address]], boot_id: str) -> Card:
+    """Return a card with its current names, and the former ones that no other card has taken since.
+
+    A dying driver deletes its names before the card leaves. Keeping them also means that a name which comes and goes
+    does not change the list.
+    """
+    if card.boot_id != boot_id:
+        return card
+    own = {(name, address.function) for name, address in current if card.has_function(address)}
+    taken = {name for name, _ in current}
+    former = [entry for entry in card.names if entry[0] not in taken][:_MAX_FORMER_NAMES]
+    return msgspec.structs.replace(card, names=tuple(sorted({*own, *former})))
+
+
+def list_lost_names(cards: Iterable[Card], functions: Sequence[FunctionReading]) -> dict[str, tuple[Address, ...]]:
+    """Return the last address for each name of a function that is gone or does not work. A multipath disk has several."""
+    in_use = {hop for function in functions for hop in function.path}
+    not_working = {item.path for item in functions if item.state is None or not item.state.works}
+    lost: dict[str, tuple[Address, ...]] = {}
+    for card in cards:
+        for name, number in card.names:
+            address = Address(card.address.domain, card.address.bus, card.address.device, number)
+            if address not in in_use or (*card.path[:-1], address) in not_working:
+                lost[name] = (*lost.get(name, ()), address)
+    return lost
 
 
 def evaluate_cards(

@@ -1,6 +1,8 @@
 """List the functions of a host's cards, each with the kernel's state."""
 
 import itertools
+import re
+from collections.abc import Iterator
 from collections.abc import Set as AbstractSet
 from pathlib import Path
 from typing import Final
@@ -15,6 +17,8 @@ from ._sysfs import link_target_name, list_directory, parse_address_or_none, rea
 _PLACEHOLDER_IDS: Final = (0x1000, 0x02B2)  # a Broadcom switch shows this endpoint at a port without a link
 _VF_DEVICE_FILE: Final = "sriov_vf_device"
 _IDENTITY_FILES: Final = ("vendor", "device", "class")  # the kernel's copies, which are valid for a dead card too
+_NAMED_CLASSES: Final = frozenset({"net", "block", "nvme", "infiniband"})
+_NVME_DISK_REGEX: Final = re.compile(r"(nvme\d+)(?:c\d+)?(n\d+)")  # nvme0c3n1 is one path of the disk nvme0n1
 
 
 def read_card_functions(tree: Path, busy: AbstractSet[Address] = frozenset()) -> tuple[FunctionReading, ...]:
@@ -34,8 +38,20 @@ def read_card_functions(tree: Path, busy: AbstractSet[Address] = frozenset()) ->
             facts = read_device_facts(directory) if busy.isdisjoint(path) else None
             state = None if facts is None else judge_device(facts)
             has_driver = link_target_name(directory / "driver") is not None
-            functions.append(FunctionReading(path, identity, has_driver, state, bool(facts and facts.exported)))
+            is_registered, names = bool(facts and facts.exported), tuple(_list_names(directory))
+            functions.append(FunctionReading(path, identity, has_driver, state, is_registered, names))
     return tuple(functions)
+
+
+def _list_names(directory: Path) -> Iterator[str]:
+    """Yield the names of a function's devices. This only lists directories, so it calls no driver."""
+    for entry in list_directory(directory):
+        if entry.startswith("virtio"):
+            yield from _list_names(directory / entry)
+        for name in list_directory(directory / entry) if entry in _NAMED_CLASSES else ():
+            yield name
+            disks = map(_NVME_DISK_REGEX.fullmatch, list_directory(directory / entry / name) if entry == "nvme" else ())
+            yield from (disk[1] + disk[2] for disk in disks if disk)
 
 
 def _is_card(directory: Path, identity: Identity, path: tuple[Address, ...]) -> bool:

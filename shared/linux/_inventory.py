@@ -52,6 +52,7 @@ class InventoryFile:
 
     def __init__(self, ledger: Path, sys_directory: Path, boot_id: str) -> None:
         self.path: Final = ledger.parent / _FILE_NAME
+        self.cards: tuple[Card, ...] = ()  # as of the last update
         self._sys_directory = sys_directory
         self._boot_id = boot_id.strip()
 
@@ -68,6 +69,7 @@ class InventoryFile:
                 inventory = self._apply(stored, functions, evidence)
             except (OSError, ValueError) as error:
                 return (self._explain_unusable(error),)
+            self.cards = inventory.cards
             if inventory != stored and obstacle is None:
                 try:
                     self._store(inventory)

@@ -382,6 +382,8 @@ class DriverStates(Message, frozen=True, tag="drivers"):
     source_remedy: str = ""  # the likely cause of that error, and what to do
     blocked: tuple[BlockedDriver, ...] = ()
     faults: tuple[DeviceFault, ...] = ()  # by the state of the devices, and the list of cards
+    # The interfaces, disks and GPU UUIDs that functions had in this boot, before they left or stopped working.
+    lost_names: dict[str, tuple[Address, ...]] = msgspec.field(default_factory=dict)
 
 
 DriverStatesReply = DriverStates | Refused

@@ -13,7 +13,7 @@ from holdfast.services.kernel.interface import KernelStream
 from holdfast.shared.device_state import DeviceFacts, judge_device
 from holdfast.shared.evaluator.device_states import FunctionReading
 from holdfast.shared.evaluator.findings import AuditFinding
-from holdfast.shared.evaluator.inventory import Evidence
+from holdfast.shared.evaluator.inventory import Card, Evidence
 from holdfast.shared.linux import RemovalBlocker, Uevent
 from holdfast.shared.pcie import Address, Identity
 
@@ -92,6 +92,9 @@ class SimulatedHostKernel:
         self, functions: Sequence[FunctionReading], evidence: Evidence
     ) -> tuple[AuditFinding, ...]:
         return ()  # a simulated kernel is never rebooted
+
+    def list_cards(self) -> tuple[Card, ...]:
+        return ()
 
     def _read_device(self, function: Address) -> DeviceFacts:
         return self._devices.read_facts(function)

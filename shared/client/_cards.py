@@ -132,18 +132,33 @@ def _find_vacant_port(address: Address, topology: Topology) -> Address | None:
 async def read_card(session: Session, card: Card, driven: Collection[Address], *, wait_s: float) -> CardReading:
     """Read the state of a card. `driven`: the functions that have had a driver. Raises Failure.
 
-    `wait_s`: how long a service may be away, as during its restart.
+    `wait_s`: how long to retry while a service is away or slow, or the state is unknown. An unknown state justifies
+    neither a further step nor a success.
     """
-    reports = await _request_reports(session, card, wait_s)
-    _, topology = await session.resolve(str(card.port), wait_s=wait_s)
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + wait_s
+    while True:
+        try:
+            return await _read_card_once(session, card, driven)
+        except Failure as failure:
+            # A function may be removed between two of the requests.
+            has_changed = isinstance(failure, RequestRefused) and failure.refused.reason is Reason.UNKNOWN_PORT
+            if loop.time() >= deadline or not (has_changed or failure.code is ExitCode.UNREACHABLE):
+                raise
+        await asyncio.sleep(_RETRY_S)
+
+
+async def _read_card_once(session: Session, card: Card, driven: Collection[Address]) -> CardReading:
+    reports = await _request_reports(session, card)
+    _, topology = await session.resolve(str(card.port), nearby=True)
     port, named = topology.get(card.port), topology.find(card.function or card.port)
     listed = (topology.find(address) for address, item in reports.items() if item.condition != Condition.ABSENT)
     functions = tuple(item for item in listed if item is not None and _belongs_to(named, item))
     view = (await session.ports((port,)))[port.address] if port.is_port else None
     vendors = await session.read(read_op(function, function.probe_register) for function in functions)
     request = ReadPortState(port=card.port, operations=())
-    leases = (await session.call("fabric.look", request, PortState, wait_s=wait_s)).related_leases
-    states = await session.call("drivers", ListDrivers(), DriverStates, wait_s=wait_s)
+    leases = (await session.call("fabric.look", request, PortState)).related_leases
+    states = await session.call("drivers", ListDrivers(), DriverStates)
     failures = {
         item.function: item.description for item in evaluate_driver_states(states) if item.health is Health.FAILED
     }
@@ -177,7 +192,7 @@ async def read_card(session: Session, card: Card, driven: Collection[Address], *
         is_detected=view is None or view.link_active or view.presence() is not Presence.ABSENT,
         is_changing=await _is_changing(session, port, topology, leases),
         is_starting=any(reports[item.address].condition == Condition.STARTING for item in functions),
-        blocked_by=await _find_blockers(session, port, states),
+        blocked_by=await _find_blockers(session, port, states, leases),
         leases=leases,
     )
 
@@ -192,25 +207,20 @@ def _belongs_to(named: Function | None, function: Function) -> bool:
     )
 
 
-async def _request_reports(session: Session, card: Card, wait_s: float) -> Mapping[Address, DeviceReport]:
-    """Return the state of each function below a port. An unknown state justifies neither a step nor a success."""
-    what, loop = f"read the state of {card}", asyncio.get_running_loop()
-    deadline = loop.time() + wait_s
-    while True:
-        try:
-            reply = await session.call("read_card", ReadCard(card=card.port), CardReport, what=what, wait_s=wait_s)
-        except RequestRefused as error:
-            if error.refused.reason is Reason.MALFORMED:
-                is_lost = card.function is not None and (await session.topology()).find(card.function) is None
-                code = ExitCode.ABSENT if is_lost else ExitCode.POLICY  # as those releases refuse a reset
-                raise Failure(code, f"{what}: the services are too old for this; upgrade them") from error
+async def _request_reports(session: Session, card: Card) -> Mapping[Address, DeviceReport]:
+    what = f"read the state of {card}"
+    try:
+        reply = await session.call("read_card", ReadCard(card=card.port), CardReport, what=what)
+    except RequestRefused as error:
+        if error.refused.reason is not Reason.MALFORMED:
             raise
-        unknown = [item.why for item in reply.functions.values() if item.condition == Condition.UNKNOWN]
-        if not unknown:
-            return reply.functions
-        if loop.time() >= deadline:
-            raise Failure(ExitCode.UNREACHABLE, f"{what}: {unknown[0]}; run `holdfast doctor`")
-        await asyncio.sleep(_RETRY_S)
+        is_lost = card.function is not None and (await session.topology()).find(card.function) is None
+        code = ExitCode.ABSENT if is_lost else ExitCode.POLICY  # as those releases refuse a reset
+        raise Failure(code, f"{what}: the services are too old for this; upgrade them") from error
+    for report in reply.functions.values():
+        if report.condition == Condition.UNKNOWN:
+            raise Failure(ExitCode.UNREACHABLE, f"{what}: {report.why}; run `holdfast doctor`")
+    return reply.functions
 
 
 def _is_nvme_drive(function: Function, topology: Topology) -> bool:
@@ -265,11 +275,13 @@ async def _is_changing(session: Session, port: Function, topology: Topology, lea
     return isinstance(report, SlotReport) and report.state in _CHANGING_SLOT_STATES
 
 
-async def _find_blockers(session: Session, port: Function, states: DriverStates) -> tuple[str, ...] | None:
+async def _find_blockers(
+    session: Session, port: Function, states: DriverStates, leases: LeaseList
+) -> tuple[str, ...] | None:
     programs = [
         item.program for item in states.blocked if item.function == port.address or port.routes_to(item.function)
     ]
-    programs += (
-        delay.program for delay in (await session.leases(port.address)).delays or () if delay.port == port.address
-    )
+    if leases.delays:  # these include every pending change; the list of leases has only the overdue ones
+        overdue = (await session.leases(port.address)).delays or ()
+        programs += (delay.program for delay in overdue if delay.port == port.address)
     return tuple(dict.fromkeys(filter(None, programs))) if programs else None

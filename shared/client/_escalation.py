@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from holdfast.shared.failures import ExitCode, Failure, UsageError
-from holdfast.shared.pcie import Address
+from holdfast.shared.pcie import Address, Topology
 from holdfast.shared.protocol import Reason, Refused
 from holdfast.shared.protocol.fabric import (
     UNBINDS_DRIVERS_OVERRIDE,
@@ -47,9 +47,11 @@ from ._refusals import RequestRefused, refusal_to_failure
 from ._session import Session
 
 _POLL_S: Final = 0.5
+_PAUSE_PER_READ: Final = 3  # on a slow host, the polls must not delay the hotplug that they wait for
 QUIET_S: Final = 5.0  # without a change, after which hotplug and udev are not going to act on the card
 MAX_SETTLE_S: Final = 90.0  # the kernel waits 60 s for a device, and a hand-over corrects a slot for 30 s
-_SERVICE_RESTART_S: Final = 30.0  # also how long a later step waits for a lease of hotplug
+_FIRST_READ_S: Final = 5.0
+_SERVICE_RESTART_S: Final = 60.0  # also how long a later step waits for a lease of hotplug
 _SKIPPING_REASONS: Final = frozenset({Reason.UNSUPPORTED, Reason.POLICY, Reason.ABSENT, Reason.UNKNOWN_PORT})
 
 
@@ -79,7 +81,7 @@ class Escalator:
         card = self._card
         if enclosing_leases():
             raise UsageError("each step needs a lease of its own, so run this command before or after the hold")
-        reading = await self._read(self._wait_s)
+        reading = await self._read(max(self._wait_s, _FIRST_READ_S))
         path = reading.topology.path_to_root(card.port)
         for quarantine in reading.leases.quarantines:
             if quarantine.port in path:
@@ -91,7 +93,7 @@ class Escalator:
             raise Failure(ExitCode.POLICY, f"reset {card}: the slot is empty, and no card is known to have been in it")
         if (refused := (await self._preview(card.port, Scope.NO_MASK)).refused) and refused.reason is Reason.POLICY:
             raise refusal_to_failure(refused, f"reset {card}")  # the mode, which no step could get past
-        self._refuse_if_linked_to_peers(reading)
+        self._refuse_if_linked_to_peers(await self._session.topology())
         return reading
 
     async def plan(self, first: CardReading) -> Escalation:
@@ -185,6 +187,7 @@ class Escalator:
         loop = asyncio.get_running_loop()
         deadline, changed_at, previous = loop.time() + MAX_SETTLE_S, loop.time(), None
         while True:
+            started = loop.time()
             reading = await self._read(_SERVICE_RESTART_S)
             summary = (reading.state, reading.why, reading.drivers)
             if reading.is_changing or reading.is_starting or summary != previous:
@@ -194,7 +197,7 @@ class Escalator:
             is_working = reading.state is CardState.WORKING and is_complete and not reading.is_changing
             if is_working or reading.blocked_by or loop.time() >= min(changed_at + QUIET_S, deadline):
                 return reading
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(min(max(_POLL_S, _PAUSE_PER_READ * (loop.time() - started)), QUIET_S))
 
     async def _read(self, wait_s: float) -> CardReading:
         reading = await read_card(self._session, self._card, self._driven, wait_s=wait_s)
@@ -253,9 +256,9 @@ class Escalator:
         others = self._outcomes[-1].verdicts.items() if self._subtree else ()
         return {address: verdict for address, verdict in others if address != str(self._card.port)} | verdicts
 
-    def _refuse_if_linked_to_peers(self, reading: CardReading) -> None:
+    def _refuse_if_linked_to_peers(self, topology: Topology) -> None:
         card = self._card
-        link = None if card.identity is None else find_peer_link(card.identity, card.port, reading.topology)
+        link = None if card.identity is None else find_peer_link(card.identity, card.port, topology)
         if link is not None and PEERS_OVERRIDE not in self._overrides:
             raise Failure(
                 ExitCode.POLICY,

@@ -19,6 +19,7 @@ from holdfast.shared.protocol import Reason, Refused
 from holdfast.shared.protocol.fabric import (
     UNBINDS_DRIVERS_OVERRIDE,
     LeasePreview,
+    Mode,
     PreviewLease,
     Priority,
     Scope,
@@ -91,10 +92,17 @@ class Escalator:
             raise Failure(ExitCode.ABSENT if card.function else ExitCode.POLICY, f"reset {card}: {why}")
         if card.function is None and not reading.is_detected:
             raise Failure(ExitCode.POLICY, f"reset {card}: the slot is empty, and no card is known to have been in it")
-        if (refused := (await self._preview(card.port, Scope.NO_MASK)).refused) and refused.reason is Reason.POLICY:
-            raise refusal_to_failure(refused, f"reset {card}")  # the mode, which no step could get past
-        self._refuse_if_linked_to_peers(await self._session.topology())
+        host = await self._session.host_topology()
+        if host.mode is Mode.OBSERVE and (refused := (await self._preview(card.port, Scope.NO_MASK)).refused):
+            raise refusal_to_failure(refused, f"reset {card}")
+        self._refuse_if_linked_to_peers(host.topology)
         return reading
+
+    async def _wait_for_hotplug(self, first: CardReading) -> CardReading:
+        """Let hotplug or a recovery finish with a card that has only just failed. They may bring it back."""
+        if any(lease.priority in {Priority.HOLD, Priority.USER} for lease in first.leases.leases):
+            return msgspec.structs.replace(first, blocked_by=None)  # the first step waits for it, or is refused
+        return await self._wait_until_settled() if first.is_changing or first.blocked_by == () else first
 
     async def plan(self, first: CardReading) -> Escalation:
         """Return the steps that would run if none of them changed the card's state."""
@@ -121,15 +129,13 @@ class Escalator:
         self, first: CardReading, on_step: Callable[[StepReport], object], only: ResetStep | None = None
     ) -> Escalation:
         """Run steps until the card works or none is left. With `only`, run just that one, or raise its refusal."""
-        reading, escalation = first, msgspec.UNSET if only else random_id(6)
+        reading, escalation = await self._wait_for_hotplug(first), msgspec.UNSET if only else random_id(6)
+        has_failed = first.state is not CardState.WORKING
         while reading.blocked_by is None and not self._is_replaced(reading):
             tried = [report.step for report in self._reports]
             remaining = list_remaining_steps(reading.state, tried) if only is None else () if tried else (only,)
-            if (
-                not remaining
-                or reading.state is CardState.PULLED
-                or (self._outcomes and reading.state is CardState.WORKING)
-            ):
+            is_cured = reading.state is CardState.WORKING and (has_failed or self._outcomes)
+            if is_cured or not remaining or reading.state is CardState.PULLED:
                 break
             try:
                 reading = await self._run_step(self._make_request(remaining[0], reading, escalation))
@@ -141,7 +147,7 @@ class Escalator:
                 self._reports.append(StepReport(remaining[0], StepResult.SKIPPED, error.refused.message))
                 reading = await self._read(_SERVICE_RESTART_S)
             on_step(self._reports[-1])
-        if not self._outcomes and reading.state is CardState.WORKING and reading.blocked_by is None:
+        if not (self._outcomes or has_failed) and reading.state is CardState.WORKING and reading.blocked_by is None:
             raise Failure(ExitCode.POLICY, f"reset {self._card}: no step is possible, so it was not reset")
         return self._conclude(first, reading, None)
 
@@ -194,7 +200,8 @@ class Escalator:
                 changed_at, previous = loop.time(), summary
             # A new function may yet get a driver, and that may fail.
             is_complete = all(reading.drivers.values()) or not self._has_been_unlisted
-            is_working = reading.state is CardState.WORKING and is_complete and not reading.is_changing
+            is_idle = not reading.is_changing and reading.blocked_by is None
+            is_working = reading.state is CardState.WORKING and is_complete and is_idle
             if is_working or reading.blocked_by or loop.time() >= min(changed_at + QUIET_S, deadline):
                 return reading
             await asyncio.sleep(min(max(_POLL_S, _PAUSE_PER_READ * (loop.time() - started)), QUIET_S))
@@ -253,7 +260,7 @@ class Escalator:
             is_kept = all(outcome.verdicts.get(address) is Verdict.KEPT for outcome in self._outcomes)
             verdicts[address] = Verdict.KEPT if is_kept and not self._has_been_unlisted else Verdict.REBOUND
         # With --subtree, the other devices that the last step has reset count too.
-        others = self._outcomes[-1].verdicts.items() if self._subtree else ()
+        others = self._outcomes[-1].verdicts.items() if self._subtree and self._outcomes else ()
         return {address: verdict for address, verdict in others if address != str(self._card.port)} | verdicts
 
     def _refuse_if_linked_to_peers(self, topology: Topology) -> None:
@@ -275,4 +282,6 @@ class Escalator:
     async def _preview(self, address: Address, scope: Scope, *overrides: str) -> LeasePreview:
         overrides = (*self._overrides, *overrides, UNBINDS_DRIVERS_OVERRIDE)
         request = PreviewLease(port=address, priority=Priority.USER, scope=scope, overrides=overrides)
-        return await self._session.call("fabric.preview", request, LeasePreview, what=f"reset {self._card}")
+        return await self._session.call(
+            "fabric.preview", request, LeasePreview, what=f"reset {self._card}", repeats=True
+        )

@@ -227,7 +227,7 @@ class Holdfast:
             else self._log_path(service).read_text()
         )
 
-    def run(self, *arguments: str) -> tuple[int, str]:
+    def run(self, *arguments: str, timeout_s: float = GUEST_TIMEOUT_S) -> tuple[int, str]:
         """Run `holdfast` and return its exit code and output."""
         completed = subprocess.run(
             [sys.executable, "-m", "holdfast.services.console", *arguments],
@@ -235,7 +235,7 @@ class Holdfast:
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=GUEST_TIMEOUT_S,
+            timeout=timeout_s,
             check=False,
         )
         return completed.returncode, completed.stdout + completed.stderr

@@ -101,7 +101,7 @@ def test_without_the_services(bed: RecoveryBed, fault: str) -> None:
         kill_controller(bed)
         bed.guest.run(f"echo {PORT}:pcie004 > {PCIEHP}/bind")
     else:
-        bed.links.act("mute 1", PORT)
+        bed.links.act("silent 1", PORT)
     assert_checks(bed, critical=True)
 
     # With a new ledger, Holdfast has never seen the drive configured.
@@ -121,7 +121,7 @@ def test_in_mode_protect(bed: RecoveryBed, fault: str) -> None:
             kill_controller(bed)
         assert (hold.code, f"{DRIVE} failed" in hold.output) == (ExitCode.FAILED, True), hold.output
     else:
-        bed.links.act("mute 1", PORT)
+        bed.links.act("silent 1", PORT)
     assert_services_report(bed, critical=True)
 
     code, output = holdfast.run("reset", DRIVE, "--yes", "--wait", "60")
@@ -132,6 +132,6 @@ def test_in_mode_protect(bed: RecoveryBed, fault: str) -> None:
 
 def test_card_that_no_reset_cures_is_failed(bed: RecoveryBed) -> None:
     holdfast = bed.ensure_holdfast(Mode.PROTECT, HOLDFAST_HEALTH="127.0.0.1:0")
-    bed.links.act("mute 3", PORT)
+    bed.links.act("silent 3", PORT)
     code, output = holdfast.run("reset", DRIVE, "--yes", "--wait", "60")
     assert (code, f"{DRIVE} failed" in output) == (ExitCode.FAILED, True), output

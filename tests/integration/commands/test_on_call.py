@@ -181,7 +181,8 @@ async def test_pasted_remedy_brings_a_dead_or_lost_card_back(lab, reason, until)
     remedies = set()
     for command in ("doctor", "status", "audit"):
         _, text, _ = await Cli(lab).run(command, "--json")
-        assert (remedy := re.search("`holdfast (reset [^`]* --escalate)`", text)), (command, text)
+        remedy = re.search("`holdfast (reset [^`]* --escalate)`", text)
+        assert remedy, (command, text)
         remedies.add(remedy[1].replace(" --host lab", ""))
     (remedy,) = remedies
     await run(lab, *shlex.split(remedy), "--yes")

@@ -14,11 +14,13 @@ from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.protocol.records import Step, Verdict
 from holdfast.shared.protocol.requests import UNKNOWN_CAUSE, Cause
 
+from .escalations import starts_search
 from .event_table import EventRow, build_error_row, build_lease_row, count_error, is_error
 from .lease_log import LeaseFootprint, add_related_events, is_lease_finished
 from .outage import OUTAGE_EVENT_TYPES, find_final_verdicts, find_successor
 from .write_effects import WriteEffect, get_write_effects
 
+NO_NEW_DEVICE_LABEL: Final = "Ended without a new device"  # hotplug may add it after the lease
 MAX_SUMMARIES: Final = 100  # that a browser has to keep
 MAX_FINDINGS: Final = 20
 MAX_ERROR_ROWS: Final = 100
@@ -263,6 +265,9 @@ def _describe_outcome(lease_events: Sequence[Event]) -> tuple[str | None, bool |
     """Return the label of the worst verdict below the port, and whether that is a success."""
     closings = [event for event in lease_events if event.what is EventType.RECOVERY_CLOSED]
     if verdicts := find_final_verdicts(closings):
+        if {*verdicts.values()} == {Verdict.KEPT} and any(map(starts_search, lease_events)):
+            is_added = any(event.what is EventType.DEVICE_ADDED for event in lease_events)
+            return _HOTPLUG_OUTCOME_LABELS[EventType.DEVICE_ADDED] if is_added else (NO_NEW_DEVICE_LABEL, None)
         below = [verdict for name, verdict in verdicts.items() if name != str(closings[0].port)]
         return _VERDICT_LABELS[max(below or verdicts.values(), key=_VERDICTS_BY_SEVERITY.index)]
     if find_successor(closings) is not None:

@@ -13,14 +13,16 @@ from holdfast.shared.protocol import events
 from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event, EventType, IgnoreReason
 from holdfast.shared.protocol.requests import Cause, SlotState
 
+from .escalations import EscalationRecord, EscalationTracker
 from .event_table import build_error_row, build_lease_row, is_error
 from .lease_log import ACTIVITY_BY_START_EVENT, LeaseFootprint, add_related_events, is_lease_finished
-from .lease_summaries import LeaseSummary, find_exit_code, is_unused_kernel_lease, summarize_lease
+from .lease_summaries import NO_NEW_DEVICE_LABEL, LeaseSummary, find_exit_code, is_unused_kernel_lease, summarize_lease
 from .outage import OUTAGE_EVENT_TYPES, find_final_verdicts
 from .text import describe_cause, format_event
 
 _QUIET_GAP: Final = timedelta(seconds=60)  # after it, an event belongs to no earlier one, unless that is still open
 _MAX_WAIT: Final = timedelta(hours=1)  # for the end of a lease; after that its row comes out of order
+_MAX_STEP_DISTANCE: Final = timedelta(minutes=10)  # from the start of one step of an escalation to that of the next
 _MAX_BATCH_EVENTS: Final = 5000  # the audit log may be too large for memory
 _CONTEXT_EVENTS: Final = 200
 _REQUESTED_CAUSES: Final = frozenset({Cause.USER_RESET, Cause.HOLD, Cause.ORPHAN_REPAIR, Cause.QUARANTINE_RELEASE})
@@ -48,6 +50,11 @@ class HistoryRow(msgspec.Struct, frozen=True, kw_only=True):
     lease: str | None = None
     count: int = 1
     finding: events.FindingMade | None = None
+    is_escalation: bool = False
+
+    def may_begin_before(self, at: datetime) -> bool:
+        """Return whether events older than this time may hold an earlier step of its operation."""
+        return self.is_escalation and self.at - at < _MAX_STEP_DISTANCE
 
 
 class RowBuilder:
@@ -57,19 +64,22 @@ class RowBuilder:
         self._batch: list[Event] = []
         self._flush_size = _MAX_BATCH_EVENTS
         self._reported_leases: set[tuple[str, str]] = set()  # hotplug may add to a lease long after its end
+        self._escalations = EscalationTracker()
 
     def add_event(self, event: Event) -> list[HistoryRow]:
         """Add an event, and return the rows that are complete."""
         is_quiet = bool(self._batch) and event.at - self._batch[-1].at > _QUIET_GAP
-        rows = self._flush_finished() if is_quiet or len(self._batch) >= self._flush_size else []
-        self._batch.append(event)
+        is_due = (is_quiet and not self._escalations.has_pending(event.at)) or len(self._batch) >= self._flush_size
+        rows = self._flush_finished(event.at) if is_due else []
+        if not self._escalations.add_event(event) or event.lease is not None:
+            self._batch.append(event)
         return rows
 
     def finish(self) -> list[HistoryRow]:
         """Return the remaining rows."""
-        return self._build_rows(self._batch)
+        return self._build_rows(self._batch, None)
 
-    def _flush_finished(self) -> list[HistoryRow]:
+    def _flush_finished(self, now: datetime) -> list[HistoryRow]:
         """Return the rows of the batch, and keep the events of the open leases. A full batch waits for none."""
         open_leases = {key for key, own in _group_by_lease(self._batch).items() if _is_open(key[1], own)}
         last_at = self._batch[-1].at
@@ -85,9 +95,10 @@ class RowBuilder:
         done = [event for event in self._batch if id(event) not in kept]
         self._batch = [event for event in self._batch if id(event) in kept]
         self._flush_size = len(self._batch) + _MAX_BATCH_EVENTS
-        return self._build_rows(done)
+        return self._build_rows(done, now)
 
-    def _build_rows(self, batch: Sequence[Event]) -> list[HistoryRow]:
+    def _build_rows(self, batch: Sequence[Event], now: datetime | None) -> list[HistoryRow]:
+        """Return the rows of these events, and of the escalations that have ended by `now`; with None, of all."""
         context = defaultdict[tuple[str, Address], list[Event]](list)
         for event in batch:
             if event.lease is None or event.what in OUTAGE_EVENT_TYPES:
@@ -107,6 +118,8 @@ class RowBuilder:
             id(item.data) for item in batch if item.what is EventType.SLOT_IGNORED and (item.host, item.port) in busy
         }
         others = (event for event in batch if id(event.data) not in handled or _is_always_shown(event))
+        rows = [row for row in rows if (row.host, row.lease) not in self._escalations.leases]
+        rows += map(_build_escalation_row, self._escalations.pop_complete(now))
         return sorted((*rows, *_merge_repeats(filter(None, map(_build_event_row, others)))), key=lambda row: row.at)
 
 
@@ -154,6 +167,34 @@ def _build_operation_row(lease: str, own: list[Event], related: list[Event]) -> 
         what=what,
         outcome=_uncapitalize(_describe_outcome(summary, own)),
         actor=requester or _find_actor(own),
+        lease=lease,
+    )
+
+
+def _build_escalation_row(record: EscalationRecord) -> HistoryRow:
+    """Return one row for all steps. Its lease is that of the last step, which has the result."""
+    first, own, lease = record.first, record.last_step, next(reversed(record.steps))
+    summary = summarize_lease(lease, own, own)
+    duration_s = (summary.started_at - first.at).total_seconds() + summary.duration_s
+    summary = msgspec.structs.replace(summary, duration_s=duration_s)
+    if (change := record.change) is not None:
+        label = "Device added" if change.what is EventType.DEVICE_ADDED else "Device removed"
+        duration_s = max(duration_s, (change.at - first.at).total_seconds())
+        summary = msgspec.structs.replace(summary, outcome=label, succeeded=None, duration_s=duration_s)
+    elif summary.outcome == NO_NEW_DEVICE_LABEL:
+        summary = msgspec.structs.replace(summary, outcome="No device was added")
+    start = first.read(events.RecoveryStarted)
+    is_escalation = start is not None and bool(start.escalation)
+    name = "escalation" if is_escalation else "reset"
+    return HistoryRow(
+        at=first.at,
+        host=first.host,
+        port=first.port,
+        device=record.device,
+        what=f"{name} ({', '.join(step.label for step in record.steps.values())})",
+        outcome=_uncapitalize(_describe_outcome(summary, own)),
+        actor=_find_actor([first]),
+        is_escalation=is_escalation,
         lease=lease,
     )
 

@@ -97,6 +97,13 @@ def _activity_name(event: Event) -> str:
     return _ACTIVITY_NAMES.get(event.cause or "", "recovery")
 
 
+def _format_start(data: events.RecoveryStarted, event: Event) -> str:
+    text = f"{_activity_name(event)} started{f' for {data.command}' if data.command else ''}"
+    if not data.step:
+        return text
+    return f"{text}: {data.step.label}{f', a step of escalation {data.escalation}' if data.escalation else ''}"
+
+
 def _with_reason(text: str, why: str | None) -> str:
     if why and why.isidentifier():  # an enum value
         why = _underscores_to_spaces(why)
@@ -386,9 +393,7 @@ EVENT_FORMATS: Final[dict[type[EventData], EventFormat]] = {
     events.LeaseFirmwareAnswered: EventFormat(_format_firmware_response, timeline_lane="firmware notified"),
     events.QuarantineEntered: EventFormat("quarantined", timeline_lane="quarantined"),
     events.QuarantineReleased: EventFormat("released from quarantine by {by}", timeline_lane="quarantine released"),
-    events.RecoveryStarted: EventFormat(
-        lambda data, event: f"{_activity_name(event)} started{f' for {data.command}' if data.command else ''}"
-    ),
+    events.RecoveryStarted: EventFormat(_format_start),
     events.RecoveryJoined: EventFormat(
         lambda data, _: f"request for {describe_cause(data.second_cause)} merged into the running recovery",
         timeline_lane="merged",

@@ -76,7 +76,8 @@ async def _read_last_rows(
         stored, builder = [event async for event in read(wanted)], RowBuilder()
         rows = [*(row for event in stored for row in builder.add_event(event)), *builder.finish()]
         listed = [row for row in rows if row.finding is None and is_selected(row)]
-        if len(listed) > limit or len(stored) < wanted:
+        is_cut = any(row.may_begin_before(stored[0].at) for row in listed[-limit:])
+        if (len(listed) > limit and not is_cut) or len(stored) < wanted:
             break
         wanted *= 4
     for row in rows[rows.index(listed[-limit]) if len(listed) > limit else 0 :]:

@@ -1,0 +1,129 @@
+"""Follow each `reset --escalate` through the leases of its steps, and through their consequences. No I/O.
+
+A step's verdict may not be its result. The lease for a lost card covers only its port, and hotplug enumerates the card,
+or removes one that has failed, after that lease has closed.
+"""
+
+from datetime import datetime, timedelta
+from typing import Final
+
+from holdfast.shared.pcie import Address
+from holdfast.shared.protocol import events
+from holdfast.shared.protocol.events import Event, EventType
+from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.requests import ResetStep
+
+from .outage import find_final_verdicts
+
+_SETTLE_TIME: Final = timedelta(seconds=90)  # the longest that the command waits for the result of a step
+_SAME_ENUMERATION: Final = timedelta(seconds=5)  # between the functions of one card
+_MAX_STEP_GAP: Final = timedelta(minutes=3)  # a step may also wait for a lease, or for a service to restart
+_MAX_STEP_TIME: Final = timedelta(hours=1)  # if its end was not recorded
+_CONSEQUENCES: Final = frozenset(
+    {EventType.DEVICE_ADDED, EventType.DEVICE_REMOVED, EventType.LINK_DOWN, EventType.SLOT_NOT_READY}
+)
+_RECOVERED: Final = frozenset({Verdict.KEPT, Verdict.REBOUND})
+
+
+def starts_search(event: Event) -> bool:
+    """Return whether an event starts a step for a card or a function that is not listed. Its target is the port."""
+    start = event.read(events.RecoveryStarted)
+    if start is None or not start.step or start.step is ResetStep.FUNCTION_RESET:  # a function may have no port
+        return False
+    return start.functions == (event.port,)
+
+
+class EscalationRecord:
+    """The steps of one command. The reset of a lost card without `--escalate` has only one."""
+
+    def __init__(self, first: Event, device: Address | None) -> None:
+        self.first: Final = first
+        self.device = device
+        self.steps: dict[str, ResetStep] = {}  # by lease
+        self.last_step: list[Event] = []  # its own events
+        self.change: Event | None = None  # the last addition or removal of the card that no verdict has superseded
+        self._last_at = first.at
+        self.is_running = False
+        self._is_search = False  # the step is for a card that was not listed
+        self._settled_at = first.at  # a later change is no consequence of the step
+
+    def start_step(self, event: Event, step: ResetStep, target: Address) -> None:
+        """Begin the next step."""
+        assert event.lease is not None
+        self.steps[event.lease], self.last_step, self.change = step, [event], None
+        self._is_search = starts_search(event)
+        self.is_running, self._last_at = True, event.at
+        if len(self.steps) == 1 and not self._is_search:
+            self.device = target
+
+    def add_step_event(self, event: Event) -> None:
+        """Add an event of the last step's lease."""
+        self.last_step.append(event)
+        if event.what is EventType.RECOVERY_CLOSED:
+            self.is_running, self._last_at = False, event.at
+            verdicts = find_final_verdicts([event])
+            has_failed = not _RECOVERED.issuperset(verdicts.values())
+            if has_failed or not self._is_search:
+                self.change = None
+            self._settled_at = event.at + (_SETTLE_TIME if has_failed or self._is_search else timedelta())
+
+    def add_consequence(self, event: Event) -> bool:
+        """Add an event of the port if the last step accounts for it, and return whether it does."""
+        if event.what not in _CONSEQUENCES or not (self.is_running or event.at <= self._settled_at):
+            return False
+        if (added := event.read(events.DeviceAdded)) is not None:
+            self.device = self.device or added.function
+            self._settled_at = min(self._settled_at, event.at + _SAME_ENUMERATION)
+        if event.what in {EventType.DEVICE_ADDED, EventType.DEVICE_REMOVED}:
+            self.change = event
+        return True
+
+    def is_complete(self, now: datetime) -> bool:
+        """Return whether no event at or after this time can belong to it."""
+        return now - self._last_at > (_MAX_STEP_TIME if self.is_running else _MAX_STEP_GAP)
+
+
+class EscalationTracker:
+    """Finds the escalations among events that arrive in the order of time."""
+
+    def __init__(self) -> None:
+        self.leases: set[tuple[str, str]] = set()  # by host: those of the steps, and hotplug's for their consequences
+        self._records: dict[tuple[str, str], EscalationRecord] = {}
+        self._by_port: dict[tuple[str, Address], EscalationRecord] = {}  # until another operation begins there
+        self._lost: dict[tuple[str, Address], Address] = {}  # the first function of the card that a port had last
+
+    def add_event(self, event: Event) -> bool:
+        """Add an event, and return whether it is the consequence of a step."""
+        place, start = (event.host, event.port), event.read(events.RecoveryStarted)
+        removed, change = event.read(events.DeviceRemoved), event.read(events.SlotChanged)
+        if removed is not None and (removed.function.function == 0 or place not in self._lost):
+            self._lost[place] = removed.function
+        record = self._by_port.get(place)
+        if record is not None and event.lease == record.last_step[0].lease:
+            record.add_step_event(event)
+        elif start is not None and start.step and event.lease is not None:
+            key = (event.host, start.escalation or event.lease)
+            record = self._records.setdefault(key, EscalationRecord(event, self._lost.get(place)))
+            record.start_step(event, start.step, start.functions[0])
+            self._by_port[place] = record
+            self.leases.add((event.host, event.lease))
+        elif start is not None or (change is not None and "by request" in change.why):
+            if record is not None and not record.is_running:
+                del self._by_port[place]
+            return False
+        if record is None or not record.add_consequence(event):
+            return False
+        if event.lease is not None:
+            self.leases.add((event.host, event.lease))
+        return True
+
+    def has_pending(self, now: datetime) -> bool:
+        """Return whether an escalation may continue at this time."""
+        return not all(record.is_complete(now) for record in self._records.values())
+
+    def pop_complete(self, now: datetime | None) -> list[EscalationRecord]:
+        """Remove and return the escalations that have ended by this time; with None, all."""
+        keys = [key for key, record in self._records.items() if now is None or record.is_complete(now)]
+        complete = [self._records.pop(key) for key in keys]
+        self._by_port = {place: record for place, record in self._by_port.items() if record not in complete}
+        return complete

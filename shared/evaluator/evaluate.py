@@ -84,8 +84,11 @@ def evaluate(observation: HostObservation) -> Evaluation:
         elif finding.check != FROZEN_CHECK:  # any lease freezes its devices, even without a recovery
             explained.append(ExplainedFinding(finding, covers[port]))
     recoveries = tuple(finding for finding in of_leases if finding.check == RECOVERY_CHECK)
-    advised = reword_advice(findings, note_read_only_mode) if observation.is_read_only else tuple(findings)
-    return Evaluation(advised, tuple(explained), recoveries)
+    return Evaluation(_adapt_to_mode(findings, observation), tuple(explained), recoveries)
+
+
+def _adapt_to_mode(findings: Iterable[AuditFinding], observation: HostObservation) -> tuple[AuditFinding, ...]:
+    return reword_advice(findings, note_read_only_mode) if observation.is_read_only else tuple(findings)
 
 
 def _follows_power_off(finding: AuditFinding, observation: HostObservation) -> bool:

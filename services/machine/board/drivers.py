@@ -56,15 +56,18 @@ class SimulatedDrivers:
 
     async def run_callback(self, call: DriverCall) -> DriverResult:
         """Run one callback. A driver that hangs never returns."""
-        function, step = call.function, call.step
-        if step is DriverStep.ENUMERATE:
-            if (bridge := self._find_function(function)) is not None and bridge.port is not None:
+        if call.step is DriverStep.ENUMERATE:
+            if (bridge := self._find_function(call.function)) is not None and bridge.port is not None:
                 bridge.port.apply_cure(Cure.ENUMERATION)
             return _NO_DRIVER_REPLY
-        if step is DriverStep.PROBE:
-            if (bound := self.bound_drivers.get(function)) is not None:
+        if call.step is DriverStep.PROBE:
+            if (bound := self.bound_drivers.get(call.function)) is not None:
                 return DriverResult(vote=Vote.NONE, driver=bound.name)
-            step = DriverStep.BIND
+            call = msgspec.structs.replace(call, step=DriverStep.BIND)
+        return await self._call_driver(call)
+
+    async def _call_driver(self, call: DriverCall) -> DriverResult:
+        function, step = call.function, call.step
         # Without a lease, BIND only asks for the name of a driver that is already bound.
         is_query = step is DriverStep.BIND and call.lease is None and self.bound_drivers.get(function) is not None
         if step is DriverStep.BIND or (step is DriverStep.RESET_DONE and function in self._unbound_for_reset):

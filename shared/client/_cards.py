@@ -61,6 +61,7 @@ class CardReading(msgspec.Struct, frozen=True):
     drivers: Mapping[Address, str | None]
     missing_drivers: tuple[Address, ...]  # the functions that should have a driver, and have none
     is_detected: bool  # nothing shows that its slot is empty
+    is_port_silent: bool  # its port does not respond, so no step can reach it
     is_changing: bool  # a lease, hotplug or the kernel is at work on it
     is_starting: bool  # a driver is
     blocked_by: tuple[str, ...] | None  # the processes for which an unbind or a removal waits, if one has not returned
@@ -189,7 +190,9 @@ async def _read_card_once(session: Session, card: Card, driven: Collection[Addre
         functions=functions,
         drivers={item.address: reports[item.address].driver for item in functions},
         missing_drivers=missing_drivers,
-        is_detected=view is None or view.link_active or view.presence() is not Presence.ABSENT,
+        is_detected=state is not CardState.PULLED
+        and (view is None or view.link_active or view.presence() is not Presence.ABSENT),
+        is_port_silent=port.is_port and view is None,
         is_changing=await _is_changing(session, port, topology, leases),
         is_starting=any(reports[item.address].condition == Condition.STARTING for item in functions),
         blocked_by=await _find_blockers(session, port, states, leases),

@@ -90,6 +90,9 @@ class Escalator:
         if card.port in reading.leases.switched_off:
             why = f"its slot was switched off on request; run `holdfast power on {card.port}`"
             raise Failure(ExitCode.ABSENT if card.function else ExitCode.POLICY, f"reset {card}: {why}")
+        if reading.is_port_silent and not reading.is_changing:
+            why = f"its port {card.port} does not respond, so the fault is further up; run `holdfast doctor`"
+            raise Failure(ExitCode.ABSENT, f"reset {card}: {why}")
         if card.function is None and not reading.is_detected:
             raise Failure(ExitCode.POLICY, f"reset {card}: the slot is empty, and no card is known to have been in it")
         host = await self._session.host_topology()
@@ -135,7 +138,8 @@ class Escalator:
             tried = [report.step for report in self._reports]
             remaining = list_remaining_steps(reading.state, tried) if only is None else () if tried else (only,)
             is_cured = reading.state is CardState.WORKING and (has_failed or self._outcomes)
-            if is_cured or not remaining or reading.state is CardState.PULLED:
+            is_out_of_reach = reading.state is CardState.PULLED or (reading.is_port_silent and not reading.is_changing)
+            if is_cured or is_out_of_reach or not remaining:
                 break
             try:
                 reading = await self._run_step(self._make_request(remaining[0], reading, escalation))
@@ -183,7 +187,7 @@ class Escalator:
         if has_hung and reading.state is not CardState.WORKING and reading.blocked_by is None:
             reading = msgspec.structs.replace(reading, blocked_by=())
         is_cured = reading.state is CardState.WORKING and reading.blocked_by is None
-        why = reading.why if reading.blocked_by is None else "a driver has not returned"
+        why = reading.why if reading.blocked_by is None or not reading.functions else "a driver has not returned"
         result = StepResult.CURED if is_cured else StepResult.FAILED
         self._reports.append(StepReport(request.step, result, why, outcome.lease, round(loop.time() - started, 1)))
         return reading
@@ -225,7 +229,7 @@ class Escalator:
         if in_use is not None:
             action, advice = NextAction.STOP_PROCESSES, f"The card is {in_use}"
         elif last.blocked_by is not None:
-            action, advice = advise_on_blocked_kernel(last.blocked_by)
+            action, advice = advise_on_blocked_kernel(last.blocked_by, is_listed=bool(last.functions))
         elif self._is_replaced(last):
             action = NextAction.CHECK_CARD
             advice = "Another device responds in its place. An FPGA does so when it has lost its bitstream"

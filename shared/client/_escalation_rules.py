@@ -119,11 +119,16 @@ def advise_after_last_step(
     return NextAction.COLD_BOOT, "Drain the host, and switch it off and on; a warm reboot may not be enough"
 
 
-def advise_on_blocked_kernel(programs: Collection[str]) -> tuple[NextAction, str]:
-    """Return what to do about an unbind or a removal that has not returned."""
+def advise_on_blocked_kernel(programs: Collection[str], *, is_listed: bool) -> tuple[NextAction, str]:
+    """Return what to do about a kernel operation that has not returned. `is_listed`: the kernel still has the card."""
     if programs:
         waiting = "; ".join(programs)
         return NextAction.STOP_PROCESSES, f"The kernel is waiting because {waiting}. Stop that, and repeat this command"
+    if not is_listed:  # a function stays listed until its driver has returned
+        return NextAction.CHECK_CARD, (
+            "The kernel has removed the card, and is still busy with its slot; pciehp may be retrying a card that does "
+            "not respond. Check the card's seating, its cable and its auxiliary power"
+        )
     return NextAction.REBOOT, (
         "A driver has not released the card, so a further step could hang the host. Drain the host and reboot it. "
         "The reboot may hang too; then switch the host off and on"

@@ -45,6 +45,23 @@ async def test_commands_reach_a_host_through_the_hub_under_the_operators_name(fl
     await fleet.assert_hub_has_every_event_once("a")
 
 
+async def test_a_lost_card_is_brought_back_through_the_hub(fleet):
+    async def count(event_type):
+        return sum(event.what is event_type for event in await fleet.events("a", on_hub=False))
+
+    async def is_removed():
+        return await count(EventType.DEVICE_REMOVED) > removals
+
+    removals = await count(EventType.DEVICE_REMOVED)
+    await run("inject", "hang", CARD, "--reason", "link_down", **fleet.environment("a"))
+    await eventually(is_removed, "the removal of the card")
+    command = ("reset", CARD, "--escalate", "--yes", "--json", "--host", "a")
+    await fleet.on_hub(*command, key="viewer", code=ExitCode.DENIED)
+    out, _ = await fleet.on_hub(*command)
+    assert [(step["step"], step["result"]) for step in json.loads(out)["steps"]] == [("bus_reset", "cured")]
+    await fleet.on_hub("doctor", "--host", "a", key="viewer")
+
+
 @pytest.mark.parametrize("command", ["status", "doctor", "history", "leases"])
 async def test_a_missing_host_option_names_the_hosts(fleet, command):
     _, err = await fleet.on_hub(command, code=None)

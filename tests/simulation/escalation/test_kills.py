@@ -1,0 +1,122 @@
+"""A process dies, or a recovery intervenes, at every point of an escalation: nothing stays masked, and no slot off.
+
+The points are the failpoints of all services and the fabric's writes to config space, in the order of an undisturbed
+run. By default a sample of them is tried, and always the first one while the power is off; `-m campaign` tries all.
+"""
+
+import asyncio
+import contextlib
+from itertools import product
+from typing import NamedTuple
+
+import pytest
+
+from holdfast.services.laboratory.simulation.simulate import run_in_virtual_time
+from holdfast.shared.failures import ExitCode, Failure
+from holdfast.shared.runtime import observe_failpoints
+
+from .rig import CARD, MODES, SETTLE_S, start_rig
+
+IGNORED_FAILPOINTS = {"ledger.fact_recorded", "ledger.facts_published", "recovery.step"}  # each is next to another
+SAMPLE_STRIDE = 71
+LEASE_EXPIRY_S = 60.0  # longer than the fabric waits for a dead holder
+SUPERVISOR_DELAY_S = 2.0  # longer than the power is off
+FAULTS = ("command", "coordinator", "coordinator_for_good", "fabric", "recovery")
+
+
+class Story(NamedTuple):
+    seat: str
+    symptom: str
+    until: str
+
+
+STORIES = {"every_step": Story("switch", "driver", "slot_power"), "lost_card": Story("pins", "link_down", "bus_reset")}
+
+
+class Point(NamedTuple):
+    name: str
+    is_powered: bool
+
+
+async def escalate(rig):
+    with contextlib.suppress(Failure):
+        return await rig.connect().reset(CARD, escalate=True)
+
+
+async def run_story(story, mode, fault=None, at=None):
+    """Escalate with a fault at point number `at`, and check the host. Return the points that were passed."""
+    async with start_rig(story.seat, mode) as rig:
+        await rig.hang(story.symptom, story.until)
+        points, struck, node = [], asyncio.Event(), rig.loop.create_node("command")
+
+        def on_point(name):
+            if name in IGNORED_FAILPOINTS or (points and points[-1] == (name, rig.is_powered)):
+                return
+            points.append(Point(name, rig.is_powered))
+            if len(points) - 1 != at:
+                return
+            test_context.run(struck.set)
+            if fault == "command":
+                rig.loop.kill_node(node)
+            elif fault.startswith("recovery"):
+                port = rig.seat.port if fault == "recovery" else rig.root_port
+                rig.loop.call_soon(rig.inject, "dpc", port, context=test_context)
+            else:
+                rig.stack.kill(fault.removesuffix("_for_good"))
+
+        test_context = rig.loop.context_for(rig.loop.current_node)
+        rig.host.on_write = lambda address, *_: on_point(f"write to {address}")
+        with observe_failpoints(on_point):
+            command = rig.loop.create_task(escalate(rig), context=rig.loop.context_for(node))
+            if fault is None:
+                await command
+                return list(points)
+            await asyncio.wait_for(struck.wait(), LEASE_EXPIRY_S)
+        await check_after_fault(rig, fault, command)
+        return points
+
+
+async def check_after_fault(rig, fault, command):
+    if fault == "coordinator_for_good":
+        await asyncio.sleep(LEASE_EXPIRY_S)
+        assert rig.is_powered
+        await rig.assert_nothing_is_masked()
+    if (service := fault.removesuffix("_for_good")) in rig.host.services:
+        await asyncio.sleep(SUPERVISOR_DELAY_S)
+        await rig.stack.restart(service)
+    if fault == "command":
+        await asyncio.sleep(SETTLE_S)
+    elif (outcome := await command) is not None and outcome.exit_code is ExitCode.OK:
+        assert rig.port.hang is None, outcome
+    await asyncio.sleep(SETTLE_S)
+    assert rig.is_powered
+    await rig.assert_nothing_is_masked()
+    assert rig.card_works or await rig.list_problems()
+    if fault.startswith("recovery") and rig.kernel and not all(item.succeeded for item in rig.kernel.recovery.finished):
+        return  # Linux gives up on a function without a driver, and leaves the port contained or unconfigured
+    if not rig.card_works:
+        outcome = await rig.connect().reset(CARD, escalate=True)
+        assert (outcome.exit_code, rig.card_works) == (ExitCode.OK, True), outcome
+    if fault != "recovery_above":  # which resets the neighbour too
+        rig.assert_neighbour_is_untouched()
+
+
+def simulate(*arguments):
+    return run_in_virtual_time(lambda _: run_story(*arguments))
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("stride", [SAMPLE_STRIDE, pytest.param(1, marks=pytest.mark.campaign)])
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize(("story", "fault"), [*product(STORIES, FAULTS), ("every_step", "recovery_above")])
+def test_p2_fault_at_any_point_leaves_no_mask_and_no_slot_off(story, mode, fault, stride):
+    points = simulate(STORIES[story], mode)
+    without_power = [number for number, point in enumerate(points) if not point.is_powered]
+    assert bool(without_power) is (story == "every_step")
+    failures = []
+    for number in sorted({*range(len(fault) % stride, len(points), stride), *without_power[:1]}):
+        try:
+            simulate(STORIES[story], mode, fault, number)
+        except (AssertionError, Failure) as error:
+            failures.append(f"at point {number}, {points[number].name}: {error}")
+    assert not failures, "\n".join(failures)

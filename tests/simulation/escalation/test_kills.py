@@ -13,6 +13,7 @@ import pytest
 
 from holdfast.services.laboratory.simulation.simulate import run_in_virtual_time
 from holdfast.shared.failures import ExitCode, Failure
+from holdfast.shared.protocol.events import EventType
 from holdfast.shared.runtime import observe_failpoints
 
 from .rig import CARD, MODES, SETTLE_S, start_rig
@@ -20,6 +21,7 @@ from .rig import CARD, MODES, SETTLE_S, start_rig
 IGNORED_FAILPOINTS = {"ledger.fact_recorded", "ledger.facts_published", "recovery.step"}  # each is next to another
 SAMPLE_STRIDE = 71
 LEASE_EXPIRY_S = 60.0  # longer than the fabric waits for a dead holder
+RECONCILE_S = 60.0
 SUPERVISOR_DELAY_S = 2.0  # longer than the power is off
 FAULTS = ("command", "coordinator", "coordinator_for_good", "fabric", "recovery")
 
@@ -49,7 +51,11 @@ async def run_story(story, mode, fault=None, at=None):
         await rig.hang(story.symptom, story.until)
         points, struck, node = [], asyncio.Event(), rig.loop.create_node("command")
 
+        unleased_while_off = []
+
         def on_point(name):
+            if name == EventType.LEASE_CLOSED and not (rig.is_powered or rig.host.leased_ports()):
+                unleased_while_off.append(len(points))
             if name in IGNORED_FAILPOINTS or (points and points[-1] == (name, rig.is_powered)):
                 return
             points.append(Point(name, rig.is_powered))
@@ -72,7 +78,8 @@ async def run_story(story, mode, fault=None, at=None):
                 await command
                 return list(points)
             await asyncio.wait_for(struck.wait(), LEASE_EXPIRY_S)
-        await check_after_fault(rig, fault, command)
+            await check_after_fault(rig, fault, command)
+        assert not unleased_while_off  # hotplug would switch the slot on too, but only by removing the card
         return points
 
 
@@ -88,7 +95,8 @@ async def check_after_fault(rig, fault, command):
         await asyncio.sleep(SETTLE_S)
     elif (outcome := await command) is not None and outcome.exit_code is ExitCode.OK:
         assert rig.port.hang is None, outcome
-    await asyncio.sleep(SETTLE_S)
+    # If a recovery above resets the port just as the lease closes, only the next reconciliation can rebind pciehp.
+    await asyncio.sleep(SETTLE_S + (RECONCILE_S if fault == "recovery_above" and rig.kernel else 0.0))
     assert rig.is_powered
     await rig.assert_nothing_is_masked()
     assert rig.card_works or await rig.list_problems()

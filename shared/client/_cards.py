@@ -1,40 +1,16 @@
-"""Find a card that may have left the kernel, and read whether it works."""
-
-import asyncio
-from collections.abc import Collection, Mapping
-from typing import Final
+"""Find the card that a name stands for, even if it has left the kernel."""
 
 import msgspec
 
-from holdfast.shared.config_access import read_op
-from holdfast.shared.device_state import Condition
-from holdfast.shared.evaluator.devices import evaluate_driver_states
 from holdfast.shared.failures import ExitCode, Failure
-from holdfast.shared.health import Health
-from holdfast.shared.pcie import Address, Function, Identity, PortView, Presence, Topology, is_answered, is_same_device
-from holdfast.shared.protocol import Reason
-from holdfast.shared.protocol.fabric import LeaseList, PortState, ReadPortState
+from holdfast.shared.pcie import Address, Identity, Topology
 from holdfast.shared.protocol.requests import (
-    CardReport,
-    DeviceReport,
-    DriverStates,
-    ListDrivers,
-    ReadCard,
     ResetMethod,
-    SlotReport,
-    SlotRequest,
-    SlotState,
 )
 
-from ._escalation_rules import CardState
 from ._names import parse_literal_address
 from ._outcome import enclosing_leases
-from ._refusals import RequestRefused
 from ._session import Session
-
-_NVME_CLASS: Final = 0x0108  # every kernel has a driver for it, and before Linux 6.2 that unbinds itself when it fails
-_RETRY_S: Final = 0.5
-_CHANGING_SLOT_STATES: Final = frozenset({SlotState.POWER_ON, SlotState.POWER_OFF})
 
 
 class Card(msgspec.Struct, frozen=True):
@@ -49,23 +25,6 @@ class Card(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         return str(self.function or self.port)
-
-
-class CardReading(msgspec.Struct, frozen=True):
-    """The state of a card at one moment. `why` describes it in any case."""
-
-    state: CardState
-    why: str
-    topology: Topology
-    functions: tuple[Function, ...]  # those that the kernel lists, without bridges
-    drivers: Mapping[Address, str | None]
-    missing_drivers: tuple[Address, ...]  # the functions that should have a driver, and have none
-    is_detected: bool  # nothing shows that its slot is empty
-    is_port_silent: bool  # its port does not respond, so no step can reach it
-    is_changing: bool  # a lease, hotplug or the kernel is at work on it
-    is_starting: bool  # a driver is
-    blocked_by: tuple[str, ...] | None  # the processes for which an unbind or a removal waits, if one has not returned
-    leases: LeaseList
 
 
 async def find_card(session: Session, name: str, *, wait_s: float = 0.0) -> Card:
@@ -128,163 +87,3 @@ async def _find_removed_function(session: Session, address: Address, topology: T
 def _find_vacant_port(address: Address, topology: Topology) -> Address | None:
     ports = (function for function in topology if function.is_port and function.routes_to(address))
     return next((port.address for port in ports if not topology.children(port.address)), None)
-
-
-async def read_card(session: Session, card: Card, driven: Collection[Address], *, wait_s: float) -> CardReading:
-    """Read the state of a card. `driven`: the functions that have had a driver. Raises Failure.
-
-    `wait_s`: how long to retry while a service is away or slow, or the state is unknown. An unknown state justifies
-    neither a further step nor a success.
-    """
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + wait_s
-    while True:
-        try:
-            return await _read_card_once(session, card, driven)
-        except Failure as failure:
-            # A function may be removed between two of the requests.
-            has_changed = isinstance(failure, RequestRefused) and failure.refused.reason is Reason.UNKNOWN_PORT
-            if loop.time() >= deadline or not (has_changed or failure.code is ExitCode.UNREACHABLE):
-                raise
-        await asyncio.sleep(_RETRY_S)
-
-
-async def _read_card_once(session: Session, card: Card, driven: Collection[Address]) -> CardReading:
-    reports = await _request_reports(session, card)
-    _, topology = await session.resolve(str(card.port), nearby=True)
-    port, named = topology.get(card.port), topology.find(card.function or card.port)
-    listed = (topology.find(address) for address, item in reports.items() if item.condition != Condition.ABSENT)
-    functions = tuple(item for item in listed if item is not None and _belongs_to(named, item))
-    view = (await session.ports((port,)))[port.address] if port.is_port else None
-    vendors = await session.read(read_op(function, function.probe_register) for function in functions)
-    request = ReadPortState(port=card.port, operations=())
-    leases = (await session.call("fabric.look", request, PortState)).related_leases
-    states = await session.call("drivers", ListDrivers(), DriverStates)
-    failures = {
-        item.function: item.description for item in evaluate_driver_states(states) if item.health is Health.FAILED
-    }
-    missing_drivers = tuple(
-        item.address
-        for item in functions
-        if reports[item.address].condition == Condition.NO_DRIVER
-        if item.address in driven or str(item.address) in failures or _is_nvme_drive(item, topology)
-    )
-    silent = [item.address for item, vendor in zip(functions, vendors, strict=True) if not is_answered(vendor)]
-    faults = {
-        item.address: fault
-        for item in functions
-        if (
-            fault := _describe_fault(
-                reports[item.address], failures.get(str(item.address)), item.address in missing_drivers
-            )
-        )
-    }
-    is_listed = bool(functions) and named is not None
-    state, why = _classify(card, view, silent, faults, is_listed=is_listed)
-    if state is CardState.WORKING:
-        why = _describe_working_card({item.address: reports[item.address] for item in functions})
-    return CardReading(
-        state=state,
-        why=why,
-        topology=topology,
-        functions=functions,
-        drivers={item.address: reports[item.address].driver for item in functions},
-        missing_drivers=missing_drivers,
-        is_detected=state is not CardState.PULLED
-        and (view is None or view.link_active or view.presence() is not Presence.ABSENT),
-        is_port_silent=port.is_port and view is None,
-        is_changing=await _is_changing(session, port, topology, leases),
-        is_starting=any(reports[item.address].condition == Condition.STARTING for item in functions),
-        blocked_by=await _find_blockers(session, port, states, leases),
-        leases=leases,
-    )
-
-
-def _belongs_to(named: Function | None, function: Function) -> bool:
-    """Return whether a function must work for the named one to count as cured. A virtual one stands only for itself."""
-    if named is not None and named.physical_function is not None:
-        return function == named
-    is_whole_port = named is None or named.kind.is_bridge
-    return function.physical_function is None and (
-        is_whole_port or (named is not None and is_same_device(named, function))
-    )
-
-
-async def _request_reports(session: Session, card: Card) -> Mapping[Address, DeviceReport]:
-    what = f"read the state of {card}"
-    try:
-        reply = await session.call("read_card", ReadCard(card=card.port), CardReport, what=what)
-    except RequestRefused as error:
-        if error.refused.reason is not Reason.MALFORMED:
-            raise
-        is_lost = card.function is not None and (await session.topology()).find(card.function) is None
-        code = ExitCode.ABSENT if is_lost else ExitCode.POLICY  # as those releases refuse a reset
-        raise Failure(code, f"{what}: the services are too old for this; upgrade them") from error
-    for report in reply.functions.values():
-        if report.condition == Condition.UNKNOWN:
-            raise Failure(ExitCode.UNREACHABLE, f"{what}: {report.why}; run `holdfast doctor`")
-    return reply.functions
-
-
-def _is_nvme_drive(function: Function, topology: Topology) -> bool:
-    return topology.has_kernel and function.identity.class_code >> 8 == _NVME_CLASS
-
-
-def _describe_fault(report: DeviceReport, finding: str | None, lacks_driver: bool) -> str:
-    """Return why a function that responds does not work; an empty string if nothing shows that."""
-    if report.condition not in {Condition.WORKING, Condition.NO_DRIVER}:
-        return report.why
-    return finding or (report.why if lacks_driver else "")
-
-
-def _classify(
-    card: Card, view: PortView | None, silent: Collection[Address], faults: Mapping[Address, str], *, is_listed: bool
-) -> tuple[CardState, str]:
-    """Return the state of a card and its description. `view` is None if it has no port, or that does not respond."""
-    if is_listed and not silent:
-        if not faults:
-            return CardState.WORKING, ""
-        address = min(faults, key=lambda function: (function != card.function, function))
-        return CardState.DRIVER_FAILED, faults[address] if address == card.function else f"{address}: {faults[address]}"
-    if view is not None and not view.link_active:
-        # A slot with a power controller has presence pins, because in-band presence needs power.
-        if view.presence_detected is False and (view.in_band_presence_disabled or not view.powered):
-            return CardState.PULLED, "its slot is empty"
-        if not view.powered:
-            return CardState.POWERED_OFF, "hotplug has switched its slot off, because the card did not come up"
-        if view.port.link_active_reporting or not is_listed:
-            detected = {True: ", although the card is present", False: ", and no card is detected", None: ""}
-            link = "its link is down" if view.port.link_active_reporting else "the kernel does not list it"
-            return CardState.LINK_DOWN, link + detected[view.presence_detected]
-    if is_listed:
-        return CardState.SILENT, "it does not respond"
-    return CardState.UNLISTED, "the kernel does not list it" + ("" if view is None else ", although its link is up")
-
-
-def _describe_working_card(reports: Mapping[Address, DeviceReport]) -> str:
-    drivers = ", ".join(dict.fromkeys(report.driver for report in reports.values() if report.driver))
-    return f"it responds, and its driver runs ({drivers})" if drivers else "it responds, and has no driver"
-
-
-async def _is_changing(session: Session, port: Function, topology: Topology, leases: LeaseList) -> bool:
-    if leases.leases or leases.delays:
-        return True
-    if not port.hotplug_capable or port.address in topology.acpiphp:
-        return False
-    try:
-        report = await session.request("slot.status", SlotRequest(), port=port.address)
-    except Failure:  # the registers and the drivers decide; this only shortens or extends a wait
-        return False
-    return isinstance(report, SlotReport) and report.state in _CHANGING_SLOT_STATES
-
-
-async def _find_blockers(
-    session: Session, port: Function, states: DriverStates, leases: LeaseList
-) -> tuple[str, ...] | None:
-    programs = [
-        item.program for item in states.blocked if item.function == port.address or port.routes_to(item.function)
-    ]
-    if leases.delays:  # these include every pending change; the list of leases has only the overdue ones
-        overdue = (await session.leases(port.address)).delays or ()
-        programs += (delay.program for delay in overdue if delay.port == port.address)
-    return tuple(dict.fromkeys(filter(None, programs))) if programs else None

@@ -29,7 +29,8 @@ from holdfast.shared.protocol.records import Verdict
 from holdfast.shared.protocol.requests import PlanReset, Reset, ResetMethod, ResetPlan, ResetStep
 from holdfast.shared.runtime import random_id
 
-from ._cards import Card, CardReading, read_card
+from ._card_state import CardReading, read_card
+from ._cards import Card
 from ._escalation_rules import (
     PEERS_OVERRIDE,
     CardState,
@@ -69,7 +70,7 @@ class Escalator:
         wait_s: float = 0.0,
         events: RecoveryEventBuffer | None = None,
     ) -> None:
-        self._session, self._card, self._subtree, self._wait_s = session, card, subtree, wait_s
+        self._session, self.card, self._subtree, self._wait_s = session, card, subtree, wait_s
         self._overrides = tuple(overrides)
         self._events = events or RecoveryEventBuffer(session)
         self._driven: set[Address] = set()
@@ -79,7 +80,7 @@ class Escalator:
 
     async def read_first_state(self) -> CardReading:
         """Read the card, and raise Failure if it must be left alone."""
-        card = self._card
+        card = self.card
         if enclosing_leases():
             raise UsageError("each step needs a lease of its own, so run this command before or after the hold")
         reading = await self._read(max(self._wait_s, _FIRST_READ_S))
@@ -115,7 +116,7 @@ class Escalator:
             query = PlanReset(
                 function=request.function, whole_subtree=self._subtree, step=step, overrides=self._overrides
             )
-            plan = await self._session.request("plan", query, what=f"reset {self._card}")
+            plan = await self._session.request("plan", query, what=f"reset {self.card}")
             if isinstance(plan, Refused):
                 self._reports.append(StepReport(step, StepResult.SKIPPED, plan.message))
                 continue
@@ -126,43 +127,47 @@ class Escalator:
             why = f"it affects {affected}" if refused is None else f"it would be refused: {refused.message}"
             self._reports.append(StepReport(step, StepResult.PLANNED, why))
         steps = tuple(self._reports)
-        return Escalation("", str(self._card.port), {}, found=first.why, steps=steps, refused=refusal)
+        return Escalation("", str(self.card.port), {}, found=first.why, steps=steps, refused=refusal)
 
     async def run(
         self, first: CardReading, on_step: Callable[[StepReport], object], only: ResetStep | None = None
     ) -> Escalation:
         """Run steps until the card works or none is left. With `only`, run just that one, or raise its refusal."""
         reading, escalation = await self._wait_for_hotplug(first), msgspec.UNSET if only else random_id(6)
-        has_failed = first.state is not CardState.WORKING
-        while reading.blocked_by is None and not self._is_replaced(reading):
-            tried = [report.step for report in self._reports]
-            remaining = list_remaining_steps(reading.state, tried) if only is None else () if tried else (only,)
-            is_cured = reading.state is CardState.WORKING and (has_failed or self._outcomes)
-            is_out_of_reach = reading.state is CardState.PULLED or (reading.is_port_silent and not reading.is_changing)
-            if is_cured or is_out_of_reach or not remaining:
-                break
+        while (step := self._choose_next_step(first, reading, only)) is not None:
             try:
-                reading = await self._run_step(self._make_request(remaining[0], reading, escalation))
+                reading = await self._run_step(self._make_request(step, reading, escalation))
             except RequestRefused as error:
                 if only is None and error.refused.reason is Reason.IN_USE:
                     return self._conclude(first, reading, error.refused.message)
                 if only is not None or error.refused.reason not in _SKIPPING_REASONS:
                     raise
-                self._reports.append(StepReport(remaining[0], StepResult.SKIPPED, error.refused.message))
+                self._reports.append(StepReport(step, StepResult.SKIPPED, error.refused.message))
                 reading = await self._read(_SERVICE_RESTART_S)
             on_step(self._reports[-1])
-        if not (self._outcomes or has_failed) and reading.state is CardState.WORKING and reading.blocked_by is None:
-            raise Failure(ExitCode.POLICY, f"reset {self._card}: no step is possible, so it was not reset")
+        if not self._outcomes and first.state is reading.state is CardState.WORKING and reading.blocked_by is None:
+            raise Failure(ExitCode.POLICY, f"reset {self.card}: no step is possible, so it was not reset")
         return self._conclude(first, reading, None)
+
+    def _choose_next_step(self, first: CardReading, last: CardReading, only: ResetStep | None) -> ResetStep | None:
+        """Return None if the card works again, if a further step could do harm, or if none is left."""
+        is_cured = last.state is CardState.WORKING and (first.state is not CardState.WORKING or self._outcomes)
+        is_out_of_reach = last.state is CardState.PULLED or (last.is_port_silent and not last.is_changing)
+        if is_cured or is_out_of_reach or last.blocked_by is not None or self._is_replaced(last):
+            return None
+        tried = [report.step for report in self._reports]
+        if only is not None:
+            return None if tried else only
+        return next(iter(list_remaining_steps(last.state, tried)), None)
 
     def _make_request(self, step: ResetStep, reading: CardReading, escalation: str | msgspec.UnsetType) -> Reset:
         """Return the request for a step. The port stands for a card, or a function of it, that is to be found."""
         listed = [function.address for function in reading.functions]
-        named = self._card.function
+        named = self.card.function
         if named is not None and (named in listed or (listed and reading.topology.find(named))):
             target = named
         else:
-            target = listed[0] if listed and step is not ResetStep.ENUMERATION else self._card.port
+            target = listed[0] if listed and step is not ResetStep.ENUMERATION else self.card.port
         return Reset(
             function=target,
             whole_subtree=self._subtree,
@@ -176,18 +181,20 @@ class Escalator:
         assert request.step
         loop = asyncio.get_running_loop()
         started, wait_s = loop.time(), max(self._wait_s, _SERVICE_RESTART_S if self._reports else 0.0)
-        what = f"{request.step.label} of {self._card}"
+        what = f"{request.step.label} of {self.card}"
         outcome = await run_recovery_request(
-            self._session, "reset", request, self._card.port, self._events, what=what, wait_s=wait_s
+            self._session, "reset", request, self.card.port, self._events, what=what, wait_s=wait_s
         )
         self._outcomes.append(outcome)
         reading = await self._wait_until_settled()
-        record = await self._session.recovery(self._card.port)
+        record = await self._session.recovery(self.card.port)
         has_hung = record is not None and record.lease == outcome.lease and record.details.timed_out_drivers
         if has_hung and reading.state is not CardState.WORKING and reading.blocked_by is None:
             reading = msgspec.structs.replace(reading, blocked_by=())
         is_cured = reading.state is CardState.WORKING and reading.blocked_by is None
         why = reading.why if reading.blocked_by is None or not reading.functions else "a driver has not returned"
+        if is_cured and outcome.exit_code is not ExitCode.OK:
+            why = f"it stayed down, but hotplug has brought it up again: {why}"
         result = StepResult.CURED if is_cured else StepResult.FAILED
         self._reports.append(StepReport(request.step, result, why, outcome.lease, round(loop.time() - started, 1)))
         return reading
@@ -211,21 +218,21 @@ class Escalator:
             await asyncio.sleep(min(max(_POLL_S, _PAUSE_PER_READ * (loop.time() - started)), QUIET_S))
 
     async def _read(self, wait_s: float) -> CardReading:
-        reading = await read_card(self._session, self._card, self._driven, wait_s=wait_s)
+        reading = await read_card(self._session, self.card, self._driven, wait_s=wait_s)
         self._driven.update(function for function, driver in reading.drivers.items() if driver)
         self._has_been_unlisted |= not reading.functions
         return reading
 
     def _is_replaced(self, reading: CardReading) -> bool:
         """Return whether another device is in the card's place, which the user did not mean to reset."""
-        known, found = self._card.identity, reading.topology.find(self._card.function or self._card.port)
+        known, found = self.card.identity, reading.topology.find(self.card.function or self.card.port)
         if known is None or found is None or not self._outcomes:
             return False
         has_other_serial = None not in {known.serial, found.identity.serial} and known.serial != found.identity.serial
         return has_other_serial or (known.vendor, known.device) != (found.identity.vendor, found.identity.device)
 
     def _conclude(self, first: CardReading, last: CardReading, in_use: str | None) -> Escalation:
-        card, verdicts = self._card, self._decide_verdicts(last) if self._outcomes or in_use is None else {}
+        card, verdicts = self.card, self._decide_verdicts(last) if self._outcomes or in_use is None else {}
         if in_use is not None:
             action, advice = NextAction.STOP_PROCESSES, f"The card is {in_use}"
         elif last.blocked_by is not None:
@@ -256,19 +263,19 @@ class Escalator:
 
     def _decide_verdicts(self, last: CardReading) -> dict[str, Verdict]:
         if self._is_replaced(last):
-            return {str(self._card): Verdict.REPLACED}
+            return {str(self.card): Verdict.REPLACED}
         if last.state is not CardState.WORKING or last.blocked_by is not None:
-            return {str(self._card): Verdict.FAILED if last.is_detected else Verdict.REMOVED}
+            return {str(self.card): Verdict.FAILED if last.is_detected else Verdict.REMOVED}
         verdicts = {}
         for address in (str(function.address) for function in last.functions):
             is_kept = all(outcome.verdicts.get(address) is Verdict.KEPT for outcome in self._outcomes)
             verdicts[address] = Verdict.KEPT if is_kept and not self._has_been_unlisted else Verdict.REBOUND
         # With --subtree, the other devices that the last step has reset count too.
         others = self._outcomes[-1].verdicts.items() if self._subtree and self._outcomes else ()
-        return {address: verdict for address, verdict in others if address != str(self._card.port)} | verdicts
+        return {address: verdict for address, verdict in others if address != str(self.card.port)} | verdicts
 
     def _refuse_if_linked_to_peers(self, topology: Topology) -> None:
-        card = self._card
+        card = self.card
         link = None if card.identity is None else find_peer_link(card.identity, card.port, topology)
         if link is not None and PEERS_OVERRIDE not in self._overrides:
             raise Failure(
@@ -287,5 +294,5 @@ class Escalator:
         overrides = (*self._overrides, *overrides, UNBINDS_DRIVERS_OVERRIDE)
         request = PreviewLease(port=address, priority=Priority.USER, scope=scope, overrides=overrides)
         return await self._session.call(
-            "fabric.preview", request, LeasePreview, what=f"reset {self._card}", repeats=True
+            "fabric.preview", request, LeasePreview, what=f"reset {self.card}", repeats=True
         )

@@ -1,5 +1,7 @@
 """`holdfast reset --escalate`: print the state of the card, each step, and the result."""
 
+from collections.abc import Sequence
+
 from holdfast.services.console.outcome import make_step_printer
 from holdfast.shared.client import Escalation, Escalator, HostClient, StepReport, StepResult, find_card
 from holdfast.shared.failures import ExitCode, Failure
@@ -15,21 +17,18 @@ async def ask_about_escalation(session: HostClient, device: str, *, wait_s: floa
     return f"Reset {card}{kind}{session.remedy_target.on_host}, and cut the power of its slot if nothing milder helps?"
 
 
-async def run_escalation(
-    session: HostClient,
-    device: str,
-    *,
-    subtree: bool,
-    overrides: list[str],
-    wait_s: float,
-    dry_run: bool,
-    verbose: bool,
-    as_json: bool,
-) -> ExitCode:
-    """Run an escalation, or print its plan."""
+async def make_escalator(
+    session: HostClient, device: str, overrides: Sequence[str], wait_s: float, *, subtree: bool, verbose: bool
+) -> Escalator:
+    """Find the card. With `verbose`, the events of each step will be printed."""
     card = await find_card(session, device, wait_s=wait_s)
-    events = make_step_printer(session, quiet=as_json or not verbose, verbose=verbose)
-    escalator = Escalator(session, card, subtree=subtree, overrides=overrides, wait_s=wait_s, events=events)
+    events = make_step_printer(session, quiet=not verbose, verbose=verbose)
+    return Escalator(session, card, subtree=subtree, overrides=overrides, wait_s=wait_s, events=events)
+
+
+async def run_escalation(session: HostClient, escalator: Escalator, *, dry_run: bool, as_json: bool) -> ExitCode:
+    """Run an escalation, or print its plan."""
+    card = escalator.card
     first = await escalator.read_first_state()
     print_step = (lambda _: None) if as_json else _print_step
     if not as_json:

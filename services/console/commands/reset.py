@@ -1,5 +1,6 @@
 """`holdfast reset`: request a reset, print its steps, and print the outcome for each function."""
 
+from functools import partial
 from typing import Annotated
 
 from holdfast.services.console.local import LocalOption, run_remote_or_local
@@ -14,7 +15,27 @@ from holdfast.shared.terminal.options import JsonOption, OverrideOption, WaitOpt
 from holdfast.shared.terminal.output import confirm
 from holdfast.shared.terminal.parameters import Argument, Option
 
-from .escalation import ask_about_escalation, print_escalation, run_escalation
+from .escalation import ask_about_escalation, make_escalator, print_escalation, run_escalation
+
+_MethodOption = Annotated[
+    ResetMethod | None,
+    Option(
+        case_sensitive=False,
+        help="Reset method. Default: the first of these that the device supports, or one that can restart a failed "
+        "device; kernel needs a real host.",
+    ),
+]
+_EscalateOption = Annotated[
+    bool,
+    Option(
+        "--escalate",
+        help="Bring a dead or lost device back: try a function reset, a bus reset, an enumeration and the slot's power, "
+        "until it works.",
+    ),
+]
+_SubtreeOption = Annotated[
+    bool, Option("--subtree", "--domain", help="Allow a reset that also affects other devices below the port.")
+]
 
 
 @add_connection_options
@@ -24,26 +45,9 @@ def reset(
         str,
         Argument(metavar="DEVICE", help="The function to reset: 3b:00.0, slot:4, a serial number, eth2 or nvme3n1."),
     ],
-    method: Annotated[
-        ResetMethod | None,
-        Option(
-            case_sensitive=False,
-            help="Reset method. Default: the first of these that the device supports, or one that can restart a "
-            "failed device; kernel needs a real host.",
-        ),
-    ] = None,
-    escalate: Annotated[
-        bool,
-        Option(
-            "--escalate",
-            help="Bring a dead or lost device back: try a function reset, a bus reset, an enumeration and the slot's "
-            "power, until it works.",
-        ),
-    ] = False,
-    domain: Annotated[
-        bool,
-        Option("--subtree", "--domain", help="Allow a reset that also affects other devices below the port."),
-    ] = False,
+    method: _MethodOption = None,
+    escalate: _EscalateOption = False,
+    domain: _SubtreeOption = False,
     despite: OverrideOption = None,
     wait: WaitOption = 0.0,
     local: LocalOption = False,
@@ -63,29 +67,17 @@ def reset(
     if escalate and method is not None:
         raise UsageError(ESCALATE_WITH_METHOD)
 
-    async def ask(session: HostClient) -> str:
-        if escalate:
-            return await ask_about_escalation(session, function, wait_s=wait)
-        if (card := await find_lost_card(session, function, method=method, wait_s=wait)) is not None:
-            return f"Reset the empty port {card.port}{session.remedy_target.on_host}, and enumerate its card?"
-        return await ask_about_reset(session, function, method, subtree=domain, wait_s=wait)
-
     if not dry_run:
+        ask = partial(_ask, device=function, method=method, escalate=escalate, subtree=domain, wait_s=wait)
         # Local services may have to clean up after an earlier run, which must not happen before the answer.
         confirm(f"Reset {function}?" if local else lambda: call_with_client(target, ask), yes=yes)
 
     async def run(session: HostClient) -> ExitCode:
         if escalate:
-            return await run_escalation(
-                session,
-                function,
-                subtree=domain,
-                overrides=despite or [],
-                wait_s=wait,
-                dry_run=dry_run,
-                verbose=verbose,
-                as_json=as_json,
+            escalator = await make_escalator(
+                session, function, despite or (), wait, subtree=domain, verbose=verbose and not as_json
             )
+            return await run_escalation(session, escalator, dry_run=dry_run, as_json=as_json)
         if dry_run:
             from .dry_run import dry_run_reset  # noqa: PLC0415 - it imports rich
 
@@ -101,3 +93,14 @@ def reset(
         return outcome.exit_code
 
     run_remote_or_local(target, run, local=local, wait_s=wait, dry_run=dry_run)
+
+
+async def _ask(
+    session: HostClient, device: str, method: ResetMethod | None, *, escalate: bool, subtree: bool, wait_s: float
+) -> str:
+    """Return the question of the confirmation prompt."""
+    if escalate:
+        return await ask_about_escalation(session, device, wait_s=wait_s)
+    if (card := await find_lost_card(session, device, method=method, wait_s=wait_s)) is not None:
+        return f"Reset the empty port {card.port}{session.remedy_target.on_host}, and enumerate its card?"
+    return await ask_about_reset(session, device, method, subtree=subtree, wait_s=wait_s)

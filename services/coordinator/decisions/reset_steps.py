@@ -47,11 +47,9 @@ async def choose_port_step(
     port = topology.lease_port(target.address)
     if port is None or not port.is_port:
         return _unsupported(f"{target.address} is not below a PCIe port")
-    if target.physical_function is not None:
-        return _unsafe(f"it would also affect the physical function {target.physical_function}; name that instead")
     below = topology.descendants(port.address)
-    if target.kind.is_bridge and (target != port or (below and step is not ResetStep.ENUMERATION)):
-        return _unsupported(f"{target.address} is a bridge: name a function below it")
+    if (refusal := _find_target_refusal(step, target, port, is_vacant=not below)) is not None:
+        return refusal
     card = tuple(function for function in below if target != port and is_same_device(target, function))
     others = tuple(function for function in below if function not in card)
     chosen = ChosenReset(ResetMethod.BUS, port.address, below, others)
@@ -70,6 +68,15 @@ async def choose_port_step(
         names = ", ".join(str(other.address) for other in others)
         refusal = _unsafe(f"it would also reset other devices ({names}); use --subtree to reset them all")
     return refusal or chosen
+
+
+def _find_target_refusal(step: ResetStep, target: Function, port: Function, *, is_vacant: bool) -> Refused | None:
+    """Refuse a virtual function, and a bridge other than a port that is empty or whose bus is only to be scanned."""
+    if target.physical_function is not None:
+        return _unsafe(f"it would also affect the physical function {target.physical_function}; name that instead")
+    if target.kind.is_bridge and not (target == port and (is_vacant or step is ResetStep.ENUMERATION)):
+        return _unsupported(f"{target.address} is a bridge: name a function below it")
+    return None
 
 
 async def _find_bus_reset_refusal(port: Function, below: Collection[Function], topology: Topology) -> Refused | None:

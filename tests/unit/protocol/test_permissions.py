@@ -299,6 +299,7 @@ def test_forbidden_list_leaves_a_viewer_only_read_only_routes() -> None:
         "fabric.topology",
         "slot.status",
         "plan",
+        "read_card",
         "drivers",
     }
     others = {example_subject(route) for route in ROUTES if route.name not in read_only}

@@ -103,7 +103,7 @@ class DeviceState(NamedTuple):
         return self.condition in _FAILED
 
 
-BLOCKED_STATE: Final = DeviceState(Condition.STARTING, "the kernel blocks its config space, as during a reset")
+BLOCKED_STATE: Final = DeviceState(Condition.STARTING, "the kernel has locked it, as during a reset or a probe")
 
 
 def judge_device(facts: DeviceFacts) -> DeviceState:

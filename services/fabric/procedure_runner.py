@@ -156,7 +156,7 @@ class ProcedureRunner:
                         command = record_missed_resets(self._executor.state, procedure, effect.functions)
                         return await self._executor.run_command(command)
 
-        result: ProcedureResult | None = self._skip_reset_under_driver(lease, procedure)
+        result: ProcedureResult | None = self._skip_outdated_reset(lease, procedure)
         if result is None:
             logic = make_procedure_logic(lease, self._executor.state.topology, procedure)
             result = await run_with_effects(logic, execute_effect)
@@ -166,8 +166,17 @@ class ProcedureRunner:
             self._executor.sync_and_publish()
         return result
 
-    def _skip_reset_under_driver(self, lease: Lease, procedure: Procedure) -> ResetApplied | None:
-        """Skip a user's reset if pciehp has added a card, with its driver, since the holder unbound the drivers."""
+    def _skip_outdated_reset(self, lease: Lease, procedure: Procedure) -> ResetApplied | None:
+        """Skip a user's reset if pciehp has added a card, with its driver, since the holder unbound the drivers.
+
+        Also skip the power cycle of a slot that an operator has switched off, who may be pulling its card.
+        """
+        if (
+            isinstance(procedure, ApplyReset)
+            and procedure.cuts_power
+            and lease.port in self._executor.state.switched_off_ports
+        ):
+            return ResetApplied(skipped=dict.fromkeys(procedure.targets, "the slot was switched off on request"))
         targets = procedure.targets if isinstance(procedure, ApplyReset) and lease.cause == Cause.USER_RESET else ()
         below = (function for target in targets for function in self._executor.state.topology.subtree(target))
         if any(

@@ -87,6 +87,7 @@ class SysfsDriverBinder:
         self._files = PciSysfs() if files is None else files
         self._calls = BlockingCallRunner()
         self._unbound = _load_unbound_drivers(self._file)
+        self._unbinding: set[Address] = set()  # offline functions whose driver has yet to return
         self._file_lock = threading.Lock()
         self._enumeration_lock_by_bus: defaultdict[str, threading.Lock] = defaultdict(threading.Lock)
 
@@ -124,9 +125,16 @@ class SysfsDriverBinder:
     async def read_device(self, function: Address) -> DeviceFacts | None:
         """Return the kernel's state of a function; None while the kernel blocks its config space."""
         try:  # not in the function's own thread, where a driver may hang
-            return await self._calls.run((function,), partial(self._read_facts, function), timeout_s=_READ_TIMEOUT_S)
+            return await self._calls.run(
+                (function,), partial(self._read_after_probe, function), timeout_s=_READ_TIMEOUT_S
+            )
         except CallTimeoutError:
             return None
+
+    def _read_after_probe(self, function: Address) -> DeviceFacts:
+        """Wait for a probe that is running. Its driver is already linked, and Linux 4.14 to 6.x lock this file."""
+        read_text(self._files.function_directory(function) / "driver_override")
+        return self._read_facts(function)
 
     def _read_facts(self, function: Address) -> DeviceFacts:
         facts = read_device_facts(self._files.function_directory(function))
@@ -223,9 +231,13 @@ class SysfsDriverBinder:
             vf_drivers = tuple(map(self._current_or_unbound_driver, self._enabled_vfs(function)))
             self._record_as_offline(function, UnboundDriver(driver or "", vf_drivers, device_dir.stat().st_ino))
         if driver not in {None, _PCIEPORT_DRIVER}:
-            if self._enabled_vfs(function):
-                write_text(device_dir / _NUMVFS_FILE, "0")
-            write_text(self._files.root / _DRIVERS_DIR / str(driver) / "unbind", str(function))
+            self._unbinding.add(function)
+            try:
+                if self._enabled_vfs(function):
+                    write_text(device_dir / _NUMVFS_FILE, "0")
+                write_text(self._files.root / _DRIVERS_DIR / str(driver) / "unbind", str(function))
+            finally:
+                self._unbinding.discard(function)
 
     def _record_as_offline(self, function: Address, record: UnboundDriver) -> None:
         override = read_text(self._files.function_directory(function) / "driver_override")
@@ -313,6 +325,9 @@ class SysfsDriverBinder:
     def _enumerate_card(self, bus_dir: Path, *, may_bind_pciehp: bool) -> None:
         """Enumerate all offline functions of a bus together, because pciehp can only do that for a whole card."""
         slot = SysfsSlot(self._files.root, bus_dir.parent.parent.name)
+        if any(Address.parse(directory.name) in self._unbinding for directory in slot.list_functions()):
+            # The removal would wait for that driver, with the lock that every other removal on the host needs.
+            raise SysfsError(f"a driver below {slot.directory.name} has not finished unbinding")
         stale: dict[Address, UnboundDriver | None] = {}  # with the previous record
         for directory in slot.list_functions():
             function, inode = Address.parse(directory.name), directory.stat().st_ino

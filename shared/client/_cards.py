@@ -22,6 +22,7 @@ class Card(msgspec.Struct, frozen=True):
     port: Address
     function: Address | None
     identity: Identity | None
+    is_port_named: bool = False
 
     def __str__(self) -> str:
         return str(self.function or self.port)
@@ -34,7 +35,9 @@ async def find_card(session: Session, name: str, *, wait_s: float = 0.0) -> Card
     except Failure as failure:
         # Without the services there is no registry, but the bus number still leads to the port.
         literal = parse_literal_address(name) if failure.code is ExitCode.ABSENT else None
-        if literal is None or (port := _find_vacant_port(literal, await session.topology())) is None:
+        if literal is None or literal != _first_function(literal):
+            raise
+        if (port := _find_vacant_port(literal, await session.topology())) is None:
             raise
         return Card(port, literal, None)
     function = topology.find(address)
@@ -45,7 +48,7 @@ async def find_card(session: Session, name: str, *, wait_s: float = 0.0) -> Card
     if function.is_port:
         records = sorted((await session.devices()).values(), key=lambda device: device.function)
         last = next((item for item in records if item.port == address and item.function != address), None)
-        return Card(address, None, None) if last is None else Card(address, last.function, last.identity)
+        return Card(address, last and last.function, last and last.identity, is_port_named=True)
     if function.kind.is_bridge:
         raise Failure(ExitCode.POLICY, f"{function.address} is a bridge: reset a function below it")
     return Card(topology.lease_address(function.address), function.address, function.identity)
@@ -69,9 +72,12 @@ async def find_lost_card(session: Session, name: str, *, method: str | None, wai
 
 
 async def _find_removed_function(session: Session, address: Address, topology: Topology) -> Card:
+    port = _find_vacant_port(address, topology)
+    # The record of another function may be that of an earlier card, and a virtual function does not return by itself.
+    address = address if port is None else _first_function(address)
     record = (await session.devices_at((address,))).get(address)
     identity = None if record is None else record.identity
-    if (port := _find_vacant_port(address, topology)) is not None:
+    if port is not None:
         return Card(port, address, identity)
     # One function of a card is missing, unless the record is that of an earlier card or of a virtual function.
     for sibling in topology:
@@ -82,6 +88,21 @@ async def _find_removed_function(session: Session, address: Address, topology: T
     raise Failure(
         ExitCode.ABSENT, f"{address} has been removed, and its port has no lost card; see `holdfast topology`"
     )
+
+
+def _first_function(address: Address) -> Address:
+    """Return the function that every card on the bus of `address` has."""
+    return Address(address.domain, address.bus, 0, 0)
+
+
+def move_to_nearest_port(card: Card, topology: Topology) -> Card:
+    """Return the card with its own port, which was missing while the switch above it was lost."""
+    below = (
+        item.address
+        for item in topology.descendants(card.port)
+        if item.is_port and card.function and item.routes_to(card.function)
+    )
+    return msgspec.structs.replace(card, port=max(below, default=card.port))
 
 
 def _find_vacant_port(address: Address, topology: Topology) -> Address | None:

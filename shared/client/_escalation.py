@@ -8,6 +8,7 @@ the card after the lease has closed. The card is read again instead, once it has
 """
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -22,15 +23,16 @@ from holdfast.shared.protocol.fabric import (
     Mode,
     PreviewLease,
     Priority,
+    ReactionKind,
     Scope,
     kernel_reset_override,
 )
 from holdfast.shared.protocol.records import Verdict
 from holdfast.shared.protocol.requests import PlanReset, Reset, ResetMethod, ResetPlan, ResetStep
-from holdfast.shared.runtime import random_id
+from holdfast.shared.runtime import BusError, random_id
 
 from ._card_state import CardReading, read_card
-from ._cards import Card
+from ._cards import Card, move_to_nearest_port
 from ._escalation_rules import (
     PEERS_OVERRIDE,
     CardState,
@@ -45,7 +47,7 @@ from ._escalation_rules import (
     list_unrestored,
 )
 from ._outcome import Outcome, RecoveryEventBuffer, enclosing_leases, run_recovery_request
-from ._refusals import RequestRefused, refusal_to_failure
+from ._refusals import RequestRefused, describe_unused_overrides, refusal_to_failure
 from ._session import Session
 
 _POLL_S: Final = 0.5
@@ -77,6 +79,7 @@ class Escalator:
         self._reports: list[StepReport] = []
         self._outcomes: list[Outcome] = []
         self._has_been_unlisted = False
+        self._has_seen_fault = False
 
     async def read_first_state(self) -> CardReading:
         """Read the card, and raise Failure if it must be left alone."""
@@ -84,13 +87,7 @@ class Escalator:
         if enclosing_leases():
             raise UsageError("each step needs a lease of its own, so run this command before or after the hold")
         reading = await self._read(max(self._wait_s, _FIRST_READ_S))
-        path = reading.topology.path_to_root(card.port)
-        for quarantine in reading.leases.quarantines:
-            if quarantine.port in path:
-                raise refusal_to_failure(quarantine.refusal, f"reset {card}")
-        if card.port in reading.leases.switched_off:
-            why = f"its slot was switched off on request; run `holdfast power on {card.port}`"
-            raise Failure(ExitCode.ABSENT if card.function else ExitCode.POLICY, f"reset {card}: {why}")
+        self._refuse_if_out_of_service(reading)
         if reading.is_port_silent and not reading.is_changing:
             why = f"its port {card.port} does not respond, so the fault is further up; run `holdfast doctor`"
             raise Failure(ExitCode.ABSENT, f"reset {card}: {why}")
@@ -101,6 +98,16 @@ class Escalator:
             raise refusal_to_failure(refused, f"reset {card}")
         self._refuse_if_linked_to_peers(host.topology)
         return reading
+
+    def _refuse_if_out_of_service(self, reading: CardReading) -> None:
+        """Raise Failure if the slot is quarantined or switched off. An operator may do that between two steps."""
+        card = self.card
+        for quarantine in reading.leases.quarantines:
+            if quarantine.port in reading.topology.path_to_root(card.port):
+                raise refusal_to_failure(quarantine.refusal, f"reset {card}")
+        if card.port in reading.leases.switched_off:
+            why = f"its slot was switched off on request; run `holdfast power on {card.port}`"
+            raise Failure(ExitCode.POLICY if card.is_port_named else ExitCode.ABSENT, f"reset {card}: {why}")
 
     async def _wait_for_hotplug(self, first: CardReading) -> CardReading:
         """Let hotplug or a recovery finish with a card that has only just failed. They may bring it back."""
@@ -147,7 +154,18 @@ class Escalator:
             on_step(self._reports[-1])
         if not self._outcomes and first.state is reading.state is CardState.WORKING and reading.blocked_by is None:
             raise Failure(ExitCode.POLICY, f"reset {self.card}: no step is possible, so it was not reset")
+        await self._warn_about_unused_overrides()
         return self._conclude(first, reading, None)
+
+    async def _warn_about_unused_overrides(self) -> None:
+        uses = [name for name in self._overrides if name not in {PEERS_OVERRIDE, ReactionKind.SURPRISE_DOWN}]
+        own = {outcome.lease for outcome in self._outcomes}
+        with contextlib.suppress(Failure, BusError):  # a warning is not worth the outcome
+            retired = (
+                [closed for closed in (await self._session.leases()).retired if closed.lease.id in own] if uses else []
+            )
+            for warning in describe_unused_overrides(uses, retired):
+                self._session.on_warning(warning)
 
     def _choose_next_step(self, first: CardReading, last: CardReading, only: ResetStep | None) -> ResetStep | None:
         """Return None if the card works again, if a further step could do harm, or if none is left."""
@@ -155,6 +173,7 @@ class Escalator:
         is_out_of_reach = last.state is CardState.PULLED or (last.is_port_silent and not last.is_changing)
         if is_cured or is_out_of_reach or last.blocked_by is not None or self._is_replaced(last):
             return None
+        self._refuse_if_out_of_service(last)
         tried = [report.step for report in self._reports]
         if only is not None:
             return None if tried else only
@@ -162,7 +181,8 @@ class Escalator:
 
     def _make_request(self, step: ResetStep, reading: CardReading, escalation: str | msgspec.UnsetType) -> Reset:
         """Return the request for a step. The port stands for a card, or a function of it, that is to be found."""
-        listed = [function.address for function in reading.functions]
+        own = (item for item in reading.functions if reading.topology.lease_address(item.address) == self.card.port)
+        listed = [function.address for function in own]
         named = self.card.function
         if named is not None and (named in listed or (listed and reading.topology.find(named))):
             target = named
@@ -182,15 +202,25 @@ class Escalator:
         loop = asyncio.get_running_loop()
         started, wait_s = loop.time(), max(self._wait_s, _SERVICE_RESTART_S if self._reports else 0.0)
         what = f"{request.step.label} of {self.card}"
+        port = self.card.port
         outcome = await run_recovery_request(
-            self._session, "reset", request, self.card.port, self._events, what=what, wait_s=wait_s
+            self._session, "reset", request, port, self._events, what=what, wait_s=wait_s
         )
         self._outcomes.append(outcome)
+        record = await self._session.recovery(port)
+        record = record if record is not None and record.lease == outcome.lease else None
+        if record is not None and record.broken_by is not None:
+            raise Failure(
+                ExitCode.HELD, f"{what}: {record.broken_by} has broken its lease, so no further step is tried"
+            )
         reading = await self._wait_until_settled()
-        record = await self._session.recovery(self.card.port)
-        has_hung = record is not None and record.lease == outcome.lease and record.details.timed_out_drivers
-        if has_hung and reading.state is not CardState.WORKING and reading.blocked_by is None:
-            reading = msgspec.structs.replace(reading, blocked_by=())
+        if record and record.details.timed_out_drivers and reading.state is not CardState.WORKING:
+            reading = msgspec.structs.replace(reading, blocked_by=reading.blocked_by or ())
+        verdicts = {outcome.verdicts.get(str(function.address)) for function in reading.functions}
+        if Verdict.FAILED in verdicts and reading.state is CardState.WORKING and not self._has_seen_fault:
+            # Most drivers export no fault, so such a card looks no different after a reset that did not happen.
+            why = f"the reset has failed; for the cause, run `holdfast logs {outcome.lease}`"
+            reading = msgspec.structs.replace(reading, state=CardState.DRIVER_FAILED, why=why)
         is_cured = reading.state is CardState.WORKING and reading.blocked_by is None
         why = reading.why if reading.blocked_by is None or not reading.functions else "a driver has not returned"
         if is_cured and outcome.exit_code is not ExitCode.OK:
@@ -209,16 +239,20 @@ class Escalator:
             summary = (reading.state, reading.why, reading.drivers)
             if reading.is_changing or reading.is_starting or summary != previous:
                 changed_at, previous = loop.time(), summary
-            # A new function may yet get a driver, and that may fail.
-            is_complete = all(reading.drivers.values()) or not self._has_been_unlisted
             is_idle = not reading.is_changing and reading.blocked_by is None
-            is_working = reading.state is CardState.WORKING and is_complete and is_idle
+            # A new function may yet get a driver, and sysfs shows a driver before its probe has succeeded.
+            is_new = self._has_been_unlisted and reading.topology.has_kernel
+            is_working = reading.state is CardState.WORKING and is_idle and not is_new
             if is_working or reading.blocked_by or loop.time() >= min(changed_at + QUIET_S, deadline):
                 return reading
             await asyncio.sleep(min(max(_POLL_S, _PAUSE_PER_READ * (loop.time() - started)), QUIET_S))
 
     async def _read(self, wait_s: float) -> CardReading:
         reading = await read_card(self._session, self.card, self._driven, wait_s=wait_s)
+        if (moved := move_to_nearest_port(self.card, reading.topology)) != self.card:
+            self.card = moved
+            reading = await read_card(self._session, self.card, self._driven, wait_s=wait_s)
+        self._has_seen_fault |= reading.state is not CardState.WORKING
         self._driven.update(function for function, driver in reading.drivers.items() if driver)
         self._has_been_unlisted |= not reading.functions
         return reading

@@ -43,6 +43,8 @@ _TOP_LANE_ORDER: Final = {"lease": 0, "mask": 1}  # these lanes come before all 
 _STEP_BY_WRITE_EFFECT: Final = {
     WriteEffect.BUS_RESET: Step.RESET,
     WriteEffect.FLR: Step.RESET,
+    WriteEffect.POWER_OFF: Step.RESET,
+    WriteEffect.POWER_ON: Step.RELEASE,
     WriteEffect.BUS_RESET_END: Step.RELEASE,
     WriteEffect.RESTORE: Step.RESTORE,
 }

@@ -5,12 +5,22 @@ A recovery enters its steps even if there is nothing to do in them, so only the 
 
 from collections.abc import Iterator
 from enum import StrEnum
+from typing import Final
 
 from holdfast.shared.pcie import Address
-from holdfast.shared.pcie.registers import BRIDGE_CONTROL, COMMAND, BridgeControl, DeviceControl
+from holdfast.shared.pcie.registers import (
+    BRIDGE_CONTROL,
+    COMMAND,
+    POWER_INDICATOR,
+    BridgeControl,
+    DeviceControl,
+    SlotControl,
+)
 from holdfast.shared.protocol.events import Event, LeaseExecuted
 from holdfast.shared.protocol.fabric import Verb
 from holdfast.shared.protocol.requests import Cause
+
+_POWER_MASKS: Final = frozenset({SlotControl.POWER_OFF, SlotControl.POWER_OFF | POWER_INDICATOR})
 
 
 class WriteEffect(StrEnum):
@@ -18,6 +28,8 @@ class WriteEffect(StrEnum):
 
     BUS_RESET = "Secondary Bus Reset asserted"
     BUS_RESET_END = "Secondary Bus Reset deasserted"
+    POWER_OFF = "slot power switched off"
+    POWER_ON = "slot power switched on"
     FLR = "Function Level Reset initiated"
     RESTORE = "config space restored"
 
@@ -40,6 +52,8 @@ def _classify_writes(event: Event) -> Iterator[tuple[WriteEffect, Address]]:
         if (write.offset, write.mask) == (BRIDGE_CONTROL.offset, BridgeControl.SECONDARY_BUS_RESET):
             asserted = write.value & BridgeControl.SECONDARY_BUS_RESET
             yield WriteEffect.BUS_RESET if asserted else WriteEffect.BUS_RESET_END, write.function
+        elif write.mask in _POWER_MASKS and write.offset != COMMAND.offset and event.cause == Cause.USER_RESET:
+            yield WriteEffect.POWER_OFF if write.value & SlotControl.POWER_OFF else WriteEffect.POWER_ON, write.function
         elif write.mask == DeviceControl.INITIATE_FLR and len(executed.operations) == 1:  # its offset varies by device
             yield WriteEffect.FLR, write.function
         elif (write.verb, write.offset) == (Verb.WRITE, COMMAND.offset) and event.cause != Cause.SLOT_OPERATION:

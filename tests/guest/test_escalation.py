@@ -190,6 +190,8 @@ def server(request, kernel: Kernel, tmp_path_factory: pytest.TempPathFactory) ->
 
 def find_problem(server: Server, slot: Slot, fault: str, code: int, result: dict) -> str | None:
     cure, order = CURES[fault], list(ResetStep)
+    if fault == "removed" or fault.startswith("stuck"):  # a scan for a card that is not listed disturbs nothing
+        order.insert(0, order.pop(order.index(ResetStep.ENUMERATION)))
     ran = [ResetStep(step["step"]) for step in result["steps"] if step["result"] != "skipped"]
     if server.is_in_reset(slot):
         return "its port is still in reset"
@@ -198,8 +200,6 @@ def find_problem(server: Server, slot: Slot, fault: str, code: int, result: dict
         return None if code in expected and result["next_action"] in {"cold_boot", "check_card"} else "it is incurable"
     if code or not server.does_io(slot):
         return "it was not cured"
-    if fault == "removed" and ResetStep.BUS_RESET in ran:
-        return "it needed no reset"
     return "a stronger step ran than was needed" if any(order.index(step) > order.index(cure) for step in ran) else None
 
 

@@ -85,7 +85,7 @@ class SimulatedDrivers:
             driver = await self._wait_for_callback(function, step)
         finally:
             hang.cancel()
-        if step in _STARTING_STEPS and not is_query:
+        if step in _STARTING_STEPS and not is_query and function not in self._unbound_for_reset:
             self.stopped_functions.discard(function)
             self._failed_functions.discard(function)
         if driver is None:

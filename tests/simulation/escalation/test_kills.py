@@ -54,7 +54,8 @@ async def run_story(story, mode, fault=None, at=None):
         unleased_while_off = []
 
         def on_point(name):
-            if name == EventType.LEASE_CLOSED and not (rig.is_powered or rig.host.leased_ports()):
+            has_pciehp = rig.kernel and rig.kernel.slots[rig.port.function.address].is_bound  # which cuts power too
+            if name == EventType.LEASE_CLOSED and not (rig.is_powered or rig.host.leased_ports() or has_pciehp):
                 unleased_while_off.append(len(points))
             if name in IGNORED_FAILPOINTS or (points and points[-1] == (name, rig.is_powered)):
                 return

@@ -207,6 +207,17 @@ class Escalator:
             self._session, "reset", request, port, self._events, what=what, wait_s=wait_s
         )
         self._outcomes.append(outcome)
+        reading = await self._read_after_step(port, outcome, what)
+        is_cured = reading.state is CardState.WORKING and reading.blocked_by is None
+        why = reading.why if reading.blocked_by is None or not reading.functions else "a driver has not returned"
+        if is_cured and outcome.exit_code is not ExitCode.OK:
+            why = f"it stayed down, but hotplug has brought it up again: {why}"
+        result = StepResult.CURED if is_cured else StepResult.FAILED
+        self._reports.append(StepReport(request.step, result, why, outcome.lease, round(loop.time() - started, 1)))
+        return reading
+
+    async def _read_after_step(self, port: Address, outcome: Outcome, what: str) -> CardReading:
+        """Return the settled state of the card, with the faults that only the step has shown. Raises Failure."""
         record = await self._session.recovery(port)
         record = record if record is not None and record.lease == outcome.lease else None
         if record is not None and record.broken_by is not None:
@@ -221,12 +232,6 @@ class Escalator:
             # Most drivers export no fault, so such a card looks no different after a reset that did not happen.
             why = f"the reset has failed; for the cause, run `holdfast logs {outcome.lease}`"
             reading = msgspec.structs.replace(reading, state=CardState.DRIVER_FAILED, why=why)
-        is_cured = reading.state is CardState.WORKING and reading.blocked_by is None
-        why = reading.why if reading.blocked_by is None or not reading.functions else "a driver has not returned"
-        if is_cured and outcome.exit_code is not ExitCode.OK:
-            why = f"it stayed down, but hotplug has brought it up again: {why}"
-        result = StepResult.CURED if is_cured else StepResult.FAILED
-        self._reports.append(StepReport(request.step, result, why, outcome.lease, round(loop.time() - started, 1)))
         return reading
 
     async def _wait_until_settled(self) -> CardReading:

@@ -10,7 +10,7 @@ import shlex
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
@@ -147,6 +147,13 @@ class Server:
         documents = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
         return code, documents[0] if documents else {"steps": [], "output": output}
 
+    def escalate_all(self, slots: Iterable[Slot]) -> dict[Slot, tuple[int, dict]]:
+        """Escalate in a bay and at a root port at once. Two bays share a lock, which an emulated fabric holds for long."""
+        groups = [[slot for slot in slots if (slot in {POWERED, BAY}) is is_bay] for is_bay in (True, False)]
+        with ThreadPoolExecutor(1 if self.mode is None else 2) as pool:
+            done = pool.map(lambda group: [(slot, self.escalate(slot)) for slot in group], groups)
+            return {slot: result for group in done for slot, result in group}
+
     def is_powered_off(self, slot: Slot) -> bool:
         return bool(int(self.guest.run(f"setpci -s {slot.port} CAP_EXP+18.w"), 16) & 0x400)
 
@@ -209,9 +216,9 @@ def test_every_fault_in_every_slot(server: Server, number: int) -> None:
     faults = {slot: names[(shift + 2 * index) % len(names)] for index, slot in enumerate(TARGETS)}
     if server.mode is None:  # one command at a time can have the hardware, and each starts the services anew
         faults = dict(list(faults.items())[number % 2 :: 2])
-    with server.neighbour_under_load(), ThreadPoolExecutor(1 if server.mode is None else 2) as pool:
+    with server.neighbour_under_load():
         server.inject(faults)
-        results = dict(zip(faults, pool.map(server.escalate, faults), strict=True))
+        results = server.escalate_all(faults)
         try:
             for slot, (code, result) in results.items():
                 steps = (f"{step['step']} {step['result']} {step['duration_s'] or ''}" for step in result["steps"])
@@ -220,12 +227,17 @@ def test_every_fault_in_every_slot(server: Server, number: int) -> None:
             assert not any(problems.values()), [
                 (slot.name, faults[slot], why, results[slot]) for slot, why in problems.items() if why
             ]
+            if server.holdfast is not None:
+                report = server.holdfast.run("doctor")[1]
+                failures = [line for line in report.splitlines() if "  failed  " in line or "  degraded  " in line]
+                dead = [slot for slot in faults if results[slot][0]]
+                assert all(any(slot.port in line for line in failures) for slot in dead), report
         finally:
             # The faults end as if by themselves. A slot that hotplug has switched off then needs its power.
             failed = [slot for slot in faults if results[slot][0]]
             for slot in failed:
                 server.links.act("restore", slot.port)
-            repairs = list(pool.map(server.escalate, failed))
+            repairs = list(server.escalate_all(failed).values())
     assert not any(code for code, _ in repairs), repairs
     assert all(map(server.does_io, TARGETS))
     server.wait_for_slots()

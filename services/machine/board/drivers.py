@@ -71,14 +71,7 @@ class SimulatedDrivers:
         # Without a lease, BIND only asks for the name of a driver that is already bound.
         is_query = step is DriverStep.BIND and call.lease is None and self.bound_drivers.get(function) is not None
         if step is DriverStep.BIND or (step is DriverStep.RESET_DONE and function in self._unbound_for_reset):
-            self._unbound_for_reset.discard(function)
-            device = self._find_function(function)
-            probed = self._injected_drivers.get(function, device.spec.driver if device is not None else None)
-            above = None if device is None else device.port_above()
-            if above is not None and call.lease is None and not is_query:  # hotplug has added the function
-                above.apply_cure(Cure.ENUMERATION, function)
-            stays_dead = (is_query and self._is_dead(function)) or (device is not None and device.defeats_driver)
-            self.bound_drivers[function] = probed and msgspec.structs.replace(probed, dead=stays_dead)
+            self._probe_driver(function, is_query=is_query, is_added=call.lease is None and not is_query)
         self._record_stop(function, step, call.channel)  # before the wait, because the driver may hang
         hang = asyncio.get_running_loop().call_later(_HUNG_AFTER_S, self._failed_functions.add, function)
         try:
@@ -101,6 +94,16 @@ class SimulatedDrivers:
             driver=driver.name,
             has_callbacks=driver.has_error_callbacks and not driver.in_kernel,
         )
+
+    def _probe_driver(self, function: Address, *, is_query: bool, is_added: bool) -> None:
+        self._unbound_for_reset.discard(function)
+        device = self._find_function(function)
+        probed = self._injected_drivers.get(function, device.spec.driver if device is not None else None)
+        above = None if device is None else device.port_above()
+        if above is not None and is_added:  # hotplug has added the function
+            above.apply_cure(Cure.ENUMERATION, function)
+        stays_dead = (is_query and self._is_dead(function)) or (device is not None and device.defeats_driver)
+        self.bound_drivers[function] = probed and msgspec.structs.replace(probed, dead=stays_dead)
 
     def read_states(self) -> DriverStates:
         """Return the functions whose driver is not running."""

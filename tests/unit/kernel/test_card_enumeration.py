@@ -1,6 +1,7 @@
 """The second stage, and a rebind under lockdown: a card is enumerated again, and gets back the drivers that it had."""
 
 import asyncio
+import threading
 
 import pytest
 
@@ -123,6 +124,41 @@ async def test_all_functions_of_a_card_are_enumerated_together_and_once(tree, ca
     calls = (DriverCall(function=function, step=DriverStep.BIND) for function in (FIRST, SECOND))
     assert await asyncio.gather(*map(service.handle_call, calls)) == [NVME, NVME]
     assert (tree.removed, tree.enumerations, service.unbound_functions) == ([SECOND, FIRST], [enumeration], ())
+
+
+async def test_enumeration_on_request_rescans_and_lets_a_function_without_a_driver_keep_the_one_that_it_gets(tree):
+    tree.set_driver(SECOND, None)
+    await tree.fail_recovery(FIRST, SECOND)
+    await tree.call(DriverStep.ENUMERATE, PORT)
+    assert await tree.call(DriverStep.BIND, FIRST, SECOND) == [NVME, NVME]
+    assert (tree.removed, tree.enumerations, tree.start_service().unbound_functions) == (
+        [SECOND, FIRST],
+        ["rescan"],
+        (),
+    )
+
+
+async def test_nothing_is_removed_while_a_driver_of_the_card_has_not_returned(tree, monkeypatch):
+    is_unbinding, may_return = threading.Event(), threading.Event()
+
+    def hang_in_first_unbind(file, text):
+        tree.write(file, text)
+        if (file.name, text) == ("unbind", str(FIRST)):
+            is_unbinding.set()
+            may_return.wait()
+        return True
+
+    monkeypatch.setattr(drivers, "write_text", hang_in_first_unbind)
+    service, unbind = tree.start_service(), {"step": DriverStep.UNBIND, "channel": ChannelState.FROZEN}
+    hanging = asyncio.create_task(service.handle_call(DriverCall(function=FIRST, **unbind)))
+    try:
+        await asyncio.to_thread(is_unbinding.wait)
+        await service.handle_call(DriverCall(function=SECOND, **unbind))
+        reply = await service.handle_call(DriverCall(function=SECOND, step=DriverStep.BIND))
+        assert (reply.vote, tree.removed) == (Vote.DISCONNECT, [])
+    finally:
+        may_return.set()
+        await hanging
 
 
 async def test_function_that_has_recovered_stays_while_its_sibling_is_enumerated(tree):

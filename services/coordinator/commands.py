@@ -22,9 +22,10 @@ from holdfast.shared.protocol.fabric import (
     Scope,
     UseKind,
     find_highest_quarantine,
+    hash_client_key,
     kernel_reset_override,
 )
-from holdfast.shared.protocol.records import SessionDetails
+from holdfast.shared.protocol.records import RecoveryState, SessionDetails
 from holdfast.shared.protocol.requests import (
     Accepted,
     BreakLease,
@@ -60,6 +61,8 @@ from .sessions.hold import HoldSession, ResetSession
 from .sessions.journal import Journal, new_journal_record
 from .sessions.registry import SessionTable
 from .sessions.start import create_session, read_lease_record, start_session, take_over_lease
+
+_MAX_STORED_RELEASES: Final = 8  # of one hold; only one of their keys is the right one
 
 
 async def _open_lease_and_start(
@@ -294,15 +297,12 @@ async def start_hold(
 
 
 async def release_hold(
-    sessions: SessionTable, _port: Address, request: ReleaseHold, _requester: Requester | None = None
+    sessions: SessionTable, port: Address, request: ReleaseHold, _requester: Requester | None = None
 ) -> Message:
     """Release a hold, even a broken one, after its client reports that the tool has exited."""
     session = sessions.find_session(request.lease)
     if not isinstance(session, HoldSession):
-        return make_refusal(
-            Reason.UNKNOWN_LEASE,
-            f"{request.lease} is not an active hold of this coordinator; it may have ended already",
-        )
+        return await _store_release(sessions, port, request) if session is None else _make_no_hold_refusal(request)
     lease = session.handle.lease
     if not lease.matches_client_key(request.key):
         message = (
@@ -310,7 +310,31 @@ async def release_hold(
         )
         return make_refusal(Reason.FENCED, message, lease.ref)
     session.release(request.exit_code)
+    if not session.close_requested:
+        await session.journal.save()
     return Accepted(lease=session.id, joined=True)
+
+
+async def _store_release(sessions: SessionTable, port: Address, request: ReleaseHold) -> Refused:
+    """Leave a release in the journal of a hold that has no session, as after a stall of the fabric.
+
+    Only a session can check the key, so the client is told to retry. The hold ends even if the client gives up.
+    """
+    record = await sessions.read_journal(port)
+    if record is not None and record.lease == request.lease and record.state is RecoveryState.OPEN:
+        exit_code = None if request.exit_code is msgspec.UNSET else request.exit_code
+        releases = [*record.details.releases.items(), (hash_client_key(request.key), exit_code)]
+        journal = Journal(sessions.context, record)
+        journal.update_record_details(releases=dict(releases[-_MAX_STORED_RELEASES:]))
+        await journal.save()
+    lease = await find_breakable_lease(sessions, request.lease)
+    if isinstance(lease, Refused) or lease.priority is not Priority.HOLD:
+        return _make_no_hold_refusal(request)
+    return make_refusal(Reason.STOPPING, f"{lease.id} is about to be taken over; retry the request", lease.ref)
+
+
+def _make_no_hold_refusal(request: ReleaseHold) -> Refused:
+    return make_refusal(Reason.UNKNOWN_LEASE, f"{request.lease} is not an active hold; it may have ended already")
 
 
 # --- Quarantines ---

@@ -220,8 +220,11 @@ class HostCoordinator(Actor[Request]):
                 raise AssertionError(f"{type(request).__name__} is not served here")
 
     async def _resolve_port_of_lease(self, lease_id: str) -> Address | Refused:
-        """Return the port of a lease that has no session in this coordinator."""
+        """Return the port of a lease that has no session in this coordinator. The fabric may be the one that is down."""
         try:
+            for record in await self._sessions.read_journals():
+                if record.lease == lease_id and record.state is RecoveryState.OPEN:
+                    return record.port
             lease = await find_breakable_lease(self._sessions, lease_id)
         except (BusError, RefusedError) as error:
             return refusal_from_error(error)

@@ -241,11 +241,20 @@ class HoldClient(HoldHeartbeats):
             self._session.on_warning(message)
 
     async def _release(self, request: ReleaseHold) -> None:
-        """Notify the coordinator, or else the fabric, that the tool has exited. Raises Failure if neither responds."""
+        """Notify the coordinator and the fabric that the tool has exited. Raises Failure if neither responds.
+
+        The coordinator ends the hold at once, but it may die first. The fabric then has the lease, and would wait for
+        the whole timeout of a client on another host.
+        """
         deadline = asyncio.get_running_loop().time() + self._session.timeout_s
         if self._requested_timeout_s is not msgspec.UNSET:
-            self._requested_timeout_s = 0.0  # without a coordinator, the lease then expires as soon as any other
-        while not await self._try_release(request):
+            self._requested_timeout_s = 0.0  # the lease then expires as soon as any other
+        is_answered = False
+        while True:
+            is_answered = is_answered or await self._notify_coordinator(request)
+            is_done = is_answered and (request.lease in self._watcher.closed_events or not seconds_until(deadline))
+            if is_done or await self._shorten_timeout(request.lease):
+                return
             if not seconds_until(deadline):
                 message = (
                     f"cannot release {request.lease}: the services did not respond for {self._session.timeout_s:g} s, so the "
@@ -254,17 +263,16 @@ class HoldClient(HoldHeartbeats):
                 raise Failure(ExitCode.UNREACHABLE, message)
             await asyncio.sleep(_RELEASE_RETRY_S)
 
-    async def _try_release(self, request: ReleaseHold) -> bool:
-        """Return whether a service has responded. The lease's record, not the reply, says how it ended."""
+    async def _notify_coordinator(self, request: ReleaseHold) -> bool:
+        """Return whether it has given its final reply. The lease's record, not the reply, says how the hold ended."""
         try:
             await self._session.call("release", request, Accepted, what=f"release {request.lease}")
         except Failure as failure:
             if failure.code is ExitCode.USAGE and request.exit_code is not msgspec.UNSET:  # as in `_acquire_lease`
-                return await self._try_release(msgspec.structs.replace(request, exit_code=msgspec.UNSET))
-            if failure.code is ExitCode.UNREACHABLE:
-                return await self._shorten_timeout(request.lease)
-            if failure.code is not ExitCode.HELD:  # HELD: it has already ended
+                return await self._notify_coordinator(msgspec.structs.replace(request, exit_code=msgspec.UNSET))
+            if failure.code not in {ExitCode.UNREACHABLE, ExitCode.HELD}:  # HELD: it has no session for the lease
                 self._session.on_warning(str(failure))
+            return failure.code is not ExitCode.UNREACHABLE
         except BusError:
             return False
         return True

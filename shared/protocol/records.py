@@ -83,6 +83,8 @@ class SessionDetails(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     enclosing_lease: str | None = msgspec.field(default=None, name="inside")  # user reset inside another lease
     legacy_reset_prepare: tuple[Address, ...] = msgspec.field(default=(), name="prepares")  # now kept by the fabric
     unbinds_drivers: bool = msgspec.field(default=False, name="unbinds")  # hold: unbound while the tool runs
+    # Hold: the digests of the keys with which it was released, each with an exit code that has yet to be published.
+    releases: dict[str, int | None] = {}
     # Second stage: the functions to reset and rebind.
     failed_functions: tuple[Address, ...] = msgspec.field(default=(), name="failed")
     driven_functions: tuple[Address, ...] = msgspec.field(default=(), name="driven")  # must have a driver at the end

@@ -2,8 +2,7 @@
 
 import asyncio
 import signal
-from collections.abc import Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from operator import itemgetter
 from typing import Final
@@ -37,35 +36,66 @@ async def run_cell(bench: ChaosBench, cell: Cell) -> float | None:
     """
     since = bench.mark()
     bench.votes.clear()
-    hold_context: AbstractAsyncContextManager[psutil.Process | None]
-    hold_context = workload.cli_hold(bench) if cell.victim == CLIENT else workload.hold(bench)
-    async with hold_context as tool:
-        if cell.workload is not Workload.TAKEOVER:
-            await bench.arm(cell.service, f"{cell.failpoint}:stop")
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(workload.reseat(bench))
-            if cell.workload is Workload.OVERTAKEN:
-                await bench.wait_stopped(cell.service)
-            tasks.create_task(
-                workload.inject_faults(bench, workload.ROOT if cell.workload in _FROM_ABOVE else workload.CONTAINED)
-            )
-            tasks.create_task(workload.reset(bench))
-            if cell.workload is Workload.OVERTAKEN:
-                await bench.wait_event(EventType.LEASE_PREEMPTED, since=since, timeout_s=bench.timeout_s)
-            if cell.workload is Workload.TAKEOVER:
-                tasks.create_task(_replace_coordinator(bench, cell))
-            await bench.wait_stopped(cell.service)
-            if tool is not None:
-                tasks.create_task(
-                    workload.assert_tool_outlives_client(
-                        bench, tool, FROZEN_S + HEARTBEAT_TIMEOUT_S, preempted=cell.workload in _FROM_ABOVE
-                    )
-                )
-            fault_time = datetime.now(UTC)
-            await apply_fault(bench, cell)
+    if cell.victim == CLIENT:
+        async with workload.cli_hold(bench) as tool:
+            fault_time = await _run_operations(bench, cell, since, tool=tool)
+    else:
+        async with workload.hold(bench) as end_tool:
+            if cell.workload is Workload.RELEASED:
+                fault_time = await _end_hold(bench, cell, end_tool)
+            else:
+                on_fault = end_tool if cell.workload is Workload.TOOL_EXITS else None
+                fault_time = await _run_operations(bench, cell, since, on_fault=on_fault)
     await wait_settled(bench)
     await check_invariants(bench, since)
     return _seconds_until_unmasked(bench.events(since=since), fault_time, cell)
+
+
+async def _end_hold(bench: ChaosBench, cell: Cell, end_tool: Callable[[], None]) -> datetime:
+    """Apply the fault while the hold is ending, and return its time."""
+    await bench.arm(cell.service, f"{cell.failpoint}:stop")
+    end_tool()
+    await bench.wait_stopped(cell.service)
+    fault_time = datetime.now(UTC)
+    await apply_fault(bench, cell)
+    return fault_time
+
+
+async def _run_operations(
+    bench: ChaosBench,
+    cell: Cell,
+    since: int,
+    *,
+    tool: psutil.Process | None = None,
+    on_fault: Callable[[], None] | None = None,
+) -> datetime:
+    """Apply the fault while the operations run beside the hold, and return its time."""
+    if cell.workload is not Workload.TAKEOVER:
+        await bench.arm(cell.service, f"{cell.failpoint}:stop")
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(workload.reseat(bench))
+        if cell.workload is Workload.OVERTAKEN:
+            await bench.wait_stopped(cell.service)
+        tasks.create_task(
+            workload.inject_faults(bench, workload.ROOT if cell.workload in _FROM_ABOVE else workload.CONTAINED)
+        )
+        tasks.create_task(workload.reset(bench))
+        if cell.workload is Workload.OVERTAKEN:
+            await bench.wait_event(EventType.LEASE_PREEMPTED, since=since, timeout_s=bench.timeout_s)
+        if cell.workload is Workload.TAKEOVER:
+            tasks.create_task(_replace_coordinator(bench, cell))
+        await bench.wait_stopped(cell.service)
+        if tool is not None:
+            tasks.create_task(
+                workload.assert_tool_outlives_client(
+                    bench, tool, FROZEN_S + HEARTBEAT_TIMEOUT_S, preempted=cell.workload in _FROM_ABOVE
+                )
+            )
+        fault_time = datetime.now(UTC)
+        if on_fault is not None:
+            on_fault()
+        await apply_fault(bench, cell)
+    return fault_time
 
 
 async def _replace_coordinator(bench: ChaosBench, cell: Cell) -> None:
@@ -95,9 +125,10 @@ async def apply_fault(bench: ChaosBench, cell: Cell) -> None:
 
 
 async def _wait_unmasked_without_victim(bench: ChaosBench, cell: Cell) -> None:
-    """Wait until all masks are gone without the victim. A hold stays masked while its heartbeats arrive."""
+    """Wait until all masks are gone without the victim. A hold stays masked until its client has released it."""
     if cell.victim in {_COORDINATOR, NATS_PROCESS_NAME}:
-        await bench.wait_unmasked(but=workload.HELD if cell.victim == _COORDINATOR else None)
+        is_released = cell.victim == _COORDINATOR and cell.workload in {Workload.TOOL_EXITS, Workload.RELEASED}
+        await bench.wait_unmasked(but=None if is_released else workload.HELD)
 
 
 async def wait_settled(bench: ChaosBench) -> None:

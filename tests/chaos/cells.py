@@ -25,6 +25,8 @@ class Workload(StrEnum):
     ABOVE = "above"  # one recovery preempts everything below it
     OVERTAKEN = "overtaken"  # a recovery preempts the slot operation that is stopped at the failpoint
     TAKEOVER = "takeover"  # the coordinator has already died, and its successor takes over
+    TOOL_EXITS = "tool_exits"  # as BESIDE, but the tool of the hold exits at the moment of the fault
+    RELEASED = "released"  # the tool has exited, and the failpoint is on the way to the end of its hold
 
 
 class Cell(msgspec.Struct, frozen=True):
@@ -73,11 +75,18 @@ _ABOVE: Final[_Points] = {  # only those where preemption makes a difference
 }  # fmt: skip
 _TAKEOVER: Final[_Points] = {"fabric": ("ledger.holder_changed", "lease.adopted")}
 _OVERTAKEN: Final[_Points] = {"hotplug": ("slot.state.power_off", "device.removed", "slot.state.power_on", "link.up")}
+_TOOL_EXITS: Final[_Points] = {"fabric": ("lease.masked",), "coordinator": ("recovery.step.slot_reset",)}
+_RELEASED: Final[_Points] = {
+    "fabric": ("ledger.procedure_started", "ledger.close_started"),
+    "coordinator": ("recovery.step.close",),
+}
 FAILPOINTS: Final[Mapping[Workload, _Points]] = {
     Workload.BESIDE: _BESIDE,
     Workload.ABOVE: _ABOVE,
     Workload.OVERTAKEN: _OVERTAKEN,
     Workload.TAKEOVER: _TAKEOVER,
+    Workload.TOOL_EXITS: _TOOL_EXITS,
+    Workload.RELEASED: _RELEASED,
 }
 FAULTS_BY_VICTIM: Final[Mapping[str, tuple[ProcessFault, ...]]] = {
     "coordinator": (ProcessFault.KILLED, ProcessFault.DEAD, ProcessFault.FROZEN),
@@ -88,11 +97,14 @@ FAULTS_BY_VICTIM: Final[Mapping[str, tuple[ProcessFault, ...]]] = {
     "dpc": (ProcessFault.KILLED, ProcessFault.FROZEN),
     CLIENT: (ProcessFault.DEAD, ProcessFault.FROZEN),
 }
+_ENDING_HOLDS: Final = frozenset({Workload.TOOL_EXITS, Workload.RELEASED})
+_HOLD_SERVICES: Final = frozenset({"coordinator", "fabric", NATS_PROCESS_NAME})
 
 
 def matrix() -> tuple[Cell, ...]:
     """Return every cell."""
-    return tuple(Cell(*point, *victim_fault) for point in _failpoints() for victim_fault in _victim_faults())
+    cells = (Cell(*point, *victim_fault) for point in _failpoints() for victim_fault in _victim_faults())
+    return tuple(cell for cell in cells if cell.workload not in _ENDING_HOLDS or cell.victim in _HOLD_SERVICES)
 
 
 def core() -> frozenset[Cell]:
@@ -100,8 +112,9 @@ def core() -> frozenset[Cell]:
 
     The simulation tests reach all the other failpoints in every run.
     """
-    points, victim_faults = _failpoints(), _victim_faults()
-    return frozenset(
+    points, victim_faults = [point for point in _failpoints() if point[0] not in _ENDING_HOLDS], _victim_faults()
+    lost_release = Cell(Workload.RELEASED, "fabric", "ledger.procedure_started", "coordinator", ProcessFault.DEAD)
+    return frozenset({lost_release}).union(
         Cell(*points[index * len(points) // len(victim_faults)], *victim_fault)
         for index, victim_fault in enumerate(victim_faults)
     )

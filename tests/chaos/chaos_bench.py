@@ -10,6 +10,7 @@ from typing import Any, Final, Self, TypeVar
 import msgspec
 import psutil
 
+from holdfast.services.hotplug.decisions.slot_control import required_enable_bits
 from holdfast.services.laboratory.stack.subprocess_stack import SubprocessStack, _is_ready_line
 from holdfast.shared.pcie import Address, Function, Topology
 from holdfast.shared.pcie import registers as reg
@@ -111,8 +112,17 @@ class ChaosBench(Bench):
     async def __aenter__(self) -> Self:
         await super().__aenter__()
         self.functions = await self.topology()
+        await self.eventually(self._are_slots_set_up, "hotplug has set up every slot")
         self.before = await self.snapshot()
         return self
+
+    async def _are_slots_set_up(self) -> bool | None:
+        """An empty slot registers no device, so on a busy machine the stack can look settled before its turn has come."""
+        for slot in (item for item in self.functions if item.hotplug_capable):
+            control = await peek(self, str(slot.address), reg.SLOT_CONTROL, slot.capabilities.express)
+            if required_enable_bits(slot) & ~control:
+                return None
+        return None if (await self.leases()).leases else True
 
     def _on_log_line(self, name: str, line: str) -> None:
         _print_line(name, line)

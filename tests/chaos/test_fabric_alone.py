@@ -30,7 +30,7 @@ async def test_p2_the_fabric_alone_unmasks_and_verifies(
     chaos_bench: ChaosBench, number: signal.Signals, fabric_dies: bool
 ) -> None:
     since = chaos_bench.mark()
-    async with workload.hold(chaos_bench):
+    async with workload.hold(chaos_bench):  # the recovery preempts it
         await chaos_bench.arm("coordinator", "recovery.step.slot_reset:stop")
         await asyncio.gather(
             workload.inject_faults(chaos_bench, workload.ROOT), chaos_bench.wait_stopped("coordinator")

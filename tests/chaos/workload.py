@@ -5,12 +5,14 @@ Like a real user or script, each one repeats a request that got no reply.
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import Final
 
 import psutil
 
+from holdfast.shared.client import LeaseLost
+from holdfast.shared.failures import Failure
 from holdfast.shared.pcie import Address
 from holdfast.shared.processes.process import ChildProcess, ProcessError
 from holdfast.shared.protocol import Refused, subjects
@@ -25,11 +27,11 @@ from holdfast.shared.protocol.requests import (
     SlotRequest,
     SlotState,
 )
-from holdfast.shared.runtime import BusError
+from holdfast.shared.runtime import cancel_and_wait
 from tests.chaos.chaos_bench import ChaosBench, command
 from tests.chaos.entry import CLIENT
 from tests.integration.cli import Cli
-from tests.integration.hold_client import HeldPort
+from tests.integration.hold_client import RemoteHoldClient
 
 ROOT: Final = Address.parse("00:01.0")  # above all others except `BESIDE`
 CONTAINED: Final = Address.parse("02:00.0")
@@ -39,7 +41,6 @@ RESET: Final = Address.parse("06:00.0")
 BESIDE: Final = Address.parse("07:00.0")  # a card below a port without DPC
 RESEATED: Final = "0000:04:00.0"  # the card below `SWITCHED`
 _TOOL_PREFIX: Final = "running "  # printed by the tool under the hold, before its PID
-_HEARTBEAT_INTERVAL_S: Final = 0.25
 _STOP_S: Final = 10.0
 
 
@@ -74,33 +75,38 @@ async def reseat(bench: ChaosBench) -> None:
 
 
 @contextlib.asynccontextmanager
-async def hold(bench: ChaosBench) -> AsyncIterator[None]:
-    """Hold a port, as the user of a firmware tool does, until the block ends or the hold is lost."""
-    held: HeldPort = await bench.eventually(partial(_try_hold, bench), "a port is held")
-    ended = asyncio.Event()
+async def hold(bench: ChaosBench) -> AsyncIterator[Callable[[], None]]:
+    """Hold a port with the real client, as from another host. Yield a function that ends the tool before the block does.
 
-    async def send_heartbeats() -> None:
-        while not ended.is_set():
-            with contextlib.suppress(BusError):
-                await held.send_heartbeat(timeout_s=_HEARTBEAT_INTERVAL_S)
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(ended.wait(), _HEARTBEAT_INTERVAL_S)
+    The client's timeout is far longer than any test waits, so a hold whose release is lost does not end in time.
+    """
+    client = await bench.eventually(partial(_try_hold, bench), "a port is held")
+    has_exited = asyncio.Event()
 
-    heartbeats = asyncio.create_task(send_heartbeats(), name="hold")
+    async def run_tool() -> None:
+        with contextlib.suppress(LeaseLost):  # a recovery has preempted it
+            async with client.keep_alive():
+                await has_exited.wait()
+        with contextlib.suppress(Failure):  # it has no outcome, and the test checks that it has ended
+            await client.release()
+
+    tool = asyncio.create_task(run_tool(), name="hold")
     try:
-        yield
-    finally:
-        ended.set()
-        await heartbeats
-        with contextlib.suppress(BusError):  # it may have ended; otherwise it expires
-            await held.release()
+        yield has_exited.set
+    except BaseException:
+        await cancel_and_wait(tool)
+        raise
+    has_exited.set()
+    await tool
 
 
-async def _try_hold(bench: ChaosBench) -> HeldPort | None:
+async def _try_hold(bench: ChaosBench) -> RemoteHoldClient | None:
+    client = RemoteHoldClient.on(bench, timeout_s=bench.timeout_s)
     try:
-        return await HeldPort.take(bench, HELD)
-    except AssertionError:  # refused: another lease is still open
+        await client.begin([str(HELD)])
+    except Failure:  # another lease is still open
         return None
+    return client
 
 
 @contextlib.asynccontextmanager

@@ -1,12 +1,26 @@
-"""A hold without a command: a client that sends heartbeats and releases under the test's control."""
+"""Holds without a command, whose heartbeats and release are under the test's control."""
 
 from typing import Any, Self
 
+from holdfast.shared.client import HoldClient, HostClient, RecoveryEventBuffer
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.fabric import ClientHeartbeat, HeartbeatReply, Role, hash_client_key
 from holdfast.shared.protocol.requests import Accepted, AcceptReply, Hold, ReleaseHold
+from holdfast.shared.target import DEFAULT_TIMEOUT_S, BusTarget
 from tests.integration.bench import REQUEST_TIMEOUT_S, Bench
+
+
+class RemoteHoldClient(HoldClient):
+    """The real client, without the liveness socket that shows a local tool to the fabric."""
+
+    @classmethod
+    def on(cls, bench: Bench, timeout_s: float = DEFAULT_TIMEOUT_S) -> Self:
+        session = HostClient(bench.bus, BusTarget("test", bench.host, timeout_s))
+        return cls(session, RecoveryEventBuffer(session))
+
+    def _bind_sockets(self) -> None:
+        pass
 
 
 class HeldPort:

@@ -4,6 +4,9 @@ The fabric tracks the client of a hold and its tool, with or without a coordinat
 or its timeout expires, the port is rolled forward and closed. An expired client is revoked first, because it may only
 be frozen. A break also revokes the client, which stops the tool; the lease then ends with the release or the timeout
 (P7).
+
+A release is written to the journal, where the session that takes the lease over finds it. The client also notifies the
+fabric, which has the lease if no coordinator is running.
 """
 
 import asyncio
@@ -44,6 +47,9 @@ class HoldSession(LeaseSession):
         self.inner_reset_lock = asyncio.Lock()  # one reset inside the hold at a time
         self.requester: Requester | None = None  # None if the hold was taken over
         self._granted_at = -math.inf  # loop time of the last reply to the client's request
+        if (digest := handle.lease.client_key_digest) in record.details.releases:  # before this session took over
+            exit_code = record.details.releases[digest]
+            self.release(msgspec.UNSET if exit_code is None else exit_code)
 
     @property
     def is_active(self) -> bool:
@@ -59,7 +65,11 @@ class HoldSession(LeaseSession):
         self._granted_at = asyncio.get_running_loop().time()
 
     def release(self, exit_code: int | msgspec.UnsetType = msgspec.UNSET) -> None:
-        """End the hold, because the client's tool has exited. Publish its exit code, unless this is a repetition."""
+        """End the hold, because the client's tool has exited. Publish its exit code, unless this is a repetition.
+
+        Saving the journal makes that durable, because this session may lose the lease before it has closed it.
+        """
+        self.journal.update_record_details(releases={self.handle.lease.client_key_digest: None})
         if exit_code is not msgspec.UNSET and not self._released.is_set():
             self.publish_event(RecoveryProgress(step=HELD_STEP, exit_code=exit_code))
         self._released.set()

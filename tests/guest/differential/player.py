@@ -1,5 +1,6 @@
 """Play one sequence in its slot, and wait for its ending."""
 
+import contextlib
 import subprocess
 import time
 from collections.abc import Callable
@@ -7,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from holdfast.shared.failures import ExitCode
 from tests.guest.server.layout import PROTECTED_SLOTS, Card, Slot
 from tests.guest.server.programs import mdadm_command
 
@@ -143,15 +145,24 @@ class Player:
             self._drop_link(length_s)
             return
         try:
-            with self._bed.hold_lock, holdfast.hold(self._slot.port, *_HOLD_OPTIONS):
+            with self._bed.hold_lock, holdfast.hold(self._slot.port, *_HOLD_OPTIONS) as hold:
                 started = time.monotonic()
                 self._drop_link(length_s)
                 time.sleep(0.2)  # a tool waits for its card
         except AssertionError:
             self._refused_holds += 1
         except subprocess.TimeoutExpired:
-            self._hung_holds += 1
+            self._end_hung_hold()
+        else:
+            if hold.code == ExitCode.UNREACHABLE:  # its client has stopped waiting
+                self._end_hung_hold()
         self._held_s += time.monotonic() - started
+
+    def _end_hung_hold(self) -> None:
+        """Count the hold as a finding, and break it. Its mask would otherwise spoil the slot's next sequences."""
+        self._hung_holds += 1
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._bed.holdfast.run("lease", "break", self._slot.port, "--yes")
 
     def _wait_until_quiet(self, alone: list[Ending], inode: int) -> SlotState:
         started = changed_at = time.monotonic()

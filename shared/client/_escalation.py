@@ -202,9 +202,17 @@ class Escalator:
         loop = asyncio.get_running_loop()
         started, wait_s = loop.time(), max(self._wait_s, _SERVICE_RESTART_S if self._reports else 0.0)
         what = f"{request.step.label} of {self.card}"
-        port = self.card.port
+        # A request that got no reply may have run, so it cannot be repeated. A busy fabric needs long to open a lease.
+        port, reply_timeout_s = self.card.port, min(_SERVICE_RESTART_S, self._session.timeout_s)
         outcome = await run_recovery_request(
-            self._session, "reset", request, port, self._events, what=what, wait_s=wait_s
+            self._session,
+            "reset",
+            request,
+            port,
+            self._events,
+            what=what,
+            wait_s=wait_s,
+            reply_timeout_s=reply_timeout_s,
         )
         self._outcomes.append(outcome)
         reading = await self._read_after_step(port, outcome, what)

@@ -115,10 +115,11 @@ async def run_recovery_request(
     *,
     what: str,
     wait_s: float = 0.0,
+    reply_timeout_s: float | None = None,
 ) -> Outcome:
     """Send a request that starts a recovery of `port`, and return its outcome. `wait_s`: see `Session.call`."""
     async with watcher:
-        accepted = await session.call(name, request, Accepted, what=what, wait_s=wait_s)
+        accepted = await session.call(name, request, Accepted, what=what, wait_s=wait_s, timeout_s=reply_timeout_s)
         if accepted.joined and not isinstance(request, BreakLease):  # a break always concerns an open lease
             session.on_progress(f"{port} is already being recovered under lease {accepted.lease}")
         watcher.follow(accepted.lease)

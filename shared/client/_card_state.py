@@ -146,14 +146,15 @@ def _find_faults(
     for function in functions:
         address = function.address
         report, finding = reports[address], findings.get(str(address))
-        needs_driver = address in driven or finding or (has_kernel and function.identity.class_code >> 8 == _NVME_CLASS)
+        is_nvme = has_kernel and function.identity.class_code >> 8 == _NVME_CLASS
+        has_failed_probe = finding is not None and report.condition == Condition.NO_DRIVER
+        lacks_driver = report.driver is None and (address in driven or is_nvme or has_failed_probe)
+        if lacks_driver:
+            missing_drivers.append(address)
         if report.condition not in {Condition.WORKING, Condition.NO_DRIVER}:
             faults[address] = report.why
-        elif report.condition == Condition.NO_DRIVER and needs_driver:
-            missing_drivers.append(address)
+        elif finding or lacks_driver:
             faults[address] = finding or report.why
-        elif finding:
-            faults[address] = finding
     return tuple(missing_drivers), faults
 
 

@@ -2,7 +2,8 @@
 
 A lease, a quarantine or an EDR event accounts for the findings in its subtree if it existed before or after the
 registers were read, or began and ended in between. Without a running fabric only a quarantine does. A quarantine, and a
-lease that has expired or has no fabric, are failures.
+lease that has expired or has no fabric, are failures. So that a slot operation of the kernel cannot hide a dead card
+forever, it is a finding itself once it has lasted too long.
 """
 
 from __future__ import annotations
@@ -22,6 +23,9 @@ if TYPE_CHECKING:
 QUARANTINE_CHECK: Final = "quarantine"
 ABANDONED_LEASE_CHECK: Final = "abandoned_lease"
 RECOVERY_CHECK: Final = "recovering"
+SLOT_BUSY_CHECK: Final = "slot_busy"
+MAX_SLOT_OPERATION_S: Final = 90.0  # the kernel waits up to 60 s for a card
+_KERNEL_ROLE: Final = "kernel"  # importing the protocol would slow down a check without the services
 
 
 def advise_on_quarantine(quarantine: Quarantine) -> str:
@@ -48,6 +52,10 @@ def evaluate_leases(window: LeaseWindow) -> Iterator[AuditFinding]:
             yield make_finding(lease.port, ABANDONED_LEASE_CHECK, Health.FAILED, why, advice)
         elif lease.is_recovery:
             yield make_finding(lease.port, RECOVERY_CHECK, Health.DEGRADED, "recovery in progress")
+        elif lease.role == _KERNEL_ROLE and lease.age_s > MAX_SLOT_OPERATION_S:
+            why = "the kernel has not finished adding or removing its card; pciehp may be retrying one that does not respond"
+            advice = "`holdfast status` names any process that it waits for; otherwise check the card"
+            yield make_finding(lease.port, SLOT_BUSY_CHECK, Health.DEGRADED, why, advice)
 
 
 def list_covers(window: LeaseWindow) -> dict[Address, str]:

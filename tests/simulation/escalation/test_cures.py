@@ -6,7 +6,9 @@ from itertools import product
 import pytest
 
 from holdfast.services.machine.functions.hang import Cure, Symptom, list_possible_cures
+from holdfast.shared.client import read_host
 from holdfast.shared.failures import ExitCode
+from holdfast.shared.health import Health
 from holdfast.shared.protocol.fabric import Mode, ReactionKind
 from tests.simulated import simulated
 
@@ -83,3 +85,13 @@ async def test_card_that_only_the_kernel_has_lost_is_enumerated_without_a_reset(
         assert (set(rig.steps), rig.card_works) == ({Cure.ENUMERATION}, True), outcome
         assert not await rig.list_problems()
         await rig.assert_nothing_is_left_behind()
+
+
+async def test_card_that_pciehp_retries_forever_is_not_healthy():
+    async with start_rig("power", Mode.GUARD) as rig:
+        await rig.hang(Symptom.ALL_ONES, Cure.NEVER)
+        await rig.connect().reset(CARD, escalate=True)
+        for _ in range(5):
+            await asyncio.sleep(7)
+            ports = (await read_host(rig.connect())).assess().ports
+            assert {entry.assessment.health for entry in ports} != {Health.HEALTHY}

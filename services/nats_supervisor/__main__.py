@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from holdfast.services.nats_supervisor.store_guard import StoreGuard
+from holdfast.services.nats_supervisor.store_guard import StoreGuard, would_cluster_delete
 
 _STOP_GRACE_S: Final = 10.0
 _MAX_LINE_BYTES: Final = 1 << 22
@@ -82,6 +82,13 @@ def main() -> int:
     parser.add_argument("program", help="the path of nats-server")
     parser.add_argument("arguments", nargs=argparse.REMAINDER, help="its arguments")
     options = parser.parse_args()
+    if would_cluster_delete(options.store, options.arguments):
+        parser.exit(
+            2,
+            f"{options.store} has the history of a single server, which a member of a cluster would delete; nats-server "
+            f"was not started. Move {options.store / 'jetstream'} away to begin a new history, or restore the single "
+            "server's configuration to keep using it\n",
+        )
     try:
         return asyncio.run(NatsSupervisor(options.store, (options.program, *options.arguments)).run())
     except OSError as error:

@@ -11,6 +11,8 @@ import os
 import re
 import secrets
 import tempfile
+from collections.abc import Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import IO, Final
 
@@ -25,6 +27,8 @@ _MAX_PAUSE_S: Final = 30.0
 _PAUSE_RESET_AFTER_S: Final = 60.0
 # Only a member of a cluster has this. It keeps its name, under which the others know it as a Raft peer.
 _CLUSTER_STATE_PATTERN: Final = "jetstream/*/_js_"  # in its system account
+_EVENT_FILES_PATTERN: Final = "jetstream/*/streams/PCIE_FACTS/msgs/*.blk"
+_CLUSTER_BLOCK: Final = re.compile(r'^\s*"?cluster"?\s*[:={]', re.MULTILINE)
 # Anchored, because other lines quote text that a client has chosen.
 _WRITE_FAILURE_LINE: Final = re.compile(
     r"(\[\d+\] )?[\d/:. ]*\[ERR\] (Filestore \[\w+\] Critical write error"
@@ -41,6 +45,21 @@ def find_restart_reason(space: DiskSpace, *, has_reserve: bool, is_disk_full: bo
     if is_disk_full and not space.is_low():
         return "its disk has room again"
     return "a write to its store has failed" if write_failed and has_room else None
+
+
+def would_cluster_delete(directory: Path, command: Sequence[str]) -> bool:
+    """Return whether a command starts a member of a cluster on the events of a single server.
+
+    JetStream deletes every stream that its cluster does not know, 30 s after it has started.
+    """
+    configs = (Path(value) for option, value in pairwise(command) if option in {"-c", "--config"})
+    with contextlib.suppress(OSError):  # the server reports a file that it cannot read
+        return (
+            any(_CLUSTER_BLOCK.search(config.read_text(errors="replace")) for config in configs)
+            and not any(directory.glob(_CLUSTER_STATE_PATTERN))
+            and any(file.stat().st_size for file in directory.glob(_EVENT_FILES_PATTERN))
+        )
+    return False
 
 
 class StoreGuard:

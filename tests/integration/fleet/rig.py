@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -34,6 +35,7 @@ from tests.topologies import slot
 PORT, CARD = "0000:00:01.0", "0000:01:00.0"
 TIMEOUT_S: Final = 180.0  # JetStream retries a source at least every two minutes
 _HUB_PORTS: Final = 3
+MANUAL = Path(__file__).parents[3] / "docs/fleet-maintenance.md"
 
 
 def free_ports(count=_HUB_PORTS):
@@ -60,6 +62,13 @@ async def run(*arguments, code=0, **environment):
     actual, out, err = await Cli(environment=environment).run(*map(str, arguments))
     assert code in {actual, None}, f"holdfast {arguments} ended with {actual}: {out}{err}"
     return out, err
+
+
+def follow_manual(word, directory, backup):
+    """Run the manual's one `tar` command with this option, on a hub in another place."""
+    (line,) = re.findall(rf"^ *\$ (.*tar .*{word} .*)$", MANUAL.read_text(), re.MULTILINE)
+    line = line.replace("/etc/holdfast/hub", str(directory)).replace("/root/holdfast-hub.tar", str(backup))
+    subprocess.run(("sh", "-c", line), check=True)
 
 
 async def stored_sequences(fleet, host, count):

@@ -3,8 +3,6 @@
 import json
 import re
 import shutil
-import subprocess
-from pathlib import Path
 
 import pytest
 
@@ -16,10 +14,9 @@ from holdfast.shared.keys import hub as layout
 from holdfast.shared.keys import hub_registry, hub_store, store
 from tests.integration.disk import disk  # noqa: F401 - a fixture
 
-from .rig import CARD, BareHost, Fleet, eventually, run, stored_sequences
+from .rig import CARD, BareHost, Fleet, eventually, follow_manual, run, stored_sequences
 
 pytestmark = pytest.mark.timeout(900)
-MANUAL = Path(__file__).parents[3] / "docs/fleet-maintenance.md"
 
 
 async def read_doctor_line(fleet, host):
@@ -91,13 +88,6 @@ async def test_a_renamed_host_names_its_link_and_its_earlier_events_stay_readabl
             await host.store_event(1, subject_host="old", claimed_host="old")
             await host.store_event(2)
             assert await stored_sequences(fleet, "new", 2) == [1, 2]
-
-
-def follow_manual(word, directory, backup):
-    """Run the manual's one `tar` command with this option, on a hub in another place."""
-    (line,) = re.findall(rf"^ *\$ (.*tar .*{word} .*)$", MANUAL.read_text(), re.MULTILINE)
-    line = line.replace("/etc/holdfast/hub", str(directory)).replace("/root/holdfast-hub.tar", str(backup))
-    subprocess.run(("sh", "-c", line), check=True)
 
 
 async def test_a_backup_that_is_older_than_the_store_undoes_nothing(tmp_path):

@@ -5,6 +5,7 @@ import re
 import secrets
 import socket
 import sys
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from shlex import quote
 from typing import Annotated, Final
@@ -15,6 +16,7 @@ from holdfast.shared.command.connection import run_coroutine
 from holdfast.shared.failures import ExitCode, Failure, UsageError
 from holdfast.shared.keys import hub_registry, hub_store, store
 from holdfast.shared.keys.hub import DEFAULT_PORT, ROUTE_PORT_OFFSET, Hub, JoinedHost
+from holdfast.shared.keys.hub_limits import MAX_HISTORY_DAYS, MAX_HISTORY_GB
 from holdfast.shared.keys.link import HubServer
 from holdfast.shared.protocol import subjects
 from holdfast.shared.runtime import wall_clock
@@ -56,10 +58,14 @@ def init_hub(
         Option(min=1, metavar="N", help="In a cluster: which of the names is this machine. Default: by its name."),
     ] = None,
     history_gb: Annotated[
-        int | None, Option(min=1, metavar="GB", help=f"Size limit of the history. Default: {_DEFAULT_HISTORY_GB}.")
+        int | None,
+        Option(
+            min=1, max=MAX_HISTORY_GB, metavar="GB", help=f"Size limit of the history. Default: {_DEFAULT_HISTORY_GB}."
+        ),
     ] = None,
     history_days: Annotated[
-        int | None, Option(min=1, max=36500, metavar="DAYS", help=f"Retention time. Default: {_DEFAULT_HISTORY_DAYS}.")
+        int | None,
+        Option(min=1, max=MAX_HISTORY_DAYS, metavar="DAYS", help=f"Retention time. Default: {_DEFAULT_HISTORY_DAYS}."),
     ] = None,
     directory: DirectoryOption = DEFAULT_DIRECTORY,
     as_json: JsonOption = False,
@@ -68,7 +74,7 @@ def init_hub(
 
     With the package it also starts the hub. It listens on PORT for people and `join`, on the next port for hosts, and
     in a cluster on the one after that. Repeat it to change a limit, to renew the certificate, or after an upgrade
-    or a restore.
+    or a restore. Only --history-gb and --history-days lower a limit, which deletes the events beyond it.
     """
     given = None if servers is None else _parse_servers(servers)
     is_new = not hub_store.is_hub_directory(directory)
@@ -87,10 +93,11 @@ def init_hub(
                     f"this hub is {known} in the credentials of its hosts; for other names, set up a new hub"
                 )
             hub = msgspec.structs.replace(hub, servers=given)
-        limits = {"history_gb": history_gb or hub.history_gb, "history_days": history_days or hub.history_days}
+        options = {"history_gb": history_gb, "history_days": history_days}
+        limits = {name: value for name, value in options.items() if value is not None}
         hub = msgspec.structs.replace(hub, member=_choose_member(hub, member), **limits)
         changed = hub_store.write_hub(directory, hub, wall_clock())
-        message = _start_and_apply(directory, hub)
+        message = _start_and_apply(directory, hub, limits, is_new=is_new)
         changed |= hub_store.read_hub(directory) != hub
     if as_json:
         print_json({"directory": str(directory), "changed": changed})
@@ -103,7 +110,7 @@ def _make_hub(servers: tuple[HubServer, ...]) -> Hub:
     )
 
 
-def _start_and_apply(directory: Path, hub: Hub) -> str:
+def _start_and_apply(directory: Path, hub: Hub, limits: Mapping[str, int], *, is_new: bool) -> str:
     """Start the server if it is the package's, and apply the configuration if it runs. Return what to do next."""
     is_started = directory == DEFAULT_DIRECTORY and run_systemctl("enable", "--now", "holdfast-hub.service")
     is_cluster = len(hub.servers) > 1
@@ -111,7 +118,7 @@ def _start_and_apply(directory: Path, hub: Hub) -> str:
         wait_s = _SERVER_WAIT_S if is_started and not is_cluster else 0.0
         with contextlib.suppress(*[HubUnreachable] * is_cluster):  # a member without a quorum can still reload
             hub = _catch_up(directory, hub, wait_s)
-        apply_to_server(directory, hub, wait_s=wait_s)
+        apply_to_server(directory, hub, requested=limits, wait_s=wait_s)
     except HubUnreachable:
         if is_started and not is_cluster:
             raise
@@ -119,7 +126,9 @@ def _start_and_apply(directory: Path, hub: Hub) -> str:
         supervisor = f"{quote(sys.executable)} -m holdfast.services.nats_supervisor STORE_DIR"
         command = f"cd {server_directory} && {supervisor} nats-server -c nats.conf -sd STORE_DIR"
         steps = [] if is_started else [f"start it with `{command}`"]
-        steps += ["repeat `holdfast hub init`"] * (bool(hub.hosts) and not is_cluster)
+        # A limit is lowered only by the command that names it.
+        options = "".join(f" --{name.replace('_', '-')} {value}" for name, value in limits.items() if not is_new)
+        steps += [f"repeat `holdfast hub init{options}`"] * bool(options or (hub.hosts and not is_cluster))
         steps += [f"copy {directory} to the other servers, and run `holdfast hub init` on each"] * is_cluster
         return f"The hub is configured. Now {', '.join(steps)}. Then add hosts with `holdfast hub add`."
     settings = quote(str(directory / hub_store.SETTINGS_FILE_NAME))
@@ -267,7 +276,15 @@ def write_and_apply(directory: Path, hub: Hub, *, forget: str = "", on_failure: 
         raise HubUnreachable(f"{error}. {advice}") from error
 
 
-def apply_to_server(directory: Path, hub: Hub, *, forget: str = "", wait_s: float = 0.0) -> None:
-    """Make the running server use the directory's configuration. Raises Failure."""
+def apply_to_server(
+    directory: Path, hub: Hub, *, forget: str = "", requested: Collection[str] = (), wait_s: float = 0.0
+) -> None:
+    """Make the running server use the directory's configuration, and save any limit that the store has kept.
+
+    `requested`: the limits that an option has just set. Raises Failure.
+    """
     ca = (directory / store.CA_FILE_NAMES[0]).read_text()
-    run_coroutine(apply_configuration(hub, ca, hub_store.read_public_keys(directory), forget=forget, wait_s=wait_s))
+    people = hub_store.read_public_keys(directory)
+    applied = run_coroutine(apply_configuration(hub, ca, people, forget=forget, requested=requested, wait_s=wait_s))
+    if applied != hub:
+        hub_store.write_hub(directory, applied, wall_clock())

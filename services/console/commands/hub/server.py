@@ -5,7 +5,7 @@ import base64
 import contextlib
 import ssl
 import subprocess
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -14,7 +14,7 @@ import msgspec
 from holdfast.shared.disk_space import DISK_FULL_SERVER_NAME
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.keys import hub as layout
-from holdfast.shared.keys import hub_registry
+from holdfast.shared.keys import hub_limits, hub_registry
 from holdfast.shared.keys.formats import decode_document
 from holdfast.shared.keys.hub_registry import Registry
 from holdfast.shared.keys.link import HubServer, JoinCredential
@@ -22,6 +22,7 @@ from holdfast.shared.protocol import ProtocolError, decode, encode, subjects
 from holdfast.shared.protocol.hosts import HostSummary
 from holdfast.shared.runtime import BusAuthError, BusUnreachable, NoReply, public_key
 from holdfast.shared.runtime.bus import AdminConnection, connect_admin
+from holdfast.shared.terminal.output import print_error
 
 _RETRY_S: Final = 0.5
 _JOIN_RETRIES: Final = 3
@@ -73,17 +74,25 @@ async def _connect(servers: Iterable[HubServer], tls: ssl.SSLContext, seed: byte
 
 
 async def apply_configuration(
-    hub: layout.Hub, ca: str, people: Mapping[str, str], *, forget: str = "", wait_s: float = 0.0
-) -> None:
+    hub: layout.Hub,
+    ca: str,
+    people: Mapping[str, str],
+    *,
+    forget: str = "",
+    requested: Collection[str] = (),
+    wait_s: float = 0.0,
+) -> layout.Hub:
     """Reload this member's server, and make the streams match. `forget`: a host whose summaries are to be deleted.
 
+    Only the limits in `requested` may be lowered. Return the hub with the limits that now apply.
     The streams are updated after the reload, so that a revoked host is disconnected in any case. Raises Failure.
     """
 
-    async def apply() -> None:
+    async def apply() -> layout.Hub:
         async with _connect_member(hub, ca, layout.SYSTEM_ACCOUNT) as client:
             await _reload(client, hub)
-        for account, config in layout.build_stream_configs(hub).items():
+        applied = await _choose_limits(hub, ca, requested)
+        for account, config in layout.build_stream_configs(applied).items():
             async with _connect_member(hub, ca, account) as client:
                 await _configure_stream(client, config)
                 if account == layout.SUMMARIES_ACCOUNT:
@@ -92,8 +101,21 @@ async def apply_configuration(
                             client, f"$JS.API.STREAM.PURGE.{config['name']}", {"filter": subjects.summary(forget)}
                         )
                     await _update_registry(client, hub, people, config["num_replicas"])
+        return applied
 
-    await _retry_while_unreachable(apply, wait_s)
+    return await _retry_while_unreachable(apply, wait_s)
+
+
+async def _choose_limits(hub: layout.Hub, ca: str, requested: Collection[str]) -> layout.Hub:
+    """Compare the limits with those of the store, and report the choice before it takes effect."""
+    async with _connect_member(hub, ca, layout.EVENTS_ACCOUNT) as client:
+        reply = await _call(client, f"$JS.API.STREAM.INFO.{subjects.EVENT_STREAM_NAME}")
+    if reply is None:
+        return hub
+    stored = msgspec.convert(reply, hub_limits.StoredHistory)
+    for line in hub_limits.describe_choice(hub, stored, requested):
+        print_error(line)
+    return hub_limits.choose_limits(hub, stored, requested)
 
 
 async def read_registry(hub: layout.Hub, ca: str, *, wait_s: float = 0.0) -> Registry | None:

@@ -1,5 +1,6 @@
 """The limits on input files, and readers that enforce them. docs/reference/input-limits.md states each one."""
 
+import json
 import re
 import tomllib
 from pathlib import Path
@@ -52,10 +53,18 @@ def read_limited(stream: IO[bytes], max_bytes: int) -> bytes:
     return content
 
 
+def decode_text(content: bytes, errors: str = "strict") -> str:
+    """Decode a file that a person has saved. Notepad may add a BOM, and PowerShell's `>` writes UTF-16.
+
+    `errors` is as for `bytes.decode`. Raises UnicodeDecodeError.
+    """
+    return content.decode(json.detect_encoding(content), errors)
+
+
 def read_document(path: Path) -> str:
     """Return the text of a TOML or JSON file. Raises LimitError, OSError or UnicodeDecodeError."""
     with path.open("rb") as stream:
-        return read_limited(stream, MAX_DOCUMENT_BYTES).decode()
+        return decode_text(read_limited(stream, MAX_DOCUMENT_BYTES))
 
 
 def parse_toml(text: str) -> dict[str, Any]:
@@ -77,7 +86,7 @@ def parse_toml(text: str) -> dict[str, Any]:
 def parse_json(content: bytes) -> Any:
     """Parse JSON. Raises LimitError or msgspec.DecodeError."""
     try:
-        document = msgspec.json.decode(content)
+        document = msgspec.json.decode(decode_text(content))
     except RecursionError as error:
         raise LimitError(_TOO_DEEP) from error
     except UnicodeDecodeError as error:

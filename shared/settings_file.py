@@ -1,5 +1,6 @@
 """Find the lines of the package's settings that systemd ignores. As a program, print those of the given file."""
 
+import codecs
 import contextlib
 import os
 import re
@@ -29,14 +30,21 @@ def is_this_machine(host: str) -> bool:
 def describe_ignored_lines(file: Path) -> Iterator[str]:
     """Yield a message for each line that has no effect; none if the file cannot be read. A value may be secret."""
     try:
-        text = file.read_text(encoding="utf-8", errors="replace")
+        content = file.read_bytes()
     except OSError:
         return
+    restart = "then run `systemctl restart holdfast.target`"
+    if b"\0" in content:
+        yield f"{file}: systemd cannot read a file with NUL bytes, as in UTF-16; save it as UTF-8, {restart}"
+        return
+    text = content.decode("utf-8-sig", errors="replace").replace("\r\n", "\n").replace("\r", "\n")
+    if content.startswith(codecs.BOM_UTF8) and _NAME_REGEX.match(text.lstrip(" \t")):
+        yield f"{file}, line 1: systemd ignores a line that begins with a BOM; save the file without one, {restart}"
     follows_open_comment = False
     for entry in _ENTRY_REGEX.finditer(text):
         name, value, number = entry["name"], entry["value"], text.count("\n", 0, entry.start()) + 1
         if (name or value) and (problem := _find_problem(name, value, follows_open_comment=follows_open_comment)):
-            yield f"{file}, line {number}: {problem}, then run `systemctl restart holdfast.target`"
+            yield f"{file}, line {number}: {problem}, {restart}"
         follows_open_comment = (entry["comment"] or "").endswith("\\")
 
 

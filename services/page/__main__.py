@@ -14,6 +14,7 @@ from holdfast.services.page.buttons import ButtonRunner
 from holdfast.services.page.hosts import Hosts
 from holdfast.services.page.http_server import serve_http
 from holdfast.services.page.site import Site
+from holdfast.shared.limits import read_document
 from holdfast.shared.runtime import (
     EXIT_BUS_UNREACHABLE,
     EXIT_OK,
@@ -48,7 +49,7 @@ def load_listen_settings(settings: Settings) -> tuple[tuple[str, int], ssl.SSLCo
         )
         raise FatalError(message, EXIT_USAGE)
     try:
-        password = None if settings.page_password is None else settings.page_password.read_text().strip()
+        password = None if settings.page_password is None else read_document(settings.page_password).strip()
         tls_context = None
         if settings.page_certificate is not None:
             tls_context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=settings.page_clients)

@@ -8,6 +8,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
+from holdfast.shared.limits import decode_text
+
 from .link import fingerprint
 
 SEED_FILE_SUFFIX: Final = ".nk"
@@ -36,7 +38,8 @@ def read_name(seed_file: Path) -> str:
     """Return the name of the key in a file. Raises OSError."""
     name_file = seed_file.with_suffix(NAME_FILE_SUFFIX)
     is_possible = len(name_file.name) <= _MAX_FILE_NAME_CHARS
-    name = name_file.read_text(errors="replace").strip() if is_possible and name_file.exists() else seed_file.stem
+    has_name_file = is_possible and name_file.exists()
+    name = decode_text(name_file.read_bytes(), errors="replace").strip() if has_name_file else seed_file.stem
     return name if _get_stem(name) == seed_file.stem else seed_file.stem
 
 

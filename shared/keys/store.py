@@ -22,6 +22,7 @@ import msgspec
 
 from holdfast.shared.atomic_file import replace_file
 from holdfast.shared.failures import UsageError
+from holdfast.shared.limits import decode_text
 from holdfast.shared.protocol import permissions
 from holdfast.shared.protocol.hub_link import (
     HARDWARE_TAG,
@@ -263,7 +264,7 @@ def _is_key_file(name: str) -> bool:
 def read_seed(file: Path) -> bytes:
     """Read the seed of a user. Raises UsageError."""
     with os_errors_as_usage_errors(file):
-        seed = file.read_bytes().strip()
+        seed = decode_text(file.read_bytes(), errors="replace").strip().encode()
     try:
         public_key(seed)
     except ValueError as error:

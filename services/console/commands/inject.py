@@ -10,7 +10,7 @@ from typing import Annotated, Any, Final
 from holdfast.shared.client import HostClient, build_injection
 from holdfast.shared.command.connection import add_connection_options, run_and_exit
 from holdfast.shared.failures import UsageError
-from holdfast.shared.limits import LimitError, parse_toml
+from holdfast.shared.limits import LimitError, decode_text, parse_toml
 from holdfast.shared.protocol.requests import INJECTION_HELP, Inject, Injection
 from holdfast.shared.target import BusTarget
 from holdfast.shared.terminal.duration import duration_option
@@ -150,7 +150,7 @@ def read_injection_toml(path: Path) -> tuple[Inject, ...]:
     """Read the `[[inject]]` tables of a TOML file. Raises Failure, naming the invalid table and field."""
     name, content = read_input_file(path)
     try:
-        document = parse_toml(content.decode())
+        document = parse_toml(decode_text(content))
     except (UnicodeDecodeError, LimitError, tomllib.TOMLDecodeError) as error:
         raise UsageError(f"{name}: {error}") from error
     tables = document.get("inject")

@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 import msgspec
 from nats.errors import SecureConnWantedError
 
+from holdfast.shared.limits import decode_text
 from holdfast.shared.protocol import subjects
 from holdfast.shared.runtime._exit_codes import EXIT_BAD_CREDENTIAL, EXIT_UNTRUSTED
 from holdfast.shared.runtime._settings import Settings, TlsMode
@@ -111,7 +112,7 @@ def _read_credential(file: Path) -> tuple[str, str]:
         if not stat.S_ISREG(file.stat().st_mode):
             raise BusAuthError(f"the credential {file} is not a file; {_CREDENTIAL_ADVICE}", EXIT_BAD_CREDENTIAL)
         with file.open("rb") as opened:
-            seed = opened.read(_MAX_SEED_BYTES + 1).strip()
+            seed = decode_text(opened.read(_MAX_SEED_BYTES + 1), errors="replace").strip().encode()
     except OSError as error:
         raise BusAuthError(
             f"the credential {file} cannot be read: {error.strerror}; {_CREDENTIAL_ADVICE}", EXIT_BAD_CREDENTIAL
@@ -129,7 +130,7 @@ def _create_ssl_context(ca_file: Path | None) -> ssl.SSLContext:
     try:
         context = ssl.create_default_context(cafile=ca_file)
     except ssl.SSLError as error:
-        message = f"the CA file {ca_file} (HOLDFAST_NATS_CA) is not a PEM certificate"
+        message = f"the CA file {ca_file} (HOLDFAST_NATS_CA) is not a PEM certificate in ASCII or UTF-8"
         raise BusAuthError(message, EXIT_UNTRUSTED) from error
     except OSError as error:
         message = f"the CA file {ca_file} (HOLDFAST_NATS_CA) cannot be read: {error.strerror}"

@@ -1,6 +1,5 @@
 """`holdfast join` and `holdfast leave`: link this host's NATS server to a hub, and unlink it."""
 
-import json
 import os
 import re
 import socket
@@ -17,6 +16,7 @@ from holdfast.shared.health import Assessment, Health
 from holdfast.shared.keys import identity, store
 from holdfast.shared.keys.formats import decode_document
 from holdfast.shared.keys.link import Hardware, HubLink, JoinCredential, fingerprint
+from holdfast.shared.limits import decode_text
 from holdfast.shared.protocol.hosts import HostSummary
 from holdfast.shared.runtime import public_key, wall_clock
 from holdfast.shared.terminal.options import JsonOption
@@ -139,7 +139,7 @@ def _store_link(keys: Path, existing: store.KeyDirectoryContents, link: HubLink 
 
 def _read_credential(file: Path) -> JoinCredential:
     name, content = read_input_file(file)
-    text = content.decode(json.detect_encoding(content), errors="replace").strip()  # PowerShell's `>` writes UTF-16
+    text = decode_text(content, errors="replace").strip()
     if (line := _CREDENTIAL_LINE.search(text)) and line[0] != text:
         raise UsageError(
             f"{name} has other text around the credential, such as a login banner of ssh; keep only the line that "

@@ -14,6 +14,8 @@ import msgspec
 
 from holdfast.shared.pcie import Address
 
+from ._calendar import DAY_S, Calendar, LoggedDate, parse_date
+
 ADDRESS_REGEX: Final = r"[0-9a-f]{4,8}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]"
 PCI_CORE_PREFIXES: Final = ("pci", "pcieport", "pciehp", "aer", "dpc")  # not the name of an endpoint's driver
 
@@ -25,10 +27,12 @@ _UPTIME_REGEX: Final = re.compile(
 _KMSG_HEADER_REGEX: Final = re.compile(r"\d{1,3},\d+,(?P<microseconds>\d{1,15}),[^;\s]*;")
 _WALL_CLOCK_REGEX: Final = re.compile(
     r"(?:(?<!\d)(?P<day>\d{1,2})[ T]+)?(?<![\d:.])(?P<hours>\d\d):(?P<minutes>\d\d):(?P<seconds>\d\d(?:[.,]\d+)?)"
-    r"(?![\d:])[^\s\]]*(?: \d{4}(?=\]))?\]?\s*"
+    r"(?![\d:])[^\s\]]*(?: (?P<year>\d{4})(?=\]))?\]?\s*"
 )
 # The format of `dmesg -H`.
-_MINUTE_STAMP_REGEX: Final = re.compile(r"^\[\w+ ?(?P<day>\d+) (?P<hours>\d\d):(?P<minutes>\d\d)(?P<seconds>)\] *")
+_MINUTE_STAMP_REGEX: Final = re.compile(
+    r"^\[\w+? ?(?P<day>\d{1,2}) (?P<hours>\d\d):(?P<minutes>\d\d)(?P<seconds>)(?P<year>)\] *"
+)
 _SYSLOG_TAG_REGEX: Final = re.compile(r"^(?:\S+ )?kernel(?:\[\d+\])?(?::| - -(?: -)?) *")
 _LEADING_NOISE_REGEX: Final = re.compile(
     rf"^(?!{ADDRESS_REGEX})(?:[\s>|+*#`-]+|<\d+>(?:\d )?|\d+(?:[:.)|-] ?|\s+)(?=\D)|[\w./-]+\.\w+[:-](?:\d+[:-])?(?=\D)"
@@ -59,7 +63,7 @@ HARDWARE_ERROR_PREFIX: Final = "[Hardware Error]"
 _ORDER_SAMPLE_LINES: Final = 200  # used to detect a log in reverse order
 _MAX_JITTER_S: Final = 0.1  # between the clocks of two CPUs
 _MAX_HEADER_CHARS: Final = 200  # before a message: timestamps, host, container
-_DAY_S: Final = 86_400.0
+_MAX_MONTH_CHARS: Final = 12  # before the day: a month's name, or a year and a month
 _HOUR_S: Final = 3600.0
 _MINUTE_S: Final = 60.0
 
@@ -94,6 +98,7 @@ class TimestampedLine(msgspec.Struct, frozen=True):
     body: str
     is_relative: bool = False
     uptime: float | None = None  # the timestamp, if it counts from the boot
+    date: LoggedDate | None = None  # if it counts from the start of a month; see `Calendar`
 
 
 def split_timestamp(text: str) -> TimestampedLine:
@@ -106,21 +111,24 @@ def split_timestamp(text: str) -> TimestampedLine:
         body = text[match.end() :]
         seconds, is_relative = float(match["at"].replace(",", ".")), match["later"] is not None
         return TimestampedLine(seconds, _strip_syslog_tag(body), is_relative, None if is_relative else seconds)
-    timestamp = None
+    timestamp = date = None
     if (wall := _MINUTE_STAMP_REGEX.match(text) or _WALL_CLOCK_REGEX.search(text, 0, _MAX_HEADER_CHARS)) is not None:
         timestamp = _wall_clock_seconds(wall)
+        if (day_at := wall.start("day")) >= 0:
+            date = parse_date(text[max(day_at - _MAX_MONTH_CHARS, 0) : day_at], wall["day"], wall["year"])
         text = text[wall.end() :]
     body = _LEADING_NOISE_REGEX.sub("", _strip_syslog_tag(text), count=1)
     if _TRUNCATED_TIMESTAMP_REGEX.match(body) and body.strip():
         raise TruncatedLineError("it ends within its timestamp")
-    return TimestampedLine(timestamp, body)
+    return TimestampedLine(timestamp, body, date=date)
 
 
 def order_oldest_first(lines: Iterable[str]) -> tuple[Iterable[str], bool]:
     """Return a log's lines oldest first, and whether they were reversed (as by `journalctl -r`)."""
     rest = iter(lines)
     head = list(islice(rest, _ORDER_SAMPLE_LINES))
-    stamps = [timestamp for line in head if (timestamp := _absolute_timestamp(line)) is not None]
+    calendar = Calendar()
+    stamps = [timestamp for line in head if (timestamp := _absolute_timestamp(line, calendar)) is not None]
     steps = [later - earlier for earlier, later in pairwise(stamps) if later != earlier]
     backward = [step for step in steps if step < 0]
     is_jitter = len(backward) == 1 and backward[0] > -_MAX_JITTER_S
@@ -128,12 +136,12 @@ def order_oldest_first(lines: Iterable[str]) -> tuple[Iterable[str], bool]:
     return (reversed([*head, *rest]) if is_newest_first else chain(head, rest)), is_newest_first
 
 
-def _absolute_timestamp(text: str) -> float | None:
+def _absolute_timestamp(text: str, calendar: Calendar) -> float | None:
     try:
         stamp = split_timestamp(text)
     except TruncatedLineError:
         return None
-    return None if stamp.is_relative else stamp.timestamp
+    return None if stamp.is_relative else calendar.place(stamp.timestamp, stamp.date)
 
 
 def _strip_syslog_tag(text: str) -> str:
@@ -141,9 +149,9 @@ def _strip_syslog_tag(text: str) -> str:
 
 
 def _wall_clock_seconds(wall: re.Match[str]) -> float:
-    """Return the seconds since the start of the month, whose name is ignored. Only differences matter."""
+    """Return the seconds since the start of the month."""
     day, hours, minutes, seconds = wall.group("day", "hours", "minutes", "seconds")
-    seconds_in_month = int(day or 0) * _DAY_S + int(hours) * _HOUR_S + int(minutes) * _MINUTE_S
+    seconds_in_month = int(day or 0) * DAY_S + int(hours) * _HOUR_S + int(minutes) * _MINUTE_S
     return seconds_in_month + float((seconds or "0").replace(",", "."))
 
 

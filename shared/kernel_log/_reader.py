@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import io
 import re
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Hashable, Iterable, Iterator
 from itertools import chain, islice
 from typing import IO, Final
@@ -23,6 +23,7 @@ from holdfast.shared.pcie import Address
 from . import logged
 from ._boots import Boot, BootTracker
 from ._bundle import HEADER_LINES, is_bundle, select_kernel_lines
+from ._calendar import Calendar
 from ._interfaces import InterfaceTracker
 from ._levels import LevelTracker
 from ._line_parser import LineClassifier, LineParser, ParsedLine
@@ -46,7 +47,8 @@ EXPECTED_INPUT_HINT: Final = (
     "(Receiver ID)'"
 )
 MAX_LINE_CHARS: Final = 4096  # the kernel prints a quarter of that at most
-_MAX_EQUAL_EVENTS: Final = 256  # further ones are only counted
+_MAX_EQUAL_EVENTS: Final = 256  # further ones are counted, and only the latest of them are kept
+_MAX_LATEST_EVENTS: Final = 1024  # three times the default limit of the fastest link for correctable errors
 _MAX_BROKEN_LINES: Final = 200
 HEADLESS_LINE_REASON: Final = "its beginning is missing"  # also true of the text around a pasted log
 _CUT_BY_PAGER_REASON: Final = "a pager has cut it; save the log with `journalctl -k --no-pager`"
@@ -150,6 +152,7 @@ class _LogReader:
         self._parser = LineParser(classifier)
         self._unwrapper = LineUnwrapper()
         self._boots = BootTracker()
+        self._calendar = Calendar()
         self._interfaces = InterfaceTracker()
         self._levels = LevelTracker()
         self._events: list[LogEvent] = []
@@ -223,7 +226,9 @@ class _LogReader:
         except TruncatedLineError as error:
             self._report_broken_line(number, str(error))
             return
-        timestamp = self._resolve_timestamp(stamp.timestamp, is_relative=stamp.is_relative)
+        timestamp = self._resolve_timestamp(
+            self._calendar.place(stamp.timestamp, stamp.date), is_relative=stamp.is_relative
+        )
         boot = self._boots.assign(text, stamp.uptime)
         timed = stamp.timestamp is not None
         self._quiet_log_lines += not timed and _QUIET_LOG_LINE_REGEX.match(text) is not None
@@ -363,23 +368,31 @@ class _LogReader:
         if self._event_count_by_key[key] <= _MAX_EQUAL_EVENTS:
             self._events.append(event)
             self._source_lines.update(source_lines)
-        elif key in self._flood_by_key:
-            self._flood_by_key[key].last_event = event
-            self._flood_by_key[key].last_lines = source_lines
-            self._flood_by_key[key].dropped_count += 1
-        else:
-            self._flood_by_key[key] = EventFlood(event, 1, source_lines)
+            return
+        if (flood := self._flood_by_key.get(key)) is None:
+            flood = self._flood_by_key[key] = EventFlood(0, deque(maxlen=_MAX_LATEST_EVENTS))
+        flood.dropped_count += 1
+        flood.latest.append((event, source_lines))
 
 
 # --- The result ---
 
 
 class EventFlood(msgspec.Struct):
-    """An event that repeated so often that only its first occurrences were kept."""
+    """An event that repeated so often that only its first occurrences are in `KernelLog.events`."""
 
-    last_event: LogEvent
     dropped_count: int
-    last_lines: dict[int, str] = {}  # the text of `last_event`
+    latest: deque[tuple[LogEvent, dict[int, str]]]  # the last of the dropped ones, each with its text
+
+    @property
+    def last_event(self) -> LogEvent:
+        """The last occurrence."""
+        return self.latest[-1][0]
+
+    @property
+    def last_lines(self) -> dict[int, str]:
+        """The text of `last_event`."""
+        return self.latest[-1][1]
 
 
 class KernelLog(msgspec.Struct, frozen=True):
@@ -402,6 +415,13 @@ class KernelLog(msgspec.Struct, frozen=True):
     def source_line(self, line: int) -> str:
         """Return the original text of a line that produced an event, or an empty string for other lines."""
         return self.source_lines.get(line, "")
+
+    def with_ends_of_floods(self) -> KernelLog:
+        """Return the log with the latest occurrences of each flood among its events, to count recent ones."""
+        latest = [occurrence for flood in self.floods for occurrence in flood.latest]
+        events = sorted((*self.events, *(event for event, _ in latest)), key=lambda event: event.line)
+        source_lines = self.source_lines | {line: text for _, lines in latest for line, text in lines.items()}
+        return msgspec.structs.replace(self, events=tuple(events), source_lines=source_lines, floods=())
 
     @property
     def mentions_pcie(self) -> bool:

@@ -192,6 +192,8 @@ def format_status_line(
 ) -> tuple[str, int]:
     """Return the line and exit code for a monitoring system. A long `message` is shortened; `suffix` is not."""
     output_format = _OUTPUT_FORMATS[system]
+    if system is MonitoringSystem.NAGIOS:  # the first `|` begins the performance data, and cannot be escaped
+        message = message.replace("|", "/")
     message = shorten(message, output_format.max_length - len(suffix), placeholder="...") + suffix
     return output_format.template.format(status=status, message=message), output_format.exit_codes[
         list(HealthStatus).index(status)

@@ -7,19 +7,17 @@ and compares them with those of the earlier checks. Both sources give a lower bo
 from __future__ import annotations
 
 import contextlib
-import io
 import os
 import re
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Mapping
 from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from holdfast.services.console.offline.source import read_boot_log
 from holdfast.shared.evaluator.findings import AuditFinding, make_unknown
 from holdfast.shared.evaluator.observation import HostObservation
 from holdfast.shared.evaluator.stability import (
@@ -31,7 +29,6 @@ from holdfast.shared.evaluator.stability import (
     select_link_rate,
     select_over_limit,
 )
-from holdfast.shared.failures import Failure
 from holdfast.shared.health import ErrorLimits
 from holdfast.shared.linux import HostUnreadableError, find_controller
 from holdfast.shared.pcie import Address, LinkRate
@@ -52,7 +49,6 @@ _FIELD_BY_SETTING: Final = {
 }
 _SETTING_LINE: Final = re.compile(r"""^\s*(HOLDFAST_UNSTABLE_\w+)\s*=\s*["']?(.*?)["']?\s*$""", re.MULTILINE)
 _DRIVER_BY_CLASS: Final = {0x010802: "nvme"}  # a dump may not name the drivers
-_UPTIME: Final = re.compile(rb"\[ *(\d+\.\d+)\]")
 
 
 class _Sample(msgspec.Struct, frozen=True):
@@ -92,16 +88,11 @@ def _count_in_log(
 ) -> dict[Address | str, Counter[ErrorKind]]:
     from .logged_errors import count_logged_errors  # noqa: PLC0415 - slow, and not needed without a log
 
-    counts: dict[Address | str, Counter[ErrorKind]] = {}
     if not log.boots or (end_s := log.boots[-1].last_timestamp) is None:
-        return counts
+        return {}
     now_s = end_s if host_tree is None else max(end_s, time.monotonic())
     find = cache(partial(_find_controller, observation, log, host_tree))
-    starts_s = (now_s - period_s, now_s - CORRECTABLE_PERIOD_S)
-    for part in _reread_ends(log, starts_s) if host_tree is not None and log.floods else (log,):
-        for port, found in count_logged_errors(part, now_s, period_s, observation, find).items():
-            counts[port] = counts.get(port, Counter()) | found
-    return counts
+    return count_logged_errors(log.with_ends_of_floods(), now_s, period_s, observation, find)
 
 
 def _find_controller(observation: HostObservation, log: KernelLog, host_tree: Path | None, name: str) -> Address | None:
@@ -133,18 +124,6 @@ def _read_limits() -> ErrorLimits:
     if not (limits.outages > 1 and limits.period_s > 0 and limits.correctable_per_minute >= 0):
         raise ValueError("it needs at least 2 outages, a positive period, and a rate that is not negative")
     return ErrorLimits.from_settings(limits.outages, limits.period_s, limits.correctable_per_minute)
-
-
-def _reread_ends(log: KernelLog, starts_s: Iterable[float]) -> Iterator[KernelLog]:
-    """Yield this boot's log from each of these times. Of a frequent message, `log` has only the oldest occurrences."""
-    from holdfast.shared.diagnosis import classify_line  # noqa: PLC0415 - as above
-    from holdfast.shared.kernel_log import LogError, read_logs  # noqa: PLC0415
-
-    with contextlib.suppress(Failure, LogError):
-        lines = read_boot_log().splitlines(keepends=True)
-        for start_s in starts_s:
-            recent = b"".join(line for line in lines if (stamp := _UPTIME.match(line)) and float(stamp[1]) >= start_s)
-            yield from read_logs(io.BytesIO(recent), log.name, classify_line)
 
 
 def _count_since_earlier_checks(observation: HostObservation, tree: Path) -> dict[Address, int]:

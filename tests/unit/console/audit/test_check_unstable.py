@@ -1,5 +1,6 @@
 """Without the services, `check` finds a card that keeps failing in the kernel's log and counters."""
 
+from datetime import datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -166,3 +167,52 @@ def test_link_drops_of_planned_reloads_do_not_count(check_at):
     reloaded = (f"xclmgmt {DRIVE}: icap_download_bitstream_axlf: incoming xclbin: 3f2a", *DROPPED)
     assert check_at(2000, *[reloaded] * 4)[0] == OK
     assert "from 3 link drops" in check_at(2000, DROPPED, reloaded, DROPPED, reloaded, DROPPED)[1]
+
+
+def check_containments(host, times, stamp):
+    file = host / "saved.log"
+    file.write_text("".join(f"{stamp(at)}{line}\n" for at in times for line in CONTAINED))
+    return check("--for", "nagios", "--log", str(file))[:2]
+
+
+GERMAN = {3: "Mär", 5: "Mai", 10: "Okt", 12: "Dez"}
+STAMPS = {
+    "syslog": lambda at: f"{at:%b %e %T} node kernel: ",
+    "German syslog": lambda at: f"{GERMAN.get(at.month, f'{at:%b}')} {at:%d %T} node kernel: ",
+    "short-iso": lambda at: f"{at:%FT%T}+0000 node kernel: ",
+    "short-full": lambda at: f"{at:%a %F %T} UTC node kernel: ",
+    "dmesg -T": lambda at: f"[{at:%a %b %e %T %Y}] ",
+    "dmesg -H": lambda at: f"[{at:%b%e %H:%M}] ",
+}
+
+
+@pytest.mark.parametrize("count", [250, 270, 2000])
+@pytest.mark.usefixtures("check_at")
+def test_the_latest_outages_of_a_long_log_file_are_counted(host, count):
+    times = (datetime.fromisoformat("2026-06-01") + timedelta(minutes=11 * number) for number in range(count))
+    assert "from 6 containments" in check_containments(host, times, STAMPS["short-iso"])[1]
+
+
+@pytest.mark.parametrize("stamp", STAMPS)
+@pytest.mark.parametrize("day", ["2026-05-01", "2026-03-01", "2028-03-01", "2026-08-01", "2027-01-01"])
+@pytest.mark.usefixtures("check_at")
+def test_outages_that_span_the_end_of_a_month_are_counted(host, stamp, day):
+    times = [datetime.fromisoformat(day) + timedelta(minutes=minutes) for minutes in (-15, -5, 5)]
+    assert "from 3 containments" in check_containments(host, times, STAMPS[stamp])[1]
+
+
+@pytest.mark.parametrize("stamp", sorted(STAMPS.keys() - {"German syslog"}))
+@pytest.mark.parametrize("days", [("01-15", "02-15", "03-15"), ("03-30", "03-30", "04-01")])
+@pytest.mark.usefixtures("check_at")
+def test_outages_in_different_months_are_not_added_up(host, stamp, days):
+    clock = ("23:40", "23:50", "23:55" if days[2] == "03-15" else "00:05")
+    times = (datetime.fromisoformat(f"2026-{day}T{time}") for day, time in zip(days, clock, strict=True))
+    assert check_containments(host, times, STAMPS[stamp])[0] == OK
+
+
+@pytest.mark.parametrize("name", ["a|b.log", "saved.log"], ids=["in a file name", "in a log line"])
+@pytest.mark.usefixtures("check_at")
+def test_foreign_text_does_not_begin_the_performance_data(host, name):
+    (host / "saved.log").write_text(f"{BOOT}[ 900.0] acme {DRIVE}: admin queue timeout a|b\n")
+    says, _, data = check("--for", "nagios", "--log", str(host / name))[1].partition("|")
+    assert ("a/b" in says, "|" in data) == (True, False), says

@@ -26,6 +26,7 @@ from .ledger.effects import (
     AnswerEdr,
     EnumerateFunctions,
     GetMonotonicTime,
+    GetWallTime,
     InjectAerError,
     ListKernelFunctions,
     PersistEntry,
@@ -121,8 +122,8 @@ class EffectExecutor:
                 return await self.enumerate_functions(effect.behind)
             case AllocateFencingToken():
                 return self.state.last_token + 1
-            case GetMonotonicTime():
-                return asyncio.get_running_loop().time()
+            case GetMonotonicTime() | GetWallTime():
+                return wall_clock() if isinstance(effect, GetWallTime) else asyncio.get_running_loop().time()
             case AnswerEdr():
                 return await self._hardware.answer_edr(effect.port, effect.status)
             case RunOperations():

@@ -18,7 +18,7 @@ from holdfast.shared.health import LEDGER_COMPONENT
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Reason, fabric, make_refusal
 from holdfast.shared.protocol.released_names import released_name
-from holdfast.shared.runtime import Actor, cancel_and_wait, start_tracked_task, timeouts, wait_for_first
+from holdfast.shared.runtime import Actor, cancel_and_wait, start_tracked_task, timeouts, wait_for_first, wall_clock
 from holdfast.shared.runtime.metrics import GaugeSample
 from holdfast.shared.runtime.metrics import _gauges as gauges
 from holdfast.shared.runtime.service import ServiceContext, actor_gauges
@@ -74,6 +74,7 @@ class FabricServer(Actor[FabricMessage]):
         self._executor = executor = EffectExecutor(context, hardware, ledger)
         self._locks = executor.locks
         self._activity = activity = HeartbeatTracker()
+        activity.restore_quarantine_ages(executor.state.quarantines, asyncio.get_running_loop().time(), wall_clock())
         self._procedures = ProcedureRunner(executor, activity)
         self._hold_clients = HoldClientTracker(executor, activity)
         self._orphan_watch = OrphanMaskMonitor(executor)

@@ -78,8 +78,9 @@ async def _print_dry_run(session: Session, power_state: str, name: str, *, as_js
 
 async def _set_power(session: Session, power_state: str, name: str, *, as_json: bool) -> ExitCode:
     port, _ = await _resolve_slot(session, name)
-    if power_state == "on":
-        await _end_quarantine_of_replaced_card(session, port.address)
+    was_quarantined = power_state == "on" and await _end_quarantine_of_replaced_card(session, port.address)
+    # Hotplug may still see the lease that has ended the quarantine, and a card that has kept its power may start another.
+    wait_s = session.timeout_s if was_quarantined else 0.0
     reasons: list[str] = []
 
     def print_event(event: Event) -> None:
@@ -92,7 +93,7 @@ async def _set_power(session: Session, power_state: str, name: str, *, as_json: 
         for what in _PROGRESS_EVENT_TYPES:
             subscription = await session.bus.watch_events(subjects.event(session.host, port.address, what), print_event)
             stack.push_async_callback(subscription.close)
-        await _send_slot_request(session, port.address, f"power_{power_state}")
+        await _send_slot_request(session, port.address, f"power_{power_state}", wait_s)
         report = await wait_for_stable_state(session, port.address)
     if as_json:
         print_json(report)
@@ -108,18 +109,23 @@ async def _set_power(session: Session, power_state: str, name: str, *, as_json: 
     return ExitCode.OK
 
 
-async def _end_quarantine_of_replaced_card(session: Session, port: Address) -> None:
-    """Release a quarantined slot that was powered off. The verdict is about its former card, so it is not reported."""
+async def _end_quarantine_of_replaced_card(session: Session, port: Address) -> bool:
+    """Release a quarantined slot that was powered off, and return whether it was one.
+
+    The verdict is about its former card, so it is not reported.
+    """
     leases = await session.leases(port)
-    if port in leases.switched_off and any(quarantine.port == port for quarantine in leases.quarantines):
-        request = ReleaseQuarantine(port=port, requested_by=requester_name())
-        steps = make_step_printer(session, quiet=True)
-        await run_recovery_request(session, "lift", request, port, steps, what=f"release {port}")
+    if port not in leases.switched_off or all(quarantine.port != port for quarantine in leases.quarantines):
+        return False
+    request = ReleaseQuarantine(port=port, requested_by=requester_name())
+    steps = make_step_printer(session, quiet=True)
+    await run_recovery_request(session, "lift", request, port, steps, what=f"release {port}")
+    return True
 
 
-async def _send_slot_request(session: Session, port: Address, request: str) -> SlotReport:
+async def _send_slot_request(session: Session, port: Address, request: str, wait_s: float = 0.0) -> SlotReport:
     what = f"{request.replace('_', ' ')} {port}"
-    return await session.call(f"slot.{request}", SlotRequest(), SlotReport, what=what, port=port)
+    return await session.call(f"slot.{request}", SlotRequest(), SlotReport, what=what, wait_s=wait_s, port=port)
 
 
 async def wait_for_stable_state(session: Session, port: Address) -> SlotReport:

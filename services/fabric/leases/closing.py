@@ -14,6 +14,7 @@ from holdfast.services.fabric.ledger.effects import (
     AnswerEdr,
     EnumerateFunctions,
     GetMonotonicTime,
+    GetWallTime,
     PersistEntry,
     QueryPendingChanges,
     make_event,
@@ -156,8 +157,10 @@ async def finish_close(state: FabricState, lease_id: str) -> tuple[CloseReply, F
         id=lease.id,
         outcomes=closed.outcomes,
         quarantines=tuple(
-            make_quarantine(lease, port, lease_state.quarantine_reason, topology)
-            for port in lease_state.quarantine_ports
+            [
+                make_quarantine(lease, port, lease_state.quarantine_reason, topology, await GetWallTime())
+                for port in lease_state.quarantine_ports
+            ]
         ),
         updated_snapshots=await _updated_snapshots(state, lease, closed),
         edr_answers=await decide_edr_answers(state, lease, closed.outcomes),

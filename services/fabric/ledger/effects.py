@@ -5,6 +5,7 @@ Tests drive the same commands, and simulate a crash between any two effects.
 """
 
 from collections.abc import Mapping
+from datetime import datetime
 
 import msgspec
 
@@ -40,6 +41,10 @@ class RecordEvent(msgspec.Struct, Effect[FabricState], frozen=True):
 
 class GetMonotonicTime(msgspec.Struct, Effect[float], frozen=True):
     """Read the monotonic clock, in seconds. It keeps running across a restart of the fabric."""
+
+
+class GetWallTime(msgspec.Struct, Effect[datetime], frozen=True):
+    """Read the date and time, for a record that outlasts a reboot."""
 
 
 class AllocateFencingToken(msgspec.Struct, Effect[int], frozen=True):

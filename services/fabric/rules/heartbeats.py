@@ -8,10 +8,12 @@ The coordinator that owns the host takes over a lease whose holder has missed it
 client, which sends its own heartbeats. While they arrive its tool is running, and the lease must not expire (P7).
 """
 
+from collections.abc import Iterable
+from datetime import datetime
 from typing import NamedTuple
 
 from holdfast.shared.pcie import Address
-from holdfast.shared.protocol.fabric import Lease
+from holdfast.shared.protocol.fabric import Lease, Quarantine
 
 
 class LeaseActivityTimes(NamedTuple):
@@ -48,6 +50,13 @@ class HeartbeatTracker:
         self._times_by_key[key] = LeaseActivityTimes(
             opened_at=now if previous is None else previous.opened_at, last_heartbeat_at=now
         )
+
+    def restore_quarantine_ages(self, quarantines: Iterable[Quarantine], now: float, wall_time: datetime) -> None:
+        """Continue the ages of the quarantines in the ledger. From here on, no step of the wall clock changes them."""
+        for quarantine in quarantines:
+            if isinstance(quarantine.entered_at, datetime):
+                age_s = max((wall_time - quarantine.entered_at).total_seconds(), 0.0)
+                self._times_by_key[quarantine_activity_key(quarantine.port)] = LeaseActivityTimes(now - age_s, now)
 
     def exclude_fabric_stall(self, seconds: float, now: float) -> None:
         """Exclude a stall of the fabric from every heartbeat age, because no heartbeat could be received during it."""

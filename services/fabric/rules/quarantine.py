@@ -26,6 +26,7 @@ loss of the host clears it too, and the fabric sets it again when it has enumera
 """
 
 from collections.abc import Callable, Collection, Iterable
+from datetime import datetime
 from typing import Final
 
 import msgspec
@@ -127,13 +128,14 @@ def hold_down_mechanism(view: PortView | None) -> str | None:
     return "link_disable" if view.link_disabled else None
 
 
-def make_quarantine(lease: Lease, port: Address, why: str, topology: Topology) -> Quarantine:
+def make_quarantine(lease: Lease, port: Address, why: str, topology: Topology, now: datetime) -> Quarantine:
     """Return the quarantine record of one port, with the state that the lease has saved for its subtree."""
     subtree = {function.address for function in topology.subtree(port)}
     return Quarantine(
         port=port,
         lease=lease.id,
         why=why,
+        entered_at=now,
         slots=tuple(_slot_state_to_keep(slot, port, topology) for slot in lease.slots if slot.port in subtree),
         functions=tuple(saved for saved in lease.functions if saved.address in subtree),
         links=tuple(link for link in lease.links if link.port in subtree),

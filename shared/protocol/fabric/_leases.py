@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from datetime import datetime
 from enum import IntEnum, StrEnum
 from hashlib import sha256
 from hmac import compare_digest
@@ -309,6 +310,7 @@ class Quarantine(msgspec.Struct, frozen=True, kw_only=True):
     slots: tuple[SavedSlot, ...] = ()
     functions: tuple[SavedFunction, ...] = ()
     links: tuple[SavedLink, ...] = ()
+    entered_at: datetime | msgspec.UnsetType = msgspec.UNSET  # releases up to 0.5.0 neither write nor keep it
 
     @property
     def release_command(self) -> str:

@@ -1,17 +1,20 @@
 """Hotplug detects a new card in a quarantined slot only if presence detection is out of band."""
 
+import asyncio
 from typing import Final
 
 import pytest
 
+from holdfast.services.hotplug.slot_actor import SlotActor
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Reason, Refused, subjects
 from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.protocol.requests import SlotReply, SlotRequest
 from tests.integration.bench import Bench, simulated_stack_fixture
 from tests.integration.campaign import some_of
+from tests.integration.cli import Cli
 from tests.integration.invariants import assert_invariants, read_enables, verdicts
-from tests.integration.slots import NEVER_S, assert_once, wait_for_state
+from tests.integration.slots import NEVER_S, SETTLE_S, assert_once, wait_for_state
 from tests.simulated import simulated
 from tests.topologies import slot
 
@@ -24,7 +27,11 @@ CARDS: Final = {"another": "00-00-00-00-00-00-0a-77", "the same": "00-11-22-33-4
 # The stack gives up on a card quickly. Slot 1 has out-of-band presence detection, slot 2 has not.
 OUT_OF_BAND: Final = {"number": 1, "out_of_band_presence": True}
 bench = simulated_stack_fixture(
-    slot(1, slot=OUT_OF_BAND) + slot(2), ready_s=1, link_s=0.5, storm_recoveries=1000, reconcile_s=600
+    slot(1, slot=OUT_OF_BAND) + slot(2) + slot(3) + slot(4),
+    ready_s=1,
+    link_s=0.5,
+    storm_recoveries=1000,
+    reconcile_s=600,
 )
 
 
@@ -86,3 +93,31 @@ async def test_swap_is_not_seen_with_in_band_presence_and_release_is_advised(ben
     assert f"holdfast quarantine release {address}" in refused.message
     assert not bench.events(EventType.QUARANTINE_RELEASED, port, since)
     assert not bench.events(EventType.DEVICE_REMOVED, port, since)
+
+
+@pytest.mark.parametrize("lag_s", [0.0, 0.3])
+async def test_power_on_ends_the_quarantine_of_a_slot_without_a_power_controller(bench: Bench, monkeypatch, lag_s):
+    """A busy hotplug service answers the request with what it has read while the releasing lease was open."""
+    port, read = "00:03.0", SlotActor.read_observation
+
+    async def read_slowly(*arguments):
+        observation = await read(*arguments)
+        await asyncio.sleep(lag_s)
+        return observation
+
+    await quarantine_slot(bench, 3)
+    monkeypatch.setattr(SlotActor, "read_observation", read_slowly)
+    for state in ("off", "on"):
+        code, _, err = await Cli(bench).run("power", "--yes", state, port)
+        assert (code, f"is {state}" in err) == (0, True), err
+        await asyncio.sleep(SETTLE_S + 10 * lag_s)
+    assert Address.parse(port) not in {item.port for item in (await bench.leases()).quarantines}
+    assert (await bench.registry())["0000:03:00.0"].present
+
+
+async def test_the_age_of_a_quarantine_survives_a_restart_of_the_fabric(bench: Bench) -> None:
+    await quarantine_slot(bench, 4)
+    await asyncio.sleep(60)  # of virtual time
+    await bench.restart("fabric")
+    (age_s,) = (item.age_s for item in (await bench.leases()).quarantines if item.port == Address.parse("00:04.0"))
+    assert age_s >= 60

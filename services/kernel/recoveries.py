@@ -12,11 +12,12 @@ import hashlib
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from datetime import datetime
-from typing import Final, Literal
+from typing import Final
 
 import msgspec
 import structlog
 
+from holdfast.shared.file_format import FILE_FORMAT
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.records import Verdict
 from holdfast.shared.protocol.requests import ChannelState
@@ -40,7 +41,7 @@ _log = structlog.get_logger()
 class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
     """The content of the checkpoint file."""
 
-    version: Literal[1] = 1
+    format: int = FILE_FORMAT  # 0.5.0 writes `version: 1` instead, and needs neither
     boot_id: str
     salt: str  # makes the ids of leases and events repeatable, but not predictable
     next_sequence: int | None = None

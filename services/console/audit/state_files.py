@@ -8,7 +8,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from holdfast.shared.atomic_file import replace_file
-from holdfast.shared.file_format import NewerFormatError, read_stored
+from holdfast.shared.file_format import FILE_FORMAT, NewerFormatError, read_stored
 from holdfast.shared.terminal.output import print_error
 
 STATE_DIRECTORY: Final = Path("/run/holdfast-check")
@@ -47,5 +47,5 @@ def load_list(file_name: str, key: str, kind: type[T]) -> tuple[T, ...]:
 def save_list(file_name: str, key: str, items: Iterable[object]) -> None:
     """Replace the file atomically. Raises OSError."""
     file = make_state_directory() / file_name
-    content = msgspec.json.encode({"boot_id": read_boot_id(), key: tuple(items)})
+    content = msgspec.json.encode({"format": FILE_FORMAT, "boot_id": read_boot_id(), key: tuple(items)})
     replace_file(file, content, draft=file.with_suffix(f".{os.getpid()}"))  # several checks may run at once

@@ -206,3 +206,11 @@ def test_slots_that_share_a_number_return_in_the_order_of_their_names(tree, step
     stepped.arm((ROOT, OTHER), 0.0, {}, {ROOT: 0, OTHER: 1})
     stepped.poll(10)
     assert tree.written == [BIND, (PCIEHP_BIND, f"{OTHER}:{PCIEHP}")]
+
+
+def test_orders_of_a_later_format_are_left_to_the_watchdog_of_that_release(tree, stepped) -> None:
+    stepped.poll(1)
+    (tree.root / "watchdog.json").write_text(f'{{"format": 2, "deadline": 0, "slots": ["{ROOT}"], "identities": {{}}}}')
+    stepped.poll(20)
+    assert tree.written == []
+    assert not stepped._watchdog._poll(0.0, lambda _: True)  # so the process exits, and frees the lock

@@ -41,6 +41,7 @@ OVERDUE_IDLE_S: Final = 0.6  # how long the kernel must be idle: a containment p
 MAX_UNATTRIBUTED_WAIT_S: Final = 120.0
 _MAX_ORDERED_RETURN_S: Final = 5.0
 _RETRY_DELAY_S: Final = 5.0
+_STATE_FORMAT: Final = 1
 _STATE_FILE_NAME: Final = "watchdog.json"
 _LOCK_FILE_NAME: Final = "watchdog.lock"
 
@@ -72,7 +73,7 @@ class WatchdogController:
         that share a number, the order in which they must get pciehp to keep their names.
         """
         content = {
-            "format": 1,  # a running watchdog of an earlier release reads the file too, so only add members
+            "format": _STATE_FORMAT,  # a running watchdog of 0.5.0 or earlier ignores this, so only add members
             "slots": sorted(map(str, slots)),
             "identities": {str(function): dwords for function, dwords in identities.items()},
             "ranks": {str(slot): rank for slot, rank in (ranks or {}).items()},
@@ -128,9 +129,10 @@ class _Orders(NamedTuple):
 
 
 def _parse_orders(data: bytes) -> _Orders:
-    if not data:
+    """Decode the file. A later format disarms this process, so that the fabric that wrote it can start its own."""
+    content = json.loads(data) if data else None
+    if content is None or content.get("format", 1) > _STATE_FORMAT:
         return _Orders(float("inf"), (), {}, {})
-    content = json.loads(data)
     return _Orders(content["deadline"], tuple(content["slots"]), content["identities"], content.get("ranks", {}))
 
 

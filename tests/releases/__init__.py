@@ -7,9 +7,14 @@ from typing import Final
 STATES: Final = {file.name.partition(".")[0]: file for file in sorted((Path(__file__).parent / "states").iterdir())}
 
 
+def extract(file: Path, directory: Path) -> None:
+    """Unpack one of the captures."""
+    with tarfile.open(file) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4
+        archive.extractall(directory)  # noqa: S202 - a script of this directory wrote it
+
+
 def unpack(release: str, directory: Path) -> Path:
     """Unpack a release's state into a directory, and return the path of its ledger."""
-    with tarfile.open(STATES[release]) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4
-        archive.extractall(directory)  # noqa: S202 - `make_state` wrote it
+    extract(STATES[release], directory)
     return directory / "fabric.ledger"

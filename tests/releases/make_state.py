@@ -87,7 +87,8 @@ def create_state(stack: ReleaseStack) -> None:
         stack.run("inject", "driver", function, "--driver", f"name={name}", "--driver", "delay_s=1000")
     stack.run("inject", "dpc", "0000:00:02.0", "--reason", "err_fatal", "--source", "0000:3b:00.0")
     stack.start("reset", "--yes", "--method", "bus", "0000:05:00.0")
-    stack.start("hold", "0000:04:00.0", "--", "sleep", "1000")
+    # A tool outlives its client, and would keep the hold open in every test. This one exits with the scratch directory.
+    stack.start("hold", "0000:04:00.0", "--", "sh", "-c", "while [ -d state ]; do sleep 1; done")
     wait_until(lambda: stack.open_lease_causes() >= LEFT_OPEN)
 
 

@@ -3,7 +3,6 @@
 import hashlib
 import json
 import shutil
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -12,16 +11,15 @@ from holdfast.shared.failures import ExitCode
 from holdfast.shared.keys import hub_store, store
 from tests.integration.fleet.rig import BareHost, Fleet, run, stored_sequences
 
-from .stored_files import read_files
+from . import extract
+from .stored_files import contains, read_files
 
 HUBS = sorted((Path(__file__).parent / "hubs").iterdir())
 
 
 def unpack_fleet(file, directory):
     """Unpack a capture of `make_hub`, as if it had been made on this machine, in this directory and on free ports."""
-    with tarfile.open(file) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4
-        archive.extractall(directory)  # noqa: S202 - `make_hub` wrote it
+    extract(file, directory)
     fleet = Fleet(directory)
     old, new = hub_store.read_hub(directory / "hub1").servers[0].port, fleet.servers[0].port
     for path in map(directory.joinpath, ("hub1/hub.json", "hub1/server/nats.conf", "a.json", "a/keys/link.json")):
@@ -33,16 +31,13 @@ def unpack_fleet(file, directory):
     if machine_id.exists():
         machine = hashlib.sha256(b"holdfast" + machine_id.read_bytes().strip()).hexdigest()[:16]
     update(directory / "a/keys/link.json", machine=machine, ca_file=str(directory / "a/hub-ca.pem"))
+    if "directory" in json.loads((link := directory / "a/keys/link.json").read_text()):
+        update(link, directory=str(link.parent))  # as that release records a move
     return fleet
 
 
 def update(file, **fields):
     file.write_text(json.dumps(json.loads(file.read_text()) | fields))
-
-
-def contains(new, old):
-    """Return whether a document still has every field of an old one. The old release ignores further fields."""
-    return all(contains(new[name], value) for name, value in old.items()) if isinstance(old, dict) else new == old
 
 
 @pytest.mark.parametrize("file", HUBS, ids=lambda file: file.name)
@@ -74,6 +69,20 @@ async def test_a_hub_and_its_host_open_whole(tmp_path, file):
     finally:
         server.kill()
     assert store.read_keys(shutil.copytree(keys, tmp_path / "clone")).active_link is None
+
+
+async def test_the_registry_of_0_5_0_restores_the_hosts_of_an_older_backup(tmp_path):
+    (server,) = unpack_fleet(HUBS[0].with_name("6e0e2e97.tar.xz"), tmp_path).servers
+    before = hub_store.read_hub(server.directory)
+    update(server.directory / "hub.json", hosts={})
+    (server.directory / "viewer-alice@a.nk").unlink()
+    await server.start()
+    try:
+        _, err = await run("hub", "init", "--directory", server.directory)
+    finally:
+        server.kill()
+    assert (hub_store.read_hub(server.directory), before.active_hosts) == (before, ("a",))
+    assert ("b stays revoked" in err, "viewer-alice@a has no file" in err) == (True, True)
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,7 @@ MISSING = {
         "service machine": "pcie.lab.drivers",
     },
     "e08ca924": {},
+    "6e0e2e97": {},
 }
 
 

@@ -37,6 +37,11 @@ def identify(hub: Hub) -> str:
     return fingerprint(hub.derive_seed(SYSTEM_ACCOUNT))
 
 
+def displaced_subject(owner: str) -> str:
+    """Return where a hub's registry is kept once a new hub uses its store, in case its backup is restored after all."""
+    return f"{SUBJECT}.{owner}"
+
+
 def merge(hub: Hub, stored: Registry) -> Hub:
     """Return the hub with the changes that only the store has."""
     later = {name: host for name, host in stored.hosts.items() if _is_later(host, hub.hosts.get(name))}

@@ -71,11 +71,22 @@ async def test_a_hub_and_its_host_open_whole(tmp_path, file):
     assert store.read_keys(shutil.copytree(keys, tmp_path / "clone")).active_link is None
 
 
-async def test_the_registry_of_0_5_0_restores_the_hosts_of_an_older_backup(tmp_path):
+@pytest.mark.parametrize("had_new_hub", [False, True])
+async def test_the_registry_of_0_5_0_restores_the_hosts_of_an_older_backup(tmp_path, had_new_hub):
     (server,) = unpack_fleet(HUBS[0].with_name("6e0e2e97.tar.xz"), tmp_path).servers
     before = hub_store.read_hub(server.directory)
     update(server.directory / "hub.json", hosts={})
     (server.directory / "viewer-alice@a.nk").unlink()
+    if had_new_hub:  # which was set up before the backup was found
+        backup = server.directory.rename(tmp_path / "backup")
+        await run("hub", "init", f"127.0.0.1:{server.port}", "--directory", server.directory)
+        await server.start()
+        try:
+            await run("hub", "init", "--directory", server.directory)
+        finally:
+            server.kill()
+        shutil.rmtree(server.directory)
+        backup.rename(server.directory)
     await server.start()
     try:
         _, err = await run("hub", "init", "--directory", server.directory)

@@ -151,18 +151,29 @@ async def _configure_stream(client: AdminConnection, config: dict[str, Any]) -> 
 
 
 async def _fetch_registry(client: AdminConnection, hub: layout.Hub) -> Registry | None:
-    query = {"last_by_subj": hub_registry.SUBJECT}
+    owner, latest = hub_registry.identify(hub), await _get_registry(client, hub_registry.SUBJECT)
+    if latest is None or latest.owner == owner:
+        return latest
+    return await _get_registry(client, hub_registry.displaced_subject(owner))
+
+
+async def _get_registry(client: AdminConnection, subject: str) -> Registry | None:
+    query = {"last_by_subj": subject}
     if (reply := await _call(client, f"$JS.API.STREAM.MSG.GET.{hub_registry.STREAM_NAME}", query)) is None:
         return None
-    stored = decode_document("the hub's store", base64.b64decode(reply["message"]["data"]), Registry)
-    return stored if stored.owner == hub_registry.identify(hub) else None
+    return decode_document("the hub's store", base64.b64decode(reply["message"]["data"]), Registry)
 
 
 async def _update_registry(client: AdminConnection, hub: layout.Hub, people: Mapping[str, str], replicas: int) -> None:
-    if (stored := await _fetch_registry(client, hub)) is None:
-        config = {"name": hub_registry.STREAM_NAME, "subjects": [hub_registry.SUBJECT], "max_msgs": 1}
+    latest = await _get_registry(client, hub_registry.SUBJECT)
+    updated = hub_registry.update(await _fetch_registry(client, hub) or Registry(), hub, people)
+    if latest is None or latest.owner != updated.owner:
+        stored_subjects = [hub_registry.SUBJECT, hub_registry.displaced_subject("*")]
+        config = {"name": hub_registry.STREAM_NAME, "subjects": stored_subjects, "max_msgs_per_subject": 1}
         await _configure_stream(client, config | {"storage": "file", "num_replicas": replicas})
-    if (updated := hub_registry.update(stored or Registry(), hub, people)) != stored:
+        if latest is not None:
+            await _call(client, hub_registry.displaced_subject(latest.owner), msgspec.to_builtins(latest))
+    if updated != latest:
         await _call(client, hub_registry.SUBJECT, msgspec.to_builtins(updated))
 
 

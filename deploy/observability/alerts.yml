@@ -4,6 +4,9 @@
 # minute afterwards, in which the services recover. So no fault is suppressed without a page. For that, a cause comes
 # earlier in this file and has a shorter `for` than its consequences: keep both orders.
 #
+# Routes match alerts by name, so a released name fires for every input for which it once did. While its critical rule
+# is suppressed or pending, it fires as a warning. tests/releases/test_alerts.py compares the releases.
+#
 # Each runbook_url leads to docs/alerts.md where the package installs it. If you serve that page, replace the prefix.
 groups:
   - name: holdfast
@@ -84,7 +87,7 @@ groups:
         expr: |
           holdfast:target_of_down_host
           or group by (instance) (
-            max_over_time(ALERTS{alertname="HoldfastServiceDown", instance!="", endpoint="", alertstate="firing"}[1m])
+            max_over_time(ALERTS{alertname="HoldfastServiceDown", severity="critical", instance!="", endpoint="", alertstate="firing"}[1m])
           )
 
       # 5 s outlast a restart. With prometheus.yml, this rule and the next fire within 15 s.
@@ -102,7 +105,7 @@ groups:
           )
         for: 5s
         labels: {severity: critical}
-        annotations:
+        annotations: &service_down
           summary: "{{ $labels.service }} on {{ or $labels.host $labels.instance }} is down"
           description: >-
             Its metrics cannot be read. Run `journalctl -n 20 -u 'holdfast*{{ $labels.service }}*'` on
@@ -152,12 +155,12 @@ groups:
           unless on (instance) (
             holdfast:target_host and on (host) (
               max_over_time(ALERTS{alertname="HoldfastDiskFault", alertstate="firing"}[1m])
-              or max_over_time(ALERTS{alertname="HoldfastCannotRecover", component="NATS", alertstate="firing"}[1m])
+              or max_over_time(ALERTS{alertname="HoldfastCannotRecover", severity="critical", component="NATS", alertstate="firing"}[1m])
             )
           )
         for: 15s
         labels: {severity: critical}
-        annotations:
+        annotations: &disconnected
           summary: "{{ $labels.service }} on {{ or $labels.host $labels.instance }} is not connected to NATS"
           description: >-
             It cannot receive or handle events. Run `journalctl -n 20 -u 'holdfast*{{ $labels.service }}*'` on
@@ -171,17 +174,30 @@ groups:
             label_replace(
               max_over_time(ALERTS{alertname="HoldfastDiskFault", alertstate="firing"}[1m]), "component", "disk", "", ""
             )
-            or max_over_time(ALERTS{alertname="HoldfastCannotRecover", component=~"NATS|ledger", alertstate="firing"}[1m])
+            or max_over_time(ALERTS{alertname="HoldfastCannotRecover", severity="critical", component=~"NATS|ledger", alertstate="firing"}[1m])
             or label_join(
-              max_over_time(ALERTS{alertname=~"HoldfastServiceDown|HoldfastBusDisconnected", host!="", alertstate="firing"}[1m])
+              max_over_time(ALERTS{alertname=~"HoldfastServiceDown|HoldfastBusDisconnected", severity="critical", host!="", alertstate="firing"}[1m])
               or holdfast:target_host * on (instance) group_left (service) topk by (instance) (1, max_over_time(
-                ALERTS{alertname=~"HoldfastServiceDown|HoldfastBusDisconnected", host="", alertstate="firing"}[1m]
+                ALERTS{alertname=~"HoldfastServiceDown|HoldfastBusDisconnected", severity="critical", host="", alertstate="firing"}[1m]
               )),
               "component", "", "service"
             )
           )
 
       # --- Services that run, but cannot work ---
+
+      # The only second page for a cause: before 0.5.0 this name was the page for a full disk, and HoldfastDiskFault did
+      # not exist. 15 s outlast the restart of NATS on its reserve.
+      - alert: HoldfastCannotRecover
+        expr: |
+          group by (host) (holdfast_health{state=~"failed|unknown", component!~"cards|.*:.*"} == 1)
+          and on (host) holdfast:cause{component="disk"}
+        for: 15s
+        labels: {severity: critical, component: disk}
+        annotations:
+          summary: "{{ $labels.host }}: a service cannot work, and the disk is full or cannot be written"
+          description: Free space on {{ $labels.host }}, and run `holdfast doctor --host {{ $labels.host }}`.
+          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastcannotrecover
 
       - alert: HoldfastCannotRecover
         expr: |
@@ -200,11 +216,11 @@ groups:
             holdfast_health{state=~"failed|unknown", component!~"NATS|ledger|fabric|cards|.*:.*"} == 1
             unless on (instance) holdfast:target_outage
             unless on (instance, endpoint) max_over_time(
-              ALERTS{alertname=~"HoldfastServiceDown|HoldfastBusDisconnected", instance!="", alertstate="firing"}[1m]
+              ALERTS{alertname=~"HoldfastServiceDown|HoldfastBusDisconnected", severity="critical", instance!="", alertstate="firing"}[1m]
             )
           )
           unless on (host) holdfast:cause{component=~"disk|NATS|ledger|machine|fabric"}
-          unless on (host) max_over_time(ALERTS{alertname="HoldfastCannotRecover", component="fabric", alertstate="firing"}[1m])
+          unless on (host) max_over_time(ALERTS{alertname="HoldfastCannotRecover", severity="critical", component="fabric", alertstate="firing"}[1m])
         for: 20s
         labels: {severity: critical}
         annotations: *cannot_recover
@@ -215,30 +231,26 @@ groups:
           max by (host, service) (holdfast_owner) == 0
           unless on (host) holdfast:cause{component=~"all|disk|NATS"}
           unless on (host, service) label_join(
-            max_over_time(ALERTS{alertname="HoldfastCannotRecover", alertstate="firing"}[1m]), "service", "", "component"
+            max_over_time(ALERTS{alertname="HoldfastCannotRecover", severity="critical", alertstate="firing"}[1m]), "service", "", "component"
           )
           unless on (host, service) (
             label_join(holdfast:cause, "service", "", "component") unless on (host, service) holdfast_standby == 1
           )
         for: 30s
         labels: {severity: critical}
-        annotations:
+        annotations: &unowned
           summary: "{{ $labels.host }}: no {{ $labels.service }} instance is active"
           description: Instances are running, but none owns the host. Run `holdfast doctor --host {{ $labels.host }}`.
           runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastunowned
 
       - alert: HoldfastDegraded
-        expr: |
-          max by (host, component) (
-            holdfast_health{state="degraded", component!~"cards|.*:.*"} == 1
-            unless (holdfast_health{component=~"NATS|ledger"} and on (host) holdfast:cause{component="disk"})
-          )
+        expr: max by (host, component) (holdfast_health{state="degraded", component!~"cards|.*:.*"}) == 1
         for: 5s
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.host }}: {{ $labels.component }} is degraded"
           description: >-
-            Events are not stored, the ledger was deleted, or no slot is protected. Run
+            A disk is nearly full, events are not stored, the ledger was deleted, or no slot is protected. Run
             `holdfast doctor --host {{ $labels.host }}` for the reason.
           runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastdegraded
 
@@ -290,10 +302,10 @@ groups:
           unless on (host) (
             holdfast:cause{component="coordinator"} unless on (host) holdfast_owner{service="coordinator"} == 1
           )
-          unless on (host) max_over_time(ALERTS{alertname="HoldfastCannotRecover", component=~"fabric|coordinator", alertstate="firing"}[1m])
+          unless on (host) max_over_time(ALERTS{alertname="HoldfastCannotRecover", severity="critical", component=~"fabric|coordinator", alertstate="firing"}[1m])
         for: 15s
         labels: {severity: critical}
-        annotations:
+        annotations: &expired_mask
           summary: "{{ $labels.host }} {{ $labels.port }}: masked under an expired lease"
           description: >-
             The holder of lease {{ $labels.lease }} has sent no heartbeat for {{ $value | humanizeDuration }}, and no
@@ -393,13 +405,21 @@ groups:
         labels: {severity: critical, source: monitor}
         annotations: *device_failed
 
-      # A card that may only have been pulled, or whose state is unknown. It has this name in every release.
+      # A card that may only have been pulled, whose state is unknown, or whose quarantine has paged.
       - alert: HoldfastDeviceFailed
         expr: |
-          max by (host, component) (holdfast_health{component=~".*:.*", state=~"degraded|unknown"}) == 1
-          unless on (host, component) holdfast_health{state="failed"}
-          unless on (host, component) label_join(holdfast_quarantined, "component", "", "port")
-          unless on (host, component) label_join(holdfast_quarantined_function, "component", "", "function")
+          (
+            max by (host, component) (holdfast_health{component=~".*:.*", state=~"degraded|unknown"}) == 1
+            unless on (host, component) holdfast_health{state="failed"}
+          )
+          or max by (host, component) (holdfast_health{component=~".*:.*"}) == 1 and on (host, component) (
+            label_join(holdfast_quarantined, "component", "", "port")
+            or label_join(
+              holdfast_quarantined_function
+              or last_over_time(holdfast_quarantined_function[1h]) unless on (host) holdfast_orphan_masks,
+              "component", "", "function"
+            )
+          )
         for: 30s
         labels: {severity: warning}
         annotations:
@@ -468,6 +488,48 @@ groups:
             `holdfast doctor --host {{ $labels.host }}` for the reason.
           runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfasthubdisconnected
 
+      # --- Released names, as warnings, while their critical rules are suppressed or pending ---
+
+      - alert: HoldfastServiceDown
+        expr: |
+          (up{job="holdfast", service="fabric"} == 0 or holdfast_service_up{service="fabric"} == 0)
+          and on (instance) (holdfast:target_host and on (host) holdfast:cause{component="disk"})
+        for: 5s
+        labels: {severity: warning}
+        annotations: *service_down
+
+      - alert: HoldfastCannotRecover
+        expr: |
+          max by (host, component) (holdfast_health{state=~"failed|unknown", component!~"cards|.*:.*"}) == 1
+          unless on (host) max_over_time(ALERTS{alertname="HoldfastCannotRecover", severity="critical", alertstate="firing"}[1m])
+        for: 5s
+        labels: {severity: warning}
+        annotations: *cannot_recover
+
+      - alert: HoldfastBusDisconnected
+        expr: |
+          holdfast_bus_connected == 0
+          unless on (instance, endpoint, service) ALERTS{alertname="HoldfastBusDisconnected", severity="critical", alertstate="firing"}
+        for: 15s
+        labels: {severity: warning}
+        annotations: *disconnected
+
+      - alert: HoldfastUnowned
+        expr: |
+          max by (host, service) (holdfast_owner) == 0
+          unless on (host, service) ALERTS{alertname="HoldfastUnowned", severity="critical", alertstate="firing"}
+        for: 30s
+        labels: {severity: warning}
+        annotations: *unowned
+
+      - alert: HoldfastMaskOutlivesLease
+        expr: |
+          holdfast_lease_silent_seconds > 2 * holdfast_lease_allowed_seconds
+          and on (host, lease) holdfast_mask_age_seconds
+          unless on (host, lease) ALERTS{alertname="HoldfastMaskOutlivesLease", severity="critical", alertstate="firing"}
+        labels: {severity: warning}
+        annotations: *expired_mask
+
   # These use the metrics of `holdfast check --textfile`, which node_exporter serves. They need no running services.
   - name: holdfast-check
     rules:
@@ -479,7 +541,7 @@ groups:
             holdfast_pcie_trouble{check=~"service|disk|ledger|abandoned_lease"} and on (instance) (
               holdfast:target_host and on (host) (
                 max_over_time(holdfast:cause{component!~"monitor|page"}[2m])
-                or max_over_time(ALERTS{alertname=~"Holdfast(CannotRecover|Unowned|MaskOutlivesLease)", alertstate="firing"}[3m])
+                or max_over_time(ALERTS{alertname=~"Holdfast(CannotRecover|Unowned|MaskOutlivesLease)", severity="critical", alertstate="firing"}[3m])
               )
             )
             or group by (instance, function) (
@@ -506,19 +568,20 @@ groups:
           )
         for: 65s
         labels: {severity: critical}
-        annotations:
+        annotations: &check_failed
           summary: "{{ $labels.instance }}: a PCIe device or Holdfast itself has failed"
           description: Run `holdfast check` on {{ or $labels.host $labels.instance }}, or query holdfast_pcie_trouble.
           runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastcheckfailed
 
-      - alert: HoldfastCheckNotHealthy
+      - alert: HoldfastCheckFailed
         expr: |
-          holdfast_pcie_health{state=~"degraded|unknown"} == 1
-          unless on (instance) (
-            holdfast_pcie_trouble{check="unstable"}
-            and on (instance) (holdfast:target_host and on (host) max_over_time(holdfast_unstable_errors[2m]))
-            unless on (instance) holdfast_pcie_trouble{check!="unstable"}
-          )
+          holdfast_pcie_health{state="failed"} == 1
+          unless on (instance) ALERTS{alertname="HoldfastCheckFailed", severity="critical", alertstate="firing"}
+        labels: {severity: warning}
+        annotations: *check_failed
+
+      - alert: HoldfastCheckNotHealthy
+        expr: holdfast_pcie_health{state=~"degraded|unknown"} == 1
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: PCIe health is {{ $labels.state }}"

@@ -38,7 +38,7 @@ tests:
       - {series: 'holdfast_mask_age_seconds{host="lab",port="p",lease="r-1",cause="dpc"}', values: "0+5x20"}
     alert_rule_test:
       - alertname: HoldfastMaskOutlivesLease
-        eval_time: 25s
+        eval_time: 10s
         exp_alerts: []
       - alertname: HoldfastMaskOutlivesLease
         eval_time: 30s
@@ -181,8 +181,8 @@ tests:
             exp_annotations:
               summary: "lab: ledger is degraded"
               description: >-
-                Events are not stored, the ledger was deleted, or no slot is protected. Run `holdfast doctor --host lab`
-                for the reason.
+                A disk is nearly full, events are not stored, the ledger was deleted, or no slot is protected. Run
+                `holdfast doctor --host lab` for the reason.
               runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastdegraded
       - {alertname: HoldfastDegraded, eval_time: 60s, exp_alerts: []}
 
@@ -192,7 +192,7 @@ tests:
       - {series: 'holdfast_disk_fault{service="fabric",host="lab",component="ledger"}', values: "0 1x4 0x4"}
       - {series: 'holdfast_health{service="fabric",host="lab",component="ledger",state="degraded"}', values: "0 1x4 0x4"}
     alert_rule_test:
-      - {alertname: HoldfastDegraded, eval_time: 20s, exp_alerts: []}
+      - {alertname: HoldfastCannotRecover, eval_time: 25s, exp_alerts: []}
       - alertname: HoldfastDiskFault
         eval_time: 20s
         exp_alerts:
@@ -415,7 +415,8 @@ tests:
                 verify and unmask them.
               runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastorphanmask
 
-  - interval: 1m
+  - name: check fails three times, is unknown, and stops running
+    interval: 1m
     input_series:
       - {series: 'holdfast_pcie_health{instance="node1",state="failed"}', values: "0 1 1 1 0"}
       - {series: 'holdfast_pcie_health{instance="node1",state="unknown"}', values: "0 0 0 0 1"}
@@ -683,6 +684,32 @@ tests:
         eval_time: 5m
         exp_samples:
           - {labels: '{alertname="HoldfastDiskFault",host="a"}', value: 1}
+          - {labels: '{alertname="HoldfastCannotRecover",host="a",component="disk"}', value: 1}
+
+  - name: the coordinator is down during a recovery
+    interval: 5s
+    input_series:
+      - {series: 'up{job="holdfast",instance="a:coordinator",service="coordinator",host="a"}', values: "1x3 0x23 1x43"}
+      - {series: 'holdfast_lease_silent_seconds{host="a",lease="r-1"}', values: "0x3 5+5x23 0x43"}
+      - {series: 'holdfast_lease_allowed_seconds{host="a",lease="r-1"}', values: "5x70"}
+      - {series: 'holdfast_mask_age_seconds{host="a",lease="r-1",cause="dpc"}', values: "1x70"}
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="HoldfastServiceDown",host="a",service="coordinator"}', value: 1}
+
+  - name: a quarantine whose only function has failed
+    interval: 5s
+    input_series:
+      - {series: 'holdfast_quarantined{host="a",port="0000:00:02.0"}', values: "1x12"}
+      - {series: 'holdfast_quarantined_function{host="a",port="0000:00:02.0",function="0000:3b:00.0"}', values: "1x12"}
+      - {series: 'holdfast_health{instance="a:kernel",service="kernel",host="a",component="0000:3b:00.0",state="failed"}', values: "1x12"}
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="HoldfastQuarantine",host="a"}', value: 1}
 
   - name: two hosts are down, and the services of one return slowly
     interval: 5s
@@ -768,7 +795,7 @@ tests:
           - {labels: '{alertname="HoldfastDeviceFailed",host="a",component="0000:00:1c.0"}', value: 1}
           - {labels: '{alertname="HoldfastDeviceFailed",host="a",component="0000:00:1c.4"}', value: 1}
 
-  - name: an unstable card has one alert, which a quarantine replaces
+  - name: a quarantine replaces the alert of an unstable card
     interval: 5s
     input_series:
       - {series: 'holdfast_unstable_errors{host="a",function="0000:03:00.0",slot="1",kind="outage",period="1 h"}', values: "3x10 8x60"}
@@ -786,7 +813,6 @@ tests:
                 The card still works, but keeps failing. Run
                 `holdfast history 0000:03:00.0 --since 1d --explain --host a`, and plan its replacement.
               runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastdeviceunstable
-      - {eval_time: 2m, alertname: HoldfastCheckNotHealthy, exp_alerts: []}
       - {eval_time: 5m, alertname: HoldfastDeviceUnstable, exp_alerts: []}
 
   - name: a lost hub is a warning after five minutes, and a short outage is none

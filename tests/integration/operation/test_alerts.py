@@ -37,8 +37,9 @@ def expected_alerts(cause, way):
     """Return the critical alerts for a cause, each as its name and the component that it names."""
     if cause == "monitor" and way == "services":
         return set()  # the monitor is no target there
+    if cause == "disk":
+        return {("HoldfastDiskFault", ""), ("HoldfastCannotRecover", "disk")}  # each was the page of a release
     special = {
-        "disk": ("HoldfastDiskFault", ""),
         "nats": ("HoldfastCannotRecover", "NATS"),
         "host": ("HoldfastServiceDown", "all" if way == "services" else "monitor"),
     }

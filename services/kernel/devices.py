@@ -5,11 +5,12 @@ from collections.abc import Iterable, Mapping
 from holdfast.shared.pcie import Address, Function, Owner, Topology
 from holdfast.shared.pcie.registers import DeviceType
 from holdfast.shared.protocol.records import Device
-from holdfast.shared.protocol.requests import ChannelState
+from holdfast.shared.protocol.requests import ChannelState, DriverCall, DriverStep
 from holdfast.shared.runtime.metrics import GaugeSample
 from holdfast.shared.runtime.ports import DeviceRegistry
 from holdfast.shared.runtime.service import ServiceContext
 
+from .driver_actions import REBIND_STEPS
 from .interface import HostKernel
 
 
@@ -21,6 +22,7 @@ class DeviceReconciler:
         self._kernel = kernel
         self._unbound_functions: set[Address] = set()  # their next bind starts a new generation
         self._leaving_by_surprise: set[Address] = set()  # pciehp has logged that, and has yet to remove them
+        self._given_up: set[Address] = set()  # a reset has failed or is removing them, so a removal is a loss
         self._boot_id = ""  # as the fabric reports it
         self._has_reconciled = False
 
@@ -83,10 +85,24 @@ class DeviceReconciler:
         """Record that the kernel has removed a function."""
         self._unbound_functions.discard(function)
         if self._registry.is_present(function):
-            await self._registry.mark_removed(function, lease=None, why="removed by the kernel")
+            lost_in_boot = self._boot_id if function in self._given_up else None
+            await self._registry.mark_removed(
+                function, lease=None, why="removed by the kernel", lost_in_boot=lost_in_boot
+            )
+        self._given_up.discard(function)
         if function in self._leaving_by_surprise:
             await self._registry.mark_pulled(function, self._boot_id)
             self._leaving_by_surprise.discard(function)
+
+    def on_driver_call(self, call: DriverCall) -> None:
+        """Note whether a lease is giving a function up, or starting it again. Call this before the call is executed."""
+        if call.channel is ChannelState.PERM_FAILURE or (call.step, call.channel) == (
+            DriverStep.UNBIND,
+            ChannelState.FROZEN,
+        ):
+            self._given_up.add(call.function)
+        elif call.step in REBIND_STEPS and self._kernel.has_function(call.function):
+            self._given_up.discard(call.function)
 
     async def on_surprise_removal(self, port: Address) -> None:
         """Record that pciehp removes a card that has left or lost its link. The uevents may come before or after this."""

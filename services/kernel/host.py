@@ -14,7 +14,7 @@ from holdfast.shared.device_state import Condition, judge_device
 from holdfast.shared.pcie import Address, Function, Owner, PortView, Topology, port_view_registers
 from holdfast.shared.protocol.events import EventData, RecoveryClosed, RecoveryStarted, SlotButton
 from holdfast.shared.protocol.records import Verdict
-from holdfast.shared.protocol.requests import Cause, SlotReport, SlotState
+from holdfast.shared.protocol.requests import Cause, DriverCall, SlotReport, SlotState
 from holdfast.shared.runtime import Actor, BusError
 from holdfast.shared.runtime.ports import FabricReader, RefusedError
 from holdfast.shared.runtime.service import ServiceContext
@@ -157,6 +157,10 @@ class KernelEventActor(Actor[KernelEvent]):
             why = recovery.text if recovery.is_running else f"kernel recovery ended: {recovery.result or 'no result'}"
             await self._devices.set_channel_states(channels, self._topology.boot_id, why)
             changes.popleft()
+
+    def on_driver_call(self, call: DriverCall) -> None:
+        """Note a driver call that is about to be executed."""
+        self._devices.on_driver_call(call)
 
     async def _follow_returned_slots(self) -> None:
         """Take over the records of slots that hotplug has given up. At a chosen slot, pciehp comes and goes often."""

@@ -116,6 +116,7 @@ class KernelEventRouter:
         self._reader.catch_up()
         successes, binding = failures.success_counts[function], self._kernel.binding_id(function)
         self._blocked_calls.on_call_started()
+        self.actor.on_driver_call(call)
         reply = await execute(call)
         self._reader.catch_up()
         failures.on_call_done(call, reply, was_recovered=failures.success_counts[function] != successes)

@@ -229,7 +229,7 @@ def test_every_fault_in_every_slot(server: Server, number: int) -> None:
             ]
             if server.holdfast is not None:
                 report = server.holdfast.run("doctor")[1]
-                failures = [line for line in report.splitlines() if "  failed  " in line or "  degraded  " in line]
+                failures = [line for line in report.splitlines() if line.startswith("devices of")]
                 dead = [slot for slot in faults if results[slot][0]]
                 assert all(any(slot.port in line for line in failures) for slot in dead), report
         finally:
@@ -266,6 +266,8 @@ def test_mounted_drive_is_refused_and_a_lost_one_is_found_by_its_name(server: Se
         server.run("doctor")
     server.links.act("stuck 1", BAY.port)
     guest.eventually(lambda: guest.inode(BAY.drive) is None, "the removal of the drive")
+    if server.holdfast is not None:
+        guest.eventually(lambda: BAY.drive not in server.run("topology")[1], "the fabric to see that")
     code, output = server.run("reset", disk, "--yes", "--wait", "60")
     assert (code, f"{BAY.drive} rebound" in output, server.does_io(BAY)) == (0, True, True), output
 

@@ -95,3 +95,13 @@ async def test_card_that_pciehp_retries_forever_is_not_healthy():
             await asyncio.sleep(7)
             ports = (await read_host(rig.connect())).assess().ports
             assert {entry.assessment.health for entry in ports} != {Health.HEALTHY}
+
+
+@pytest.mark.parametrize("seat", ["no_slot", "in_band", "pins"])
+@pytest.mark.parametrize("mode", MODES)
+async def test_failed_card_that_a_step_removes_stays_failed(seat, mode):
+    async with start_rig(seat, mode) as rig:
+        await rig.hang(Symptom.ALL_ONES, Cure.NEVER)
+        await rig.connect().reset(CARD, escalate=True)
+        await asyncio.sleep(SETTLE_S)
+        assert Health.FAILED in {entry.assessment.health for entry in (await read_host(rig.connect())).assess().ports}

@@ -4,6 +4,7 @@ import asyncio
 import errno
 import random
 import shutil
+import signal
 from functools import partial
 
 from holdfast.services.kernel.__main__ import serve_kernel
@@ -203,3 +204,10 @@ async def recover(rig, cause="dpc", result="failed", *, has_new_uevents=False):
         rig.messages.send_uevent("change", CARD if has_new_uevents else PORT, ERROR_EVENT="FAILED_RECOVERY")
     rig.log(RECOVERED if result == "kept" else FAILED)
     await asyncio.sleep(0.3)
+
+
+async def reboot(rig, boot_id):
+    rig.process.send_signal(signal.SIGTERM)
+    await rig.process.wait_exited()
+    rig.boot(boot_id)
+    await rig.start_kernel_service()

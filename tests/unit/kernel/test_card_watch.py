@@ -1,7 +1,6 @@
 """The kernel service reports a card that does not work or is missing, to every reader."""
 
 import asyncio
-import signal
 from functools import partial
 
 import msgspec
@@ -13,7 +12,7 @@ from holdfast.shared.health import Health
 from holdfast.shared.protocol.fabric import Mode
 from tests.simulated import simulated
 
-from .rig import CARD, CONTAINED
+from .rig import CARD, CONTAINED, reboot
 
 pytestmark = simulated()
 
@@ -32,13 +31,6 @@ async def list_problems(rig):
     )
     assert len({tuple(item.health for item in reading) for reading in readings}) == 1, readings
     return [(item.function, item.check, item.health) for item in readings[1]]
-
-
-async def reboot(rig, boot_id):
-    rig.process.send_signal(signal.SIGTERM)
-    await rig.process.wait_exited()
-    rig.boot(boot_id)
-    await rig.start_kernel_service()
 
 
 @pytest.mark.parametrize(

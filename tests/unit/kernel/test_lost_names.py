@@ -8,8 +8,7 @@ from holdfast.services.fabric.hardware.no_kernel import NoKernel
 from holdfast.shared.failures import ExitCode, Failure
 from tests.simulated import simulated
 
-from .rig import CARD, OTHER_CARD
-from .test_card_watch import reboot
+from .rig import CARD, OTHER_CARD, reboot
 
 pytestmark = simulated()
 

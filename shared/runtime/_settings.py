@@ -18,6 +18,7 @@ from holdfast.shared.protect_risks import Overrides, parse_override
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.protocol.requests import Level
+from holdfast.shared.setting_ranges import find_range
 
 ENV_PREFIX: Final = "HOLDFAST_"
 _URL_SCHEMES: Final = ("nats", "tls")
@@ -43,11 +44,6 @@ _LOOPBACK_HOSTS: Final = ("127.0.0.1", "::1", "localhost")
 _DISABLED_VALUE: Final = "off"
 _MAX_TCP_PORT: Final = 65535
 _VALID_REPLICA_COUNTS: Final = (1, 3, 5)  # an even number tolerates no more failures than the odd one below
-# The audit log drops its oldest events first. A recovery writes 10 KB, so with these minimums an open lease loses
-# events only after 800 other recoveries, or after a day.
-_MINIMUM_VALUES: Final = {
-    "storm_recoveries": 1, "facts_mb": 8, "facts_days": 1, "unstable_outages": 2, "unstable_correctable": 0,
-}  # fmt: skip
 _HEARTBEAT_TIMEOUT_SETTINGS: Final = ("allowed_s", "owner_s")  # heartbeats are sent at a third of each
 
 
@@ -171,13 +167,15 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         problems = _unknown_variable_problems(environ)
         values: dict[str, Any] = {}
         for field in msgspec.structs.fields(cls):
-            text = environ.get(ENV_PREFIX + field.name.upper())
+            text = environ.get(variable := ENV_PREFIX + field.name.upper())
             if text is None:
                 continue
             try:
                 values[field.name] = _parse_value(text, field.type)
             except msgspec.ValidationError:
-                problems.append(f"{ENV_PREFIX}{field.name.upper()}={text!r} is not {_describe_type(field.type)}")
+                problems.append(
+                    f"{variable}={text!r} is not {_describe_type(field.type)} {find_range(variable) or ''}".rstrip()
+                )
         if values.get("replicas", 1) > 1:
             values = dict.fromkeys(_HEARTBEAT_TIMEOUT_SETTINGS, timing.LEASE_HEARTBEAT_TIMEOUT_REPLICATED_S) | values
         settings = cls(**values)
@@ -250,14 +248,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         if len(set(self.hosts)) != len(self.hosts):
             problems.append("HOLDFAST_HOSTS lists a host twice")
         problems += [
-            f"{ENV_PREFIX}{name.upper()}={value} must be positive and finite"
+            f"{ENV_PREFIX}{name.upper()}={str(value).removesuffix('.0')} must be {allowed}"
             for name, value in msgspec.structs.asdict(self).items()
-            if isinstance(value, float) and not 0 < value < float("inf")
-        ]
-        problems += [
-            f"{ENV_PREFIX}{name.upper()}={value:g} must be at least {minimum}"
-            for name, minimum in _MINIMUM_VALUES.items()
-            if (value := getattr(self, name)) < minimum
+            if (allowed := find_range(ENV_PREFIX + name.upper())) and not allowed.includes(value)
         ]
         problems += self._heartbeat_timeout_problems() + self._mode_problems()
         if self.tls is TlsMode.OFF and any(urlsplit(url).scheme == "tls" for url in self.servers):
@@ -346,7 +339,7 @@ def _parse_value(text: str, field_type: Any) -> Any:
 def _describe_type(field_type: Any) -> str:
     if isinstance(field_type, type) and issubclass(field_type, StrEnum):
         return f"one of {', '.join(field_type)}"
-    return {float: "a number of seconds", int: "an integer"}.get(field_type, f"a {field_type.__name__}")
+    return {float: "a number", int: "an integer"}.get(field_type, f"a {field_type.__name__}")
 
 
 def _unknown_variable_problems(environ: Mapping[str, str]) -> list[str]:

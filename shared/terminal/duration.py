@@ -7,6 +7,7 @@ from datetime import datetime, time, timedelta
 from typing import Any, Final
 
 from holdfast.shared.failures import UsageError
+from holdfast.shared.setting_ranges import MAX_DURATION_S
 
 from .parameters import Option
 
@@ -18,11 +19,10 @@ _NUMBER_WITH_UNIT: Final = re.compile(
 _DURATION_REGEX: Final = re.compile(rf"(?:{_NUMBER_WITH_UNIT.pattern})+")
 _INFINITY_REGEX: Final = re.compile(r"\+?inf(inity)?", re.IGNORECASE)
 FOREVER_S: Final = 10 * 365 * 86400.0  # stands for `inf`: JSON, timers and dates need a finite number
-_MAX_AGE_S: Final = 100 * 365 * 86400.0  # a longer one would overflow the date
 
 
 def parse_duration(text: str) -> float:
-    """Return a duration in seconds. Raises ValueError if it is malformed, negative or not finite."""
+    """Return a duration in seconds. Raises ValueError if it is malformed, negative or spelled as infinity."""
     if _DURATION_REGEX.fullmatch(text.strip()):
         seconds = sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in _NUMBER_WITH_UNIT.findall(text))
     else:
@@ -30,7 +30,7 @@ def parse_duration(text: str) -> float:
             seconds = float(text)
         except ValueError:
             seconds = math.nan
-    if not math.isfinite(seconds) or seconds < 0:
+    if not seconds >= 0 or _INFINITY_REGEX.fullmatch(text.strip()):
         raise ValueError("not a duration; use seconds or a unit, such as 90, 500ms, 30s, 5m or 1h")
     return seconds
 
@@ -47,6 +47,9 @@ def duration_option(name: str, *, help: str, minimum_s: float = 0.0, may_be_infi
             raise UsageError(f"{name} {value}: {error}") from error
         if seconds < minimum_s:
             raise UsageError(f"{name} {value}: too short; the minimum is {minimum_s:g}s")
+        if seconds > MAX_DURATION_S:
+            largest = f"{MAX_DURATION_S / 86400:g}d" + ", or inf" * may_be_infinite
+            raise UsageError(f"{name} {value}: too long; the range is {minimum_s:g}s to {largest}")
         return seconds
 
     return Option(name, parser=parse, metavar="DURATION", help=help)
@@ -55,7 +58,7 @@ def duration_option(name: str, *, help: str, minimum_s: float = 0.0, may_be_infi
 def parse_past_time(text: str, now: datetime, option: str) -> datetime:
     """Return the time that an age, a date or a time of today names. The default zone is local. Raises UsageError."""
     with suppress(ValueError):
-        return now - timedelta(seconds=min(parse_duration(text), _MAX_AGE_S))
+        return now - timedelta(seconds=min(parse_duration(text), MAX_DURATION_S))
     padded = re.sub(r"(^| )(\d:)", r"\g<1>0\2", text.strip())  # 9:30
     with suppress(ValueError, OverflowError):
         return datetime.fromisoformat(padded).astimezone()

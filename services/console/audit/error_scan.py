@@ -33,6 +33,7 @@ from holdfast.shared.health import ErrorLimits
 from holdfast.shared.linux import HostUnreadableError, find_controller
 from holdfast.shared.pcie import Address, LinkRate
 from holdfast.shared.pcie.registers import LINK_CAPABILITIES, LINK_STATUS
+from holdfast.shared.setting_ranges import find_range
 from holdfast.shared.settings_file import SETTINGS_FILE
 
 from .state_files import load_list, save_list
@@ -65,7 +66,7 @@ def find_unstable_cards(
     try:
         limits = _read_limits()
     except ValueError as error:
-        return (make_unknown("settings", "unread", f"HOLDFAST_UNSTABLE_* is invalid: {error}", "correct the setting"),)
+        return (make_unknown("settings", "unread", str(error), "correct the setting"),)
 
     counts = {} if log is None else _count_in_log(observation, log, host_tree, limits.period_s)
     for function, count in ({} if host_tree is None else _count_since_earlier_checks(observation, host_tree)).items():
@@ -119,10 +120,17 @@ def _read_limits() -> ErrorLimits:
     settings: Mapping[str, str] = os.environ  # the services get the file from systemd, but a shell does not
     with contextlib.suppress(OSError):
         settings = dict(_SETTING_LINE.findall(SETTINGS_FILE.read_text(errors="replace"))) | dict(os.environ)
-    values = {field: settings[name] for name, field in _FIELD_BY_SETTING.items() if name in settings}
-    limits = msgspec.convert({"correctable_per_minute": 0} | values, ErrorLimits, strict=False)
-    if not (limits.outages > 1 and limits.period_s > 0 and limits.correctable_per_minute >= 0):
-        raise ValueError("it needs at least 2 outages, a positive period, and a rate that is not negative")
+    values = {"correctable_per_minute": 0}
+    for name, field in _FIELD_BY_SETTING.items():
+        if name in settings and (allowed := find_range(name)):
+            try:
+                value = getattr(msgspec.convert({field: settings[name]}, ErrorLimits, strict=False), field)
+            except msgspec.ValidationError:
+                value = None
+            if value is None or not allowed.includes(value):
+                raise ValueError(f"{name}={settings[name]} must be {allowed}")
+            values[field] = value
+    limits = msgspec.convert(values, ErrorLimits)
     return ErrorLimits.from_settings(limits.outages, limits.period_s, limits.correctable_per_minute)
 
 

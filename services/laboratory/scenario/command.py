@@ -16,6 +16,7 @@ from holdfast.shared.command.signals import run_interruptible
 from holdfast.shared.failures import ExitCode, Failure, UsageError
 from holdfast.shared.history.text import format_event
 from holdfast.shared.protocol import to_builtins
+from holdfast.shared.setting_ranges import MAX_DURATION_S
 from holdfast.shared.terminal.options import SimulateOption
 from holdfast.shared.terminal.output import print_json, print_line
 from holdfast.shared.terminal.parameters import Argument, Option
@@ -33,7 +34,12 @@ def scenario(
     as_json: Annotated[bool, Option("--json", help="Print one JSON document per scenario.")] = False,
     timeout: Annotated[
         float | None,
-        Option("--timeout", min=0.1, help="Time limit for each scenario in seconds; overrides timeout_s in the file."),
+        Option(
+            "--timeout",
+            min=0.1,
+            max=MAX_DURATION_S,
+            help="Time limit for each scenario in seconds; overrides timeout_s in the file.",
+        ),
     ] = None,
     jobs: Annotated[int, Option("--jobs", "-j", min=1, help="Number of scenarios to run in parallel.")] = 1,
     simulate: SimulateOption = False,

@@ -64,14 +64,26 @@ def test_websocket_url_is_refused(url: str) -> None:
 def test_p10_audit_log_too_small_for_an_open_lease_is_refused() -> None:
     message = error_for(HOLDFAST_FACTS_MB="7", HOLDFAST_FACTS_DAYS="0.5")
     assert message.splitlines() == [
-        "HOLDFAST_FACTS_MB=7 must be at least 8",
-        "HOLDFAST_FACTS_DAYS=0.5 must be at least 1",
+        "HOLDFAST_FACTS_MB=7 must be from 8 to 1000000000 MB",
+        "HOLDFAST_FACTS_DAYS=0.5 must be from 1 to 100000 days",
     ]
 
 
 def test_several_servers_are_separated_by_commas() -> None:
     settings = Settings.from_env("aer", {"HOLDFAST_NATS_URL": "nats://a:4222, nats://b:4222"})
     assert settings.servers == ("nats://a:4222", "nats://b:4222")
+
+
+NUMERIC_VARIABLES = [
+    f"HOLDFAST_{field.name.upper()}" for field in msgspec.structs.fields(Settings) if field.type in {int, float}
+]
+
+
+@pytest.mark.parametrize("text", ["99999999999", "1e999", "9" * 400], ids=["large", "no float", "400 digits"])
+@pytest.mark.parametrize("variable", [name for name in NUMERIC_VARIABLES if name != "HOLDFAST_REPLICAS"])
+def test_absurdly_large_number_is_refused_with_its_range(variable: str, text: str) -> None:
+    first = error_for(**{variable: text}).splitlines()[0]
+    assert re.match(rf"{variable}=.* (from \d+ to|above 0 and at most) \d+", first), first
 
 
 @pytest.mark.parametrize("seconds", ["0", "-1", "inf", "nan"])

@@ -21,7 +21,7 @@ def test_duration_is_parsed_to_seconds(text, seconds):
     assert parse_duration(text) == seconds
 
 
-@pytest.mark.parametrize("text", ["", "s", "soon", "-1", "-1s", "nan", "inf", "5x", "1h30", "9" * 400 + "s"])
+@pytest.mark.parametrize("text", ["", "s", "soon", "-1", "-1s", "nan", "inf", "5x", "1h30"])
 def test_malformed_duration_is_rejected(text):
     with pytest.raises(ValueError, match="not a duration"):
         parse_duration(text)
@@ -48,6 +48,12 @@ def test_option_parses_its_value_and_keeps_its_default():
 )
 def test_invalid_value_is_a_usage_error_that_names_the_option(value, message):
     with pytest.raises(UsageError, match=f"--wait {value}: {message}"):
+        run("--wait", value)
+
+
+@pytest.mark.parametrize("value", ["99999999999", "36501d", "1e999", "9" * 400 + "h"])
+def test_absurdly_long_duration_is_refused_with_its_range(value):
+    with pytest.raises(UsageError, match=rf"--wait {value}: too long; the range is [\d.]+s to 36500d"):
         run("--wait", value)
 
 

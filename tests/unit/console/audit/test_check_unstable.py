@@ -106,7 +106,9 @@ def test_limits_come_from_the_settings_of_the_package(check_at, host):
     (host / "holdfast.conf").write_text("# HOLDFAST_UNSTABLE_S=1\nHOLDFAST_UNSTABLE_OUTAGES=2\n")
     assert check_at(2000, FATAL, FATAL)[0] == WARNING
     (host / "holdfast.conf").write_text("HOLDFAST_UNSTABLE_OUTAGES=many\n")
-    assert "HOLDFAST_UNSTABLE_* is invalid" in check_at(2000)[1]
+    assert "HOLDFAST_UNSTABLE_OUTAGES=many must be from 2 to 1000000000" in check_at(2000)[1]
+    (host / "holdfast.conf").write_text("HOLDFAST_UNSTABLE_S=99999999999\n")
+    assert "HOLDFAST_UNSTABLE_S=99999999999 must be above 0 and at most 3153600000 seconds" in check_at(2000)[1]
 
 
 def test_correctable_errors_that_have_lasted_for_an_hour_are_counted(check_at):

@@ -28,6 +28,7 @@ from holdfast.shared.pcie.registers import LINK_CAPABILITIES, LINK_STATUS
 from holdfast.shared.protocol.events import DeviceAdded, Event, EventType
 from holdfast.shared.protocol.fabric import HostTopology
 from holdfast.shared.runtime import wall_clock
+from holdfast.shared.setting_ranges import MAX_DURATION_S
 
 from ._session import Session
 
@@ -92,13 +93,14 @@ async def _read_recent(
 
     A service may store its events much later than the others, but those of one type are in order.
     """
-    now, period = wall_clock(), timedelta(seconds=period_s)
+    now, period = wall_clock(), timedelta(seconds=min(period_s, MAX_DURATION_S))  # an older fabric accepts any
+    oldest = now - 2 * period
     recent: dict[int, Event] = {}
     later_by_source: dict[tuple[str, str], datetime] = {}
-    async for sequence, event in session.read_events_newest_first(kinds, (port,)):
+    async for sequence, event in session.read_events_newest_first(kinds, (port,), stored_after=oldest):
         source = event.service, event.what
         latest = later_by_source.get(source, now + period) + _MAX_DISORDER  # the host's clock may be ahead of this one
-        if not now - 2 * period <= event.at <= latest or len(recent) == _MAX_EVENTS:
+        if not oldest <= event.at <= latest or len(recent) == _MAX_EVENTS:
             break
         later_by_source[source] = event.at
         if event.at >= now - period:

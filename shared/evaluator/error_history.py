@@ -21,7 +21,6 @@ OUTAGE_START_TYPES: Final = (
     EventType.RECOVERY_STARTED, EventType.LINK_DOWN, EventType.SLOT_IGNORED, EventType.SLOT_CHANGED,
     EventType.FINDING_MADE,
 )  # fmt: skip
-# Eight patterns at most, or the server would send all events of the host.
 CONTEXT_PATTERNS: Final = (
     EventType.RECOVERY_STARTED, EventType.RECOVERY_CLOSED, EventType.LINK_DOWN, "slot.*", EventType.DEVICE_ADDED,
     EventType.CONTAINMENT_ENTERED, EventType.LEASE_EXECUTED, EventType.LEASE_CLOSED,

@@ -381,7 +381,7 @@ async def _read_recent_findings(session: Session) -> dict[tuple[str, str], Findi
     """Return the findings of the last 24 hours: the newest of each kind for each device."""
     since = wall_clock() - _FINDINGS_MAX_AGE
     findings: dict[tuple[str, str], FindingMade] = {}
-    async for _, event in session.read_events_newest_first((FindingMade.event_type,)):
+    async for _, event in session.read_events_newest_first((FindingMade.event_type,), stored_after=since):
         if event.at < since:
             break
         if (finding := event.read(FindingMade)) is not None and finding.kind not in _COUNTED_FINDINGS:

@@ -9,7 +9,6 @@ import json
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from datetime import datetime
-from math import inf
 from typing import Final
 
 import nats.errors
@@ -26,25 +25,22 @@ from holdfast.shared.protocol.subjects import matches
 from holdfast.shared.runtime._library_log import library_log
 from holdfast.shared.runtime._tasks import wait_for_first
 
-from ._bus import BusError, NoReply, NoResponders
+from ._bus import BusError, NoResponders
+from ._nats_backwards import BackwardSearch
 from ._nats_client import SubscriptionGroup, close_subscription
 from ._nats_errors import translate_errors
+from ._nats_fetch import BatchFetcher, stored_at, stream_sequence
 from ._nats_streams import StreamManager
 from ._outbox import EncodedEvent
 
 _STORE_TIMEOUT_S: Final = 2.0
-_BATCH_SIZE: Final = 256
-_BATCH_TIMEOUT_S: Final = 2.0
-_MAX_SUBJECT_PATTERNS: Final = 8
-_EVENT_SUBJECT_TOKENS: Final = 5  # pcie, host, port, category and event name
-_WINDOW_GROWTH_FACTOR: Final = 4
+# A backward read requests only the patterns that have events, so it can afford more of them than a follower.
+_MAX_BACKWARD_PATTERNS: Final = 128
 # A follower waits a moment after it is woken, so that it fetches a burst of events together. It then polls with
 # backoff, because a message may wake it before the event is stored.
 _COALESCE_DELAY_S: Final = 0.05
 _MIN_POLL_INTERVAL_S: Final = 0.25
 _MAX_POLL_INTERVAL_S: Final = 1.0
-_STATUS_END_OF_BATCH: Final = "204"
-_STATUS_NOT_FOUND: Final = "404"
 
 
 class EventWriter:
@@ -163,30 +159,26 @@ class EventReader:
     async def read_backwards(
         self, filters: tuple[str, ...], before: int | None, stored_after: datetime | None = None
     ) -> AsyncIterator[tuple[int, Event]]:
-        """Iterate backwards from the end, or from before a sequence number. Sparse windows grow."""
-        fetcher = BatchFetcher(self._streams, filters)
+        """Iterate backwards from the end, or from before a sequence number. `stored_after`: see `Bus`."""
+
+        def is_too_old(message: Msg) -> bool:
+            # Both times must agree: an event may be stored late, and either clock may be wrong.
+            if stored_after is None or stored_at(message) >= stored_after:
+                return False
+            with suppress(ProtocolError):
+                event: Event = decode(message.data, Event)
+                return event.at < stored_after
+            return False
+
+        fetcher = BatchFetcher(self._streams, filters, max_patterns=_MAX_BACKWARD_PATTERNS)
         try:
             state = (await self._stream_info()).state
-            oldest = max(state.first_seq, 1)
-            end = state.last_seq + 1 if before is None else before
-            width = _BATCH_SIZE
-            while end > oldest:
-                begin = max(end - width, oldest)
-                messages: list[Msg] = []
-                first = begin
-                complete = False
-                while not complete and first < end:
-                    batch, complete = await fetcher.fetch(first, min(end - first, _BATCH_SIZE))
-                    messages += (message for message in batch if stream_sequence(message) < end)
-                    first = stream_sequence(batch[-1]) + 1 if batch else end
-                for message in reversed(messages):
-                    if stored_after is not None and stored_at(message) < stored_after:
-                        return
-                    if (event := self._decode_if_matching(message, filters)) is not None:
-                        yield stream_sequence(message), event
-                end = begin
-                if len(messages) < _BATCH_SIZE / _WINDOW_GROWTH_FACTOR:
-                    width *= _WINDOW_GROWTH_FACTOR
+            sequences = range(max(state.first_seq, 1), state.last_seq + 1 if before is None else before)
+            async for message in BackwardSearch(fetcher, is_too_old).read(sequences):
+                if is_too_old(message):
+                    return
+                if (event := self._decode_if_matching(message, filters)) is not None:
+                    yield stream_sequence(message), event
         finally:
             await fetcher.close()
 
@@ -226,101 +218,10 @@ class EventReader:
         return event
 
 
-class BatchFetcher:
-    """Fetches batches with batched direct get (ADR-31, nats-server 2.11), through a single inbox."""
-
-    def __init__(
-        self, streams: StreamManager, filters: tuple[str, ...], stream: str = subjects.EVENT_STREAM_NAME
-    ) -> None:
-        self._streams = streams
-        self._subject = f"$JS.API.DIRECT.GET.{stream}"
-        self._patterns = _covering_patterns(filters)
-        self._inbox = ""
-        self._subscription: Subscription | None = None
-        self._pending_batch_by_request_id: dict[str, tuple[list[Msg], asyncio.Future[str]]] = {}
-        self._request_count = 0
-
-    async def fetch(self, first: int, limit: int = _BATCH_SIZE) -> tuple[list[Msg], bool]:
-        """Return the next messages from `first` on, in order, and whether the end of the stream was reached."""
-        await self._streams.ensure_exist()
-        if self._subscription is None:
-            with translate_errors(self._streams.client, self._subject):
-                self._inbox = self._streams.client.new_inbox()
-                self._subscription = await self._streams.client.subscribe(f"{self._inbox}.*", cb=self._collect)
-        batches = await asyncio.gather(*(self._fetch_batch(first, limit, pattern) for pattern in self._patterns))
-        # A full batch may be followed by more messages, so results beyond its end could have gaps.
-        complete_until = min((stream_sequence(batch[-1]) for batch in batches if len(batch) >= limit), default=inf)
-        by_sequence = {stream_sequence(message): message for batch in batches for message in batch}
-        return [
-            by_sequence[sequence] for sequence in sorted(by_sequence) if sequence <= complete_until
-        ], complete_until == inf
-
-    async def close(self) -> None:
-        """Unsubscribe from the inbox."""
-        if self._subscription is not None:
-            await close_subscription(self._streams.client, self._subscription)
-
-    async def _fetch_batch(self, first: int, limit: int, pattern: str) -> list[Msg]:
-        client = self._streams.client
-        self._request_count += 1
-        request_id = str(self._request_count)
-        batch: list[Msg] = []
-        ended = asyncio.get_running_loop().create_future()
-        payload = json.dumps({"seq": first, "batch": limit, "next_by_subj": pattern}).encode()
-        with translate_errors(client, self._subject):
-            self._pending_batch_by_request_id[request_id] = batch, ended
-            try:
-                await client.publish(self._subject, payload, reply=f"{self._inbox}.{request_id}")
-                async with asyncio.timeout(_BATCH_TIMEOUT_S):
-                    status = await ended
-            except TimeoutError as error:
-                raise NoReply(f"{self._subject}: timed out") from error
-            finally:
-                del self._pending_batch_by_request_id[request_id]
-        if status in (_STATUS_END_OF_BATCH, _STATUS_NOT_FOUND):
-            return batch
-        self._streams.require_recheck()
-        raise NoResponders(f"{self._subject}: status {status}")
-
-    async def _collect(self, message: Msg) -> None:  # nats-py requires a coroutine
-        batch, ended = self._pending_batch_by_request_id.get(message.subject.rpartition(".")[2], (None, None))
-        status = (message.headers or {}).get("Status")
-        if batch is None or ended is None:
-            return  # the request has timed out
-        if status is None:
-            batch.append(message)
-        elif not ended.done():
-            ended.set_result(status)
-
-
 def check_event_host(event: Event, subject: str) -> None:
     """Raise ProtocolError unless an event names the host of its subject. NATS authorises only the subject."""
     if subject.split(".")[1:2] != [event.host]:
         raise ProtocolError(f"it claims to be from host {event.host!r}")
-
-
-def stored_at(message: Msg) -> datetime:
-    """Return when the server stored a message from a direct get, by its own clock."""
-    assert message.headers is not None
-    return datetime.fromisoformat(message.headers["Nats-Time-Stamp"])
-
-
-def stream_sequence(message: Msg) -> int:
-    """Return the sequence number of a message from a direct get."""
-    assert message.headers is not None
-    return int(message.headers["Nats-Sequence"])
-
-
-def _covering_patterns(filters: tuple[str, ...]) -> tuple[str, ...]:
-    """Return a few patterns that cover all the filters, because each request can name only one."""
-    for tokens in (_EVENT_SUBJECT_TOKENS, 3, 2):
-        token_lists = [pattern.split(".") for pattern in filters or (">",)]
-        patterns = dict.fromkeys(
-            ".".join(words if len(words) <= tokens else [*words[:tokens], ">"]) for words in token_lists
-        )
-        if len(patterns) <= _MAX_SUBJECT_PATTERNS:
-            return tuple(patterns)
-    return (">",)
 
 
 def _wakeup_subjects(filters: tuple[str, ...]) -> tuple[str, ...]:

@@ -12,7 +12,7 @@ from holdfast.shared.runtime import timeouts
 
 from ._bus import BusError, ReceivedSummary
 from ._nats_errors import translate_errors
-from ._nats_events import BatchFetcher, stored_at, stream_sequence
+from ._nats_fetch import BatchFetcher, stored_at, stream_sequence
 from ._nats_streams import StreamManager
 
 

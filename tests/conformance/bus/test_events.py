@@ -1,12 +1,14 @@
 """The event stream, on NATS and in memory: in order and exactly once, through crashes and data loss."""
 
 import asyncio
+from datetime import timedelta
 
 import nats
+import pytest
 from nats.aio.client import Client
 from nats.aio.msg import Msg
 
-from holdfast.shared.protocol import subjects
+from holdfast.shared.protocol import subjects, to_builtins
 from holdfast.shared.protocol.events import (
     DeviceRemoved,
     Event,
@@ -16,7 +18,7 @@ from holdfast.shared.protocol.events import (
     LinkDown,
     LinkUp,
 )
-from holdfast.shared.runtime import Bus
+from holdfast.shared.runtime import Bus, wall_clock
 from holdfast.shared.runtime.service import EventPublisher
 from tests.conformance.bus.bench import (
     PORT,
@@ -30,7 +32,9 @@ from tests.conformance.bus.bench import (
     until,
 )
 from tests.conftest import NatsServer
+from tests.soak.stored_history import store
 
+HOUR_S = 3600
 UP = LinkUp(why="a card was seated")
 
 
@@ -246,3 +250,59 @@ async def test_p10_refused_event_is_retried_without_duplicating_its_batch(
         await jetstream.update_stream(usual)
         assert sorted(event.seq for event in await expect_stored(bus, 3)) == [1, 2, 3]
         assert [why for why in received if why != "b"] == ["a", "c"]
+
+
+def make_event(data, number: int = 0, age: timedelta = timedelta()) -> Event:
+    fields = {"host": "lab", "port": PORT, "service": "fabric", "seq": number}
+    return Event(what=data.event_type, at=wall_clock() - age, data=to_builtins(data), **fields)
+
+
+async def read_counted(bus: Bus, kind: str, count: int | None, **options) -> tuple[list[int], int, int]:
+    """Return the numbers of the newest events of a kind, and the requests and the replies that this has taken."""
+    before, numbers = dict(bus._client.stats), []
+    async for _, event in bus.read_events_newest_first((f"pcie.lab.*.{kind}",), **options):
+        numbers.append(event.seq)
+        if len(numbers) == count:
+            break
+    return numbers, *(bus._client.stats[name] - before[name] for name in ("out_msgs", "in_msgs"))
+
+
+async def test_backward_read_loads_no_flood_that_it_crosses_or_reaches(own_nats_server: NatsServer) -> None:
+    async with bus_to(own_nats_server) as bus:
+        executed = LeaseExecuted(sequence=0, operations=())
+        await store(own_nats_server.url, (make_event(UP, number) for number in range(2000)))
+        await store(own_nats_server.url, [make_event(executed)] * 3000)
+        assert await read_counted(bus, "link.up", 1) == ([1999], 2, 2), "the server's index has the last one"
+        assert await read_counted(bus, "link.down", None) == ([], 2, 2)
+        await store(own_nats_server.url, [make_event(UP, 2000)])
+        numbers, requests, replies = await read_counted(bus, "link.up", 3)
+        assert numbers == [2000, 1999, 1998]
+        assert (requests < 50, replies < 300) == (True, True), (requests, replies)
+        numbers, _, replies = await read_counted(bus, "link.up", None)
+        assert numbers == list(range(2000, -1, -1))
+        assert replies < 3000
+
+
+@pytest.mark.parametrize(
+    ("published_s", "stored_s", "numbers"),
+    [
+        pytest.param(-HOUR_S, -HOUR_S, [2], id="old"),
+        pytest.param(-HOUR_S, HOUR_S, [2, 1], id="stored late"),
+        pytest.param(HOUR_S, -HOUR_S, [2, 1], id="the server's clock is behind"),
+    ],
+)
+async def test_backward_read_ends_in_a_flood_that_is_old_by_both_clocks(
+    own_nats_server: NatsServer,
+    monkeypatch: pytest.MonkeyPatch,
+    published_s: float,
+    stored_s: float,
+    numbers: list[int],
+) -> None:
+    """The times are those of the flood, from the bound. The events around it are newer than the bound."""
+    monkeypatch.setattr("holdfast.shared.runtime.bus._nats_backwards._MIN_DISTANCE_FOR_TIME_CHECK", 256)
+    async with bus_to(own_nats_server) as bus:
+        flood = make_event(LeaseExecuted(sequence=0, operations=()), age=timedelta(seconds=stored_s - published_s))
+        first, last = (make_event(UP, number, age=-timedelta(days=1)) for number in (1, 2))
+        await store(own_nats_server.url, [first, *[flood] * 2000, last])
+        bound = wall_clock() - timedelta(seconds=stored_s)
+        assert (await read_counted(bus, "link.up", None, stored_after=bound))[0] == numbers

@@ -56,7 +56,7 @@ class AuditLog:
         identity = Identity(0x144D, 0xA808, 0x010802, 0, 0, serial)
         self.add(at_s, events.DeviceAdded(function=DRIVE, generation=1, why="", identity=identity, driver=None))
 
-    async def read_events_newest_first(self, kinds, _ports=(), before_sequence=None):
+    async def read_events_newest_first(self, kinds, _ports=(), before_sequence=None, **_bounds):
         for sequence, event in reversed(list(enumerate(self.events))[:before_sequence]):
             if any(event.what.startswith(kind.rstrip("*")) for kind in kinds):
                 yield sequence, event

@@ -18,6 +18,8 @@ from .outage import OUTAGE_EVENT_TYPES, find_successor
 # Events are stored slightly out of order: a service may have been disconnected, and clocks differ. So this much more is
 # read at both ends.
 _MAX_TIMESTAMP_DISORDER_S: Final = 10.0
+# A backlog, or the events from beyond a step of the clock, may be on the wrong side of a lease. This many are read.
+_MAX_MISPLACED_EVENTS: Final = 1000
 _MAX_OUTAGE_EVENTS: Final = 1000  # read before a recovery, to find its fault
 _PORT_IN_LEASE_ID: Final = re.compile(r"-([0-9a-f]{4,8}-[0-9a-f]{2}-[0-9a-f]{2}-[0-7])-")
 _DEVICE_NAME_CHARACTERS: Final = re.compile(r"[:(/]")  # 3b:00.0, slot:41, Slot(41), /dev/nvme0n1
@@ -121,14 +123,17 @@ async def _read_lease_record(session: Session, text: str | None) -> LeaseWithEve
     )
     events: list[Event] = []
     lease_events: list[Event] = []
-    is_closed = False
+    is_closed, misplaced_count = False, 0
     async for event in session.read_events(since_sequence=first_sequence):
         events.append(event)
         if event.lease == lease:
             lease_events.append(event)
             is_closed = is_lease_finished(lease_events, lease)
-        elif is_closed and (event.at - lease_events[-1].at).total_seconds() > _MAX_TIMESTAMP_DISORDER_S:
-            break
+        elif is_closed:
+            later_s = (event.at - lease_events[-1].at).total_seconds()
+            misplaced_count += later_s < -_MAX_TIMESTAMP_DISORDER_S
+            if later_s > _MAX_TIMESTAMP_DISORDER_S or misplaced_count == _MAX_MISPLACED_EVENTS:
+                break
     start = find_error_recovery_start(lease_events)
     earlier = [] if start is None else await _read_since_previous_recovery(session, start, first_sequence)
     return LeaseWithEvents(lease, (*earlier, *events), first_sequence)
@@ -170,8 +175,11 @@ async def _find_start_sequence(session: Session, first: int, start_event: Event)
             first, start_event = sequence, event
         elif event.what is not EventType.RECOVERY_WAITING:  # the previous lease
             break
+    misplaced_count = 0
     async for sequence, event in session.read_events_newest_first(before_sequence=first):
-        if (start_event.at - event.at).total_seconds() > _MAX_TIMESTAMP_DISORDER_S:
+        earlier_s = (start_event.at - event.at).total_seconds()
+        misplaced_count += earlier_s < -_MAX_TIMESTAMP_DISORDER_S
+        if earlier_s > _MAX_TIMESTAMP_DISORDER_S or misplaced_count == _MAX_MISPLACED_EVENTS:
             break
         first = sequence
     return first

@@ -1,14 +1,16 @@
 """Print the table of `holdfast history`, and the details of a finding."""
 
 import re
-from collections.abc import AsyncIterator, Callable, Container, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Container, Sequence
+from datetime import datetime
 from textwrap import wrap
 from typing import Final
 
+from holdfast.shared.history.floods import MAX_FLOOD_EVENTS
 from holdfast.shared.history.operations import HistoryRow, RowBuilder
 from holdfast.shared.protocol.events import Event, FindingMade
 from holdfast.shared.remedies import current_remedy_target
-from holdfast.shared.terminal.output import format_date_time, print_line
+from holdfast.shared.terminal.output import format_date_time, print_line, print_status
 from holdfast.shared.terminal.rich_output import get_console, print_table, print_with_hanging_indent
 
 _ROWS_PER_TABLE: Final = 1000  # the audit log may be too large for memory
@@ -23,12 +25,18 @@ EventReader = Callable[[int | None], AsyncIterator[Event]]  # returns that many 
 
 
 async def print_operations(
-    read: EventReader, limit: int | None, *, ports_above: Container[object], all_hosts: bool, explain: bool
+    read: EventReader,
+    limit: int | None,
+    *,
+    floods_cut_at: Collection[datetime],
+    ports_above: Container[object],
+    all_hosts: bool,
+    explain: bool,
 ) -> bool:
     """Print the rows, or the last `limit` of them, and return whether there were any.
 
     Of `ports_above` the selected device, only the operations are printed. With `explain`, the latest finding of each
-    kind for each port follows.
+    kind for each port follows. `floods_cut_at` is filled by `read`.
     """
 
     def is_selected(row: HistoryRow) -> bool:
@@ -36,20 +44,22 @@ async def print_operations(
 
     findings: dict[tuple[object, ...], HistoryRow] = {}
     page: list[HistoryRow] = []
-    has_rows = False
+    has_rows, first_at = False, None
     async for row in _read_rows(read(None)) if limit is None else _read_last_rows(read, limit, is_selected):
         if not is_selected(row):
             continue
         if row.finding is not None:
             findings[row.host, row.port, row.finding.kind] = row
             continue
-        has_rows = True
+        has_rows, first_at = True, min(first_at or row.at, row.at)
         page.append(row)
         if len(page) == _ROWS_PER_TABLE:
             _print_rows(page, all_hosts=all_hosts)
             page.clear()
     if page:
         _print_rows(page, all_hosts=all_hosts)
+    if first_at is not None and any(at >= first_at for at in floods_cut_at):
+        print_status(f"--limit counts only the last {MAX_FLOOD_EVENTS} events of a flood of correctable errors")
     for row in sorted(findings.values(), key=lambda row: row.at) if explain else ():
         assert row.finding is not None
         has_rows = True

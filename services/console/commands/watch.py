@@ -1,6 +1,7 @@
 """`holdfast watch` and `holdfast history`: print live and stored events."""
 
 import heapq
+import math
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable
 from datetime import datetime, timedelta
@@ -13,6 +14,7 @@ from holdfast.shared.client import Session, describe_unknown_host, parse_literal
 from holdfast.shared.command.connection import session_command
 from holdfast.shared.failures import ExitCode, Failure, UsageError
 from holdfast.shared.history.chronology import SentenceBuilder, order_events
+from holdfast.shared.history.floods import FloodSkipper
 from holdfast.shared.history.printing import format_event_verbose, get_event_style, print_event_line
 from holdfast.shared.history.text import is_verbose_only
 from holdfast.shared.pcie import Address
@@ -106,9 +108,13 @@ async def history(
             printed_any = True
     else:
         path = ports if all_hosts else await session.related_addresses(port, up_to_root=True)
+        # A flood takes few rows, however long it is. One that ends after --until must not use up its share unseen.
+        skipper = FloodSkipper(session)
+        source = skipper if limit is not None and before is None else session
         printed_any = await print_operations(
-            lambda count: _sort_by_time(read(path, None, count)),
+            lambda count: _sort_by_time(read(path, None, count, source=source)),
             limit,
+            floods_cut_at=skipper.cut_at,
             ports_above={*path} - {*ports},
             all_hosts=all_hosts,
             explain=explain,
@@ -184,8 +190,9 @@ async def _read_stored_events(
     after: datetime | None = None,
     before: datetime | None = None,
     details: bool = True,
+    source: Session | FloodSkipper | None = None,
 ) -> AsyncIterator[Event]:
-    """Yield the matching stored events. With `limit` or `after`, only the end of the audit log is read."""
+    """Yield the matching stored events. With `limit` or `after`, only the end of the audit log is read, from `source`."""
 
     def matches(event: Event) -> bool:
         return (
@@ -197,16 +204,15 @@ async def _read_stored_events(
 
     first, count = 1, 0
     if limit is not None or after is not None:
-        first = 0
         oldest = None if after is None else after - _MAX_TIMESTAMP_DISORDER
+        newest_first = (source or session).read_events_newest_first(ports=ports, stored_after=oldest)
         # On a hub, the backlog of one host follows the newer events of the others. Only the hub's own times are in order.
-        stored_after, created_after = (oldest, None) if session.host == _ALL_HOSTS else (None, oldest)
-        async for sequence, event in session.read_events_newest_first(ports=ports, stored_after=stored_after):
-            if count == limit or (created_after is not None and event.at < created_after):
-                break
-            if matches(event):
-                first, count = sequence, count + 1
-        if not count:
+        created_after = None if session.host == _ALL_HOSTS else oldest
+        max_kept = math.inf if isinstance(source, FloodSkipper) else _SORT_WINDOW_EVENTS
+        first, count, latest = await _find_latest(newest_first, matches, limit, created_after, max_kept)
+        if len(latest) == count:  # otherwise they are too many for memory, and are read again
+            for event in reversed(latest):
+                yield event
             return
     async for event in session.read_events(ports, since_sequence=first):
         if matches(event):
@@ -214,6 +220,27 @@ async def _read_stored_events(
             count -= 1
             if not count:  # newer events arrived meanwhile
                 break
+
+
+async def _find_latest(
+    newest_first: AsyncIterator[tuple[int, Event]],
+    matches: Callable[[Event], bool],
+    limit: int | None,
+    created_after: datetime | None,
+    max_kept: float,
+) -> tuple[int, int, list[Event]]:
+    """Return the first sequence number and the count of the latest matching events, and up to `max_kept` of them."""
+    first, count, latest = 0, 0, []
+    async for sequence, event in newest_first:
+        if created_after is not None and event.at < created_after:
+            break
+        if matches(event):
+            first, count = sequence, count + 1
+            if count <= max_kept:
+                latest.append(event)
+            if count == limit:
+                break
+    return first, count, latest
 
 
 async def _sort_by_time(events: AsyncIterator[Event]) -> AsyncIterator[Event]:

@@ -15,6 +15,7 @@ from ._nats_client import NatsPermissionError, PatchedNatsClient, describe_error
 WRONG_LAST_SEQUENCE_CODES: Final = (10071, 10164)
 STREAM_NOT_FOUND: Final = 10059
 STREAM_NAME_IN_USE: Final = 10058
+INSUFFICIENT_STORAGE_CODE: Final = 10047  # the size limit of a new stream exceeds what the server may store
 NOT_CLUSTERED_ERROR_CODE: Final = 10074  # a standalone server was asked for more than one replica
 # The account's or the server's storage limit is reached, JetStream is disabled, or the write to the file failed.
 _STORE_FAILED_CODES: Final = (10002, 10023, 10076, 10077)

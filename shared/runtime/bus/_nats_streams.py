@@ -23,7 +23,13 @@ from holdfast.shared.runtime._tasks import cancel_and_wait
 
 from ._bus import BusError, BusUnreachable, NotPermitted
 from ._nats_client import PatchedNatsClient
-from ._nats_errors import NOT_CLUSTERED_ERROR_CODE, STREAM_NAME_IN_USE, STREAM_NOT_FOUND, translate_errors
+from ._nats_errors import (
+    INSUFFICIENT_STORAGE_CODE,
+    NOT_CLUSTERED_ERROR_CODE,
+    STREAM_NAME_IN_USE,
+    STREAM_NOT_FOUND,
+    translate_errors,
+)
 
 DUPLICATE_WINDOW_S: Final = 600.0  # an event that is resent within this time is not stored twice
 _ALL_SUBJECTS: Final = (">",)  # so that each event is matched against one pattern, not one per type
@@ -195,6 +201,11 @@ class StreamManager:
                 raise BusError(
                     f"stream {stream} cannot have {self._replicas} replicas: this NATS server is not in a cluster. "
                     "Set HOLDFAST_REPLICAS=1, or name a cluster in HOLDFAST_NATS_URL"
+                ) from error
+            if error.err_code == INSUFFICIENT_STORAGE_CODE and stream == subjects.EVENT_STREAM_NAME:
+                raise BusError(
+                    f"stream {stream}: insufficient storage resources; HOLDFAST_FACTS_MB must be from 8 to what is left "
+                    "of this NATS server's max_file_store"
                 ) from error
             raise
 

@@ -18,7 +18,8 @@ from holdfast.shared.protocol.events import (
     LinkDown,
     LinkUp,
 )
-from holdfast.shared.runtime import Bus, wall_clock
+from holdfast.shared.runtime import Bus, BusError, Settings, wall_clock
+from holdfast.shared.runtime.bus._nats_streams import StreamManager
 from holdfast.shared.runtime.service import EventPublisher
 from tests.conformance.bus.bench import (
     PORT,
@@ -306,3 +307,11 @@ async def test_backward_read_ends_in_a_flood_that_is_old_by_both_clocks(
         await store(own_nats_server.url, [first, *[flood] * 2000, last])
         bound = wall_clock() - timedelta(seconds=stored_s)
         assert (await read_counted(bus, "link.up", None, stored_after=bound))[0] == numbers
+
+
+async def test_size_limit_above_that_of_the_server_names_its_setting(own_nats_server: NatsServer) -> None:
+    settings = Settings(nats_url=own_nats_server.url, instance="test-1", facts_mb=999_999_999)
+    async with await nats.connect(own_nats_server.url) as client:
+        streams = StreamManager(client, client.jetstream(timeout=TIMEOUT_S), settings, create_streams=True)
+        with pytest.raises(BusError, match="HOLDFAST_FACTS_MB must be from 8 to"):
+            await streams._create_stream(subjects.EVENT_STREAM_NAME)

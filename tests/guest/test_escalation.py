@@ -10,7 +10,7 @@ import shlex
 import subprocess
 import sys
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
@@ -147,9 +147,10 @@ class Server:
         documents = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
         return code, documents[0] if documents else {"steps": [], "output": output}
 
-    def escalate_all(self, slots: Iterable[Slot]) -> dict[Slot, tuple[int, dict]]:
+    def escalate_all(self, slots: Collection[Slot]) -> dict[Slot, tuple[int, dict]]:
         """Escalate in a bay and at a root port at once. Two bays share a lock, which an emulated fabric holds for long."""
-        groups = [[slot for slot in slots if (slot in {POWERED, BAY}) is is_bay] for is_bay in (True, False)]
+        # The powered bay is last: while pciehp retries its card, the cleanup of a --local command keeps the ledger.
+        groups = [[slot for slot in group if slot in slots] for group in ((IN_BAND, FIXED), (BAY, POWERED))]
         with ThreadPoolExecutor(1 if self.mode is None else 2) as pool:
             done = pool.map(lambda group: [(slot, self.escalate(slot)) for slot in group], groups)
             return {slot: result for group in done for slot, result in group}
@@ -197,9 +198,11 @@ def server(request, kernel: Kernel, tmp_path_factory: pytest.TempPathFactory) ->
 
 def find_problem(server: Server, slot: Slot, fault: str, code: int, result: dict) -> str | None:
     cure, order = CURES[fault], list(ResetStep)
-    if fault == "removed" or fault.startswith("stuck"):  # a scan for a card that is not listed disturbs nothing
-        order.insert(0, order.pop(order.index(ResetStep.ENUMERATION)))
     ran = [ResetStep(step["step"]) for step in result["steps"] if step["result"] != "skipped"]
+    if ran[:1] == [ResetStep.ENUMERATION]:  # the card was not listed, so that was only a scan
+        ran = ran[1:]
+        if ran and fault == "removed":
+            return "it needed no reset"
     if server.is_in_reset(slot):
         return "its port is still in reset"
     if cure is None or (cure is ResetStep.SLOT_POWER and slot is not POWERED):

@@ -80,10 +80,29 @@ services:
       - {type: bind, source: "./nats/tls-${HOLDFAST_TLS:-on}.conf", target: /etc/nats/tls.conf, read_only: true}
       - {type: bind, source: "${HOLDFAST_KEYS:-./keys}/users.conf", target: /etc/nats/users.conf, read_only: true}
 
-  # The profile `observability`. Both services listen on this machine only.
+  # The rest is the profile `observability`. Only the monitor has the metrics for unstable cards and slow links.
+  monitor:
+    extends: {service: service}
+    profiles: [observability]
+    command: [python, -m, holdfast.services.monitor]
+    environment:
+      HOLDFAST_INSTANCE: monitor
+      HOLDFAST_METRICS: 0.0.0.0:9468
+
+  check:
+    extends: {service: service}
+    profiles: [observability]
+    command: [sh, /etc/holdfast/serve-check]
+    healthcheck:
+      test: [CMD, test, -e, /tmp/served/metrics]
+    volumes:
+      - {type: bind, source: ./observability/serve-check, target: /etc/holdfast/serve-check, read_only: true}
+
+  # Prometheus and Grafana listen on this machine only.
   prometheus:
     image: ${PROMETHEUS_IMAGE:-prom/prometheus:v3.13.2}
     profiles: [observability]
+    labels: {holdfast.image: *image}  # a new release recreates it, so that it reads the new rules and targets
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
     volumes:

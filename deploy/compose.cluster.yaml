@@ -188,6 +188,44 @@ services:
       HOLDFAST_NATS_URL: nats://nats-1:4222,nats://nats-2:4222,nats://nats-3:4222
     secrets: [ca, {source: operator, target: credential}]
 
+  monitor-a:
+    extends: {file: common.yaml, service: monitor}
+    environment:
+      <<: *cluster
+      HOLDFAST_INSTANCE: monitor-a
+      HOLDFAST_HOSTS: host-a
+      HOLDFAST_METRICS_SOURCES: machine=machine-a:9460
+    secrets: [ca, {source: monitor, target: credential}]
+    depends_on: *the-fabrics
+
+  check-a:
+    extends: {file: common.yaml, service: check}
+    environment:
+      <<: *cluster
+      HOLDFAST_HOST: host-a
+    secrets: [ca, {source: viewer, target: credential}]
+    depends_on:
+      coordinator-1: {condition: service_started}
+
+  monitor-b:
+    extends: {file: common.yaml, service: monitor}
+    environment:
+      <<: *cluster
+      HOLDFAST_INSTANCE: monitor-b
+      HOLDFAST_HOSTS: host-b
+      HOLDFAST_METRICS_SOURCES: machine=machine-b:9460
+    secrets: [ca, {source: monitor, target: credential}]
+    depends_on: *the-fabrics
+
+  check-b:
+    extends: {file: common.yaml, service: check}
+    environment:
+      <<: *cluster
+      HOLDFAST_HOST: host-b
+    secrets: [ca, {source: viewer, target: credential}]
+    depends_on:
+      coordinator-1: {condition: service_started}
+
   prometheus:
     extends: {file: common.yaml, service: prometheus}
     volumes:
@@ -219,6 +257,7 @@ secrets:
   aer: {file: "${HOLDFAST_KEYS:-./keys}/aer.nk"}
   dpc: {file: "${HOLDFAST_KEYS:-./keys}/dpc.nk"}
   coordinator: {file: "${HOLDFAST_KEYS:-./keys}/coordinator.nk"}
+  monitor: {file: "${HOLDFAST_KEYS:-./keys}/monitor.nk"}
   operator: {file: "${HOLDFAST_KEYS:-./keys}/operator.nk"}
   viewer: {file: "${HOLDFAST_KEYS:-./keys}/viewer.nk"}
   page-password: {file: "${HOLDFAST_KEYS:-./keys}/page.password"}

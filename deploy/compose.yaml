@@ -10,7 +10,7 @@
 x-ca: &ca ${HOLDFAST_KEYS:-./keys}/ca.pem:/run/secrets/ca:ro
 
 services:
-  # Creates the missing keys, renews the permissions and the certificate, and exits.
+  # Checks that the volumes are this checkout's, creates the missing keys, renews the permissions and the certificate, and exits.
   keys:
     extends: {file: common.yaml, service: holdfast}
     entrypoint: [sh, /etc/holdfast/manage-keys]
@@ -20,6 +20,7 @@ services:
     network_mode: none
     volumes:
       - ${HOLDFAST_KEYS:-./keys}:/keys
+      - fabric:/var/lib/holdfast
       - {type: bind, source: ./manage-keys, target: /etc/holdfast/manage-keys, read_only: true}
 
   nats:
@@ -145,6 +146,23 @@ services:
     volumes:
       - {type: bind, source: "${HOLDFAST_KEYS:-./keys}/ca.pem", target: /run/secrets/ca, read_only: true}
       - {type: bind, source: "${HOLDFAST_KEYS:-./keys}/operator.nk", target: /run/secrets/credential, read_only: true}
+
+  monitor:
+    extends: {file: common.yaml, service: monitor}
+    environment:
+      HOLDFAST_METRICS_SOURCES: machine=machine:9460
+    volumes:
+      - *ca
+      - ${HOLDFAST_KEYS:-./keys}/monitor.nk:/run/secrets/credential:ro
+    depends_on: *above-the-fabric
+
+  check:
+    extends: {file: common.yaml, service: check}
+    volumes:
+      - *ca
+      - ${HOLDFAST_KEYS:-./keys}/viewer.nk:/run/secrets/credential:ro
+    depends_on:
+      coordinator: {condition: service_started}
 
   prometheus:
     extends: {file: common.yaml, service: prometheus}

@@ -1,6 +1,8 @@
-# The services of compose.cluster.yaml.
-- {targets: ["machine-a:9460"], labels: {service: machine, host: host-a}}
-- {targets: ["machine-b:9460"], labels: {service: machine, host: host-b}}
+# The services of compose.cluster.yaml. Each monitor includes the metrics of its host's simulator.
+- {targets: ["monitor-a:9468"], labels: {service: monitor, host: host-a}}
+- {targets: ["monitor-b:9468"], labels: {service: monitor, host: host-b}}
+- {targets: ["check-a:9100"], labels: {job: check, host: host-a}}
+- {targets: ["check-b:9100"], labels: {job: check, host: host-b}}
 - {targets: ["fabric-a:9461"], labels: {service: fabric, host: host-a}}
 - {targets: ["fabric-b:9461"], labels: {service: fabric, host: host-b}}
 - {targets: ["hotplug:9462"], labels: {service: hotplug}}

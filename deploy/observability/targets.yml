@@ -1,6 +1,8 @@
 # The services of compose.yaml. Add a standby instance as another target of its service, so that its loss
 # raises an alert (see HoldfastStandbyMissing). The label `host` names the host while a target is down.
-- {targets: ["machine:9460"], labels: {service: machine, host: lab}}
+# The monitor always includes other services' metrics. It is given only the simulator, so that none is read twice.
+- {targets: ["monitor:9468"], labels: {service: monitor, host: lab}}
+- {targets: ["check:9100"], labels: {job: check, host: lab}}
 - {targets: ["fabric:9461"], labels: {service: fabric, host: lab}}
 - {targets: ["hotplug:9462"], labels: {service: hotplug, host: lab}}
 - {targets: ["aer:9463"], labels: {service: aer, host: lab}}

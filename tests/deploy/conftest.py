@@ -93,6 +93,12 @@ def make_keys(directory: Path) -> None:
     subprocess.run(command, check=True, capture_output=True, timeout=engine.COMMAND_TIMEOUT_S)
 
 
+def free_ports() -> dict[str, str]:
+    """Return a free port for each variable of a published port."""
+    names = ("HOLDFAST_PORT", "HOLDFAST_PORT_2", "HOLDFAST_PORT_3", "HOLDFAST_MONITOR_PORT", "HOLDFAST_PAGE_PORT")
+    return {name: str(_free_port()) for name in names}
+
+
 def _free_port() -> int:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))

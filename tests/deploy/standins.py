@@ -31,6 +31,10 @@ _STEP_S: Final = 300.0
 
 _PYTHON: Final = "FROM {base}\nRUN ln -s /usr/bin/python3 /usr/local/bin/python\n"
 _NATS: Final = "FROM {base}\nCOPY nats-server /usr/local/bin/\n"
+_PROMETHEUS: Final = """FROM {base}
+COPY prometheus /usr/local/bin/
+CMD ["prometheus", "--config.file=/etc/prometheus/prometheus.yml", "--storage.tsdb.path=/prometheus"]
+"""
 _BUILDER: Final = "FROM {base}\nCOPY wheels /wheels\nENV PIP_NO_INDEX=1 PIP_FIND_LINKS=/wheels\n"
 
 
@@ -45,18 +49,25 @@ def image_variables() -> dict[str, str]:
     """
     if all(name in os.environ for name in ("PYTHON_IMAGE", "NATS_IMAGE")):
         return {}
-    public = _public_images()
-    if all(engine.pull(image) for image in public):
+    if all(engine.pull(_public_image(name)) for name in ("PYTHON_IMAGE", "NATS_IMAGE")):
         return {}
-    return {"PYTHON_IMAGE": _python_image(), "NATS_IMAGE": _nats_image(), "BUILDER_IMAGE": _builder_image()}
+    return {"PYTHON_IMAGE": _python_image(), "NATS_IMAGE": _nats_image(), "BUILDER_IMAGE": builder_image(ROOT)}
 
 
-def _public_images() -> tuple[str, ...]:
-    """Read the default images from deploy/common.yaml."""
+def prometheus_variables() -> dict[str, str]:
+    """Return the variable for a stand-in with this machine's Prometheus; none where the public image can be pulled."""
+    if "PROMETHEUS_IMAGE" in os.environ or engine.pull(_public_image("PROMETHEUS_IMAGE")):
+        return {}
+    if (program := shutil.which("prometheus")) is None:
+        raise ImagesUnavailableError("the image of Prometheus cannot be pulled, and Prometheus is not installed")
+    dockerfile = _PROMETHEUS.format(base=_python_image())
+    return {"PROMETHEUS_IMAGE": _build_image(f"{_NAME}:prometheus", dockerfile, {"prometheus": Path(program)})}
+
+
+def _public_image(variable: str) -> str:
+    """Read a default image from deploy/common.yaml."""
     common = (ROOT / "deploy" / "common.yaml").read_text()
-    return tuple(
-        common.partition("${" + variable + ":-")[2].partition("}")[0] for variable in ("PYTHON_IMAGE", "NATS_IMAGE")
-    )
+    return common.partition("${" + variable + ":-")[2].partition("}")[0]
 
 
 def _python_image() -> str:
@@ -72,19 +83,19 @@ def _nats_image() -> str:
     )
 
 
-def _builder_image() -> str:
-    """Return the image with the packages of constraints.txt. It is rebuilt when they change."""
-    inputs = (ROOT / "constraints.txt").read_bytes() + (ROOT / "pyproject.toml").read_bytes()
+def builder_image(root: Path) -> str:
+    """Return the image with the packages of a checkout's constraints.txt. It is rebuilt when they change."""
+    inputs = (root / "constraints.txt").read_bytes() + (root / "pyproject.toml").read_bytes()
     image = f"{_NAME}:builder-{hashlib.sha256(inputs).hexdigest()[:12]}"
     if engine.has_image(image):
         return image
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    project = tomllib.loads((root / "pyproject.toml").read_text())
     requirements = [*project["project"]["dependencies"], *project["build-system"]["requires"]]
     with tempfile.TemporaryDirectory() as scratch:
         wheels = Path(scratch) / "wheels"
         command = [sys.executable, "-m", "pip", "wheel", "--quiet", "--wheel-dir", str(wheels)]
         _run(
-            [*command, "--constraint", str(ROOT / "constraints.txt"), *requirements],
+            [*command, "--constraint", str(root / "constraints.txt"), *requirements],
             "pip cannot get the packages",
             _STEP_S,
         )

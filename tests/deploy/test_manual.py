@@ -9,13 +9,13 @@ import sys
 
 import pytest
 
-from tests.deploy.conftest import _free_port
+from tests.deploy.checkout import copy_checkout
+from tests.deploy.conftest import _free_port, free_ports
 from tests.docs.blocks import PAGES, ROOT, Command, read_blocks
 from tests.docs.shell import DocShell
 
 pytestmark = [pytest.mark.deploy, pytest.mark.timeout(900)]
 
-PORTS = ("HOLDFAST_PORT", "HOLDFAST_PORT_2", "HOLDFAST_PORT_3", "HOLDFAST_MONITOR_PORT", "HOLDFAST_PAGE_PORT")
 README = ROOT / "README.md"
 HOST_TOOLS = ("bash", "docker", "docker-compose", "grep", "sleep", "sort")
 OTHER_USER = 4242
@@ -45,12 +45,8 @@ def as_typed(page, shell):
 
 @pytest.fixture
 def shell(tmp_path, variables, image):
-    for name in (".dockerignore", "LICENSE", "README.md", "constraints.txt", "pyproject.toml"):
-        shutil.copy(ROOT / name, tmp_path)
-    for name in ("holdfast", "services", "shared"):
-        shutil.copytree(ROOT / name, tmp_path / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
-    shutil.copytree(ROOT / "deploy", tmp_path / "deploy", ignore=shutil.ignore_patterns("keys", ".env"))
-    ports = {name: str(_free_port()) for name in PORTS}
+    copy_checkout(tmp_path)
+    ports = free_ports()
     reader = DocShell(
         tmp_path,
         **variables | ports | {"HOLDFAST_IMAGE": image},

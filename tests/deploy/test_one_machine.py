@@ -27,17 +27,6 @@ def test_everything_becomes_healthy(lab: Deployment, host: Host) -> None:
     host.run("doctor")
 
 
-def test_prometheus_reaches_every_service_where_its_targets_say(lab: Deployment) -> None:
-    """Connect from another container, as Prometheus does. The NATS container has wget."""
-    targets = (lab.files / "observability" / "targets.yml").read_text()
-    for service in SERVICES:
-        _, found, rest = targets.partition(f'"{service}:')
-        assert found, service
-        port = rest.partition('"')[0]
-        metrics = lab.execute("nats", "wget", "-q", "-O", "-", f"http://{service}:{port}/metrics")
-        assert "\nholdfast_" in metrics, service
-
-
 def test_p3_contained_error_is_recovered_and_logged_with_its_lease(lab: Deployment, host: Host) -> None:
     before = host.generations()
     lease = host.trigger_dpc()

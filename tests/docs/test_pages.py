@@ -16,7 +16,7 @@ from tests.docs.generated import regenerate
 
 _WALKTHROUGH_ROW: Final = re.compile(r"\| `([\w/.]+\.py)` \| ((?:`\w+`(?:, )?)+) \|$", re.MULTILINE)
 _PATH: Final = re.compile(r"`((?:shared|services|deploy|tests)/[\w/.-]+)`")
-_GENERATED: Final = "deploy/keys"
+_GENERATED: Final = ("deploy/keys", "deploy/.env")
 _LINK: Final = re.compile(r"\]\((?!https?:)([^)#]*)(?:#([\w-]+))?\)")
 _REFERENCE: Final = re.compile(r"\b((?:docs|contributing)/[\w/-]+\.md)(?:#([\w-]+))?")
 
@@ -51,7 +51,7 @@ def test_every_function_in_the_walkthrough_is_in_its_file() -> None:
 @every_page
 def test_every_path_and_link_exists(page: Path) -> None:
     text = page.read_text()
-    assert not [path for path in _PATH.findall(text) if not (ROOT / path).exists() and path != _GENERATED]
+    assert not [path for path in _PATH.findall(text) if not (ROOT / path).exists() and path not in _GENERATED]
     links = [(page.parent / file if file else page, heading) for file, heading in _LINK.findall(text)]
     assert not [link for link in links if is_broken_link(*link)]
 

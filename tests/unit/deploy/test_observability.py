@@ -140,7 +140,8 @@ def test_prometheus_configuration_is_valid(name: str) -> None:
 @pytest.mark.parametrize("name", ["targets.yml", "targets.cluster.yml"])
 def test_every_service_is_a_target(name: str) -> None:
     targets = (OBSERVABILITY / name).read_text()
-    assert set(re.findall(r"labels: {service: (\w+)", targets)) == {"page", *map(str, SIMULATOR_SERVICES)}
+    expected = {"page", "monitor", *map(str, SIMULATOR_SERVICES)} - {"machine"}  # the monitor includes that one
+    assert set(re.findall(r"labels: {service: (\w+)", targets)) == expected
 
 
 # --- Names ---

@@ -48,8 +48,9 @@ async def find_card(session: Session, name: str, *, wait_s: float = 0.0) -> Card
     if function.is_port:
         records = sorted((await session.devices()).values(), key=lambda device: device.function)
         last = next((item for item in records if item.port == address and item.function != address), None)
-        known = (None, None) if last is None else (last.function, last.identity)
-        return Card(address, *known, is_port_named=True)
+        if last is None:
+            return Card(address, None, None, is_port_named=True)
+        return Card(address, last.function, last.identity, is_port_named=True)
     if function.kind.is_bridge:
         raise Failure(ExitCode.POLICY, f"{function.address} is a bridge: reset a function below it")
     return Card(topology.lease_address(function.address), function.address, function.identity)

@@ -232,7 +232,9 @@ class PortObservation(msgspec.Struct, frozen=True):
         functions hang.
         """
         checks = self.identity_checks.values()
-        if self.replacement_unfinished or (changed and self._is_removed_by_kernel):
+        # A user's reset asks for a card that the kernel does not list, even if that reset has left the link alone.
+        is_requested = Cause.USER_RESET in self.causes_since_comparison and not self.is_protect_mode
+        if self.replacement_unfinished or ((changed or is_requested) and self._is_removed_by_kernel):
             return IdentityMatch.DIFFERENT
         responding = [finding for finding in checks if finding.responds]
         # New firmware that is activated without a link drop is no hotplug event, and pciehp would not react to it.

@@ -12,6 +12,7 @@ from holdfast.shared.config_access import read_op
 from holdfast.shared.pcie import NO_ANSWER, Address, IdentityField, PortView, RegisterValue, Topology
 from holdfast.shared.pcie import registers as r
 from holdfast.shared.protocol.fabric import LeaseList, Operation
+from holdfast.shared.protocol.requests import Cause
 from holdfast.shared.recovery import IdentityCheckResult
 from tests.effect_runner import run_logic
 from tests.port_bench import DOWN_0, GPU_0, SWITCH_ROOT, TOPOLOGY, UPSTREAM, make_lease
@@ -142,6 +143,25 @@ def test_p3_one_configured_function_proves_the_card_was_not_removed(
 ) -> None:
     observation = msgspec.structs.replace(observe_slot({}), identity_checks=dict(enumerate(findings)))
     assert observation.compare_with_registry(reseated=False, changed=True) is expected
+
+
+@pytest.mark.parametrize(
+    ("is_listed", "causes", "expected"),
+    [
+        (False, {Cause.USER_RESET}, IdentityMatch.DIFFERENT),
+        (False, set(), IdentityMatch.NO_RESPONSE),  # whoever has removed it may want it to stay away
+        (True, {Cause.USER_RESET}, IdentityMatch.NO_RESPONSE),
+    ],
+)
+def test_card_that_was_removed_through_sysfs_is_enumerated_after_a_user_reset(is_listed, causes, expected) -> None:
+    functions = tuple(function for function in TOPOLOGY.functions if is_listed or function.address != GPU_0)
+    observation = msgspec.structs.replace(
+        observe_slot({}),
+        topology=msgspec.structs.replace(TOPOLOGY, functions=functions, owned_ports=(DOWN_0,)),
+        identity_checks={GPU_0: UNRESPONSIVE},
+        causes_since_comparison=frozenset(causes),
+    )
+    assert observation.compare_with_registry(reseated=False, changed=False) is expected
 
 
 # --- Out-of-band presence ---

@@ -187,7 +187,7 @@ def resets_an_empty_port() -> None:
     """A port without a card is not reset (P8)."""
     resets = load("shared.recovery._resets")
 
-    async def always(port: Any) -> None:
+    async def always(port: Any, **_: Any) -> None:
         bit = int(reg.BridgeControl.SECONDARY_BUS_RESET)
         await RunOperations((modify_op(port, reg.BRIDGE_CONTROL, mask=bit, value=bit),))
 

@@ -258,7 +258,7 @@ def test_p3_reset_that_is_resumed_under_a_new_driver_unbinds_it_or_is_skipped(mo
     if not unbinds_again:
         monkeypatch.setattr(KernelEndpoints, "_is_undone", lambda *_: False)
     if not skips:
-        monkeypatch.setattr(ProcedureRunner, "_skip_reset_under_driver", lambda *_: None)
+        monkeypatch.setattr(ProcedureRunner, "_skip_outdated_reset", lambda *_: None)
     broken = broken_guarantees(read_saved_run("reset-resumed-under-a-new-driver"))
     assert ("P3" in broken) is not (unbinds_again or skips)
 

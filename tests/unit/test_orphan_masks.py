@@ -48,7 +48,7 @@ class RigSession(Session):
     async def devices(self):
         return {}
 
-    async def read_events_newest_first(self, *_: Any):
+    async def read_events_newest_first(self, *_: Any, **_bounds: Any):
         for event in ():
             yield event
 

@@ -166,9 +166,17 @@ class SessionBench:
         return tuple(self.bench._access(operation) for operation in operations)
 
     async def reset_targets(
-        self, handle: LeaseHandle, targets: Sequence[Address], method: ResetMethod, *, after_s: float = 0.0
+        self,
+        handle: LeaseHandle,
+        targets: Sequence[Address],
+        method: ResetMethod,
+        *,
+        after_s: float = 0.0,
+        **flags: bool,
     ) -> dict[Address, str]:
-        command = ApplyReset(token=handle.token, sequence=1, targets=tuple(targets), method=method, delay_s=after_s)
+        command = ApplyReset(
+            token=handle.token, sequence=1, targets=tuple(targets), method=method, delay_s=after_s, **flags
+        )
         result = await self._procedure(handle, command)
         assert isinstance(result, ResetApplied)
         return result.skipped

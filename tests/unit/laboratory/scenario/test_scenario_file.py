@@ -105,7 +105,7 @@ def test_all_unknown_names_are_reported_together() -> None:
             EXPECT + '[[register]]\nfunction = "00:02.0"\nregister = "slot_control"\n',
             "specify `set`, `clear` or `value`",
         ),
-        (EXPECT + "[settings]\ndriver_s = -1\n", "HOLDFAST_DRIVER_S=-1.0 must be positive"),
+        (EXPECT + "[settings]\ndriver_s = -1\n", "HOLDFAST_DRIVER_S=-1 must be above 0"),
         (EXPECT + "[[function]]\naddress = '00:00.0'\n", "specify exactly one of"),
     ],
     ids=lambda value: value[:40] if isinstance(value, str) else None,
@@ -117,7 +117,7 @@ def test_invalid_scenario_is_refused_with_its_reason(text: str, reason: str) -> 
 def test_unreadable_file_is_refused_by_name(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"cannot read .*none\.toml: No such file"):
         load_scenario(tmp_path / "none.toml")
-    (tmp_path / "bytes.toml").write_bytes(b"\xff\xfe")
+    (tmp_path / "bytes.toml").write_bytes(b"title = \xff")
     with pytest.raises(ScenarioError, match="is not a UTF-8 text file"):
         load_scenario(tmp_path / "bytes.toml")
     assert "not valid TOML" in problems("title = ")

@@ -164,7 +164,8 @@ class SysfsDriverBinder:
                 driver = None  # that of the port is of no interest
             case DriverAction.PROBE:
                 write_text(self._files.root / _PROBE_FILE, str(function))
-                driver = self._files.driver_name(function)
+                had_driver, driver = driver is not None, self._files.driver_name(function)
+                vote = Vote.UNBOUND if driver and not had_driver else Vote.NONE
             case DriverAction.UNBIND_OFFLINE:
                 self._unbind_offline_function(function, driver)
             case DriverAction.UNBIND:

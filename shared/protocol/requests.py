@@ -275,7 +275,7 @@ class Vote(StrEnum):
     """A driver's result (kernel: pci_ers_result_t). NO_HANDLER: the bound driver lacks this callback.
 
     UNBOUND: the callback cannot be called from user space, so the driver was unbound and is bound again after the
-    reset.
+    reset. In reply to a probe: the function had no driver, and has one now.
     """
 
     NONE = "none"

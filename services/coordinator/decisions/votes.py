@@ -132,11 +132,8 @@ def with_device_states(record: RecoveryRecord, states: Mapping[Address, DeviceSt
 
 def rebound_functions(record: RecoveryRecord) -> tuple[Address, ...]:
     """Return the functions whose drivers were unbound and then rebound."""
-    bound = {
-        *record.get_votes(DriverStep.BIND),
-        *record.get_votes(DriverStep.RESET_DONE),
-        *record.get_votes(DriverStep.RESET),
-    }
+    steps = (DriverStep.BIND, DriverStep.RESET_DONE, DriverStep.RESET, DriverStep.PROBE)
+    bound = {function for step in steps for function in record.get_votes(step)}
     return tuple(
         sorted(function for function in bound if _driver_binding(function, record) is DriverBindingOutcome.REBOUND)
     )
@@ -154,8 +151,8 @@ def _verdict_conditions(outcome: FunctionOutcome, record: RecoveryRecord) -> Ver
 
 
 def _driver_binding(function: Address, record: RecoveryRecord) -> DriverBindingOutcome:
-    if record.get_votes(DriverStep.RESET).get(function) is Vote.UNBOUND:  # and rebound within the same call
-        return DriverBindingOutcome.REBOUND
+    if any(record.get_votes(step).get(function) is Vote.UNBOUND for step in (DriverStep.RESET, DriverStep.PROBE)):
+        return DriverBindingOutcome.REBOUND  # the same call has bound it again
     prepared = record.get_votes(DriverStep.RESET_PREPARE).get(function) is Vote.UNBOUND
     bound = record.get_votes(DriverStep.RESET_DONE if prepared else DriverStep.BIND).get(function)
     if bound is None:

@@ -63,7 +63,9 @@ class SimulatedDrivers:
         if call.step is DriverStep.PROBE:
             if (bound := self.bound_drivers.get(call.function)) is not None:
                 return DriverResult(vote=Vote.NONE, driver=bound.name)
-            call = msgspec.structs.replace(call, step=DriverStep.BIND)
+            result = await self._call_driver(msgspec.structs.replace(call, step=DriverStep.BIND))
+            is_bound = result.driver is not None and result.vote is not Vote.DISCONNECT
+            return msgspec.structs.replace(result, vote=Vote.UNBOUND) if is_bound else result
         return await self._call_driver(call)
 
     async def _call_driver(self, call: DriverCall) -> DriverResult:

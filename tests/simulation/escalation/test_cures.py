@@ -87,6 +87,18 @@ async def test_card_that_only_the_kernel_has_lost_is_enumerated_without_a_reset(
         await rig.assert_nothing_is_left_behind()
 
 
+@pytest.mark.parametrize("mode", [Mode.GUARD, Mode.PROTECT])
+async def test_card_whose_driver_has_unbound_itself_is_reported_as_rebound(mode):
+    """Linux 5.10 does that to a dead NVMe drive. Its mounts are then gone, although no step has unbound it."""
+    async with start_rig("power", mode) as rig:
+        address = rig.find(CARD).address
+        await rig.kernel.spawn_thread(rig.kernel.driver_core.unbind(rig.kernel.devices.by_address[address]))
+        await asyncio.sleep(SETTLE_S)
+        outcome = await rig.connect().reset(CARD, escalate=True)
+        assert (outcome.verdicts, rig.card_works) == ({str(address): "rebound"}, True), outcome
+        assert outcome.not_restored
+
+
 async def test_card_that_pciehp_retries_forever_is_not_healthy():
     async with start_rig("power", Mode.GUARD) as rig:
         await rig.hang(Symptom.ALL_ONES, Cure.NEVER)

@@ -80,7 +80,8 @@ class DriverBinderModel:
             case DriverAction.ENUMERATE:
                 await self._enumerate_below(self._get_device(function))
             case DriverAction.PROBE:
-                driver = await self._probe(self._get_device(function))
+                had_driver, driver = driver is not None, await self._probe(self._get_device(function))
+                vote = Vote.UNBOUND if driver and not had_driver else Vote.NONE
             case DriverAction.UNBIND_OFFLINE:
                 await self._unbind_offline_function(self._get_device(function))
             case DriverAction.UNBIND:

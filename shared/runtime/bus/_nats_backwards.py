@@ -3,7 +3,8 @@
 The cost must depend on the messages that the caller takes, and not on those that are stored. The last match therefore
 comes from the server's index, which is all that most callers need. Earlier matches are searched in windows of sequence
 numbers that grow while they are sparse. A window with more than one batch is halved, so that the search never loads a
-flood on which it has landed.
+flood on which it has landed. The index also has the last match of each other pattern, so one window can span the gap
+that ends there.
 """
 
 from collections.abc import AsyncIterator, Callable
@@ -30,8 +31,9 @@ class BackwardSearch:
 
     async def read(self, sequences: range) -> AsyncIterator[Msg]:
         """Iterate over the matching messages that have these sequence numbers, newest first."""
-        if (last := await self._fetcher.fetch_last()) is None:
+        if not (known := await self._fetcher.fetch_last()):
             return
+        last = known[-1]
         start = end = min(sequences.stop, stream_sequence(last))
         if end < sequences.stop:
             yield last
@@ -41,6 +43,9 @@ class BackwardSearch:
                 passed = await self._fetcher.fetch_at(end)
                 if passed is not None and self._is_too_old(passed):
                     return
+            earlier = [message for message in known if stream_sequence(message) < end]
+            if width > BATCH_SIZE and earlier and not self._is_too_old(earlier[-1]):
+                width = max(width, end - stream_sequence(earlier[-1]))
             begin, taken_before = max(end - width, sequences.start), self._taken_count
             async for message in self._read_window(begin, end):
                 self._taken_count += 1

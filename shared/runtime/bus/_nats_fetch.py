@@ -64,13 +64,13 @@ class BatchFetcher:
             by_sequence[sequence] for sequence in sorted(by_sequence) if sequence <= complete_until
         ], complete_until == inf
 
-    async def fetch_last(self) -> Msg | None:
-        """Return the last matching message, which the server finds in its index. `fetch` may then omit newer ones."""
+    async def fetch_last(self) -> list[Msg]:
+        """Return the last message of each pattern from the index, in order. `fetch` may then omit newer ones."""
         patterns = tuple(self._last_sequence_by_pattern)
         replies = await self._request_all(*({"last_by_subj": pattern} for pattern in patterns))
         last = {pattern: reply[0] for pattern, reply in zip(patterns, replies, strict=True) if reply}
         self._last_sequence_by_pattern = {pattern: stream_sequence(message) for pattern, message in last.items()}
-        return max(last.values(), key=stream_sequence, default=None)
+        return sorted(last.values(), key=stream_sequence)
 
     async def fetch_at(self, sequence: int) -> Msg | None:
         """Return the message with this sequence number, whatever its subject; None if it has expired."""

@@ -96,3 +96,22 @@ async def test_flood_between_the_outages_of_a_card_does_not_hide_them(stack, age
                 await store(stack.url, [replace(samples.error, at=days_ago(age_days))] * 2 * FLOOD)
     problems = json.loads((await stack.run_command("status", "--json")).output)["problems"]
     assert any("has recovered from 3 " in problem["reason"] for problem in problems), problems
+
+
+async def test_search_across_a_flood_takes_the_same_requests_whatever_its_size(stack):
+    samples = await record_samples(stack)
+    kinds, counts = (EventType.RECOVERY_STARTED, EventType.RECOVERY_CLOSED), []
+    started = next(event for event in samples.reset if event.what is EventType.RECOVERY_STARTED)
+    async with open_session(stack) as session, await nats.connect(stack.url) as tap:
+        for size in (FLOOD // 10, FLOOD):
+            await store(stack.url, [*samples.resets(30, days_ago(30)), *samples.flood(size, days_ago(25))])
+            await store(stack.url, [replace(started, at=days_ago(20))])
+            requests = await tap.subscribe(f"$JS.API.DIRECT.GET.{subjects.EVENT_STREAM_NAME}")
+            await round_trip(tap)
+            events = session.read_events_newest_first(kinds)
+            assert ((await anext(events))[1].what, (await anext(events))[1].what) == kinds
+            await events.aclose()
+            await round_trip(tap)
+            counts.append(requests.pending_msgs)
+            await requests.unsubscribe()
+    assert 0 < counts[1] <= counts[0], counts

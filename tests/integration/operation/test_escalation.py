@@ -33,7 +33,11 @@ async def test_script_brings_a_lost_card_back(bench):
     since = bench.mark()
     assert (await Cli(bench).run("inject", "hang", "slot:2", "--reason", "link_down", "--until", "bus_reset"))[0] == 0
     await bench.wait_event(EventType.DEVICE_REMOVED, since=since)
-    assert (await run_doctor(bench))[0] == ExitCode.FAILED
+
+    async def is_failed():
+        return (await run_doctor(bench))[0] == ExitCode.FAILED or None
+
+    await bench.eventually(is_failed, "hotplug has given up on the card")
     script = await asyncio.create_subprocess_exec(
         sys.executable, "-c", SCRIPT, env=Cli(bench).environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE
     )

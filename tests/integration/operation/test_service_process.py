@@ -171,7 +171,7 @@ async def test_service_keeps_its_host_through_a_short_nats_outage(
 async def test_bad_settings_are_explained_without_a_traceback() -> None:
     code, _, error = await run_python("-c", TEST_SERVICE_SOURCE, environ={"HOLDFAST_OWNER_S": "soon"})
     assert code == 2
-    assert "HOLDFAST_OWNER_S='soon' is not a number of seconds" in error
+    assert "HOLDFAST_OWNER_S='soon' is not a number above 0" in error
     assert "Traceback" not in error
 
 

@@ -232,9 +232,7 @@ class PortObservation(msgspec.Struct, frozen=True):
         functions hang.
         """
         checks = self.identity_checks.values()
-        # A user's reset asks for a card that the kernel does not list, even if that reset has left the link alone.
-        is_requested = Cause.USER_RESET in self.causes_since_comparison and not self.is_protect_mode
-        if self.replacement_unfinished or ((changed or is_requested) and self._is_removed_by_kernel):
+        if self.replacement_unfinished or ((changed or self._is_card_requested) and self._is_removed_by_kernel):
             return IdentityMatch.DIFFERENT
         responding = [finding for finding in checks if finding.responds]
         # New firmware that is activated without a link drop is no hotplug event, and pciehp would not react to it.
@@ -246,6 +244,11 @@ class PortObservation(msgspec.Struct, frozen=True):
         if may_be_reset and responding and not any(finding.is_intact for finding in responding):
             return IdentityMatch.DIFFERENT
         return IdentityMatch.SAME if responding or not checks else IdentityMatch.NO_RESPONSE
+
+    @property
+    def _is_card_requested(self) -> bool:
+        """Whether a user's reset asks this service for the card, even if that reset has left the link alone."""
+        return Cause.USER_RESET in self.causes_since_comparison and not self.is_protect_mode
 
     @property
     def _is_removed_by_kernel(self) -> bool:

@@ -53,7 +53,7 @@ def list_remaining_steps(state: CardState, tried: Collection[ResetStep]) -> tupl
 
 
 class StepResult(StrEnum):
-    """What has become of one step."""
+    """The result of one step."""
 
     CURED = "cured"  # the card works afterwards
     FAILED = "failed"
@@ -72,7 +72,7 @@ class StepReport(msgspec.Struct, frozen=True):
 
 
 class NextAction(StrEnum):
-    """What the operator has to do after an escalation."""
+    """The operator's next action after an escalation."""
 
     NOTHING = "nothing"
     ESCALATE = "escalate"  # only after a reset without that option

@@ -73,7 +73,7 @@ class Card(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Evidence(msgspec.Struct, frozen=True, kw_only=True):
-    """What a reporter knows about this boot, apart from the functions that the kernel lists."""
+    """A reporter's data for this boot, apart from the functions that the kernel lists."""
 
     reporter: str
     overrules: bool = False  # it has asked the other reporter, so a card that it does not call failed is not

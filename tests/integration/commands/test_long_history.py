@@ -1,4 +1,4 @@
-"""What a reader fetches from NATS depends on the present. A flood neither adds to it nor hides anything."""
+"""A reader fetches only recent events from NATS. An old flood neither increases their number nor hides any."""
 
 import asyncio
 import json

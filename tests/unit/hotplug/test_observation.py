@@ -149,7 +149,7 @@ def test_p3_one_configured_function_proves_the_card_was_not_removed(
     ("is_listed", "causes", "expected"),
     [
         (False, {Cause.USER_RESET}, IdentityMatch.DIFFERENT),
-        (False, set(), IdentityMatch.NO_RESPONSE),  # whoever has removed it may want it to stay away
+        (False, set(), IdentityMatch.NO_RESPONSE),  # an operator may have removed it on purpose
         (True, {Cause.USER_RESET}, IdentityMatch.NO_RESPONSE),
     ],
 )

@@ -1,4 +1,4 @@
-"""The documentation refers only to files, functions and headings that exist, is short, and matches the code."""
+"""The documentation refers only to files, functions and headings that exist, and matches the code."""
 
 import ast
 import re

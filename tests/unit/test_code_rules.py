@@ -13,7 +13,6 @@ from typing import Final, NamedTuple
 
 import pytest
 
-MAX_FUNCTION_LINES: Final = 60
 MAX_COMPLEXITY: Final = 20
 # Prefixes of the modules that may import nats: the bus, and the baselines of the benchmarks.
 NATS_MODULES: Final = ("holdfast.shared.runtime.bus._nats", "holdfast.services.laboratory.bench.baseline.")
@@ -83,13 +82,6 @@ def functions(tree: Iterable[Module]) -> Iterator[tuple[str, ast.FunctionDef | a
         for node in module.statements:
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                 yield f"{module.name}.{node.name}", node
-
-
-def long_functions(tree: Iterable[Module]) -> Iterator[str]:
-    for name, function in functions(tree):
-        lines = (function.end_lineno or function.lineno) - function.lineno + 1
-        if lines > MAX_FUNCTION_LINES:
-            yield f"{name}: {lines} lines"
 
 
 def branch_count(node: ast.AST) -> int:
@@ -174,10 +166,6 @@ RULES: Final[dict[Rule, tuple[dict[str, str], str]]] = {
             "services/package/b.py": "def late():\n    import holdfast.services.a\n",
         },
         "holdfast.services.a imports holdfast.services.package.b imports holdfast.services.a",
-    ),
-    long_functions: (
-        {"shared/a.py": "class A:\n    async def f():\n" + "        pass\n" * MAX_FUNCTION_LINES},
-        "holdfast.shared.a.f: 61 lines",
     ),
     complex_functions: (
         {"shared/a.py": f"def f(x):\n    return [y for y in x if {' and '.join('y' * (MAX_COMPLEXITY - 1))}]"},

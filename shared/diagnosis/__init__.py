@@ -22,26 +22,3 @@ from ._report import (
 )
 from ._states import FunctionState
 from .kinds import FINDING_KINDS, classify_line
-
-__all__ = [
-    "FINDING_KINDS",
-    "PASSTHROUGH_DRIVERS",
-    "Certainty",
-    "Diagnosis",
-    "FailedProbe",
-    "FunctionState",
-    "FunctionStatus",
-    "Incident",
-    "IncidentOutcome",
-    "LogDevice",
-    "LogFinding",
-    "LogView",
-    "MessageBurst",
-    "QuotedLine",
-    "classify_line",
-    "diagnose",
-    "find_failed_probes",
-    "find_host_bridge",
-    "format_time_span",
-    "read_host_bridges",
-]

@@ -16,26 +16,3 @@ from ._base import (
     make_refusal,
 )
 from ._codec import ProtocolError, VersionError, decode, encode, from_builtins, is_json, to_builtins
-
-__all__ = [
-    "CHUNK_CURSOR_HEADER",
-    "PROTOCOL_VERSION",
-    "REQUEST_TIMEOUT_HEADER",
-    "LeaseRef",
-    "Message",
-    "ProtocolError",
-    "Reason",
-    "Refused",
-    "VersionError",
-    "decode",
-    "encode",
-    "events",
-    "fabric",
-    "from_builtins",
-    "is_json",
-    "make_refusal",
-    "records",
-    "requests",
-    "subjects",
-    "to_builtins",
-]

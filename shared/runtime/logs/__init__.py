@@ -8,15 +8,3 @@ from ._devices import register_topology
 from ._events import RECOVERY_OBSERVED_LOG_EVENT, RECOVERY_REQUESTED_LOG_EVENT, event_log_level
 from ._log_file import log_file_path
 from ._logs import LEADING_LOG_KEYS, configure_logging, set_log_level
-
-__all__ = [
-    "LEADING_LOG_KEYS",
-    "RECOVERY_OBSERVED_LOG_EVENT",
-    "RECOVERY_REQUESTED_LOG_EVENT",
-    "configure_logging",
-    "event_log_level",
-    "format_console_fields",
-    "log_file_path",
-    "register_topology",
-    "set_log_level",
-]

@@ -5,9 +5,3 @@ No decision depends on a metric. Start with `_counters`, which maps events to co
 
 from ._gauges import GaugeSample, sample_findings
 from ._metrics import Metrics
-
-__all__ = [
-    "GaugeSample",
-    "Metrics",
-    "sample_findings",
-]

@@ -26,19 +26,3 @@ else:  # the kernel service runs as root, and needs none of these
             "._recovery_request": ("request_recovery",),
         },
     )
-
-__all__ = [
-    "DeviceRegistry",
-    "DriverCallServer",
-    "FabricClient",
-    "FabricReader",
-    "FencedError",
-    "LeaseHandle",
-    "PortActor",
-    "PortActorSupervisor",
-    "RefusedError",
-    "WakeReason",
-    "call_driver",
-    "keep_alive",
-    "request_recovery",
-]

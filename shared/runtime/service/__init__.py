@@ -11,17 +11,3 @@ from ._ownership import HostOwnership
 from ._process import PrerequisiteCheck, ServiceProcess, launch_process
 from ._process_gauges import actor_gauges
 from ._service import HostRunner, run_service, serve_hosts
-
-__all__ = [
-    "EventPublisher",
-    "HostOwnership",
-    "HostRunner",
-    "PrerequisiteCheck",
-    "ServedHost",
-    "ServiceContext",
-    "ServiceProcess",
-    "actor_gauges",
-    "launch_process",
-    "run_service",
-    "serve_hosts",
-]

@@ -5,9 +5,3 @@ A `DeliveryDelays` function decides when each message arrives. Start with `_conn
 
 from ._connection import MemoryBus
 from ._server import DeliveryDelays, MemoryServer
-
-__all__ = [
-    "DeliveryDelays",
-    "MemoryBus",
-    "MemoryServer",
-]

@@ -34,7 +34,7 @@ STREAMS = ("PCIE_FACTS", "KV_PCIE")
 PER_HOST_USERS = frozenset({User.MACHINE, User.FABRIC, User.KERNEL})
 STREAM_CREATORS = frozenset(User) - HUMAN_USERS - {User.MACHINE}
 OWNERS = (User.KERNEL, User.HOTPLUG, User.AER, User.DPC, User.COORDINATOR)
-# For each service, the services that it may reply to. Written by hand, independently of the route table.
+# For each service, the services that it may reply to. Written independently of the route table.
 REPLIES_TO = {
     User.MACHINE: (User.COORDINATOR, User.HOTPLUG),
     User.FABRIC: (User.KERNEL, User.COORDINATOR, User.HOTPLUG, User.AER, User.DPC),

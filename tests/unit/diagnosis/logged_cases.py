@@ -14,7 +14,7 @@ class LoggedCase(msgspec.Struct, forbid_unknown_fields=True):
     """A log and its expected findings."""
 
     source: str
-    expert: str
+    model_label: str  # what the log shows, in a sentence
     log: str
     finds: dict[str, list[str]] = {}
     never: list[str] = []

@@ -1,4 +1,4 @@
-"""Each kind of finding, tested with its own log against an expert's assessment that was written first.
+"""Each kind of finding, tested with its own log against a model-labelled assessment that was written first.
 
 The cases are in `cases/`, each with its source and its log. `finds` lists the expected kinds, with the devices that
 each must name. `never` lists kinds that would be false positives. To add a kind, see the top of
@@ -17,15 +17,15 @@ from tests.unit.diagnosis.logged_cases import CASES, diagnose_text
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_findings_match_the_expert_assessment(name: str) -> None:
+def test_findings_match_the_model_labelled_assessment(name: str) -> None:
     case = CASES[name]
     findings = {finding.kind: finding for finding in diagnose_text(case.log).findings}
     assert not re.search(r"\{[a-z]+\}", str(findings)), "a command to type names the device"
 
-    assert set(case.finds) <= set(findings), case.expert
-    assert not set(case.never) & set(findings), case.expert
+    assert set(case.finds) <= set(findings), case.model_label
+    assert not set(case.never) & set(findings), case.model_label
     for kind, devices in case.finds.items():
-        assert set(devices) <= set(findings[kind].devices), f"{kind}: {case.expert}"
+        assert set(devices) <= set(findings[kind].devices), f"{kind}: {case.model_label}"
 
 
 def test_details_of_a_finding_have_a_stable_order() -> None:

@@ -11,7 +11,7 @@ from holdfast.shared.protocol.routes import HUMAN_USERS, ROUTES, SERVICE_USERS, 
 PORT = "0000-3b-00-0"
 STREAMS = ("PCIE_FACTS", "KV_PCIE")
 
-# These lists are written by hand, so that a mistake in the route table cannot grant a user one of these subjects.
+# These lists are spelled out, so that a mistake in the route table cannot grant a user one of these subjects.
 INBOX: Final = {user: f"_INBOX.U{user.upper()}" for user in User}
 COMMANDS: Final = tuple(
     f"pcie.lab.fabric.coordinator.{verb}"

@@ -1,4 +1,4 @@
-"""Publicly posted dumps of healthy and faulty machines, each with a PCIe expert's assessment."""
+"""Publicly posted dumps of healthy and faulty machines, each with a model-labelled assessment."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from tests.unit.console.audit.audit_images import audit_images
 
 
 @pytest.mark.parametrize("name", EXPECTED)
-def test_findings_match_the_expert_assessment(name: str) -> None:
+def test_findings_match_the_model_labelled_assessment(name: str) -> None:
     expected = EXPECTED[name]
     dump = parse_lspci_text((DUMPS / f"{name}.txt").read_text())
     findings = audit_images(dump.images)

@@ -30,7 +30,6 @@ if TYPE_CHECKING:
         NextAction,
         Outcome,
         PortRow,
-        ResetMethodName,
         ServiceState,
         hold,
         reset,
@@ -41,7 +40,7 @@ if TYPE_CHECKING:
     from holdfast.shared.pcie import Address
     from holdfast.shared.protocol.events import Event
     from holdfast.shared.protocol.records import Device, Verdict
-    from holdfast.shared.protocol.requests import Injected, ResetMethod
+    from holdfast.shared.protocol.requests import Injected, ResetMethod, ResetMethodName
 else:
     # Import on first use: every service and command imports this package, and most need no client.
     def __getattr__(name: str) -> object:

@@ -3,7 +3,6 @@
 from collections.abc import Iterable
 
 from holdfast.shared.client import Session, parse_literal_address, reset_target_of
-from holdfast.shared.history.text import RESET_METHOD_NAMES
 from holdfast.shared.pcie import Address, Topology, class_name
 from holdfast.shared.protocol.requests import PlanReset, ResetMethod, ResetPlan
 
@@ -40,7 +39,7 @@ async def ask_about_reset(
     plan = await session.request("plan", request, what=f"reset {address}")
     affected = (address, *plan.affected) if isinstance(plan, ResetPlan) else (address,)
     target, *others = await describe_functions(session, topology, dict.fromkeys(affected))
-    how = f", method: {RESET_METHOD_NAMES[plan.method]}" if isinstance(plan, ResetPlan) else ""
+    how = f", method: {plan.method.label}" if isinstance(plan, ResetPlan) else ""
     return f"Reset {target}{session.remedy_target.on_host}{how}{', and with it ' if others else ''}{', '.join(others)}?"
 
 

@@ -7,7 +7,7 @@ with `_client`. `_session` has the queries, and `_holds` keeps ports masked for 
 from holdfast.shared.health import NATS_COMPONENT
 
 from ._cards import find_card, find_lost_card
-from ._client import ESCALATE_WITH_METHOD, HostClient, ResetMethodName, build_injection
+from ._client import ESCALATE_WITH_METHOD, HostClient, build_injection
 from ._connection import connect_to_host, connect_to_nats, open_client
 from ._escalation import Escalator
 from ._escalation_rules import Escalation, NextAction, StepReport, StepResult

@@ -5,7 +5,8 @@ import msgspec
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.pcie import Address, Identity, Topology
 from holdfast.shared.protocol.requests import (
-    ResetMethod,
+    ResetKind,
+    list_reset_methods,
 )
 
 from ._names import parse_literal_address
@@ -58,7 +59,7 @@ async def find_card(session: Session, name: str, *, wait_s: float = 0.0) -> Card
 
 async def find_lost_card(session: Session, name: str, *, method: str | None, wait_s: float = 0.0) -> Card | None:
     """Return the card that a name stands for, if its port is empty and `method` can reset that port. Raises Failure."""
-    if method not in {None, ResetMethod.BUS, ResetMethod.SLOT} or enclosing_leases():
+    if method not in {None, *list_reset_methods(ResetKind.BUS)} or enclosing_leases():
         return None
     try:
         address, topology = await session.resolve(name, wait_s=wait_s, nearby=True)

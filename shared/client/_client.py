@@ -5,7 +5,7 @@ import os
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Any, Final, Literal, TypeAlias, Unpack
+from typing import Any, Final, Unpack
 
 import msgspec
 
@@ -14,7 +14,7 @@ from holdfast.shared.keeper.messages import LEASE_KEY_ENV_VARIABLE
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import ProtocolError, from_builtins
 from holdfast.shared.protocol.events import Event
-from holdfast.shared.protocol.requests import Inject, Injected, Reset, ResetMethod, ResetStep
+from holdfast.shared.protocol.requests import Inject, Injected, Reset, ResetMethod, ResetMethodName, ResetStep
 from holdfast.shared.runtime import BusError
 
 from ._cards import find_card, find_lost_card
@@ -29,7 +29,6 @@ from ._script_keeper import run_script_keeper
 from ._session import ServiceUnavailable, Session, seconds_until
 from ._status import HostStatus, read_host_status
 
-ResetMethodName: TypeAlias = Literal["kernel", "device_specific", "flr", "af_flr", "pm", "slot", "bus"]
 ESCALATE_WITH_METHOD: Final = "an escalation chooses its own methods; give either --escalate or --method"
 
 

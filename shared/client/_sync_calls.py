@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import TypedDict, TypeVar, Unpack
 
 from holdfast.shared.failures import UsageError
-from holdfast.shared.protocol.requests import ResetMethod
+from holdfast.shared.protocol.requests import ResetMethod, ResetMethodName
 from holdfast.shared.spelling import unknown_name_message
 
-from ._client import HostClient, ResetMethodName
+from ._client import HostClient
 from ._connection import connect_to_host
 from ._outcome import Outcome
 from ._status import HostStatus

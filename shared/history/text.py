@@ -11,7 +11,7 @@ from holdfast.shared.protocol import events
 from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event, EventData
 from holdfast.shared.protocol.procedures import PortResult
 from holdfast.shared.protocol.records import Step
-from holdfast.shared.protocol.requests import Cause, ChannelState, DriverStep, ResetMethod, Vote
+from holdfast.shared.protocol.requests import Cause, ChannelState, DriverStep, Vote
 from holdfast.shared.terminal.output import format_field_value
 
 from .write_effects import get_write_effects
@@ -227,7 +227,7 @@ def _format_progress(data: events.RecoveryProgress, _: Event) -> str:
             f", {data.waited_s:.1f} s so far" if data.waited_s else ""
         )
     elif data.method:
-        text = f"reset method: {RESET_METHOD_NAMES.get(data.method, data.method)}"
+        text = f"reset method: {data.method.label}"
     elif data.retrain:
         text = "retraining the link"
     elif data.state:
@@ -288,15 +288,6 @@ _DPC_TRIGGER_NAMES: Final = {
     "uncorrectable": "an uncorrectable error",
     "rp_pio": "an RP PIO error",
     "software": "software",
-}
-RESET_METHOD_NAMES: Final = {
-    ResetMethod.KERNEL: "chosen by the kernel",
-    ResetMethod.DEVICE_SPECIFIC: "device-specific",
-    ResetMethod.FLR: "Function Level Reset",
-    ResetMethod.AF_FLR: "Advanced Features FLR",
-    ResetMethod.PM: "D3hot to D0 transition",
-    ResetMethod.SLOT: "slot reset",
-    ResetMethod.BUS: "Secondary Bus Reset",
 }
 _LINK_STATE_TEXTS: Final[dict[str, str]] = {
     PortResult.CARD_GONE: "link did not come up; the slot is empty",

@@ -1,7 +1,7 @@
 """Requests to services other than the fabric. `routes` lists their subjects and permitted senders."""
 
-from enum import StrEnum
-from typing import Annotated, Any, ClassVar, Final
+from enum import Enum, StrEnum, auto
+from typing import Annotated, Any, ClassVar, Final, Literal, NamedTuple, Self, TypeAlias
 
 import msgspec
 
@@ -34,16 +34,49 @@ class Cause(StrEnum):
 UNKNOWN_CAUSE: Final = "unknown"  # of a kernel recovery whose cause is not in the log, or not yet
 
 
+class ResetKind(Enum):
+    """What a reset method acts on. The choice of a method, its lease and its mask follow from this."""
+
+    KERNEL = auto()  # the host's kernel chooses a method and performs it; the driver stays bound
+    FUNCTION = auto()  # one function, whose link stays up (P1)
+    BUS = auto()  # every function below a port, whose link goes down
+
+
+# For annotations in the Python API. A type checker cannot derive it from `ResetMethod`, but it checks each row there.
+ResetMethodName: TypeAlias = Literal["kernel", "device_specific", "flr", "af_flr", "pm", "slot", "bus"]
+
+
+class _MethodRow(NamedTuple):
+    name: ResetMethodName  # on the wire, and for `--method`
+    kind: ResetKind
+    label: str  # in messages
+
+
 class ResetMethod(StrEnum):
     """A reset method. They are tried in this order, which is the kernel's."""
 
-    KERNEL = "kernel"  # the host's kernel does it, by a method of its own choice; the driver stays bound
-    DEVICE_SPECIFIC = "device_specific"
-    FLR = "flr"
-    AF_FLR = "af_flr"
-    PM = "pm"
-    SLOT = "slot"
-    BUS = "bus"
+    KERNEL = _MethodRow("kernel", ResetKind.KERNEL, "chosen by the kernel")
+    DEVICE_SPECIFIC = _MethodRow("device_specific", ResetKind.FUNCTION, "device-specific reset")
+    FLR = _MethodRow("flr", ResetKind.FUNCTION, "Function Level Reset")
+    AF_FLR = _MethodRow("af_flr", ResetKind.FUNCTION, "Advanced Features FLR")
+    PM = _MethodRow("pm", ResetKind.FUNCTION, "power management reset")
+    SLOT = _MethodRow("slot", ResetKind.BUS, "slot reset")
+    BUS = _MethodRow("bus", ResetKind.BUS, "Secondary Bus Reset")
+
+    kind: ResetKind
+    label: str
+
+    def __new__(cls, value: str, *columns: Any) -> Self:
+        """Make a member from its row. The member equals its name, so `ResetMethod("bus")` finds it."""
+        member = str.__new__(cls, value)
+        member._value_ = value
+        member.kind, member.label = columns
+        return member
+
+
+def list_reset_methods(kind: ResetKind) -> frozenset[ResetMethod]:
+    """Return the methods of one kind."""
+    return frozenset(method for method in ResetMethod if method.kind is kind)
 
 
 class ResetStep(StrEnum):

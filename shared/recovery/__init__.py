@@ -30,7 +30,7 @@ from ._reactions import (
     is_bus_reset_blocked_by_cxl,
     read_link_down_reactions,
 )
-from ._resets import FUNCTION_RESET_METHODS, apply_reset, cut_slot_power, supported_function_resets, wait_unless_removed
+from ._resets import apply_reset, cut_slot_power, supported_function_resets, wait_unless_removed
 from ._restore import (
     disable_reporting_ops,
     disabled_reporting_bits,

@@ -7,7 +7,8 @@ A power cycle is a bus reset during which the slot has no power. The registers a
 any successor completes it: no other operation leaves Secondary Bus Reset set on a slot that is off.
 """
 
-from typing import Final
+from itertools import compress
+from typing import Final, assert_never
 
 from holdfast.shared.config_access import (
     Pause,
@@ -17,6 +18,7 @@ from holdfast.shared.config_access import (
     port_view_ops,
     read_op,
     read_port_view,
+    run_in_lockstep,
     run_operation_groups,
     run_operations,
     set_bit,
@@ -28,31 +30,40 @@ from holdfast.shared.protocol.requests import ResetMethod
 
 from ._reactions import is_bus_reset_blocked_by_cxl
 
-# The link stays up (P1).
-FUNCTION_RESET_METHODS: Final = frozenset({ResetMethod.FLR, ResetMethod.AF_FLR, ResetMethod.PM})
-
 _PRESENCE_POLL_S: Final = 0.25  # while a card waits to be reset again
 _POWER_STATE_D3HOT: Final = 0x3
 
 
 async def supported_function_resets(function: Function) -> frozenset[ResetMethod]:
-    """Return the methods in FUNCTION_RESET_METHODS that the function's registers show as supported."""
-    # Method, its register, the bits that must be set, and those that must be clear (as in Linux, PM only from D0).
-    rows = (
-        (ResetMethod.AF_FLR, reg.AF_CAPABILITIES, reg.AF_FUNCTION_LEVEL_RESET, 0),
-        (ResetMethod.PM, reg.PM_CONTROL, 0, reg.PM_NO_SOFT_RESET | reg.PM_POWER_STATE),
-    )
-    present_rows = tuple(row for row in rows if function.has_register(row[1]))
-    values = await run_operations(read_op(function, register) for _, register, _, _ in present_rows)
-    supported = {ResetMethod.FLR} if function.supports_flr else set()
-    for (method, _, needed, forbidden), value in zip(present_rows, values, strict=True):
-        if is_answered(value) and value & (needed | forbidden) == needed:
-            supported.add(method)
-    return frozenset(supported)
+    """Return the methods of kind FUNCTION that the function's registers show as supported."""
+    advertised = await run_in_lockstep(*(_is_advertised(function, method) for method in ResetMethod))
+    return frozenset(compress(ResetMethod, advertised))
+
+
+async def _is_advertised(function: Function, method: ResetMethod) -> bool:
+    match method:
+        case ResetMethod.FLR:
+            return function.supports_flr
+        case ResetMethod.AF_FLR:
+            return await _has_bits(function, reg.AF_CAPABILITIES, ones=reg.AF_FUNCTION_LEVEL_RESET)
+        case ResetMethod.PM:  # as in Linux, only from D0
+            return await _has_bits(function, reg.PM_CONTROL, zeros=reg.PM_NO_SOFT_RESET | reg.PM_POWER_STATE)
+        case ResetMethod.KERNEL | ResetMethod.DEVICE_SPECIFIC | ResetMethod.SLOT | ResetMethod.BUS:
+            return False  # no register of the function shows these
+        case _:
+            assert_never(method)
+
+
+async def _has_bits(function: Function, register: reg.Register, *, ones: int = 0, zeros: int = 0) -> bool:
+    """Return whether the register exists and responds, with all of `ones` set and all of `zeros` clear."""
+    if not function.has_register(register):
+        return False
+    (value,) = await run_operations((read_op(function, register),))
+    return is_answered(value) and value & (ones | zeros) == ones
 
 
 async def apply_reset(function: Function, method: ResetMethod, *, is_card_lost: bool = False) -> str | None:
-    """Reset a function by one of FUNCTION_RESET_METHODS, or else the bus below it. Return why it was skipped, or None."""
+    """Reset a function, or with a method of kind BUS the bus below it. Return why it was skipped, or None."""
     match method:
         case ResetMethod.FLR:
             await set_bit(function, reg.DEVICE_CONTROL, reg.DeviceControl.INITIATE_FLR)
@@ -64,10 +75,12 @@ async def apply_reset(function: Function, method: ResetMethod, *, is_card_lost: 
             for state in (_POWER_STATE_D3HOT, 0):
                 await RunOperations((modify_op(function, reg.PM_CONTROL, mask=reg.PM_POWER_STATE, value=state),))
                 await Pause(timing.PM_D3HOT_TO_D0_S)
-        case ResetMethod.KERNEL:
+        case ResetMethod.SLOT | ResetMethod.BUS:
+            return await _reset_bus(function, is_card_lost=is_card_lost)
+        case ResetMethod.KERNEL | ResetMethod.DEVICE_SPECIFIC:
             return "the kernel performs this reset"
         case _:
-            return await _reset_bus(function, is_card_lost=is_card_lost)
+            assert_never(method)
     return None
 
 

@@ -31,7 +31,7 @@ from holdfast.shared.protocol.fabric import (
     kernel_reset_override,
 )
 from holdfast.shared.protocol.records import Device
-from holdfast.shared.protocol.requests import HoldDriverPolicy, PlanReset, ResetMethod, ResetPlan, ResetStep
+from holdfast.shared.protocol.requests import HoldDriverPolicy, PlanReset, ResetKind, ResetMethod, ResetPlan, ResetStep
 from holdfast.shared.recovery import find_lockdown_hold_refusal
 from holdfast.shared.terminal.output import print_json, print_status
 from holdfast.shared.terminal.rich_output import print_table
@@ -215,7 +215,7 @@ def _print_reset_plan(plan: ResetDryRun, other_device_label: str) -> None:
         for hit in plan.affected
     ]
     print_table(("FUNCTION", "DRIVER", "DEVICE", "OTHER DEVICE"), rows, empty="no function would be affected")
-    why = ", because the link stays up" if plan.method in {ResetMethod.FLR, ResetMethod.AF_FLR, ResetMethod.PM} else ""
+    why = ", because the link stays up" if plan.method.kind is ResetKind.FUNCTION else ""
     print_status(
         f"hotplug would be masked on {', '.join(plan.masked)}" if plan.masked else f"hotplug would not be masked{why}"
     )

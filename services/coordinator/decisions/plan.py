@@ -11,7 +11,7 @@ on explicit request.
 The kernel's order suits a function that works. For one that has failed, see `choose_restarting_reset`.
 """
 
-from typing import Final
+from typing import Final, assert_never
 
 import msgspec
 
@@ -21,7 +21,7 @@ from holdfast.shared.pcie import Address, Function, Topology, is_same_device
 from holdfast.shared.pcie.registers import VENDOR_ID, DeviceType
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.fabric import Scope
-from holdfast.shared.protocol.requests import Cause, ChannelState, ResetMethod, ResetPlan
+from holdfast.shared.protocol.requests import Cause, ChannelState, ResetKind, ResetMethod, ResetPlan, list_reset_methods
 from holdfast.shared.recovery import LOCKDOWN_REASON, is_ready_response
 
 
@@ -53,6 +53,8 @@ _DEFAULT_METHODS_BY_HAS_KERNEL: Final = {
     True: tuple(ResetMethod),
     False: tuple(option for option in ResetMethod if option is not ResetMethod.KERNEL),
 }
+_BUS_RESET_METHODS: Final = list_reset_methods(ResetKind.BUS)
+_INTEGRATED_DEVICE_TYPES: Final = frozenset({DeviceType.ROOT_COMPLEX_ENDPOINT, DeviceType.ROOT_COMPLEX_EVENT_COLLECTOR})
 _CONDITIONS_TO_RESTART: Final = frozenset({Condition.GAVE_UP, Condition.SILENT, Condition.UNASSIGNED})
 _CLASS_CODE_SHIFT: Final = 8
 _HOST_BRIDGE_CLASS: Final = 0x0600  # base class and sub-class (PCI Code and ID Assignment 1.7)
@@ -229,26 +231,15 @@ def _try_default_method(
 def _choose_method_if_supported(
     method: ResetMethod, function: Function, topology: Topology, supported: frozenset[ResetMethod]
 ) -> ChosenReset | Refused:
-    if method is ResetMethod.KERNEL:
-        return _try_kernel_reset(function, topology, supported)
-    if method in _BUS_RESET_METHODS:
-        return _try_bus_reset(method, function, topology)
-    integrated = function.kind in _INTEGRATED_DEVICE_TYPES and method is ResetMethod.PM
-    if method in supported and not integrated:
-        return ChosenReset(method, function.address, (function, *_virtual_functions(function, topology)))
-    return make_refusal(
-        Reason.UNSUPPORTED, f"{function.address} does not support {_METHOD_DESCRIPTIONS.get(method, method.value)}"
-    )
-
-
-_BUS_RESET_METHODS: Final = frozenset({ResetMethod.SLOT, ResetMethod.BUS})
-_INTEGRATED_DEVICE_TYPES: Final = frozenset({DeviceType.ROOT_COMPLEX_ENDPOINT, DeviceType.ROOT_COMPLEX_EVENT_COLLECTOR})
-_METHOD_DESCRIPTIONS: Final = {
-    ResetMethod.DEVICE_SPECIFIC: "a device-specific reset",
-    ResetMethod.FLR: "Function Level Reset",
-    ResetMethod.AF_FLR: "Advanced Features FLR",
-    ResetMethod.PM: "power management reset",
-}
+    match method.kind:
+        case ResetKind.KERNEL:
+            return _try_kernel_reset(function, topology, supported)
+        case ResetKind.FUNCTION:
+            return _try_function_reset(method, function, topology, supported)
+        case ResetKind.BUS:
+            return _try_bus_reset(method, function, topology)
+        case _:
+            assert_never(method.kind)
 
 
 def _virtual_functions(function: Function, topology: Topology) -> tuple[Function, ...]:
@@ -275,6 +266,14 @@ def _try_kernel_reset(
     if any(isinstance(option, ChosenReset) and {*option.affected} <= {*own_functions} for option in options):
         return ChosenReset(ResetMethod.KERNEL, topology.lease_address(address), own_functions)
     return make_refusal(Reason.UNSUPPORTED, f"the kernel has no method that resets only {address}")
+
+
+def _try_function_reset(
+    method: ResetMethod, function: Function, topology: Topology, supported: frozenset[ResetMethod]
+) -> ChosenReset | Refused:
+    if method not in supported or (method is ResetMethod.PM and function.kind in _INTEGRATED_DEVICE_TYPES):
+        return make_refusal(Reason.UNSUPPORTED, f"{function.address} does not support {method.label}")
+    return ChosenReset(method, function.address, (function, *_virtual_functions(function, topology)))
 
 
 def _try_bus_reset(method: ResetMethod, function: Function, topology: Topology) -> ChosenReset | Refused:

@@ -14,7 +14,7 @@ from holdfast.shared.pcie import Function, Topology, is_answered, is_same_device
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.fabric import Operation, ReactionKind, Verb
-from holdfast.shared.protocol.requests import ResetMethod, ResetStep
+from holdfast.shared.protocol.requests import ResetKind, ResetMethod, ResetStep
 from holdfast.shared.recovery import (
     LOCKDOWN_REASON,
     has_native_hotplug,
@@ -33,7 +33,7 @@ _SUPPORTED_SIZES_SHIFT: Final = 4
 
 def choose_function_reset(default: ChosenReset | Refused, *, has_failed: bool) -> ChosenReset | Refused:
     """Return the reset that `reset` makes without options, unless that is a bus reset."""
-    if isinstance(default, ChosenReset) and default.method not in {ResetMethod.BUS, ResetMethod.SLOT}:
+    if isinstance(default, ChosenReset) and default.method.kind is not ResetKind.BUS:
         return default
     if isinstance(default, Refused) and default.reason is Reason.ABSENT:
         return default

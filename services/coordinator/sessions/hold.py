@@ -23,8 +23,7 @@ from holdfast.shared.protocol.events import EventType, RecoveryProgress
 from holdfast.shared.protocol.fabric import FunctionOutcome, FunctionResult
 from holdfast.shared.protocol.procedures import SKIPPED_UNDER_DRIVER, RollForwardResult
 from holdfast.shared.protocol.records import RecoveryRecord, Step
-from holdfast.shared.protocol.requests import DriverStep, ResetMethod, Vote
-from holdfast.shared.recovery import FUNCTION_RESET_METHODS
+from holdfast.shared.protocol.requests import DriverStep, ResetKind, ResetMethod, Vote, list_reset_methods
 from holdfast.shared.runtime import BusError, Requester, declare_failpoints, wait_for_first
 from holdfast.shared.runtime.ports import FencedError, LeaseHandle, RefusedError
 
@@ -262,7 +261,8 @@ class ResetSession(LeaseSession):
         function = None if details.function is None else self.topology.find(details.function)
         if function is None or details.method is None:
             return None
-        chosen = choose_reset(function, self.topology, details.method, FUNCTION_RESET_METHODS, allow_subtree=True)
+        supported = list_reset_methods(ResetKind.FUNCTION)
+        chosen = choose_reset(function, self.topology, details.method, supported, allow_subtree=True)
         return chosen if isinstance(chosen, ChosenReset) else None
 
     def _affected_functions(self, chosen: ChosenReset | None) -> tuple[Address, ...]:

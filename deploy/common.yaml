@@ -17,7 +17,7 @@ services:
       HOLDFAST_TLS: "${HOLDFAST_TLS:-on}"
 
   # A service: it is restarted, has a health check, and gets time to shut down.
-  service:
+  base-service:
     extends: {service: container}
     environment:
       HOLDFAST_LOG_LEVEL: ${HOLDFAST_LOG_LEVEL:-info}
@@ -36,8 +36,14 @@ services:
       driver: json-file
       options: {max-size: 10m, max-file: "5"}
 
-  # The same two, for the container that builds the image. Each compose file has one, which starts first: Compose 2 builds
-  # for all services at once, and builds of the same tag can collide.
+  # Compose 2 would try to pull the image for each service before it builds it, and print each failure. Only the container
+  # that builds the image may pull it, which is needed if HOLDFAST_IMAGE is in a registry.
+  service:
+    extends: {service: base-service}
+    pull_policy: never
+
+  # The container that builds the image, as a command or as a service. Each compose file has one, which starts first:
+  # Compose 2 builds for all services at once, and builds of the same tag can collide.
   holdfast:
     extends: {service: container}
     build: &build
@@ -48,7 +54,7 @@ services:
         BUILDER_IMAGE: ${BUILDER_IMAGE:-}
 
   first-service:
-    extends: {service: service}
+    extends: {service: base-service}
     build: *build
 
   # Third-party images use their minor release's tag, so `docker-compose pull nats` gets security fixes. Prometheus has no

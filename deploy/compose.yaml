@@ -1,6 +1,6 @@
 # Holdfast with the simulator. In this directory:
 #
-#   docker-compose up      builds the image, creates the keys and starts the services
+#   docker-compose up --build   builds the image, creates the keys and starts the services
 #   docker-compose down
 #
 # docs/reference/containers.md lists the variables.
@@ -135,7 +135,12 @@ services:
       - *ca
       - ${HOLDFAST_KEYS:-./keys}/viewer.nk:/run/secrets/credential:ro
       - ${HOLDFAST_KEYS:-./keys}/page.password:/run/secrets/password:ro
-    depends_on: *above-the-fabric
+    # `up -d` returns when the last container has started. So this one waits until an injected error would be recovered.
+    depends_on:
+      hotplug: {condition: service_healthy}
+      aer: {condition: service_healthy}
+      dpc: {condition: service_healthy}
+      coordinator: {condition: service_healthy}
 
   # The CLI, with the operator's key: docker-compose run --rm holdfast status
   holdfast:

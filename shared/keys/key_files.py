@@ -26,7 +26,7 @@ def render(name: str, seed: bytes) -> dict[str, bytes]:
     """Return the content of a key's files by their names, in the order in which to write them."""
     stem = _get_stem(name)
     files = {} if stem == name else {stem + NAME_FILE_SUFFIX: f"{name}\n".encode()}
-    return files | {stem + SEED_FILE_SUFFIX: seed + b"\n"}
+    return files | {stem + SEED_FILE_SUFFIX: seed}  # NATS's JavaScript client rejects a final newline
 
 
 def render_all(seeds: Mapping[str, bytes]) -> dict[str, bytes]:

@@ -287,8 +287,11 @@ def read_certificate_pair(directory: Path, names: tuple[str, str]) -> Certificat
 
 
 def write_if_changed(file: Path, text: bytes, mode: int) -> bool:
-    """Atomically replace the file if its content or mode differs. Return whether it was written."""
-    if file.exists() and file.read_bytes() == text and file.stat().st_mode & 0o777 == mode:
+    """Atomically replace the file if its content or mode differs. Return whether it was written.
+
+    A further final newline is no difference. Earlier releases wrote one after each seed, and those keys have not changed.
+    """
+    if file.exists() and file.read_bytes() in {text, text + b"\n"} and file.stat().st_mode & 0o777 == mode:
         return False
     replace_file(file, text, mode=mode, sync=True, draft=file.with_name(_TEMP_FILE_PREFIX + os.urandom(8).hex()))
     return True

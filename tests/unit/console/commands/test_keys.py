@@ -90,6 +90,16 @@ def test_server_config_has_public_keys_and_no_seed(keys: Path) -> None:
         assert seed.decode() not in text
 
 
+def test_a_seed_file_has_only_the_seed_and_one_of_an_earlier_release_is_left_alone(keys: Path) -> None:
+    """NATS's JavaScript client rejects a final newline."""
+    init_keys(keys)
+    assert all((keys / f"{name}.nk").read_bytes().isalnum() for name in SEED_NAMES)
+    earlier = (keys / "operator.nk").read_bytes() + b"\n"
+    (keys / "operator.nk").write_bytes(earlier)
+    init_keys(keys, "--if-missing")
+    assert (keys / "operator.nk").read_bytes() == earlier
+
+
 def test_all_keys_differ(keys: Path) -> None:
     init_keys(keys)
     assert len({(keys / f"{name}.nk").read_bytes() for name in SEED_NAMES}) == len(SEED_NAMES)

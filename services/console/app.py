@@ -19,7 +19,6 @@ import msgspec
 from click.core import ParameterSource
 
 from holdfast.shared.failures import SIGNAL_EXIT_BASE
-from holdfast.shared.spelling import unknown_name_message
 from holdfast.shared.target import Credentials
 from holdfast.shared.terminal.options import TYPED_WORDS_KEY, WORDS_AFTER_DASHES_KEY, current_credentials
 from holdfast.shared.terminal.output import print_line
@@ -35,7 +34,13 @@ from .help import (
     write_examples,
     write_help_section,
 )
-from .usage_errors import CommandLineError, reword_parser_errors
+from .usage_errors import (
+    CommandLineError,
+    describe_swapped_arguments,
+    describe_unknown_command,
+    find_swapped_choice,
+    reword_parser_errors,
+)
 
 _COMMANDS_FILE_CONTENT: Final = msgspec.toml.decode((Path(__file__).parent / "data" / "commands.toml").read_bytes())
 COMMANDS: Final[dict[str, tuple[str, str]]] = _COMMANDS_FILE_CONTENT["commands"]  # name: module and function, summary
@@ -102,7 +107,13 @@ class LazyCommand(click.Command):
         )
         typed_words = tuple(args)
         words_after_dashes = len(args) - args.index("--") - 1 if "--" in args else 0  # Click drops the position of `--`
-        context = command.make_context(info_name, args, parent, **extra)
+        try:
+            context = command.make_context(info_name, args, parent, **extra)
+        except click.BadParameter as error:
+            if error.ctx is None or (positions := find_swapped_choice(error, typed_words)) is None:
+                raise
+            message = describe_swapped_arguments(error.ctx.command_path, typed_words, *positions)
+            raise CommandLineError(message) from error
         context.meta[WORDS_AFTER_DASHES_KEY] = words_after_dashes
         context.meta[TYPED_WORDS_KEY] = typed_words
         _apply_credential_options(context, [str(option.name) for option in added])
@@ -149,7 +160,7 @@ class CommandGroup(click.Group):
             args = [*args[1:], "--help"]
         if args[0] not in self.commands and not args[0].startswith("-") and not ctx.resilient_parsing:
             listed = [name for name, command in self.commands.items() if not command.hidden]
-            raise CommandLineError(unknown_name_message("command", args[0], listed))
+            raise CommandLineError(describe_unknown_command(ctx.command_path, args, listed))
         return super().resolve_command(ctx, args)
 
     def format_options(self, ctx: Any, formatter: Any) -> None:

@@ -1,17 +1,20 @@
 """Report the errors of the command line parser as all others: in one line, with the valid choices."""
 
-from collections.abc import Iterator
+import shlex
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Final
 
 import click
 from click.exceptions import NoArgsIsHelpError
 
 from holdfast.shared.failures import ExitCode
-from holdfast.shared.spelling import unknown_name_message
+from holdfast.shared.spelling import is_likely_typo, unknown_name_message
 from holdfast.shared.terminal.output import print_error
 
 from .help import argument_name, option_names, usage_pieces
+
+_SYSTEMD_VERBS: Final = frozenset({"start", "stop", "restart"})  # the nearest name to `restart` is `reset`
 
 
 class CommandLineError(click.ClickException):
@@ -33,6 +36,36 @@ def reword_parser_errors() -> Iterator[None]:
         raise
     except click.UsageError as error:
         raise CommandLineError(_describe(error)) from error
+
+
+def describe_unknown_command(group_path: str, words: Sequence[str], commands: Collection[str]) -> str:
+    """Return what to type instead of `words`, of which the first is none of a group's commands."""
+    unknown = words[0]
+    if unknown in _SYSTEMD_VERBS and " " not in group_path:
+        return f"unknown command `{unknown}`; to {unknown} the services, run `systemctl {unknown} holdfast.target`"
+    if len(words) > 1 and words[1] in commands and not is_likely_typo(unknown, commands):
+        return describe_swapped_arguments(group_path, words, 0, 1)
+    return unknown_name_message("command", unknown, commands)
+
+
+def find_swapped_choice(error: click.BadParameter, words: Sequence[str]) -> tuple[int, int] | None:
+    """Return the positions of two neighbouring words to exchange, if an argument's choice is in the other's place."""
+    parameter = error.param
+    if isinstance(error, click.MissingParameter) or not isinstance(parameter, click.Argument) or error.ctx is None:
+        return None
+    arguments = [item for item in error.ctx.command.params if isinstance(item, click.Argument)]
+    choices = [index for index, word in enumerate(words) if word in getattr(parameter.type, "choices", ())]
+    if not choices:
+        return None
+    other = choices[0] + (-1 if parameter is arguments[0] else 1)
+    return (choices[0], other) if 0 <= other < len(words) and not words[other].startswith("-") else None
+
+
+def describe_swapped_arguments(command_path: str, words: Sequence[str], first: int, second: int) -> str:
+    """Return the message that gives the command line with two of its words exchanged."""
+    swapped = list(words)
+    swapped[first], swapped[second] = words[second], words[first]
+    return f"the arguments are in the wrong order; did you mean `{command_path} {shlex.join(swapped)}`?"
 
 
 def _describe(error: click.UsageError) -> str:

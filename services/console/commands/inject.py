@@ -7,6 +7,7 @@ from pathlib import Path
 from string import Formatter
 from typing import Annotated, Any, Final
 
+from holdfast.services.console.usage_errors import describe_swapped_arguments
 from holdfast.shared.client import HostClient, build_injection
 from holdfast.shared.command.connection import add_connection_options, run_and_exit
 from holdfast.shared.failures import UsageError
@@ -105,6 +106,8 @@ def inject(
     """Inject an event. The help text is _HELP_TEMPLATE."""
     if (file is None) == (what is None or where is None):
         raise UsageError("inject needs either EVENT and TARGET, or --file")
+    if what is not None and where is not None and _is_event(where) and not _is_event(what):
+        raise UsageError(describe_swapped_arguments("holdfast inject", (what, where), 0, 1))
     fields = {
         "after_s": after, "for_s": for_s, "names": name or [], "header": parse_tlp_header(header),
         "severity": severity, "reason": reason, "source": source, "service": service, "state": state, "speed": speed,
@@ -129,6 +132,14 @@ def inject(
 
 
 inject.__doc__ = _HELP_TEMPLATE.format(events=_format_event_list())
+
+
+def _is_event(word: str) -> bool:
+    try:
+        build_injection({"what": word, "target": "00:00.0"}, "inject")
+    except UsageError:
+        return False
+    return True
 
 
 def _check_options_apply(what: str | None, values: dict[str, Any]) -> None:

@@ -71,6 +71,14 @@ def test_timeout_and_wait_may_be_infinite():
         ("history --limit many", "--limit 'many': give a whole number of at least 1"),
         ("status a b", "usage: holdfast status [OPTIONS] [DEVICE]"),
         ("status --host", "--host"),
+        ("3b:00.0 reset --yes", "wrong order; did you mean `holdfast reset 3b:00.0 --yes`?"),
+        ("list lease", "did you mean `holdfast lease list`?"),
+        ("quarantine slot:2 release", "did you mean `holdfast quarantine release slot:2`?"),
+        ("power slot:42 off --yes", "did you mean `holdfast power off slot:42 --yes`?"),
+        ("power --yes slot:42 on", "did you mean `holdfast power --yes on slot:42`?"),
+        ("power up slot:42", "STATE 'up': give one of on, off"),
+        ("log-level debug dpc", "did you mean `holdfast log-level dpc debug`?"),
+        ("restart fabric", "to restart the services, run `systemctl restart holdfast.target`"),
     ],
 )
 def test_parser_error_is_one_line_with_the_valid_choices(line, message):
@@ -117,3 +125,24 @@ def test_unlisted_command_still_works(line):
 )
 def test_help_after_an_option_is_not_taken_for_a_device(line):
     assert CliRunner().invoke(app, line.split()).stdout.startswith("Usage: holdfast reset")
+
+
+@pytest.mark.parametrize(
+    ("line", "corrected"),
+    [
+        ("inject 3b:00.0 dpc", "inject dpc 3b:00.0"),
+        ("inject slot:1 link-down", "inject link-down slot:1"),
+        ("hold true -- 5e:00.0", "hold 5e:00.0 -- true"),
+        ("hold ./flash.sh image.bin slot:4", "hold slot:4 -- ./flash.sh image.bin"),
+        ("keys add alice /tmp", "keys add /tmp alice"),
+        ("keys revoke alice /tmp", "keys revoke /tmp alice"),
+    ],
+)
+def test_swapped_arguments_of_a_command_get_the_corrected_line(line, corrected):
+    with pytest.raises(UsageError) as raised:
+        CliRunner().invoke(app, line.split(), catch_exceptions=False)
+    assert str(raised.value).endswith(f"did you mean `holdfast {corrected}`?")
+
+
+def test_an_interface_that_is_named_like_a_program_can_be_held_for_a_tool_that_takes_an_address():
+    assert settings_of("hold true -- echo 5e:00.0")

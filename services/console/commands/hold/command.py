@@ -1,6 +1,7 @@
 """`holdfast hold`: open the lease, run the command, release the lease, and print the verdicts."""
 
 import math
+import shlex
 import shutil
 import signal
 from collections.abc import Awaitable, Callable, Sequence
@@ -23,7 +24,7 @@ from holdfast.shared.client import (
 from holdfast.shared.command.connection import add_connection_options
 from holdfast.shared.command.signals import SignalCatcher
 from holdfast.shared.failures import SIGNAL_EXIT_BASE, ExitCode, Failure, UsageError
-from holdfast.shared.pcie import IdentityField
+from holdfast.shared.pcie import Address, AddressError, IdentityField, parse_slot_number
 from holdfast.shared.protocol.requests import HoldDriverPolicy
 from holdfast.shared.remedies import current_remedy_target
 from holdfast.shared.runtime import run_until_stopped
@@ -178,6 +179,11 @@ def _extract_command_words(device: str, words: list[str], typed: Sequence[str], 
 
     Without `--`, options after the command are taken by `hold`. Released scripts may rely on that, so it only warns.
     """
+    # An interface may be named like a program, and a tool's last argument may be an address.
+    is_tool_first = device.startswith(".") or shutil.which(device) is not None
+    if words and is_tool_first and _is_address_or_slot(words[-1]) and not any(map(shutil.which, words[:-1])):
+        line = f"holdfast hold {shlex.quote(words[-1])} -- {shlex.join((device, *words[:-1]))}"
+        raise UsageError(f"the device comes before the command; did you mean `{line}`?")
     if "--" in typed:
         if not words and not dry_run and device not in typed[: typed.index("--")]:
             raise UsageError("no device given; usage: holdfast hold DEVICE... -- COMMAND [ARGUMENT...]")
@@ -189,6 +195,14 @@ def _extract_command_words(device: str, words: list[str], typed: Sequence[str], 
                 f"to pass it, put -- before {words[0]}"
             )
     return words
+
+
+def _is_address_or_slot(word: str) -> bool:
+    try:
+        Address.parse(word)
+    except AddressError:
+        return parse_slot_number(word) is not None
+    return True
 
 
 def _count_extra_devices(words: Sequence[str], after_dashes: int) -> int:

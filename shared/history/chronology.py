@@ -59,11 +59,16 @@ class SentenceBuilder:
         self._down_ports: set[Address] = set()  # according to hotplug
         self._failed: set[str] = set()  # the functions whose drivers were notified of a permanent failure
         self._lease_by_restored_port: dict[Address, str | None] = {}  # the fabric has seen these links up since
+        self._known_ports: set[Address] = set()  # addresses that these events have shown to be ports
 
     def format(self, event: Event) -> str:
         """Return the sentence for the next event."""
         text, port = format_event(event), event.port
         self._track_failures(event)
+        if _is_about_a_port(event):
+            self._known_ports.add(port)
+        if (kept := event.read(events.DeviceKept)) is not None and kept.function in self._known_ports:
+            return f"{kept.function}: the port itself responds"  # its card may be gone
         if _reads_as_success(event) and (function := str(event.data.get("function"))) in self._failed:
             return f"{function}: {_FAILED_DEVICE_TEXTS[event.what]}, but its driver has failed"
         if event.what is EventType.LINK_UP:
@@ -88,6 +93,13 @@ class SentenceBuilder:
                 self._failed.add(str(function))
             case events.RecoveryVote(function=function) | events.DeviceAdded(function=function):
                 self._failed.discard(str(function))
+
+
+def _is_about_a_port(event: Event) -> bool:
+    """Return whether the event's address must be a port. A lease may also be on a function that has no port."""
+    if (closed := event.read(events.RecoveryClosed)) is not None:
+        return any(name.partition(".")[0] != str(event.port).partition(".")[0] for name in closed.verdicts)
+    return event.what in {EventType.LINK_DOWN, EventType.CONTAINMENT_ENTERED}
 
 
 def _reads_as_success(event: Event) -> bool:

@@ -90,9 +90,14 @@ export function getSelection() {
 }
 export const urlOf = (host, target = "") => `#${host}/${target}`;
 
-export function portName(host, port) {
-  const slot = getPort(host, port)?.slot ?? null;
-  return slot === null ? `Port ${port}` : `Slot ${slot}`;
+// An event or a finding can also have the address of a device, which is then named after its kind.
+export function portName(host, address) {
+  const port = getPort(host, address);
+  if (port) return (port.slot ?? null) === null ? `Port ${address}` : `Slot ${port.slot}`;
+  const card = listPorts(host)
+    .flatMap((above) => above.cards)
+    .find((below) => below.function === address);
+  return card ? `${card.kind} ${address}` : address;
 }
 export const causeLabel = (lease) => CAUSE_LABELS[lease.cause] ?? "Lease";
 export const isRecovery = (lease) => causeLabel(lease).includes("recovery");

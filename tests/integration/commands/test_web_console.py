@@ -73,6 +73,13 @@ async def test_text_from_devices_stays_text(console):
     assert await console.tab.evaluate(count_of("img")) == 0
 
 
+async def test_a_device_is_not_called_a_port(console):
+    await console.open()
+    await console.wait_banner("healthy")
+    names = f"import('./state.js').then((state) => ['{port(1)}', '{card(1)}', '{card(9)}'].map((address) => state.portName('lab', address)))"
+    assert await console.tab.evaluate(names) == ["Slot 1", f"NVMe drive {card(1)}", card(9)]
+
+
 async def test_recovery_is_shown_until_the_device_is_kept(console):
     tab = console.tab
     await console.open()

@@ -33,6 +33,7 @@ from .observation import HostObservation
 from .occupancy import evaluate_occupancy
 from .register_rules import evaluate_registers
 from .stability import UNSTABLE_CHECK
+from .views import FunctionView
 
 _NO_LINK_CHECK: Final = "no_link"
 _PAST_RESULT_CHECKS: Final = frozenset(
@@ -100,19 +101,30 @@ def _follows_power_off(finding: AuditFinding, observation: HostObservation) -> b
 def _list_findings(observation: HostObservation) -> Iterator[AuditFinding]:
     yield from (card.to_finding() for card in observation.list_unstable_cards())  # explains their latched errors
     views = observation.views
+    contained = [view for view in views.values() if view.is_live and view.is_contained]
     for address in sorted({*views, *observation.unanswered}):
         if address in views:
             yield from evaluate_registers(views[address])
             continue
-        advice = f"{RESET_ADVICE.format(address)}; a GPU that is powered down to save energy looks the same"
-        why = "does not respond: removed, powered off, in reset or hung"
-        yield make_finding(address, UNANSWERED_CHECK, Health.FAILED, why, advice)
+        yield _evaluate_silent_function(address, contained)
     silent = {str(address) for address in observation.unanswered}
     for finding in (*observation.faults, *evaluate_drivers(observation)):
         if finding.check != UNANSWERED_CHECK or finding.function not in silent:
             yield finding
     yield from evaluate_occupancy(observation)
     yield from observation.gaps
+
+
+def _evaluate_silent_function(address: Address, contained: Iterable[FunctionView]) -> AuditFinding:
+    """Return the finding for a function that reads all ones. Below a contained port, the missing recovery is the fault."""
+    reset = RESET_ADVICE.format(address)
+    if port := next((view.function for view in contained if view.function.routes_to(address)), None):
+        why = f"does not respond: DPC has taken the link of {port.address} down, and no recovery has restored it"
+        advice = f"start any service that is not responding; if the link then stays down, {reset}"
+    else:
+        why = "does not respond: removed, powered off, in reset or hung"
+        advice = f"{reset}; a GPU that is powered down to save energy looks the same"
+    return make_finding(address, UNANSWERED_CHECK, Health.FAILED, why, advice)
 
 
 # --- Reading twice ---

@@ -17,6 +17,7 @@ from ._holds import HoldClient, ports_to_hold
 from ._hosts import HostRow, describe_unknown_host, list_host_names, list_hosts, summarize_host
 from ._hub_link import HubLinkState, read_hub_link
 from ._names import (
+    describe_service_name,
     format_serial,
     is_os_device_name,
     parse_literal_address,

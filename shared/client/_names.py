@@ -7,6 +7,7 @@ from typing import Final
 from holdfast.shared.failures import ExitCode, Failure, UsageError
 from holdfast.shared.pcie import Address, AddressError, Function, Topology, parse_slot_number
 from holdfast.shared.protocol.records import Device
+from holdfast.shared.protocol.routes import SERVICE_USERS
 
 # As lspci prints it, or as `topology` does. Interface names have at most 15 characters, so none can match.
 _SERIAL_NUMBER_REGEX: Final = re.compile(
@@ -15,6 +16,10 @@ _SERIAL_NUMBER_REGEX: Final = re.compile(
 _DEVICE_NAME_PATTERN: Final = re.compile(r"(?:/dev/)?[a-z][\w.@!-]*", re.IGNORECASE)  # eth2, nvme3n1, GPU-5e2c…
 _SUBJECT_TOKEN_PATTERN: Final = re.compile(r"\*|[0-9a-f]{4,8}-[0-9a-f]{2}-[0-9a-f]{2}-[0-9a-f]{1,2}")
 _MAX_LEASES_LISTED: Final = 5  # in an error message
+_UNIT_BY_SERVICE: Final = {
+    **{str(service): f"holdfast@{service}" for service in SERVICE_USERS},
+    **{service: f"holdfast-{service}" for service in ("monitor", "page", "nats")},
+}
 _DEVICE_NAME_FORMS_TEXT: Final = (
     "an address (0000:3b:00.0, 3b:00.0), a slot (Slot(4), slot:4), a serial number (00-11-22-33-44-55-66-77), "
     "an interface (eth2), a disk (nvme3n1) or a GPU UUID"
@@ -78,8 +83,19 @@ def resolve_device(
     addresses = set((names or {}).get(text.removeprefix("/dev/"), ()))
     if not addresses:
         advice = "no interface, disk or GPU of this name on this host; see `holdfast status --verbose`"
-        raise Failure(ExitCode.ABSENT, f"{text}: {advice}")
+        raise Failure(ExitCode.ABSENT, describe_service_name(text) or f"{text}: {advice}")
     return _require_unique(addresses, text)
+
+
+def describe_service_name(text: str) -> str | None:
+    """Return what to type instead, if `text` names a service and not a device."""
+    if (unit := _UNIT_BY_SERVICE.get(service := text.lower())) is None:
+        return None
+    return (
+        f"{service} is a service, not a device; `holdfast status` lists the devices. For the service's log, run "
+        f"`journalctl -u {unit}` or `docker-compose logs {service}`, or read {service}.log in the directory that "
+        "`holdfast up` has printed"
+    )
 
 
 def resolve_lease_id(text: str, known: Iterable[str], *, not_found_message: str) -> str:

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.shared.client import Session, parse_literal_address, resolve_lease_id
+from holdfast.shared.client import Session, describe_service_name, parse_literal_address, resolve_lease_id
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.pcie import Topology
 from holdfast.shared.protocol.events import Event, EventType, RecoveryClosed
@@ -39,7 +39,7 @@ def select_lease(events: Sequence[Event], text: str | None, host: str) -> str:
         return last
     lease_ids = (event.lease for event in events if event.lease is not None)
     unknown = f"no lease or device matches {text!r} on host {host!r}; `holdfast history` lists the lease ids"
-    return resolve_lease_id(text, lease_ids, not_found_message=unknown)
+    return resolve_lease_id(text, lease_ids, not_found_message=describe_service_name(text) or unknown)
 
 
 class LeaseWithEvents(msgspec.Struct, frozen=True):

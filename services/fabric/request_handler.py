@@ -29,11 +29,12 @@ from .leases.commands import (
 )
 from .leases.execute import execute_command
 from .leases.injection import inject
-from .leases.opening import open_lease, preview_lease
+from .leases.opening import open_lease
 from .leases.queries import (
     build_topology_reply,
     covering_ports_filter,
     list_leases,
+    preview_lease,
     read_port_states,
     read_registers,
     with_lease_list_fields,

@@ -88,18 +88,18 @@ def recovery_waits_for_hotplug() -> None:
 @mutant()
 def successor_forgets_enables() -> None:
     """A successor restores the enables that its predecessor saved, not the masked ones (P2)."""
-    opening = load("services.fabric.leases.opening")
-    collect = opening._collect_inherited_state
-    patch(opening, "_collect_inherited_state", lambda *args: msgspec.structs.replace(collect(*args), slots={}))
+    saving = load("services.fabric.leases.saving")
+    collect = saving._collect_inherited_state
+    patch(saving, "_collect_inherited_state", lambda *args: msgspec.structs.replace(collect(*args), slots={}))
 
 
 @mutant()
 def cleanup_not_inherited() -> None:
     """A successor inherits the pending cleanup of the leases that it preempts."""
-    opening = load("services.fabric.leases.opening")
-    collect = opening._collect_inherited_state
+    saving = load("services.fabric.leases.saving")
+    collect = saving._collect_inherited_state
     patch(
-        opening,
+        saving,
         "_collect_inherited_state",
         lambda *args: msgspec.structs.replace(collect(*args), pending_cleanup=PendingCleanup()),
     )
@@ -155,14 +155,14 @@ def masks_only_its_own_slot() -> None:
 @mutant()
 def masks_before_it_saves() -> None:
     """The enables of a slot are saved before it is masked (P2)."""
-    opening = load("services.fabric.leases.opening")
-    save = opening.read_slot_states_to_save
+    opening, saving = (load(f"services.fabric.leases.{name}") for name in ("opening", "saving"))
+    save = saving.read_slot_states_to_save
 
     async def too_late(state: Any, slots: Any, *args: Any, **kwargs: Any) -> Any:
         await opening.mask_slots(await save(state, slots, *args, **kwargs), state.topology)
         return await save(state, slots, *args, **kwargs)
 
-    patch(opening, "read_slot_states_to_save", too_late)
+    patch(saving, "read_slot_states_to_save", too_late)
 
 
 @mutant()

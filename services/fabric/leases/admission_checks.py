@@ -27,6 +27,8 @@ from holdfast.shared.protocol.requests import Cause
 
 from .kernel_recoveries import find_link_recovery_refusal
 
+_RANK_BY_SCOPE: Final = {Scope.NO_MASK: 0, Scope.DRIVER_CALLBACKS: 1, Scope.LINK_RESET: 2}
+
 
 @dataclass
 class Candidate:
@@ -42,6 +44,13 @@ class Candidate:
         """The open lease that the request repeats or widens; None if it is for a new lease."""
         lease_state = self.state.lease_by_id(self.request.id)
         return None if lease_state is None else lease_state.lease
+
+    @cached_property
+    def repeated(self) -> Lease | None:
+        """The open lease whose scope already covers the request; None if it is for a new or a wider lease."""
+        existing = self.existing
+        is_covered = existing is not None and _RANK_BY_SCOPE[self.request.scope] <= _RANK_BY_SCOPE[existing.scope]
+        return existing if is_covered else None
 
     @cached_property
     def port(self) -> Address:

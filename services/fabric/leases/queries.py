@@ -7,6 +7,8 @@ import msgspec
 
 from holdfast.services.fabric.ledger.effects import QueryKernelActivity, QueryPendingChanges, QueryVfioFunctions
 from holdfast.services.fabric.ledger.state import FabricState
+from holdfast.services.fabric.rules.coverage import find_link_down_reactions
+from holdfast.services.fabric.rules.driver_resets import find_colliding_drivers
 from holdfast.services.fabric.rules.heartbeats import HeartbeatTracker, heartbeat_age, quarantine_activity_key
 from holdfast.services.fabric.rules.register_rules import find_format_error
 from holdfast.shared.config_access import run_in_lockstep, run_operations
@@ -19,20 +21,44 @@ from holdfast.shared.protocol.fabric import (
     KernelDelay,
     Lease,
     LeaseList,
+    LeasePreview,
+    Open,
     PortState,
     PortStateReply,
+    PreviewLease,
+    PreviewReply,
     Priority,
     Quarantine,
     ReadPortState,
     ReadRegisters,
     ReadReply,
     RegisterValues,
+    Role,
     Verb,
 )
 
+from .admission_checks import Candidate, find_admission_refusal
 from .commands import with_pending_callbacks
 
 _EMPTY_SAVED_STATE_FIELDS: Final[dict[str, Any]] = {"slots": (), "functions": (), "links": ()}
+
+
+async def preview_lease(state: FabricState, query: PreviewLease) -> PreviewReply:
+    """Run the checks of `open_lease`, and report what it would mask. Nothing is written."""
+    if state.topology.find(query.port) is None:
+        return make_refusal(Reason.UNKNOWN_PORT, f"no function at {query.port}")
+    request = Open(id="", cause="preview", holder="", **msgspec.structs.asdict(query))
+    candidate = Candidate(state, request, Role.COORDINATOR)
+    refusal = await find_admission_refusal(candidate)
+    reactions = await find_link_down_reactions(state, request, candidate.port)
+    return LeasePreview(
+        port=candidate.port,
+        masked=tuple(reaction for reaction in reactions if not reaction.why),
+        unmasked=tuple(reaction for reaction in reactions if reaction.why),
+        refused=refusal,
+        used_overrides=candidate.used_overrides,
+        resetting_drivers=await find_colliding_drivers(state, request, candidate.port) or msgspec.UNSET,
+    )
 
 
 async def read_registers(state: FabricState, request: ReadRegisters) -> ReadReply:

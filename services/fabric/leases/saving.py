@@ -1,0 +1,249 @@
+"""Read the state that a lease restores when it closes. Nothing here writes a register or the ledger.
+
+A lease inherits saved state from the leases that it preempts and the quarantine that it releases. That state takes
+precedence over the registers, which show the changes made under those leases and not the original values (P2).
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from holdfast.services.fabric.ledger.snapshot import registers_with_mask_applied
+from holdfast.services.fabric.ledger.state import FabricState
+from holdfast.services.fabric.rules import cleanup
+from holdfast.services.fabric.rules.coverage import find_link_down_reactions, ports_to_disable_reporting, ports_to_mask
+from holdfast.services.fabric.rules.firmware import owns_error_registers
+from holdfast.services.fabric.rules.masking import read_slot_states_to_save, save_dpc_triggers
+from holdfast.services.fabric.rules.quarantine import (
+    functions_outside_quarantine,
+    quarantined_ports_in,
+    quarantined_slot_state,
+)
+from holdfast.shared.config_access import (
+    decode_link_rate,
+    link_status_op,
+    read_op,
+    run_both_in_lockstep,
+    run_operation_groups,
+    run_operations,
+)
+from holdfast.shared.pcie import NO_ANSWER, Address, Function, IdentityField, is_answered
+from holdfast.shared.pcie import registers as reg
+from holdfast.shared.protocol.fabric import (
+    Lease,
+    Open,
+    PendingCleanup,
+    Quarantine,
+    Reaction,
+    SavedFunction,
+    SavedLink,
+    SavedReporting,
+    SavedSlot,
+)
+from holdfast.shared.recovery import error_reporting_registers, make_saved_reporting
+
+from .admission_checks import Candidate
+from .special_cases import choose_saving_rules
+
+_ERROR_STATUS_REGISTERS: Final = (reg.UNCORRECTABLE_STATUS, reg.CORRECTABLE_STATUS)
+_FIELDS_KEPT_WHEN_WIDENED: Final = (
+    "token",
+    "priority",
+    "role",
+    "cause",
+    "holder",
+    "heartbeat_timeout_s",
+    "last_sequence",
+    "firmware_owned",
+    "used_overrides",
+)
+
+
+async def build_lease(state: FabricState, candidate: Candidate) -> Lease:
+    """Return the new lease, with the state that it saves and inherits. `state` has the refreshed snapshots."""
+    topology, request, existing, port = state.topology, candidate.request, candidate.existing, candidate.port
+    rules = choose_saving_rules(request, topology)
+    released = state.find_quarantine(port) if request.releases_quarantine else None
+    quarantines = tuple(quarantine for quarantine in state.quarantines if quarantine != released)
+    quarantined = quarantined_ports_in(topology, quarantines, port)
+    predecessors = [*candidate.overlap.preempted, *([existing] if existing is not None else [])]
+    inherited_state = _collect_inherited_state(port, predecessors, released)
+    subtree = functions_outside_quarantine(topology, port, quarantined)
+    if not rules.saves_behind_bridges:
+        subtree = tuple(function for function in subtree if port in {function.address, function.parent})
+    firmware_owned = not owns_error_registers(topology, state.open_edr_ports, port)
+    reactions = await find_link_down_reactions(state, request, port)
+    slots = ports_to_mask(request, subtree, inherited_state.slots.keys(), quarantined, firmware_owned=firmware_owned)
+    inherited_slots = {**inherited_state.slots, **_quarantined_slot_states(quarantines, quarantined)}
+    saved = await read_slot_states_to_save(
+        state, slots, inherited_slots, firmware_owned=firmware_owned, repairs_orphan=request.repairs_orphan
+    )
+    if rules.saves_dpc_triggers and not firmware_owned:
+        saved = await save_dpc_triggers(state, saved, quarantined)
+    unreported_ports = await ports_to_disable_reporting(state, request, port, reactions, saved)
+    masked = frozenset(slot.port for slot in saved if slot.native_hotplug)
+    functions, links = await run_both_in_lockstep(
+        _save_function_states(state, subtree, inherited_state, masked=masked),
+        _save_link_rates(state, subtree, inherited_state.links),
+    )
+    if not rules.saves_registers:
+        functions = tuple(msgspec.structs.replace(saved, registers=()) for saved in functions)
+    lease = Lease(
+        id=request.id,
+        token=0,  # assigned when the lease is persisted
+        port=port,
+        priority=request.priority,
+        scope=request.scope,
+        role=candidate.role,
+        cause=request.cause,
+        holder=request.holder,
+        heartbeat_timeout_s=request.heartbeat_timeout_s,
+        slots=saved,
+        functions=functions,
+        links=links,
+        accepted_fields=_merge_accepted_fields(request, port, predecessors),
+        saved_reporting=await _save_error_reporting(state, unreported_ports, inherited_state.saved_reporting),
+        quarantined=quarantined,
+        firmware_owned=firmware_owned,
+        quarantine_lease=None if released is None else released.lease,
+        client_key_digest=request.client_key_digest,
+        unmasked_reactions=_unmaskable_reactions(reactions, predecessors),
+        used_overrides=candidate.used_overrides,
+    )
+    if existing is not None:
+        kept = {name: getattr(existing, name) for name in _FIELDS_KEPT_WHEN_WIDENED}
+        lease = msgspec.structs.replace(lease, **kept)
+    pending = [inherited_state.pending_cleanup]
+    if rules.inherits_link_disable:
+        pending.append(PendingCleanup(link_disabled=(port,)))
+    pending_cleanup = await cleanup.read_pending_cleanup(lease, cleanup.merge_cleanups(pending), topology)
+    return msgspec.structs.replace(lease, pending_cleanup=pending_cleanup)
+
+
+class _InheritedSavedState(msgspec.Struct, frozen=True):
+    """The saved state that a lease inherits. If several leases saved the same item, the oldest value counts."""
+
+    slots: dict[Address, SavedSlot]
+    links: dict[Address, SavedLink]
+    saved_reporting: dict[Address, SavedReporting]
+    pending_cleanup: PendingCleanup
+    accepted_fields: dict[Address, tuple[IdentityField, ...]]  # only for the functions of leases below (P4)
+
+
+def _collect_inherited_state(
+    port: Address, leases: Iterable[Lease], released: Quarantine | None
+) -> _InheritedSavedState:
+    predecessors = tuple(leases)
+    slots = {slot.port: slot for lease in predecessors for slot in lease.slots}
+    links = {link.port: link for lease in predecessors for link in lease.links}
+    pending = [lease.pending_cleanup for lease in predecessors]
+    if released is not None:
+        slots |= {slot.port: slot for slot in released.slots}
+        links |= {link.port: link for link in released.links}
+        # Link Disable may have held the link down; the registers decide.
+        pending.append(PendingCleanup(link_disabled=(released.port,)))
+    saved_reporting = {reporting.function: reporting for lease in predecessors for reporting in lease.saved_reporting}
+    accept = {
+        saved.address: tuple(sorted({*saved.accepted_fields, *(() if lease.port == port else lease.accepted_fields)}))
+        for lease in predecessors
+        for saved in lease.functions
+    }
+    return _InheritedSavedState(
+        slots=slots,
+        links=links,
+        saved_reporting=saved_reporting,
+        pending_cleanup=cleanup.merge_cleanups(pending),
+        accepted_fields=accept,
+    )
+
+
+def _merge_accepted_fields(request: Open, port: Address, predecessors: Iterable[Lease]) -> tuple[IdentityField, ...]:
+    """Return the identity fields that may change: those of the request, and of earlier leases on the same port."""
+    inherited = (field for lease in predecessors if lease.port == port for field in lease.accepted_fields)
+    return tuple(sorted({*request.accepted_fields, *inherited}))
+
+
+def _unmaskable_reactions(reactions: Iterable[Reaction], preempted: Iterable[Lease]) -> tuple[Reaction, ...]:
+    """Return the reactions that stay armed. The client of a preempted hold gets its outcome from the successor."""
+    inherited = (reaction for lease in preempted for reaction in lease.unmasked_reactions)
+    return tuple(dict.fromkeys(reaction for reaction in (*inherited, *reactions) if reaction.why))
+
+
+def _quarantined_slot_states(
+    quarantines: tuple[Quarantine, ...], quarantined: tuple[Address, ...]
+) -> dict[Address, SavedSlot]:
+    """Return the saved slot state of the ports that stay in quarantine."""
+    slots = (quarantined_slot_state(quarantine) for quarantine in quarantines if quarantine.port in quarantined)
+    return {slot.port: slot for slot in slots if slot is not None}
+
+
+async def _save_function_states(
+    state: FabricState,
+    subtree: tuple[Function, ...],
+    inherited_state: _InheritedSavedState,
+    *,
+    masked: frozenset[Address],
+) -> tuple[SavedFunction, ...]:
+    """Return the identity, the restorable registers and the current error status of each function."""
+    saved = []
+    shared = state.topology.has_kernel
+    statuses = await run_operation_groups(
+        [read_op(member, row) for row in _ERROR_STATUS_REGISTERS if member.capabilities.aer] for member in subtree
+    )
+    for function, errors in zip(subtree, statuses, strict=True):
+        snapshot = state.snapshot_of(function.address)
+        assert snapshot is not None, "the topology is made of snapshots"
+        uncorrectable, correctable = (
+            value if is_answered(value) else None for value in errors or (NO_ANSWER, NO_ANSWER)
+        )
+        saved.append(
+            SavedFunction(
+                address=function.address,
+                identity=function.identity,
+                registers=registers_with_mask_applied(snapshot, shared=shared)
+                if function.address in masked
+                else snapshot.registers,
+                uncorrectable_status=uncorrectable,
+                correctable_status=correctable,
+                accepted_fields=inherited_state.accepted_fields.get(function.address, ()),
+            )
+        )
+    return tuple(saved)
+
+
+async def _save_link_rates(
+    state: FabricState, subtree: tuple[Function, ...], inherited: dict[Address, SavedLink]
+) -> tuple[SavedLink, ...]:
+    """Return the speed and width of each link: inherited, else current, else as last seen while the link was up."""
+    ports = tuple(function for function in subtree if function.is_port)
+    statuses = await run_operations(link_status_op(port) for port in ports)
+    links = []
+    for port, status in zip(ports, statuses, strict=True):
+        current = decode_link_rate(port, status) if is_answered(status) else None
+        snapshot = state.snapshot_of(port.address)
+        link = inherited.get(port.address) or current or (None if snapshot is None else snapshot.link)
+        if link is not None:
+            links.append(link)
+    return tuple(links)
+
+
+async def _save_error_reporting(
+    state: FabricState, ports: Iterable[Address], inherited: dict[Address, SavedReporting]
+) -> tuple[SavedReporting, ...]:
+    """Return the error reporting bits that the lease clears: those that it inherits, and those of `ports`."""
+    return (*inherited.values(), *[await _read_error_reporting(state, port) for port in ports if port not in inherited])
+
+
+async def _read_error_reporting(state: FabricState, port: Address) -> SavedReporting:
+    function, snapshot = state.topology.get(port), state.snapshot_of(port)
+    assert snapshot is not None, "the topology is made of snapshots"
+    registers = error_reporting_registers(function)
+    values = await run_operations(read_op(function, register) for register in registers)
+    current = tuple(
+        value
+        if is_answered(value)
+        else snapshot.saved_value_of(register, function.register_offset(register) - register.offset) or 0
+        for value, register in zip(values, registers, strict=True)
+    )
+    return make_saved_reporting(function, current)

@@ -1,0 +1,85 @@
+"""What a hold, a second stage or a repair needs when it is opened, beyond the steps that all leases share.
+
+Nothing here writes a register or the ledger, so `opening` alone has the order of those. A kind of lease makes a
+difference in three other places:
+
+- `admission_checks` refuses it.
+- `rules.coverage` chooses the ports that it masks.
+- `rules.driver_resets` postpones the mask of a slot whose driver may reset it.
+"""
+
+import msgspec
+
+from holdfast.services.fabric.ledger.state import FabricState
+from holdfast.services.fabric.rules.coverage import find_still_armed
+from holdfast.services.fabric.rules.driver_resets import list_postponed_slots
+from holdfast.services.fabric.rules.masking import has_pciehp, is_unmasked
+from holdfast.shared.config_access import read_port_view
+from holdfast.shared.pcie import Function, Topology
+from holdfast.shared.protocol import Reason, Refused, make_refusal
+from holdfast.shared.protocol.fabric import Lease, Open, Priority
+from holdfast.shared.protocol.requests import Cause
+from holdfast.shared.recovery import find_unmaskable_reaction_refusal
+
+
+class SavingRules(msgspec.Struct, frozen=True, kw_only=True):
+    """What a lease saves, and so what is changed or restored under it."""
+
+    saves_behind_bridges: bool
+    saves_registers: bool  # if not, it saves only the identity and the error status of each function
+    saves_dpc_triggers: bool  # the mask disables the triggers that were saved
+    inherits_link_disable: bool  # Link Disable may be set on the port, although no lease has recorded it
+
+
+def choose_saving_rules(request: Open, topology: Topology) -> SavingRules:
+    """Return the rules for the kind of lease that is requested."""
+    is_hold, is_second_stage = request.priority is Priority.HOLD, request.cause == Cause.SECOND_STAGE
+    return SavingRules(
+        # A second stage reaches nothing behind a bridge that was reset.
+        saves_behind_bridges=not is_second_stage,
+        # The kernel configures these functions. A restore would overwrite its values, or is forbidden by lockdown.
+        saves_registers=not (is_second_stage or (is_hold and topology.locked_down)),
+        # The tool of a hold takes the link down by itself, which would trigger DPC.
+        saves_dpc_triggers=is_hold,
+        inherits_link_disable=request.repairs_orphan,
+    )
+
+
+async def check_mask_before_reply(state: FabricState, request: Open, lease: Lease) -> Lease | Refused:
+    """Read the mask of a hold back (P1). Return the lease, with any reaction that stays armed by an override.
+
+    The mask of any other lease is read back before each write that takes a link down (`access`). That is not possible
+    for a hold, because its tool resets without any further request.
+    """
+    if lease.priority is not Priority.HOLD:
+        return lease
+    if await _is_port_being_removed(state, lease):
+        return make_refusal(Reason.NOT_MASKED, f"{lease.port} does not respond", lease.ref)
+    if (slot := await _find_slot_with_pciehp(state, lease)) is not None:
+        busy = "pciehp is busy, a process has the card open through VFIO, or /run/udev is read-only"
+        return make_refusal(Reason.NOT_MASKED, f"pciehp is still bound to {slot.address}: {busy}", lease.ref)
+    armed = await find_still_armed(state, lease)
+    if (refusal := find_unmaskable_reaction_refusal(armed, request.overrides)) is not None:
+        return make_refusal(Reason.NOT_MASKED, refusal.message, lease.ref)
+    return msgspec.structs.replace(lease, unmasked_reactions=(*lease.unmasked_reactions, *armed))
+
+
+async def is_pciehp_active(state: FabricState, slot: Function) -> bool:
+    """Return whether a slot is unmasked or has pciehp bound. The latter counts even if the slot does not respond."""
+    return await is_unmasked(state, slot) or await has_pciehp(state, slot)
+
+
+async def _find_slot_with_pciehp(state: FabricState, lease: Lease) -> Function | None:
+    """Return the first slot that the lease should have taken from pciehp, but has not. Postponed slots do not count."""
+    shared = (saved for saved in lease.slots if saved.services or state.topology.kernel_recovers)
+    postponed = list_postponed_slots(lease, state.topology)
+    for slot in (state.topology.find(saved.port) for saved in shared if saved.port not in postponed):
+        if slot is not None and await is_pciehp_active(state, slot):
+            return slot
+    return None
+
+
+async def _is_port_being_removed(state: FabricState, lease: Lease) -> bool:
+    """Return whether a lease's slot may lack pciehp only because the kernel has removed it, with a switch."""
+    port = state.topology.find(lease.port)
+    return state.topology.has_kernel and port is not None and port.hotplug_capable and not await read_port_view(port)

@@ -1,4 +1,7 @@
-"""Replace a file atomically. The watchdog uses this module, so it imports only the standard library."""
+"""Replace a file so that a reader sees its old content or its new one, and never a part.
+
+The watchdog uses this module, so it imports only the standard library.
+"""
 
 import contextlib
 import os

@@ -16,11 +16,11 @@ LOAD_ROOT_DAEMONS = """
 import ast, json, pathlib, sys
 import holdfast.services.fabric.__main__, holdfast.services.kernel.__main__
 
-lines = {}
-while names := [name for name in sys.modules if name.partition(".")[0] == "holdfast" and name not in lines]:
+visited = set()
+while names := [name for name in sys.modules if name.partition(".")[0] == "holdfast" and name not in visited]:
     for name in names:
         source = pathlib.Path(sys.modules[name].__file__).read_text()
-        lines[name] = source.count("\\n")
+        visited.add(name)
         functions = (n for n in ast.walk(ast.parse(source)) if isinstance(n, ast.FunctionDef | ast.AsyncFunctionDef))
         for node in (node for function in functions for node in ast.walk(function)):
             if isinstance(node, ast.Import | ast.ImportFrom) and name != "holdfast":
@@ -28,7 +28,7 @@ while names := [name for name in sys.modules if name.partition(".")[0] == "holdf
                     exec(ast.unparse(node), {"__package__": sys.modules[name].__package__})
                 except ModuleNotFoundError as error:
                     assert error.name == "uvloop", error
-print(json.dumps({name: lines.get(name, 0) for name in sys.modules}))
+print(json.dumps(list(sys.modules)))
 """
 
 
@@ -63,7 +63,6 @@ def test_client_does_not_import_the_recovery_logic() -> None:
 
 def test_root_daemons_load_no_diagnosis() -> None:
     output = subprocess.check_output([sys.executable, "-c", LOAD_ROOT_DAEMONS], cwd=Path(__file__).parents[2])
-    lines_by_module = json.loads(output)
-    print(f"{sum(lines_by_module.values())} lines are loaded as root")  # noqa: T201 - shown by `pytest -s`
-    assert "holdfast.shared.runtime.bus._nkeys" in lines_by_module  # behind two lazy imports
-    assert not {"holdfast.shared.diagnosis", "holdfast.shared.kernel_log._source", "tarfile"} & {*lines_by_module}
+    loaded = set(json.loads(output))
+    assert "holdfast.shared.runtime.bus._nkeys" in loaded  # behind two lazy imports
+    assert not {"holdfast.shared.diagnosis", "holdfast.shared.kernel_log._source", "tarfile"} & loaded

@@ -26,7 +26,8 @@ async def list_joined_hosts(streams: StreamManager) -> tuple[str, ...]:
     """Return the hosts whose events the hub copies."""
     with translate_errors(streams.client, subjects.EVENT_STREAM_NAME):
         info = await streams.jetstream.stream_info(subjects.EVENT_STREAM_NAME)
-    return tuple(sorted(source.external.api.split(".")[1] for source in info.config.sources or () if source.external))
+    prefixes = (source.external.api for source in info.config.sources or () if source.external is not None)
+    return tuple(sorted(prefix.split(".")[1] for prefix in prefixes))
 
 
 async def read_summaries(streams: StreamManager) -> tuple[ReceivedSummary, ...]:
@@ -47,9 +48,12 @@ async def read_summaries(streams: StreamManager) -> tuple[ReceivedSummary, ...]:
         await fetcher.close()
     summaries = []
     for message in messages:
-        host, received = (message.headers or {})["Nats-Subject"].split(".")[1], stored_at(message)
+        assert message.headers is not None
+        host = message.headers["Nats-Subject"].split(".")[1]
+        received = stored_at(message)
+        age_s = (now - received).total_seconds()
         summary: HostSummary | None = None
         with suppress(ProtocolError):
             summary = decode(message.data, HostSummary)
-        summaries.append(ReceivedSummary(host, received, (now - received).total_seconds(), summary))
+        summaries.append(ReceivedSummary(host, received, age_s, summary))
     return tuple(summaries)

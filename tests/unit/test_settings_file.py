@@ -46,6 +46,21 @@ def test_lines_that_systemd_reads_are_not_reported(tmp_path, text):
     assert not describe(tmp_path, text)
 
 
+@pytest.mark.parametrize(
+    ("text", "settings"),
+    [
+        ("  A = 1 \r\n; B=2\r\n# C=3\nD=\n", {"A": "1", "D": ""}),
+        ("A='1' \nB=\"2\"\nC=it's\n", {"A": "1", "B": "2", "C": "it's"}),
+        ('A=1\\\n2\nB="x\\"\\y"\n', {"A": "12", "B": 'x"\\y'}),
+        ("A='x\nB=2'\n", {"A": "x\nB=2"}),
+        ("\ufeffA=1\nexport B=2\nC=3\nC=4", {"C": "4"}),
+    ],
+)
+def test_settings_are_read_as_systemd_reads_them(tmp_path, text, settings):
+    (tmp_path / "holdfast.conf").write_text(text)
+    assert settings_file.read_settings(tmp_path / "holdfast.conf") == settings
+
+
 def test_doctor_names_the_line_only_for_this_machine(tmp_path, monkeypatch):
     (message,) = describe(tmp_path, "export HOLDFAST_MODE=protect\n")
     (tmp_path / "pinned").write_text("HOLDFAST_HOSTS=node1\n")

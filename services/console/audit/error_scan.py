@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import time
 from collections import Counter
-from collections.abc import Mapping
 from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -34,7 +32,7 @@ from holdfast.shared.linux import HostUnreadableError, find_controller
 from holdfast.shared.pcie import Address, LinkRate
 from holdfast.shared.pcie.registers import LINK_CAPABILITIES, LINK_STATUS
 from holdfast.shared.setting_ranges import find_range
-from holdfast.shared.settings_file import SETTINGS_FILE
+from holdfast.shared.settings_file import SETTINGS_FILE, read_settings
 
 from .state_files import load_list, save_list
 
@@ -48,7 +46,6 @@ _FIELD_BY_SETTING: Final = {
     "HOLDFAST_UNSTABLE_S": "period_s",
     "HOLDFAST_UNSTABLE_CORRECTABLE": "correctable_per_minute",
 }
-_SETTING_LINE: Final = re.compile(r"""^\s*(HOLDFAST_UNSTABLE_\w+)\s*=\s*["']?(.*?)["']?\s*$""", re.MULTILINE)
 _DRIVER_BY_CLASS: Final = {0x010802: "nvme"}  # a dump may not name the drivers
 
 
@@ -117,9 +114,7 @@ def _read_link_rate(observation: HostObservation, port: Address) -> LinkRate:
 
 def _read_limits() -> ErrorLimits:
     """Return the limits from the environment or the package's settings. Raises ValueError."""
-    settings: Mapping[str, str] = os.environ  # the services get the file from systemd, but a shell does not
-    with contextlib.suppress(OSError):
-        settings = dict(_SETTING_LINE.findall(SETTINGS_FILE.read_text(errors="replace"))) | dict(os.environ)
+    settings = read_settings(SETTINGS_FILE) | os.environ  # systemd gives the file to the services, but not to a shell
     values = {"correctable_per_minute": 0}
     for name, field in _FIELD_BY_SETTING.items():
         if name in settings and (allowed := find_range(name)):

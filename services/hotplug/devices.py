@@ -10,7 +10,7 @@ from typing import Final
 
 from holdfast.shared.effects import run_with_effects
 from holdfast.shared.pcie import Address, Function, RegisterValue
-from holdfast.shared.protocol.events import Event, EventType
+from holdfast.shared.protocol.events import FOUND_AT_STARTUP, Event, EventType
 from holdfast.shared.protocol.fabric import LeaseList, Scope
 from holdfast.shared.protocol.records import Device
 from holdfast.shared.protocol.requests import ChannelState
@@ -225,7 +225,7 @@ class NonHotplugPortActor(DeviceTrackingActor):
                 await self.remove_device(device, why)
             observation = await self.read_observation()
         await self.register_configured_functions(
-            observation, "found at startup" if WakeReason.START in wake_reasons else "found"
+            observation, FOUND_AT_STARTUP if WakeReason.START in wake_reasons else "found"
         )
         await self.publish_kept_devices(observation)
         unfinished = await self.update_channels(observation)

@@ -20,8 +20,7 @@ from holdfast.shared.runtime.ports import FencedError, RefusedError, WakeReason
 
 from .decisions.configure import CardNotReadyError
 from .decisions.observation import PortObservation
-from .decisions.slot import RememberedSlotState, SlotDecision, SlotDelays, SlotOperationKind
-from .decisions.slot_events import REASON_POWER_ON_REQUEST
+from .decisions.slot import RememberedSlotState, SlotDecision, SlotDelays, SlotOperationKind, SwitchReason
 from .decisions.slot_policy import DEFERRED_RECONCILE_INTERVAL_S, decide_slot
 from .decisions.slot_tables import PowerRequest
 from .devices import DeviceTrackingActor
@@ -114,7 +113,7 @@ class SlotActor(DeviceTrackingActor):
         )
 
     def _sync_with_registry(self, why: str, *, registered: bool) -> None:
-        self._update_slot(self.slot.synced_with_registry(registered=registered), why)
+        self._update_slot(SlotDecision(self.slot.synced_with_registry(registered=registered), why))
 
     def _make_decision(self, observation: PortObservation) -> SlotDecision:
         why = "updated from the device registry" if self.slot.has_been_evaluated else "found at startup"
@@ -126,7 +125,7 @@ class SlotActor(DeviceTrackingActor):
         requester = self.power_requests[0].requester if self.power_requests else None
         if requester is None or decision.power_replies != (None,) or not decision.reason:
             return decision  # the request did not cause it
-        return msgspec.structs.replace(decision, reason=f"{decision.reason}, by {requester.name}")
+        return msgspec.structs.replace(decision, requested_by=requester.name)
 
     async def _run_slot_operation(self) -> float | None:
         """Open a lease, decide again and act.
@@ -176,30 +175,30 @@ class SlotActor(DeviceTrackingActor):
         await start_permit.aclose()  # the rest may wait for a slow driver
         await self._apply_decision(decision, observation, lease.id)
         if decision.operation is not None:
-            await self._run_slot_work(decision.operation, lease, observation, decision.reason)
+            await self._run_slot_work(decision.operation, lease, observation, decision)
         return decision.repeat_after_s
 
     async def _apply_decision(
         self, decision: SlotDecision, observation: PortObservation, lease: str | None = None
     ) -> float | None:
         """Apply the parts of a decision that need no lease. Return the delay before the next round, or None."""
-        self._update_slot(decision.slot, decision.reason, lease)
+        self._update_slot(decision, lease)
         for event in decision.events:
             self.context.events.publish(event, self.port, lease=decision.lease or lease, cause=decision.cause)
         for answer in decision.power_replies:
             await self._answer_power_request(answer)
         if decision.freeze_channels:
-            await self.freeze_channels(decision.reason)
+            await self.freeze_channels(decision.why)
         card = self.devices_below() if decision.unregister_card else ()
         for function in (*decision.functions_to_unregister, *(device.function for device in card)):
             boot_id = self.host.working_boot_by_function.get(function) if decision.is_card_lost else None
             await self.host.registry.mark_removed(
-                function, lease=None, why=decision.reason, lost_in_boot=boot_id, was_pulled=observation.is_card_pulled
+                function, lease=None, why=decision.why, lost_in_boot=boot_id, was_pulled=observation.is_card_pulled
             )
         if decision.register_enabled_functions:
-            await self.register_configured_functions(observation, decision.reason)
+            await self.register_configured_functions(observation, decision.why)
         if decision.compare_identities:
-            await self.publish_kept_devices(observation, lease=lease, why=decision.reason)
+            await self.publish_kept_devices(observation, lease=lease, why=decision.why)
         if decision.request_quarantine_release:
             await self._request_quarantine_release()
         if decision.reconcile_at is not None:
@@ -215,7 +214,7 @@ class SlotActor(DeviceTrackingActor):
         await self.power_requests.popleft().respond(refusal or self.status_report())
 
     async def _run_slot_work(
-        self, work: SlotOperationKind, lease: SlotOperationLease, observation: PortObservation, why: str
+        self, work: SlotOperationKind, lease: SlotOperationLease, observation: PortObservation, decision: SlotDecision
     ) -> None:
         if work is SlotOperationKind.MIGRATE_POWER_STATE:
             await lease.set_switched_off(off=observation.is_switched_off)
@@ -227,14 +226,14 @@ class SlotActor(DeviceTrackingActor):
         try:
             match work:
                 case SlotOperationKind.ENABLE:
-                    await self._operations.enable_slot(lease, observation.lease_list, why)
+                    await self._operations.enable_slot(lease, observation.lease_list, decision.why)
                 case SlotOperationKind.DISABLE:
                     is_quarantined = observation.covering_quarantine(self.port) is not None
-                    await self._operations.disable_slot(lease, why, is_quarantined=is_quarantined)
+                    await self._operations.disable_slot(lease, decision.why, is_quarantined=is_quarantined)
                 case SlotOperationKind.REMOVE:
-                    await self._operations.remove_card(lease, why, observation)
+                    await self._operations.remove_card(lease, decision.why, observation)
         except CardNotReadyError as failure:
-            if why.startswith(REASON_POWER_ON_REQUEST):  # the operator expects a device again
+            if decision.reason is SwitchReason.ON_REQUEST:  # the operator expects a device again
                 await self.host.registry.set_outage_boot(self.port, self.host.topology.boot_id)
             now = asyncio.get_running_loop().time()
             self.slot = self.slot.after_failure(failure, now, self._delays)
@@ -260,12 +259,19 @@ class SlotActor(DeviceTrackingActor):
         if isinstance(reply, Refused):
             context.log.warning("quarantine release request was refused", port=str(self.port), why=reply.message)
 
-    def _update_slot(self, slot: RememberedSlotState, why: str, lease: str | None = None) -> None:
+    def _update_slot(self, decision: SlotDecision, lease: str | None = None) -> None:
         """Store the slot's new state, and publish an event if its state machine has moved."""
         before = self.slot.state
-        self.slot = slot
-        if slot.state is not before:
-            event = SlotChanged(slot=self._slot_number, before=before, to=slot.state, why=why)
+        self.slot = decision.slot
+        if self.slot.state is not before:
+            event = SlotChanged(
+                slot=self._slot_number,
+                before=before,
+                to=self.slot.state,
+                why=decision.why,
+                on_request=decision.is_power_request,
+                requested_by=decision.requested_by,
+            )
             self.context.events.publish(event, self.port, lease=lease)
 
 

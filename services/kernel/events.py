@@ -71,6 +71,7 @@ class KernelEvent(msgspec.Struct, frozen=True, kw_only=True):
     error_source: Address | None = None  # of a containment: the sender of the error message
     tlp_header: tuple[int, ...] | None = None
     removes_card: bool = False  # of a slot event: pciehp now removes the devices
+    link_down_logged: bool = False  # of a slot event: pciehp has logged a link-down, even if it ignores that
     sequence: int = 0  # of its log record
     kernel_time_s: float = 0.0  # its timestamp in the log or the trace
     at: datetime | None = None  # the same on the wall clock; None for a uevent, which has no timestamp
@@ -120,6 +121,7 @@ _TYPE_BY_LOG_EVENT: Final[Mapping[type, KernelEventType]] = {
     logged.ButtonPressed: KernelEventType.BUTTON_PRESSED,
     logged.PowerFault: KernelEventType.POWER_FAULT,
 }
+_LINK_DOWN_OUTCOMES: Final = frozenset({KernelOutcome.LINK_DOWN, KernelOutcome.IGNORED})
 _REMOVAL_OUTCOMES: Final = frozenset({KernelOutcome.LINK_DOWN, KernelOutcome.CARD_NOT_PRESENT})
 # linux drivers/firmware/efi/cper.c
 _NVME_CALLBACK_PATTERN: Final = re.compile(
@@ -206,8 +208,13 @@ def parse_log_line(line: str) -> KernelEvent | None:
         case logged.FunctionEvent() if type(event) in _TYPE_BY_LOG_EVENT:
             return KernelEvent(kind=_TYPE_BY_LOG_EVENT[type(event)], address=event.function, text=text)
         case KernelDecision(what=outcome) if outcome in _TYPE_BY_LOG_OUTCOME:
-            kind, removes_card = _TYPE_BY_LOG_OUTCOME[outcome], outcome in _REMOVAL_OUTCOMES
-            return KernelEvent(kind=kind, address=event.function, text=text, removes_card=removes_card)
+            return KernelEvent(
+                kind=_TYPE_BY_LOG_OUTCOME[outcome],
+                address=event.function,
+                text=text,
+                removes_card=outcome in _REMOVAL_OUTCOMES,
+                link_down_logged=outcome in _LINK_DOWN_OUTCOMES,
+            )
     return None
 
 

@@ -12,7 +12,7 @@ from holdfast.shared.backoff import Backoff
 from holdfast.shared.config_access import read_op
 from holdfast.shared.device_state import Condition, judge_device
 from holdfast.shared.pcie import Address, Function, Owner, PortView, Topology, port_view_registers
-from holdfast.shared.protocol.events import EventData, RecoveryClosed, RecoveryStarted, SlotButton
+from holdfast.shared.protocol.events import FOUND_AT_STARTUP, EventData, RecoveryClosed, RecoveryStarted, SlotButton
 from holdfast.shared.protocol.records import Verdict
 from holdfast.shared.protocol.requests import Cause, DriverCall, SlotReport, SlotState
 from holdfast.shared.runtime import Actor, BusError
@@ -116,7 +116,7 @@ class KernelEventActor(Actor[KernelEvent]):
         await self._devices.load_registry()
         await self._refresh_topology()
         await self._record_channel_changes()
-        await self._rescan_host("found at start")
+        await self._rescan_host(FOUND_AT_STARTUP)
         self._initialized = True
 
     async def _handle_event(self, event: KernelEvent) -> None:
@@ -206,7 +206,9 @@ class KernelEventActor(Actor[KernelEvent]):
         if event.kind in _DEVICE_EVENT_TYPES and not await self._update_registry_for_function(address, event.kind):
             self._schedule_delayed_event(None, _RESCAN_EVENT, self._backoff.next_delay_s())
         if (slot := self._find_slot_above(address)) is not None:
-            await self._reconcile_slot(slot, event.text or f"function {event.kind}")
+            await self._reconcile_slot(
+                slot, event.text or f"function {event.kind}", link_down_logged=event.link_down_logged
+            )
             if event.kind is KernelEventType.BUTTON_PRESSED:
                 pressed = SlotButton(slot=slot.slot_number, state=self._slot_snapshot_by_port[slot.address].state)
                 self._context.events.publish(pressed, slot.address, at=event.at)
@@ -277,7 +279,7 @@ class KernelEventActor(Actor[KernelEvent]):
         above = (slot for slot in slots if slot.address == address or slot.routes_to(address))
         return max(above, key=lambda port: port.secondary_bus, default=None)
 
-    async def _reconcile_slot(self, port: Function, why: str) -> None:
+    async def _reconcile_slot(self, port: Function, why: str, *, link_down_logged: bool = False) -> None:
         """Publish a slot's changes, and keep polling while the kernel is working on it."""
         removal_blocked = self._deadlock_guard.guard_removal_in_progress(port.address)
         view, _ = await self._read_port_and_lease(port)
@@ -286,7 +288,7 @@ class KernelEventActor(Actor[KernelEvent]):
             return
         previous = self._slot_snapshot_by_port.get(port.address)
         current = derive_slot_state(view, previous, has_devices=bool(self._devices.devices_below(port)))
-        for event_data in slot_change_events(view, previous, current, why):
+        for event_data in slot_change_events(view, previous, current, why, link_down_logged=link_down_logged):
             self._context.events.publish(event_data, port.address)
         self._slot_snapshot_by_port[port.address] = current
         self._deadlock_guard.set_slot_leaving(
@@ -298,7 +300,9 @@ class KernelEventActor(Actor[KernelEvent]):
         if in_progress:
             self._schedule_delayed_event(
                 port.address,
-                KernelEvent(kind=KernelEventType.SLOT_CHANGED, address=port.address, text=why),
+                KernelEvent(
+                    kind=KernelEventType.SLOT_CHANGED, address=port.address, text=why, link_down_logged=link_down_logged
+                ),
                 _BUSY_SLOT_POLL_S,
             )
 

@@ -92,7 +92,7 @@ def derive_slot_state(view: PortView, previous: SlotSnapshot | None, *, has_devi
 
 
 def slot_change_events(
-    view: PortView, previous: SlotSnapshot | None, current: SlotSnapshot, why: str
+    view: PortView, previous: SlotSnapshot | None, current: SlotSnapshot, why: str, *, link_down_logged: bool = False
 ) -> tuple[EventData, ...]:
     """Return the events for a slot's changes since the last read. `why` is the kernel's message."""
     if previous is None or previous == current:
@@ -104,5 +104,14 @@ def slot_change_events(
     elif previous.link_up and not current.link_up:
         events.append(LinkDown(slot=slot, presence=view.presence()))
     if current.state is not previous.state:
-        events.append(SlotChanged(slot=slot, before=previous.state, to=current.state, why=why))
+        events.append(
+            SlotChanged(
+                slot=slot,
+                before=previous.state,
+                to=current.state,
+                why=why,
+                on_request=False,
+                link_down_logged=link_down_logged,
+            )
+        )
     return tuple(events)

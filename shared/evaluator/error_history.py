@@ -9,6 +9,7 @@ from typing import Final
 
 from holdfast.shared.pcie import Address, Identity, IdentityField, Topology
 from holdfast.shared.protocol import events
+from holdfast.shared.protocol.earlier_releases import follows_logged_link_down
 from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event, EventType, IgnoreReason
 from holdfast.shared.protocol.records import Verdict
 from holdfast.shared.protocol.requests import Cause
@@ -42,8 +43,8 @@ def classify_outage_start(event: Event) -> ErrorKind | None:
         case events.FindingMade(kind=events.DRIVER_RESET_FINDING):
             return ErrorKind.DRIVER_RESET
         # The kernel's link events do not tell a fault from an orderly power-off, but pciehp's message does.
-        case events.SlotChanged(why=why) if event.service == User.KERNEL:
-            is_drop = "Link Down" in why
+        case events.SlotChanged() as change if event.service == User.KERNEL:
+            is_drop = follows_logged_link_down(change)
         case events.LinkDown(presence=presence) if event.service != User.KERNEL:
             is_drop = presence != "absent" and event.lease is None
         case events.SlotIgnored(reason=IgnoreReason.SAME_DEVICE):

@@ -9,6 +9,7 @@ from typing import Final
 
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import events
+from holdfast.shared.protocol.earlier_releases import is_power_request
 from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.protocol.records import Verdict
 from holdfast.shared.protocol.requests import ResetStep
@@ -107,7 +108,7 @@ class EscalationTracker:
             record.start_step(event, start.step, start.functions[0])
             self._by_port[place] = record
             self.leases.add((event.host, event.lease))
-        elif start is not None or (change is not None and "by request" in change.why):
+        elif start is not None or (change is not None and is_power_request(change)):
             if record is not None and not record.is_running:
                 del self._by_port[place]
             return False

@@ -10,6 +10,7 @@ import msgspec
 
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import events
+from holdfast.shared.protocol.earlier_releases import find_requester, is_power_request, was_found_at_startup
 from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event, EventType, IgnoreReason
 from holdfast.shared.protocol.requests import Cause, SlotState
 
@@ -26,11 +27,9 @@ _MAX_STEP_DISTANCE: Final = timedelta(minutes=10)  # from the start of one step 
 _MAX_BATCH_EVENTS: Final = 5000  # the audit log may be too large for memory
 _CONTEXT_EVENTS: Final = 200
 _REQUESTED_CAUSES: Final = frozenset({Cause.USER_RESET, Cause.HOLD, Cause.ORPHAN_REPAIR, Cause.QUARANTINE_RELEASE})
-_REQUESTER_SEPARATOR: Final = ", by "  # in the reason for a slot's change
 _UNKNOWN_REQUESTER: Final = "a client without a key"
 _PROCESS_SUFFIX: Final = re.compile(r"-\d+$")  # of a service's instance name
 _ADVICE: Final = re.compile(r"; [^;]*holdfast .*")  # it was meant for that moment
-_STARTUP_REASON: Final = "found at start"
 _OWN_ROW_TYPES: Final = frozenset({
     EventType.DEVICE_ADDED, EventType.DEVICE_REMOVED, EventType.LINK_DOWN, EventType.SLOT_BUTTON, EventType.SLOT_LATCH,
     EventType.SLOT_NOT_READY, EventType.LEASE_ORPHANED, EventType.QUARANTINE_ENTERED, EventType.QUARANTINE_RELEASED,
@@ -120,7 +119,7 @@ class RowBuilder:
         others = (event for event in batch if id(event.data) not in handled or _is_always_shown(event))
         rows = [row for row in rows if (row.host, row.lease) not in self._escalations.leases]
         rows += map(_build_escalation_row, self._escalations.pop_complete(now))
-        return sorted((*rows, *_merge_repeats(filter(None, map(_build_event_row, others)))), key=lambda row: row.at)
+        return sorted((*rows, *_build_event_rows(others)), key=lambda row: row.at)
 
 
 def _group_by_lease(batch: Iterable[Event]) -> dict[tuple[str, str], list[Event]]:
@@ -153,8 +152,7 @@ def _build_operation_row(lease: str, own: list[Event], related: list[Event]) -> 
     error = build_lease_row(lease, summary.port, related, has_failed=False)
     what, requester = describe_cause(summary.cause or "lease").removeprefix("a "), ""
     if is_slot_operation and change is not None:
-        what, _, requester = change.why.partition(_REQUESTER_SEPARATOR)
-        requester = requester or (_UNKNOWN_REQUESTER if what.endswith("by request") else "")
+        what, requester = _describe_slot_change(change)
     elif command := _find_command(own):
         what = f"{what} for {command}"
     elif error.error:
@@ -169,6 +167,13 @@ def _build_operation_row(lease: str, own: list[Event], related: list[Event]) -> 
         actor=requester or _find_actor(own),
         lease=lease,
     )
+
+
+def _describe_slot_change(change: events.SlotChanged) -> tuple[str, str]:
+    """Return the reason for a change, and its requester; that is empty if there was no request."""
+    if (requester := find_requester(change)) is not None:
+        return change.why.removesuffix(f", by {requester}"), requester  # the name has a column of its own
+    return change.why, _UNKNOWN_REQUESTER if is_power_request(change) else ""
 
 
 def _build_escalation_row(record: EscalationRecord) -> HistoryRow:
@@ -280,9 +285,11 @@ def _build_event_row(event: Event) -> HistoryRow | None:
             return msgspec.structs.replace(row, actor=role)
         case events.SlotIgnored(reason=IgnoreReason.SAME_DEVICE):
             return row
-        case events.SlotChanged(why=why, to=SlotState.POWER_ON | SlotState.POWER_OFF) if "by request" in why:
-            what, _, requester = why.partition(_REQUESTER_SEPARATOR)  # mode protect takes no lease for it
-            return msgspec.structs.replace(row, what=what, actor=requester or _UNKNOWN_REQUESTER)
+        case events.SlotChanged(to=SlotState.POWER_ON | SlotState.POWER_OFF) if is_power_request(data):
+            what, requester = _describe_slot_change(data)  # mode protect takes no lease for it
+            return msgspec.structs.replace(row, what=what, actor=requester)
+        case events.DeviceAdded() if was_found_at_startup(data):
+            return None
     if is_error(event):
         error = build_error_row(event)
         count = 1 + getattr(data, "suppressed_count", 0)
@@ -293,14 +300,16 @@ def _build_event_row(event: Event) -> HistoryRow | None:
             outcome=_uncapitalize(error.outcome),
             count=count,
         )
-    return row if event.what in _OWN_ROW_TYPES and not getattr(data, "why", "").startswith(_STARTUP_REASON) else None
+    return row if event.what in _OWN_ROW_TYPES else None
 
 
-def _merge_repeats(rows: Iterable[HistoryRow]) -> Iterator[HistoryRow]:
-    """Merge the rows of correctable errors and refusals within one hour of the clock, because they come in floods."""
+def _build_event_rows(others: Iterable[Event]) -> Iterator[HistoryRow]:
+    """Return the rows of events outside any operation. Errors and refusals come in floods, so merge those of an hour."""
     merged: dict[object, HistoryRow] = {}
-    for number, row in enumerate(rows):
-        may_flood = bool(row.outcome) or "refused" in row.what
+    for number, event in enumerate(others):
+        if (row := _build_event_row(event)) is None:
+            continue
+        may_flood = is_error(event) or event.what is EventType.LEASE_REFUSED
         hour = row.at.timestamp() // _MAX_WAIT.total_seconds()
         key = (row.host, row.port, row.device, row.what, row.actor, hour) if may_flood else number
         merged[key] = (

@@ -33,7 +33,6 @@ from holdfast.shared.handover.plan import HandOverStep
 from holdfast.shared.pcie import Address, Topology
 from holdfast.shared.protocol import Reason, make_refusal
 from holdfast.shared.protocol.fabric import KernelActivity, Mode
-from holdfast.shared.protocol.procedures import SKIPPED_UNDER_DRIVER
 from holdfast.shared.protocol.requests import HoldDriverPolicy, Inject, Injection
 from holdfast.shared.runtime.ports import FabricClient, RefusedError
 
@@ -266,6 +265,6 @@ def test_p3_reset_that_is_resumed_under_a_new_driver_unbinds_it_or_is_skipped(mo
 def test_reset_that_is_skipped_under_a_new_driver_fails(monkeypatch):
     monkeypatch.setattr(KernelEndpoints, "_is_undone", lambda *_: False)
     events = run_plan(read_saved_run("reset-resumed-under-a-new-driver")).events
-    (lease,) = {event.lease for event in events if event.data.get("skipped") == SKIPPED_UNDER_DRIVER}
+    (lease,) = {event.lease for event in events if "a driver has been bound" in event.data.get("skipped", "")}
     (closed,) = (event for event in events if event.lease == lease and event.what == "recovery.closed")
     assert "failed" in closed.data["verdicts"].values()

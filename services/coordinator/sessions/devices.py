@@ -70,9 +70,8 @@ def record_device_states(journal: Journal, context: ServiceContext, states: Mapp
             why = f"it is not known whether {function} works: {state.why}"
         else:
             continue
-        context.events.publish(
-            RecoveryProgress(step=Step.VERIFY, why=why), function, lease=record.lease, cause=record.cause
-        )
+        progress = RecoveryProgress(step=Step.VERIFY, why=why, is_state_unknown=not failure)
+        context.events.publish(progress, function, lease=record.lease, cause=record.cause)
 
 
 async def _request(context: ServiceContext, request: ReadDevice, retry_s: float) -> DeviceReport | None:

@@ -207,6 +207,14 @@ class SlotDecisionInputs(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self, slot=self.slot.with_fields(**fields))
 
 
+class SwitchReason(StrEnum):
+    """The reasons to switch a slot on which a later decision depends. The values are only for people to read."""
+
+    POWER_FAULT = "power fault"
+    ON_REQUEST = "powered on by request"
+    OFF_REQUEST = "powered off by request"
+
+
 class SlotOperationKind(StrEnum):
     """An operation that takes several steps under a lease."""
 
@@ -244,6 +252,17 @@ class SlotDecision(msgspec.Struct, frozen=True):
     request_quarantine_release: bool = False
     repeat_after_s: float | None = 0.0  # delay before the next round of this reconcile; None if done
     reconcile_at: float | None = None  # loop time of the next reconcile, unless an event comes first
+    requested_by: str | None = None  # the name of the key whose power request has caused this decision
+
+    @property
+    def is_power_request(self) -> bool:
+        """Whether the slot is powered on or off on request, or such a power-off is resumed."""
+        return self.reason in {SwitchReason.ON_REQUEST, SwitchReason.OFF_REQUEST}
+
+    @property
+    def why(self) -> str:
+        """The reason as events give it, with the requester."""
+        return f"{self.reason}, by {self.requested_by}" if self.requested_by else str(self.reason)
 
     @property
     def needs_lease(self) -> bool:

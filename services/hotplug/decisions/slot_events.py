@@ -13,7 +13,7 @@ from holdfast.shared.protocol import Reason, make_refusal
 from holdfast.shared.protocol.events import SlotButton, SlotLatch, SlotPowerFault, SlotReconciled
 from holdfast.shared.protocol.requests import SlotState
 
-from .slot import PowerFaultState, SlotDecision, SlotDecisionInputs, SlotOperationKind
+from .slot import PowerFaultState, SlotDecision, SlotDecisionInputs, SlotOperationKind, SwitchReason
 from .slot_control import (
     clear_slot_status,
     clear_surprise_down,
@@ -35,9 +35,6 @@ from .slot_tables import (
 
 _POWER_FAULT_SETTLE_S: Final = 0.02  # chosen by us: a persistent fault has latched again by then (CVE-2021-47617)
 _STEADY_INDICATOR_BY_STATE: Final = {SlotState.ON: r.Indicator.ON, SlotState.OFF: r.Indicator.OFF}
-_REASON_POWER_FAULT: Final = "power fault"
-REASON_POWER_ON_REQUEST: Final = "powered on by request"
-_REASON_POWER_OFF_REQUEST: Final = "powered off by request"
 
 
 def decide_enable(context: SlotDecisionInputs, why: str) -> SlotDecision:
@@ -54,7 +51,7 @@ def decide_disable(context: SlotDecisionInputs, why: str) -> SlotDecision:
     return SlotDecision(
         slot,
         reason=why,
-        operation=SlotOperationKind.REMOVE if why == _REASON_POWER_FAULT else SlotOperationKind.DISABLE,
+        operation=SlotOperationKind.REMOVE if why == SwitchReason.POWER_FAULT else SlotOperationKind.DISABLE,
     )
 
 
@@ -173,7 +170,7 @@ def handle_power_fault(context: SlotDecisionInputs) -> SlotDecision | None:
         *set_slot_control(port, mask=r.SlotControl.POWER_FAULT_ENABLE, value=0),
         *set_indicators_op(port, power=r.Indicator.OFF, attention=r.Indicator.ON),
     )
-    reason = _REASON_POWER_FAULT if controller and slot.is_occupied else slot.disable_reason
+    reason = SwitchReason.POWER_FAULT if controller and slot.is_occupied else slot.disable_reason
     new_slot = context.slot.with_fields(
         fault=PowerFaultState.PERSISTENT, power_fault_retry_at=retry_at, disable_reason=reason
     )
@@ -219,7 +216,7 @@ def handle_power_request(context: SlotDecisionInputs) -> SlotDecision | None:
     ):
         # A power-off was interrupted after it removed functions. Finish it before any request, even in a successor. The
         # exception is a button press since then, which is about to switch the slot on again.
-        return decide_disable(context, context.slot.disable_reason or _REASON_POWER_OFF_REQUEST)
+        return decide_disable(context, context.slot.disable_reason or SwitchReason.OFF_REQUEST)
     return handle_queued_power_request(context) or _resume_pending_disable(context)
 
 
@@ -228,7 +225,7 @@ def handle_queued_power_request(context: SlotDecisionInputs) -> SlotDecision | N
     if not context.power_requests:
         return None
     request = context.power_requests[0]
-    off_reason = _REASON_POWER_OFF_REQUEST if request is PowerRequest.OFF else context.slot.off_reason
+    off_reason = SwitchReason.OFF_REQUEST if request is PowerRequest.OFF else context.slot.off_reason
     if request is PowerRequest.ON:
         context = context.with_slot_fields(disable_reason=None)  # the later request wins
     conditions = PowerRequestConditions(
@@ -246,13 +243,13 @@ def handle_queued_power_request(context: SlotDecisionInputs) -> SlotDecision | N
             is_lost = slot.state is SlotState.OFF and observation.has_card and not observation.is_switched_off
             decision = SlotDecision(slot)
             if is_lost and request is PowerRequest.OFF:
-                decision = decide_disable(context.with_slot_fields(retry_time=None), _REASON_POWER_OFF_REQUEST)
+                decision = decide_disable(context.with_slot_fields(retry_time=None), SwitchReason.OFF_REQUEST)
         case PowerRequestAction.CANCEL_BUTTON_ACTION:
             decision = _decide_button_press(context.with_slot_fields(off_reason=off_reason, retry_time=None))
         case PowerRequestAction.ENABLE:
-            decision = decide_enable(context, REASON_POWER_ON_REQUEST)
+            decision = decide_enable(context, SwitchReason.ON_REQUEST)
         case PowerRequestAction.DISABLE:
-            decision = decide_disable(context, _REASON_POWER_OFF_REQUEST)
+            decision = decide_disable(context, SwitchReason.OFF_REQUEST)
         case Reason():
             return SlotDecision(context.slot, power_replies=(make_refusal(row.result, row.explanation),))
     return msgspec.structs.replace(decision, power_replies=(None,))

@@ -11,7 +11,7 @@ import msgspec
 from holdfast.shared.pcie import SLOT_CHANGE_BITS, timing
 from holdfast.shared.pcie import registers as r
 from holdfast.shared.protocol import Reason, make_refusal
-from holdfast.shared.protocol.events import IgnoreReason, SlotDeferred, SlotIgnored
+from holdfast.shared.protocol.events import FOUND_AT_STARTUP, IgnoreReason, SlotDeferred, SlotIgnored
 from holdfast.shared.protocol.fabric import Precondition, Quarantine
 from holdfast.shared.protocol.requests import Cause, SlotState
 
@@ -297,7 +297,7 @@ def _register_card_at_startup(context: SlotDecisionInputs) -> SlotDecision | Non
     old_events = context.slot_status & _EVENTS_CLEARED_AT_STARTUP
     if old_events and not context.slot.registered_at_startup:
         return SlotDecision(context.slot, writes=(clear_slot_status(context.observation.port, old_events),))
-    return SlotDecision(context.slot, reason="found at startup", register_enabled_functions=True)
+    return SlotDecision(context.slot, reason=FOUND_AT_STARTUP, register_enabled_functions=True)
 
 
 # --- Link and presence ---

@@ -53,6 +53,7 @@ from ._recoveries import (
     RecoveryWaiting,
 )
 from ._slots import (
+    FOUND_AT_STARTUP,
     DeviceAdded,
     DeviceChannel,
     DeviceData,

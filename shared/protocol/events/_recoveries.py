@@ -82,6 +82,7 @@ class RecoveryProgress(EventData, frozen=True):
     why: str | None = None
     heartbeat_age_s: float | None = msgspec.field(default=None, name="silent_s")
     exit_code: int | msgspec.UnsetType = msgspec.UNSET  # of a hold's command, or of a failed --before or --after
+    is_state_unknown: bool = False  # step verify could not determine whether the function works
 
 
 class ClearedErrors(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,11 +1,15 @@
 """The data of hotplug's link, slot and device events."""
 
+from typing import Final
+
 import msgspec
 
 from holdfast.shared.pcie import Address, Identity
 from holdfast.shared.protocol.requests import ChannelState, SlotState
 
 from ._event import EventData, IgnoreReason
+
+FOUND_AT_STARTUP: Final = "found at startup"  # the reason for which the registry sets `DeviceAdded.at_startup`
 
 
 class SlotData(EventData, frozen=True):
@@ -27,11 +31,18 @@ class LinkUp(EventData, frozen=True):
 
 
 class SlotChanged(SlotData, frozen=True, rename={"before": "from"}):
-    """A slot changed its state."""
+    """A slot changed its state. Release 0.5.0 and older send no field after `why`.
+
+    From hotplug: `on_request` is true if a client requested to power the slot on or off, and `requested_by` is the name
+    of that client's key. From the kernel service: `link_down_logged` is true if pciehp has logged a link-down.
+    """
 
     before: SlotState
     to: SlotState
     why: str
+    on_request: bool | None = None
+    requested_by: str | None = None
+    link_down_logged: bool | None = None
 
 
 class SlotDeferred(SlotData, frozen=True):
@@ -98,6 +109,7 @@ class DeviceAdded(DeviceData, frozen=True):
     why: str
     identity: Identity
     driver: str | None
+    at_startup: bool | None = None  # it was already there when the service started; None up to release 0.5.0
 
 
 class DeviceRemoved(DeviceData, frozen=True):

@@ -18,6 +18,7 @@ from holdfast.shared.evaluator.devices import evaluate_losses
 from holdfast.shared.pcie import Address, Function, Identity, Owner, Topology
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.events import (
+    FOUND_AT_STARTUP,
     DeviceAdded,
     DeviceChannel,
     DeviceKept,
@@ -145,7 +146,12 @@ class DeviceRegistry:
                 rebound=tuple(rebind_leases),
             )
             added = DeviceAdded(
-                function=function.address, identity=function.identity, generation=generation, driver=driver, why=why
+                function=function.address,
+                identity=function.identity,
+                generation=generation,
+                driver=driver,
+                why=why,
+                at_startup=why == FOUND_AT_STARTUP,
             )
             await self._store(device, added, lease)
         finally:

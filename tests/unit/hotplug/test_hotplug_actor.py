@@ -237,6 +237,8 @@ async def test_p10_power_off_events_name_the_requester(lab: SlotLab) -> None:
     lab.fake("power_off").requester = Requester("alice")
     await lab.reconcile()
     assert {data["why"].endswith(", by alice") for data in lab.published(EventType.DEVICE_REMOVED)} == {True}
+    (change,) = (data for data in lab.published(EventType.SLOT_CHANGED) if data["to"] == "power_off")
+    assert (change["on_request"], change["requested_by"]) == (True, "alice")
 
 
 async def test_p5_preempted_power_off_stops_at_once_and_is_retried(lab: SlotLab) -> None:

@@ -182,7 +182,7 @@ async def test_errors_are_published_while_the_fabric_is_down(stopped_rig: Kernel
     assert not process.is_ready
     await rig.host.launch_service("fabric").wait_ready()
     await process.wait_ready()
-    assert {event.data["why"] for event in rig.events_of(EventType.DEVICE_ADDED)} == {"found at start"}
+    assert {event.data["at_startup"] for event in rig.events_of(EventType.DEVICE_ADDED)} == {True}
 
 
 def degrade_link(rig: KernelRig, speed: int | None = 1) -> None:

@@ -44,7 +44,14 @@ def test_slot_changes_are_reported_with_the_kernels_message() -> None:
     now = derive_slot_state(make_view(0x01F1), before, has_devices=True)
     assert slot_change_events(make_view(0x01F1), before, now, "Slot(2): Link Up") == (
         LinkUp(why="Slot(2): Link Up"),
-        SlotChanged(slot=2, before=SlotState.OFF, to=SlotState.ON, why="Slot(2): Link Up"),
+        SlotChanged(
+            slot=2,
+            before=SlotState.OFF,
+            to=SlotState.ON,
+            why="Slot(2): Link Up",
+            on_request=False,
+            link_down_logged=False,
+        ),
     )
     assert slot_change_events(make_view(0x01F1), None, now, "found at start") == ()
     assert slot_change_events(make_view(0x01F1), now, now, "again") == ()

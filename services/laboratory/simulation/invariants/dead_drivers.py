@@ -6,7 +6,7 @@ from datetime import datetime
 
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.events import Event, RecoveryClosed, RecoveryProgress, RecoveryStarted
-from holdfast.shared.protocol.records import Step, Verdict
+from holdfast.shared.protocol.records import Verdict
 from holdfast.shared.protocol.requests import Cause
 
 
@@ -44,7 +44,7 @@ def check_dead_drivers(deaths: Iterable[DeadDriver], history: Iterable[Event], *
 
 def _is_state_unknown(event: Event) -> bool:
     progress = event.read(RecoveryProgress)
-    return progress is not None and progress.step == Step.VERIFY and "not known" in (progress.why or "")
+    return progress is not None and progress.is_state_unknown
 
 
 def _is_last_word(closing: Event, events: list[Event], death: DeadDriver) -> bool:

@@ -1,0 +1,35 @@
+"""Read the fields that earlier releases did not send, and expressed only in the wording of a message.
+
+This is the only module whose decisions depend on Holdfast's own words. They are the words of release 0.5.0 and older,
+so they stay as they are when a message is reworded. Each function prefers the typed field.
+"""
+
+from .events import DeviceAdded, SlotChanged
+from .procedures import ResetApplied
+
+
+def is_power_request(change: SlotChanged) -> bool:
+    """Return whether a slot has changed because a client requested to power it on or off."""
+    return "by request" in change.why if change.on_request is None else change.on_request
+
+
+def find_requester(change: SlotChanged) -> str | None:
+    """Return the name of the key whose request has changed a slot; None without a request or a key."""
+    return (change.why.partition(", by ")[2] or None) if change.on_request is None else change.requested_by
+
+
+def follows_logged_link_down(change: SlotChanged) -> bool:
+    """Return whether pciehp has logged a link-down for this change. Only the kernel service's events show that."""
+    return "Link Down" in change.why if change.link_down_logged is None else change.link_down_logged
+
+
+def was_found_at_startup(added: DeviceAdded) -> bool:
+    """Return whether a function was already there when the service started."""
+    return added.why.startswith("found at start") if added.at_startup is None else added.at_startup
+
+
+def was_skipped_under_driver(applied: ResetApplied) -> bool:
+    """Return whether the fabric has skipped a reset because a driver was bound."""
+    return (
+        applied.has_driver is True or "a driver has been bound meanwhile; repeat the reset" in applied.skipped.values()
+    )

@@ -22,6 +22,7 @@ class Health(StrEnum):
 # The components besides services and ports.
 NATS_COMPONENT: Final = "NATS"
 LEDGER_COMPONENT: Final = "ledger"
+NOT_RESPONDING: Final = "not responding"  # the reason of a service that has no instance
 # Unknown outranks degraded because it may hide a failure.
 _BEST_TO_WORST: Final = (Health.HEALTHY, Health.DEGRADED, Health.UNKNOWN, Health.FAILED)
 

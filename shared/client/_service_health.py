@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from holdfast.shared.health import Health, InstanceHealth, worst_assessment
+from holdfast.shared.health import NOT_RESPONDING, Health, InstanceHealth, worst_assessment
 
 
 class PingedInstance(NamedTuple):
@@ -16,7 +16,7 @@ class PingedInstance(NamedTuple):
 def evaluate_service(service: str, owner: str | None, instances: Mapping[str, PingedInstance]) -> tuple[Health, str]:
     """Return a service's health and the reason. `owner`: the instance that its ownership record names, if any."""
     if not instances:
-        return Health.FAILED, "not responding"
+        return Health.FAILED, NOT_RESPONDING
     active = [
         instance
         for name, instance in instances.items()

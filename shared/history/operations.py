@@ -19,7 +19,7 @@ from .event_table import build_error_row, build_lease_row, is_error
 from .lease_log import ACTIVITY_BY_START_EVENT, LeaseFootprint, add_related_events, is_lease_finished
 from .lease_summaries import NO_NEW_DEVICE_LABEL, LeaseSummary, find_exit_code, is_unused_kernel_lease, summarize_lease
 from .outage import OUTAGE_EVENT_TYPES, find_final_verdicts
-from .text import describe_cause, format_event
+from .text import describe_cause, describe_event
 
 _QUIET_GAP: Final = timedelta(seconds=60)  # after it, an event belongs to no earlier one, unless that is still open
 _MAX_WAIT: Final = timedelta(hours=1)  # for the end of a lease; after that its row comes out of order
@@ -324,4 +324,4 @@ def _uncapitalize(label: str) -> str:
 
 
 def _without_address(event: Event) -> str:
-    return _ADVICE.sub("", format_event(event).partition(": ")[2])
+    return _ADVICE.sub("", describe_event(event))

@@ -48,18 +48,23 @@ class EventFormat(NamedTuple):
 def format_event(event: Event) -> str:
     """Return an event as one sentence that starts with its address."""
     data = event.read(EVENT_DATA_CLASSES[event.what])
+    return f"{getattr(data, 'function', event.port)}: {_describe_data(data, event)}"
+
+
+def describe_event(event: Event) -> str:
+    """Return an event as one sentence, without its address."""
+    return _describe_data(event.read(EVENT_DATA_CLASSES[event.what]), event)
+
+
+def _describe_data(data: events.EventData | None, event: Event) -> str:
     if data is None:  # malformed, or from another release: print the raw fields
-        return "  ".join(
-            (f"{event.port}: {_underscores_to_spaces(event.what.replace('.', ' '))}", *_format_raw_fields(event.data))
-        )
+        return "  ".join((_underscores_to_spaces(event.what.replace(".", " ")), *_format_raw_fields(event.data)))
     text = EVENT_FORMATS[type(data)].text
     if isinstance(text, str):
         fields = {name: _format_field(getattr(data, name)) for name in data.__struct_fields__}
         fields |= {"lease": str(event.lease), "cause": describe_cause(event.cause), "activity": _activity_name(event)}
-        text = _with_reason(text.format_map(fields), get_event_reason(data))
-    else:
-        text = text(data, event)
-    return f"{getattr(data, 'function', event.port)}: {text}"
+        return _with_reason(text.format_map(fields), get_event_reason(data))
+    return text(data, event)
 
 
 def is_verbose_only(event: Event) -> bool:

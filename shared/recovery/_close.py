@@ -76,6 +76,7 @@ class SlotCloseConditions(msgspec.Struct, frozen=True):
 
 
 _RESEATED_EXPLANATION: Final = "out-of-band presence changed: the card was reseated or replaced"
+_RESEATED_ROW_NAME: Final = "C3"
 _CHANGED_EXPLANATION: Final = "the link, device identity or configuration changed"
 _UNCHANGED_EXPLANATION: Final = "device unchanged; no events pending"
 _REASON_RESET_EVENTS: Final = "device unchanged; cleared the events caused by the reset"
@@ -89,7 +90,7 @@ SLOT_CLOSE_TABLE: Final = DecisionTable(
     DecisionRow("C1", when(port_responds=False), SlotCloseAction.SKIP, "the port does not respond"),
     DecisionRow("C2", when(port_responds=True, is_unchanged=False, out_of_band=False),
         SlotCloseAction.LEAVE_LATCHED, _CHANGED_EXPLANATION),
-    DecisionRow("C3", when(port_responds=True, out_of_band=True, presence_latched=True),
+    DecisionRow(_RESEATED_ROW_NAME, when(port_responds=True, out_of_band=True, presence_latched=True),
         SlotCloseAction.LEAVE_LATCHED, _RESEATED_EXPLANATION),
     DecisionRow("C4", _UNCHANGED_IN_BAND | when(has_events=False),
         SlotCloseAction.RESTORE_ENABLES, _UNCHANGED_EXPLANATION),
@@ -138,7 +139,7 @@ async def verify_and_unmask(
     # The quarantine keeps the other slots.
     open_slots = tuple(slot for slot in lease.slots if slot.port not in below_quarantine)
     slots = await _unmask_slots(lease, open_slots, functions, quarantined, topology)
-    reseated_ports = (port for port, closed in slots.items() if closed.because == _RESEATED_EXPLANATION)
+    reseated_ports = (port for port, closed in slots.items() if closed.row == _RESEATED_ROW_NAME)
     reseated = {function.address for port in reseated_ports for function in topology.descendants(port)}
     findings = early_findings or await verify_functions(functions, topology, accepted_fields=lease.accepted_fields)
     outcomes = [await _decide_outcome(finding, topology, reseated=finding.function in reseated) for finding in findings]

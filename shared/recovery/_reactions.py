@@ -166,8 +166,13 @@ def find_lockdown_hold_refusal(port: Address, drivers: HoldDriverPolicy | None, 
     return make_refusal(Reason.POLICY, f"{LOCKDOWN_REASON}, so {why}")
 
 
-def find_unmaskable_reaction_refusal(reactions: Iterable[Reaction], overrides: Collection[str]) -> Refused | None:
-    """Refuse a hold if a link-down would cause a reaction that cannot be masked, unless that is overridden."""
+def find_unmaskable_reaction_refusal(
+    reactions: Iterable[Reaction], overrides: Collection[str], *, kernel_handles_errors: bool = False
+) -> Refused | None:
+    """Refuse a hold if a link-down would cause a reaction that cannot be masked, unless that is overridden.
+
+    `kernel_handles_errors`: it is lockdown, and not the firmware, that keeps Surprise Down from being masked.
+    """
     blocking = [
         reaction
         for reaction in reactions
@@ -178,9 +183,9 @@ def find_unmaskable_reaction_refusal(reactions: Iterable[Reaction], overrides: C
         return None
     options = " ".join(f"--override {kind}" for kind in dict.fromkeys(reaction.kind for reaction in blocking))
     risk = "the device may be removed"
-    if reasons := {reaction.why for reaction in blocking if reaction.kind == ReactionKind.SURPRISE_DOWN}:
+    if any(reaction.kind == ReactionKind.SURPRISE_DOWN for reaction in blocking):
         risk = "the firmware may treat that as a fatal error and restart the host"
-        if all(reason.startswith(LOCKDOWN_REASON) for reason in reasons):
+        if kernel_handles_errors:
             risk = "the kernel may treat that as a fatal error, and reset the device under the tool"
     problems = "; ".join(reaction.description for reaction in blocking)
     return make_refusal(Reason.POLICY, f"{problems}. If the link goes down, {risk}. To hold anyway, add {options}")

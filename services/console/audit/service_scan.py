@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from holdfast.shared.evaluator.findings import AuditFinding, FindingSeverity, make_finding, make_unknown, reword_advice
 from holdfast.shared.failures import ExitCode, Failure
-from holdfast.shared.health import Assessment, Health
+from holdfast.shared.health import NOT_RESPONDING, Assessment, Health
 from holdfast.shared.remedies import RemedyTarget, has_escalation, note_read_only_mode
 from holdfast.shared.target import BusTarget
 
@@ -50,7 +50,7 @@ def read_services(target: BusTarget, ledger: Path, *, names_nats: bool, is_local
     services = (
         make_finding(state.component, "service", state.health, state.reason, "run `holdfast doctor`")
         # A service that does not respond is the likely cause of what the others report.
-        for state in sorted(states, key=lambda state: state.reason != "not responding")
+        for state in sorted(states, key=lambda state: state.reason != NOT_RESPONDING)
         if state.health is not Health.HEALTHY
     )
     disks = (*_check_disk(ledger.parent), *(_check_disk(_PACKAGED_NATS_DIRECTORY) if has_units else ()))

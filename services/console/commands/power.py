@@ -10,7 +10,7 @@ from holdfast.services.console.questions import ask_about_port, describe_endpoin
 from holdfast.shared.client import Session, requester_name, require_lease_port, run_recovery_request
 from holdfast.shared.command.connection import add_connection_options, call_with_client, run_and_exit
 from holdfast.shared.failures import ExitCode, Failure
-from holdfast.shared.history.text import format_event
+from holdfast.shared.history.text import describe_event, format_event
 from holdfast.shared.pcie import Address, Function, Topology
 from holdfast.shared.pcie.registers import SlotCapabilities
 from holdfast.shared.protocol import subjects
@@ -85,7 +85,7 @@ async def _set_power(session: Session, power_state: str, name: str, *, as_json: 
 
     def print_event(event: Event) -> None:
         if event.what is not EventType.SLOT_CHANGED:
-            reasons.append(format_event(event).partition(": ")[2])
+            reasons.append(describe_event(event))
         if not as_json:
             print_status(format_event(event))
 

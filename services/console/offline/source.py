@@ -55,12 +55,13 @@ def read_offline_source(
 
 # --- The kernel's log ---
 
+_THIS_BOOT: Final = "this boot"
 _JOURNALCTL_COMMANDS: Final = (
-    ("this boot", ("journalctl", "-k", "-b", "0")),
+    (_THIS_BOOT, ("journalctl", "-k", "-b", "0")),
     ("the last boot", ("journalctl", "-k", "-b", "-1")),
 )
 _DMESG: Final = ("dmesg",)
-_DMESG_COMMANDS: Final = (("this boot", _DMESG),)
+_DMESG_COMMANDS: Final = ((_THIS_BOOT, _DMESG),)
 _BOOT_JOURNAL: Final = ("journalctl", "-k", "-b", "0", "-q", "-o", "short-monotonic", "-n", "50000")
 FIRST_KERNEL_MESSAGE: Final = b"Linux version "
 _LOG_TIMEOUT_S: Final = 3.0
@@ -101,6 +102,6 @@ def read_host_logs() -> Iterator[tuple[str, bytes]]:
             raise UsageError(f"{command[0]}: {error.strerror}; pass a kernel log file instead") from error
         if process.returncode == 0 and process.stdout.strip():
             yield name, process.stdout
-        elif name == "this boot":
+        elif name == _THIS_BOOT:
             why = process.stderr.decode(errors="replace").strip() or "no output"
             raise UsageError(f"`{' '.join(command)}`: {why}; run as root, or pass a kernel log file")

@@ -44,7 +44,12 @@ async def find_coverage_refusal(state: FabricState, request: Open, port: Address
     """Refuse a hold that cannot mask a reaction. A reset is admitted: Linux resets such a port without a mask, too."""
     if request.priority is not Priority.HOLD:
         return None
-    return find_unmaskable_reaction_refusal(await find_link_down_reactions(state, request, port), request.overrides)
+    reactions = await find_link_down_reactions(state, request, port)
+    topology = state.topology
+    is_firmware_first = topology.firmware_first and not owns_error_registers(topology, state.open_edr_ports, port)
+    return find_unmaskable_reaction_refusal(
+        reactions, request.overrides, kernel_handles_errors=topology.locked_down and not is_firmware_first
+    )
 
 
 def ports_to_mask(

@@ -48,6 +48,7 @@ class LeaseView(msgspec.Struct, frozen=True):
     label: str = msgspec.field(name="what")
     holder: str
     since: float
+    is_recovery: bool = False
 
 
 class PortRowView(msgspec.Struct, frozen=True):
@@ -129,4 +130,10 @@ def _classify_port(port: HostPort, health: Health, cards: Iterable[Device]) -> P
 
 
 def _make_lease_view(lease: Lease, since: float) -> LeaseView:
-    return LeaseView(lease.id, _LEASE_LABELS[lease.priority], lease.holder.removeprefix("hold "), since)
+    return LeaseView(
+        lease.id,
+        _LEASE_LABELS[lease.priority],
+        lease.holder.removeprefix("hold "),
+        since,
+        lease.priority is Priority.RECOVERY,
+    )

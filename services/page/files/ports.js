@@ -61,8 +61,8 @@ function currentStatus(port, openLease) {
   const status = { health: port.health, style: port.health, label: capitalize(port.health), reason: port.reason };
   if (port.quarantined) status.label = "Quarantined";
   else if (port.health === "failed") status.label = "Failed";
-  else if (openLease ? isRecovery(openLease) : port.lease?.what === "In recovery")
-    Object.assign(status, { health: "degraded", style: "degraded", label: "Recovering", reason: "recovery in progress" });
+  else if (openLease ? isRecovery(openLease) : port.lease?.is_recovery)
+    Object.assign(status, { health: "degraded", style: "degraded", label: "Recovering", reason: "recovery in progress", isRecovering: true });
   else if (port.lease) Object.assign(status, { style: "busy", label: port.lease.what });
   else if (port.activity === "empty" && port.health === "healthy")
     Object.assign(status, { style: "idle", label: capitalize(port.reason), reason: "" });
@@ -133,7 +133,7 @@ function buildRow(model) {
   const name = anchor(model.href, element("b", "", model.name), element("small", "", model.address));
   const nameCell = element("td", model.depth ? "name child" : "name", name);
   nameCell.style.setProperty("--depth", Math.min(model.depth, MAX_INDENT));
-  const reason = [model.label === "Recovering" ? "" : model.reason.replace(/^quarantined: /, ""), model.leaseNote];
+  const reason = [model.isRecovering ? "" : model.reason.replace(/^quarantined: /, ""), model.leaseNote];
   const devices = model.devices.map(({ title, details, isRemoved }) =>
     element("div", isRemoved ? "removed" : "", title, element("small", "", details)),
   );

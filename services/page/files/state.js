@@ -13,6 +13,7 @@ const CAUSE_LABELS = {
   lift: "Release from quarantine",
   second_stage: "Second-stage recovery",
 };
+const RECOVERY_CAUSES = ["dpc", "edr", "aer_fatal", "aer_nonfatal", "second_stage"];
 // The released JSON keys that the code knows by another name, by kind of item.
 const RENAMED_KEYS = {
   host: { trouble: "staleReason", about: "description" },
@@ -100,7 +101,7 @@ export function portName(host, address) {
   return card ? `${card.kind} ${address}` : address;
 }
 export const causeLabel = (lease) => CAUSE_LABELS[lease.cause] ?? "Lease";
-export const isRecovery = (lease) => causeLabel(lease).includes("recovery");
+export const isRecovery = (lease) => RECOVERY_CAUSES.includes(lease.cause);
 
 // A service that died may never publish the end of a lease, so the port's own state decides after a while.
 export const isLeaseOpen = (host, lease) =>

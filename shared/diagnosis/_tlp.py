@@ -12,6 +12,7 @@ _REQUEST_NAME_BY_TYPE_AND_HAS_DATA: Final = {
     (0b11011, True): "deferrable memory write",
 }  # fmt: skip
 _COMPLETION_TLP_TYPES: Final = frozenset({0b01010, 0b01011})
+_ATOMIC_REQUEST_TYPES: Final = frozenset({0b01100, 0b01101, 0b01110})
 _CONFIG_REQUEST_TYPES: Final = frozenset({0b00100, 0b00101})
 _MESSAGE_TLP_TYPE: Final = 0b10000  # the lower bits give the routing
 _COMPLETION_STATUS_NAME_BY_CODE: Final = {
@@ -20,6 +21,7 @@ _COMPLETION_STATUS_NAME_BY_CODE: Final = {
     2: "request retry",
     4: "completer abort",
 }
+_PTM_REQUEST_CODE: Final = 0x52
 _MESSAGE_NAME_BY_CODE: Final = {  # §2.2.8
     0x00: "Unlock", 0x01: "ATS Invalidate Request", 0x02: "ATS Invalidate Completion", 0x04: "Page Request",
     0x05: "PRG Response", 0x10: "Latency Tolerance Report", 0x12: "Optimized Buffer Flush/Fill",
@@ -27,15 +29,28 @@ _MESSAGE_NAME_BY_CODE: Final = {  # §2.2.8
     0x20: "Assert_INTA", 0x21: "Assert_INTB", 0x22: "Assert_INTC", 0x23: "Assert_INTD",
     0x24: "Deassert_INTA", 0x25: "Deassert_INTB", 0x26: "Deassert_INTC", 0x27: "Deassert_INTD",
     0x30: "ERR_COR", 0x31: "ERR_NONFATAL", 0x33: "ERR_FATAL", 0x50: "Set_Slot_Power_Limit",
-    0x52: "PTM Request", 0x53: "PTM Response", 0x7E: "vendor-defined", 0x7F: "vendor-defined",
+    _PTM_REQUEST_CODE: "PTM Request", 0x53: "PTM Response", 0x7E: "vendor-defined", 0x7F: "vendor-defined",
 }  # fmt: skip
-PTM_REQUEST: Final = "PTM Request"
 _HEADER_DWORDS: Final = 4
 _MAX_LENGTH_DWORDS: Final = 1024  # encoded as 0
 
 
 def _format_requester_id(requester: int) -> str:
     return f"{requester >> 8:02x}:{requester >> 3 & 0x1F:02x}.{requester & 7}"
+
+
+def is_ptm_request(header: tuple[int, ...]) -> bool:
+    """Return whether a logged header is that of a PTM Request message."""
+    if len(header) < _HEADER_DWORDS:
+        return False
+    return header[0] >> 24 & 0b11000 == _MESSAGE_TLP_TYPE and header[1] & 0xFF == _PTM_REQUEST_CODE
+
+
+def is_atomic_request(header: tuple[int, ...]) -> bool:
+    """Return whether a logged header is that of an AtomicOp request, which always carries data."""
+    if len(header) < _HEADER_DWORDS:
+        return False
+    return header[0] >> 24 & 0x1F in _ATOMIC_REQUEST_TYPES and bool(header[0] >> 30 & 1)
 
 
 def describe_tlp_header(header: tuple[int, ...]) -> str:

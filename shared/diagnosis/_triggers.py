@@ -9,7 +9,7 @@ from holdfast.shared.pcie.errors import Severity
 from holdfast.shared.pcie.registers import DpcReason
 
 from ._history import Recovery
-from ._tlp import PTM_REQUEST, describe_tlp_header
+from ._tlp import is_ptm_request
 from ._tree import DeviceRef, InferredHierarchy
 from .kinds import ContextLineKind
 
@@ -86,8 +86,8 @@ class RecoveryTracker:
         if recovery.severity is not Severity.FATAL:
             recovery.severity = severity_of(event) or recovery.severity
         recovery.error_names.update(dict.fromkeys(getattr(event, "names", ())))
-        if PTM_REQUEST in describe_tlp_header(getattr(event, "header", ())):
-            recovery.error_names[f"on a {PTM_REQUEST}"] = None
+        if is_ptm_request(getattr(event, "header", ())):
+            recovery.error_names["on a PTM Request"] = None
         recovery.is_contained |= isinstance(event, logged.ContainmentEvent)
         recovery.is_contained |= ContextLineKind.CONTAINED in getattr(event, "kinds", ())
         recovery.is_firmware_first |= isinstance(event, logged.FirmwareReport | logged.ForwardedError)

@@ -6,7 +6,7 @@ from itertools import pairwise, zip_longest
 from typing import Final
 
 from holdfast.shared.diagnosis._log_view import AerReport, Certainty, Evidence, LogView, format_time_span, make_evidence
-from holdfast.shared.diagnosis._tlp import PTM_REQUEST, describe_tlp_header
+from holdfast.shared.diagnosis._tlp import describe_tlp_header, is_ptm_request
 from holdfast.shared.kernel_log import LogEvent, logged, parse_logged_address, select_events
 from holdfast.shared.kernel_log.logged import deduplication_key
 from holdfast.shared.pcie import Address
@@ -114,7 +114,7 @@ def detect_blocked_ptm_request(view: LogView) -> Iterator[Evidence]:
     refused = [
         report
         for report in view.reports
-        if not _REJECTION_ERROR_NAMES.isdisjoint(report.names) and PTM_REQUEST in describe_tlp_header(report.header)
+        if not _REJECTION_ERROR_NAMES.isdisjoint(report.names) and is_ptm_request(report.header)
     ]
     yield make_evidence(Certainty.CERTAIN, *refused, details=describe_reports(refused))
 

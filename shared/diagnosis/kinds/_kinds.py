@@ -45,6 +45,7 @@ class FindingKind(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     is_needless_removal: bool = msgspec.field(default=False, name="needless_removal")
     may_be_platform_device: bool = False
     outlasts_fix: bool = False
+    holdfast_resets: bool = False
     certainty: Certainty = msgspec.field(default=Certainty.LIKELY, name="fit")
     min_events: int = msgspec.field(default=1, name="least")
     superseded_by: tuple[str, ...] = msgspec.field(default=(), name="unless")

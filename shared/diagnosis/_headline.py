@@ -1,6 +1,6 @@
 """Describe an outage in one sentence: the device, what happened to it, and its state at the end of the log."""
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from holdfast.shared.kernel_log import PCI_CORE_PREFIXES, KernelDecision, KernelOutcome, logged
 from holdfast.shared.pcie import Address
@@ -31,6 +31,20 @@ _RETURN_TEXT_BY_SIGNAL: Final = {
 }
 
 
+class Headline(NamedTuple):
+    """The parts of the sentence about a device. The first two may be empty."""
+
+    label: str
+    events: str
+    state: str
+
+    @property
+    def sentence(self) -> str:
+        """The whole sentence."""
+        text = "; ".join(filter(None, (self.events, self.state)))
+        return f"{self.label}: {text}" if self.label else text
+
+
 def label_device(device: DeviceRef, line: int, histories: Histories, tree: InferredHierarchy) -> str:
     """Return a device's address with its name at a line, else its driver or its slot."""
     if not isinstance(device, Address):
@@ -45,7 +59,7 @@ def label_device(device: DeviceRef, line: int, histories: Histories, tree: Infer
     return f"{device} (slot {slot})" if slot else str(device)
 
 
-def describe_outage(outage: Outage, histories: Histories, tree: InferredHierarchy, *, is_last_boot: bool) -> str:
+def describe_outage(outage: Outage, histories: Histories, tree: InferredHierarchy, *, is_last_boot: bool) -> Headline:
     """Return the sentence for an outage. `is_last_boot`: the log has no later boot of its host."""
     removal = outage.find_last(Signal.REMOVAL)
     label = label_device(outage.device, (removal or outage.steps[-1]).event.line, histories, tree)
@@ -65,8 +79,7 @@ def describe_outage(outage: Outage, histories: Histories, tree: InferredHierarch
         outage.final_state is FunctionState.FAILED and tree.is_bridge(outage.device) and not _list_failure_steps(outage)
     ):
         state = f"the devices below it are {state}"  # a failed recovery is no evidence against the port itself
-    sentence = "; ".join(filter(None, (events, state)))
-    return f"{label}: {sentence}" if label else sentence
+    return Headline(label, events, state)
 
 
 def _lacks_only_callbacks(outage: Outage) -> bool:

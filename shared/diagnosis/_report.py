@@ -132,6 +132,8 @@ class FunctionStatus(msgspec.Struct, frozen=True):
         float | None,
         _described_as("The time of its last sign of trouble, in seconds of the log's clock, if it has one."),
     ] = None
+    events_text: Annotated[str, _described_as("The part of `text` that says what happened; it may be empty.")] = ""
+    state_text: Annotated[str, _described_as("The part of `text` that says in which state it was left.")] = ""
 
 
 class LegacyMatch(msgspec.Struct, frozen=True):

@@ -33,3 +33,8 @@ def was_skipped_under_driver(applied: ResetApplied) -> bool:
     return (
         applied.has_driver is True or "a driver has been bound meanwhile; repeat the reset" in applied.skipped.values()
     )
+
+
+def find_events_of_loss(description: str, events_text: str | None) -> str:
+    """Return what happened to a device that `check` has saved as lost, without its final state."""
+    return description.rpartition("; ")[0] if events_text is None else events_text

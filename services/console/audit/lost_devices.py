@@ -66,6 +66,7 @@ class LostFunction(msgspec.Struct, frozen=True):
     is_lost_if_absent: bool = False  # the log ends after a PCIe error, and the absence of the function is its result
     logged_at: float | None = None  # its last sign of trouble, on the log's clock
     is_transient: bool = False  # only timeouts, which most functions survive without another message
+    events_text: str | None = None  # `description` without the final state; None up to release 0.5.0
 
 
 def find_lost_devices(
@@ -111,7 +112,10 @@ def _expire(loss: LostFunction, now_s: float | None) -> LostFunction:
     """Make a warning of timeouts that have not recurred. The log still does not show that the function works."""
     if not loss.is_transient or loss.logged_at is None or now_s is None or now_s - loss.logged_at < _TRANSIENT_EXPIRY_S:
         return loss
-    description = f"{loss.description.rpartition('; ')[0]}; no further error for over an hour"
+    from holdfast.shared.protocol.earlier_releases import find_events_of_loss  # noqa: PLC0415 - slow to load
+
+    events_text = find_events_of_loss(loss.description, loss.events_text)
+    description = f"{events_text}; no further error for over an hour"
     return msgspec.structs.replace(loss, severity=FindingSeverity.WARNING, description=description, is_transient=False)
 
 
@@ -343,17 +347,19 @@ def _make_loss(
         severity = _choose_severity(status, incident)
     if severity is None:
         return None
-    text = status.summary.partition(": ")[2] or status.state
+    text = "; ".join(filter(None, (status.events_text, status.state_text)))
     is_lost = not status.never_started and (status.was_removed or severity is FindingSeverity.ERROR)
+    prefix = "lost, " if is_lost else ""
     return LostFunction(
         status.name,
-        f"lost, {text}" if is_lost else text,
+        prefix + text,
         severity,
         status.was_removed,
         is_back_if_bound=is_back_if_bound,
         is_lost_if_absent=severity is FindingSeverity.UNKNOWN and _has_known_failure(incident),
         logged_at=status.last_trouble_at,
         is_transient=status.is_transient,
+        events_text=prefix + status.events_text,
     )
 
 

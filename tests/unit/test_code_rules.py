@@ -16,6 +16,11 @@ import pytest
 MAX_COMPLEXITY: Final = 20
 # Prefixes of the modules that may import nats: the bus, and the baselines of the benchmarks.
 NATS_MODULES: Final = ("holdfast.shared.runtime.bus._nats", "holdfast.services.laboratory.bench.baseline.")
+# The names of fields and variables that hold a text for people, and the modules that may search such a text.
+PROSE_NAMES: Final = frozenset(
+    {"why", "why_not", "because", "reason", "description", "explanation", "summary", "advice"}
+)
+PROSE_READERS: Final = ("holdfast.shared.protocol.earlier_releases",)
 
 
 class Module(NamedTuple):
@@ -148,6 +153,34 @@ def relative_imports_in_main(tree: Iterable[Module]) -> Iterator[str]:
                     yield f"{module.name}: line {node.lineno}"
 
 
+def holds_prose(node: ast.AST) -> bool:
+    return any(getattr(item, "attr", getattr(item, "id", "")) in PROSE_NAMES for item in ast.walk(node))
+
+
+def is_text(node: ast.AST) -> bool:
+    return isinstance(node, ast.Constant) and isinstance(node.value, str)
+
+
+def depends_on_wording(node: ast.AST) -> bool:
+    match node:
+        case ast.Compare(left=left, ops=[ast.In() | ast.NotIn()], comparators=[right]):
+            return is_text(left) and holds_prose(right)
+        case ast.Compare(left=left, ops=[ast.Eq() | ast.NotEq()], comparators=[right]):
+            return is_text(right) and " " in right.value and holds_prose(left)
+        case ast.Call(func=ast.Attribute(attr="startswith" | "endswith", value=text)):
+            return holds_prose(text)
+    return False
+
+
+def conditions_on_wording(tree: Iterable[Module]) -> Iterator[str]:
+    """Yield conditions on the words of a message. Any message may be reworded, so a decision needs a typed field."""
+    for module in tree:
+        if module.name not in PROSE_READERS:
+            yield from (
+                f"{module.name}: line {node.lineno}" for node in ast.walk(module.tree) if depends_on_wording(node)
+            )
+
+
 def undocumented_packages(tree: Iterable[Module]) -> Iterator[str]:
     """Yield packages whose `__init__` has no docstring."""
     tree = tuple(tree)
@@ -193,6 +226,10 @@ RULES: Final[dict[Rule, tuple[dict[str, str], str]]] = {
     relative_imports_in_main: (
         {"services/a/__main__.py": "import os\nfrom . import b", "services/a/b.py": "from . import c"},
         "holdfast.services.a.__main__: line 2",
+    ),
+    conditions_on_wording: (
+        {"shared/a.py": "a = event.reason == 'spurious'\nb = 'by request' in event.why"},
+        "holdfast.shared.a: line 2",
     ),
     undocumented_packages: (
         {"shared/__init__.py": '"""Documented."""', "shared/package/__init__.py": "import os"},

@@ -1,5 +1,7 @@
 """Translating the kernel's uevents, log lines and tracepoints."""
 
+import pytest
+
 from holdfast.services.kernel.event_data import make_error_event, make_slot_event
 from holdfast.services.kernel.events import (
     KernelEvent,
@@ -80,3 +82,8 @@ def test_lost_uevents_pciehp_unbind_and_button_press_are_events() -> None:
     assert make_kmsg_event(f"pcieport {PORT}: pciehp: Slot(1): Button press: will power off in 5 sec") == KernelEvent(
         kind=KernelEventType.BUTTON_PRESSED, address=PORT, text="pciehp: Slot(1): Button press: will power off in 5 sec"
     )
+
+
+@pytest.mark.parametrize(("message", "is_logged"), [("Link Down", True), ("Card not present", False)])
+def test_slot_event_records_a_logged_link_down(message: str, is_logged: bool) -> None:
+    assert make_kmsg_event(f"pcieport {PORT}: pciehp: Slot(1): {message}").link_down_logged is is_logged

@@ -3,8 +3,9 @@
 This service runs as root beside the kernel, and makes no decisions about a port. While the kernel is working on one, it
 holds a lease there in the name of `kernel`. Start with `reader`, whose events `router` distributes:
 
-- `recoveries` follows the kernel's recoveries through its log, and waits for nothing. `recovery_tracker` is its fold,
-  `driver_failures` keeps the results, and `recovery_reporter` publishes each recovery and holds its lease.
+- A recovery passes through three modules. `recovery_parser` derives it from the log. `recovery_store` writes it to the
+  checkpoint, and waits for no other service. `recovery_publisher` then publishes it and holds its lease.
+- `driver_failures` keeps the result for each driver.
 - `host` rereads devices and slots, for which it waits for the fabric.
 """
 

@@ -28,7 +28,7 @@ from holdfast.shared.protocol.requests import (
 
 from .events import KernelEvent, KernelEventType
 from .interface import HostKernel
-from .recovery_tracker import KernelRecovery
+from .recovery_parser import KernelRecovery
 from .state_files import load_state, store_state
 
 _FAILED_FILE: Final = "failed-drivers.json"  # function -> binding id

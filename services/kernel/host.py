@@ -1,7 +1,7 @@
 """The kernel service's actor: after a kernel event, it rereads the affected devices and slots and publishes changes.
 
 It waits for the fabric, and its mailbox may overflow. Nothing depends on a single message, because a periodic rescan
-finds the same state. The kernel's recoveries are therefore followed elsewhere, in `recoveries`.
+finds the same state. The kernel's recoveries are therefore followed elsewhere, in `recovery_store`.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ from .event_data import make_slot_event
 from .events import KernelEvent, KernelEventType
 from .interface import HostKernel
 from .leases import KERNEL_HOLDER_NAME, KernelActivityLeases
-from .recoveries import RecoveryFollower
+from .recovery_store import RecoveryStore
 from .slots import POWERING_OFF_STATES, STEADY_STATES, SlotSnapshot, derive_slot_state, slot_change_events
 
 _BUSY_SLOT_POLL_S: Final = 0.25  # while the kernel is working on a slot
@@ -41,7 +41,7 @@ class KernelEventActor(Actor[KernelEvent]):
     """The actor that turns one host's kernel events into device records, leases and published events."""
 
     def __init__(
-        self, context: ServiceContext, kernel: HostKernel, leases: KernelActivityLeases, recoveries: RecoveryFollower
+        self, context: ServiceContext, kernel: HostKernel, leases: KernelActivityLeases, recoveries: RecoveryStore
     ) -> None:
         super().__init__(f"kernel {context.host}")
         self._context = context

@@ -26,9 +26,9 @@ from .interface import HostKernel
 from .leases import KernelActivityLeases
 from .link_monitor import LinkMonitor
 from .reader import KernelReader
-from .recoveries import RecoveryFollower
-from .recovery_reporter import RecoveryReporter
-from .recovery_tracker import KernelRecovery
+from .recovery_parser import KernelRecovery
+from .recovery_publisher import RecoveryPublisher
+from .recovery_store import RecoveryStore
 from .state_files import store_state
 
 _SOURCE_NAME: Final = "the kernel log (/dev/kmsg)"
@@ -45,10 +45,10 @@ class KernelEventRouter:
         self, context: ServiceContext, kernel: HostKernel, links: LinkMonitor, on_log_line: Callable[[str], object]
     ) -> None:
         self._leases = KernelActivityLeases(context)
-        self._recoveries = recoveries = RecoveryFollower(kernel)
+        self._recoveries = recoveries = RecoveryStore(kernel)
         self.actor: Final = KernelEventActor(context, kernel, self._leases, recoveries)
         self._reader = KernelReader(kernel, self, recoveries.next_sequence)
-        self._reporter = RecoveryReporter(context, kernel, self._leases, recoveries, self._reader.catch_up)
+        self._publisher = RecoveryPublisher(context, kernel, self._leases, recoveries, self._reader.catch_up)
         recoveries.on_change = self._on_recovery_changed
         self._errors = ErrorRateLimiter(lambda error, at: context.events.publish(error, error.function, at=at))
         self._blocked_calls = BlockedCallWatch(kernel)
@@ -62,7 +62,7 @@ class KernelEventRouter:
         """Follow the kernel until cancelled."""
         try:
             async with asyncio.TaskGroup() as tasks:
-                for part in (self._reader, self._reporter, self._blocked_calls, self.actor, self.cards):
+                for part in (self._reader, self._publisher, self._blocked_calls, self.actor, self.cards):
                     tasks.create_task(part.run())
         finally:
             self._recoveries.close()
@@ -162,7 +162,7 @@ class KernelEventRouter:
         self._recoveries.on_log_read(next_sequence, is_complete=is_complete)
 
     def _on_recovery_changed(self, recovery: KernelRecovery) -> None:
-        self._reporter.on_change(recovery)
+        self._publisher.on_change(recovery)
         self.actor.enqueue(
             KernelEvent(kind=KernelEventType.RECOVERY_NOTIFIED, address=recovery.port, text=recovery.text)
         )

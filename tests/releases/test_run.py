@@ -10,7 +10,7 @@ from holdfast.services.console.audit import acknowledgements, error_scan, lost_d
 from holdfast.services.fabric.linux.protect import watchdog
 from holdfast.services.kernel import drivers
 from holdfast.services.kernel.linux_host import LinuxHost
-from holdfast.services.kernel.recoveries import RecoveryFollower
+from holdfast.services.kernel.recovery_store import RecoveryStore
 from holdfast.shared.linux import PciSysfs
 from holdfast.shared.protocol import to_builtins
 from holdfast.shared.runtime import Settings
@@ -50,11 +50,11 @@ async def test_the_kernel_service_continues_its_recovery_and_keeps_its_failures(
         file.write_text(text.replace(str(unknown), str(kernel.binding_id(OTHER_CARD))))
     old = read(directory / "recoveries.json")
 
-    follower = RecoveryFollower(kernel)
-    states = follower.failures.read_states()
+    store = RecoveryStore(kernel)
+    states = store.failures.read_states()
     assert (states.failed, [entry.function for entry in states.unknown]) == ((CARD,), [OTHER_CARD])
-    assert [(recovery.port, recovery.is_running) for recovery in follower.state.recoveries] == [(PORT, True)]
-    follower._store()
+    assert [(recovery.port, recovery.is_running) for recovery in store.state.recoveries] == [(PORT, True)]
+    store._store()
     old["format"] = old.pop("version")
     assert contains(read(directory / "recoveries.json"), old)
 

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.services.kernel.recoveries import CHECKPOINT_FILE, Checkpoint
+from holdfast.services.kernel.recovery_store import CHECKPOINT_FILE, Checkpoint
 from holdfast.services.laboratory.simulation.invariants.final_state import list_open_work
 from holdfast.services.laboratory.simulation.invariants.history import check_history
 from holdfast.services.laboratory.simulation.invariants.kernel import (
@@ -238,5 +238,5 @@ class KernelModeRun(SimulationRun):
     def _list_unfinished_recoveries(self) -> list[str]:
         """Return those for which the kernel service may still open a lease."""
         stored = self._kernel.state_files.get(CHECKPOINT_FILE)
-        recoveries = () if stored is None else from_builtins(msgspec.json.decode(stored), Checkpoint).tracker.recoveries
+        recoveries = () if stored is None else from_builtins(msgspec.json.decode(stored), Checkpoint).parser.recoveries
         return [f"progress: the kernel service has not finished the recovery of {item.port}" for item in recoveries]

@@ -1,4 +1,4 @@
-"""Fold the kernel log into recoveries. No I/O.
+"""Derive the kernel's recoveries from the events in its log, as a fold. No I/O.
 
 A recovery (linux drivers/pci/pcie/err.c, pcie_do_recovery) has one result for all functions below its port. The thread
 that runs it logs the error first and the result last, so the fold is the same however late the log is read.
@@ -91,7 +91,7 @@ class KernelRecovery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         return self.is_published and not self.may_need_repair
 
 
-class TrackerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class ParserState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The recoveries that run or have not been dealt with yet, oldest first, and what later records will need."""
 
     recoveries: tuple[KernelRecovery, ...] = ()
@@ -109,12 +109,12 @@ class TrackerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         """Return a recovery, unless it has been forgotten."""
         return next((recovery for recovery in self.recoveries if recovery.sequence == sequence), None)
 
-    def with_recovery(self, new: KernelRecovery) -> "TrackerState":
+    def with_recovery(self, new: KernelRecovery) -> "ParserState":
         """Return the state with a recovery added or replaced."""
         by_sequence = {recovery.sequence: recovery for recovery in (*self.recoveries, new)}
         return replace(self, recoveries=tuple(by_sequence.values()))
 
-    def without(self, sequence: int) -> "TrackerState":
+    def without(self, sequence: int) -> "ParserState":
         """Return the state without a recovery."""
         return replace(self, recoveries=tuple(other for other in self.recoveries if other.sequence != sequence))
 
@@ -127,7 +127,7 @@ class Subtree(NamedTuple):
     drivers: Mapping[Address, str | None] = {}  # of these endpoints
 
 
-def apply_logged_event(state: TrackerState, event: KernelEvent, subtree: Subtree) -> TrackerState:
+def apply_logged_event(state: ParserState, event: KernelEvent, subtree: Subtree) -> ParserState:
     """Return the state after one event from the log."""
     match event.kind:
         case KernelEventType.CONTAINED:
@@ -146,7 +146,7 @@ def apply_logged_event(state: TrackerState, event: KernelEvent, subtree: Subtree
     return replace(_remember_for_later(state, event), recoveries=recoveries)
 
 
-def _remember_for_later(state: TrackerState, event: KernelEvent) -> TrackerState:
+def _remember_for_later(state: ParserState, event: KernelEvent) -> ParserState:
     match event.kind, event.address:
         case KernelEventType.RECORD_SEVERITY, _:
             return replace(state, record_severity=event.text)
@@ -165,9 +165,9 @@ def _remember_for_later(state: TrackerState, event: KernelEvent) -> TrackerState
     return state
 
 
-def apply_gap(state: TrackerState) -> TrackerState:
+def apply_gap(state: ParserState) -> ParserState:
     """Return the state after records were lost."""
-    return TrackerState(
+    return ParserState(
         recoveries=tuple(
             replace(recovery, may_have_ended=True, is_doubtful=False, frozen_controllers=frozenset())
             if recovery.is_running
@@ -177,7 +177,7 @@ def apply_gap(state: TrackerState) -> TrackerState:
     )
 
 
-def end_without_result(state: TrackerState, recovery: KernelRecovery, at: datetime) -> TrackerState:
+def end_without_result(state: ParserState, recovery: KernelRecovery, at: datetime) -> ParserState:
     """End a recovery that the kernel is not running, although the log has no result."""
     if recovery.is_doubtful:
         return state.with_recovery(replace(recovery, ended_at=at))
@@ -189,7 +189,7 @@ def _cause_of(severity: Severity | None) -> Cause:
     return Cause.AER_FATAL if severity is Severity.FATAL else Cause.AER_NONFATAL
 
 
-def _on_firmware_error(state: TrackerState, event: KernelEvent, subtree: Subtree) -> TrackerState:
+def _on_firmware_error(state: ParserState, event: KernelEvent, subtree: Subtree) -> ParserState:
     """Start the recovery for a GHES record. One worker runs these, so an earlier one that has not begun never will."""
     assert event.address is not None
     status = state.firmware_status_by_function.get(event.address)
@@ -205,7 +205,7 @@ def _on_firmware_error(state: TrackerState, event: KernelEvent, subtree: Subtree
     return _start_or_join(state, replace(new, is_firmware_first=True, is_doubtful=not status))
 
 
-def _on_reset(state: TrackerState, event: KernelEvent, subtree: Subtree) -> TrackerState:
+def _on_reset(state: ParserState, event: KernelEvent, subtree: Subtree) -> ParserState:
     """Note the reset in the recoveries of a port. Only a recovery logs one, so it starts one if none is running."""
     assert event.address is not None
     running = _list_candidates(state, event.address)
@@ -239,11 +239,11 @@ def _make_recovery(event: KernelEvent, subtree: Subtree, cause: Cause | None) ->
     )
 
 
-def _list_running(state: TrackerState, port: Address) -> list[KernelRecovery]:
+def _list_running(state: ParserState, port: Address) -> list[KernelRecovery]:
     return [recovery for recovery in state.recoveries if recovery.is_running and recovery.port == port]
 
 
-def _list_candidates(state: TrackerState, port: Address) -> list[KernelRecovery]:
+def _list_candidates(state: ParserState, port: Address) -> list[KernelRecovery]:
     """Return the recoveries that a line of a port may belong to. Linux 4.18 and 4.19 name the source instead."""
     running = [recovery for recovery in state.recoveries if recovery.is_running]
     own = [recovery for recovery in running if port in {recovery.port, recovery.source}]
@@ -258,7 +258,7 @@ def _may_cover(upper: KernelRecovery, lower: KernelRecovery) -> bool:
     return is_below and is_aer and (upper.was_reset or not lower.was_reset)
 
 
-def _start_or_join(state: TrackerState, new: KernelRecovery) -> TrackerState:
+def _start_or_join(state: ParserState, new: KernelRecovery) -> ParserState:
     """Start a recovery, unless one that runs at or above the port may be the only one for this error."""
     for earlier in _list_running(state, new.port):
         is_same_thread = earlier.cause is new.cause is Cause.DPC  # a port has one DPC thread
@@ -278,20 +278,20 @@ def _start_or_join(state: TrackerState, new: KernelRecovery) -> TrackerState:
     return state if is_joined else _with_start(state, new, running)
 
 
-def _with_unlogged_cause(state: TrackerState, recovery: KernelRecovery) -> TrackerState:
+def _with_unlogged_cause(state: ParserState, recovery: KernelRecovery) -> ParserState:
     if recovery.cause is None:
         return state
     return replace(state, unlogged_cause_by_port={**state.unlogged_cause_by_port, recovery.port: recovery.cause})
 
 
-def _take_unlogged_cause(state: TrackerState, port: Address) -> tuple[Cause | None, TrackerState]:
+def _take_unlogged_cause(state: ParserState, port: Address) -> tuple[Cause | None, ParserState]:
     causes = dict(state.unlogged_cause_by_port)
     if causes.get(port) is Cause.AER_NONFATAL:  # only those are rate-limited, and so may repeat
         return Cause.AER_NONFATAL, state
     return causes.pop(port, None), replace(state, unlogged_cause_by_port=causes)
 
 
-def _with_start(state: TrackerState, new: KernelRecovery, running: Collection[KernelRecovery]) -> TrackerState:
+def _with_start(state: ParserState, new: KernelRecovery, running: Collection[KernelRecovery]) -> ParserState:
     """Store a new recovery. Its result may be taken for that of one that is `running`, which so shares its reset."""
     state = state if running else _without_overlap(state, new.port)
     for earlier in running:
@@ -304,7 +304,7 @@ def _with_start(state: TrackerState, new: KernelRecovery, running: Collection[Ke
     return state.with_recovery(replace(new, is_concurrent=bool(running)))
 
 
-def _note_overlap(state: TrackerState, new: KernelRecovery, running: Collection[KernelRecovery]) -> TrackerState:
+def _note_overlap(state: ParserState, new: KernelRecovery, running: Collection[KernelRecovery]) -> ParserState:
     """Record that a port has both a containment and another error. DPC logs an error of the port without a second recovery."""
     if any(recovery.cause is Cause.DPC for recovery in running):
         overlaps = new.cause is not Cause.DPC and (new.is_firmware_first or new.source != new.port)
@@ -313,11 +313,11 @@ def _note_overlap(state: TrackerState, new: KernelRecovery, running: Collection[
     return replace(state, failed_by_overlap={new.port: frozenset(), **state.failed_by_overlap}) if overlaps else state
 
 
-def _without_overlap(state: TrackerState, port: Address) -> TrackerState:
+def _without_overlap(state: ParserState, port: Address) -> ParserState:
     return replace(state, failed_by_overlap={at: rest for at, rest in state.failed_by_overlap.items() if at != port})
 
 
-def _end_with_result(state: TrackerState, event: KernelEvent, subtree: Subtree) -> TrackerState:
+def _end_with_result(state: ParserState, event: KernelEvent, subtree: Subtree) -> ParserState:
     """End the oldest recovery of the port."""
     port, result = event.address, _RESULT_BY_EVENT[event.kind]
     assert port is not None
@@ -343,7 +343,7 @@ def _end_with_result(state: TrackerState, event: KernelEvent, subtree: Subtree) 
     return _with_end(replace(state, stopped_drivers=frozenset()), ended)
 
 
-def _with_verdicts(ended: KernelRecovery, port: Address, subtree: Subtree, state: TrackerState) -> KernelRecovery:
+def _with_verdicts(ended: KernelRecovery, port: Address, subtree: Subtree, state: ParserState) -> KernelRecovery:
     assert ended.result is not None
     lacks_callback = not state.without_callback.isdisjoint(ended.functions)
     facts = RecoveryFacts(
@@ -372,7 +372,7 @@ def _with_verdicts(ended: KernelRecovery, port: Address, subtree: Subtree, state
     return replace(ended, verdicts=verdicts, doubts=doubts)
 
 
-def _with_end(state: TrackerState, ended: KernelRecovery) -> TrackerState:
+def _with_end(state: ParserState, ended: KernelRecovery) -> ParserState:
     """Store an ended recovery. It takes over the repair that an earlier one of the port may need."""
     # After a non-fatal error the kernel may give up without a reset, and the card is as it was.
     has_failed = ended.result is not Verdict.KEPT or Verdict.FAILED in ended.verdicts.values()

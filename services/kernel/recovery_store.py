@@ -1,4 +1,4 @@
-"""Follow the kernel's recoveries: fold each log event at once, store the result, and then have it reported.
+"""Store the kernel's recoveries: parse each log event at once, write the checkpoint, and then have the result published.
 
 The checkpoint has the position in the log together with every recovery that has not been dealt with. It is stored before
 anything is published, so the next instance of the service neither misses a recovery nor reads one again.
@@ -23,11 +23,11 @@ from holdfast.shared.protocol.records import Verdict
 from holdfast.shared.protocol.requests import ChannelState
 from holdfast.shared.runtime import random_id, wall_clock
 
-from . import recovery_tracker as tracker
+from . import recovery_parser as parser
 from .driver_failures import DriverFailures
 from .events import KernelEvent, KernelEventType
 from .interface import HostKernel
-from .recovery_tracker import KernelRecovery, Subtree, TrackerState
+from .recovery_parser import KernelRecovery, ParserState, Subtree
 from .state_files import load_state, store_state
 
 CHECKPOINT_FILE: Final = "recoveries.json"
@@ -45,11 +45,11 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
     boot_id: str
     salt: str  # makes the ids of leases and events repeatable, but not predictable
     next_sequence: int | None = None
-    tracker: TrackerState = TrackerState()
+    parser: ParserState = msgspec.field(default=ParserState(), name="tracker")
     confirmed_bindings: Mapping[Address, int] = {}
 
 
-class RecoveryFollower:
+class RecoveryStore:
     """The recoveries of one host's kernel, and their results. No method blocks or waits for another service."""
 
     def __init__(self, kernel: HostKernel) -> None:
@@ -70,7 +70,7 @@ class RecoveryFollower:
         self.is_looking_back = stored is None or is_new_boot
         if stored is None or is_new_boot:
             stored = Checkpoint(boot_id=kernel.boot_id, salt=random_id(_SALT_BYTES))
-        self.state, self.next_sequence, self._salt = stored.tracker, stored.next_sequence, stored.salt
+        self.state, self.next_sequence, self._salt = stored.parser, stored.next_sequence, stored.salt
         self.failures = DriverFailures(kernel, stored.confirmed_bindings, is_new_boot=is_new_boot)
         if is_damaged:
             self.failures.on_results_lost(None, "the kernel service could not read its position in the kernel log")
@@ -99,10 +99,10 @@ class RecoveryFollower:
         address, kernel = event.address, self._kernel
         if address and event.kind is KernelEventType.FUNCTION_FOUND and not self._is_superseded(event.at):
             self.failures.on_function_found(address)
-        port = kernel.find_recovery_port(address) if address and event.kind in tracker.ERROR_EVENT_TYPES else address
-        endpoints = kernel.list_endpoints(port) if port and event.kind in tracker.SUBTREE_EVENT_TYPES else ()
+        port = kernel.find_recovery_port(address) if address and event.kind in parser.ERROR_EVENT_TYPES else address
+        endpoints = kernel.list_endpoints(port) if port and event.kind in parser.SUBTREE_EVENT_TYPES else ()
         drivers = {function: kernel.driver_name(function) for function in endpoints}
-        state = tracker.apply_logged_event(self.state, event, Subtree(port, endpoints, drivers))
+        state = parser.apply_logged_event(self.state, event, Subtree(port, endpoints, drivers))
         self._set_state(state)
         self._is_dirty = True
 
@@ -112,7 +112,7 @@ class RecoveryFollower:
         ports = {kernel.find_recovery_port(suspect) or suspect for suspect in suspects or ()}
         functions = (function for port in sorted(ports) for function in kernel.list_endpoints(port))
         self.failures.on_results_lost(None if suspects is None else functions, _GAP_REASON)
-        self._set_state(tracker.apply_gap(self.state))
+        self._set_state(parser.apply_gap(self.state))
         self._is_dirty = True
 
     def on_log_read(self, next_sequence: int | None, *, is_complete: bool) -> None:
@@ -131,7 +131,7 @@ class RecoveryFollower:
     def end_without_result(self, sequence: int) -> None:
         """End a recovery that the kernel is no longer running, unless its result has been read."""
         if (recovery := self.state.find(sequence)) is not None and recovery.is_running:
-            self._set_state(tracker.end_without_result(self.state, recovery, wall_clock()))
+            self._set_state(parser.end_without_result(self.state, recovery, wall_clock()))
             self._store_and_report()
 
     def record_progress(self, sequence: int, **fields: object) -> None:
@@ -149,7 +149,7 @@ class RecoveryFollower:
         stored_at = self.failures.stored_at
         return self.is_looking_back and stored_at is not None and logged_at is not None and logged_at < stored_at
 
-    def _set_state(self, state: TrackerState) -> None:
+    def _set_state(self, state: ParserState) -> None:
         previous = {recovery.sequence: recovery for recovery in self.state.recoveries}
         self.state = state
         for recovery in state.recoveries:
@@ -182,7 +182,7 @@ class RecoveryFollower:
             boot_id=self._kernel.boot_id,
             salt=self._salt,
             next_sequence=self.next_sequence,
-            tracker=self.state,
+            parser=self.state,
             confirmed_bindings=self.failures.confirmed_bindings,
         )
         store_state(self._kernel, CHECKPOINT_FILE, checkpoint)

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from holdfast.services.kernel.events import LogRecord, parse_log_record
-from holdfast.services.kernel.recovery_tracker import Subtree, TrackerState, apply_gap, apply_logged_event
+from holdfast.services.kernel.recovery_parser import ParserState, Subtree, apply_gap, apply_logged_event
 from holdfast.shared.pcie import Address
 from holdfast.shared.runtime import wall_clock
 
@@ -31,7 +31,7 @@ def firmware_error(severity_register):
 
 def fold(lines, endpoints=(CARD,), priority=3):
     """Return the recoveries of a log that has one line a second."""
-    state = TrackerState()
+    state = ParserState()
     for index, line in enumerate(lines):
         if line == GAP:
             state = apply_gap(state)

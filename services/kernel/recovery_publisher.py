@@ -1,4 +1,4 @@
-"""Report each kernel recovery: publish its start and its end, hold its lease, and request its second stage.
+"""Publish the start and the end of each kernel recovery, hold its lease meanwhile, and request its second stage.
 
 A recovery is known from the log before any of this begins, so nothing here can lose one. Each step may be repeated after
 a restart: an event has the same id then, and the coordinator decides about a second stage from the card's registers.
@@ -35,8 +35,8 @@ from holdfast.shared.runtime.service import ServiceContext
 
 from .interface import HostKernel
 from .leases import KERNEL_HOLDER_NAME, LEASE_ID_SUFFIX_BYTES, KernelActivityLeases, make_lease_id
-from .recoveries import RecoveryFollower
-from .recovery_tracker import KernelRecovery
+from .recovery_parser import KernelRecovery
+from .recovery_store import RecoveryStore
 from .second_stage import request_second_stage
 from .verdicts import explain_false_success
 
@@ -62,7 +62,7 @@ class _Progress:
     first_reply: asyncio.Future[Opened | Refused | None] = field(default_factory=asyncio.Future)
 
 
-class RecoveryReporter:
+class RecoveryPublisher:
     """Runs the tasks of each recovery. `catch_up` reads the log, and returns why it could not read to its end."""
 
     def __init__(
@@ -70,7 +70,7 @@ class RecoveryReporter:
         context: ServiceContext,
         kernel: HostKernel,
         leases: KernelActivityLeases,
-        recoveries: RecoveryFollower,
+        recoveries: RecoveryStore,
         catch_up: Callable[[], str],
     ) -> None:
         self._context = context

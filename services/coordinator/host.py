@@ -142,7 +142,7 @@ class HostCoordinator(Actor[Request]):
             subjects.coordinator(name, request): (kind, self.enqueue)
             for request, kind in _REQUEST_TYPE_BY_SUBJECT_TOKEN.items()
         }
-        from_kernel = {subjects.diagnose_log(name): ((DiagnoseLog, SecondStage), self._on_kernel_request)}
+        from_kernel = {subjects.kernel_requests(name): ((DiagnoseLog, SecondStage), self._on_kernel_request)}
         return (
             await bus.serve(f"coordinator-{name}", {**endpoints, **from_kernel}),
             await bus.watch_events(subjects.event(name, "*", EventType.LEASE_CLOSED), self._on_lease_closed),

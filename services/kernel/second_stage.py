@@ -26,7 +26,7 @@ async def request_second_stage(context: ServiceContext, lease: LeaseHandle, is_d
     if context.settings.own and not await _is_port_selected(context, port):
         return True
     request = SecondStage(port=port, lease=lease.id)
-    subject = subjects.coordinator(context.host, "second_stage")
+    subject = subjects.kernel_requests(context.host)
     backoff = Backoff(max_s=_MAX_RETRY_DELAY_S)
     unanswered, is_decided = 0, False
     why = "the kernel has started another recovery, or enumerated the card again"

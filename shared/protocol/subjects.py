@@ -116,13 +116,18 @@ def coordinator(host: str, request: str) -> str:
     return f"pcie.{host}.{request}"
 
 
-def diagnose_log(host: str) -> str:
-    """Return the subject for the diagnosis of the kernel log.
+def kernel_requests(host: str) -> str:
+    """Return the subject of the kernel service's requests to the coordinator: `SecondStage` and `DiagnoseLog`.
 
-    It is that of the second stage: the NATS permissions of earlier releases allow the kernel service no other request to
-    the coordinator, and an upgrade does not always regenerate them.
+    On the wire it is named after the first. The NATS permissions of earlier releases allow the kernel service no other
+    subject of the coordinator, and an upgrade does not always regenerate them.
     """
     return coordinator(host, "second_stage")
+
+
+def diagnose_log(host: str) -> str:
+    """Return the subject for the diagnosis of the kernel log."""
+    return kernel_requests(host)
 
 
 def slot(host: str, port: Address | str, request: str) -> str:

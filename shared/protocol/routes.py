@@ -166,7 +166,7 @@ def _fabric_routes() -> Iterator[Route]:
         ("close", "Verify the devices, unmask and close a lease.", fabric.Close, fabric.CloseReply),
     )
     set_callbacks = ("owe", "Record pending driver callbacks.", fabric.SetPendingCallbacks, fabric.HeartbeatReply)
-    revoke = ("revoke", "Fence the client of a hold.", fabric.RevokeClient, fabric.HeartbeatReply)
+    revoke = ("revoke", "Refuse further heartbeats of a hold.", fabric.RevokeClient, fabric.HeartbeatReply)
     client_heartbeat = ("beat", "Renew a hold with the client's key.", fabric.ClientHeartbeat, fabric.HeartbeatReply)
     acknowledge = (
         "acknowledge",
@@ -176,13 +176,13 @@ def _fabric_routes() -> Iterator[Route]:
     )
     execute = ("execute", "Access registers under a slot operation.", fabric.Execute, fabric.ExecuteReply)
     protection = (
-        ("heartbeat", "Heartbeat of a hotplug service of 0.3.0.", fabric.HotplugHeartbeat, fabric.HeartbeatReply),
-        ("progress", "Keep the protected slots.", fabric.HotplugProgress, fabric.HeartbeatReply),
+        ("heartbeat", "Heartbeat of an older hotplug service.", fabric.HotplugHeartbeat, fabric.HeartbeatReply),
+        ("progress", "Heartbeat that keeps the slots protected.", fabric.HotplugProgress, fabric.HeartbeatReply),
         ("hand_over", "Hand a protected slot to pciehp.", fabric.HandOver, fabric.HeartbeatReply),
     )
     procedures = (
         ("reset", "Reset ports or functions of a lease.", ApplyReset, ResetReply),
-        ("roll", "Roll a lease's subtree forward.", RollForward, RollForwardReply),
+        ("roll", "Bring the links of a lease up, and restore config space.", RollForward, RollForwardReply),
     )
     for role, role_commands in (
         (Role.COORDINATOR, (*commands, *procedures, set_callbacks, revoke)),

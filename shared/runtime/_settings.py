@@ -101,42 +101,50 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     nats_url: str = "nats://127.0.0.1:4222"  # URL of the NATS server; for a cluster, a comma-separated list
     hosts: tuple[str, ...] = ("lab",)  # comma-separated names of the hosts that this process serves
     instance: str = ""  # unique name of this process; if empty, the service name and process id
-    replicas: int = 1  # JetStream replicas: 1, or 3 or 5 on a cluster, where both heartbeat timeouts default to 15 s
+    # number of JetStream replicas: 1, or on a cluster 3 or 5; a cluster's heartbeat timeouts default to 15 s
+    replicas: int = 1
     facts_mb: int = 512  # size limit of the audit log in MB; the oldest events are dropped first
     facts_days: float = 90.0  # retention time of the audit log in days
-    allowed_s: float = timing.LEASE_HEARTBEAT_TIMEOUT_S  # lease TTL: heartbeat timeout of a lease holder
-    grace_s: float = timing.LEASE_EXPIRY_GRACE_S  # time after the TTL until the fabric closes the lease itself
-    # at a reset, call a driver's error callbacks or rebind it
+    # how long the holder of a lease may send no heartbeat before another process can take the lease over
+    allowed_s: float = timing.LEASE_HEARTBEAT_TIMEOUT_S
+    # how much longer the fabric waits after that heartbeat timeout before it closes the lease itself
+    grace_s: float = timing.LEASE_EXPIRY_GRACE_S
+    # when Holdfast resets a device in a recovery, whether it calls the driver's error callbacks or rebinds it
     recovery: DriverRecoveryPolicy = DriverRecoveryPolicy.CALLBACKS
-    storm_recoveries: int = 5  # recoveries allowed per port within `HOLDFAST_STORM_S`; one more quarantines it
+    # recoveries that a port may have within `HOLDFAST_STORM_S`; after one more, the port is quarantined
+    storm_recoveries: int = 5
     storm_s: float = 60.0  # time window in which recoveries are counted
-    unstable_outages: int = ErrorLimits().outages  # recovered outages within `HOLDFAST_UNSTABLE_S` that degrade a card
+    # a card is degraded once it has recovered from this many outages within `HOLDFAST_UNSTABLE_S`
+    unstable_outages: int = ErrorLimits().outages
     unstable_s: float = ErrorLimits().period_s  # time window in which the outages of a card are counted
-    # correctable errors per minute, averaged over 10 minutes, above which a card is degraded; 0: by the link's bit rate
+    # a card is degraded above this many correctable errors a minute (10-minute mean); 0 derives it from the link
     unstable_correctable: int = 0
     driver_s: float = 60.0  # timeout for one driver callback
     ready_s: float = timing.DEVICE_READY_MAX_S  # timeout for a device to respond after a reset
     link_s: float = timing.LINK_ACTIVE_MAX_S  # timeout for a link to come up
     vendor_id_s: float = timing.VENDOR_ID_MAX_S  # timeout for a new card to respond after link up
     owner_s: float = 5.0  # heartbeat timeout after which a standby instance takes over a host
-    # how an instance without a standby renews its ownership; `auto` reads on a Linux host with a local NATS server
+    # how an instance without a standby renews its ownership; `auto` means `read` on a Linux host with a local NATS
     owner_renewal: OwnerRenewal = OwnerRenewal.AUTO
-    reconcile_s: float = (
-        timing.RECONCILE_INTERVAL_S
-    )  # interval at which each service polls its registers, except those of a protected card
-    removal_grace_s: float = timing.REMOVAL_GRACE_S  # debounce time for link and presence changes
-    button_s: float = timing.BUTTON_GRACE_S  # time in which a second press of the attention button cancels
-    hardware: HardwareKind = HardwareKind.SIMULATOR  # the simulator, or the Linux host that the service runs on
+    # interval at which each service polls its registers; a card in a protected slot is not polled
+    reconcile_s: float = timing.RECONCILE_INTERVAL_S
+    # how long hotplug waits for an error report after a link or presence change, before it removes the card
+    removal_grace_s: float = timing.REMOVAL_GRACE_S
+    # time after a press of the attention button in which a second press cancels the first
+    button_s: float = timing.BUTTON_GRACE_S
+    # whether the services control the simulator (`machine`) or the Linux host that they run on
+    hardware: HardwareKind = HardwareKind.SIMULATOR
     mode: Mode = Mode.OBSERVE  # how much of a Linux host Holdfast controls
-    # ports that Holdfast controls, with their subtrees, comma-separated; in protect mode, empty means all
+    # comma-separated ports that Holdfast controls, with their subtrees; in mode `protect`, empty means all ports
     own: tuple[str, ...] = ()
-    # risks for which a slot is protected anyway, as comma-separated PORT=RISK; `holdfast doctor` names them
+    # comma-separated PORT=RISK pairs: protect this slot despite this risk; `holdfast doctor` names the risks
     override: tuple[str, ...] = ()
     # on a Linux host, ports at which an operator may inject errors, comma-separated; empty means none
     inject: tuple[str, ...] = ()
     # in protect mode, reset and rebind a device after a failed kernel recovery
     second_stage: OnOffSetting = OnOffSetting.ON
-    rescue: OnOffSetting = OnOffSetting.ON  # unbind VFIO before a removal deadlocks the host; inactive in observe mode
+    # unbind a card's VFIO driver if its removal would deadlock the host; has no effect in mode `observe`
+    rescue: OnOffSetting = OnOffSetting.ON
     run_dir: Path = Path("/run/holdfast")  # on a Linux host, directory for per-boot state and the fabric's lock
     machine_socket: Path = Path(".holdfast/machine.sock")  # Unix socket of the simulator
     ledger: Path = Path(".holdfast/ledger")  # path of the fabric's ledger
@@ -147,7 +155,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     nats_credential: Path | None = None  # NKey seed file of the NATS user, from `holdfast keys init`
     nats_ca: Path | None = None  # CA certificate for the NATS servers; if empty, the system's CAs
     tls: TlsMode = TlsMode.AUTO  # require TLS for NATS; `auto` requires it unless the server is local
-    failpoints: str = ""  # for tests: points at which the process is killed, stopped, fails or waits
+    failpoints: str = ""  # for tests: places in the code at which the process is killed, is stopped, fails or waits
     # host:port for health checks and metrics, or `off`; port 0 picks a free port; if empty, the service's default
     health: str = ""
     # host:port at which the monitor serves the metrics of all services and its health checks, or `off`

@@ -1,4 +1,4 @@
-"""The rule for a card that works, but keeps failing. docs/reference/health.md has the sources of the limits.
+"""The rule for a card that works, but keeps failing. docs/reference/unstable-cards.md explains the limits.
 
 `outages` has the rule for what counts.
 """

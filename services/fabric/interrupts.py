@@ -76,6 +76,5 @@ class InterruptNotifier:
         try:
             await self._context.bus.publish(subjects.irq(self._context.host, function.address), notification)
         except BusUnreachable:
-            _log.info(
-                "cannot publish an interrupt notification: NATS is unreachable", port=str(function.address), to=services
-            )
+            # This is normal at startup, because the fabric serves its hardware before it has connected.
+            _log.debug("interrupt notification dropped: no connection to NATS", port=str(function.address), to=services)

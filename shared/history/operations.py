@@ -2,7 +2,7 @@
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Final
 
@@ -16,6 +16,7 @@ from holdfast.shared.protocol.requests import Cause, SlotState
 
 from .escalations import EscalationRecord, EscalationTracker
 from .event_table import build_error_row, build_lease_row, is_error
+from .failures import has_operation_failed, is_failure
 from .lease_log import ACTIVITY_BY_START_EVENT, LeaseFootprint, add_related_events, is_lease_finished
 from .lease_summaries import NO_NEW_DEVICE_LABEL, LeaseSummary, find_exit_code, is_unused_kernel_lease, summarize_lease
 from .outage import OUTAGE_EVENT_TYPES, find_final_verdicts
@@ -50,6 +51,8 @@ class HistoryRow(msgspec.Struct, frozen=True, kw_only=True):
     count: int = 1
     finding: events.FindingMade | None = None
     is_escalation: bool = False
+    has_failed: bool = False
+    earlier_leases: tuple[str, ...] = ()  # of an escalation's other steps
 
     def may_begin_before(self, at: datetime) -> bool:
         """Return whether events older than this time may hold an earlier step of its operation."""
@@ -107,7 +110,8 @@ class RowBuilder:
             addresses = map(Address.parse, LeaseFootprint.from_events(own).addresses)
             nearby = [event for address in addresses for event in context[host, address]]
             related = add_related_events(nearby, own)
-            if (host, lease) not in self._reported_leases and (row := _build_operation_row(lease, own, related)):
+            is_new = (host, lease) not in self._reported_leases
+            if is_new and (row := _build_operation_row(lease, own, related, context[host, own[0].port])):
                 self._reported_leases.add((host, lease))
                 rows.append(row)
                 handled |= {id(event.data) for event in related if event.what is not EventType.ERROR_CORRECTABLE}
@@ -119,7 +123,7 @@ class RowBuilder:
         others = (event for event in batch if id(event.data) not in handled or _is_always_shown(event))
         rows = [row for row in rows if (row.host, row.lease) not in self._escalations.leases]
         rows += map(_build_escalation_row, self._escalations.pop_complete(now))
-        return sorted((*rows, *_build_event_rows(others)), key=lambda row: row.at)
+        return sorted((*rows, *_build_event_rows(others, context)), key=lambda row: row.at)
 
 
 def _group_by_lease(batch: Iterable[Event]) -> dict[tuple[str, str], list[Event]]:
@@ -138,7 +142,9 @@ def _is_always_shown(event: Event) -> bool:
     return event.what is EventType.FINDING_MADE or "injected" in event.data
 
 
-def _build_operation_row(lease: str, own: list[Event], related: list[Event]) -> HistoryRow | None:
+def _build_operation_row(
+    lease: str, own: list[Event], related: list[Event], port_events: Sequence[Event]
+) -> HistoryRow | None:
     """Return the row of a lease; None for a slot operation that has changed nothing."""
     if all(event.what is EventType.DEVICE_KEPT for event in own):  # hotplug repeats that after its restart
         return None
@@ -166,6 +172,7 @@ def _build_operation_row(lease: str, own: list[Event], related: list[Event]) -> 
         outcome=_uncapitalize(_describe_outcome(summary, own)),
         actor=requester or _find_actor(own),
         lease=lease,
+        has_failed=has_operation_failed(summary, own, port_events),
     )
 
 
@@ -182,12 +189,14 @@ def _build_escalation_row(record: EscalationRecord) -> HistoryRow:
     summary = summarize_lease(lease, own, own)
     duration_s = (summary.started_at - first.at).total_seconds() + summary.duration_s
     summary = msgspec.structs.replace(summary, duration_s=duration_s)
+    has_failed = summary.succeeded is False
     if (change := record.change) is not None:
+        has_failed = change.what is not EventType.DEVICE_ADDED
         label = "Device added" if change.what is EventType.DEVICE_ADDED else "Device removed"
         duration_s = max(duration_s, (change.at - first.at).total_seconds())
         summary = msgspec.structs.replace(summary, outcome=label, succeeded=None, duration_s=duration_s)
     elif summary.outcome == NO_NEW_DEVICE_LABEL:
-        summary = msgspec.structs.replace(summary, outcome="No device was added")
+        summary, has_failed = msgspec.structs.replace(summary, outcome="No device was added"), True
     start = first.read(events.RecoveryStarted)
     is_escalation = start is not None and bool(start.escalation)
     name = "escalation" if is_escalation else "reset"
@@ -200,6 +209,8 @@ def _build_escalation_row(record: EscalationRecord) -> HistoryRow:
         outcome=_uncapitalize(_describe_outcome(summary, own)),
         actor=_find_actor([first]),
         is_escalation=is_escalation,
+        has_failed=has_failed,
+        earlier_leases=tuple(record.steps)[:-1],
         lease=lease,
     )
 
@@ -303,12 +314,15 @@ def _build_event_row(event: Event) -> HistoryRow | None:
     return row if event.what in _OWN_ROW_TYPES else None
 
 
-def _build_event_rows(others: Iterable[Event]) -> Iterator[HistoryRow]:
+def _build_event_rows(
+    others: Iterable[Event], by_port: Mapping[tuple[str, Address], Sequence[Event]]
+) -> Iterator[HistoryRow]:
     """Return the rows of events outside any operation. Errors and refusals come in floods, so merge those of an hour."""
     merged: dict[object, HistoryRow] = {}
     for number, event in enumerate(others):
         if (row := _build_event_row(event)) is None:
             continue
+        row = msgspec.structs.replace(row, has_failed=is_failure(event, by_port.get((event.host, event.port), ())))
         may_flood = is_error(event) or event.what is EventType.LEASE_REFUSED
         hour = row.at.timestamp() // _MAX_WAIT.total_seconds()
         key = (row.host, row.port, row.device, row.what, row.actor, hour) if may_flood else number

@@ -1,7 +1,8 @@
 """Print the table of `holdfast history`, and the details of a finding."""
 
 import re
-from collections.abc import AsyncIterator, Callable, Collection, Container, Sequence
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Collection, Container, Iterable, Sequence
 from datetime import datetime
 from textwrap import wrap
 from typing import Final
@@ -32,19 +33,23 @@ async def print_operations(
     ports_above: Container[object],
     all_hosts: bool,
     explain: bool,
+    only_failed: bool,
 ) -> bool:
     """Print the rows, or the last `limit` of them, and return whether there were any.
 
     Of `ports_above` the selected device, only the operations are printed. With `explain`, the latest finding of each
-    kind for each port follows. `floods_cut_at` is filled by `read`.
+    kind for each port follows; with `only_failed`, only for the ports and devices that have failed. `floods_cut_at` is
+    filled by `read`.
     """
 
     def is_selected(row: HistoryRow) -> bool:
-        return row.port not in ports_above or bool(row.lease and row.actor)
+        is_wanted = row.has_failed or row.finding is not None or not only_failed
+        return is_wanted and (row.port not in ports_above or bool(row.lease and row.actor))
 
     findings: dict[tuple[object, ...], HistoryRow] = {}
     page: list[HistoryRow] = []
     has_rows, first_at = False, None
+    listed: set[tuple[object, ...]] = set()
     async for row in _read_rows(read(None)) if limit is None else _read_last_rows(read, limit, is_selected):
         if not is_selected(row):
             continue
@@ -52,6 +57,7 @@ async def print_operations(
             findings[row.host, row.port, row.finding.kind] = row
             continue
         has_rows, first_at = True, min(first_at or row.at, row.at)
+        listed |= {(row.host, row.port), (row.host, row.device)}
         page.append(row)
         if len(page) == _ROWS_PER_TABLE:
             _print_rows(page, all_hosts=all_hosts)
@@ -60,12 +66,35 @@ async def print_operations(
         _print_rows(page, all_hosts=all_hosts)
     if first_at is not None and any(at >= first_at for at in floods_cut_at):
         print_status(f"--limit counts only the last {MAX_FLOOD_EVENTS} events of a flood of correctable errors")
-    for row in sorted(findings.values(), key=lambda row: row.at) if explain else ():
+    explained = [row for row in findings.values() if explain and (not only_failed or (row.host, row.port) in listed)]
+    _print_findings(explained, all_hosts=all_hosts)
+    return has_rows or bool(explained)
+
+
+async def read_failed_events(read: Callable[[], AsyncIterator[Event]], limit: int | None) -> AsyncIterator[Event]:
+    """Yield the events of the rows that have failed, or the last `limit` of those events.
+
+    Whether an operation has failed is known only at its end, so `read` is called twice.
+    """
+    leases, single_events = set[tuple[str, str | None]](), set[tuple[object, ...]]()
+    async for row in _read_rows(read()):
+        if row.has_failed and row.lease is not None:
+            leases |= {(row.host, lease) for lease in (*row.earlier_leases, row.lease)}
+        elif row.has_failed:
+            single_events.add((row.host, row.port, row.at))
+    selected = deque[Event](maxlen=limit)
+    async for event in read():
+        if (event.host, event.lease) in leases or (event.host, event.port, event.at) in single_events:
+            selected.append(event)
+    for event in selected:
+        yield event
+
+
+def _print_findings(rows: Iterable[HistoryRow], *, all_hosts: bool) -> None:
+    for row in sorted(rows, key=lambda row: row.at):
         assert row.finding is not None
-        has_rows = True
         print_line(f"\n{format_date_time(row.at)}  {f'{row.host}  ' if all_hosts else ''}{row.port}: {row.what}")
         print_finding_details(row.finding, row.host if all_hosts else "")
-    return has_rows
 
 
 async def _read_rows(stored: AsyncIterator[Event]) -> AsyncIterator[HistoryRow]:

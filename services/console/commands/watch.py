@@ -32,7 +32,7 @@ from holdfast.shared.terminal.output import (
 )
 from holdfast.shared.terminal.parameters import Argument, Option
 
-from .history_table import print_finding_details, print_operations, qualify_remedies
+from .history_table import print_finding_details, print_operations, qualify_remedies, read_failed_events
 
 _ALL_HOSTS: Final = "*"
 _NEW_EVENTS_ONLY: Final = 0  # as `since_sequence`: nothing that has already been stored
@@ -80,6 +80,7 @@ async def history(
     limit: Annotated[
         int | None, Option(min=1, metavar="N", help="Show only the last N rows, or the N events that were stored last.")
     ] = None,
+    failed: Annotated[bool, Option("--failed", help="Show only failures, such as a lost device.")] = False,
     all_hosts: AllHostsOption = False,
     explain: ExplainOption = False,
     verbose: VerboseOption = False,
@@ -98,7 +99,10 @@ async def history(
     ports = await _select_events(session, port, all_hosts=all_hosts)
     read = partial(_read_stored_events, session, after=after, before=before)
     if as_json or verbose or lease is not None:
-        stored = read(ports, lease, limit, details=verbose or as_json)
+        if failed:
+            stored = read_failed_events(lambda: _sort_by_time(read(ports, lease, None)), limit)
+        else:
+            stored = read(ports, lease, limit, details=verbose or as_json)
         print_event = _make_printer(
             format_date_time, all_hosts=all_hosts, explain=explain, verbose=verbose, as_json=as_json
         )
@@ -118,9 +122,10 @@ async def history(
             ports_above={*path} - {*ports},
             all_hosts=all_hosts,
             explain=explain,
+            only_failed=failed,
         )
     if not printed_any:
-        await _report_no_events(session, port, None if since or until else lease, all_hosts=all_hosts)
+        await _report_no_events(session, port, None if since or until or failed else lease, all_hosts=all_hosts)
     if malformed_count := session.bus.statistics().malformed:
         print_error(
             f"skipped {malformed_count} unreadable events; a newer release of `holdfast` may be able to read them"

@@ -1,6 +1,7 @@
 """What a new user reads on the simulator of `holdfast up` leads to the right next step."""
 
 import asyncio
+import json
 from pathlib import Path
 
 import pytest
@@ -67,3 +68,52 @@ async def test_a_service_in_the_place_of_a_device_gets_one_line_that_names_its_l
     (line,) = err.splitlines()
     assert code == ExitCode.ABSENT
     assert f"`journalctl -u {unit}` or `docker-compose logs {service}`" in line
+
+
+async def run_and_settle(lab, *arguments):
+    await Cli(lab).run(*arguments)
+    await asyncio.sleep(SETTLE_S)
+
+
+async def test_history_lists_only_what_failed(lab):
+    for line in (
+        f"inject dpc {NIC}",
+        "inject error 03:00.0 --name RxErr",
+        "reset 5e:00.0 --yes",
+        "power off slot:42 --yes",
+        "power on slot:42",
+    ):
+        await run_and_settle(lab, *line.split())
+    assert len((await output(lab, "history")).splitlines()) > 5
+    for options in ((), ("--json",), ("--explain",)):
+        assert (await output(lab, "history", "--failed", *options)).strip() == "no matching events in the audit log"
+
+    for line in (f"inject driver {NIC} --driver slot_reset=disconnect", f"inject dpc {NIC}", f"inject remove {BAY}"):
+        await run_and_settle(lab, *line.split())
+    await run_and_settle(lab, "inject", "dpc", "03:00.0")  # a success after the failures
+    text = await output(lab, "history", "--failed")
+    assert "recovery failed" in text
+    assert "device removed" in text
+    assert "kept" not in text
+    assert DRIVE in await output(lab, "history", "--failed", "--limit", "1")
+    assert DRIVE not in await output(lab, "history", "--failed", NIC)
+    explained = await output(lab, "history", "--failed", "--explain")
+    assert "Surprise Down" in explained
+    assert "0000:02:00.0" not in explained
+    events = [json.loads(line) for line in (await output(lab, "history", "--failed", "--json")).splitlines()]
+    verdicts = [event["data"]["verdicts"] for event in events if event["what"] == "recovery.closed"]
+    assert [found.get(NIC) or found[DRIVE] for found in verdicts] == ["failed", "removed"]
+
+
+@pytest.mark.parametrize(("cure", "is_listed"), [("bus_reset", False), ("never", True)])
+async def test_an_escalation_has_failed_only_if_its_card_did_not_come_back(lab, cure, is_listed):
+    await run_and_settle(lab, "inject", "hang", "04:00.0", "--reason", "link_down", "--until", cure)
+    await run_and_settle(lab, "reset", "04:00.0", "--escalate", "--yes")
+    assert "escalation" in await output(lab, "history")
+    assert ("escalation" in await output(lab, "history", "--failed")) is is_listed
+
+
+async def test_a_removal_by_the_attention_button_is_no_failure(lab):
+    await run_and_settle(lab, "inject", "button", "slot:1")
+    assert "device removed" in await output(lab, "history")
+    assert "device removed" not in await output(lab, "history", "--failed")

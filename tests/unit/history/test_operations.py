@@ -2,8 +2,10 @@
 
 import pytest
 
+from holdfast.shared.history.failures import is_failure
 from holdfast.shared.history.operations import RowBuilder
 from holdfast.shared.protocol import events
+from holdfast.shared.protocol.requests import SlotState
 from tests.unit.console.event_factory import build_event
 from tests.unit.history.lease_events import CARD, END_EVENTS, START_EVENTS
 
@@ -34,3 +36,22 @@ def test_hold_shows_its_command_and_how_that_ended(codes, outcome):
         build_event(events.RecoveryClosed, 2.0, cause="hold", verdicts={CARD: "kept"}),
     )
     assert (row.what, row.outcome) == ("hold for flash fw.bin", outcome)
+
+
+@pytest.mark.parametrize(
+    ("changes", "has_failed"),
+    [
+        ([("power_off", False)], True),
+        ([("power_off", True), ("power_off", False)], False),  # mode protect: hotplug, and then pciehp
+        ([("blinking_off", False), ("power_off", False)], False),
+        ([("blinking_off", False), ("on", False), ("power_off", False)], True),
+        ([("power_off", True), ("power_on", True), ("power_off", False)], True),
+    ],
+)
+def test_a_removal_is_a_failure_unless_it_was_requested(changes, has_failed):
+    earlier = [
+        build_event(events.SlotChanged, at, before=SlotState.ON, to=SlotState(to), on_request=on_request)
+        for at, (to, on_request) in enumerate(changes)
+    ]
+    removal = build_event(events.DeviceRemoved, 5)
+    assert is_failure(removal, earlier) is has_failed

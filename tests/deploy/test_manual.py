@@ -19,7 +19,8 @@ pytestmark = [pytest.mark.deploy, pytest.mark.timeout(900)]
 README = ROOT / "README.md"
 HOST_TOOLS = ("bash", "docker", "docker-compose", "grep", "sleep", "sort")
 OTHER_USER = 4242
-# A person takes longer to type the next command than the services take to start, or to recover a device.
+# A person takes longer to type the next command than the services of a cluster take to start, or to recover a device.
+# The simulator's own `up` needs no such pause.
 STARTED = Command(
     'while docker ps -f "name=$COMPOSE_PROJECT_NAME" | grep -E "starting|unhealthy"; do sleep 1; done', ""
 )
@@ -35,10 +36,10 @@ def as_typed(page, shell):
     """Return the page's commands, with the shell's port and a reader's pauses."""
     commands = []
     for typed, shown in docker_commands(page):
-        if "| grep" in typed:
+        if typed.endswith("holdfast logs"):
             commands.append(Command(RECOVERED.format(compose=typed.split()[0]), ""))
         commands.append(Command(typed.replace(":4222", f":{shell.environment['HOLDFAST_PORT']}"), shown))
-        if typed.endswith(" up -d"):
+        if typed.endswith(".yaml up -d"):
             commands.append(STARTED)
     return commands
 
@@ -67,7 +68,7 @@ def test_readme_needs_only_docker_and_works_twice_and_after_down_with_volumes(sh
     tools.mkdir()
     for tool in HOST_TOOLS:
         (tools / tool).symlink_to(shutil.which(tool))
-    image = f"127.0.0.1:{_free_port()}/holdfast:readme"  # `up` must build it. Compose 2 first tries to pull it.
+    image = f"127.0.0.1:{_free_port()}/holdfast:readme"  # `up` must build it, and not try to pull it
     shell.environment |= {"PATH": str(tools), "HOLDFAST_IMAGE": image}
     owner = os.getuid() or OTHER_USER  # as root, use a checkout that belongs to another user
     for file in (shell.folder / "deploy", *(shell.folder / "deploy").rglob("*")):
@@ -76,6 +77,9 @@ def test_readme_needs_only_docker_and_works_twice_and_after_down_with_volumes(sh
         Command(re.sub("^python ", f"{sys.executable} ", typed), shown) for typed, shown in as_typed(README, shell)
     ]
     try:
+        first_up = shell.run_script("\n".join(command.line for command in commands[:2]) + "\ndocker-compose logs")
+        assert "ready" in first_up
+        assert not re.findall(r"(?i).*(?:pulling|unreachable|cannot connect| ERROR | WARNING ).*", first_up)
         shell.run_commands(commands)
         created = {file.name: file.read_bytes() for file in keys.iterdir()}
         assert {file.stat().st_uid for file in (keys, *keys.iterdir())} == {owner}

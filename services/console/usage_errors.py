@@ -3,6 +3,7 @@
 import shlex
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
+from pathlib import PurePath
 from typing import Any, Final
 
 import click
@@ -10,6 +11,7 @@ from click.exceptions import NoArgsIsHelpError
 
 from holdfast.shared.failures import ExitCode
 from holdfast.shared.spelling import is_likely_typo, unknown_name_message
+from holdfast.shared.terminal.options import TYPED_WORDS_KEY
 from holdfast.shared.terminal.output import print_error
 
 from .help import argument_name, option_names, usage_pieces
@@ -41,7 +43,8 @@ def reword_parser_errors() -> Iterator[None]:
 def describe_unknown_command(group_path: str, words: Sequence[str], commands: Collection[str]) -> str:
     """Return what to type instead of `words`, of which the first is none of a group's commands."""
     unknown = words[0]
-    if unknown in _SYSTEMD_VERBS and " " not in group_path:
+    names_device = any(":" in word for word in words[1:])
+    if unknown in _SYSTEMD_VERBS and " " not in group_path and not names_device:
         return f"unknown command `{unknown}`; to {unknown} the services, run `systemctl {unknown} holdfast.target`"
     if len(words) > 1 and words[1] in commands and not is_likely_typo(unknown, commands):
         return describe_swapped_arguments(group_path, words, 0, 1)
@@ -58,7 +61,8 @@ def find_swapped_choice(error: click.BadParameter, words: Sequence[str]) -> tupl
     if not choices:
         return None
     other = choices[0] + (-1 if parameter is arguments[0] else 1)
-    return (choices[0], other) if 0 <= other < len(words) and not words[other].startswith("-") else None
+    # The parser has rejected the other word, so that is no option's value.
+    return (choices[0], other) if 0 <= other < len(words) and repr(words[other]) in error.message else None
 
 
 def describe_swapped_arguments(command_path: str, words: Sequence[str], first: int, second: int) -> str:
@@ -66,6 +70,17 @@ def describe_swapped_arguments(command_path: str, words: Sequence[str], first: i
     swapped = list(words)
     swapped[first], swapped[second] = words[second], words[first]
     return f"the arguments are in the wrong order; did you mean `{command_path} {shlex.join(swapped)}`?"
+
+
+def describe_swapped_values(first: str, second: str) -> str:
+    """Return that message for two arguments of the running command. It keeps options such as `--host`."""
+    context = click.get_current_context()
+    words = context.meta[TYPED_WORDS_KEY]
+    # A path may have been normalised.
+    positions = (
+        next(at for at, word in enumerate(words) if PurePath(word) == PurePath(value)) for value in (first, second)
+    )
+    return describe_swapped_arguments(context.command_path, words, *positions)
 
 
 def _describe(error: click.UsageError) -> str:

@@ -7,7 +7,7 @@ from pathlib import Path
 from string import Formatter
 from typing import Annotated, Any, Final
 
-from holdfast.services.console.usage_errors import describe_swapped_arguments
+from holdfast.services.console.usage_errors import describe_swapped_values
 from holdfast.shared.client import HostClient, build_injection
 from holdfast.shared.command.connection import add_connection_options, run_and_exit
 from holdfast.shared.failures import UsageError
@@ -107,7 +107,7 @@ def inject(
     if (file is None) == (what is None or where is None):
         raise UsageError("inject needs either EVENT and TARGET, or --file")
     if what is not None and where is not None and _is_event(where) and not _is_event(what):
-        raise UsageError(describe_swapped_arguments("holdfast inject", (what, where), 0, 1))
+        raise UsageError(describe_swapped_values(what, where))
     fields = {
         "after_s": after, "for_s": for_s, "names": name or [], "header": parse_tlp_header(header),
         "severity": severity, "reason": reason, "source": source, "service": service, "state": state, "speed": speed,

@@ -8,7 +8,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from holdfast.services.console.usage_errors import describe_swapped_arguments
+from holdfast.services.console.usage_errors import describe_swapped_values
 from holdfast.shared.failures import UsageError
 from holdfast.shared.keys import hub_store, key_files, store
 from holdfast.shared.keys.users import get_key_owner, get_permissions, make_personal_key_name
@@ -95,7 +95,7 @@ def add_key(
     hosts: Annotated[str | None, Option(help="Comma-separated hosts that the key is valid for. Default: all.")] = None,
 ) -> None:
     """Create a personal key. Leases and events then record the name of its owner."""
-    _check_argument_order("add", directory, name)
+    _check_argument_order(directory, name)
     if hub_store.is_hub_directory(directory):
         hub_keys.add_key(directory, name, _ROLE_BY_ACCESS[may], _parse_comma_list(hosts, "--hosts"))
         return
@@ -122,7 +122,7 @@ def revoke_key(directory: DirectoryArgument, name: UserNameArgument) -> None:
 
     On a host, the key works until its NATS server is restarted. For a hub that is a cluster, run it on every server.
     """
-    _check_argument_order("revoke", directory, name)
+    _check_argument_order(directory, name)
     if hub_store.is_hub_directory(directory):
         hub_keys.revoke_key(directory, name)
         return
@@ -161,10 +161,10 @@ def show_keys(directory: DirectoryArgument, as_json: JsonOption = False) -> None
     print_status(f"server certificate valid until {expiry}: {', '.join(keys.server.subject_alt_names)}")
 
 
-def _check_argument_order(command: str, directory: Path, name: str) -> None:
+def _check_argument_order(directory: Path, name: str) -> None:
     """Raise UsageError if the user's name is in the place of the directory."""
     if not directory.exists() and Path(name).is_dir():
-        raise UsageError(describe_swapped_arguments(f"holdfast keys {command}", (str(directory), name), 0, 1))
+        raise UsageError(describe_swapped_values(str(directory), name))
 
 
 def _read_complete_keys(directory: Path) -> store.KeyDirectoryContents:

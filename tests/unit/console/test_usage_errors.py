@@ -76,6 +76,8 @@ def test_timeout_and_wait_may_be_infinite():
         ("quarantine slot:2 release", "did you mean `holdfast quarantine release slot:2`?"),
         ("power slot:42 off --yes", "did you mean `holdfast power off slot:42 --yes`?"),
         ("power --yes slot:42 on", "did you mean `holdfast power --yes on slot:42`?"),
+        ("power slot:4 --host node7 off", "STATE 'slot:4': give one of on, off"),
+        ("restart 3b:00.0", "did you mean `reset`?"),
         ("power up slot:42", "STATE 'up': give one of on, off"),
         ("log-level debug dpc", "did you mean `holdfast log-level dpc debug`?"),
         ("restart fabric", "to restart the services, run `systemctl restart holdfast.target`"),
@@ -130,17 +132,17 @@ def test_help_after_an_option_is_not_taken_for_a_device(line):
 @pytest.mark.parametrize(
     ("line", "corrected"),
     [
-        ("inject 3b:00.0 dpc", "inject dpc 3b:00.0"),
+        ("inject 3b:00.0 dpc --host node7", "inject dpc 3b:00.0 --host node7"),
         ("inject slot:1 link-down", "inject link-down slot:1"),
-        ("hold true -- 5e:00.0", "hold 5e:00.0 -- true"),
-        ("hold ./flash.sh image.bin slot:4", "hold slot:4 -- ./flash.sh image.bin"),
-        ("keys add alice /tmp", "keys add /tmp alice"),
+        ("hold true -- 5e:00.0", "hold [OPTIONS] 5e:00.0 -- true"),
+        ("hold ./flash.sh image.bin slot:4", "hold [OPTIONS] slot:4 -- ./flash.sh image.bin"),
+        ("keys add alice /tmp/ --hosts node7", "keys add /tmp/ alice --hosts node7"),
         ("keys revoke alice /tmp", "keys revoke /tmp alice"),
     ],
 )
 def test_swapped_arguments_of_a_command_get_the_corrected_line(line, corrected):
     with pytest.raises(UsageError) as raised:
-        CliRunner().invoke(app, line.split(), catch_exceptions=False)
+        CliRunner().invoke(app, line.split(), prog_name="holdfast", catch_exceptions=False)
     assert str(raised.value).endswith(f"did you mean `holdfast {corrected}`?")
 
 

@@ -180,9 +180,9 @@ def _extract_command_words(device: str, words: list[str], typed: Sequence[str], 
     Without `--`, options after the command are taken by `hold`. Released scripts may rely on that, so it only warns.
     """
     # An interface may be named like a program, and a tool's last argument may be an address.
-    is_tool_first = device.startswith(".") or shutil.which(device) is not None
+    is_tool_first = not dry_run and (device.startswith(".") or shutil.which(device) is not None)
     if words and is_tool_first and _is_address_or_slot(words[-1]) and not any(map(shutil.which, words[:-1])):
-        line = f"holdfast hold {shlex.quote(words[-1])} -- {shlex.join((device, *words[:-1]))}"
+        line = f"holdfast hold [OPTIONS] {shlex.quote(words[-1])} -- {shlex.join((device, *words[:-1]))}"
         raise UsageError(f"the device comes before the command; did you mean `{line}`?")
     if "--" in typed:
         if not words and not dry_run and device not in typed[: typed.index("--")]:

@@ -52,7 +52,7 @@ class HistoryRow(msgspec.Struct, frozen=True, kw_only=True):
     finding: events.FindingMade | None = None
     is_escalation: bool = False
     has_failed: bool = False
-    earlier_leases: tuple[str, ...] = ()  # of an escalation's other steps
+    failure_events: tuple[Event, ...] = ()  # of a row that has failed: its own, and those of its cause
 
     def may_begin_before(self, at: datetime) -> bool:
         """Return whether events older than this time may hold an earlier step of its operation."""
@@ -113,7 +113,7 @@ class RowBuilder:
             is_new = (host, lease) not in self._reported_leases
             if is_new and (row := _build_operation_row(lease, own, related, context[host, own[0].port])):
                 self._reported_leases.add((host, lease))
-                rows.append(row)
+                rows.append(_attach_events(row, [*own, *nearby], related))
                 handled |= {id(event.data) for event in related if event.what is not EventType.ERROR_CORRECTABLE}
         # Hotplug sees the link change of a kernel's recovery only some time after its end.
         busy = {(row.host, row.port) for row in rows}
@@ -124,6 +124,14 @@ class RowBuilder:
         rows = [row for row in rows if (row.host, row.lease) not in self._escalations.leases]
         rows += map(_build_escalation_row, self._escalations.pop_complete(now))
         return sorted((*rows, *_build_event_rows(others, context)), key=lambda row: row.at)
+
+
+def _attach_events(row: HistoryRow, stored: Iterable[Event], related: Iterable[Event]) -> HistoryRow:
+    """Give a row that has failed its related events as they were stored; `related` may have redated copies."""
+    if not row.has_failed:
+        return row
+    by_data = {id(event.data): event for event in stored}
+    return msgspec.structs.replace(row, failure_events=tuple(by_data.get(id(item.data), item) for item in related))
 
 
 def _group_by_lease(batch: Iterable[Event]) -> dict[tuple[str, str], list[Event]]:
@@ -210,7 +218,7 @@ def _build_escalation_row(record: EscalationRecord) -> HistoryRow:
         actor=_find_actor([first]),
         is_escalation=is_escalation,
         has_failed=has_failed,
-        earlier_leases=tuple(record.steps)[:-1],
+        failure_events=(*own, *((change,) if change and change not in own else ())) if has_failed else (),
         lease=lease,
     )
 
@@ -322,13 +330,15 @@ def _build_event_rows(
     for number, event in enumerate(others):
         if (row := _build_event_row(event)) is None:
             continue
-        row = msgspec.structs.replace(row, has_failed=is_failure(event, by_port.get((event.host, event.port), ())))
+        if is_failure(event, by_port.get((event.host, event.port), ())):
+            row = msgspec.structs.replace(row, has_failed=True, failure_events=(event,))
         may_flood = is_error(event) or event.what is EventType.LEASE_REFUSED
         hour = row.at.timestamp() // _MAX_WAIT.total_seconds()
         key = (row.host, row.port, row.device, row.what, row.actor, hour) if may_flood else number
-        merged[key] = (
-            msgspec.structs.replace(merged[key], count=merged[key].count + row.count) if key in merged else row
-        )
+        if (first := merged.get(key)) is not None:
+            failure_events = (*first.failure_events, *row.failure_events)
+            row = msgspec.structs.replace(first, count=first.count + row.count, failure_events=failure_events)
+        merged[key] = row
     return iter(merged.values())
 
 

@@ -43,14 +43,13 @@ async def print_operations(
     """
 
     def is_selected(row: HistoryRow) -> bool:
-        is_wanted = row.has_failed or row.finding is not None or not only_failed
-        return is_wanted and (row.port not in ports_above or bool(row.lease and row.actor))
+        return row.port not in ports_above or bool(row.lease and row.actor)
 
     findings: dict[tuple[object, ...], HistoryRow] = {}
     page: list[HistoryRow] = []
     has_rows, first_at = False, None
     listed: set[tuple[object, ...]] = set()
-    async for row in _read_rows(read(None)) if limit is None else _read_last_rows(read, limit, is_selected):
+    async for row in _select_rows(read, limit, is_selected, only_failed=only_failed):
         if not is_selected(row):
             continue
         if row.finding is not None:
@@ -71,23 +70,33 @@ async def print_operations(
     return has_rows or bool(explained)
 
 
-async def read_failed_events(read: Callable[[], AsyncIterator[Event]], limit: int | None) -> AsyncIterator[Event]:
-    """Yield the events of the rows that have failed, or the last `limit` of those events.
+async def read_failure_events(stored: AsyncIterator[Event], limit: int | None) -> AsyncIterator[Event]:
+    """Yield the events of the rows that have failed, or of the last `limit` such rows."""
+    async for row in _read_failed_rows(stored, limit, lambda _: True):
+        for event in row.failure_events:
+            yield event
 
-    Whether an operation has failed is known only at its end, so `read` is called twice.
-    """
-    leases, single_events = set[tuple[str, str | None]](), set[tuple[object, ...]]()
-    async for row in _read_rows(read()):
-        if row.has_failed and row.lease is not None:
-            leases |= {(row.host, lease) for lease in (*row.earlier_leases, row.lease)}
-        elif row.has_failed:
-            single_events.add((row.host, row.port, row.at))
-    selected = deque[Event](maxlen=limit)
-    async for event in read():
-        if (event.host, event.lease) in leases or (event.host, event.port, event.at) in single_events:
-            selected.append(event)
-    for event in selected:
-        yield event
+
+async def _read_failed_rows(
+    stored: AsyncIterator[Event], limit: int | None, is_selected: Callable[[HistoryRow], bool]
+) -> AsyncIterator[HistoryRow]:
+    """Yield the findings, and then the last failures. Those may be far back, so all events are read as a stream."""
+    failed = deque[HistoryRow](maxlen=limit)
+    async for row in _read_rows(stored):
+        if row.finding is not None:
+            yield row
+        elif row.has_failed and is_selected(row):
+            failed.append(row)
+    for row in failed:
+        yield row
+
+
+def _select_rows(
+    read: EventReader, limit: int | None, is_selected: Callable[[HistoryRow], bool], *, only_failed: bool
+) -> AsyncIterator[HistoryRow]:
+    if only_failed:
+        return _read_failed_rows(read(None), limit, is_selected)
+    return _read_rows(read(None)) if limit is None else _read_last_rows(read, limit, is_selected)
 
 
 def _print_findings(rows: Iterable[HistoryRow], *, all_hosts: bool) -> None:

@@ -32,7 +32,7 @@ from holdfast.shared.terminal.output import (
 )
 from holdfast.shared.terminal.parameters import Argument, Option
 
-from .history_table import print_finding_details, print_operations, qualify_remedies, read_failed_events
+from .history_table import print_finding_details, print_operations, qualify_remedies, read_failure_events
 
 _ALL_HOSTS: Final = "*"
 _NEW_EVENTS_ONLY: Final = 0  # as `since_sequence`: nothing that has already been stored
@@ -91,16 +91,12 @@ async def history(
     --lease prints the steps of one operation, and --verbose every event. With --json, the events keep the order in
     which they were stored.
     """
-    now = wall_clock()
-    after = None if since is None else parse_past_time(since, now, "--since")
-    before = None if until is None else parse_past_time(until, now, "--until")
-    if after is not None and before is not None and before <= after:
-        raise UsageError(f"--until {until} is not later than --since {since}")
+    after, before = _parse_period(since, until)
     ports = await _select_events(session, port, all_hosts=all_hosts)
     read = partial(_read_stored_events, session, after=after, before=before)
     if as_json or verbose or lease is not None:
         if failed:
-            stored = read_failed_events(lambda: _sort_by_time(read(ports, lease, None)), limit)
+            stored = read_failure_events(_sort_by_time(read(ports, lease, None)), limit)
         else:
             stored = read(ports, lease, limit, details=verbose or as_json)
         print_event = _make_printer(
@@ -130,6 +126,15 @@ async def history(
         print_error(
             f"skipped {malformed_count} unreadable events; a newer release of `holdfast` may be able to read them"
         )
+
+
+def _parse_period(since: str | None, until: str | None) -> tuple[datetime | None, datetime | None]:
+    now = wall_clock()
+    after = None if since is None else parse_past_time(since, now, "--since")
+    before = None if until is None else parse_past_time(until, now, "--until")
+    if after is not None and before is not None and before <= after:
+        raise UsageError(f"--until {until} is not later than --since {since}")
+    return after, before
 
 
 async def _report_no_events(session: Session, port: str | None, lease: str | None, *, all_hosts: bool) -> None:

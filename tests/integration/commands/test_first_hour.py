@@ -101,6 +101,7 @@ async def test_history_lists_only_what_failed(lab):
     assert "Surprise Down" in explained
     assert "0000:02:00.0" not in explained
     events = [json.loads(line) for line in (await output(lab, "history", "--failed", "--json")).splitlines()]
+    assert "containment.entered" in {event["what"] for event in events}, "the cause has no lease"
     verdicts = [event["data"]["verdicts"] for event in events if event["what"] == "recovery.closed"]
     assert [found.get(NIC) or found[DRIVE] for found in verdicts] == ["failed", "removed"]
 

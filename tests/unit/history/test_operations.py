@@ -54,4 +54,5 @@ def test_a_removal_is_a_failure_unless_it_was_requested(changes, has_failed):
         for at, (to, on_request) in enumerate(changes)
     ]
     removal = build_event(events.DeviceRemoved, 5)
-    assert is_failure(removal, earlier) is has_failed
+    assert is_failure(removal, [build_event(events.LinkDown, 4), *earlier]) is has_failed
+    assert not is_failure(removal, earlier), "with its link up, it was removed through sysfs, as a virtual function is"

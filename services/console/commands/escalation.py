@@ -66,4 +66,5 @@ async def print_escalation(session: HostClient, result: Escalation) -> None:
         print_status(f"{function} {verdict}{session.remedy_target.on_host}{name}{degraded}")
     for item in result.not_restored:
         print_status(f"not restored: {item}")
-    print_status(f"next: {result.advice or 'nothing else needs to be done'}")
+    remaining = "restore that yourself; the device works" if result.not_restored else "nothing else needs to be done"
+    print_status(f"next: {result.advice or remaining}")

@@ -5,7 +5,6 @@ so they stay as they are when a message is reworded. Each function prefers the t
 """
 
 from .events import DeviceAdded, SlotChanged
-from .procedures import ResetApplied
 
 
 def is_power_request(change: SlotChanged) -> bool:
@@ -26,13 +25,6 @@ def follows_logged_link_down(change: SlotChanged) -> bool:
 def was_found_at_startup(added: DeviceAdded) -> bool:
     """Return whether a function was already there when the service started."""
     return added.why.startswith("found at start") if added.at_startup is None else added.at_startup
-
-
-def was_skipped_under_driver(applied: ResetApplied) -> bool:
-    """Return whether the fabric has skipped a reset because a driver was bound."""
-    return (
-        applied.has_driver is True or "a driver has been bound meanwhile; repeat the reset" in applied.skipped.values()
-    )
 
 
 def find_events_of_loss(description: str, events_text: str | None) -> str:

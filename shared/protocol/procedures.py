@@ -6,6 +6,7 @@ result is kept until the lease closes.
 """
 
 from enum import StrEnum
+from typing import Final
 
 import msgspec
 
@@ -33,11 +34,14 @@ class ApplyReset(Message, frozen=True):
     is_card_lost: bool | msgspec.UnsetType = msgspec.UNSET
 
 
+# A value on the wire, which must not be reworded. It cannot become a field, because release 0.1.1 refuses unknown ones.
+SKIPPED_UNDER_DRIVER: Final = "a driver has been bound meanwhile; repeat the reset"
+
+
 class ResetApplied(Message, frozen=True, tag="reset_applied"):
     """The targets that were skipped, and why. The others have been reset."""
 
     skipped: dict[Address, str] = msgspec.field(name="spared", default_factory=dict)
-    has_driver: bool | msgspec.UnsetType = msgspec.UNSET  # all were skipped, because a driver is bound
 
 
 class RollForward(Message, frozen=True):

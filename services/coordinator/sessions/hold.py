@@ -19,10 +19,9 @@ import msgspec
 from holdfast.services.coordinator.decisions.plan import ChosenReset, choose_reset
 from holdfast.shared.device_state import SELF_UNBINDING_DRIVERS
 from holdfast.shared.pcie import Address, timing
-from holdfast.shared.protocol.earlier_releases import was_skipped_under_driver
 from holdfast.shared.protocol.events import EventType, RecoveryProgress
 from holdfast.shared.protocol.fabric import FunctionOutcome, FunctionResult
-from holdfast.shared.protocol.procedures import RollForwardResult
+from holdfast.shared.protocol.procedures import SKIPPED_UNDER_DRIVER, RollForwardResult
 from holdfast.shared.protocol.records import RecoveryRecord, Step
 from holdfast.shared.protocol.requests import DriverStep, ResetKind, ResetMethod, Vote, list_reset_methods
 from holdfast.shared.runtime import BusError, Requester, declare_failpoints, wait_for_first
@@ -208,7 +207,7 @@ class ResetSession(LeaseSession):
             elif bound := self._functions_still_bound(affected):
                 explanation = "its driver could not be unbound; check `holdfast doctor`, and stop processes that use it"
                 self.publish_event(RecoveryProgress(step=Step.RESET, skipped=explanation), bound[0])
-            elif was_skipped_under_driver(await self.request_reset((chosen.reset_address,), chosen.method)):
+            elif SKIPPED_UNDER_DRIVER in await self.request_reset((chosen.reset_address,), chosen.method):
                 for function in affected:  # it fails, like a reset whose driver could not be unbound
                     self.journal.record_vote(DriverStep.RESET_PREPARE, function, Vote.DISCONNECT)
         verified = await self.roll_forward(link_timeout_s=timing.DEAD_CARD_LINK_S if record.details.reset_step else 0.0)

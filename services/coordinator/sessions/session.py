@@ -26,7 +26,7 @@ from holdfast.shared.pcie import Address, RegisterValue, Topology, timing
 from holdfast.shared.protocol import Reason, Refused, subjects
 from holdfast.shared.protocol.events import EventData, RecoveryClosed, RecoveryProgress, RecoveryStep, RecoveryVote
 from holdfast.shared.protocol.fabric import Closed, FunctionOutcome, Open, Opened, PendingCallbacks, Priority, Scope
-from holdfast.shared.protocol.procedures import PortResult, ResetApplied, RollForwardResult
+from holdfast.shared.protocol.procedures import PortResult, RollForwardResult
 from holdfast.shared.protocol.records import RecoveryRecord, Step, Verdict
 from holdfast.shared.protocol.requests import ChannelState, DriverCall, DriverStep, ResetMethod, ResetStep, Vote
 from holdfast.shared.runtime import BusError, WrongRevision, cancel_and_wait, wait_for_first
@@ -295,18 +295,18 @@ class LeaseSession(ABC):
 
     async def request_reset(
         self, targets: Sequence[Address], method: ResetMethod, *, after_s: float = 0.0, is_card_lost: bool = False
-    ) -> ResetApplied:
+    ) -> Collection[str]:
         """Have the fabric reset the target functions, or the buses below them.
 
-        The fabric may skip some, as it does with a removed card (P8).
+        Return the reasons for which it has skipped any, as it does with a removed card (P8).
         """
         cuts_power = self.journal.record.details.reset_step is ResetStep.SLOT_POWER
-        applied = await self.fabric.reset_targets(
+        skipped = await self.fabric.reset_targets(
             self.handle, targets, method, after_s=after_s, cuts_power=cuts_power, is_card_lost=is_card_lost
         )
-        for address, explanation in applied.skipped.items():
+        for address, explanation in skipped.items():
             self.publish_event(RecoveryProgress(step=Step.RESET, skipped=explanation), address)
-        return applied
+        return skipped.values()
 
     # --- Drivers ---
 

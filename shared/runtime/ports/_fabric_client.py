@@ -17,14 +17,7 @@ import structlog
 from holdfast.shared.pcie import Address, RegisterValue, timing, values_from_wire
 from holdfast.shared.protocol import Message, Reason, Refused, fabric, subjects
 from holdfast.shared.protocol.fabric import Lease, Opened, Operation, PendingCallbacks, Precondition, Role
-from holdfast.shared.protocol.procedures import (
-    ApplyReset,
-    ResetApplied,
-    ResetReply,
-    RollForward,
-    RollForwardReply,
-    RollForwardResult,
-)
+from holdfast.shared.protocol.procedures import ApplyReset, ResetReply, RollForward, RollForwardReply, RollForwardResult
 from holdfast.shared.protocol.requests import ResetMethod
 from holdfast.shared.runtime import timeouts
 from holdfast.shared.runtime._tasks import cancel_and_wait, wait_for_first
@@ -168,8 +161,8 @@ class FabricClient(FabricReader):
         after_s: float = 0.0,
         cuts_power: bool = False,
         is_card_lost: bool = False,
-    ) -> ResetApplied:
-        """Reset ports or functions. The reply names the skipped ones. Raises FencedError, RefusedError."""
+    ) -> dict[Address, str]:
+        """Reset ports or functions. Return the skipped ones with a reason. Raises FencedError, RefusedError."""
         handle.sequence += 1
         command = ApplyReset(
             token=handle.token,
@@ -180,8 +173,8 @@ class FabricClient(FabricReader):
             cuts_power=cuts_power or msgspec.UNSET,
             is_card_lost=is_card_lost or msgspec.UNSET,
         )
-        applied: ResetApplied = await self._run_procedure(handle, "reset", command, ResetReply)
-        return applied
+        skipped: dict[Address, str] = (await self._run_procedure(handle, "reset", command, ResetReply)).skipped
+        return skipped
 
     async def roll_forward(
         self,

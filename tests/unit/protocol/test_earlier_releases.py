@@ -7,10 +7,9 @@ from holdfast.shared.evaluator.error_history import classify_outage_start
 from holdfast.shared.evaluator.stability import ErrorKind
 from holdfast.shared.history.operations import RowBuilder
 from holdfast.shared.protocol import events
-from holdfast.shared.protocol.earlier_releases import find_events_of_loss, was_skipped_under_driver
-from holdfast.shared.protocol.procedures import ResetApplied
+from holdfast.shared.protocol.earlier_releases import find_events_of_loss
 from holdfast.shared.protocol.requests import Cause, SlotState
-from tests.unit.console.event_factory import PORT, build_event
+from tests.unit.console.event_factory import build_event
 
 
 def list_actors(event):
@@ -61,12 +60,6 @@ def test_requester_of_a_power_off(lease, fields, requester):
 )
 def test_device_found_at_startup_has_no_row(fields, rows):
     assert len(list_actors(build_event(events.DeviceAdded, lease=None, **fields))) == rows
-
-
-def test_reset_skipped_under_a_driver():
-    assert was_skipped_under_driver(ResetApplied(skipped={PORT: "reworded"}, has_driver=True))
-    assert was_skipped_under_driver(ResetApplied(skipped={PORT: "a driver has been bound meanwhile; repeat the reset"}))
-    assert not was_skipped_under_driver(ResetApplied(skipped={PORT: "the slot was switched off on request"}))
 
 
 def test_events_of_a_saved_loss():

@@ -7,6 +7,7 @@ from typing import Final
 from holdfast.shared.protocol.earlier_releases import follows_logged_link_down, is_power_request
 from holdfast.shared.protocol.events import Event, EventType, SlotChanged
 from holdfast.shared.protocol.requests import Cause, SlotState
+from holdfast.shared.protocol.routes import User
 
 from .event_table import is_error
 from .lease_summaries import LeaseSummary, find_exit_code
@@ -14,7 +15,7 @@ from .lease_summaries import LeaseSummary, find_exit_code
 _FAILURE_EVENT_TYPES: Final = frozenset(
     {EventType.SLOT_NOT_READY, EventType.LEASE_ORPHANED, EventType.QUARANTINE_ENTERED}
 )
-_LINK_LOSS_EVENT_TYPES: Final = frozenset({EventType.LINK_DOWN, EventType.CONTAINMENT_ENTERED, EventType.ERROR_FATAL})
+_LINK_LOSS_EVENT_TYPES: Final = frozenset({EventType.CONTAINMENT_ENTERED, EventType.ERROR_FATAL})
 _MAX_REMOVAL_DELAY: Final = timedelta(seconds=60)  # after its cause; a driver may need that long to unbind
 
 
@@ -36,7 +37,7 @@ def is_failure(event: Event, port_events: Iterable[Event]) -> bool:
 
 
 def _is_loss(removal: Event, candidates: Iterable[Event]) -> bool:
-    """Return whether a device was removed against the user's will.
+    """Return whether a device was removed without a request.
 
     Holdfast does not see a request through sysfs, as for a virtual function. So a removal that is not hotplug's own
     slot operation is a loss only if the link went down before it.
@@ -44,12 +45,15 @@ def _is_loss(removal: Event, candidates: Iterable[Event]) -> bool:
     recent = [event for event in candidates if timedelta() <= removal.at - event.at <= _MAX_REMOVAL_DELAY]
     if _was_requested(recent):
         return False
-    changes = filter(None, (event.read(SlotChanged) for event in recent))
-    return (
-        (removal.service == "hotplug" and removal.lease is not None)
-        or any(event.what in _LINK_LOSS_EVENT_TYPES for event in recent)
-        or any(map(follows_logged_link_down, changes))
-    )
+    return (removal.service == User.HOTPLUG and removal.lease is not None) or any(map(_shows_link_loss, recent))
+
+
+def _shows_link_loss(event: Event) -> bool:
+    if (change := event.read(SlotChanged)) is not None:
+        return follows_logged_link_down(change)
+    if event.what is EventType.LINK_DOWN:
+        return event.service != User.KERNEL  # that service also publishes it after an orderly power-off
+    return event.what in _LINK_LOSS_EVENT_TYPES
 
 
 def _was_requested(recent: Iterable[Event]) -> bool:

@@ -1,5 +1,6 @@
 """The rows of `holdfast history`."""
 
+import msgspec
 import pytest
 
 from holdfast.shared.history.failures import is_failure
@@ -56,3 +57,18 @@ def test_a_removal_is_a_failure_unless_it_was_requested(changes, has_failed):
     removal = build_event(events.DeviceRemoved, 5)
     assert is_failure(removal, [build_event(events.LinkDown, 4), *earlier]) is has_failed
     assert not is_failure(removal, earlier), "with its link up, it was removed through sysfs, as a virtual function is"
+
+
+@pytest.mark.parametrize("link_down_logged", [True, False])
+def test_the_kernel_services_link_down_is_a_failure_only_if_pciehp_has_logged_it(link_down_logged):
+    """It also publishes `link.down` after a power-off through sysfs."""
+    link_down = msgspec.structs.replace(build_event(events.LinkDown, 4), service="kernel")
+    change = build_event(
+        events.SlotChanged,
+        4,
+        before=SlotState.ON,
+        to=SlotState.POWER_OFF,
+        on_request=False,
+        link_down_logged=link_down_logged,
+    )
+    assert is_failure(build_event(events.DeviceRemoved, 5), [link_down, change]) is link_down_logged

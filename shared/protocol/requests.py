@@ -35,7 +35,7 @@ UNKNOWN_CAUSE: Final = "unknown"  # of a kernel recovery whose cause is not in t
 
 
 class ResetKind(Enum):
-    """What a reset method acts on. The choice of a method, its lease and its mask follow from this."""
+    """The scope of a reset method. The choice of a method, its lease and its mask follow from this."""
 
     KERNEL = auto()  # the host's kernel chooses a method and performs it; the driver stays bound
     FUNCTION = auto()  # one function, whose link stays up (P1)

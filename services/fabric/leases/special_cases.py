@@ -1,4 +1,4 @@
-"""What a hold, a second stage or a repair needs when it is opened, beyond the steps that all leases share.
+"""Handle the special cases in opening a lease: a hold, a second stage and a repair.
 
 Nothing here writes a register or the ledger, so `opening` alone has the order of those. A kind of lease makes a
 difference in three other places:
@@ -23,7 +23,7 @@ from holdfast.shared.recovery import find_unmaskable_reaction_refusal
 
 
 class SavingRules(msgspec.Struct, frozen=True, kw_only=True):
-    """What a lease saves, and so what is changed or restored under it."""
+    """The state that a lease saves. Only saved state is masked or restored."""
 
     saves_behind_bridges: bool
     saves_registers: bool  # if not, it saves only the identity and the error status of each function

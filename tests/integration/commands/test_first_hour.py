@@ -1,4 +1,4 @@
-"""What a new user reads on the simulator of `holdfast up` leads to the right next step."""
+"""The messages on the simulator of `holdfast up` give a new user the right next step."""
 
 import asyncio
 import json

@@ -51,6 +51,9 @@ class ErrorLimits(msgspec.Struct, frozen=True):
         return cls(outages, period_s, follows_link=True)
 
 
+DEFAULT_ERROR_LIMITS: Final = ErrorLimits(follows_link=True)  # without any of those settings
+
+
 class InstanceHealth(msgspec.Struct, frozen=True):
     """One service instance's report about one host: its own health, and that of the stores that it writes to."""
 

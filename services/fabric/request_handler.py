@@ -6,7 +6,7 @@ from typing import cast
 import msgspec
 import structlog
 
-from holdfast.shared.health import ErrorLimits
+from holdfast.shared.health import DEFAULT_ERROR_LIMITS, ErrorLimits
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Message, Reason, Refused, fabric, make_refusal
 from holdfast.shared.protocol.events import LeaseRefused
@@ -150,7 +150,9 @@ class RequestHandler:
         limits = ErrorLimits.from_settings(
             settings.unstable_outages, settings.unstable_s, settings.unstable_correctable
         )
-        reply = msgspec.structs.replace(build_topology_reply(self._executor.state), error_limits=limits)
+        reply = build_topology_reply(self._executor.state)
+        if limits != DEFAULT_ERROR_LIMITS:  # release 0.1.1 refuses a reply that has this field
+            reply = msgspec.structs.replace(reply, error_limits=limits)
         if request.include_support is True:
             reply = await self._protection.add_mode_support(reply)
         if request.include_names is True:

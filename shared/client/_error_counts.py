@@ -22,7 +22,7 @@ from holdfast.shared.evaluator.stability import (
     select_over_limit,
 )
 from holdfast.shared.failures import ExitCode, Failure
-from holdfast.shared.health import ErrorLimits
+from holdfast.shared.health import DEFAULT_ERROR_LIMITS
 from holdfast.shared.pcie import Address, Identity, LinkRate, Topology, is_answered
 from holdfast.shared.pcie.registers import LINK_CAPABILITIES, LINK_STATUS
 from holdfast.shared.protocol.events import DeviceAdded, Event, EventType
@@ -38,7 +38,7 @@ _MAX_DISORDER: Final = timedelta(seconds=60)  # among the events of one type and
 
 async def read_error_counts(session: Session, host: HostTopology) -> ErrorCounts:
     """Count the errors. A host on which no card can have reached a limit takes only two queries. Raises BusError."""
-    limits = host.error_limits or ErrorLimits()
+    limits = host.error_limits or DEFAULT_ERROR_LIMITS
     starts = await _read_recent(session, OUTAGE_START_TYPES, limits.period_s)
     correctable = await _read_recent(session, (EventType.ERROR_CORRECTABLE,), CORRECTABLE_PERIOD_S)
     topology, upper_bounds = host.topology, defaultdict[Address, Counter[ErrorKind]](Counter)

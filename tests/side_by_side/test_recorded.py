@@ -49,6 +49,8 @@ async def test_every_recorded_request_gets_a_compatible_reply(bench: Bench, rele
         old, new = decode_untyped(before.answer), decode_untyped(now.answer)
         assert new["type"] == old["type"], (now.subject, now.request, new)
         assert not list(find_incompatibilities(old, new)), now.subject
+        if release in STRICT_RELEASES:
+            assert new.keys() <= old.keys(), f"{now.subject}: {release} refuses a reply with an unknown field"
 
 
 @simulated()

@@ -9,6 +9,7 @@ import pytest
 from nats.aio.client import Client
 from nats.aio.msg import Msg
 from nats.errors import NoRespondersError
+from nats.errors import TimeoutError as NatsTimeoutError
 
 from holdfast.shared.protocol import Message, Reason, Refused, decode, encode, fabric
 from holdfast.shared.protocol.fabric import Role
@@ -20,6 +21,7 @@ from tests.conformance.bus.bench import TIMEOUT_S, until
 from tests.conftest import NatsServer
 
 FLOOD_SIZE = 500
+RETRY_AFTER_S = 2.0
 REFUSAL = Refused(reason=Reason.POLICY, message="no")
 
 
@@ -61,9 +63,14 @@ async def send_queries(client: Client, host: str, count: int = 1, data: bytes = 
 
 
 async def request_until_answered(client: Client, host: str) -> Msg:
-    while True:
-        with contextlib.suppress(NoRespondersError):  # the service is reconnecting
-            return await client.request(query_subject(host, "leases"), b"{}", TIMEOUT_S)
+    """Repeat a query while the service reconnects.
+
+    Until the server notices that the old connection is closed, it adds queries to the backlog that it will drop.
+    """
+    async with asyncio.timeout(TIMEOUT_S):
+        while True:
+            with contextlib.suppress(NoRespondersError, NatsTimeoutError):
+                return await client.request(query_subject(host, "leases"), b"{}", RETRY_AFTER_S)
 
 
 async def test_commands_and_service_queries_do_not_wait_for_viewers(

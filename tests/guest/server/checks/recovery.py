@@ -11,6 +11,7 @@ from tests.guest.recovery.table import summarize
 
 from .row import Row, compare_times
 
+_TAINT_DIE: Final = 1 << 7  # the kernel has had an oops
 _REMOVAL_MARGIN_S: Final = 0.5
 _REMOVALS: Final = {
     "pull": "NVMe drive",
@@ -37,17 +38,17 @@ _CASES: Final = {
 
 
 def check_recovery(bed: RecoveryBed, runs: int = 1) -> Iterator[Row]:
-    """Inject each fault at all three cards while they are in use."""
+    """Inject each fault at all three cards while they are in use.
+
+    Linux alone runs last, because it can crash: in 5.10.223, DPC recovery polls a card that pciehp has already freed.
+    """
     bed.prepare_holdfast()
-    for platform, cases in _CASES.items():
-        _select_platform(bed, platform)
-        switch_mode(bed, LINUX)
-        alone = {case: _run_case(bed, case, runs) for case in cases}
-        switch_mode(bed, "protect")
-        for case in cases:
-            protected = _run_case(bed, case, runs)
-            kept = all(outcome.intact for run in protected for outcome in run.values())
-            yield Row(case.name, _describe(alone[case]), _describe(protected), "all kept", kept)
+    protected = {case: _run_case(bed, case, runs) for case in _prepare_cases(bed, "protect")}
+    assert not _has_crashed(bed), f"the kernel crashed in mode protect. Its kernel says\n{bed.guest.dmesg()[-6000:]}"
+    alone = _describe_linux_alone(bed, runs)
+    for case, outcomes in protected.items():
+        kept = all(outcome.intact for run in outcomes for outcome in run.values())
+        yield Row(case.name, alone.get(case, "not run after the crash"), _describe(outcomes), "all kept", kept)
 
 
 def check_lockdown(bed: RecoveryBed, runs: int = 1) -> Iterator[Row]:
@@ -72,6 +73,30 @@ def check_removal(bed: RecoveryBed, runs: int = 3) -> Iterator[Row]:
     switch_mode(bed, "protect")
     for name, card in _REMOVALS.items():
         yield compare_times(f"removal of a pulled {card}", alone[name], measure(name), _REMOVAL_MARGIN_S)
+
+
+def _prepare_cases(bed: RecoveryBed, mode: str) -> Iterator[_Case]:
+    """Yield each case once the bed has its platform and runs in `mode`."""
+    for platform, cases in _CASES.items():
+        _select_platform(bed, platform)
+        switch_mode(bed, mode)
+        yield from cases
+
+
+def _describe_linux_alone(bed: RecoveryBed, runs: int) -> dict[_Case, str]:
+    """Run the cases without Holdfast, up to the first one that crashes the kernel."""
+    results = {}
+    for case in _prepare_cases(bed, LINUX):
+        results[case] = _describe(_run_case(bed, case, runs))
+        bed.wait_for_recoveries()  # a recovery can outlast the removal of its card
+        if _has_crashed(bed):
+            results[case] += "; the kernel crashed"
+            break
+    return results
+
+
+def _has_crashed(bed: RecoveryBed) -> bool:
+    return bool(int(bed.guest.run("cat /proc/sys/kernel/tainted")) & _TAINT_DIE)
 
 
 def _select_platform(bed: RecoveryBed, platform: Platform) -> None:

@@ -197,6 +197,7 @@ def _errors_during_shutdown(guest: Guest) -> Iterable[Wait]:
 
 _ALL_ACTIVE_MODES: Final = frozenset({Mode.GUARD, Mode.PROTECT, Mode.OWN})
 _SLOT_OWNING_MODES: Final = frozenset({Mode.PROTECT, Mode.OWN})
+_MODE_OWN: Final = frozenset({Mode.OWN})  # mode protect leaves empty slots and those of VFIO cards with pciehp
 FAULTS: Final = (  # faults that hang in every mode come last, because each one costs a guest
     Fault("P0", "two cards of a program are taken out by their buttons, and it ends", _two_buttons, _ALL_ACTIVE_MODES),
     Fault("P0-remove", "the same, one of them by `remove`", _remove_and_button, _ALL_ACTIVE_MODES),
@@ -212,13 +213,13 @@ FAULTS: Final = (  # faults that hang in every mode come last, because each one 
         "N22",
         "a card in another slot, while a removal waits for a program",
         _insert_during_blocked_removal,
-        _SLOT_OWNING_MODES,
+        _MODE_OWN,
     ),
     Fault(
         "N8",
         "`reset_subordinate` in a loop while cards are seated",
         _resets_during_insertion,
-        _SLOT_OWNING_MODES,
+        _MODE_OWN,
         min_kernel=(7, 1),
     ),
     Fault("N10", "a card below a switch is removed together with the switch", _card_and_switch, _SLOT_OWNING_MODES),

@@ -170,7 +170,7 @@ def _fabric_routes() -> Iterator[Route]:
     client_heartbeat = ("beat", "Renew a hold with the client's key.", fabric.ClientHeartbeat, fabric.HeartbeatReply)
     acknowledge = (
         "acknowledge",
-        "Clear error status that aer has read and published.",
+        "Clear the error status bits that the aer service has read and published.",
         fabric.AcknowledgeErrors,
         fabric.AcknowledgeReply,
     )

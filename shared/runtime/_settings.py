@@ -101,7 +101,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     nats_url: str = "nats://127.0.0.1:4222"  # URL of the NATS server; for a cluster, a comma-separated list
     hosts: tuple[str, ...] = ("lab",)  # comma-separated names of the hosts that this process serves
     instance: str = ""  # unique name of this process; if empty, the service name and process id
-    # number of JetStream replicas: 1, or on a cluster 3 or 5; a cluster's heartbeat timeouts default to 15 s
+    # copies that NATS keeps of the data: 1, or on a cluster 3 or 5; with 3 or 5, heartbeat timeouts default to 15 s
     replicas: int = 1
     facts_mb: int = 512  # size limit of the audit log in MB; the oldest events are dropped first
     facts_days: float = 90.0  # retention time of the audit log in days
@@ -109,7 +109,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     allowed_s: float = timing.LEASE_HEARTBEAT_TIMEOUT_S
     # how much longer the fabric waits after that heartbeat timeout before it closes the lease itself
     grace_s: float = timing.LEASE_EXPIRY_GRACE_S
-    # when Holdfast resets a device in a recovery, whether it calls the driver's error callbacks or rebinds it
+    # what Holdfast does with the driver of a device that it recovers: call its error callbacks, or rebind it
     recovery: DriverRecoveryPolicy = DriverRecoveryPolicy.CALLBACKS
     # recoveries that a port may have within `HOLDFAST_STORM_S`; after one more, the port is quarantined
     storm_recoveries: int = 5

@@ -47,7 +47,7 @@ HEALTH_GAUGE: Final = GaugeSpec(
 )
 DISK_FAULT_GAUGE: Final = GaugeSpec(
     "holdfast_disk_fault",
-    "1 while the disk of NATS is full, or that of the ledger is full, nearly full or cannot be written, else 0.",
+    "1 while the disk of NATS is full, or the ledger's disk is full, nearly full or not writable. Otherwise 0.",
     ("host", "component"),
 )
 OWNER_GAUGE: Final = GaugeSpec("holdfast_owner", "1 while this instance owns the host, else 0.", ("host",))

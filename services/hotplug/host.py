@@ -127,7 +127,8 @@ class HotplugHost:
             return
         port, topology = _port_from_subject(request.subject), self._actors.topology
         if port is not None and topology.has_kernel and topology.control(port).hotplug is Owner.KERNEL:
-            return  # the `kernel` service replies
+            request.leave_to_other_service()  # the `kernel` service replies
+            return
         actor = None if port is None else self._find_slot_actor(port)
         if actor is None:
             text = f"{port or request.subject} is not a hotplug slot of host {self._context.host}"

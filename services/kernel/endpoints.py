@@ -90,6 +90,7 @@ class KernelEndpoints:
         _, _, token, _, verb = request.subject.split(".")
         with contextlib.suppress(AddressError):
             if self._host.is_taken_from_kernel(Address.parse(token)):
+                request.leave_to_other_service()
                 return
         await request.respond(await self._make_slot_reply(token, verb))
 

@@ -83,7 +83,7 @@ class Requester(msgspec.Struct, frozen=True):
 
 
 class Request(Protocol):
-    """A request to be answered exactly once, from any task, at any time."""
+    """A request to be answered, or left to another service, exactly once, from any task, at any time."""
 
     requester: Requester | None  # None for a service, or if NATS has no users
 
@@ -101,6 +101,12 @@ class Request(Protocol):
 
     async def respond(self, reply: Message) -> None:
         """Reply in the request's encoding (msgpack or JSON). Never raises; a failure is only logged."""
+
+    def leave_to_other_service(self) -> None:
+        """Give no reply, because another service that shares the subject gives it.
+
+        Read-only requests are handled one at a time, so mere silence would delay the next one by a timeout.
+        """
 
 
 RequestType: TypeAlias = type[Message] | tuple[type[Message], ...]  # several, if they share a subject

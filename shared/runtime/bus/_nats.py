@@ -437,6 +437,10 @@ class _NatsRequest:
             )
         )
 
+    def leave_to_other_service(self) -> None:
+        """Let the next read-only request be handled."""
+        self._answered.set()
+
     async def send_next_chunk(self) -> bool:
         """If the request asks for a further chunk of a reply, send it and return True without executing again."""
         if self._requested_chunk is None or self._requested_chunk == FIRST_CHUNK_CURSOR:
@@ -453,7 +457,7 @@ class _NatsRequest:
         self._answered.set()
 
     async def wait_until_answered(self) -> None:
-        """Wait until the request has been answered or has expired."""
+        """Wait until the request has been answered, has been left to another service, or has expired."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(
                 min(self._deadline, asyncio.get_running_loop().time() + timeouts.FABRIC_REPLY_TIMEOUT_S)

@@ -15,7 +15,7 @@ from holdfast.shared.protocol import Message, Reason, Refused, decode, encode, f
 from holdfast.shared.protocol.fabric import Role
 from holdfast.shared.protocol.subjects import command
 from holdfast.shared.protocol.subjects import fabric as query_subject
-from holdfast.shared.runtime import Bus, Request, Settings, connect
+from holdfast.shared.runtime import Bus, Request, Settings, connect, timeouts
 from holdfast.shared.runtime.bus._nats_read_only import MAX_READ_REQUEST_BYTES
 from tests.conformance.bus.bench import TIMEOUT_S, until
 from tests.conftest import NatsServer
@@ -103,6 +103,18 @@ async def test_backlog_is_dropped_and_the_next_query_is_answered(
     refused: Refused = decode((await request_until_answered(raw_client, host)).data, Refused)
     assert refused == REFUSAL
     assert len(service.queries) < FLOOD_SIZE / 2
+
+
+async def test_query_that_is_left_to_another_service_does_not_delay_the_next(
+    service: FakeFabric, raw_client: Client, host: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(timeouts, "FABRIC_REPLY_TIMEOUT_S", 10 * TIMEOUT_S)
+    await send_queries(raw_client, host, 2)
+    await until(lambda: len(service.queries) == 1)
+    service.queries[0].leave_to_other_service()
+    await until(lambda: len(service.queries) == 2)
+    await service.queries[1].respond(REFUSAL)
+    assert service.bus.statistics().dropped_messages == 0
 
 
 @pytest.mark.parametrize(

@@ -354,6 +354,9 @@ class _MemoryRequest:
         """Reply in the request's encoding."""
         self.send_reply(reply)
 
+    def leave_to_other_service(self) -> None:
+        """Do nothing: here no request waits for another."""
+
     def send_reply(self, reply: Message) -> None:
         """Send the reply without awaiting. Do nothing if the message has no reply callback."""
         if self._on_reply is not None:

@@ -40,9 +40,10 @@ class Section(NamedTuple):
 
 
 # Consecutive sections share a guest. Lockdown cannot be switched off, so it is the last on its bed.
+# Removals are timed first: after `recovery`, the kernel service would be busy with the recoveries in the log.
 SECTIONS: Final = {
-    "recovery": Section(check_recovery, boot_recovery_bed, ("5.10", "6.1", "6.12", "7.3")),
     "removal": Section(check_removal, boot_recovery_bed),
+    "recovery": Section(check_recovery, boot_recovery_bed, ("5.10", "6.1", "6.12", "7.3")),
     "lockdown": Section(check_lockdown, boot_recovery_bed),
     "slot-types": Section(check_slot_types, boot_differential_bed),
     "slots": Section(check_slots, boot_server_bed),
@@ -62,7 +63,7 @@ def _parse_options() -> argparse.Namespace:
     add = parser.add_argument
     add("--kernels", nargs="+", choices=SUITES, help="default: 6.1, and for `recovery` also 5.10, 6.12 and 7.3")
     add("--checks", nargs="+", choices=SECTIONS, default=list(SECTIONS), help="the sections to run (default: all)")
-    add("--runs", type=int, help="runs per cell (default: 3 for `removal` and `slots`, otherwise 1)")
+    add("--runs", type=int, help="runs per cell (default: 3 for `removal`, `slots` and `mirror`, else 1)")
     options = parser.parse_args()
     if options.runs is not None and options.runs < 1:
         parser.error("--runs must be at least 1")

@@ -17,8 +17,8 @@ _ACTIONS: Final[dict[Action, str]] = {"pull": "without DPC", "yank": "with DPC"}
 _SLOT: Final = BAY_A21  # the member that has DPC
 
 
-def check_mirror(bed: ServerBed, runs: int = 1) -> Iterator[Row]:
-    """Pull a member of the mirror under writes, and compare the longest stalls."""
+def check_mirror(bed: ServerBed, runs: int = 3) -> Iterator[Row]:
+    """Pull a member of the mirror under writes, and compare the medians of each pull's longest stall."""
     bed.stop_holdfast()
     alone = {action: [_pull_member(bed, action).stall_s for _ in range(runs)] for action in _ACTIONS}
     with bed.protected():

@@ -197,7 +197,7 @@ def _errors_during_shutdown(guest: Guest) -> Iterable[Wait]:
 
 _ALL_ACTIVE_MODES: Final = frozenset({Mode.GUARD, Mode.PROTECT, Mode.OWN})
 _SLOT_OWNING_MODES: Final = frozenset({Mode.PROTECT, Mode.OWN})
-_MODE_OWN: Final = frozenset({Mode.OWN})  # mode protect leaves empty slots and those of VFIO cards with pciehp
+_MODE_OWN: Final = frozenset({Mode.OWN})  # mode protect leaves empty slots with pciehp
 FAULTS: Final = (  # faults that hang in every mode come last, because each one costs a guest
     Fault("P0", "two cards of a program are taken out by their buttons, and it ends", _two_buttons, _ALL_ACTIVE_MODES),
     Fault("P0-remove", "the same, one of them by `remove`", _remove_and_button, _ALL_ACTIVE_MODES),
@@ -213,7 +213,7 @@ FAULTS: Final = (  # faults that hang in every mode come last, because each one 
         "N22",
         "a card in another slot, while a removal waits for a program",
         _insert_during_blocked_removal,
-        _MODE_OWN,
+        _SLOT_OWNING_MODES,
     ),
     Fault(
         "N8",

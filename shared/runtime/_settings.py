@@ -101,7 +101,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     nats_url: str = "nats://127.0.0.1:4222"  # URL of the NATS server; for a cluster, a comma-separated list
     hosts: tuple[str, ...] = ("lab",)  # comma-separated names of the hosts that this process serves
     instance: str = ""  # unique name of this process; if empty, the service name and process id
-    # copies that NATS keeps of the data: 1, or on a cluster 3 or 5; with 3 or 5, heartbeat timeouts default to 15 s
+    # number of JetStream replicas: 1, or on a cluster 3 or 5; with 3 or 5, heartbeat timeouts default to 15 s
     replicas: int = 1
     facts_mb: int = 512  # size limit of the audit log in MB; the oldest events are dropped first
     facts_days: float = 90.0  # retention time of the audit log in days

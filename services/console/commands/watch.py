@@ -121,7 +121,10 @@ async def history(
             only_failed=failed,
         )
     if not printed_any:
-        await _report_no_events(session, port, None if since or until or failed else lease, all_hosts=all_hosts)
+        unknown_lease = None if since or until else lease
+        if failed and unknown_lease is not None and [event async for event in read(ports, lease, 1)]:
+            unknown_lease = None  # its operation exists, and has not failed
+        await _report_no_events(session, port, unknown_lease, all_hosts=all_hosts)
     if malformed_count := session.bus.statistics().malformed:
         print_error(
             f"skipped {malformed_count} unreadable events; a newer release of `holdfast` may be able to read them"

@@ -106,6 +106,16 @@ async def test_history_lists_only_what_failed(lab):
     assert [found.get(NIC) or found[DRIVE] for found in verdicts] == ["failed", "removed"]
 
 
+async def test_a_mistyped_lease_is_not_reported_as_free_of_failures(lab):
+    await run_and_settle(lab, "inject", "dpc", NIC)
+    (lease,) = {event.lease for event in lab.events(EventType.RECOVERY_CLOSED)}
+    code, out, err = await Cli(lab).run("history", "--failed", "--lease", lease)
+    assert (code, (out + err).strip()) == (ExitCode.OK, "no matching events in the audit log")
+    code, _, err = await Cli(lab).run("history", "--failed", "--lease", lease[:-1])
+    assert code == ExitCode.ABSENT
+    assert "give the full id" in err
+
+
 @pytest.mark.parametrize(("cure", "is_listed"), [("bus_reset", False), ("never", True)])
 async def test_an_escalation_has_failed_only_if_its_card_did_not_come_back(lab, cure, is_listed):
     await run_and_settle(lab, "inject", "hang", "04:00.0", "--reason", "link_down", "--until", cure)

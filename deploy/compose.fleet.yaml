@@ -13,6 +13,7 @@ x-hub-client: &hub-client
 # Creates a host's keys, adds it to the hub and joins it, and exits. With real hosts, the second step runs on the hub.
 x-join: &join
   extends: {file: common.yaml, service: container}
+  pull_policy: never # `hub-init` builds or pulls the image
   command:
     - sh
     - -ec

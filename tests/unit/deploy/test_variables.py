@@ -44,3 +44,13 @@ def test_compose_accepts_the_file_and_its_mounts_exist(file: Path) -> None:
     mounted = re.findall(rf"(?:source|file): ({DEPLOY.parent}/\S+)", completed.stdout)
     missing = [path for path in mounted if not path.startswith(str(DEPLOY / "keys")) and not Path(path).exists()]
     assert (bool(mounted), missing) == (True, [])
+
+    version = subprocess.check_output((*engine.compose_command(), "version", "--short"), text=True, timeout=60)
+    if version.startswith("1."):
+        return  # it builds before it pulls, and omits pull_policy from `config`
+    # Compose 2 prints a failed pull for each container that neither builds the image nor forbids the pull.
+    containers = [block for block in re.split(r"(?m)^  (?=\S)", completed.stdout) if "\n    image: holdfast:" in block]
+    pulling = [
+        block.split(":")[0] for block in containers if not re.search(r"\n    (build:|pull_policy: never)", block)
+    ]
+    assert (bool(containers), pulling) == (True, [])

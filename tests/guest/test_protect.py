@@ -69,6 +69,7 @@ def port_status(holdfast: Holdfast, card: Card) -> dict[str, Any]:
 
 def test_p3_three_cards_in_use_keep_their_drivers_through_dpc(bed: RecoveryBed, holdfast: Holdfast) -> None:
     earlier = len(holdfast.run_json("history", Card.SLOW.port))
+    failures = holdfast.run("history", "--failed")
     outcomes = bed.run_fault(Fault.DPC)
 
     assert damaged(outcomes) == {}
@@ -92,6 +93,7 @@ def test_p3_three_cards_in_use_keep_their_drivers_through_dpc(bed: RecoveryBed, 
     bed.guest.eventually(lambda: count_new_events().keys() >= {*once}, "the events of the recovery")
     counts = count_new_events()
     assert [counts[event_type] for event_type in once] == [1] * len(once), holdfast.run_json("history", Card.SLOW.port)
+    assert holdfast.run("history", "--failed") == failures
 
 
 def test_p4_p8_a_card_pulled_during_a_recovery_is_removed_and_the_next_comes_up(
@@ -99,6 +101,7 @@ def test_p4_p8_a_card_pulled_during_a_recovery_is_removed_and_the_next_comes_up(
 ) -> None:
     card, device = Card.SLOW, bed.guest.inode(Card.SLOW.function)
     removals = len(events(holdfast, card, EventType.DEVICE_REMOVED))
+    failures = holdfast.run("history", card.port, "--failed")[1].count("removed")
     bed.inject(Fault.DPC, card)
     bed.links.act("pull", card.port)
     bed.guest.eventually(lambda: card.function not in bed.guest.functions(), "the removal")
@@ -109,6 +112,7 @@ def test_p4_p8_a_card_pulled_during_a_recovery_is_removed_and_the_next_comes_up(
 
     assert bed.guest.inode(card.function) not in {None, device}
     assert len(events(holdfast, card, EventType.DEVICE_REMOVED)) == removals + 1
+    assert (failed := holdfast.run("history", card.port, "--failed")[1]).count("removed") > failures, failed
     holdfast.wait_for_slots(*PORTS)
 
 

@@ -81,7 +81,7 @@ def test_readme_needs_only_docker_and_works_twice_and_after_down_with_volumes(sh
         assert "ready" in first_up
         alarms = re.findall(r"(?i).*(?:pulling|unreachable|cannot connect| ERROR | WARNING ).*", first_up)
         # The web UI has no certificate, and cannot see that Docker publishes its port only on 127.0.0.1.
-        assert not [line for line in alarms if "HOLDFAST_PAGE_CERTIFICATE" not in line]
+        assert not [line for line in alarms if "the web UI password is sent unencrypted" not in line]
         shell.run_commands(commands)
         created = {file.name: file.read_bytes() for file in keys.iterdir()}
         assert {file.stat().st_uid for file in (keys, *keys.iterdir())} == {owner}

@@ -230,7 +230,7 @@ async def test_unknown_port_is_refused_by_name_and_changes_nothing(
             (("audit", "--sysfs", "nowhere"), ExitCode.USAGE, "nowhere"),
             (("explain", "nowhere.txt"), ExitCode.USAGE, "nowhere.txt"),
             (("status", "--host", "nowhere"), ExitCode.UNREACHABLE, "'nowhere'"),
-            (("status", "--host", "no.where"), ExitCode.USAGE, "'no.where'"),
+            (("status", "--host", "no where"), ExitCode.USAGE, "'no where'"),
         ],
         *range(0, 60, 3),
     ),

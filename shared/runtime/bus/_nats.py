@@ -57,6 +57,7 @@ from ._nats_errors import translate_errors
 from ._nats_events import EventReader, EventWriter, check_event_host
 from ._nats_read_only import MAX_READ_REQUEST_BYTES, ReadOnlyClient, urgent_subject_for
 from ._nats_records import KvRecordStore
+from ._nats_security import as_auth_error
 from ._nats_streams import StreamManager
 from ._nats_versions import SERVER_UPGRADE_ADVICE, verifies_requester_identity
 from ._outbox import EventOutbox
@@ -154,10 +155,17 @@ class NatsBus:
                 if self._service not in _USERS_WITHOUT_STREAMS:
                     await self._wait_for_streams()
         except TimeoutError as error:
-            raise BusUnreachable(self._describe_connect_timeout()) from error
+            raise self._find_rejection() or BusUnreachable(self._describe_connect_timeout()) from error
         finally:
             if timer is not None:
                 timer.cancel()
+
+    def _find_rejection(self) -> BusAuthError | None:
+        """Return the rejection that ended the last attempt to connect. On a slow host, the timeout can overtake it."""
+        error = self._client.last_error
+        if error is None or self._client.is_connected:
+            return None
+        return as_auth_error(error, self._settings.nats_url_shown, self._settings)
 
     def _describe_connect_timeout(self) -> str:
         """Return a message that says what `open` was waiting for, and how to fix it."""

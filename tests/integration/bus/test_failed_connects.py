@@ -1,5 +1,6 @@
 """Connection attempts that end before the server has seen the client's key."""
 
+import asyncio
 import contextlib
 import socket
 import socketserver
@@ -9,7 +10,9 @@ import threading
 import pytest
 import uvloop
 
-from holdfast.shared.runtime import BusUnreachable, Settings, connect
+from holdfast.shared.failures import ExitCode
+from holdfast.shared.runtime import BusAuthError, BusUnreachable, Settings, connect
+from holdfast.shared.runtime.bus._nats_client import PatchedNatsClient
 from tests.integration.secured import make_keys
 
 
@@ -40,6 +43,25 @@ def test_a_server_that_hangs_up_after_the_tls_handshake_counts_as_unreachable(tm
         settings = Settings(nats_url=f"tls://127.0.0.1:{port}", nats_ca=keys / "ca.pem")
         with pytest.raises(BusUnreachable):
             uvloop.run(connect(settings, "dpc", timeout_s=3))
+
+
+def test_an_untrusted_certificate_is_reported_although_the_timeout_expires_with_it(tmp_path, monkeypatch):
+    """A slow host spends the timeout on loading the system's CA certificates, just before the handshake."""
+    timeout_s = 86400
+
+    async def stall_until_the_timeout(_client, error):
+        if isinstance(error, ssl.SSLCertVerificationError):
+            loop = asyncio.get_running_loop()
+            clock = loop.time
+            loop.time = lambda: clock() + timeout_s
+            await asyncio.Event().wait()
+
+    monkeypatch.setattr(PatchedNatsClient, "_on_error", stall_until_the_timeout)
+    with hang_up_after_the_handshake(make_keys(tmp_path)) as port:
+        settings = Settings(nats_url=f"tls://127.0.0.1:{port}")
+        with pytest.raises(BusAuthError, match="is not trusted") as raised:
+            asyncio.run(connect(settings, "console", timeout_s=timeout_s))
+    assert raised.value.code == ExitCode.UNTRUSTED
 
 
 async def test_a_refused_connection_ends_the_retries_early():

@@ -83,7 +83,12 @@ def provide_bytecode(guest: Guest, package: Path) -> None:
 
 def install(guest: Guest, package: Path) -> None:
     """Install or upgrade the package. Triggers are skipped, because indexing the manual pages takes minutes."""
-    code, output = guest.start(f"dpkg --no-triggers --force-unsafe-io -i {package}").wait(_INSTALL_S)
+    run_slow_command(guest, f"dpkg --no-triggers --force-unsafe-io -i {package}")
+
+
+def run_slow_command(guest: Guest, command: str) -> None:
+    """Run a command that must succeed, and that may compile the bytecode or wait for a service to start."""
+    code, output = guest.start(command).wait(_INSTALL_S)
     assert code == 0, output
 
 

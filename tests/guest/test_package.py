@@ -98,7 +98,7 @@ def test_policy_rc_d_can_forbid_the_restart_and_the_stop(installed: Guest) -> No
     before = debian.main_pids(installed)
     installed.run("printf '#!/bin/sh\\nexit 101\\n' > /usr/sbin/policy-rc.d; chmod +x /usr/sbin/policy-rc.d")
     try:
-        installed.run("/var/lib/dpkg/info/holdfast.postinst configure 0.2.0")
+        debian.run_slow_command(installed, "/var/lib/dpkg/info/holdfast.postinst configure 0.2.0")
         assert installed.start("/var/lib/dpkg/info/holdfast.prerm remove").wait()[0] == 1
     finally:
         installed.run("rm /usr/sbin/policy-rc.d")
@@ -106,10 +106,12 @@ def test_policy_rc_d_can_forbid_the_restart_and_the_stop(installed: Guest) -> No
 
 
 def test_the_command_and_a_restarted_service_agree_after_the_host_is_renamed(installed: Guest) -> None:
-    installed.run("hostname named-by-dhcp; systemctl daemon-reload; systemctl restart holdfast@fabric")
+    debian.run_slow_command(
+        installed, "hostname named-by-dhcp; systemctl daemon-reload; systemctl restart holdfast@fabric"
+    )
     assert CARD_1 in installed.run("holdfast status")
 
 
 def test_removing_the_package_stops_its_services(installed: Guest) -> None:
-    installed.run("dpkg --no-triggers --remove holdfast")
+    debian.run_slow_command(installed, "dpkg --no-triggers --remove holdfast")
     assert not any(debian.is_active(installed, unit) for unit in debian.UNITS)

@@ -52,6 +52,10 @@ class CardReading(msgspec.Struct, frozen=True):
     leases: LeaseList
 
 
+class _PortRemoved(Failure):
+    """The kernel has removed the card's port, together with the switch that has this port."""
+
+
 async def read_card(session: Session, card: Card, driven: Collection[Address], *, wait_s: float) -> CardReading:
     """Read the state of a card. `driven`: the functions that have had a driver. Raises Failure.
 
@@ -65,7 +69,9 @@ async def read_card(session: Session, card: Card, driven: Collection[Address], *
             return await _read_card_once(session, card, driven)
         except Failure as failure:
             # A function may be removed between two of the requests.
-            has_changed = isinstance(failure, RequestRefused) and failure.refused.reason is Reason.UNKNOWN_PORT
+            has_changed = isinstance(failure, _PortRemoved) or (
+                isinstance(failure, RequestRefused) and failure.refused.reason is Reason.UNKNOWN_PORT
+            )
             if loop.time() >= deadline or not (has_changed or failure.code is ExitCode.UNREACHABLE):
                 raise
         await asyncio.sleep(_RETRY_S)
@@ -73,8 +79,8 @@ async def read_card(session: Session, card: Card, driven: Collection[Address], *
 
 async def _read_card_once(session: Session, card: Card, driven: Collection[Address]) -> CardReading:
     reports = await _request_reports(session, card)
-    _, topology = await session.resolve(str(card.port), nearby=True)
-    port, named = topology.get(card.port), topology.find(card.function or card.port)
+    port, topology = await _resolve_port(session, card)
+    named = topology.find(card.function or card.port)
     listed = (topology.find(address) for address, item in reports.items() if item.condition != Condition.ABSENT)
     functions = tuple(item for item in listed if item is not None and _belongs_to(named, item))
     view = (await session.ports((port,)))[port.address] if port.is_port else None
@@ -102,6 +108,13 @@ async def _read_card_once(session: Session, card: Card, driven: Collection[Addre
         blocked_by=await _find_blockers(session, port, states, leases),
         leases=leases,
     )
+
+
+async def _resolve_port(session: Session, card: Card) -> tuple[Function, Topology]:
+    _, topology = await session.resolve(str(card.port), nearby=True)
+    if (port := topology.find(card.port)) is None:  # `resolve` also accepts the address of a removed function
+        raise _PortRemoved(ExitCode.ABSENT, f"read the state of {card}: {card.port} was removed; run `holdfast doctor`")
+    return port, topology
 
 
 def _belongs_to(named: Function | None, function: Function) -> bool:

@@ -12,11 +12,15 @@ from typing import NamedTuple
 import pytest
 
 from holdfast.services.laboratory.simulation.simulate import run_in_virtual_time
+from holdfast.shared.client._card_state import read_card
+from holdfast.shared.client._cards import find_card
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.protocol.events import EventType
+from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.runtime import observe_failpoints
+from tests.topologies import card, function, port
 
-from .rig import CARD, MODES, SETTLE_S, start_rig
+from .rig import CARD, MODES, SETTLE_S, Seat, start_rig
 
 IGNORED_FAILPOINTS = {"ledger.fact_recorded", "ledger.facts_published", "recovery.step"}  # each is next to another
 SAMPLE_STRIDE = 71
@@ -66,8 +70,8 @@ async def run_story(story, mode, fault=None, at=None):
             if fault == "command":
                 rig.loop.kill_node(node)
             elif fault.startswith("recovery"):
-                port = rig.seat.port if fault == "recovery" else rig.root_port
-                rig.loop.call_soon(rig.inject, "dpc", port, context=test_context)
+                target = rig.seat.port if fault == "recovery" else rig.root_port
+                rig.loop.call_soon(rig.inject, "dpc", target, context=test_context)
             else:
                 rig.stack.kill(fault.removesuffix("_for_good"))
 
@@ -129,3 +133,39 @@ def test_p2_fault_at_any_point_leaves_no_mask_and_no_slot_off(story, mode, fault
         except (AssertionError, Failure) as error:
             failures.append(f"at point {number}, {points[number].name}: {error}")
     assert not failures, "\n".join(failures)
+
+
+@pytest.mark.parametrize("comes_back", [True, False])
+def test_the_switch_is_removed_between_two_requests_of_a_reading(comes_back, monkeypatch):
+    """A recovery above the card's port can do that at any point of an escalation."""
+
+    switch_in_a_slot = Seat(
+        port(1, last=3, slot={"number": 1})
+        + function("0000:01:00.0", "upstream_port", bus=[2, 3])
+        + function("0000:02:00.0", "downstream_port", bus=[3, 3])
+        + card(3)
+        + port(4)
+        + card(4),
+        "0000:02:00.0",
+    )
+
+    async def read_during_removal():
+        async with start_rig(switch_in_a_slot, Mode.OWN) as rig:
+            client = rig.connect()
+            found, resolve = await find_card(client, CARD), client.resolve
+
+            async def remove_and_resolve(*arguments, **options):
+                monkeypatch.undo()
+                rig.inject("remove", rig.root_port)
+                await asyncio.sleep(SETTLE_S)
+                if comes_back:
+                    rig.loop.call_later(1, rig.inject, "insert", rig.root_port)
+                return await resolve(*arguments, **options)
+
+            monkeypatch.setattr(client, "resolve", remove_and_resolve)
+            try:
+                return (await read_card(client, found, (), wait_s=RECONCILE_S)).topology.find(found.port) is not None
+            except Failure as failure:
+                return failure.code
+
+    assert run_in_virtual_time(lambda _: read_during_removal()) is (True if comes_back else ExitCode.ABSENT)

@@ -46,7 +46,7 @@ def test_a_server_that_hangs_up_after_the_tls_handshake_counts_as_unreachable(tm
 
 
 def test_an_untrusted_certificate_is_reported_although_the_timeout_expires_with_it(tmp_path, monkeypatch):
-    """A slow host spends the timeout on loading the system's CA certificates, just before the handshake."""
+    """On a slow host, the timeout can expire after the handshake has failed, but before the client reports that."""
     timeout_s = 86400
 
     async def stall_until_the_timeout(_client, error):

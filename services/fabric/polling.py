@@ -4,11 +4,12 @@ A status bit that was clear and is set now counts as an interrupt, as with MSI. 
 at growing intervals, because it may have been cleared and latched again between two polls.
 
 Every notification makes a service send requests to the fabric. Their rate is bounded, so that polling cannot starve
-those requests on a slow CPU. While nothing is latched, the hardware layer polls without waking the event loop.
+those requests on a slow CPU. The hardware layer polls by itself, and wakes the event loop only for a change or a repetition.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from math import inf
 from typing import Final, NamedTuple
 
 from holdfast.shared.pcie import Function, Owner, Topology, all_ones
@@ -60,7 +61,7 @@ class InterruptPoller:
         self._waiting: set[tuple[object, ...]] = set()  # the port and services of each that waits for its lock
         self._topology = Topology()
         self._status_register_by_source: dict[_PortAndService, ConfigSpan] = {}
-        self._quiet_data: tuple[bytes, ...] | None = None  # of the last poll, if only a change needs another
+        self._last_data: tuple[bytes, ...] | None = None
 
     async def run(self, hardware_available: asyncio.Event) -> None:
         """Poll until cancelled."""
@@ -73,7 +74,7 @@ class InterruptPoller:
                 await self._executor.host_info_changed.wait()
 
     async def poll_once(self) -> None:
-        """Poll after one interval, or on an idle host until something changes, and notify the services."""
+        """Poll until something changes or a notification is to be repeated, and notify the services."""
         latched = await self._poll_latched_events()
         now = asyncio.get_running_loop().time()
         state = self._executor.state
@@ -87,7 +88,9 @@ class InterruptPoller:
             last = previous.get(source)
             if last is None or (status ^ last.status) & (status | SlotStatus.PRESENCE):
                 self._last_notification_by_source[source] = _LastNotification(status, now, _FIRST_REPEAT_DELAY_S)
-                self._fast_poll_until = now + _FAST_POLL_DURATION_S
+                # An empty protected slot is about to go to pciehp, and fast polls would only slow that down.
+                if status & SlotStatus.PRESENCE or not state.topology.kernel_recovers:
+                    self._fast_poll_until = now + _FAST_POLL_DURATION_S
             elif now >= last.at + last.repeat_s:
                 self._last_notification_by_source[source] = _LastNotification(
                     status, now, min(2 * last.repeat_s, _MAX_REPEAT_DELAY_S)
@@ -117,19 +120,22 @@ class InterruptPoller:
 
         Presence Detect State is included, because it can change while Presence Detect Changed is latched already.
         """
-        executor, state, quiet_data = self._executor, self._executor.state, self._quiet_data
+        executor, state, last_data = self._executor, self._executor.state, self._last_data
+        clock = asyncio.get_running_loop().time
+        wake_at = min((last.at + last.repeat_s for last in self._last_notification_by_source.values()), default=inf)
         interval_s = _PROTECT_POLL_INTERVAL_S if state.topology.kernel_recovers else _IDLE_POLL_INTERVAL_S
-        is_lease_active = any(not lease_state.lease.is_passive for lease_state in state.leases)
-        if is_lease_active or asyncio.get_running_loop().time() < self._fast_poll_until:
-            interval_s, quiet_data = _FAST_POLL_INTERVAL_S, None
+        if any(not lease_state.lease.is_passive for lease_state in state.leases):
+            interval_s = _FAST_POLL_INTERVAL_S
+        elif clock() < self._fast_poll_until:
+            interval_s, wake_at = _FAST_POLL_INTERVAL_S, min(wake_at, self._fast_poll_until)
         if state.topology is not self._topology:
             self._topology, registers = state.topology, _find_status_registers(state.topology)
             if registers != self._status_register_by_source:  # the last poll has missed any new port
-                self._status_register_by_source, interval_s, quiet_data = registers, 0.0, None
-        data = await self._hardware.poll(
+                self._status_register_by_source, interval_s, last_data = registers, 0.0, None
+        self._last_data = data = await self._hardware.poll(
             tuple(self._status_register_by_source.values()),
             interval_s,
-            lambda data: data != quiet_data or executor.state is not state,
+            lambda data: data != last_data or executor.state is not state or clock() >= wake_at,
         )
         latched = {}
         for source, raw in zip(self._status_register_by_source, data, strict=True):
@@ -138,7 +144,6 @@ class InterruptPoller:
             events = _STATUS_REGISTER_BY_SERVICE[source[1]].rw1c & ~(_COMMAND_COMPLETED if is_slot else 0)
             if value != all_ones(len(raw)) and value & events:
                 latched[source] = value & (events | (int(SlotStatus.PRESENCE) if is_slot else 0))
-        self._quiet_data = None if latched else data
         return latched
 
 

@@ -10,11 +10,13 @@ import pytest
 from holdfast.shared.pcie.registers import SLOT_STATUS, SlotStatus
 from holdfast.shared.protocol.events import Interrupt
 from holdfast.shared.protocol.fabric import Mode
+from holdfast.shared.protocol.requests import Injection
 from holdfast.shared.runtime import cancel_and_wait
 
 from .fabric_requests import acquire_lease
 from .fake_hardware import DOWN, OTHER, ROOT, FabricRig
 from .kernel_host import KernelHost
+from .protected_host import ProtectedHost
 
 pytestmark = pytest.mark.virtual_time
 
@@ -46,7 +48,7 @@ async def polling(rig: FabricRig, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
     await cancel_and_wait(task)
 
 
-async def test_latched_status_is_published_once_to_its_service(tmp_path: Path) -> None:
+async def test_latched_status_is_published_once_to_its_service(tmp_path, monkeypatch):
     rig = await start_fabric(tmp_path)
     rig.hardware.set_bits(DOWN, SLOT_STATUS, SlotStatus.PRESENCE_CHANGED)
 
@@ -54,7 +56,8 @@ async def test_latched_status_is_published_once_to_its_service(tmp_path: Path) -
     ((subject, notification),) = rig.context.bus.published
     assert isinstance(notification, Interrupt)
     assert (subject, notification.services) == ("pcie.lab.0000-02-00-0.irq", ("hotplug",))
-    await poll(rig)
+    async with polling(rig, monkeypatch):
+        await asyncio.sleep(0.15)  # the first repetition is due after 0.2 s
     assert len(rig.context.bus.published) == 1
 
 
@@ -87,6 +90,42 @@ async def test_an_idle_poller_is_woken_only_by_a_change(tmp_path: Path, monkeypa
         rig.hardware.set_bits(DOWN, SLOT_STATUS, SlotStatus.PRESENCE_CHANGED)
         await asyncio.sleep(0.25)
     assert len(rig.context.bus.published) == 1
+
+
+async def test_a_latched_status_wakes_the_poller_only_for_its_repetitions(tmp_path, monkeypatch):
+    """Each wake-up takes the interpreter from the work that the event has caused, such as the removal of a card."""
+    rig = await start_fabric(tmp_path)
+    rig.hardware.set_bits(DOWN, SLOT_STATUS, SlotStatus.LINK_STATE_CHANGED)
+    async with polling(rig, monkeypatch) as intervals:
+        await asyncio.sleep(2.5)
+    assert len(rig.context.bus.published) == 4
+    assert intervals == [0.2, 0.02, 0.02, 0.02, 0.2, 0.2]  # one more wake-up ends the fast polls
+
+
+async def test_a_change_is_published_while_another_waits_for_its_repetition(tmp_path, monkeypatch):
+    rig = await start_fabric(tmp_path)
+    rig.hardware.set_bits(DOWN, SLOT_STATUS, SlotStatus.LINK_STATE_CHANGED)
+    async with polling(rig, monkeypatch):
+        await asyncio.sleep(4)
+        rig.context.bus.published.clear()
+        rig.hardware.set_bits(DOWN, SLOT_STATUS, SlotStatus.PRESENCE_CHANGED)
+        await asyncio.sleep(0.25)
+    assert rig.context.bus.published
+
+
+@pytest.mark.parametrize(("change", "interval_s"), [(Injection.REMOVE, 0.1), (None, 0.02)], ids=["pulled", "seated"])
+async def test_a_protected_slot_is_polled_fast_only_while_it_has_a_card(tmp_path, monkeypatch, change, interval_s):
+    host = ProtectedHost(tmp_path / "ledger", firmware_first=False)
+    await host.rig.start()
+    await host.run(2)
+    if change:
+        await host.bench.change_card(change, OTHER)
+    host.bench.set_bits(OTHER, SLOT_STATUS, SlotStatus.LINK_STATE_CHANGED)
+    host.rig.context.bus.published.clear()
+    async with polling(host.rig, monkeypatch) as intervals:
+        await asyncio.sleep(0.5)
+    assert host.rig.context.bus.published
+    assert intervals[-1] == interval_s
 
 
 async def test_a_lease_ends_the_idle_poll(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

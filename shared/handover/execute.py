@@ -233,13 +233,13 @@ def _write_in_this_thread(slot: SysfsSlot, writes: Sequence[SysfsWrite]) -> None
 
 def write_in_order(slot: SysfsSlot, writes: Sequence[SysfsWrite]) -> None:
     """Perform the writes in a process that can outlive this one. Raises OSError if pciehp cannot be bound."""
-    bind_file, bus = slot.root / _BIND_FILE, slot.bus
+    bind_file = slot.root / _BIND_FILE
     files = [file for file, _ in writes]
     is_removal = all(file.name in {"unbind", "remove", "bind"} for file in files)
     if files == [bind_file] or (is_removal and slot.is_empty() and _has_only_storage_drivers(slot)):
         _write_in_this_thread(slot, writes)
         return
-    slot_address = "" if bus is None else f"{bus.name}:00"
+    slot_address = "" if (bus := slot.bus) is None else f"{bus.name}:00"
     arguments = (slot.directory.name, bind_file, slot.root / "sys/bus/pci/slots", slot_address)
     command = ["/bin/sh", "-c", HAND_OVER_SCRIPT, "sh", *arguments, *(part for write in writes for part in write)]
     quiet = subprocess.DEVNULL

@@ -1,5 +1,6 @@
 """Read a port and its card from sysfs. A read of config space blocks while the kernel resets the function."""
 
+import fnmatch
 import os
 import time
 import weakref
@@ -177,7 +178,7 @@ class SysfsSlot:
     @property
     def service(self) -> Path | None:
         """The device to which pciehp binds; None if the port is no slot of pciehp."""
-        return next(self.directory.glob("*:pcie?04"), None)
+        return next(iter(_list_matching(self.directory, "*:pcie?04")), None)
 
     @property
     def has_pciehp(self) -> bool:
@@ -192,7 +193,7 @@ class SysfsSlot:
 
     def list_functions(self) -> list[Path]:
         """Return the card's functions, last one first, as pciehp removes them. Virtual functions are left out."""
-        functions = sorted(self.directory.glob(_FUNCTION_GLOB), reverse=True)
+        functions = _list_matching(self.directory, _FUNCTION_GLOB)
         return [function for function in functions if not (function / "physfn").is_symlink()]
 
     def list_interrupts(self) -> tuple[str, ...]:
@@ -347,6 +348,15 @@ class SysfsSlot:
         return next((tuning for tuning in _PAYLOAD_TUNINGS if tuning in parameters), "")
 
 
+def _list_matching(directory: Path, pattern: str) -> list[Path]:
+    """Return the matching entries, last one first. A removal waits for this, and `Path.glob` takes far longer."""
+    try:
+        names = os.listdir(directory)  # noqa: PTH208
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+    return [directory / name for name in sorted(fnmatch.filter(names, pattern), reverse=True)]
+
+
 def read_attribute(file: Path) -> str:
     """Return the content of a file in sysfs or procfs; an empty string if it cannot be read."""
     try:
@@ -370,7 +380,7 @@ def driver_name(function: Path) -> str:
 
 def walk_functions(function: Path) -> Iterator[Path]:
     """Yield the functions below a function, and then the function itself."""
-    for below in sorted(function.glob(_FUNCTION_GLOB), reverse=True):
+    for below in _list_matching(function, _FUNCTION_GLOB):
         yield from walk_functions(below)
     yield function
 

@@ -7,6 +7,7 @@ import errno
 import os
 import re
 from collections.abc import Iterator
+from functools import lru_cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -22,6 +23,7 @@ _LOCAL_RESOURCE_ERRNOS: Final = _NO_DESCRIPTOR_ERRNOS | {errno.ENOMEM, errno.EAC
 # `0000:00:08.0:pcie004`: one digit for the port type, and two for the service.
 _PORT_SERVICE_SUFFIX: Final = re.compile(r":pcie[0-9a-f](?P<service>[0-9a-f]{2})$")
 _TRACE_BUFFER_KIB_PER_CPU: Final = 32  # about 400 events; the default of 1.4 MiB is 528 MiB on 384 CPUs
+_NAME_CACHE_SIZE: Final = 4096
 _SUSPENDED_STATES: Final = frozenset({"suspended", "suspending"})
 
 
@@ -59,7 +61,7 @@ class PciSysfs:
 
     def list_subtree(self, function: Address) -> tuple[Address, ...]:
         """Return all functions below a function and the function itself, deepest first."""
-        return tuple(_walk_subtree(resolve_links(self.function_directory(function))))
+        return tuple(_walk_subtree(self.function_directory(function)))
 
     def device_inode(self, function: Address) -> int | None:
         """Return the inode of a function's directory, which changes if it is enumerated again; None if gone."""
@@ -71,7 +73,8 @@ class PciSysfs:
 
     def parent_bridge(self, function: Address) -> Address | None:
         """Return the bridge above a function; None if it is on a root bus or gone."""
-        return parse_address_or_none(resolve_links(self.function_directory(function)).parent.name)
+        *above, _ = (_read_link(self.function_directory(function)) or "").split("/")
+        return parse_address_or_none(above[-1]) if above else None
 
     def driver_name(self, function: Address) -> str | None:
         """Return the name of the driver that is bound to a function."""
@@ -89,9 +92,9 @@ class PortServiceEntry(NamedTuple):
 def list_port_services(device_dir: Path) -> tuple[PortServiceEntry, ...]:
     """Return the service devices in a port's directory. Raises HostUnreadableError."""
     return tuple(
-        PortServiceEntry(name, int(match["service"], 16), link_target_name(device_dir / name / "driver"))
+        PortServiceEntry(name, int(match["service"], 16), link_target_name(f"{device_dir}/{name}/driver"))
         for name in list_directory(device_dir)
-        if (match := _PORT_SERVICE_SUFFIX.search(name))
+        if ":pcie" in name and (match := _PORT_SERVICE_SUFFIX.search(name))
     )
 
 
@@ -108,6 +111,7 @@ def _walk_subtree(device_dir: Path) -> Iterator[Address]:
         yield function
 
 
+@lru_cache(maxsize=_NAME_CACHE_SIZE)  # most names in sysfs are no address, and each would cost an exception
 def parse_address_or_none(name: str) -> Address | None:
     """Return the PCI address that a path component spells, or None if it is not one."""
     try:
@@ -116,7 +120,7 @@ def parse_address_or_none(name: str) -> Address | None:
         return None
 
 
-def raise_if_local_error(error: OSError, file: Path) -> None:
+def raise_if_local_error(error: OSError, file: Path | str) -> None:
     """Raise HostUnreadableError if an error is caused by this process and not by the file."""
     if error.errno in _LOCAL_RESOURCE_ERRNOS:
         raise HostUnreadableError(f"{file}: {error.strerror}") from error
@@ -142,10 +146,15 @@ def resolve_links(path: Path) -> Path:
         return path.resolve()
 
 
-def link_target_name(link: Path) -> str | None:
+def link_target_name(link: Path | str) -> str | None:
     """Return the last component of a link's target, such as a driver's name. Raises HostUnreadableError."""
+    target = _read_link(link)
+    return None if target is None else target.rstrip("/").rpartition("/")[2]
+
+
+def _read_link(link: Path | str) -> str | None:
     try:
-        return link.readlink().name
+        return os.readlink(link)  # noqa: PTH115 - building a Path takes longer than the call
     except OSError as error:
         raise_if_local_error(error, link)
         return None

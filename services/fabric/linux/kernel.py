@@ -38,6 +38,7 @@ from .open_files import OpenFileScanner
 from .port_services import (
     bind_services,
     find_slot_port,
+    has_hotplug_service,
     read_services,
     rescan_port,
     slot_of_sysfs_device,
@@ -413,14 +414,14 @@ class LinuxKernel:
 
         `obeys_button`: a press that nothing has answered powers the slot off, although it cannot be cancelled.
         """
+        if not has_hotplug_service(self._files, port):
+            return
         if inodes is not None and (current := self._read_card_inodes(port)) and inodes.isdisjoint(current):
             action, card = action.for_next_card(), ()
         if has_parent := self._files.parent_bridge(port) is not None:
             await wait_for_parent_removal(self._files, port)
         slot = SysfsSlot(self._files.root, str(port))
         identities = {str(function.address): function.identity_dwords for function in card}
-        if await run_in_own_thread(lambda: slot.service) is None:
-            return
         facts = await run_in_own_thread(lambda: slot.read_facts(identities)) if action is HandOverAction.KEEP else None
         async with contextlib.AsyncExitStack() as stack:
             # Only a card that stays must not be reset during the bind. Preventing that takes a write to the ledger.

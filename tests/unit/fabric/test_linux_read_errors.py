@@ -52,7 +52,7 @@ def inject_errors(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str, code: 
         (lambda backend: backend.enumerate(), os, "listdir"),
         (lambda backend: backend.read(VENDOR), config_space.os, "open"),
         (lambda backend: backend.kernel.bound_services(ROOT), os, "listdir"),
-        (lambda backend: backend.kernel.bound_services(ROOT), Path, "readlink"),
+        (lambda backend: backend.kernel.bound_services(ROOT), os, "readlink"),
         (lambda backend: backend.read_host_info(), Path, "open"),
     ],
     ids=("functions", "registers", "services", "drivers", "firmware"),

@@ -50,7 +50,7 @@ def test_write_error_names_the_file_and_the_reason(tmp_path: Path) -> None:
 @pytest.mark.parametrize("code", LOCAL_ERRNOS, ids=errno.errorcode.get)
 @pytest.mark.parametrize(
     ("look", "owner", "method"),
-    [(list_directory, os, "listdir"), (link_target_name, Path, "readlink"), (read_text, Path, "open")],
+    [(list_directory, os, "listdir"), (link_target_name, os, "readlink"), (read_text, Path, "open")],
 )
 def test_local_error_is_not_taken_for_a_missing_file(
     monkeypatch: pytest.MonkeyPatch,

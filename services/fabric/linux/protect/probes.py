@@ -14,7 +14,6 @@ import platform
 import re
 import threading
 from enum import StrEnum
-from pathlib import Path
 from typing import Final, NamedTuple
 
 from holdfast.shared.linux import (
@@ -23,6 +22,7 @@ from holdfast.shared.linux import (
     configure_trace_buffer,
     find_tracefs,
     parse_address_or_none,
+    read_text,
     write_text,
 )
 from holdfast.shared.pcie import Address
@@ -67,6 +67,7 @@ class RecoveryProbes:
         self._files = files
         self._tracefs = find_tracefs(files.root)
         self._instance = self._tracefs / _INSTANCE_DIR
+        self._switches = (self._instance / "tracing_on", self._instance / "events" / _GROUP / "enable")
         self._partial_line = b""
         self.descriptor = -1  # readable while there are events
         if not (self._tracefs / "kprobe_events").exists():
@@ -142,10 +143,9 @@ class RecoveryProbes:
 
     def is_enabled(self) -> bool:
         """Return whether recoveries are still being traced: another program can switch the instance off."""
-        switches: tuple[Path, ...] = (self._instance / "tracing_on", self._instance / "events" / _GROUP / "enable")
         try:
-            return all(switch.read_bytes().startswith(b"1") for switch in switches)
-        except OSError:
+            return all((read_text(switch) or "").startswith("1") for switch in self._switches)
+        except SysfsError:
             return False
 
     def read_events(self) -> list[ProbeEvent]:

@@ -21,6 +21,7 @@ import msgspec
 import structlog
 
 from holdfast.shared.config_access import run_operations
+from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.pcie import Address, Function, Owner, Topology, is_answered
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.fabric import (
@@ -149,7 +150,8 @@ class SlotProtection:
     async def _hand_over(self, request: HandOver) -> HeartbeatAck | Refused:
         if self._executor.state.mode is not Mode.PROTECT:
             return make_refusal(Reason.POLICY, "slots are handed to pciehp only in mode protect")
-        self._wake.set()  # a card that stays is taken again at once
+        if request.action is HandOverAction.KEEP:  # it is taken again at once; any other card must settle first
+            self._wake.set()
         return await self.takeovers.hand_over(request)
 
     async def describe_port(self, port: Address) -> dict[str, Any]:

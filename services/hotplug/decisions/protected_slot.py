@@ -261,7 +261,7 @@ def _remove_pulled_card(context: SlotDecisionInputs) -> SlotDecision | None:
         return _hand_over_for_removal(context)
     if context.observation.has_card or not context.slot.is_occupied:
         return None
-    return _replace(_hand_over_for_removal(context), hand_over=None)  # the watchdog was faster
+    return _replace(_hand_over_for_removal(context), hand_over=None, repeat_after_s=0.0)  # the watchdog was faster
 
 
 def _hand_over_for_removal(context: SlotDecisionInputs) -> SlotDecision:
@@ -278,7 +278,8 @@ def _hand_over_for_removal(context: SlotDecisionInputs) -> SlotDecision:
     # A power cycle would erase what a tool has just loaded into the card.
     follows_hold = Cause.HOLD in context.observation.causes_since_comparison
     action = HandOverAction.REPLACE_POWERED if follows_hold else HandOverAction.REPLACE
-    return SlotDecision(slot, context.explanation, hand_over=action)
+    # An immediate read would find the hand-over unfinished, and the fabric would have to interrupt it to reply.
+    return SlotDecision(slot, context.explanation, hand_over=action, repeat_after_s=_PCIEHP_POLL_S)
 
 
 def _handle_slot_events(context: SlotDecisionInputs) -> SlotDecision | None:

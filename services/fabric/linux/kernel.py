@@ -414,12 +414,12 @@ class LinuxKernel:
 
         `obeys_button`: a press that nothing has answered powers the slot off, although it cannot be cancelled.
         """
-        if not has_hotplug_service(self._files, port):
-            return
         if inodes is not None and (current := self._read_card_inodes(port)) and inodes.isdisjoint(current):
             action, card = action.for_next_card(), ()
         if has_parent := self._files.parent_bridge(port) is not None:
             await wait_for_parent_removal(self._files, port)
+        if not has_hotplug_service(self._files, port):  # it may have gone with its parent
+            return
         slot = SysfsSlot(self._files.root, str(port))
         identities = {str(function.address): function.identity_dwords for function in card}
         facts = await run_in_own_thread(lambda: slot.read_facts(identities)) if action is HandOverAction.KEEP else None

@@ -6,6 +6,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 
 from holdfast.services.fabric.linux import port_services
 from holdfast.services.fabric.linux.linux_hardware import LinuxHardware
@@ -100,8 +101,11 @@ async def test_port_is_not_rebound_while_a_device_above_it_is_being_removed(
         stack.write_text("[<0>] irq_thread+0xca/0x300\n")
     else:
         tree.remove(UP)
-    await bind_task
-    await rescan_task
+    with capture_logs() as logs:
+        await bind_task
+        await rescan_task
+    if not by_slot:  # the port has gone with its switch, which is no failure
+        assert [line for line in logs if line["log_level"] == "error"] == []
 
 
 def test_link_that_is_deleted_while_it_is_resolved_is_no_error(tmp_path, monkeypatch):

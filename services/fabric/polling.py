@@ -120,23 +120,18 @@ class InterruptPoller:
 
         Presence Detect State is included, because it can change while Presence Detect Changed is latched already.
         """
-        executor, state, last_data = self._executor, self._executor.state, self._last_data
-        clock = asyncio.get_running_loop().time
+        state, loop = self._executor.state, asyncio.get_running_loop()
         wake_at = min((last.at + last.repeat_s for last in self._last_notification_by_source.values()), default=inf)
         interval_s = _PROTECT_POLL_INTERVAL_S if state.topology.kernel_recovers else _IDLE_POLL_INTERVAL_S
         if any(not lease_state.lease.is_passive for lease_state in state.leases):
             interval_s = _FAST_POLL_INTERVAL_S
-        elif clock() < self._fast_poll_until:
+        elif loop.time() < self._fast_poll_until:
             interval_s, wake_at = _FAST_POLL_INTERVAL_S, min(wake_at, self._fast_poll_until)
         if state.topology is not self._topology:
             self._topology, registers = state.topology, _find_status_registers(state.topology)
             if registers != self._status_register_by_source:  # the last poll has missed any new port
-                self._status_register_by_source, interval_s, last_data = registers, 0.0, None
-        self._last_data = data = await self._hardware.poll(
-            tuple(self._status_register_by_source.values()),
-            interval_s,
-            lambda data: data != last_data or executor.state is not state or clock() >= wake_at,
-        )
+                self._status_register_by_source, interval_s, self._last_data = registers, 0.0, None
+        self._last_data = data = await self._poll_until_change(interval_s, wake_at)
         latched = {}
         for source, raw in zip(self._status_register_by_source, data, strict=True):
             value = int.from_bytes(raw, "little")
@@ -145,6 +140,21 @@ class InterruptPoller:
             if value != all_ones(len(raw)) and value & events:
                 latched[source] = value & (events | (int(SlotStatus.PRESENCE) if is_slot else 0))
         return latched
+
+    async def _poll_until_change(self, interval_s: float, wake_at: float) -> tuple[bytes, ...]:
+        """Poll until the registers or the fabric's state change, or the loop time `wake_at` has passed."""
+        executor, state, last_data = self._executor, self._executor.state, self._last_data
+        is_due = asyncio.Event()  # the condition is tested in a thread, which must not read the clock of uvloop
+        timer = asyncio.get_running_loop().call_at(wake_at, is_due.set) if wake_at < inf else None
+        try:
+            return await self._hardware.poll(
+                tuple(self._status_register_by_source.values()),
+                interval_s,
+                lambda data: data != last_data or executor.state is not state or is_due.is_set(),
+            )
+        finally:
+            if timer is not None:
+                timer.cancel()
 
 
 def _find_status_registers(topology: Topology) -> dict[_PortAndService, ConfigSpan]:

@@ -20,6 +20,7 @@ from holdfast.shared.runtime.logs import register_topology
 # The fabric answers register reads one by one. If hundreds of ports asked at once, every reply would come too late and
 # be requested again.
 _MAX_CONCURRENT_READS: Final = 8
+_MAX_READ_ATTEMPT_S: Final = 4.0  # a read that was lost still gets a second attempt within the default timeout
 _TRANSIENT_REASONS: Final = (Reason.STOPPING, Reason.NOT_OWNER)  # the fabric is restarting
 
 
@@ -48,6 +49,7 @@ class FabricReader:
         self._bus = bus
         self._host = host
         self._concurrency_limit = asyncio.Semaphore(_MAX_CONCURRENT_READS)
+        self._first_read_attempt_s = timeouts.FABRIC_ATTEMPT_TIMEOUT_S
         self._topology_lock = asyncio.Lock()
         self._topology_fetch_count = 0
         self._last_topology_result: Topology | BusError | RefusedError | None = None  # None if cancelled
@@ -60,8 +62,7 @@ class FabricReader:
     ) -> tuple[RegisterValue, ...]:
         """Read registers."""
         request = fabric.ReadRegisters(operations=tuple(operations))
-        async with self._concurrency_limit:
-            reply = await self._query("read", request, fabric.ReadReply, timeout_s)
+        reply = await self._query_registers("read", request, fabric.ReadReply, timeout_s)
         return values_from_wire(reply.values)
 
     async def read_port_state(
@@ -74,8 +75,7 @@ class FabricReader:
             port=port, operations=tuple(operations), known_retired=tuple(cached) or msgspec.UNSET
         )
         try:
-            async with self._concurrency_limit:
-                reply = await self._query("look", request, fabric.PortStateReply, timeout_s)
+            reply = await self._query_registers("look", request, fabric.PortStateReply, timeout_s)
         except NoResponders as error:  # this is the first request of every port service
             raise NoResponders(f"{error}. {_NO_FABRIC_ADVICE}") from error
         if reply.retired_ids is msgspec.UNSET:
@@ -130,6 +130,23 @@ class FabricReader:
             await self._request_with_retry(subjects.fabric(self._host, name), request, reply, timeout_s)
         )
 
+    async def _query_registers(self, name: str, request: Message, reply: Any, timeout_s: float) -> Any:
+        """Send a read, and allow its first attempt twice the time that the last read took.
+
+        With a fixed timeout, a slow fabric would spend all its time on replies for which nobody waits any longer.
+        """
+        subject, loop = subjects.fabric(self._host, name), asyncio.get_running_loop()
+        async with self._concurrency_limit:
+            started, first_s = loop.time(), self._first_read_attempt_s
+            try:
+                answer = await self._request_with_retry(
+                    subject, request, reply, timeout_s, first_attempt_s=first_s, max_attempt_s=_MAX_READ_ATTEMPT_S
+                )
+            finally:
+                next_s = min(2 * (loop.time() - started), _MAX_READ_ATTEMPT_S)
+                self._first_read_attempt_s = max(next_s, timeouts.FABRIC_ATTEMPT_TIMEOUT_S)
+        return raise_if_refused(answer)
+
     async def _request_with_retry(
         self,
         subject: str,
@@ -137,6 +154,7 @@ class FabricReader:
         reply: Any,
         timeout_s: float,
         *,
+        first_attempt_s: float = timeouts.FABRIC_ATTEMPT_TIMEOUT_S,
         max_attempt_s: float = timeouts.FABRIC_ATTEMPT_TIMEOUT_S,
     ) -> Any:
         """Resend a request until it is answered. Raises NoReply or BusUnreachable after `timeout_s`.
@@ -145,7 +163,7 @@ class FabricReader:
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
-        backoff, attempt_s = Backoff(), timeouts.FABRIC_ATTEMPT_TIMEOUT_S
+        backoff, attempt_s = Backoff(), first_attempt_s
         while True:
             delay_s = backoff.next_delay_s()
             remaining_s = deadline - loop.time()

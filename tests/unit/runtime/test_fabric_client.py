@@ -1,4 +1,5 @@
 import asyncio
+import contextlib
 from typing import Any, cast
 
 import msgspec
@@ -299,3 +300,49 @@ async def test_known_leases_are_not_sent_to_an_earlier_fabric_again() -> None:
         await read_retired_ids(reader)
     assert [await read_retired_ids(reader) for _ in range(2)] == ["ba", "ba"]
     assert [request.known_retired for _, request in bus.requests[2:]] == [msgspec.UNSET] * 2
+
+
+class SlowFabricBus:
+    """A fabric that shares one slow processor among its requests, and finishes even those that were given up."""
+
+    def __init__(self, cpu_s):
+        self.cpu_s, self.processor, self.tasks = cpu_s, asyncio.Lock(), []
+
+    async def execute(self):
+        for _ in range(10):
+            async with self.processor:
+                await asyncio.sleep(self.cpu_s / 10)
+
+    async def request(self, subject, message, _reply, *, timeout_s):
+        self.tasks.append(task := asyncio.create_task(self.execute()))
+        if not (await asyncio.wait({task}, timeout=timeout_s))[0]:
+            raise NoReply(subject)
+        return EMPTY_PORT_STATE if isinstance(message, fabric.ReadPortState) else fabric.RegisterValues(values=(5,))
+
+
+@pytest.mark.parametrize("cpu_s", [0.15, 0.3])
+@pytest.mark.parametrize(
+    "read", [lambda client: client.read(READ), lambda client: client.read_port_state(PORT, READ)], ids=["read", "look"]
+)
+async def test_a_slow_fabric_is_not_kept_busy_with_reads_that_were_given_up(read, cpu_s):
+    bus = SlowFabricBus(cpu_s)
+    client = make_client(bus)
+
+    async def actor():
+        answers = 0
+        while answers < 10:
+            with contextlib.suppress(NoReply):
+                await read(client)
+                answers += 1
+
+    async with asyncio.timeout(300):
+        await asyncio.gather(*(actor() for _ in range(12)))
+    await asyncio.gather(*bus.tasks)
+    assert len(bus.tasks) < 2 * 120  # some are given up until the reader has adapted
+
+
+async def test_a_lost_read_is_soon_repeated_once_the_fabric_is_fast_again():
+    values = fabric.RegisterValues(values=(5,))
+    client = make_client(ScriptedBus(NoReply, NoReply, values, values, NoReply, values))
+    for timeout_s in (5, 5, 1.5):
+        assert await client.read(READ, timeout_s=timeout_s) == (5,)

@@ -12,6 +12,7 @@ from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import events
 from holdfast.shared.protocol.earlier_releases import find_requester, is_power_request, was_found_at_startup
 from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event, EventType, IgnoreReason
+from holdfast.shared.protocol.records import Verdict
 from holdfast.shared.protocol.requests import Cause, SlotState
 
 from .escalations import EscalationRecord, EscalationTracker
@@ -28,6 +29,7 @@ _MAX_STEP_DISTANCE: Final = timedelta(minutes=10)  # from the start of one step 
 _MAX_BATCH_EVENTS: Final = 5000  # the audit log may be too large for memory
 _CONTEXT_EVENTS: Final = 200
 _REQUESTED_CAUSES: Final = frozenset({Cause.USER_RESET, Cause.HOLD, Cause.ORPHAN_REPAIR, Cause.QUARANTINE_RELEASE})
+_VERDICTS_WITH_REMOVAL: Final = frozenset({Verdict.REMOVED, Verdict.REPLACED})
 _UNKNOWN_REQUESTER: Final = "a client without a key"
 _PROCESS_SUFFIX: Final = re.compile(r"-\d+$")  # of a service's instance name
 _ADVICE: Final = re.compile(r"; [^;]*holdfast .*")  # it was meant for that moment
@@ -114,7 +116,7 @@ class RowBuilder:
             if is_new and (row := _build_operation_row(lease, own, related, context[host, own[0].port])):
                 self._reported_leases.add((host, lease))
                 rows.append(_attach_events(row, [*own, *nearby], related))
-                handled |= {id(event.data) for event in related if event.what is not EventType.ERROR_CORRECTABLE}
+                handled |= _find_summarized(own, related)
         # Hotplug sees the link change of a kernel's recovery only some time after its end.
         busy = {(row.host, row.port) for row in rows}
         handled |= {
@@ -144,6 +146,33 @@ def _group_by_lease(batch: Iterable[Event]) -> dict[tuple[str, str], list[Event]
 
 def _is_open(lease: str, own: Sequence[Event]) -> bool:
     return any(event.what in ACTIVITY_BY_START_EVENT for event in own) and not is_lease_finished(own, lease)
+
+
+def _find_summarized(own: Sequence[Event], related: Sequence[Event]) -> set[int]:
+    """Return the events that an operation's row stands for, by the identity of their data."""
+    summarized = {id(event.data) for event in related if event.what is not EventType.ERROR_CORRECTABLE}
+    return summarized - {id(event.data) for event in _find_unreported_changes(own, related)}
+
+
+def _find_unreported_changes(own: Sequence[Event], related: Iterable[Event]) -> Iterator[Event]:
+    """Yield each removal that came too late for its function's verdict, and any return of that function.
+
+    The kernel may end a recovery before a pulled card has left. The operation's row then does not show the removal.
+    """
+    closed_at = min((event.at for event in own if event.what is EventType.RECOVERY_CLOSED), default=None)
+    if closed_at is None:
+        return
+    verdicts, removed = find_final_verdicts(own), set[Address]()
+    for event in related:
+        if event.lease is not None:
+            continue
+        if (removal := event.read(events.DeviceRemoved)) is not None:
+            verdict = verdicts.get(str(removal.function))
+            if verdict is Verdict.FAILED or (event.at >= closed_at and verdict not in _VERDICTS_WITH_REMOVAL):
+                removed.add(removal.function)
+                yield event
+        elif (addition := event.read(events.DeviceAdded)) is not None and addition.function in removed:
+            yield event
 
 
 def _is_always_shown(event: Event) -> bool:

@@ -5,6 +5,7 @@ import pytest
 
 from holdfast.shared.history.failures import is_failure
 from holdfast.shared.history.operations import RowBuilder
+from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import events
 from holdfast.shared.protocol.requests import SlotState
 from tests.unit.console.event_factory import build_event
@@ -20,6 +21,31 @@ def test_late_comparison_of_a_device_is_no_operation():
     kept = build_event(events.DeviceKept, 40.0)
     assert len(build_rows(*START_EVENTS, *END_EVENTS, kept)) == 1
     assert build_rows(kept) == []
+
+
+@pytest.mark.parametrize(
+    ("verdict", "removed_at", "has_own_rows"),
+    [
+        ("failed", 2.5, True),  # the kernel has given up before the pulled card had left
+        ("failed", 1.9, True),  # two services date these events
+        ("kept", 2.5, True),
+        ("removed", 2.5, False),
+        ("replaced", 1.0, False),
+    ],
+)
+def test_a_removal_is_shown_once_even_if_the_verdict_came_first(verdict, removed_at, has_own_rows):
+    card = Address.parse(CARD)
+    stored = (
+        *START_EVENTS,
+        build_event(events.RecoveryStarted, 0.3, cause="dpc", functions=(card,)),
+        build_event(events.RecoveryClosed, 2.0, cause="dpc", verdicts={CARD: verdict}),
+        build_event(events.DeviceRemoved, removed_at, lease=None, function=card),
+        build_event(events.DeviceAdded, 2.8, lease=None, function=card),
+        build_event(events.LeaseClosed, 3.0),
+    )
+    _, *others = build_rows(*sorted(stored, key=lambda event: event.at))
+    expected = [("removed", True), ("added", False)] if has_own_rows else []
+    assert [(row.what.split()[1].rstrip(":,"), row.has_failed) for row in others] == expected
 
 
 @pytest.mark.parametrize(

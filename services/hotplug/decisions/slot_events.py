@@ -241,8 +241,10 @@ def handle_queued_power_request(context: SlotDecisionInputs) -> SlotDecision | N
             slot, observation = context.slot.with_fields(off_reason=off_reason, retry_time=None), context.observation
             # A card that was lost or removed through sysfs may still have power, and is now off on purpose.
             is_lost = slot.state is SlotState.OFF and observation.has_card and not observation.is_switched_off
+            # Otherwise a client that repeats its request would postpone the rest of a power-off for ever.
+            is_unfinished = slot.state is SlotState.OFF and slot.disable_reason is not None
             decision = SlotDecision(slot)
-            if is_lost and request is PowerRequest.OFF:
+            if (is_lost or is_unfinished) and request is PowerRequest.OFF:
                 decision = decide_disable(context.with_slot_fields(retry_time=None), SwitchReason.OFF_REQUEST)
         case PowerRequestAction.CANCEL_BUTTON_ACTION:
             decision = _decide_button_press(context.with_slot_fields(off_reason=off_reason, retry_time=None))

@@ -76,6 +76,17 @@ async def test_button_press_after_interrupted_power_off_switches_on(
     assert lab.state() is SlotState.ON
 
 
+async def test_repeated_requests_do_not_postpone_an_interrupted_power_off(lab: SlotLab) -> None:
+    """The slot has no power controller, and a client repeats its request whenever hotplug opens a lease."""
+    await preempt_power_off_after_removal(lab)
+    assert (lab.state(), lab.actor.status_report().state) == (SlotState.OFF, SlotState.POWER_OFF)
+    requests = []
+    lab.bench.on_open = lambda: requests.append(lab.fake("power_off"))
+    await lab.reconcile(WakeReason.LEASE_ENDED)
+    assert lab.actor.status_report().state is SlotState.OFF
+    assert [len(request.replies) for request in requests] == [1]
+
+
 async def test_button_deadline_during_recovery_causes_no_busy_loop(
     lab: SlotLab, monkeypatch: pytest.MonkeyPatch
 ) -> None:

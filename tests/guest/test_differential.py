@@ -12,8 +12,9 @@ from .packages import UnavailableError
 from .server.layout import SLOTS
 
 pytestmark = pytest.mark.timeout(1500)
-# In a bay with a power controller: a quick reseat and GHES, and a pull. EDR at a NIC, and above a switch whose link drops.
-SEEDS = (60, 8, 14, 26)
+# In a bay with a power controller: a quick reseat, GHES, and a pull. EDR at a NIC, and above a switch whose link drops.
+# No error follows the reseat: one that happens to arrive during nvme's probe hangs Linux, with or without Holdfast.
+SEEDS = (190, 86, 8, 14, 26)
 RUNNING = SlotState(
     is_seated=True, is_powered=True, indicators="on", has_pciehp=True, inode=1, is_set_up=True, node="a"
 )

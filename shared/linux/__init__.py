@@ -19,6 +19,7 @@ from ._sysfs import (
     SysfsError,
     configure_trace_buffer,
     find_tracefs,
+    has_hotplug_service,
     is_runtime_suspended,
     link_target_name,
     list_directory,

@@ -19,6 +19,7 @@ from holdfast.shared.proc_stat import parse_proc_stat
 from ._sysfs import (
     HostUnreadableError,
     PciSysfs,
+    has_hotplug_service,
     list_directory,
     parse_address_or_none,
     raise_if_local_error,
@@ -79,6 +80,9 @@ class RemovalInspector:
         return False
 
     def _may_be_removing(self, port: Address) -> bool:
+        # Only a slot can have a pciehp thread. A search for one lists all processes, and a removal waits for that.
+        if not has_hotplug_service(self._files, port):
+            return False
         try:
             return self.find_blocker(port) is not None
         except _AmbiguousPortError:

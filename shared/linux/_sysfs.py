@@ -22,6 +22,7 @@ _LOCAL_RESOURCE_ERRNOS: Final = _NO_DESCRIPTOR_ERRNOS | {errno.ENOMEM, errno.EAC
 
 # `0000:00:08.0:pcie004`: one digit for the port type, and two for the service.
 _PORT_SERVICE_SUFFIX: Final = re.compile(r":pcie[0-9a-f](?P<service>[0-9a-f]{2})$")
+_HOTPLUG_SERVICE: Final = 0x04  # PCIE_PORT_SERVICE_HP
 _TRACE_BUFFER_KIB_PER_CPU: Final = 32  # about 400 events; the default of 1.4 MiB is 528 MiB on 384 CPUs
 _NAME_CACHE_SIZE: Final = 4096
 _SUSPENDED_STATES: Final = frozenset({"suspended", "suspending"})
@@ -96,6 +97,11 @@ def list_port_services(device_dir: Path) -> tuple[PortServiceEntry, ...]:
         for name in list_directory(device_dir)
         if ":pcie" in name and (match := _PORT_SERVICE_SUFFIX.search(name))
     )
+
+
+def has_hotplug_service(files: PciSysfs, port: Address) -> bool:
+    """Return whether a port has the device to which pciehp binds. Raises HostUnreadableError."""
+    return any(entry.service_bit == _HOTPLUG_SERVICE for entry in list_port_services(files.function_directory(port)))
 
 
 def is_runtime_suspended(device_dir: Path) -> bool:

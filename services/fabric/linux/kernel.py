@@ -22,6 +22,7 @@ from holdfast.shared.linux import (
     SysfsError,
     describe_vfio_users,
     describe_vfio_users_by_slot,
+    has_hotplug_service,
     read_text,
     retry_while_unreadable,
 )
@@ -38,7 +39,6 @@ from .open_files import OpenFileScanner
 from .port_services import (
     bind_services,
     find_slot_port,
-    has_hotplug_service,
     read_services,
     rescan_port,
     slot_of_sysfs_device,

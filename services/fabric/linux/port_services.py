@@ -60,12 +60,6 @@ def available_services(files: PciSysfs, port: Address) -> PortService:
     return reduce(or_, (device.service for device in _list_service_devices(files, port)), PortService(0))
 
 
-def has_hotplug_service(files: PciSysfs, port: Address) -> bool:
-    """Return whether a port has the device to which pciehp binds. Raises HostUnreadableError."""
-    entries = list_port_services(files.function_directory(port))
-    return any(entry.service_bit == PortService.HOTPLUG for entry in entries)
-
-
 def slot_of_sysfs_device(files: PciSysfs, device: str) -> Address:
     """Return the port whose slot a change concerns. `device` names a function, or a service of that port."""
     port, _, _ = device.partition(":pcie")

@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 from holdfast.services.fabric.linux import port_services
 from holdfast.services.fabric.linux.linux_hardware import LinuxHardware
 from holdfast.services.fabric.linux.sysfs_changes import _WRITE_IN_ORDER_SCRIPT, unbind_and_remove
-from holdfast.shared.linux import PciSysfs, SysfsError, resolve_links, write_in_subprocess
+from holdfast.shared.linux import PciSysfs, SysfsError, _removals, resolve_links, write_in_subprocess
 from holdfast.shared.protocol.fabric import Mode, PortService
 
 from .fake_hardware import DOWN, ROOT, UP
@@ -83,6 +83,7 @@ async def test_port_is_not_rebound_while_a_device_above_it_is_being_removed(
         tree.add(port, bytes(4096), above=above)
     tree.add_service(DOWN, PCIEHP, bound=False)
     if by_slot:
+        tree.add_service(ROOT, PCIEHP, bound=False)  # the link is gone while an unbind waits for the thread
         tree.file(f"sys/bus/pci/devices/{ROOT}/msi_irqs/26")
         tree.file("proc/61/comm", "irq/26-pciehp\n")
         stack = tree.file("proc/61/stack", "[<0>] pciehp_unconfigure_device+0x50/0x170\n")
@@ -118,3 +119,19 @@ def test_link_that_is_deleted_while_it_is_resolved_is_no_error(tmp_path, monkeyp
 
     monkeypatch.setattr(os, "readlink", delete_and_read)
     assert resolve_links(link) == link
+
+
+async def test_no_process_is_inspected_for_bridges_that_are_no_slots(
+    tree: LinuxTree, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for port, above in ((ROOT, None), (UP, ROOT), (DOWN, UP)):
+        tree.add(port, bytes(4096), above=above)
+    tree.file(f"sys/bus/pci/devices/{ROOT}/msi_irqs/26")
+    listed, list_directory = [], _removals.list_directory
+    monkeypatch.setattr(_removals, "list_directory", lambda path: listed.append(path) or list_directory(path))
+    await port_services.wait_for_parent_removal(PciSysfs(tree.root), DOWN)
+    assert tree.root / "proc" not in listed
+
+    tree.add_service(ROOT, PCIEHP)
+    await port_services.wait_for_parent_removal(PciSysfs(tree.root), DOWN)
+    assert tree.root / "proc" in listed

@@ -15,7 +15,7 @@ from .command import LINUX, MODES, add_lockdown_option, argument_parser, command
 from .model import Card, Platform
 
 # No command is sent to the guest for this long after a pull. It would take the emulated processors from the removal.
-_UNDISTURBED_S: Final = 1.0
+UNDISTURBED_S: Final = 1.0
 
 
 class Case(NamedTuple):
@@ -43,7 +43,7 @@ def measure(bed: RecoveryBed, case: Case) -> tuple[float, float]:
     bed.restore()
     with bed.in_use(case.card, timeout_s=60, quiet_s=60):  # ends as soon as the card is removed
         bed.guest.run(command)
-        time.sleep(_UNDISTURBED_S)
+        time.sleep(UNDISTURBED_S)
     removal_s = bed.guest.eventually(lambda: bed.links.removal_s(port), f"the removal of {case.card.function}")
     bed.wait_for_recoveries()
     seated = time.monotonic()

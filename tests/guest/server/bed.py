@@ -72,9 +72,10 @@ class ServerBed:
         state = f"10.0.{NIC.bus}.15 netmask 255.255.255.0 up" if up else "down"
         self.guest.run(f"/run/busybox ifconfig {name} {state}")
 
-    def pull(self, *slots: Slot, action: Action = "pull") -> None:
-        """Pull cards, and wait until the kernel has removed them."""
+    def pull(self, *slots: Slot, action: Action = "pull", undisturbed_s: float = 0.0) -> None:
+        """Pull cards, and wait until the kernel has removed them. The first check follows after `undisturbed_s`."""
         self.links.act(action, *(slot.port for slot in slots))
+        time.sleep(undisturbed_s)
         self.guest.eventually(
             lambda: not self.inventory().below(*slots), f"the removal of {', '.join(map(str, slots))}"
         )

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from tests.guest.links import Action
+from tests.guest.recovery.removal import UNDISTURBED_S
 from tests.guest.server.bed import ServerBed
 from tests.guest.server.layout import BAY_A21
 from tests.guest.server.load import WriteResult, writing
@@ -35,7 +36,7 @@ def _pull_member(bed: ServerBed, action: Action) -> WriteResult:
     bed.wait_until_settled()
     with writing(bed.guest, DATA_FILE) as results:
         time.sleep(1)
-        bed.pull(_SLOT, action=action)
+        bed.pull(_SLOT, action=action, undisturbed_s=UNDISTURBED_S)
         time.sleep(1)
     bed.seat(_SLOT)
     bed.mirror.replace_member(_SLOT)

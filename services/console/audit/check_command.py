@@ -18,6 +18,7 @@ from holdfast.shared.evaluator.inventory import INVENTORY_CHECK
 from holdfast.shared.evaluator.order import HOLDFAST_HEALTH_CHECKS
 from holdfast.shared.failures import ExitCode, Failure, UsageError
 from holdfast.shared.health import Health
+from holdfast.shared.linux import parse_address_or_none
 from holdfast.shared.target import DEFAULT_HOST, DEFAULT_NATS_URL, HOST_LEDGER_PATH, BusTarget
 from holdfast.shared.terminal.options import HostOption, JsonOption, current_credentials
 from holdfast.shared.terminal.output import print_json, print_line, print_status
@@ -141,7 +142,14 @@ def _scan_and_export(sources: ScanSources, textfile: Path | None, acknowledged: 
 def _acknowledge(name: str, scan: HealthScan, sources: ScanSources) -> None:
     """Acknowledge what the log and the list of cards have about a function. Raises Failure if neither has anything."""
     assert sources.sysfs_tree is not None
-    accepted = accept_change(name, sources.ledger, sources.sysfs_tree)
+    try:
+        accepted = accept_change(name, sources.ledger, sources.sysfs_tree)
+    except UsageError:
+        # The log's findings are acknowledged in /run. The first scan that can write the list copies that into it.
+        address = parse_address_or_none(name)
+        if address is None or not any(item.finding.function == str(address) for item in scan.occurrences):
+            raise
+        accepted = {}
     for function in dict.fromkeys((name, *accepted)):
         for finding in acknowledge(function, scan.occurrences, scan.problems, may_be_none=bool(accepted)):
             accepted[finding.function] = finding.description

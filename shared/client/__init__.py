@@ -10,7 +10,7 @@ from ._cards import find_card, find_lost_card
 from ._client import ESCALATE_WITH_METHOD, HostClient, build_injection
 from ._connection import connect_to_host, connect_to_nats, open_client
 from ._escalation import Escalator
-from ._escalation_rules import Escalation, NextAction, StepReport, StepResult
+from ._escalation_rules import CardState, Escalation, NextAction, SlotEmpty, StepReport, StepResult
 from ._heartbeats import LeaseLost
 from ._hold_terms import HoldOptions, HoldTerms, check_lease_loss_terms, parse_identity_fields
 from ._holds import HoldClient, ports_to_hold

@@ -51,6 +51,13 @@ class CardReading(msgspec.Struct, frozen=True):
     blocked_by: tuple[str, ...] | None  # the processes for which an unbind or a removal waits, if one has not returned
     leases: LeaseList
 
+    @property
+    def absence(self) -> str | None:
+        """Why a dry run expects the reset to find no card; None if a card is detected."""
+        if self.state is CardState.PULLED:
+            return self.why
+        return None if self.is_detected else "no card is detected, so a reset can help only if one is still in the slot"
+
 
 class _PortRemoved(Failure):
     """The kernel has removed the card's port, together with the switch that has this port."""

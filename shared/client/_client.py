@@ -19,7 +19,7 @@ from holdfast.shared.runtime import BusError
 
 from ._cards import find_card, find_lost_card
 from ._escalation import Escalator
-from ._escalation_rules import Escalation
+from ._escalation_rules import Escalation, SlotEmpty
 from ._hold_terms import DeviceNames, HoldTerms, flatten_device_names, parse_hold_terms
 from ._holds import HoldClient
 from ._names import is_subject_token, parse_literal_address, reset_target_of
@@ -92,6 +92,7 @@ class HostClient(Session):
 
         With `escalate`, and for a lost card, the outcome is an Escalation. With `check`, raise Failure if a device is
         removed, replaced or failed afterwards. `domain` and `despite` are the earlier names of `subtree` and `override`.
+        Without `escalate`, raise Failure if no reset has run because the slot is empty.
         """
         if method is not None and method not in tuple(ResetMethod):
             raise UsageError(f"unknown reset method {method!r}; choose from {', '.join(ResetMethod)}")
@@ -112,6 +113,8 @@ class HostClient(Session):
             )
             only = None if escalate else ResetStep.BUS_RESET
             outcome = await escalator.run(await escalator.read_first_state(), lambda _: None, only)
+            if not escalate and not outcome.steps and outcome.exit_code is ExitCode.ABSENT:
+                raise SlotEmpty(str(card), outcome)
         else:
             outcome = await self._reset(
                 str(device), fields, seconds_until(deadline), steps or RecoveryEventBuffer(self)

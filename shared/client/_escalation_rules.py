@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.shared.failures import ExitCode
+from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.pcie import Address, Identity, Topology
 from holdfast.shared.protocol.requests import ResetStep
 
@@ -100,6 +100,14 @@ class Escalation(Outcome, frozen=True):
     def exit_code(self) -> ExitCode:
         """POLICY after a refusal, and otherwise the ExitCode of the worst verdict."""
         return super().exit_code if self.refused is None else ExitCode.POLICY
+
+
+class SlotEmpty(Failure):
+    """No reset has run, because the slot is empty. The command line prints `outcome` instead of the message."""
+
+    def __init__(self, card: str, outcome: Escalation) -> None:
+        super().__init__(ExitCode.ABSENT, f"reset {card}: its slot is empty. {outcome.advice}")
+        self.outcome = outcome
 
 
 def advise_after_last_step(

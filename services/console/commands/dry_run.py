@@ -5,6 +5,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from holdfast.shared.client import (
+    CardState,
     Escalator,
     HoldOptions,
     Session,
@@ -116,20 +117,23 @@ class ResetDryRun(msgspec.Struct, frozen=True):
 async def dry_run_reset(
     session: Session, device: str, method: ResetMethod | None, overrides: Sequence[str], *, subtree: bool, as_json: bool
 ) -> ExitCode:
-    """Print the plan for a reset. Raises Failure with the exit code of the refusal, if there would be one."""
+    """Print the plan for a reset. Raises Failure if it would be refused, or if no card is detected."""
+    absent, is_pulled = None, False
     if (card := await find_lost_card(session, device, method=method)) is not None:
-        topology = (await Escalator(session, card, overrides=overrides).read_first_state()).topology
+        first = await Escalator(session, card, overrides=overrides).read_first_state()
+        topology, is_pulled = first.topology, first.state is CardState.PULLED
+        absent = None if first.absence is None else Failure(ExitCode.ABSENT, f"reset {card}: {first.absence}")
         request = PlanReset(function=card.port, step=ResetStep.BUS_RESET)
     else:
         resolved, topology = await session.resolve(device, nearby=True)
         # A slot stands for its device.
         address = reset_target_of(resolved, topology) if parse_literal_address(device) is None else resolved
         request = PlanReset(function=address, method=method, whole_subtree=subtree)
-    reply, refused = await _request_reset_plan(session, request)
+    reply, refused = (None, None) if is_pulled else await _request_reset_plan(session, request)
     preview = None if reply is None else await _request_reset_checks(session, reply, overrides)
     if refused is None and preview is not None:
         refused = _refusal_unless_inside_hold(preview)
-    failure = None if refused is None else refusal_to_failure(refused, f"reset {request.function}")
+    failure = absent if refused is None else refusal_to_failure(refused, f"reset {request.function}")
     why = None if failure is None else str(failure)
     devices = await session.devices_at(() if reply is None else reply.affected)
     plan = build_reset_plan(request.function, reply, why, topology, devices)

@@ -41,6 +41,8 @@ async def run_escalation(session: HostClient, escalator: Escalator, *, dry_run: 
             print_step(report)
         if result.refused is not None:
             raise Failure(result.exit_code, f"reset {card}: {result.refused}; nothing was changed")
+        if first.absence is not None:
+            raise Failure(ExitCode.ABSENT, f"reset {card}: {first.absence}; nothing was changed")
     elif not as_json:
         await print_escalation(session, result)
     return result.exit_code

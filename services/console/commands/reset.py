@@ -6,7 +6,7 @@ from typing import Annotated
 from holdfast.services.console.local import LocalOption, run_remote_or_local
 from holdfast.services.console.outcome import StepsOption, make_step_printer, print_outcome
 from holdfast.services.console.questions import ask_about_reset
-from holdfast.shared.client import ESCALATE_WITH_METHOD, Escalation, HostClient, find_lost_card
+from holdfast.shared.client import ESCALATE_WITH_METHOD, Escalation, HostClient, SlotEmpty, find_lost_card
 from holdfast.shared.command.connection import add_connection_options, call_with_client
 from holdfast.shared.failures import ExitCode, UsageError
 from holdfast.shared.protocol.requests import ResetMethod
@@ -83,9 +83,12 @@ def reset(
 
             return await dry_run_reset(session, function, method, despite or (), subtree=domain, as_json=as_json)
         steps = make_step_printer(session, quiet=as_json, verbose=verbose)
-        outcome = await session.reset(
-            function, method=method, domain=domain, despite=despite or (), wait_s=wait, steps=steps
-        )
+        try:
+            outcome = await session.reset(
+                function, method=method, domain=domain, despite=despite or (), wait_s=wait, steps=steps
+            )
+        except SlotEmpty as empty:
+            outcome = empty.outcome
         if isinstance(outcome, Escalation) and not as_json:
             await print_escalation(session, outcome)
         else:

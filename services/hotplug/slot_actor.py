@@ -47,6 +47,7 @@ class SlotActor(DeviceTrackingActor):
         self._link_events = LinkEventPublisher(host.context)
         self._slot_number = host.topology.get(port).slot_number
         self._lease: SlotOperationLease | None = None
+        self._may_have_unclassified_loss = True
         settings = host.context.settings
         self._delays = SlotDelays(
             removal_grace_s=settings.removal_grace_s,
@@ -106,6 +107,10 @@ class SlotActor(DeviceTrackingActor):
     async def _run_round(self) -> float | None:
         """Read the slot, and take one action. Return the delay before the next round, or None."""
         observation = await self.read_observation()
+        if self._may_have_unclassified_loss and (view := observation.port_views[0]) is not None:
+            if not observation.devices:
+                await self.host.registry.classify_losses(view, observation.topology.boot_id)
+            self._may_have_unclassified_loss = False
         self.mark_first_read_done()
         decision = self._make_decision(observation)
         return await (

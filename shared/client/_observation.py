@@ -10,6 +10,8 @@ import msgspec
 from holdfast.shared.config_access import read_op
 from holdfast.shared.evaluator.devices import (
     DRIVER_UNREAD_CHECK,
+    classify_loss,
+    is_unclassified_loss,
 )
 from holdfast.shared.evaluator.evaluate import Evaluation, confirm, evaluate, needs_second_reading
 from holdfast.shared.evaluator.findings import AuditFinding, make_unknown
@@ -143,7 +145,7 @@ async def _read_once(session: Session, scope: RegisterScope) -> HostReading:
         views=views,
         unanswered=unanswered,
         leases=LeaseWindow(before, after),
-        devices=_select_records(devices, topology),
+        devices=await _classify_losses(session, _select_records(devices, topology), topology, values),
         drivers=drivers,
         drivers_error=drivers_error,
         ports=tuple(_describe_port(port, topology, views, after, bound.get(port.address)) for port in ports),
@@ -158,6 +160,22 @@ async def _read_once(session: Session, scope: RegisterScope) -> HostReading:
 def _select_records(devices: Mapping[Address, Device], topology: Topology) -> dict[Address, Device]:
     """Leave out the records that mode observe has made behind Intel VMD, where the other modes read nothing."""
     return {address: device for address, device in devices.items() if topology.includes_domain_of(address)}
+
+
+async def _classify_losses(
+    session: Session, devices: dict[Address, Device], topology: Topology, values: Mapping[Address, dict[Register, int]]
+) -> dict[Address, Device]:
+    """Return the records as the hotplug service completes them. The one that runs may be of an earlier release."""
+    losses = [
+        (device, PortView(port, values[port.address]) if port.address in values else None)
+        for device in devices.values()
+        if is_unclassified_loss(device, topology.boot_id)
+        and (port := topology.find(device.port)) is not None
+        and port.hotplug_capable
+        and topology.control(port.address).hotplug is Owner.HOLDFAST
+    ]
+    recoveries = await session.recoveries() if losses else ()
+    return devices | {device.function: classify_loss(device, view, recoveries) for device, view in losses}
 
 
 def _select_unread(topology: Topology, scope: RegisterScope, drivers: DriverStates | None) -> set[Address]:

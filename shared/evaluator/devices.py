@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
+import msgspec
+
 from holdfast.shared.health import Health
-from holdfast.shared.pcie import Address
+from holdfast.shared.pcie import Address, PortView
 from holdfast.shared.remedies import ESCALATE_COMMAND
 
 from .findings import AuditFinding, make_finding, make_unknown
 
 if TYPE_CHECKING:
-    from holdfast.shared.protocol.records import Device
+    from holdfast.shared.protocol.records import Device, RecoveryRecord
     from holdfast.shared.protocol.requests import DriverStates, UnknownDriver
 
 DRIVER_FAILED_CHECK: Final = "driver_failed"
@@ -55,6 +57,22 @@ def evaluate_driver_states(states: DriverStates) -> tuple[AuditFinding, ...]:
     for finding in findings:
         worst.setdefault(finding.function, finding)
     return tuple(worst.values())
+
+
+def is_unclassified_loss(device: Device, boot_id: str) -> bool:
+    """Return whether an earlier release has recorded a loss in this boot, but not whether the card was pulled."""
+    return not device.present and device.outage_boot_id == boot_id and device.was_pulled is msgspec.UNSET
+
+
+def classify_loss(device: Device, view: PortView | None, recoveries: Iterable[RecoveryRecord]) -> Device:
+    """Return the record of an unclassified loss with `was_pulled`. `view` is that of its port; None if it is unread.
+
+    A dead card can lose its presence signal too, so an empty slot counts only if no recovery, reset or hold has lost
+    the card. This applies to the records of the hotplug service. The kernel service never recorded a pull as a loss.
+    """
+    may_be_empty = view is None or (view.presence_detected is False and not view.link_active)
+    has_failed = any(record.has_lost(device.function) for record in recoveries)
+    return msgspec.structs.replace(device, was_pulled=may_be_empty and not has_failed)
 
 
 def evaluate_losses(devices: Iterable[Device], boot_id: str) -> Iterator[AuditFinding]:

@@ -120,6 +120,10 @@ class RecoveryRecord(Message, frozen=True):
         """Return each driver's vote in a step."""
         return self.votes_by_step.get(step, {})
 
+    def has_lost(self, function: Address) -> bool:
+        """Return whether it has ended with a function gone or not working."""
+        return self.verdicts.get(str(function)) in {Verdict.REMOVED, Verdict.FAILED, Verdict.QUARANTINED}
+
 
 class Device(Message, frozen=True):
     """One function in the registry. `generation` increases each time a device is added at its address."""
@@ -139,6 +143,7 @@ class Device(Message, frozen=True):
     # distinguishes a lost device from one that was removed in order, or while the host was off.
     outage_boot_id: str | msgspec.UnsetType = msgspec.UNSET
     # Its slot became empty without an error, a hold or a reset, so an operator has probably pulled the card.
+    # Release 0.5.0 leaves it unset for every loss, and 0.6.0 instead of False: see `classify_loss`.
     was_pulled: bool | msgspec.UnsetType = msgspec.UNSET
 
     @property

@@ -14,8 +14,8 @@ from typing import Final
 
 import msgspec
 
-from holdfast.shared.evaluator.devices import evaluate_losses
-from holdfast.shared.pcie import Address, Function, Identity, Owner, Topology
+from holdfast.shared.evaluator.devices import classify_loss, evaluate_losses, is_unclassified_loss
+from holdfast.shared.pcie import Address, Function, Identity, Owner, PortView, Topology
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.events import (
     FOUND_AT_STARTUP,
@@ -26,7 +26,7 @@ from holdfast.shared.protocol.events import (
     DeviceRemoved,
     EventData,
 )
-from holdfast.shared.protocol.records import Device
+from holdfast.shared.protocol.records import Device, RecoveryRecord
 from holdfast.shared.protocol.requests import ChannelState
 from holdfast.shared.runtime.metrics import GaugeSample, sample_findings
 from holdfast.shared.runtime.service import ServiceContext
@@ -175,9 +175,9 @@ class DeviceRegistry:
             return False
         event = DeviceRemoved(function=function, generation=device.generation, why=why)
         if lost_in_boot is not None:
-            device = msgspec.structs.replace(
-                device, outage_boot_id=lost_in_boot, was_pulled=was_pulled or msgspec.UNSET
-            )
+            device = msgspec.structs.replace(device, outage_boot_id=lost_in_boot, was_pulled=was_pulled)
+        elif device.outage_boot_id is not msgspec.UNSET:
+            device = msgspec.structs.replace(device, was_pulled=False)
         self._being_removed.add(function)
         try:
             await self._update(device, event, lease, present=False, driver=None, channel=ChannelState.PERM_FAILURE)
@@ -231,9 +231,18 @@ class DeviceRegistry:
 
     async def set_outage_boot(self, port: Address, boot_id: str | msgspec.UnsetType) -> None:
         """Report the removed devices of a port as lost in this boot, or with UNSET no longer."""
+        was_pulled = msgspec.UNSET if boot_id is msgspec.UNSET else False
         for device in self.records_of_port(port):
-            if not device.present and (device.outage_boot_id != boot_id or device.was_pulled):
-                await self._update(device, outage_boot_id=boot_id, was_pulled=msgspec.UNSET)
+            if not device.present and (device.outage_boot_id, device.was_pulled) != (boot_id, was_pulled):
+                await self._update(device, outage_boot_id=boot_id, was_pulled=was_pulled)
+
+    async def classify_losses(self, view: PortView, boot_id: str) -> None:
+        """Complete an earlier release's records of a port, so that readers without registers evaluate them alike."""
+        for device in self.records_of_port(view.port.address):
+            if is_unclassified_loss(device, boot_id):
+                entries = await self._context.bus.keys(f"recovery.{self._context.host}.")
+                recoveries = filter(None, (entry.decode_as(RecoveryRecord) for entry in entries))
+                await self._update(classify_loss(device, view, recoveries))
 
     async def mark_pulled(self, function: Address, boot_id: str) -> None:
         """Record that a removed function has left by surprise, unless an error in this boot explains that."""

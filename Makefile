@@ -7,6 +7,9 @@ REQUIRE_QEMU := tests/require qemu-system-x86_64=qemu-system-x86
 # The tests start hundreds of processes. Cache their bytecode, even if the environment disables that.
 unexport PYTHONDONTWRITEBYTECODE
 
+# `make -j run test` would install into the same directory twice at once.
+.NOTPARALLEL:
+
 .PHONY: run test test-system test-deploy test-guest demo-guest compare-guest differ-guest campaign chaos nightly mutants soak check format constraints clean setup deb packages
 
 run: $(VENV)/.run
@@ -105,20 +108,13 @@ format: setup
 setup: $(VENV)/.dev
 
 # Reinstalls when the dependencies change. The package itself is an editable install.
-PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable
-
-$(VENV)/.run: pyproject.toml constraints.txt | $(BIN)/python
-	@echo 'Installing into $(VENV), which may take a minute'
-	$(PIP_INSTALL) '.[embedded]'
+$(VENV)/.run: pyproject.toml constraints.txt
+	@sh deploy/make-venv "$(PYTHON)" $(VENV) embedded
 	@touch $@
 
-$(VENV)/.dev: pyproject.toml constraints.txt | $(BIN)/python
-	@echo 'Installing into $(VENV), which may take a minute'
-	$(PIP_INSTALL) '.[dev]'
+$(VENV)/.dev: pyproject.toml constraints.txt
+	@sh deploy/make-venv "$(PYTHON)" $(VENV) dev
 	@touch $@ $(VENV)/.run
-
-$(BIN)/python:
-	$(PYTHON) -m venv $(VENV)
 
 constraints: setup
 	$(BIN)/pip install --quiet --upgrade --upgrade-strategy eager --editable '.[dev]'

@@ -122,13 +122,7 @@ class HostClient(Session):
             if overrides:
                 await self._warn_about_unused_overrides(overrides, outcome.lease)
         if check and outcome.exit_code is not ExitCode.OK:
-            advice = outcome.advice if isinstance(outcome, Escalation) else ""
-            lost = (
-                f"after the reset: {describe_lost_functions(outcome.verdicts)}"
-                if outcome.verdicts or not advice
-                else ""
-            )
-            raise Failure(outcome.exit_code, ". ".join(filter(None, (lost, advice))))
+            raise _make_reset_failure(outcome)
         return outcome
 
     async def _warn_about_unused_overrides(self, overrides: Sequence[str], lease: str) -> None:
@@ -222,3 +216,9 @@ def build_injection(fields: dict[str, Any], where: str) -> Inject:
         return from_builtins(fields, Inject)
     except ProtocolError as error:
         raise UsageError(f"{where}: {error}") from error
+
+
+def _make_reset_failure(outcome: Outcome) -> Failure:
+    advice = outcome.advice if isinstance(outcome, Escalation) else ""
+    lost = f"after the reset: {describe_lost_functions(outcome.verdicts)}" if outcome.verdicts or not advice else ""
+    return Failure(outcome.exit_code, ". ".join(filter(None, (lost, advice))))

@@ -270,7 +270,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         """Create a future with a deterministic hash."""
         return SimulatedFuture(next(self._sequence), loop=self)
 
-    def create_task(  # type: ignore[override]
+    def create_task(  # type: ignore[override, unused-ignore]  # only Python 3.11 also accepts a generator
         self,
         coro: Coroutine[Any, Any, T],
         *,

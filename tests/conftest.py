@@ -1,6 +1,8 @@
 """Select each test's event loop, and provide a real nats-server with synced JetStream storage, as in production."""
 
 import asyncio
+import contextlib
+import fcntl
 import gc
 import json
 import os
@@ -18,7 +20,7 @@ import structlog
 
 from tests.simulated import SIMULATED, ExactLoop, TestLoop, is_simulated
 
-pytest_plugins = ("tests.tiers",)
+pytest_plugins = ("tests.tiers", "tests.isolation")
 
 _START_TIMEOUT_S = 60.0  # bounds for a heavily loaded machine
 _STOP_TIMEOUT_S = 60.0
@@ -34,6 +36,17 @@ jetstream {{
 def pytest_configure() -> None:
     """Collect garbage less often. With the default of 700 allocations, that takes a tenth of the fast tier's time."""
     gc.set_threshold(50_000)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector):
+    """Let one worker rewrite and compile each test module, and the others load its bytecode."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open("rb") as source:
+        with contextlib.suppress(OSError):  # as on NFS
+            fcntl.flock(source, fcntl.LOCK_EX)
+        return (yield)
 
 
 def pytest_collection_finish() -> None:

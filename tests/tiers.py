@@ -3,8 +3,15 @@
 - `fast`: in this process or in virtual time, and the smoke tests. It needs only what `make setup` installs.
 - `system`: real services, NATS, a browser, or another program of the machine.
 - `guest`: QEMU.
+
+A test that runs all services in virtual time costs up to seconds. The fast tier has a fixed sample: of the cases of each
+such test, and of each file's tests that have only one case. The system tier has the others. The marker `sampled` requests
+the same for any other test.
 """
 
+import zlib
+from collections import defaultdict
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -17,6 +24,9 @@ _TIER_BY_DIRECTORY: Final = {
     "guest": "guest",
     **dict.fromkeys(("chaos", "deploy", "large_host", "releases", "soak"), "system"),
 }
+_SAMPLED_DIRECTORIES: Final = frozenset({"scenarios", "simulation"})
+_ONE_CASE_IN: Final = 12
+_ONE_TEST_IN: Final = 3
 _NATS_FIXTURES: Final = frozenset({"nats_server", "own_nats_server"})
 
 
@@ -24,12 +34,13 @@ def pytest_addoption(parser):
     parser.addoption("--tier", choices=("fast", "system", "guest"), help="run only the tests of this tier")
 
 
+@cache
 def _directory_of(path):
     return next(iter(path.relative_to(_TESTS).parts), "") if path.is_relative_to(_TESTS) else ""
 
 
 def find_tier(test):
-    """Return the tier of a test."""
+    """Return the tier that a test needs at least."""
     directory, marker = _directory_of(test.path), test.get_closest_marker
     if directory in _TIER_BY_DIRECTORY:
         return _TIER_BY_DIRECTORY[directory]
@@ -50,10 +61,33 @@ def pytest_ignore_collect(collection_path, config):
     return True if is_in_other_tier else None
 
 
+def _list_unsampled(tests, one_in):
+    # In the order of collection, each sample could have the same value of the last parameter.
+    shuffled = sorted(tests, key=lambda test: zlib.crc32(test.nodeid.encode()))
+    return [test for index, test in enumerate(shuffled) if index % one_in]
+
+
+def _assign_tiers(tests):
+    tiers, cases_by_function = {test: find_tier(test) for test in tests}, defaultdict(list)
+    for test in (test for test in tests if tiers[test] == "fast"):
+        if is_simulated(test) or test.get_closest_marker("sampled") or _directory_of(test.path) in _SAMPLED_DIRECTORIES:
+            cases_by_function[test.nodeid.partition("[")[0]].append(test)
+    singles_by_file = defaultdict(list)
+    for cases in cases_by_function.values():
+        tiers |= dict.fromkeys(_list_unsampled(cases, _ONE_CASE_IN), "system")
+        if len(cases) == 1 and not cases[0].get_closest_marker("smoke"):
+            singles_by_file[cases[0].path] += cases
+    for singles in singles_by_file.values():
+        tiers |= dict.fromkeys(_list_unsampled(singles, _ONE_TEST_IN), "system")
+    return tiers
+
+
+@pytest.hookimpl(trylast=True)  # after `-m` has removed the cases that belong to no tier
 def pytest_collection_modifyitems(config, items):
     if tier := config.getoption("tier"):
-        config.hook.pytest_deselected(items=[test for test in items if find_tier(test) != tier])
-        items[:] = [test for test in items if find_tier(test) == tier]
+        tiers = _assign_tiers(items)
+        config.hook.pytest_deselected(items=[test for test in items if tiers[test] != tier])
+        items[:] = [test for test in items if tiers[test] == tier]
 
 
 @pytest.hookimpl(wrapper=True)

@@ -49,6 +49,7 @@ CASES: Final[tuple[tuple[str, ResetAction, Address, Scope], ...]] = (
 
 @pytest.mark.parametrize(("strike", "where", "reach"), [case[1:] for case in CASES], ids=[case[0] for case in CASES])
 @pytest.mark.virtual_time
+@pytest.mark.sampled
 async def test_p3_every_function_is_restored(strike: ResetAction, where: Address, reach: Scope) -> None:
     bench = EverythingBench()
     topology = bench.topology()

@@ -166,6 +166,7 @@ async def test_register_is_restored_before_those_that_depend_on_it(first: r.Regi
     ids=lambda register: register.name,
 )  # fmt: skip
 @pytest.mark.virtual_time
+@pytest.mark.sampled
 async def test_register_missing_from_the_restore_table_is_detected(
     missing: r.Register, monkeypatch: pytest.MonkeyPatch
 ) -> None:

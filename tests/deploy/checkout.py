@@ -1,5 +1,6 @@
 """Copies of the repository, as a user has them: this one, or an earlier release."""
 
+import shlex
 import shutil
 import subprocess
 import sys
@@ -34,5 +35,7 @@ def extract_release(commit: str, folder: Path) -> None:
         pytest.skip(f"there is no {commit} here; `git fetch --unshallow` gets the whole history")
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
     (command := folder / ".venv/bin/holdfast").parent.mkdir(parents=True)
-    command.write_text(f'#!/bin/sh\nPYTHONPATH={folder} exec {sys.executable} -m holdfast.services.console "$@"\n')
+    command.write_text(
+        f'#!/bin/sh\nPYTHONPATH={folder} exec {shlex.quote(sys.executable)} -m holdfast.services.console "$@"\n'
+    )
     command.chmod(0o755)

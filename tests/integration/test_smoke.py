@@ -1,5 +1,6 @@
 """One recovery and one hold on real processes and a real NATS server. `make test` runs no other test of that kind."""
 
+import shlex
 import sys
 
 import pytest
@@ -23,7 +24,9 @@ async def test_p3_contained_card_is_recovered_and_kept(bench):
 async def test_p3_link_flap_under_hold_keeps_device_and_passes_exit_code(bench):
     port, since = "0000:00:0d.0", bench.mark()
     async with assert_kept(bench, port, resets=False):
-        flap = f"{sys.executable} -m services.console inject link_flap {port} --for 0.3 && sleep 0.6; exit 5"
+        flap = (
+            f"{shlex.quote(sys.executable)} -m services.console inject link_flap {port} --for 0.3 && sleep 0.6; exit 5"
+        )
         assert (await Cli(bench).run("hold", port, "--", "sh", "-c", flap))[0] == 5
     lease = await wait_for_single_lease(bench, since, port)
     assert (lease.data["rank"], lease.data["reach"]) == ("hold", "reset")

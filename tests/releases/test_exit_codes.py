@@ -1,13 +1,9 @@
 """Commands and the Python API end as they did in earlier releases. `make_exit_codes` records the next release."""
 
-import json
-from pathlib import Path
-
 import pytest
 
-from .make_exit_codes import STATES, start_host
+from .make_exit_codes import RELEASES, STATES, start_host
 
-RELEASES = {file.stem: json.loads(file.read_text()) for file in (Path(__file__).parent / "exit_codes").iterdir()}
 _BUS_DRY_RUNS = ("reset ADDRESS --dry-run", "reset ADDRESS --dry-run --json", "reset ADDRESS --dry-run --method bus")
 _API_RESETS = ("api reset ADDRESS", "api reset_async SERIAL")
 _BY_SLOT = ("reset SLOT --dry-run", "reset SLOT --yes", "api reset SLOT")

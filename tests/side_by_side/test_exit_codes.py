@@ -2,9 +2,8 @@
 
 import pytest
 
-from tests.releases.make_exit_codes import CHECK, STATES, start_host
-from tests.releases.test_exit_codes import RELEASES
-from tests.side_by_side.test_mixed import UPGRADE_ORDER, install_release
+from tests.releases.make_exit_codes import CHECK, RELEASES, STATES, start_host
+from tests.side_by_side.upgrade import UPGRADE_ORDER, install_release
 
 RELEASE = "6e0e2e97"
 

@@ -1,5 +1,6 @@
 """Test a recovery, a hold and an upgrade of each service in turn, while the others still run the old release."""
 
+import shlex
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable
@@ -15,8 +16,8 @@ from tests.integration.bench import EVENT_TIMEOUT_S, Bench
 from tests.integration.cli import Cli, wait_for_command
 from tests.integration.conftest import LONG_TIMEOUTS
 from tests.integration.invariants import assert_kept, verdicts
-from tests.integration.wheels import INSTALL_S, ROOT, install, require_registry, run, run_checked
 from tests.side_by_side.mixed_stack import start_mixed_stack
+from tests.side_by_side.upgrade import UPGRADE_ORDER, install_release
 from tests.topologies import slot
 
 RELEASE: Final = "340390f"  # the oldest release that all later ones are compatible with
@@ -24,26 +25,12 @@ TOO_OLD: Final = "e834086"
 PORT: Final = "0000:00:01.0"
 DRIVE: Final = "0000:01:00.0"
 TOPOLOGY: Final = slot(1)
-RESET: Final = f"{sys.executable} -m holdfast.services.console reset {DRIVE} --method bus --yes"
-# The simulator is not upgraded.
-UPGRADE_ORDER: Final = ("coordinator", "hotplug", "aer", "dpc", "fabric")
+RESET: Final = f"{shlex.quote(sys.executable)} -m holdfast.services.console reset {DRIVE} --method bus --yes"
 EX_TEMPFAIL: Final = 75
 SHORT_TIMEOUTS: Final = {"HOLDFAST_OWNER_S": "1", "HOLDFAST_ALLOWED_S": "2"}  # successors wait briefly
 
 pytestmark = [pytest.mark.campaign, pytest.mark.timeout(600)]
 Action = Callable[[], Awaitable[object]]
-
-
-def install_release(release: str, folder: Path) -> Path:
-    """Install a release from git into its own environment, with its pinned libraries, and return its Python."""
-    require_registry(folder)
-    tree, archive = folder / "tree", folder / "tree.tar"
-    packed = run("git", "-C", ROOT, "archive", "--output", archive, release, cwd=folder, timeout_s=INSTALL_S)
-    if packed.returncode != 0:
-        pytest.skip(f"there is no {release} here; `git fetch --unshallow` gets the whole history: {packed.stderr}")
-    tree.mkdir()
-    run_checked("tar", "-xf", archive, "-C", tree, cwd=folder)
-    return install(str(tree), folder, "--constraint", tree / "constraints.txt", "--editable") / "python"
 
 
 @pytest.fixture(scope="module")

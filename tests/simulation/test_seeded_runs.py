@@ -14,9 +14,8 @@ from holdfast.services.laboratory.simulation.generator.simulation_run import Run
 from holdfast.shared.protocol.fabric import Mode
 
 BATCH_SIZE: Final = 12
-# The first batch of each mode is in the fast tier.
 BATCHES: Final = [
-    pytest.param(mode, first, marks=[pytest.mark.system] * bool(first))
+    (mode, first)
     for mode, seeds in ((Mode.OWN, 300), (Mode.GUARD, 120), (Mode.PROTECT, 120))
     for first in range(0, seeds, BATCH_SIZE)
 ]
@@ -29,6 +28,14 @@ def failure_message(outcome: RunOutcome) -> str:
     )
 
 
+@pytest.mark.smoke
+def test_every_invariant_holds_in_a_sample_of_each_mode() -> None:
+    for mode in (Mode.OWN, Mode.GUARD, Mode.PROTECT):
+        for outcome in run_seeds(range(3), jobs=1, mode=mode):
+            assert not outcome.violations, failure_message(outcome)
+
+
+@pytest.mark.system
 @pytest.mark.parametrize(("mode", "first"), BATCHES)
 def test_every_invariant_holds_under_random_faults(mode: Mode, first: int) -> None:
     resets = 0

@@ -50,6 +50,7 @@ def imported_by(*modules: str) -> set[str]:
         ("machine", set()),
     ],
 )
+@pytest.mark.sampled
 def test_daemon_does_not_import_what_it_does_not_use(service: str, also_unused: set[str]) -> None:
     # The NATS transport is imported lazily, when the daemon connects.
     imported = imported_by(f"holdfast.services.{service}.__main__", "holdfast.shared.runtime.bus._nats")

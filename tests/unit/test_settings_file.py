@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -73,7 +74,8 @@ def test_doctor_names_the_line_only_for_this_machine(tmp_path, monkeypatch):
 def test_start_of_the_fabric_names_the_line_and_continues(tmp_path):
     (message,) = describe(tmp_path, "export HOLDFAST_MODE=protect\n")
     script = (ROOT / "deploy/packages/bin/start-service").read_text().replace("/etc/holdfast", str(tmp_path))
-    script = script.replace("/usr/lib/holdfast/bin/python", sys.executable).replace("exec $python -P", "echo")
+    python = Path(sys.executable).name  # its directory is first in PATH, and may contain spaces
+    script = script.replace("/usr/lib/holdfast/bin/python", python).replace("exec $python -P", "echo")
     result = subprocess.run(
         ("sh", "-c", script, "sh", "fabric"), env=os.environ, capture_output=True, text=True, check=True
     )

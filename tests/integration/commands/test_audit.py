@@ -3,6 +3,7 @@
 import asyncio
 import json
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -31,7 +32,7 @@ PORT: Final = "0000:00:0d.0"
 DRIVE: Final = "0000:0d:00.0"
 CONTAINED: Final = "0000:00:02.0"
 BEHIND: Final = "0000:02:00.0"
-HOLDFAST: Final = f"{sys.executable} -m services.console"
+HOLDFAST: Final = f"{shlex.quote(sys.executable)} -m services.console"
 ALL_ONES: Final = 0xFFFF_FFFF
 
 

@@ -188,6 +188,7 @@ async def test_all_tools_agree(start_stack, tmp_path, monkeypatch, steps, health
 
     # `check` runs an event loop of its own, so it gets the replies that the simulated services have given here.
     replies = list(services), service_scan.ServiceScan(await read_device_problems(session))
+    monkeypatch.setenv("HOLDFAST_LEDGER", str(dump.with_name("no.ledger")))
     monkeypatch.setattr(service_scan, "_query_services", lambda _target: replies)
     for system, code in expected.check_codes.items():
         arguments = [

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import shlex
 import signal
 import sys
 from pathlib import Path
@@ -24,7 +25,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 PORT = "0000:00:0d.0"
 DRIVE = "0000:0d:00.0"
-HOLDFAST = f"{sys.executable} -m services.console"
+HOLDFAST = f"{shlex.quote(sys.executable)} -m services.console"
 SLEEP_FOREVER = "sleep 1000"
 
 

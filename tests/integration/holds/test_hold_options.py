@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import shlex
 import signal
 import sys
 from pathlib import Path
@@ -33,7 +34,7 @@ from tests.topologies import slot
 
 pytestmark = on_processes("module")
 
-HOLDFAST = f"{sys.executable} -m services.console"
+HOLDFAST = f"{shlex.quote(sys.executable)} -m services.console"
 PORT, CARD = "0000:00:01.0", "0000:01:00.0"
 OTHER, OTHER_CARD = "0000:00:02.0", "0000:02:00.0"
 

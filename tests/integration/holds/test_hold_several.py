@@ -46,9 +46,12 @@ async def hold(bench: Bench, cards: Sequence[str], wait_s: float = WAIT_S) -> No
 
 
 @pytest.mark.parametrize("seed", some_of(range(50), 0))
-async def test_holds_on_overlapping_sets_never_deadlock(bench: Bench, seed: int) -> None:
+@pytest.mark.parametrize(
+    "rounds", [pytest.param(2, marks=pytest.mark.smoke), pytest.param(20, marks=pytest.mark.system)]
+)
+async def test_holds_on_overlapping_sets_never_deadlock(bench: Bench, seed: int, rounds: int) -> None:
     rng = random.Random(seed)  # noqa: S311 - reproducibility, not secrecy
-    for _ in range(20):
+    for _ in range(rounds):
         sets = [rng.sample(CARDS, rng.randint(2, len(CARDS))) for _ in range(2)]
         await asyncio.gather(*(hold(bench, cards) for cards in sets))
     assert not await held_ports(bench)

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import fcntl
 import os
+import shlex
 import shutil
 import sys
 import termios
@@ -17,7 +18,7 @@ from tests.topologies import slot
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-HOLD = f"{sys.executable} -m services.console hold 0000:01:00.0 -- sh tool"
+HOLD = f"{shlex.quote(sys.executable)} -m services.console hold 0000:01:00.0 -- sh tool"
 TOOL = 'touch started; read answer < /dev/tty; [ "$answer" = yes ]'
 CTRL_Z = "\x1a"
 

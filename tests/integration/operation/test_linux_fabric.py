@@ -12,9 +12,14 @@ from holdfast.shared.protocol.fabric import Mode
 from tests.conftest import NatsServer
 from tests.integration.service_process import ServiceProcess, service_starter
 
-pytestmark = pytest.mark.skipif(bool(find_startup_obstacle(Mode.OBSERVE)), reason=find_startup_obstacle(Mode.OBSERVE))
 FABRIC = ("-m", "services.fabric")
 StartFabric = Callable[..., Awaitable[ServiceProcess]]
+
+
+@pytest.fixture(autouse=True)
+def _require_pci():
+    if why := find_startup_obstacle(Mode.OBSERVE):
+        pytest.skip(why)
 
 
 @pytest.fixture

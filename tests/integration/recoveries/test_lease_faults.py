@@ -1,6 +1,7 @@
 """Leases under faults: a device that does not return, disappears under a lease, or fails again as the lease closes."""
 
 import json
+import shlex
 import signal
 import sys
 
@@ -77,7 +78,7 @@ async def test_p2_reset_inside_hold_finishes_after_coordinator_crash(start_stack
     await bench.hang_driver(CARD, "reset_prepare")
     since = bench.mark()
     async with assert_kept(bench, str(PORT), resets=True):
-        reset = f"{sys.executable} -m services.console reset {CARD} --method bus --json --timeout {COMMAND_TIMEOUT_S:g}"
+        reset = f"{shlex.quote(sys.executable)} -m services.console reset {CARD} --method bus --json --timeout {COMMAND_TIMEOUT_S:g}"
         command = await Cli(bench).start("hold", str(PORT), "--", "sh", "-c", reset)
         await wait_for_step(bench, PORT, "reset_prepare", since)
         bench.kill("coordinator", signal.SIGKILL)

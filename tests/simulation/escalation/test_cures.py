@@ -99,6 +99,7 @@ async def test_card_whose_driver_has_unbound_itself_is_reported_as_rebound(mode)
         assert outcome.not_restored
 
 
+@pytest.mark.system  # a long simulation
 async def test_card_that_pciehp_retries_forever_is_not_healthy():
     async with start_rig("power", Mode.GUARD) as rig:
         await rig.hang(Symptom.ALL_ONES, Cure.NEVER)

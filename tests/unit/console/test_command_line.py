@@ -72,6 +72,7 @@ def test_unreachable_nats_is_one_error_line_with_the_url(arguments: tuple[str, .
         ("no-such-command",),
     ],
 )
+@pytest.mark.sampled
 def test_a_wrong_command_line_is_a_usage_error_without_a_traceback(arguments: tuple[str, ...]) -> None:
     result = holdfast(*arguments)
     assert result.returncode == ExitCode.USAGE

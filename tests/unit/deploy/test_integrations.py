@@ -51,10 +51,10 @@ def test_node_problem_detector_rule_sees_a_device_fail_and_recover(tmp_path: Pat
     (rule,), (condition,) = document["rules"], document["conditions"]
     assert (rule["path"], rule["condition"]) == ("/usr/bin/holdfast-check", condition["type"])
     (programs := tmp_path / "bin").mkdir()
-    script = install_script(programs, "holdfast-check", holdfast=f'exec {sys.executable} -m holdfast "$@"')
+    script = install_script(programs, "holdfast-check", holdfast=f'exec {shlex.quote(sys.executable)} -m holdfast "$@"')
     add_function(tmp_path / "bus", port(), driver="pcieport")
     config = add_function(tmp_path / "bus", drive(), driver="nvme") / "config"
-    command = (script, *rule["args"], "--sysfs", str(tmp_path / "bus"))
+    command = (script, *rule["args"], "--sysfs", str(tmp_path / "bus"), "--ledger", str(tmp_path / "no.ledger"))
     assert run(*command) == (0, "2 functions, no problems")
     config.write_bytes(b"\xff" * 256)
     assert run(*command) == (1, f"{DRIVE}: does not respond")

@@ -59,6 +59,7 @@ def test_a_drop_in_copies_the_same_credentials_and_redirects_their_variables(uni
 )
 def test_the_mode_selects_the_services(mode, optional):
     script = (DEPLOY / "packages/bin/start-service").read_text().replace("/usr/lib/holdfast/bin/python", "/bin/echo")
+    script = script.replace("/etc/holdfast", "/nonexistent")
 
     def is_needed(service):
         output = subprocess.check_output(

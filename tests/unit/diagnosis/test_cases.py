@@ -85,6 +85,7 @@ CLAIMS: Final = [name for name, kind in FINDING_KINDS.items() if kind.claims]
 
 @pytest.mark.parametrize("name", CASES)
 @pytest.mark.parametrize("claimed", CLAIMS)
+@pytest.mark.sampled
 def test_no_finding_is_contradicted_by_another_in_its_incident(claimed: str, name: str) -> None:
     """Combine a log whose finding makes a claim with every other log, rewritten to name the same device."""
     base = next(case for case in CASES.values() if claimed in case.finds)

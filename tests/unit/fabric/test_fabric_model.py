@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import pytest
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
@@ -142,9 +143,10 @@ class FabricStateMachine(RuleBasedStateMachine):
             assert not isinstance(self.run(self.rig.send(Heartbeat(token=token))), HeartbeatAck)
 
 
-def test_state_matches_reference_model() -> None:
+@pytest.mark.parametrize("examples", [8, pytest.param(60, marks=pytest.mark.system)])
+def test_state_matches_reference_model(examples: int) -> None:
     quick = settings(
-        max_examples=60,
+        max_examples=examples,
         stateful_step_count=40,
         derandomize=True,
         phases=(Phase.generate,),  # shrinking a failure takes minutes

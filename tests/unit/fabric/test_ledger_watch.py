@@ -103,6 +103,7 @@ async def test_an_idle_fabric_syncs_twice_a_minute(tmp_path, monkeypatch):
         assert watch.syncs == 3
 
 
+@pytest.mark.system
 async def test_a_full_disk_is_reported_at_the_next_check_and_cleared(small_disk, monkeypatch):
     async with SteppedWatch(small_disk, monkeypatch) as watch:
         with pytest.raises(OSError, match="No space left"):
@@ -112,6 +113,7 @@ async def test_a_full_disk_is_reported_at_the_next_check_and_cleared(small_disk,
         assert await watch.check() == [Health.HEALTHY]
 
 
+@pytest.mark.system
 async def test_a_read_only_disk_is_reported_at_the_next_check_and_cleared(small_disk, monkeypatch):
     async with SteppedWatch(small_disk, monkeypatch) as watch:
         watch.file.close()  # only the kernel can make a file system read-only while a file is open for writing

@@ -588,6 +588,7 @@ async def stall(host: ProtectedHost, service: str) -> None:
 
 
 @pytest.mark.parametrize("service", ["hotplug", "fabric"])
+@pytest.mark.sampled
 async def test_a_host_that_stalls_again_and_again_waits_longer_before_each_takeover(host, service) -> None:
     await host.run(2)
     for _ in range(2):

@@ -43,6 +43,7 @@ async def session() -> Session:
 
 
 @pytest.mark.parametrize("text", [None, "r-17-", "r-0-", "-299-"])
+@pytest.mark.sampled
 async def test_search_gives_the_same_log_as_reading_everything(session: Session, text: str | None) -> None:
     result = await find_lease_record(session, text)
     all_events = [event async for event in session.read_events()]

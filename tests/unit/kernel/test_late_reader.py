@@ -319,6 +319,7 @@ async def test_upgrade_of_a_repaired_host_reads_only_later_failures(stopped_rig,
     assert await stopped_rig.read_health() == health
 
 
+@pytest.mark.system  # a long simulation
 async def test_series_of_recoveries_does_not_queue_up_while_the_fabric_is_down(rig):
     await rig.host.processes["fabric"].stop(10)
     for _ in range(150):

@@ -134,7 +134,8 @@ async def test_virtual_functions_refuse_the_test_and_on_another_bus_an_error_at_
         ("nats://nats.example:4222", "server", False),
     ],
 )
-def test_only_the_default_target_stands_for_this_machine(monkeypatch, url, host, is_default):
+def test_only_the_default_target_stands_for_this_machine(monkeypatch, tmp_path, url, host, is_default):
+    monkeypatch.setattr("holdfast.services.selftest.command._PINNED_NAME_FILE", tmp_path / "environment")
     monkeypatch.setattr("socket.gethostname", lambda: "server.example")
     assert is_default_target(BusTarget(url, host)) is is_default
 

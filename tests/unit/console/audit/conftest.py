@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from holdfast.services.console.audit import (
+    card_scan,
     check_command,
     health_scan,
     lost_devices,
@@ -15,6 +16,13 @@ from holdfast.services.console.audit import (
 )
 from holdfast.shared.evaluator.image import ConfigImage
 from tests.unit.console.audit.audit_images import port
+from tests.unit.console.audit.card_server import (
+    FIRST,
+    OK,
+    SECOND,
+    Server,
+    status,
+)
 from tests.unit.console.sysfs_tree import add_function
 
 
@@ -22,7 +30,6 @@ from tests.unit.console.sysfs_tree import add_function
 def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., str]:
     """A function that writes a sysfs tree and returns its path. The pause between two scans is skipped."""
     monkeypatch.setattr(health_scan.time, "sleep", lambda _: None)
-    monkeypatch.delenv("HOLDFAST_NATS_URL", raising=False)
     monkeypatch.setattr(check_command, "DEFAULT_NATS_URL", "invalid")  # these hosts have no NATS server to connect to
     monkeypatch.setenv("HOLDFAST_LEDGER", str(tmp_path / "no.ledger"))
 
@@ -43,9 +50,18 @@ def host(tree, tmp_path, monkeypatch):
     (tmp_path / "boot_id").write_text("first\n")
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(health_scan, "SYSFS_PCI_DEVICES", Path(tree(port())))
+    monkeypatch.setattr(card_scan, "SYS_DIRECTORY", tmp_path / "sys")
     monkeypatch.setattr(lost_devices, "UPTIME_FILE", tmp_path / "uptime")
     monkeypatch.setattr(state_files, "STATE_DIRECTORY", tmp_path / "run")
     monkeypatch.setattr(state_files, "BOOT_ID_FILE", tmp_path / "boot_id")
     monkeypatch.setenv("HOLDFAST_RUN_DIR", str(tmp_path / "services"))
     monkeypatch.setattr(service_scan, "SYSTEMD_UNITS_DIRECTORY", tmp_path / "units")
     return tmp_path
+
+
+@pytest.fixture
+def server(host):
+    machine = Server(host)
+    machine.boot((FIRST, 10), (SECOND, 11))
+    assert status() == OK
+    return machine

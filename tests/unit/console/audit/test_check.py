@@ -111,7 +111,7 @@ def test_card_lost_in_the_log_is_no_problem_once_it_is_back(tree: Callable[..., 
 
 def test_mask_under_a_lease_is_no_problem_but_a_quarantine_is(tree: Callable[..., str], tmp_path: Path) -> None:
     with tarfile.open(STATE) as state:
-        state.extract("fabric.ledger", tmp_path)
+        (tmp_path / "fabric.ledger").write_bytes(state.extractfile("fabric.ledger").read())
     held = msgspec.structs.replace(port({(reg.BRIDGE_CONTROL, 0): 0x42}), address=LEASED_PORT)
     root = tree(held, DEAD)  # below the leased port
     assert check("--sysfs", root)[1] == f"{DRIVE}: does not respond; 1 more"
@@ -213,7 +213,7 @@ def test_zero_errors_are_exported_only_if_the_kernel_handles_aer(tree, tmp_path,
 
 def test_lease_of_a_frozen_process_excuses_nothing(tree, tmp_path):
     with tarfile.open(STATE) as state:
-        state.extract("fabric.ledger", tmp_path)
+        (tmp_path / "fabric.ledger").write_bytes(state.extractfile("fabric.ledger").read())
     root = tree(msgspec.structs.replace(port(), address=LEASED_PORT), DEAD)
 
     def find_checks():

@@ -129,6 +129,7 @@ FAULTS = {
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.sampled
 def test_host_with_one_fault_is_never_healthy(tree, tmp_path, fault, seed):
     rng = random.Random(f"{fault} {seed}")  # noqa: S311
     slots = list(make_host(rng))

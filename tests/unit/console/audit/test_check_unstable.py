@@ -190,6 +190,7 @@ STAMPS = {
 
 @pytest.mark.parametrize("count", [250, 270, 2000])
 @pytest.mark.usefixtures("check_at")
+@pytest.mark.sampled
 def test_the_latest_outages_of_a_long_log_file_are_counted(host, count):
     times = (datetime.fromisoformat("2026-06-01") + timedelta(minutes=11 * number) for number in range(count))
     assert "from 6 containments" in check_containments(host, times, STAMPS["short-iso"])[1]

@@ -50,6 +50,7 @@ def test_a_recovery_publishes_few_events() -> None:
     measure_effort(make_bench_topology(1), recover_and_count)
 
 
+@pytest.mark.system  # a long simulation
 def test_a_storm_takes_no_more_trips_for_each_port_than_one_recovery() -> None:
     ports = 64
 

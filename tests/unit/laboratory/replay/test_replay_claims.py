@@ -122,6 +122,7 @@ def test_claim_agrees_with_mode_protect_on_the_kernel_model(replayer: Replayer, 
         f"pcieport {PORT}: Data Link Layer Link Active not set in 1000 msec",
     ],
 )
+@pytest.mark.sampled
 def test_card_that_is_present_without_a_link_stays_away(replayer: Replayer, message: str, at: float) -> None:
     result = replayer.run(f"{DRIVE}{REMOVED}[{at:f}] {SLOT} Card present\n[{at + 1:f}] {message}\n")
     assert [device["holdfast"] for device in result["devices"]] == ["removed"]

@@ -108,6 +108,10 @@ format: setup
 setup: $(VENV)/.dev
 
 # Reinstalls when the dependencies change. The package itself is an editable install.
+ifeq ($(realpath $(BIN)/python),)
+.PHONY: $(VENV)/.run $(VENV)/.dev  # an upgrade of the system may have removed that Python
+endif
+
 $(VENV)/.run: pyproject.toml constraints.txt
 	@sh deploy/make-venv "$(PYTHON)" $(VENV) embedded
 	@touch $@

@@ -41,7 +41,7 @@ from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.protocol.requests import DriverCall, DriverReply, DriverResult, DriverStep, Vote
 
 from .driver_actions import REBIND_STEPS, DriverAction, choose_driver_action, survives_reset
-from .nvme import restart_controller
+from .nvme import restart_controller, wait_until_resettable
 
 _DRIVERS_DIR: Final = "sys/bus/pci/drivers"
 _PROBE_FILE: Final = "sys/bus/pci/drivers_probe"
@@ -204,6 +204,7 @@ class SysfsDriverBinder:
         return not has_vf_drivers and survives_reset(driver, self._read_facts(function))
 
     def _write_sysfs_reset(self, function: Address) -> None:
+        wait_until_resettable(self._files.function_directory(function), self._timeout_s / 2)
         if not write_text(self._files.function_directory(function) / "reset", "1"):
             raise SysfsError(f"the kernel has no reset method for {function}, or the device was removed")
 

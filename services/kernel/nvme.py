@@ -12,6 +12,7 @@ from holdfast.shared.linux import (
     SysfsError,
     list_directory,
     read_device_facts,
+    read_text,
     write_text,
 )
 
@@ -34,6 +35,21 @@ def restart_controller(function: Path, timeout_s: float) -> None:
         time.sleep(_STATE_POLL_INTERVAL_S)
     if why := explain_failure(judge_device(read_device_facts(function)), had_driver=True):
         raise SysfsError(f"{function.name} does not work after a controller reset: {why}")
+
+
+def wait_until_resettable(function: Path, timeout_s: float) -> None:
+    """Block while the driver has stopped a controller of the function for a reset. Raises SysfsError.
+
+    A reset through sysfs would wait for that with the device lock held (nvme_reset_prepare). If an error recovery has
+    stopped the controller, it needs that lock to restart it, and both hang until a reboot.
+    """
+    deadline = time.monotonic() + timeout_s
+    while any(
+        read_text(function / "nvme" / name / "state") == "resetting" for name in list_directory(function / "nvme")
+    ):
+        if time.monotonic() > deadline:
+            raise SysfsError(f"{function.name} was not reset: its driver or an error recovery is still resetting it")
+        time.sleep(_STATE_POLL_INTERVAL_S)
 
 
 def _is_starting(function: Path) -> bool:

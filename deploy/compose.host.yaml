@@ -43,6 +43,7 @@ services:
       HOLDFAST_LEDGER: /state/ledger # owned by root, which has no DAC_OVERRIDE here
       HOLDFAST_INSTANCE: fabric
       HOLDFAST_HEALTH: 127.0.0.1:9461
+    ulimits: {memlock: -1} # the watchdog must never wait for the drive that it has to remove
     device_cgroup_rules: ["b *:* r"]
     volumes:
       - /dev:/dev:ro

@@ -12,7 +12,7 @@ The watchdog uses this module, so it imports only the standard library and modul
 import os
 import re
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
 from holdfast.shared.proc_stat import parse_proc_stat
 
@@ -27,6 +27,12 @@ _KTHREADD_PID: Final = "2"
 _PROC_READ_BYTES: Final = 1 << 16
 
 
+class Root(Protocol):
+    """The directory that has `sys` and `proc`. A Path is one."""
+
+    def __truediv__(self, path: str, /) -> Path: ...
+
+
 class KernelThreadsError(OSError):
     """The kernel's threads cannot be inspected. The message gives the reason."""
 
@@ -34,7 +40,7 @@ class KernelThreadsError(OSError):
 class KernelThreads:
     """Inspects the kernel's threads. Methods raise OSError if that is not possible."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Root) -> None:
         """`root` is `/` except in tests."""
         self._proc = str(root / "proc")
         self._name_by_pid: dict[str, str] = {}

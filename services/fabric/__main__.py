@@ -155,6 +155,8 @@ def open_hardware(settings: Settings, ledger: Ledger) -> Hardware:
         disabled_resets=DisabledResetStore(ledger),
         run_dir=settings.run_dir,
         overrides=settings.overrides,
+        ledger=settings.ledger,
+        removal_grace_s=settings.removal_grace_s,
     )
 
 

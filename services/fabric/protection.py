@@ -38,6 +38,7 @@ from holdfast.shared.protocol.fabric import (
     UseKind,
     Verb,
 )
+from holdfast.shared.protocol.requests import Cause
 from holdfast.shared.recovery import LOCKDOWN_REASON
 from holdfast.shared.runtime import Settings, timeouts, wait_for_first
 
@@ -304,11 +305,13 @@ class SlotProtection:
             self._record_stall()
         taken = {record.port for record in state.taken_ports if state.mode is Mode.PROTECT} - {*self._unwatched_slots}
         closing = {lease_state.lease.id for lease_state in state.leases if lease_state.closing}
-        slots = {
-            port: state.topology.children(port)
-            for port in taken - self._kernel.ignored_ports()
-            if not state.leases or all(lease.is_passive or lease.id in closing for lease in state.leases_covering(port))
-        }
+        slots, leased = {}, {}
+        for port in taken - self._kernel.ignored_ports():
+            leases = state.leases_covering(port) if state.leases else ()
+            if causes := {lease.cause for lease in leases if not (lease.is_passive or lease.id in closing)}:
+                leased[port] = causes == {Cause.SECOND_STAGE}
+            else:
+                slots[port] = state.topology.children(port)
         # The fabric gets one more timeout in which to return the slots of a failed hotplug service by itself.
         timeout_s = min(self._timeout_s, 2 * self._timeout_s - self._progress_age_s)
         if self._stopped:
@@ -318,7 +321,9 @@ class SlotProtection:
             self._watchdog_deadline = now + timeout_s if is_protecting else inf
         failure = ""
         try:
-            self._kernel.arm_pciehp_watchdog(slots, timeout_s)
+            status = self._kernel.arm_pciehp_watchdog(slots, timeout_s, leased)
+            self._is_reconcile_requested |= status.defect != self.takeovers.watchdog.defect
+            self.takeovers.watchdog = status
         except OSError as error:
             failure = f"the watchdog cannot be armed ({error.filename}: {error.strerror})"
         if state.mode is Mode.PROTECT and failure != self._watchdog_failure:

@@ -25,11 +25,13 @@ from holdfast.shared.recovery import configuration_read_ops, is_unconfigured
 from holdfast.shared.runtime import random_id
 
 from .executor import EffectExecutor
+from .hardware.interface import WatchdogStatus
 from .rules.masking import is_slot_power_changing
 
 _SETTLE_S: Final = 1.0  # without a change of its functions; a card that bounces in its slot stays with pciehp
 _MAX_UDEV_WAIT_S: Final = 30.0  # udev may be busy with other devices for good
 _MAX_BLINK_S: Final = 10.0  # pciehp blinks for 5 s; an indicator that does so for longer was left by a dead service
+_MAX_RECORD_WAIT_S: Final = 10.0  # a hotplug service of 0.6.0 confirms no removal
 _USUAL_DELAY_S: Final = 3.0
 _OVERDUE_AFTER_S: Final = 60.0
 # A recovery that may be at another port, or threads that cannot be inspected, delay a return only this long.
@@ -39,6 +41,8 @@ _TAKEOVER_ID_BYTES: Final = 4
 _REASON_SETTLING: Final = "its card has just changed, and is getting its drivers and names"
 _REASON_BLINKING: Final = "pciehp is powering it on or off"
 _REASON_BUSY: Final = "a lease or a kernel operation is using it"
+_REASON_UNRECORDED: Final = "the hotplug service has yet to record the loss of its previous device"
+_REASON_NO_WATCHDOG: Final = "the watchdog has not started yet"
 _REASON_NOT_RELEASED: Final = "pciehp has not released it"
 _REASON_BY_ACTIVITY: Final = {
     KernelActivity.RECOVERING: "the kernel is recovering or resetting it",
@@ -65,6 +69,7 @@ class SlotTakeovers:
 
     def __init__(self, executor: EffectExecutor, overrides: Overrides) -> None:
         self.slots: frozenset[Address] = frozenset()  # those that may be protected; the ledger lists them all
+        self.watchdog = WatchdogStatus(is_running=False)  # at its last renewal
         self._executor = executor
         self._kernel = executor.kernel
         self._overrides = overrides
@@ -97,6 +102,8 @@ class SlotTakeovers:
             if any(function == slot.address or slot.routes_to(function) for function in functions):
                 self._changed_at[slot.address] = now
                 self._delay_by_slot.pop(slot.address, None)
+                if slot.address not in self.slots and topology.children(slot.address):
+                    self._kernel.forget_watchdog_removal(slot.address)  # the kernel service records the next card
 
     async def check_protection(self, slot: Address) -> str | None:
         """Check whether a slot is protected, and return the id of its takeover; None if pciehp has it.
@@ -109,12 +116,22 @@ class SlotTakeovers:
             self._id_by_slot[slot] = random_id(_TAKEOVER_ID_BYTES)
             self._delay_by_slot.pop(slot, None)
             _log.info("slot protected", port=str(slot))
+        elif slot in self._id_by_slot and self._kernel.has_resumed_since_unbind(slot):
+            await self._verify_after_resume(slot)
         return self._id_by_slot.get(slot)
+
+    async def _verify_after_resume(self, slot: Address) -> None:
+        """Do as pciehp_resume_noirq(): discard the events of a suspend, and replace the card only if it is another."""
+        state = self._executor.state
+        if not (state.leases_covering(slot) or state.find_quarantine(slot) or slot in self._kernel.ignored_ports()):
+            del self._id_by_slot[slot]
+            await self._kernel.hand_over(slot, HandOverAction.KEEP, state.topology.children(slot), wait=False)
 
     async def describe_port(self, port: Address) -> dict[str, Any]:
         """Return the fields that mode protect adds to the leases in a port's state."""
         fields = {
             "takeover_id": await self.check_protection(port),
+            "watchdog_removal": self._kernel.find_watchdog_removal(port),
             "failed_recovery_age_s": self._kernel.get_failed_recovery_age(port, self._executor.state.topology),
         }
         return {name: value for name, value in fields.items() if value is not None}
@@ -162,8 +179,15 @@ class SlotTakeovers:
 
     async def _find_takeover_delay(self, slot: Function) -> str:
         state, address = self._executor.state, slot.address
+        if not self.watchdog.is_running:
+            return self.watchdog.defect or _REASON_NO_WATCHDOG
+        is_unrecorded = self._kernel.find_watchdog_removal(address) is not None
         if activity := await self.find_activity(address):
             return activity
+        if is_unrecorded:
+            delay = self._delay_by_slot.get(address)
+            if delay is None or asyncio.get_running_loop().time() - delay.since < _MAX_RECORD_WAIT_S:
+                return _REASON_UNRECORDED
         view = await self._executor.run_command(read_port_view(slot))
         if view is None:
             return "its port does not respond"
@@ -192,7 +216,9 @@ class SlotTakeovers:
         ):
             return make_refusal(Reason.PRECONDITION_FAILED, f"{slot} has changed hands since it was read")
         self._id_by_slot.pop(slot, None)
-        if request.action is not HandOverAction.KEEP:
+        if request.action is HandOverAction.KEEP:
+            self._kernel.forget_watchdog_removal(slot)
+        else:
             self.on_functions_changed((slot,))
         await self._kernel.hand_over(slot, request.action, state.topology.children(slot), wait=False)
         return HeartbeatAck()

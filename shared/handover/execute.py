@@ -25,6 +25,7 @@ from .slot import (
 )
 
 SysfsWrite: TypeAlias = tuple[Path, str]  # a file, and the line to write to it
+Writer: TypeAlias = Callable[[SysfsSlot, Sequence[SysfsWrite]], None]
 
 POWER_FILE: Final = Path("power")  # stands for the slot's power file, which exists only while pciehp is bound
 _BIND_FILE: Final = "sys/bus/pci_express/drivers/pciehp/bind"
@@ -50,12 +51,16 @@ done) & wait $!
 
 
 def hand_over(
-    slot: SysfsSlot, action: HandOverAction, identities: Identities, is_being_removed: Callable[[], bool] = bool
+    slot: SysfsSlot,
+    action: HandOverAction,
+    identities: Identities,
+    is_being_removed: Callable[[], bool] = bool,
+    write: Writer | None = None,
 ) -> tuple[HandOverStep, ...]:
     """Bind pciehp to a slot, have it act on the card, and return the steps that were taken. Raises OSError.
 
     `identities`: those that the card is expected to have. `is_being_removed`: whether a bridge above the port is; a step
-    would then deadlock with that removal.
+    would then deadlock with that removal. `write`: None stands for `write_in_order`.
     """
     progress = HandOverProgress(action, partial(_is_kernel_recovering, slot), time.monotonic())
     while not progress.steps or slot.directory.exists():
@@ -69,7 +74,13 @@ def hand_over(
         elif is_being_removed():
             raise HandOverError("a bridge above it is being removed")
         else:
-            _perform_steps(slot, steps)
+            try:
+                _perform_steps(slot, steps, write or write_in_order)
+            except OSError:
+                is_requested = action in {HandOverAction.POWER_OFF, HandOverAction.POWER_ON}
+                if is_requested or HandOverStep.BIND not in steps or not slot.has_pciehp:
+                    raise
+                return ()  # the fabric and its watchdog have both acted, and the other one completes the hand-over
     return progress.steps
 
 
@@ -125,23 +136,23 @@ def _list_inodes(slot: SysfsSlot) -> list[int]:
         return []
 
 
-def _perform_steps(slot: SysfsSlot, steps: tuple[HandOverStep, ...]) -> None:
+def _perform_steps(slot: SysfsSlot, steps: tuple[HandOverStep, ...], write: Writer) -> None:
     if HandOverStep.KEEP_OFF in steps:
         index = steps.index(HandOverStep.KEEP_OFF)
-        _perform_steps(slot, steps[:index])
+        _perform_steps(slot, steps[:index], write)
         time.sleep(KEEP_OFF_S)
         steps = () if slot.has_pciehp else steps[index + 1 :]  # the fabric and its watchdog may both have waited
     if steps[:1] == (HandOverStep.CUT_POWER,):
         _cut_power(slot)
         steps = steps[1:]
     if HandOverStep.REMOVE in steps or HandOverStep.POWER_OFF in steps:
-        _write_in_this_thread(slot, list(_lost_command_writes(slot)))
+        write_in_this_thread(slot, list(_lost_command_writes(slot)))
     if HandOverStep.RESCAN in steps:
         bind, rest = (steps[:1], steps[1:]) if steps[0] is HandOverStep.BIND else ((), steps)
         with _prepared_for_rescan(slot) as (before, after):
-            write_in_order(slot, [*_writes_for_steps(slot, bind), *before, *_writes_for_steps(slot, rest), *after])
+            write(slot, [*_writes_for_steps(slot, bind), *before, *_writes_for_steps(slot, rest), *after])
     elif steps:
-        write_in_order(slot, list(_writes_for_steps(slot, steps)))
+        write(slot, list(_writes_for_steps(slot, steps)))
 
 
 def _cut_power(slot: SysfsSlot) -> None:
@@ -171,7 +182,8 @@ def _writes_for_steps(slot: SysfsSlot, steps: tuple[HandOverStep, ...]) -> Itera
 def _lost_command_writes(slot: SysfsSlot) -> Iterator[SysfsWrite]:
     """Make nvme fail the commands that a drive has lost. If the drive responds, its unbind would wait 30 s for them.
 
-    The driver's reset cannot succeed on such a drive, so it never repeats the commands on another one.
+    The driver's reset cannot succeed on such a drive, so it never repeats the commands on another one. A fatal error
+    during that reset can hang the driver, so this is only the fallback for `disks.remove_failed_disk`.
     """
     for function in (below for top in slot.list_functions() for below in walk_functions(top)):
         if driver_name(function) == "nvme" and (not ConfigSpace(function).responds or is_unconfigured(function)):
@@ -214,12 +226,26 @@ def _prepared_for_rescan(slot: SysfsSlot) -> Iterator[tuple[list[SysfsWrite], li
     slot.match_payload_size()  # of any function that the card did not have before
 
 
-def _write_in_this_thread(slot: SysfsSlot, writes: Sequence[SysfsWrite]) -> None:
-    """Perform the writes without starting a process, which could wait for the disk that has just been pulled."""
+def unbind_drivers(slot: SysfsSlot, functions: Collection[Path]) -> None:
+    """Unbind the drivers of these functions, without starting a process."""
+    write_in_this_thread(slot, list(_driver_unbind_writes(functions)))
+
+
+def _find_power_file(slot: SysfsSlot) -> Path:
+    """Raise FileNotFoundError if the slot has no entry."""
+    address = None if (bus := slot.bus) is None else f"{bus.name}:00"
+    for entry in (slot.root / "sys/bus/pci/slots").iterdir():
+        if read_attribute(entry / "address") == address:
+            return entry / POWER_FILE
+    raise FileNotFoundError(POWER_FILE)
+
+
+def write_in_this_thread(slot: SysfsSlot, writes: Sequence[SysfsWrite]) -> None:
+    """Perform the writes without starting a process, which could wait for the disk that has failed. Raises OSError."""
     bind_file = slot.root / _BIND_FILE
     for file, line in writes:
         try:
-            descriptor = os.open(file, os.O_WRONLY | os.O_CLOEXEC)
+            descriptor = os.open(_find_power_file(slot) if file == POWER_FILE else file, os.O_WRONLY | os.O_CLOEXEC)
             try:
                 if file == bind_file:  # pciehp would take a running reset for a removal
                     slot.wait_for_resets()
@@ -237,7 +263,7 @@ def write_in_order(slot: SysfsSlot, writes: Sequence[SysfsWrite]) -> None:
     files = [file for file, _ in writes]
     is_removal = all(file.name in {"unbind", "remove", "bind"} for file in files)
     if files == [bind_file] or (is_removal and slot.is_empty() and _has_only_storage_drivers(slot)):
-        _write_in_this_thread(slot, writes)
+        write_in_this_thread(slot, writes)
         return
     slot_address = "" if (bus := slot.bus) is None else f"{bus.name}:00"
     arguments = (slot.directory.name, bind_file, slot.root / "sys/bus/pci/slots", slot_address)

@@ -8,6 +8,9 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
+from holdfast.shared.kernel_threads import Root
+
+from .failure import CardFailure
 from .plan import SlotFacts
 
 # By function: the expected dwords of its config space, by offset.
@@ -38,6 +41,8 @@ _DEVICE_CONTROL: Final = 0x08
 _SIZE_CODE: Final = 0x7  # 128 bytes << code
 _PAYLOAD_SHIFT: Final = 5
 _READ_REQUEST_SHIFT: Final = 12
+_LINK_CAPABILITIES: Final = 0x0C
+_REPORTS_LINK_ACTIVE: Final = 0x10_0000
 _LINK_CONTROL: Final = 0x10
 _LINK_DISABLE: Final = 0x10
 _LINK_STATUS: Final = 0x12
@@ -168,12 +173,21 @@ class _SlotRegisters(NamedTuple):
 class SysfsSlot:
     """A port and the card below it. Methods raise OSError only if this process lacks permission or resources."""
 
-    def __init__(self, root: Path, port: str) -> None:
-        """`root` is `/` except in tests, and `port` an address."""
+    def __init__(self, root: Root, port: str, *, has_resumed: bool = False) -> None:
+        """`port` is an address. `has_resumed`: the host was suspended, which may have latched a presence change."""
+        self._has_resumed = has_resumed
         self.root = root
         self.directory = root / "sys/bus/pci/devices" / port
         self.config = ConfigSpace(self.directory)
-        self._slot_status: OpenRegister | None = None
+        self._statuses: OpenRegister | None = None  # from Link Status to Slot Status
+
+    @property
+    def device_path(self) -> Path:
+        """A relative path that has the addresses of the bridges above the port, and then its own."""
+        try:
+            return self.directory.readlink()
+        except OSError:
+            return Path(self.directory.name)
 
     @property
     def service(self) -> Path | None:
@@ -198,19 +212,50 @@ class SysfsSlot:
 
     def list_interrupts(self) -> tuple[str, ...]:
         """Return the interrupts of the port and of the bridges above it, whose threads may recover the slot."""
-        port = self.directory.resolve()
-        bridges = [directory for directory in (port, *port.parents) if directory.match(_FUNCTION_GLOB)]
+        bridges = [self.directory.with_name(name) for name in fnmatch.filter(self.device_path.parts, _FUNCTION_GLOB)]
         vectors = (vector.name for bridge in bridges for vector in bridge.glob("msi_irqs/*"))
         return (*vectors, *(read_attribute(bridge / "irq") for bridge in bridges))
 
-    def is_presence_detected(self) -> bool:
-        """Return Presence Detect State, with one read. It is True for a port that does not respond."""
+    def is_undisturbed(self) -> bool:
+        """Return whether card and link are there, and no change of them is latched. Normally that takes one read."""
         express = self.config.express
         if not express:
             return True
-        self._slot_status = self._slot_status or OpenRegister(self.directory / "config", express + _SLOT_STATUS, 2)
-        data = self._slot_status.read()
-        return bool((data[0] if data else self.config.read(express + _SLOT_STATUS)) & _PRESENCE)
+        span = express + _LINK_STATUS, _SLOT_STATUS + 2 - _LINK_STATUS
+        self._statuses = self._statuses or OpenRegister(self.directory / "config", *span)
+        data = self._statuses.read()
+        link_status = int.from_bytes(data, "little") if data else self.config.read(*span)
+        slot_status = link_status >> 8 * (_SLOT_STATUS - _LINK_STATUS)
+        if slot_status == _NO_RESPONSE >> 16:  # only a slot above can act on that
+            return True
+        return slot_status & (_PRESENCE | _PRESENCE_CHANGED | _LINK_CHANGED) == _PRESENCE and bool(
+            link_status & _LINK_ACTIVE or not self.config.read(express + _LINK_CAPABILITIES, 4) & _REPORTS_LINK_ACTIVE
+        )
+
+    def read_failure(self, identities: Identities | None) -> CardFailure | None:
+        """Return why the slot's devices cannot work; None if they can, or if the port itself does not respond.
+
+        Without `identities` the card is not read, and is assumed not to respond.
+        """
+        registers, functions = self._read_registers(), self.list_functions()
+        if registers is None or not functions:
+            return None
+        if self._is_link_held_down():
+            return CardFailure.HELD_DOWN
+        if identities is None or not any(ConfigSpace(function).responds for function in functions):
+            return CardFailure.SILENT if registers.is_link_active else CardFailure.LINK_DOWN
+        return CardFailure.RESET if self._is_card_stale(functions, identities, registers.status) else None
+
+    def is_link_active(self) -> bool:
+        """Return Data Link Layer Link Active."""
+        return bool(self.config.read(self.config.express + _LINK_STATUS) & _LINK_ACTIVE)
+
+    def set_link_disabled(self, is_disabled: bool) -> None:
+        """Write Link Disable, if the port responds. Raises OSError, also under kernel lockdown."""
+        offset = self.config.express + _LINK_CONTROL
+        control = self.config.read(offset)
+        if self.config.express and self.config.responds:
+            self.config.write(offset, control | _LINK_DISABLE if is_disabled else control & ~_LINK_DISABLE)
 
     def is_empty(self) -> bool:
         """Return whether neither a card nor a link is detected, and no reset or containment accounts for that."""
@@ -245,7 +290,7 @@ class SysfsSlot:
         has_pciehp, functions = self.has_pciehp, self.list_functions()
         has_power_controller = bool(registers.capabilities & _POWER_CONTROLLER)
         events = 0 if has_pciehp else registers.status & (_BUTTON_PRESSED | _PRESENCE_CHANGED | _LINK_CHANGED)
-        was_reseated = registers.has_presence_pins and bool(events & _PRESENCE_CHANGED)
+        was_reseated = registers.has_presence_pins and bool(events & _PRESENCE_CHANGED) and not self._has_resumed
         is_stale = registers.has_card and (was_reseated or self._is_card_stale(functions, identities, events))
         return SlotFacts(
             has_pciehp=has_pciehp,
@@ -286,7 +331,7 @@ class SysfsSlot:
             status=read(express + _SLOT_STATUS),
             control=read(express + _SLOT_CONTROL),
             capabilities=read(express + _SLOT_CAPABILITIES, 4),
-            is_link_active=bool(read(express + _LINK_STATUS) & _LINK_ACTIVE),
+            is_link_active=self.is_link_active(),
         )
         return registers if self.config.responds else None
 
@@ -365,7 +410,7 @@ def read_attribute(file: Path) -> str:
         return ""
 
 
-def is_locked_down(root: Path) -> bool:
+def is_locked_down(root: Root) -> bool:
     """Return whether kernel lockdown is known to forbid writes to config space (kernel_lockdown(7))."""
     return "[none]" not in (read_attribute(root / "sys/kernel/security/lockdown") or "[none]")
 

@@ -12,7 +12,7 @@ import os
 import shutil
 from pathlib import Path
 
-from holdfast.services.fabric.linux.protect.watchdog import WatchdogController
+from holdfast.services.fabric.linux.protect.watchdog_control import WatchdogController
 from holdfast.services.kernel.drivers import SysfsDriverBinder, UnboundDriver
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.fabric import Mode

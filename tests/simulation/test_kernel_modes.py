@@ -9,6 +9,7 @@ from typing import Any, Final
 import msgspec
 import pytest
 
+from holdfast.services.fabric.hardware.interface import WatchdogStatus
 from holdfast.services.fabric.leases import procedures
 from holdfast.services.fabric.procedure_runner import ProcedureRunner
 from holdfast.services.fabric.protection import SlotProtection
@@ -105,7 +106,7 @@ def test_p4_swapped_card_is_replaced(monkeypatch):
 
 @pytest.mark.parametrize("actions", [(PULL,), (CONTAIN, PULL)], ids=["idle", "during a recovery"])
 def test_p8_hotplug_hands_over_a_pulled_card(monkeypatch, actions):
-    monkeypatch.setattr(WatchdogModel, "_is_pulled", lambda *_: False)
+    monkeypatch.setattr(WatchdogModel, "_confirm_failure", lambda *_: None)
     plan = one_slot(*actions)
     assert not broken_guarantees(plan)
 
@@ -114,7 +115,7 @@ def test_p8_hotplug_hands_over_a_pulled_card(monkeypatch, actions):
 
 
 def test_p8_pull_is_recognized_during_the_recovery(monkeypatch):
-    monkeypatch.setattr(WatchdogModel, "_is_pulled", lambda *_: False)
+    monkeypatch.setattr(WatchdogModel, "_confirm_failure", lambda *_: None)
     monkeypatch.setattr("holdfast.services.hotplug.decisions.kernel_recovery._is_card_pulled", lambda *_: False)
     assert "P8" in broken_guarantees(one_slot(CONTAIN, PULL))
 
@@ -133,7 +134,7 @@ def test_p8_watchdog_hands_over_a_pulled_card(monkeypatch, fault):
     plan = one_slot(fault, PULL)
     assert not broken_guarantees(plan)
 
-    monkeypatch.setattr(WatchdogModel, "_is_pulled", lambda *_: False)
+    monkeypatch.setattr(WatchdogModel, "_confirm_failure", lambda *_: None)
     assert "P8" in broken_guarantees(plan)
 
 
@@ -147,7 +148,11 @@ def test_slot_returns_to_pciehp(monkeypatch: pytest.MonkeyPatch, service: str, o
 
     original = getattr(owner, method)
     # Taking the slot at the start must still work.
-    sabotaged = (lambda *_: None) if service == "fabric" else (lambda self: original(self) and self._is_hotplug_alive)
+    sabotaged = (
+        (lambda *_: WatchdogStatus())
+        if service == "fabric"
+        else (lambda self: original(self) and self._is_hotplug_alive)
+    )
     monkeypatch.setattr(owner, method, sabotaged)
     assert "P2" in broken_guarantees(plan)
 

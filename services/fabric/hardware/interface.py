@@ -100,6 +100,13 @@ class ResetMechanisms(msgspec.Struct, frozen=True):
     vfio_driver: str = msgspec.field(default="", name="driver")
 
 
+class WatchdogStatus(NamedTuple):
+    """The state of the watchdog of mode protect."""
+
+    is_running: bool = True
+    defect: str = ""  # why it cannot be relied on while a disk is stalled
+
+
 class SlotName(NamedTuple):
     """The names of a slot in /sys/bus/pci/slots, such as 5 or 5-1. `current` is None while the slot has no entry."""
 
@@ -215,10 +222,22 @@ class Kernel(Protocol):
     async def get_mode_support(self, topology: Topology) -> HostSupport | None:
         """Return which modes the kernel and the firmware allow on each port; None if there is no kernel."""
 
-    def arm_pciehp_watchdog(self, slots: Mapping[Address, Collection[Function]], timeout_s: float) -> None:
+    def find_watchdog_removal(self, port: Address) -> str | None:
+        """Return why the watchdog has removed a slot's failed disk. While it is at work, the slot has a pending change."""
+
+    def forget_watchdog_removal(self, port: Address) -> None:
+        """Stop reporting that removal."""
+
+    def has_resumed_since_unbind(self, port: Address) -> bool:
+        """Return whether the host has been suspended since pciehp was last unbound from a slot."""
+
+    def arm_pciehp_watchdog(
+        self, slots: Mapping[Address, Collection[Function]], timeout_s: float, leased: Mapping[Address, bool]
+    ) -> WatchdogStatus:
         """Have pciehp bound to these slots unless this is called again within `timeout_s`, even if the caller dies.
 
-        pciehp is also bound to a slot that stays empty. Each slot maps to the functions of its card. Raises OSError.
+        pciehp is also bound to a slot that stays empty, or whose disk has failed. Each slot maps to the functions of its
+        card. `leased`: the other slots without pciehp, each with whether its lease is a second stage. Raises OSError.
         """
 
     def blocked_functions(self) -> frozenset[Address]:

@@ -9,7 +9,7 @@ from holdfast.shared.injection import AerError
 from holdfast.shared.pcie import Address, Function, Identity, Topology
 from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, PortService, Use
 
-from .interface import SlotName
+from .interface import SlotName, WatchdogStatus
 
 
 class NoKernel:
@@ -73,8 +73,19 @@ class NoKernel:
     async def get_mode_support(self, topology: Topology) -> HostSupport | None:
         return None
 
-    def arm_pciehp_watchdog(self, slots: Mapping[Address, Collection[Function]], timeout_s: float) -> None:
+    def find_watchdog_removal(self, port: Address) -> str | None:
+        return None
+
+    def forget_watchdog_removal(self, port: Address) -> None:
         pass
+
+    def has_resumed_since_unbind(self, port: Address) -> bool:
+        return False
+
+    def arm_pciehp_watchdog(
+        self, slots: Mapping[Address, Collection[Function]], timeout_s: float, leased: Mapping[Address, bool]
+    ) -> WatchdogStatus:
+        return WatchdogStatus()
 
     def blocked_functions(self) -> frozenset[Address]:
         return frozenset()

@@ -9,10 +9,11 @@ from typing import Any, Final
 import msgspec
 import structlog
 
-from holdfast.services.fabric.hardware.interface import SlotName
+from holdfast.services.fabric.hardware.interface import SlotName, WatchdogStatus
+from holdfast.shared.handover.disks import forget_removal, read_removal_reason
 from holdfast.shared.handover.execute import hand_over
 from holdfast.shared.handover.plan import HandOverAction
-from holdfast.shared.handover.slot import SysfsSlot
+from holdfast.shared.handover.slot import Identities, SysfsSlot, read_attribute
 from holdfast.shared.injection import AerError
 from holdfast.shared.linux import (
     HostUnreadableError,
@@ -26,10 +27,11 @@ from holdfast.shared.linux import (
     read_text,
     retry_while_unreadable,
 )
-from holdfast.shared.pcie import Address, Function, Identity, Topology
+from holdfast.shared.pcie import Address, Function, Identity, Topology, timing
 from holdfast.shared.protect_risks import Overrides, RiskKind
 from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, PortService, Use, UseKind
 from holdfast.shared.runtime import timeouts
+from holdfast.shared.target import HOST_LEDGER_PATH
 
 from .aer_injector import has_aer_injector, write_aer_error
 from .device_nodes import find_open_uses, read_device_nodes
@@ -47,7 +49,7 @@ from .port_services import (
 )
 from .protect.activity import RecoveryMonitor
 from .protect.support import SlotInspector, may_be_passed_through
-from .protect.watchdog import WatchdogController
+from .protect.watchdog_control import WatchdogController
 from .reset_inhibit import DisabledResetMap, allow_resets, inhibit_resets
 from .slot_names import SlotNameRecords
 from .sysfs_changes import (
@@ -58,12 +60,15 @@ from .sysfs_changes import (
     unbind_and_remove,
     wait_for_writer,
 )
+from .system_disks import SystemDisks
 from .use_readers import read_device_names, read_host_uses
 from .uses import DeviceInUse, list_uses
 
 _PCIEPORT_DRIVER: Final = "pcieport"  # bound to the ports themselves; its unbind never blocks
 _PROGRAM_SEARCH_WAIT_S: Final = timeouts.FABRIC_ATTEMPT_TIMEOUT_S / 2
 _RESCAN_WAIT_S: Final = 0.1  # the caller polls until the rescan has finished
+_MAX_LEASED_STALL_S: Final = 30.0  # a tool may yet bring the disk back, until the I/O timeout of nvme and SCSI
+_SUSPEND_COUNT_FILE: Final = "sys/power/suspend_stats/success"
 _IDENTITY_FILES: Final = ("vendor", "device", "class", "revision", "subsystem_vendor", "subsystem_device")
 
 _log = structlog.get_logger()
@@ -83,6 +88,8 @@ class LinuxKernel:
         get_blocked: Callable[[], frozenset[Address]] = frozenset,
         run_dir: Path | None = None,
         overrides: Overrides = (),
+        ledger: Path = HOST_LEDGER_PATH,
+        removal_grace_s: float = timing.REMOVAL_GRACE_S,
     ) -> None:
         """Create the kernel interface. Without `run_dir` there is no watchdog.
 
@@ -94,8 +101,13 @@ class LinuxKernel:
         self._overrides = overrides
         self._inspector = SlotInspector(files, self.recoveries, overrides)
         self._slot_names = SlotNameRecords(files, run_dir)
-        self._watchdog = None if run_dir is None else WatchdogController(run_dir, files.root)
-        self._watched_slots: Mapping[Address, Collection[Function]] | None = {}
+        self._watchdog = None if run_dir is None else WatchdogController(run_dir, files.root, removal_grace_s)
+        self._system_disks = SystemDisks(files, files.root / ledger.absolute().relative_to("/"))
+        self._leased_slots: Mapping[Address, bool] = {}
+        self._suspend_count_by_slot: dict[Address, str] = {}  # at the last unbind of pciehp
+        self._watched_slots: Mapping[Address, Collection[Function]] = {}
+        self._have_names_changed = False
+        self._run_dir = run_dir
         self._files = files
         self._claims = DiskClaimProbe(files.root)
         self._open_files = OpenFileScanner(files.root)
@@ -139,7 +151,8 @@ class LinuxKernel:
         if PortService.HOTPLUG not in read_services(self._files, port, bound=True):
             return
         name = self._slot_names.record(port)
-        self._watched_slots = None  # the watchdog needs the order of the names
+        self._suspend_count_by_slot[port] = read_attribute(self._files.root / _SUSPEND_COUNT_FILE)
+        self._have_names_changed = True  # the watchdog needs the order of the names
         try:
             await preserve_interface_names(self._files, port, name)
         except SysfsError:
@@ -234,23 +247,54 @@ class LinuxKernel:
 
     async def find_protect_obstacles(self, slots: Collection[Address], topology: Topology) -> dict[Address, str]:
         """Return the slots that pciehp must keep in mode protect, each with the reason."""
-        return await asyncio.to_thread(self._inspector.find_protect_obstacles, slots, topology)
+        obstacles = await asyncio.to_thread(self._inspector.find_protect_obstacles, slots, topology)
+        if self._watchdog is None or not (defect := self._watchdog.status.defect):
+            return obstacles
+        own = await asyncio.to_thread(self._system_disks.select_slots, slots)
+        return dict.fromkeys(own, f"the system may run from this card, and {defect}") | obstacles
 
     async def get_mode_support(self, topology: Topology) -> HostSupport:
         """Return which modes the kernel and the firmware allow on each port."""
         return await asyncio.to_thread(self._inspector.read_host_support, topology)
 
-    def arm_pciehp_watchdog(self, slots: Mapping[Address, Collection[Function]], timeout_s: float) -> None:
+    def find_watchdog_removal(self, port: Address) -> str | None:
+        """Return why the watchdog has removed a slot's failed disk. While it is at work, the slot has a pending change."""
+        if self._run_dir is None or self._watchdog is None:
+            return None
+        why = read_removal_reason(port, self._run_dir)
+        if why and self._watchdog.is_removing(port) and port not in self.pending_change_ages():
+            self._changes.enqueue_change(port, self._watchdog.wait_while_removing(port))
+        return why
+
+    def forget_watchdog_removal(self, port: Address) -> None:
+        """Stop reporting that removal."""
+        if self._run_dir is not None:
+            forget_removal(port, self._run_dir)
+
+    def has_resumed_since_unbind(self, port: Address) -> bool:
+        """Return whether the host has been suspended since pciehp was last unbound from a slot."""
+        count = read_attribute(self._files.root / _SUSPEND_COUNT_FILE)
+        return bool(count) and self._suspend_count_by_slot.setdefault(port, count) != count
+
+    def arm_pciehp_watchdog(
+        self, slots: Mapping[Address, Collection[Function]], timeout_s: float, leased: Mapping[Address, bool]
+    ) -> WatchdogStatus:
         """Have pciehp bound to these slots unless this is called again within `timeout_s`. Raises OSError."""
         if self._watchdog is None:
-            return
-        if slots == self._watched_slots:
+            return WatchdogStatus()
+        if (slots, leased) == (self._watched_slots, self._leased_slots) and not self._have_names_changed:
             self._watchdog.renew(timeout_s)
         else:
-            self._watched_slots = dict(slots)
+            self._watched_slots, self._leased_slots, self._have_names_changed = dict(slots), dict(leased), False
             identities = {function.address: function.identity_dwords for card in slots.values() for function in card}
             ranks = {slot: name.rank for slot, name in self.read_slot_names().items()}
-            self._watchdog.arm(slots, timeout_s, identities, ranks)
+            max_stalls = {
+                slot: 0.0 if is_second_stage else _MAX_LEASED_STALL_S
+                for slot, is_second_stage in leased.items()
+                if is_second_stage or self._system_disks.may_be_below(slot)
+            }
+            self._watchdog.arm(slots, timeout_s, identities, ranks, max_stalls)
+        return self._watchdog.status
 
     def blocked_functions(self) -> frozenset[Address]:
         """Return the functions with a config access that has not returned, as during a reset by the kernel."""
@@ -322,6 +366,7 @@ class LinuxKernel:
         opened = await self._find_process_uses(selected)  # first, so that the rest is current when the scan ends
         try:
             host_uses = await asyncio.to_thread(read_host_uses, self._files, selected)
+            vital = await asyncio.to_thread(self._system_disks.find_lost_mounts, host_uses, selected)
         except HostUnreadableError as error:
             detail = f"cannot determine whether it is in use ({error})"
             return tuple(
@@ -329,7 +374,8 @@ class LinuxKernel:
                 for address in sorted(selected)
             )
         host_uses = msgspec.structs.replace(host_uses, devices=(*host_uses.devices, *opened))
-        return list_uses(host_uses, await self._claims.find_claims(host_uses.disks, selected), selected)
+        uses = list_uses(host_uses, await self._claims.find_claims(host_uses.disks, selected), selected)
+        return tuple(msgspec.structs.replace(use, is_vital=use.name in vital) for use in uses)
 
     async def _find_process_uses(self, functions: frozenset[Address]) -> tuple[DeviceInUse, ...]:
         """Return the device nodes and BARs of these functions that processes have open or mapped."""
@@ -378,6 +424,8 @@ class LinuxKernel:
         await unbind_and_remove(unbind_writes, self._files.function_directory(function), may_remove)
 
     async def _unbind_with_resets_inhibited(self, port: Address, services: PortService) -> None:
+        if self._watchdog is not None:
+            await self._watchdog.wait_while_removing(port)
         if PortService.HOTPLUG not in services & read_services(self._files, port, bound=True):
             await unbind_services(self._files, port, services)
             return
@@ -420,8 +468,12 @@ class LinuxKernel:
             await wait_for_parent_removal(self._files, port)
         if not has_hotplug_service(self._files, port):  # it may have gone with its parent
             return
-        slot = SysfsSlot(self._files.root, str(port))
+        has_resumed = action is HandOverAction.KEEP and self.has_resumed_since_unbind(port)
+        slot = SysfsSlot(self._files.root, str(port), has_resumed=has_resumed)
         identities = {str(function.address): function.identity_dwords for function in card}
+        if await self._leave_to_watchdog(port, action, slot, identities):
+            _log.info("slot handed to pciehp", port=str(port), action=action, by="watchdog")
+            return
         facts = await run_in_own_thread(lambda: slot.read_facts(identities)) if action is HandOverAction.KEEP else None
         async with contextlib.AsyncExitStack() as stack:
             # Only a card that stays must not be reset during the bind. Preventing that takes a write to the ledger.
@@ -440,6 +492,12 @@ class LinuxKernel:
             _log.info("slot handed to pciehp", port=str(port), action=action, steps=steps)
         if port in self._disabled_resets:  # some methods cannot be restored without pciehp
             await allow_resets(self._files, port, self._disabled_resets)
+
+    async def _leave_to_watchdog(
+        self, port: Address, action: HandOverAction, slot: SysfsSlot, identities: Identities
+    ) -> bool:
+        is_watched = action in {HandOverAction.KEEP, HandOverAction.REPLACE} and port in self._watched_slots
+        return is_watched and self._watchdog is not None and await self._watchdog.wait_for_removal(slot, identities)
 
     async def _run_sysfs_change(self, slot: Address, change: Coroutine[Any, Any, None]) -> None:
         """Start a change, and wait briefly for it. All pending changes of a slot share one timeout."""

@@ -46,6 +46,7 @@ from holdfast.shared.pcie.registers import CONFIG_SPACE_SIZE, RRS_VENDOR_ID, VEN
 from holdfast.shared.protect_risks import Overrides
 from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.runtime import cancel_and_wait, wait_for_first
+from holdfast.shared.target import HOST_LEDGER_PATH
 
 from .access_pool import ConfigAccessPool
 from .bus_resets import BusResetQuirks
@@ -117,6 +118,8 @@ class LinuxHardware:
         disabled_resets: DisabledResetMap | None = None,
         run_dir: Path | None = None,
         overrides: Overrides = (),
+        ledger: Path = HOST_LEDGER_PATH,
+        removal_grace_s: float = timing.REMOVAL_GRACE_S,
     ) -> None:
         """Create the hardware interface. In mode observe it writes only while `has_changes_to_undo` is true (P2).
 
@@ -138,7 +141,13 @@ class LinuxHardware:
         self._firmware_first: tuple[bool, str] | None = None  # fixed at boot, so cached
         self._disabled_resets: DisabledResetMap = {} if disabled_resets is None else disabled_resets
         self.kernel: Final = LinuxKernel(
-            self._files, self._disabled_resets, self._accesses.blocked_functions, run_dir, overrides
+            self._files,
+            self._disabled_resets,
+            self._accesses.blocked_functions,
+            run_dir,
+            overrides,
+            ledger,
+            removal_grace_s,
         )
 
     @retry_while_unreadable

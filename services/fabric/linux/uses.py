@@ -83,15 +83,15 @@ def _used_disks(host_uses: HostUses) -> Iterator[DeviceInUse]:
         reported |= mount.disks
         if unreported:
             detail = f"{mount.mount_point} ({mount.fs_type} on {', '.join(disks[disk].name for disk in unreported)})"
-            yield DeviceInUse(UseKind.MOUNTED, mount.mount_point, _functions_of_disks(disks, unreported), detail)
+            yield DeviceInUse(UseKind.MOUNTED, mount.mount_point, functions_of_disks(disks, unreported), detail)
     for swap in host_uses.swaps:
         name = disks[swap].name
-        yield DeviceInUse(UseKind.SWAP, name, _functions_of_disks(disks, [swap]), f"swap on {name}")
+        yield DeviceInUse(UseKind.SWAP, name, functions_of_disks(disks, [swap]), f"swap on {name}")
     below_another = {part for disk in disks.values() for part in disk.backing_devices}
     for key in sorted(disks.keys() - reported - below_another):
         if disks[key].is_volume:
             name = disks[key].name
-            yield DeviceInUse(UseKind.VOLUME_MEMBER, name, _functions_of_disks(disks, [key]), f"volume {name}")
+            yield DeviceInUse(UseKind.VOLUME_MEMBER, name, functions_of_disks(disks, [key]), f"volume {name}")
 
 
 def _claimed_disks(host_uses: HostUses, claims: DiskClaims) -> Iterator[DeviceInUse]:
@@ -111,7 +111,7 @@ def _claimed_disks(host_uses: HostUses, claims: DiskClaims) -> Iterator[DeviceIn
         yield DeviceInUse(UseKind.EXCLUSIVELY_CLAIMED, key, host_uses.disks[key].functions, detail)
 
 
-def _functions_of_disks(disks: Mapping[str, BlockDevice], names: Iterable[str]) -> frozenset[Address]:
+def functions_of_disks(disks: Mapping[str, BlockDevice], names: Iterable[str]) -> frozenset[Address]:
     """Return the functions through which these block devices, and all devices below them, are attached."""
     functions: set[Address] = set()
     queue, visited = list(names), set[str]()

@@ -9,6 +9,7 @@ from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.fabric import (
     DRIVERS_WITH_RESET_CALLBACKS,
+    UNBINDS_DRIVERS_OVERRIDE,
     Open,
     Priority,
     Scope,
@@ -59,6 +60,13 @@ async def find_endangered_uses(state: FabricState, request: Open, port: Address)
 
 def find_in_use_refusal(uses: Sequence[Use], overrides: Sequence[str], port: Address) -> Refused | None:
     """Refuse a lease unless each of the uses that it endangers is overridden."""
+    if UNBINDS_DRIVERS_OVERRIDE in overrides and (vital := next((use for use in uses if use.is_vital), None)):
+        return make_refusal(
+            Reason.IN_USE,
+            f"in use below {port}: {vital.function}: {vital.detail}. Holdfast runs from that file system, which has no "
+            "other copy, so it could not bind the driver again or unmask the slot. No override allows that. Keep the "
+            "driver bound, with `reset --method kernel` or `hold --drivers keep`",
+        )
     blocking = [use for use in uses if not find_matching_overrides((use,), overrides)]
     return _make_in_use_refusal(port, blocking) if blocking else None
 

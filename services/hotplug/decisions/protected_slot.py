@@ -75,6 +75,7 @@ def decide_protected_slot(
     context = apply_kernel_recovery_table(evaluate_slot(slot, observation, requests, now, delays))
     decision = (
         _follow_removal(context)
+        or _follow_watchdog(context)
         or _remove_pulled_card(context)
         or _follow_removal_during_recovery(context)
         or _decide_blocked_slot(context)
@@ -132,7 +133,8 @@ def _decide_free_slot(context: SlotDecisionInputs) -> SlotDecision:
     if observation.legacy_switched_off:
         return SlotDecision(context.slot, operation=SlotOperationKind.MIGRATE_POWER_STATE)
     return (
-        _follow_kernel(context)
+        _confirm_watchdog_removal(context)
+        or _follow_kernel(context)
         or _follow_enumeration(context)
         or _handle_slot_events(context)
         or handle_button_timeout(context)
@@ -162,6 +164,21 @@ def _follow_removal(context: SlotDecisionInputs) -> SlotDecision | None:
         return SlotDecision(slot, record_switched_off=True)
     slot = slot.after_event(SlotStateEvent.NO_DEVICES).after_enable_or_disable()
     return SlotDecision(slot, "slot operation finished")
+
+
+def _follow_watchdog(context: SlotDecisionInputs) -> SlotDecision | None:
+    """Treat a failed disk that the watchdog has removed like one that this service has handed over."""
+    why = context.observation.lease_list.watchdog_removal
+    if why is msgspec.UNSET or not (context.slot.is_occupied and context.observation.devices):
+        return None
+    return SlotDecision(_hand_over_for_removal(context).slot.with_fields(removal_reason=why), why)
+
+
+def _confirm_watchdog_removal(context: SlotDecisionInputs) -> SlotDecision | None:
+    """Confirm that removal before the next card is registered, which would otherwise be taken for the lost one."""
+    if context.observation.lease_list.watchdog_removal is msgspec.UNSET or context.observation.devices:
+        return None
+    return _return_to_pciehp(SlotDecision(context.slot), context)
 
 
 def _follow_removal_during_recovery(context: SlotDecisionInputs) -> SlotDecision | None:

@@ -107,6 +107,9 @@ class Use(msgspec.Struct, frozen=True, kw_only=True):
     kind: UseKind
     name: str  # of the driver, mount point, volume, interface or group
     detail: str = ""  # for display: "ext4 on nvme0n1p1"
+    is_vital: bool = (
+        False  # the root file system or the ledger, which has no copy on the functions that were not queried
+    )
 
 
 class HostSupport(msgspec.Struct, frozen=True, kw_only=True):

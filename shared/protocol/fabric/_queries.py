@@ -52,6 +52,8 @@ class LeaseList(Message, frozen=True, tag="leases"):
     takeover_id: str | msgspec.UnsetType = msgspec.UNSET
     # Seconds since a kernel recovery of the port may last have failed.
     failed_recovery_age_s: float | msgspec.UnsetType = msgspec.UNSET
+    # Why the watchdog has removed the slot's failed disk. Hotplug records that, and confirms it by a `HandOver` with `keep`.
+    watchdog_removal: str | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def pending_callbacks(self) -> PendingCallbacks:

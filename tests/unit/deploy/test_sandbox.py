@@ -43,6 +43,7 @@ ACCESSES: Final = {
     "holdfast@fabric.service": (
         *ON_THE_HOST,
         Access("/dev/aer_inject", "w", device="char-misc"),
+        Access("/dev/log", "w"),  # a socket
         Access("/proc/kallsyms"),
         Access("/boot/config"),
         Access("/usr/lib/modules"),

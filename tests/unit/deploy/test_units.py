@@ -15,7 +15,7 @@ UNITS: Final = sorted(file for file in (DEPLOY / "systemd").rglob("*") if file.i
 DROP_INS: Final = sorted((DEPLOY / "packages/systemd-239").glob("*.conf"))
 # Before you add a directive, find the version that introduced it in its manual page.
 IN_SYSTEMD_239: Final = """
-    AccuracySec After Before BindReadOnlyPaths CapabilityBoundingSet ConditionPathExists CPUWeight Description DeviceAllow
+    AccuracySec After Before BindReadOnlyPaths CapabilityBoundingSet ConditionPathExists CPUWeight LimitMEMLOCK MemorySwapMax Description DeviceAllow
     Documentation DynamicUser Environment EnvironmentFile ExecReload ExecStart ExecStartPre ExecStopPost KillMode
     LimitNOFILE LockPersonality MemoryMax Nice NoNewPrivileges OnActiveSec OnUnitActiveSec OOMScoreAdjust PartOf PrivateDevices
     ProtectControlGroups ProtectHome ProtectKernelModules ProtectKernelTunables ProtectSystem ReadWritePaths

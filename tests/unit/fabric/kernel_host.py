@@ -113,9 +113,10 @@ class KernelHost(HardwareWithKernel):
                 self.handed_over.append((port, action))
             await hand_over(port, action, card, **options)
 
-        def record_watchdog(slots, timeout_s):
+        def record_watchdog(slots, timeout_s, leased):
             self.watchdog = frozenset(slots), timeout_s
-            arm(slots, timeout_s)
+            self.leased = leased
+            return arm(slots, timeout_s, leased)
 
         kernel.unbind_services, kernel.remove_function = record_unbind, record_removal
         kernel.hand_over, kernel.arm_pciehp_watchdog = record_hand_over, record_watchdog

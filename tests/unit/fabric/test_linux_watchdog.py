@@ -1,13 +1,10 @@
 """The watchdog hands slots to pciehp without any service: after its deadline, or when a card has been pulled."""
 
 import time
-from types import SimpleNamespace
 
 import pytest
 
-from holdfast.services.fabric.linux import poll_threads
-from holdfast.services.fabric.linux.protect import watchdog
-from holdfast.services.fabric.linux.protect.watchdog import Watchdog, WatchdogController
+from holdfast.services.fabric.linux.protect.watchdog_control import WatchdogController
 from holdfast.shared.handover.slot import SysfsSlot
 from holdfast.shared.pcie import registers as reg
 
@@ -24,31 +21,8 @@ from .fake_hardware import (
     UP,
     make_config_space,
 )
-from .linux_tree import PCIEHP, PCIEHP_BIND, POWER, RECOVERY_STACK, LinuxTree, populate_slot
-
-BIND = (PCIEHP_BIND, f"{ROOT}:{PCIEHP}")
-PRESENCE_PINS = 0x4000  # Slot Control
-FAR_S = 1e6
-
-
-class SteppedWatchdog:
-    """A watchdog in this process, on a clock that advances by one interval for each poll."""
-
-    def __init__(self, tree: LinuxTree, monkeypatch: pytest.MonkeyPatch) -> None:
-        self._now = 1000.0
-        monkeypatch.setattr(watchdog, "time", SimpleNamespace(monotonic=lambda: self._now))
-        monkeypatch.setattr(watchdog.syslog, "syslog", lambda *_: None)
-        monkeypatch.setattr(WatchdogController, "_start_process", lambda _: None)
-        monkeypatch.setattr(poll_threads, "_RELIEF_INTERVAL_S", FAR_S)  # a slow read is no blocked one
-        self.arm = WatchdogController(tree.root, tree.root).arm
-        self._watchdog = Watchdog(tree.root / "watchdog.json", tree.root)
-
-    def poll(self, times: int) -> None:
-        for _ in range(times):
-            self._now += watchdog.POLL_INTERVAL_S
-            self._watchdog._poll(0.0, lambda _: True)
-            while self._watchdog._threads:
-                self._watchdog._threads.popitem()[1].join()
+from .linux_tree import PCIEHP, PCIEHP_BIND, POWER, LinuxTree, populate_slot
+from .watchdog_rig import BIND, FAR_S, PRESENCE_PINS, SteppedWatchdog, set_recovering
 
 
 @pytest.fixture
@@ -57,10 +31,6 @@ def stepped(tree: LinuxTree, monkeypatch: pytest.MonkeyPatch) -> SteppedWatchdog
     stepped = SteppedWatchdog(tree, monkeypatch)
     stepped.arm((ROOT,), FAR_S, {})
     return stepped
-
-
-def set_recovering(tree: LinuxTree, *, running: bool = True) -> None:
-    tree.add_thread(60, "kworker/0:1+events" if running else "kworker/0:1-events", RECOVERY_STACK, "D")
 
 
 def test_slots_return_after_the_deadline_but_not_during_a_recovery(tree, stepped) -> None:
@@ -172,6 +142,7 @@ def test_only_a_change_ends_an_idle_poll(stepped) -> None:
     assert [needs_attention((vacancy,)) for vacancy in (False, None, True)] == [False, False, True]
     for slots, timeout_s, expected in (((ROOT,), 5.0, False), ((ROOT,), 0.0, True), ((ROOT, OTHER), FAR_S, True)):
         stepped.arm(slots, timeout_s, {})
+        stepped._watchdog._file.refresh()
         assert needs_attention((False,)) is expected
 
 
@@ -183,7 +154,7 @@ def test_p4_the_process_has_a_swapped_card_replaced_and_then_exits(tree, control
     wait_for_write(controller, tree.root / POWER)
     tree.bind(SysfsSlot(tree.root, str(ROOT)).service, "pciehp")
     assert controller._process.wait() == 0
-    assert (tree.root / POWER).read_text() == "1\n"
+    assert (tree.root / POWER).read_text() == "1"
 
 
 def test_the_next_fabric_uses_the_running_process_which_exits_when_disarmed(tree, controller) -> None:
@@ -210,7 +181,7 @@ def test_slots_that_share_a_number_return_in_the_order_of_their_names(tree, step
 
 def test_orders_of_a_later_format_are_left_to_the_watchdog_of_that_release(tree, stepped) -> None:
     stepped.poll(1)
-    (tree.root / "watchdog.json").write_text(f'{{"format": 2, "deadline": 0, "slots": ["{ROOT}"], "identities": {{}}}}')
+    (tree.root / "watchdog.json").write_text(f'{{"format": 3, "deadline": 0, "slots": ["{ROOT}"], "identities": {{}}}}')
     stepped.poll(20)
     assert tree.written == []
     assert not stepped._watchdog._poll(0.0, lambda _: True)  # so the process exits, and frees the lock

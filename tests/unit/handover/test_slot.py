@@ -81,7 +81,7 @@ def test_a_silent_card_is_stale_unless_its_link_is_held_down(tree, slot, offset,
 def test_a_port_that_has_stopped_responding_has_no_state_and_is_not_empty(tree, slot) -> None:
     assert slot.config.express
     (tree.directory(ROOT) / "config").write_bytes(b"\xff" * 4096)
-    assert (slot.read_facts({}), slot.is_empty(), slot.is_presence_detected()) == (None, False, True)
+    assert (slot.read_facts({}), slot.is_empty(), slot.is_undisturbed()) == (None, False, True)
     tree.remove(ROOT)
     assert (slot.read_facts({}), slot.service, slot.bus) == (None, None, None)
 

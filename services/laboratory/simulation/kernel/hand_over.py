@@ -7,9 +7,10 @@ from math import inf
 from typing import Any, Final, TypeAlias
 
 from holdfast.services.fabric.linux.protect import watchdog
+from holdfast.shared.handover.failure import CardFailure, FailureSample, FailureTimer
 from holdfast.shared.handover.plan import KEEP_OFF_S, HandOverAction, HandOverStep, SlotFacts
 from holdfast.shared.handover.progress import POLL_S, HandOverError, HandOverProgress
-from holdfast.shared.pcie import Address, Function
+from holdfast.shared.pcie import Address, Function, timing
 from holdfast.shared.pcie import registers as r
 
 from .devices import KernelDeviceList, KernelPciDevice
@@ -21,12 +22,15 @@ SpawnThread: TypeAlias = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None
 # Anything can happen to the slot between a reading and a step, and between two steps.
 _STEP_S: Final = 0.01
 _UNBIND_S: Final = 0.5
+_DISK_DRIVER: Final = "nvme"
+_CHANGES: Final = int(r.SlotStatus.PRESENCE_CHANGED | r.SlotStatus.LINK_STATE_CHANGED)
 
 
 class HandOverModel:
     """Stands in for `handover.slot` and `handover.execute`."""
 
     def __init__(self, devices: KernelDeviceList, recovery: ErrorRecoveryModel, spawn_thread: SpawnThread) -> None:
+        self.resumed_ports: set[Address] = set()  # the host has been suspended since they lost pciehp
         self._devices = devices
         self._recovery = recovery
         self._spawn_thread = spawn_thread
@@ -86,6 +90,28 @@ class HandOverModel:
         control = self._devices.read_register(slot.port.address, r.SLOT_CONTROL)
         return bool(control & r.SlotControl.IN_BAND_PRESENCE_DISABLE)
 
+    def is_drive(self, slot: PciehpModel) -> bool:
+        """Return whether every function of the card has the driver nvme."""
+        return all(device.driver == _DISK_DRIVER for device in self._list_functions(slot))
+
+    def read_failure(self, slot: PciehpModel, expected: Collection[Function]) -> CardFailure | None:
+        """Return the failure of a pulled card, or that of a disk whose slot shows a change."""
+        port = slot.port.address
+        if self.is_empty(slot):
+            return CardFailure.PULLED
+        is_link_active = self._devices.is_link_active(port)
+        if is_link_active and not self._devices.read_register(port, r.SLOT_STATUS) & _CHANGES:
+            return None
+        if not self.responds(slot) or all(
+            device.driver != _DISK_DRIVER for device in self._devices.devices_below(port)
+        ):
+            return None
+        if self._is_held_down(slot):
+            return CardFailure.HELD_DOWN
+        if not any(self._devices.function_responds(device.address) for device in self._list_functions(slot)):
+            return CardFailure.SILENT if is_link_active else CardFailure.LINK_DOWN
+        return CardFailure.RESET if self._is_card_stale(slot, expected) else None
+
     def _is_held_down(self, slot: PciehpModel) -> bool:
         control = self._devices.read_register(slot.port.address, r.BRIDGE_CONTROL)
         return self._devices.is_contained(slot.port.address) or bool(control & r.BridgeControl.SECONDARY_BUS_RESET)
@@ -97,6 +123,7 @@ class HandOverModel:
     def _read_facts(self, slot: PciehpModel, expected: Collection[Function]) -> SlotFacts:
         status = self._devices.read_register(slot.port.address, r.SLOT_STATUS)
         was_reseated = not slot.is_bound and self.has_pins(slot) and bool(status & r.SlotStatus.PRESENCE_CHANGED)
+        was_reseated &= slot.port.address not in self.resumed_ports
         return SlotFacts(
             has_pciehp=slot.is_bound,
             has_devices=bool(self._list_functions(slot)),
@@ -146,37 +173,49 @@ class WatchdogModel:
         self._hand_overs = hand_overs
         self._spawn_thread = spawn_thread
         self._card_by_slot: dict[Address, Collection[Function]] = {}
-        self._deadline = inf
-        self._threads: dict[Address, asyncio.Task[None]] = {}
+        self._renewed_at = self._deadline = inf
+        self.removals: dict[Address, str] = {}  # of failed disks
+        self._watched_since: dict[Address, float] = {}
+        self._timers: dict[Address, FailureTimer] = {}
+        self.threads: dict[Address, asyncio.Task[None]] = {}
 
     @property
     def is_busy(self) -> bool:
         """Whether a hand-over is running."""
-        return not all(thread.done() for thread in self._threads.values())
+        return not all(thread.done() for thread in self.threads.values())
 
-    def arm(self, slots: Mapping[Address, Collection[Function]], deadline: float) -> None:
-        """Set the slots with their cards, and the deadline in the kernel's time."""
-        self._card_by_slot, self._deadline = dict(sorted(slots.items(), reverse=True)), deadline
+    def arm(self, slots: Mapping[Address, Collection[Function]], now: float, timeout_s: float) -> None:
+        """Set the slots with their cards, and the deadline. `now` is the kernel's time."""
+        self._card_by_slot = dict(sorted(slots.items(), reverse=True))
+        self._watched_since = {port: self._watched_since.get(port, now) for port in slots}
+        self._renewed_at, self._deadline = now, now + timeout_s
 
     async def run(self) -> None:
-        """Hand over each slot whose card was pulled, and all slots once the deadline has passed."""
-        empty_since: dict[Address, float] = {}
+        """Hand over each slot whose card was pulled or whose disk has failed, and all slots after the deadline."""
         idle_since = inf
         while True:
             await asyncio.sleep(watchdog.POLL_INTERVAL_S)
             now = asyncio.get_running_loop().time()
             taken = {port: slot for port in self._card_by_slot if (slot := self._slots.get(port)) and not slot.is_bound}
-            empty = (port for port, slot in taken.items() if self._hand_overs.is_empty(slot))
-            empty_since = {port: empty_since.get(port, now) for port in empty}
+            self._timers = {port: timer for port, timer in self._timers.items() if port in taken}
             idle_since = min(idle_since, now) if now >= self._deadline and self._recovery.is_idle else inf
             for port, slot in taken.items():
-                is_due = now - idle_since >= watchdog.OVERDUE_IDLE_S or self._is_pulled(
-                    slot, now - empty_since.get(port, inf)
-                )
-                if is_due and (port not in self._threads or self._threads[port].done()):
-                    hand_over = self._hand_overs.run(slot, HandOverAction.KEEP, self._card_by_slot[port])
-                    self._threads[port] = self._spawn_thread(hand_over)
+                failure = self._confirm_failure(slot, now)
+                is_due = failure or (now - idle_since >= watchdog.OVERDUE_IDLE_S and port not in self._timers)
+                if is_due and (port not in self.threads or self.threads[port].done()):
+                    action = HandOverAction.KEEP if failure in {None, CardFailure.PULLED} else HandOverAction.REPLACE
+                    if action is HandOverAction.REPLACE:
+                        self.removals[port] = str(failure)
+                    hand_over = self._hand_overs.run(slot, action, self._card_by_slot[port])
+                    self.threads[port] = self._spawn_thread(hand_over)
 
-    def _is_pulled(self, slot: PciehpModel, empty_s: float) -> bool:
-        is_certain = self._hand_overs.has_pins(slot) or self._recovery.is_idle
-        return empty_s >= (watchdog.PULLED_AFTER_S if is_certain else watchdog.PULLED_DURING_RECOVERY_AFTER_S)
+    def _confirm_failure(self, slot: PciehpModel, now: float) -> CardFailure | None:
+        port, model = slot.port.address, self._hand_overs
+        if (failure := model.read_failure(slot, self._card_by_slot[port])) is None:
+            self._timers.pop(port, None)
+            return None
+        is_late = now - self._renewed_at > watchdog.LATE_RENEWAL_S
+        is_recovering = self._recovery.may_be_recovering(slot.port)
+        sample = FailureSample(failure, is_recovering, model.has_pins(slot), model.is_drive(slot), is_late)
+        timer = self._timers.setdefault(port, FailureTimer(now, self._watched_since[port]))
+        return failure if timer.is_due(sample, now, timing.REMOVAL_GRACE_S) else None

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
-from holdfast.services.fabric.hardware.interface import SlotName
+from holdfast.services.fabric.hardware.interface import SlotName, WatchdogStatus
 from holdfast.services.laboratory.simulation.loop import SimulatedLoop
 from holdfast.services.machine.machine import Machine
 from holdfast.shared.handover.plan import HandOverAction
@@ -169,6 +169,7 @@ class SimulatedKernel:
         """Unbind the drivers of these services."""
         self._unbound_error_services[port] = (await self.unbound_services(port) | services) & ~PortService.HOTPLUG
         if PortService.HOTPLUG in services & self._bound_services(port):
+            self.hand_overs.resumed_ports.discard(port)
             await self._run_change(port, self.slots[port].unbind)
 
     async def bind_services(self, port: Address, services: PortService) -> None:
@@ -282,9 +283,32 @@ class SimulatedKernel:
         ports = tuple(PortSupport(port=port.address) for port in topology if port.is_port)
         return HostSupport(pciehp_waits_for_dpc=True, ports=ports)
 
-    def arm_pciehp_watchdog(self, slots: Mapping[Address, Collection[Function]], timeout_s: float) -> None:
+    def resume_from_suspend(self) -> None:
+        """Count a suspend, after which every card has its configuration back."""
+        self.hand_overs.resumed_ports.update(self.slots)
+
+    def find_watchdog_removal(self, port: Address) -> str | None:
+        """Return why the watchdog has removed a slot's failed disk. While it is at work, the slot has a pending change."""
+        why = self._watchdog.removals.get(port)
+        if why and not (thread := self._watchdog.threads[port]).done() and port not in self.pending_change_ages():
+            self._start_change(port, partial(wait_until, thread.done))
+        return why
+
+    def forget_watchdog_removal(self, port: Address) -> None:
+        """Stop reporting that removal."""
+        self._watchdog.removals.pop(port, None)
+
+    def has_resumed_since_unbind(self, port: Address) -> bool:
+        """Return whether the host has been suspended since pciehp was last unbound from a slot."""
+        return port in self.hand_overs.resumed_ports
+
+    def arm_pciehp_watchdog(
+        self, slots: Mapping[Address, Collection[Function]], timeout_s: float, leased: Mapping[Address, bool]
+    ) -> WatchdogStatus:
         """Have pciehp bound to these slots unless this is called again within `timeout_s`."""
-        self._watchdog.arm(slots, self._kernel_time() + timeout_s)
+        del leased  # no simulated service waits for a simulated drive
+        self._watchdog.arm(slots, self._kernel_time(), timeout_s)
+        return WatchdogStatus()
 
     def blocked_functions(self) -> frozenset[Address]:
         """Return the functions with a config access that has not returned."""
@@ -321,7 +345,7 @@ class SimulatedKernel:
         """Return no names."""
         return {}
 
-    def _start_change(self, slot: Address, change: Callable[[], Coroutine[Any, Any, None]]) -> asyncio.Task[None]:
+    def _start_change(self, slot: Address, change: Callable[[], Coroutine[Any, Any, object]]) -> asyncio.Task[None]:
         """Run a change after the earlier ones of the same slot. Until it begins, it dies with its process."""
         process = cast("SimulatedLoop", asyncio.get_running_loop()).current_node
         since, earlier = self._slot_changes[slot] if slot in self.pending_change_ages() else (self._kernel_time(), None)

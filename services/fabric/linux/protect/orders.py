@@ -1,0 +1,73 @@
+"""The files in /run through which the fabric and its watchdog communicate. It imports only the standard library."""
+
+import json
+import os
+import threading
+from collections.abc import Mapping
+from math import inf
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from holdfast.shared.handover.slot import Identities
+
+# Format 2 only adds members. Its number makes a watchdog of 0.6.0, which needs the disk, give way to a new one.
+# A watchdog of 0.5.0 or earlier ignores the number, so never change or remove a member.
+ORDERS_FORMAT: Final = 2
+ORDERS_FILE_NAME: Final = "watchdog.json"
+STATUS_FILE_NAME: Final = "watchdog.status"  # its process id, and why its memory is not locked if it is not
+PROCESS_NAME: Final = "pciehp-watchdog"  # at most 15 characters
+_MAX_READ_WAIT_S: Final = 0.1
+
+
+class Orders(NamedTuple):
+    """The content of the fabric's file. Times are those of the monotonic clock."""
+
+    deadline: float = inf
+    slots: tuple[str, ...] = ()
+    encoded_identities: Mapping[str, Mapping[str, int]] = {}
+    ranks: Mapping[str, int] = {}  # for slots that share a number: the order in which they must get pciehp
+    leased: Mapping[str, float] = {}  # further slots: for how many seconds a lease may let their card stall the fabric
+    renewed_at: float = inf
+    fabric_pid: int = 0
+    grace_s: float = 0.1
+
+    @property
+    def identities(self) -> Identities:
+        """For each function in the slots, the expected dwords of its config space."""
+        return {
+            function: {int(offset): value for offset, value in dwords.items()}
+            for function, dwords in self.encoded_identities.items()
+        }
+
+
+def parse_orders(data: bytes) -> Orders:
+    """Decode the file. A later format disarms this process, so that the fabric that wrote it can start its own."""
+    content = json.loads(data) if data else None
+    if content is None or content.get("format", 1) > ORDERS_FORMAT:
+        return Orders()
+    content |= {"slots": tuple(content["slots"]), "encoded_identities": content["identities"]}
+    return Orders(**{name: content[name] for name in Orders._fields if name in content})
+
+
+class OrdersFile:
+    """The latest orders. A file in /run can be swapped out, so each version is read once, and by one thread."""
+
+    def __init__(self, file: Path) -> None:
+        self.orders = Orders()
+        self._name = str(file)
+        self._version: object = None
+        self._lock = threading.Lock()
+
+    def refresh(self) -> None:
+        """Read the file if it has changed, unless another thread is blocked in that. Raises OSError."""
+        if not self._lock.acquire(timeout=_MAX_READ_WAIT_S):
+            return
+        try:
+            status = os.stat(self._name)  # noqa: PTH116 - pathlib would double the time
+            if (version := (status.st_ino, status.st_mtime_ns, status.st_size)) != self._version:
+                with open(self._name, "rb", buffering=0) as file:  # noqa: PTH123
+                    self.orders, self._version = parse_orders(file.readall()), version
+        except FileNotFoundError:
+            self.orders, self._version = Orders(), None
+        finally:
+            self._lock.release()

@@ -1,0 +1,145 @@
+"""Recognise the cards for which a file system or the swap space may be waiting, and end that wait."""
+
+import contextlib
+import os
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from holdfast.shared.kernel_threads import Root
+
+from . import execute
+from .plan import HandOverAction, HandOverStep
+from .slot import ConfigSpace, Identities, SysfsSlot, driver_name, read_attribute, walk_functions
+
+_NETWORK_CLASSES: Final = ("0x02", "0x0c04", "0x0c06")  # also Fibre Channel and InfiniBand
+# Sysfs does not show through which NIC such a disk or file system is reached.
+_REMOTE_STORAGE_MODULES: Final = (
+    "aoe", "cifs", "drbd", "ib_srp", "libceph", "libfc", "libiscsi", "lnet", "nbd", "nfs", "nvme_fc", "nvme_rdma", "nvme_tcp",
+)  # fmt: skip
+# Files in the run directory, which are named after the port. They have no data that could be swapped out.
+_RECORD_PREFIX: Final = "watchdog-removed-"  # a symbolic link whose target is the reason
+_REMOVAL_PREFIX: Final = "watchdog-removes-"
+_LINK_PREFIX: Final = "watchdog-disables-"
+_LINK_TIMEOUT_S: Final = 1.0  # PCIe r6.2 §6.6.1
+_LINK_POLL_S: Final = 0.01
+
+
+def may_carry_disk(slot: SysfsSlot) -> bool:
+    """Return whether a block device is below the slot, or a NIC of a host that may use remote storage."""
+    blocks, port = str(slot.root / "sys/class/block"), f"/{slot.directory.name}/"
+    with contextlib.suppress(FileNotFoundError):
+        for name in os.listdir(blocks):  # noqa: PTH208 - pathlib would triple the time
+            with contextlib.suppress(OSError):
+                if port in os.readlink(f"{blocks}/{name}"):  # noqa: PTH115
+                    return True
+    return has_nic(slot) and may_use_remote_storage(slot.root)
+
+
+def has_nic(slot: SysfsSlot) -> bool:
+    """Return whether the host's own driver runs a network adapter below the slot."""
+    nics = (function for function in _walk(slot) if read_attribute(function / "class").startswith(_NETWORK_CLASSES))
+    return any(name and "vfio" not in name for name in map(driver_name, nics))
+
+
+def may_use_remote_storage(root: Root) -> bool:
+    """Return whether a driver for remote disks or file systems is in use, or is built into the kernel."""
+    modules = (root / f"sys/module/{name}" for name in _REMOTE_STORAGE_MODULES)
+    return any(module.exists() and read_attribute(module / "refcnt") != "0" for module in modules)
+
+
+def is_drive(slot: SysfsSlot) -> bool:
+    """Return whether every function of the card has the driver nvme."""
+    return all(driver_name(function) == "nvme" for function in slot.list_functions())
+
+
+def _walk(slot: SysfsSlot) -> Iterator[Path]:
+    return (below for top in slot.list_functions() for below in walk_functions(top))
+
+
+def remove_failed_disk(slot: SysfsSlot, why: str, identities: Identities, run_dir: Path) -> tuple[HandOverStep, ...]:
+    """Fail the card's I/O and hand its slot over, without starting a process. Return the steps. Raises OSError."""
+    marker = run_dir / f"{_REMOVAL_PREFIX}{slot.directory.name}"
+    with contextlib.suppress(OSError):  # a full /run must not cost the host its disk
+        marker.touch()
+        (run_dir / f"{_RECORD_PREFIX}{slot.directory.name}").symlink_to(why)
+    try:
+        _fail_pending_io(slot, run_dir)
+        if slot.has_pciehp:
+            return ()
+        return execute.hand_over(slot, HandOverAction.REPLACE, identities, write=execute.write_in_this_thread)
+    finally:
+        with contextlib.suppress(OSError):
+            marker.unlink()
+
+
+def is_being_removed(port: object, run_dir: Path) -> bool:
+    """Return whether a process is in `remove_failed_disk` for the slot at this address."""
+    return os.access(f"{run_dir}/{_REMOVAL_PREFIX}{port}", os.F_OK)
+
+
+def read_removal_reason(port: object, run_dir: Path) -> str | None:
+    """Return the reason of a `remove_failed_disk` since the last `forget_removal`; None if there was none."""
+    try:
+        return os.readlink(f"{run_dir}/{_RECORD_PREFIX}{port}")  # noqa: PTH115 - it is no path
+    except OSError:
+        return None
+
+
+def forget_removal(port: object, run_dir: Path) -> None:
+    """Delete the record of a removal."""
+    with contextlib.suppress(OSError):
+        (run_dir / f"{_RECORD_PREFIX}{port}").unlink()
+
+
+def _fail_pending_io(slot: SysfsSlot, run_dir: Path) -> None:
+    """Unbind the drivers of a failed card in such a way that they fail its I/O at once. Raises OSError.
+
+    A driver does that only if its device is absent (pci_device_is_present). Otherwise it waits for commands that the card
+    has lost, which takes nvme 30 s. So the link of a card that responds is disabled meanwhile. Under kernel lockdown
+    that is impossible, and such a card is left to the hand-over.
+    """
+    # The unbind of a GPU or of VFIO below the same switch may wait for a process, which may be waiting for the disk.
+    functions = [function for function in _walk(slot) if _is_storage_or_network(function)]
+    if not any(ConfigSpace(function).responds for function in functions):
+        execute.unbind_drivers(slot, functions)
+        return
+    marker = run_dir / f"{_LINK_PREFIX}{slot.directory.name}"
+    try:
+        marker.touch()
+        slot.set_link_disabled(True)
+    except OSError:
+        with contextlib.suppress(OSError):
+            marker.unlink()
+        return
+    try:
+        _wait_for_link(slot, is_active=False)
+        execute.unbind_drivers(slot, functions)
+    finally:
+        slot.set_link_disabled(False)
+        marker.unlink(missing_ok=True)
+    _wait_for_link(slot, is_active=True)  # pciehp would take a late link for the next card
+
+
+def clean_up_removals(root: Root, run_dir: Path) -> None:
+    """Enable the links and delete the files that a process has left, because it was killed in `remove_failed_disk`."""
+    for marker in run_dir.glob(f"{_REMOVAL_PREFIX}*"):
+        marker.unlink(missing_ok=True)
+    for marker in run_dir.glob(f"{_LINK_PREFIX}*"):
+        with contextlib.suppress(OSError):
+            SysfsSlot(root, marker.name.removeprefix(_LINK_PREFIX)).set_link_disabled(False)
+            marker.unlink()
+
+
+def _is_storage_or_network(function: Path) -> bool:
+    driver, kind = driver_name(function), read_attribute(function / "class")
+    if "vfio" in driver or any("vfio" in driver_name(virtual) for virtual in function.glob("virtfn*")):
+        return False
+    return driver == "nvme" or kind.startswith(("0x01", *_NETWORK_CLASSES))
+
+
+def _wait_for_link(slot: SysfsSlot, *, is_active: bool) -> None:
+    deadline = time.monotonic() + _LINK_TIMEOUT_S
+    while slot.is_link_active() != is_active and time.monotonic() < deadline:
+        time.sleep(_LINK_POLL_S)

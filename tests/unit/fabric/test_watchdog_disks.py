@@ -1,0 +1,251 @@
+"""P11: the watchdog removes a failed disk by itself, needs no disk for that, and removes nothing else."""
+
+import asyncio
+import contextlib
+import os
+import socket
+import time
+from pathlib import Path
+
+import pytest
+
+from holdfast.services.fabric.linux.protect import watchdog_control
+from holdfast.services.fabric.linux.protect.diskless import SystemLog
+from holdfast.services.fabric.linux.protect.watchdog_control import WatchdogController
+from holdfast.shared.handover import execute
+from holdfast.shared.handover.disks import read_removal_reason
+from holdfast.shared.handover.plan import HandOverAction
+from holdfast.shared.handover.slot import ConfigSpace, SysfsSlot
+
+from .fake_hardware import LINK_STATUS, ROOT, UP
+from .linux_tree import PCIEHP_BIND, POWER, populate_slot
+from .watchdog_rig import BIND, FAR_S, SteppedWatchdog, add_disk, fail_card, set_fabric_state, set_recovering
+
+POLLS_BY_FAILURE = {"link down": 4, "reset": 4, "silent": 8, "contained": 22}
+REPLACED = ["unbind", "bind", "power", "power"]
+LINK_CONTROL, LINK_DISABLE = LINK_STATUS - 2, 0x10
+
+
+@pytest.fixture
+def stepped(tree, monkeypatch):
+    populate_slot(tree)
+    add_disk(tree)
+    tree.enumerates = True
+    stepped = SteppedWatchdog(tree, monkeypatch)
+    stepped.arm((ROOT,), FAR_S, {})
+    stepped.poll(1)
+    stepped._now += 10
+    stepped.controller.renew(FAR_S)
+    return stepped
+
+
+def list_writes(tree):
+    return [Path(file).name for file, _ in tree.written]
+
+
+def is_link_disabled(tree):
+    return bool(ConfigSpace(tree.directory(ROOT)).read(LINK_CONTROL) & LINK_DISABLE)
+
+
+def make_nic(tree):
+    (tree.root / "sys/class/block/nvme0n1").unlink()
+    (tree.directory(UP) / "driver").unlink()
+    tree.bind(tree.directory(UP), "ice")
+    tree.file(f"sys/bus/pci/devices/{UP}/class", "0x020000")
+
+
+@pytest.mark.parametrize(("failure", "polls"), POLLS_BY_FAILURE.items())
+def test_the_driver_of_a_failed_disk_is_unbound_before_pciehp_is_bound(tree, stepped, failure, polls):
+    fail_card(tree, failure)
+    stepped.poll(polls - 2)
+    assert tree.written == []
+    stepped.poll(2)
+    assert (list_writes(tree), len(stepped.logged)) == (REPLACED, 1)
+    assert stepped.logged[0].endswith(read_removal_reason(ROOT, tree.root))
+
+
+@pytest.mark.parametrize("failure", POLLS_BY_FAILURE)
+def test_p3_a_disk_is_kept_for_as_long_as_its_recovery_runs(tree, stepped, failure):
+    fail_card(tree, failure)
+    set_recovering(tree)
+    stepped.poll(40)
+    assert tree.written == []
+    set_recovering(tree, running=False)
+    stepped.poll(4)
+    assert list_writes(tree) == REPLACED
+
+
+@pytest.mark.parametrize(("state", "writes"), [("D", []), ("T", [BIND])], ids=["stalled", "stopped"])
+def test_a_stalled_disk_costs_a_working_card_neither_its_device_nor_its_protection(tree, stepped, state, writes):
+    fail_card(tree, "recovered")
+    set_fabric_state(tree, state)
+    stepped.arm((ROOT,), 2.0, {})
+    stepped.poll(30)
+    assert tree.written == writes
+    stepped._now += 120
+    stepped.poll(10)
+    assert tree.written == [BIND]
+
+
+def test_a_disk_that_is_silent_without_any_event_is_found_once_the_fabric_stalls(tree, stepped):
+    tree.set_register(UP, 0, 0xFFFF_FFFF, 4)
+    stepped.poll(15)
+    assert tree.written == []
+    set_fabric_state(tree, "D")
+    stepped.arm((ROOT,), 2.0, {})
+    stepped.poll(20)
+    assert list_writes(tree) == REPLACED
+
+
+@pytest.mark.parametrize(("references", "writes"), [("0", []), ("2", REPLACED)])
+def test_a_nic_counts_as_a_disk_only_with_remote_storage(tree, stepped, references, writes):
+    make_nic(tree)
+    tree.file("sys/module/libiscsi/refcnt", references)
+    fail_card(tree, "link down")
+    stepped.poll(10)
+    assert list_writes(tree) == writes
+
+
+def test_running_services_enumerate_a_card_after_its_hold(tree, stepped):
+    stepped.arm((), FAR_S, {})
+    stepped.poll(1)
+    fail_card(tree, "reset")
+    for _ in range(15):
+        stepped.arm((ROOT,), FAR_S, {})
+        stepped.poll(1)
+    assert tree.written == []
+
+
+def test_running_services_get_the_time_for_a_second_stage(tree, stepped):
+    make_nic(tree)
+    tree.file("sys/module/nfs/refcnt", "1")
+    fail_card(tree, "reset")
+    for number in range(15):
+        set_recovering(tree, running=number == 0)
+        stepped.controller.renew(FAR_S)
+        stepped.poll(1)
+    assert tree.written == []
+    stepped.poll(8)
+    assert list_writes(tree) == REPLACED
+
+
+@pytest.mark.parametrize(("state", "writes"), [("D", REPLACED), ("T", []), ("S", [])])
+def test_p1_a_lease_keeps_its_mask_unless_the_fabric_waits_for_a_disk(tree, stepped, state, writes):
+    fail_card(tree, "link down")
+    set_fabric_state(tree, state)
+    stepped.arm((), FAR_S, {}, leased={ROOT: 3.0})
+    stepped.poll(20)
+    assert tree.written == []
+    stepped.poll(10)
+    assert list_writes(tree) == writes
+
+
+def test_a_reseated_drive_is_unbound_while_it_is_absent_and_is_not_reset(tree, stepped, monkeypatch):
+    def write(slot, writes):
+        seen.extend((file.name, is_link_disabled(tree)) for file, _ in writes)
+        tree.write_hand_over(slot, writes)
+
+    seen = []
+    monkeypatch.setattr(execute, "write_in_this_thread", write)
+    tree.file(f"sys/bus/pci/devices/{UP}/nvme/nvme0/reset_controller")
+    fail_card(tree, "reset")
+    stepped.poll(4)
+    assert seen == [("unbind", True), ("bind", False), ("power", False), ("power", False)]
+
+
+def test_losing_the_race_for_the_bind_is_no_error(tree):
+    def lose(slot, _writes):
+        tree.bind(slot.service, "pciehp")
+        raise OSError
+
+    populate_slot(tree)
+    assert execute.hand_over(SysfsSlot(tree.root, str(ROOT)), HandOverAction.REPLACE, {}, write=lose) == ()
+
+
+async def test_the_fabric_leaves_a_failed_disk_to_the_watchdog(tree, stepped):
+    controller, slot = stepped.controller, SysfsSlot(tree.root, str(ROOT))
+    controller.status = controller.status._replace(is_running=True)
+    assert not await controller.wait_for_removal(slot, {})
+    fail_card(tree, "link down")
+    has_read, read_failure, loop = asyncio.Event(), slot.read_failure, asyncio.get_running_loop()
+    slot.read_failure = lambda identities: (read_failure(identities), loop.call_soon_threadsafe(has_read.set))[0]
+    waiting = asyncio.create_task(controller.wait_for_removal(slot, {}))
+    await has_read.wait()
+    stepped.poll(4)
+    assert await waiting
+
+
+def test_a_journal_that_does_not_read_blocks_nothing(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("dev").mkdir()
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as journal:
+        journal.bind("dev/log")
+        with contextlib.closing((log := SystemLog(Path()))._socket):
+            for _ in range(5000):
+                log.write(4, "text")
+        assert journal.recv(100) == f"<28>holdfast-watchdog[{os.getpid()}]: text".encode()
+
+
+# --- The real process ---
+
+# It runs before `main`. Relative paths lead through the pinned directories, and the rename publishes the status.
+EXIT_ON_DISK_ACCESS = """
+import os
+events = set()
+def check(event, arguments):
+    is_on_disk = event in ("open", "os.listdir", "os.scandir") and str(arguments[0]).startswith("/")
+    if "os.rename" in events and (is_on_disk or event.startswith(("import", "subprocess", "os.fork", "syslog", "ctypes"))):
+        os._exit(99)
+    events.add(event)
+sys.addaudithook(check)
+"""
+
+
+@pytest.fixture
+def start(tree, monkeypatch):
+    """Return a function that starts the process with some code before `main`, and waits for its status."""
+
+    def start(code=""):
+        monkeypatch.setattr(watchdog_control, "_PROGRAM", program.replace("; main()", f"\n{code}\nmain()"))
+        controller.arm((ROOT,), FAR_S, {})
+        while not any(controller.status):
+            time.sleep(0.05)
+            controller.renew(FAR_S)
+        return controller
+
+    populate_slot(tree)
+    add_disk(tree)
+    controller, program = WatchdogController(tree.root, tree.root), watchdog_control._PROGRAM
+    yield start
+    controller._process.kill()
+    controller._process.wait()
+
+
+@pytest.mark.parametrize("failure", ["link down", "reset", "pulled"])
+def test_p11_the_process_starts_imports_and_opens_nothing_on_a_disk(tree, start, failure):
+    process = start(EXIT_ON_DISK_ACCESS)._process
+    tree.pull_card(ROOT) if failure == "pulled" else fail_card(tree, failure)
+    while not (tree.root / (PCIEHP_BIND if failure == "pulled" else POWER)).read_text():
+        assert process.poll() is None
+        time.sleep(0.05)
+
+
+def test_p2_a_killed_process_is_replaced_and_leaves_no_link_disabled(tree, start):
+    (unbind := tree.root / "sys/bus/any/drivers/nvme/unbind").unlink()
+    os.mkfifo(unbind)
+    controller = start()
+    fail_card(tree, "reset")
+    while not is_link_disabled(tree):
+        time.sleep(0.05)
+    (killed := controller._process).kill()
+    killed.wait()
+    (tree.root / "sys/class/block/nvme0n1").unlink()
+    controller.renew(FAR_S)
+    assert (is_link_disabled(tree), controller._process is killed) == (False, False)
+
+
+@pytest.mark.parametrize(
+    ("code", "defect"), [("sys.modules['ctypes'] = None", "cannot lock its memory"), ("import gone", "does not start")]
+)
+def test_the_fabric_learns_that_the_guarantee_cannot_be_given(start, code, defect):
+    assert defect in start(code).status.defect

@@ -260,10 +260,16 @@ def _boot_with_retries(make_qemu: Callable[[], Qemu], tries: int = 3) -> Qemu:
 
 @contextmanager
 def boot_guest(
-    kernel: Kernel, directory: Path, devices: tuple[str, ...], parameters: str = "", *, force_native: bool = True
+    kernel: Kernel,
+    directory: Path,
+    devices: tuple[str, ...],
+    parameters: str = "",
+    *,
+    force_native: bool = True,
+    modules: tuple[str, ...] = (),
 ) -> Iterator[Guest]:
     """Boot a guest, and power it off on exit. See Qemu for `force_native`. Raises UnavailableError."""
-    initramfs.build(kernel, directory / "initramfs")
+    initramfs.build(kernel, directory / "initramfs", modules)
     qemu = _boot_with_retries(
         partial(Qemu, directory, kernel.image, directory / "initramfs", devices, parameters, force_native=force_native)
     )

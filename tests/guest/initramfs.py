@@ -50,11 +50,15 @@ if [ "$boot" = systemd ]; then
     printf '[Unit]\nDefaultDependencies=no\nAfter=basic.target\n[Service]\nExecStart=%s\n' "$agent" > $unit
     exec switch_root /new /lib/systemd/systemd --unit=agent.service
 fi
+if [ "$boot" = drives ]; then  # the test assembles another root, and then writes the script that starts it
+    wait='until [ -s /run/next-init ]; do sleep 1; done'
+    exec switch_root /new /bin/sh -c "unshare -m $agent & $wait; . /run/next-init"
+fi
 exec switch_root /new /bin/sh -c "$agent; echo the agent ended"
 """
 
 
-def build(kernel: Kernel, target: Path) -> None:
+def build(kernel: Kernel, target: Path, further_modules: tuple[str, ...] = ()) -> None:
     """Write the initramfs archive. Raises UnavailableError."""
     tools = Suite(_TOOLS_SUITE)
     busybox = tools.unpack("busybox-static") / "bin/busybox"
@@ -66,7 +70,7 @@ def build(kernel: Kernel, target: Path) -> None:
         shutil.copy(busybox, root / "bin")
         shutil.copy(agent, root / "bin")
         for number, (module, content) in enumerate(
-            kernel.modules(*_ROOT_MODULES, *_DRIVER_MODULES, *_VFIO_MODULES).items()
+            kernel.modules(*_ROOT_MODULES, *_DRIVER_MODULES, *_VFIO_MODULES, *further_modules).items()
         ):
             (root / "modules" / f"{number:02}-{module}.ko").write_bytes(content)
         (root / "init").write_text(_INIT)

@@ -83,7 +83,11 @@ class LinkPorts:
 
     def command(self, action: Action, *ports: str) -> str:
         """Return the shell command for `act`, for sequences that must be timed inside the guest."""
-        return " && ".join(f"echo {_device(port)} {action} > {_CONTROL}" for port in ports)
+        return " && ".join(f"echo {self.control_line(action, port)} > {_CONTROL}" for port in ports)
+
+    def control_line(self, action: Action, port: str) -> str:
+        """Return the line for the module's control file."""
+        return f"{_device(port)} {action}"
 
     def removal_s(self, port: str) -> float | None:
         """Return the time from the last pull or yank until the device left sysfs; None if it is still there."""

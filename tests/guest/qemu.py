@@ -113,7 +113,8 @@ class Qemu:
             *(_PROGRAM, "-machine", "q35,accel=tcg", "-cpu", _CPU_MODEL, "-smp", "2", "-m", "1024"),
             *("-nodefaults", "-display", "none", "-no-reboot"),
             *("-kernel", str(kernel), "-initrd", str(initramfs)),
-            *("-append", f"console=ttyS0 panic=-1 no_timer_check net.ifnames=0 {parameters}"),
+            # Page table isolation would double the cost of each emulated system call.
+            *("-append", f"console=ttyS0 panic=-1 no_timer_check mitigations=off net.ifnames=0 {parameters}"),
             *("-serial", f"file:{self.console}"),
             *("-qmp", f"unix:{directory}/monitor,server=on,wait=off"),
             *("-gdb", f"unix:{directory}/gdb,server=on,wait=off"),

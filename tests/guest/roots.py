@@ -15,6 +15,10 @@ _PACKAGES: Final = ("python3", "init-system-helpers", "pciutils", "procps", "ipr
 _SYSTEMS: Final = {
     "debian-12": (("bookworm",), ("systemd",)),
     "debian-13": (("trixie",), ("systemd",)),
+    "storage": (
+        ("bookworm",),
+        ("systemd", "udev", "dbus", "kmod", "mdadm", "lvm2", "btrfs-progs", "xfsprogs", "nvme-cli"),
+    ),
     "systemd-247": (("bookworm", "bullseye"), ("systemd/bullseye", "libsystemd0/bullseye", "rpm")),
 }
 

@@ -65,7 +65,7 @@ def main() -> None:
     parser.add_argument("--pciehp-wait", type=int, choices=(0, 1), default=1, help="whether pciehp waits 4 s for DPC")
     parser.add_argument("--in-band", action="store_true", help="presence detect follows the link")
     parser.add_argument("--driver-delay", type=float, default=6.0, metavar="SECONDS")
-    parser.add_argument("--runs", type=int, default=3)
+    parser.add_argument("--runs", type=int, default=9)
     options = parser.parse_args()
     times: dict[tuple[str, str], list[float]] = {}
     with command_bed(options.kernel, options.platform, lockdown=options.lockdown) as bed:

@@ -63,7 +63,7 @@ def _parse_options() -> argparse.Namespace:
     add = parser.add_argument
     add("--kernels", nargs="+", choices=SUITES, help="default: 6.1, and for `recovery` also 5.10, 6.12 and 7.3")
     add("--checks", nargs="+", choices=SECTIONS, default=list(SECTIONS), help="the sections to run (default: all)")
-    add("--runs", type=int, help="runs per cell (default: 3 for `removal`, `slots` and `mirror`, else 1)")
+    add("--runs", type=int, help="runs per cell (default: 9 for `removal`, 3 for `slots` and `mirror`, else 1)")
     options = parser.parse_args()
     if options.runs is not None and options.runs < 1:
         parser.error("--runs must be at least 1")

@@ -59,7 +59,7 @@ def check_lockdown(bed: RecoveryBed, runs: int = 1) -> Iterator[Row]:
         yield row._replace(check=f"under lockdown: {row.check}")
 
 
-def check_removal(bed: RecoveryBed, runs: int = 3) -> Iterator[Row]:
+def check_removal(bed: RecoveryBed, runs: int = 9) -> Iterator[Row]:
     """Measure the time from a pull until the card leaves sysfs."""
 
     def measure(name: str) -> list[float]:

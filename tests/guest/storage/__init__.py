@@ -1,0 +1,1 @@
+"""A guest that runs from its own drives, and the failures of those drives."""

@@ -1,0 +1,104 @@
+"""P11 in a guest that runs from its drives. `python -m tests.guest.storage` measures the stalls."""
+
+import pytest
+
+from .links import load_modules
+from .packages import UnavailableError
+from .storage.bed import DATA, PLAIN, PORTS, boot_storage_bed, build_image
+from .storage.faults import fail_member
+
+pytestmark = pytest.mark.timeout(1500)
+WATCHDOG = "$(cut -d ' ' -f 1 /run/holdfast/watchdog.status)"
+
+
+@pytest.fixture(scope="module")
+def image(tmp_path_factory):
+    try:
+        return build_image(tmp_path_factory.mktemp("image"))
+    except UnavailableError as missing:
+        pytest.skip(str(missing))
+
+
+@pytest.fixture(scope="class")
+def system(request, kernel, image, tmp_path_factory):
+    with boot_storage_bed(kernel, tmp_path_factory.mktemp("guest"), image, **request.cls.OPTIONS) as bed:
+        bed.protect("holdfast@fabric holdfast@hotplug")
+        yield bed
+
+
+class TestMirror:
+    OPTIONS = {}  # noqa: RUF012
+
+    def test_p11_a_failed_drive_is_removed_while_the_root_device_is_suspended(self, system):
+        result = system.probe(DATA, ("drop 100",), "dropped", suspended_s=0)
+        assert (result["is_kept"], result["watchdog_faults"], result["lost_writes"]) == (False, 0, 0)
+        assert 0 < result["locked_mb"] <= 40
+        system.rejoin(DATA)
+
+    def test_p11_the_mirror_continues_after_a_member_has_died_under_dpc(self, system):
+        assert not fail_member(system, "dead-under-dpc", "dropped")["is_kept"]
+
+    @pytest.mark.long_guest
+    def test_a_killed_watchdog_is_replaced_and_needs_its_files_no_longer(self, system):
+        old = system.run(f"echo {WATCHDOG}; kill -9 {WATCHDOG}")
+        system.run(f'until [ -s /run/holdfast/watchdog.status ] && [ "{WATCHDOG}" != {old} ]; do sleep 1; done')
+        system.run("mv /usr/lib/holdfast /usr/lib/replaced")
+        result = system.probe(DATA, ("drop 100",), "dropped", suspended_s=0)
+        system.run("mv /usr/lib/replaced /usr/lib/holdfast")
+        assert not result["is_kept"]
+        system.rejoin(DATA)
+
+    @pytest.mark.long_guest
+    @pytest.mark.parametrize(
+        "command", ["reset {} --method bus --yes --override /", "hold {} --drivers unbind --override / -- true"]
+    )
+    def test_a_member_can_be_taken_away_with_an_override(self, system, command):
+        system.protect()
+        system.run(f"holdfast {command.format(PLAIN.function)}")
+        system.rejoin(PLAIN)
+
+    @pytest.mark.long_guest
+    def test_a_stalled_disk_costs_no_other_slot_its_card(self, system):
+        assert system.probe_recovery(DATA, 6, "dropped", suspended_s=5)["is_kept"]
+
+    @pytest.mark.long_guest
+    def test_only_a_drive_that_was_swapped_during_a_suspend_is_replaced(self, system):
+        system.wait_for_protection()
+        guest, swap = (
+            system.guest,
+            ",".join(system.links.control_line(action, DATA.port) for action in ("pull", "swap")),
+        )
+        load_modules(guest, system.kernel, "while_asleep")
+        before = guest.inode(PLAIN.function), guest.inode(DATA.function)
+        # The guest agent's 9p root may not survive, so the result goes to the console.
+        script = f"""exec > /dev/ttyS0 2>&1; printf '{swap}' > /sys/module/while_asleep/parameters/actions
+            echo platform > /sys/power/pm_test; echo freeze > /sys/power/state; cd /sys/bus/pci/devices
+            while [ "$(stat -c %i {DATA.function}/)" = {before[1]} ]; do sleep 0.1; done; echo replaced > /dev/kmsg
+            sleep 10; dmesg | grep 'suspend exit\\|replaced'; echo "finished with $(stat -c %i {PLAIN.function}/) as inode" """
+        guest.start('exec nsenter -t 1 -m sh -c "$C"', C=script)
+        guest.eventually(lambda: "as inode" in guest.console_log(), "the resume")
+        assert f"finished with {before[0]} as" in guest.console_log()
+
+
+@pytest.mark.long_guest
+class TestSingleDrive:
+    OPTIONS = {"members": (PLAIN,), "parameters": "systemd.unified_cgroup_hierarchy=0"}  # noqa: RUF012
+
+    @pytest.mark.parametrize("seconds", [6, 15])
+    def test_p3_the_drive_survives_a_slow_recovery(self, system, seconds):
+        system.protect()
+        result = system.probe_recovery(PLAIN, seconds, "dropped")
+        assert (result["is_kept"], result["lost_writes"]) == (True, 0)
+
+    def test_no_override_unbinds_its_driver(self, system):
+        system.protect()
+        code, output = system.attempt(f"holdfast reset {PLAIN.function} --method bus --yes --override / --wait 60")
+        assert (code, "No override allows that" in output) == (3, True), output
+
+    def test_p11_holds_with_a_read_only_root_and_pciehp_gets_every_slot_if_the_drive_is_lost(self, system):
+        system.protect()
+        guest = system.guest
+        guest.run("echo u > /proc/sysrq-trigger")
+        system.links.act("stuck 3", PLAIN.port)
+        guest.eventually(lambda: guest.inode(PLAIN.function) is None, "the removal")
+        guest.eventually(lambda: guest.pciehp_ports() == {*PORTS}, "pciehp on all slots")

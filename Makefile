@@ -12,6 +12,9 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: run test test-system test-deploy test-guest demo-guest compare-guest differ-guest campaign chaos nightly mutants soak check format constraints clean setup deb packages
 
+# The shell may have the settings of a real host, which the simulator would refuse.
+unexport $(filter-out HOLDFAST_TEST_%,$(filter HOLDFAST_%,$(.VARIABLES)))
+
 run: $(VENV)/.run
 	$(BIN)/holdfast demo
 

@@ -152,6 +152,7 @@ async def test_events_that_are_lost_during_a_scan_of_the_threads_need_another_sc
         result = scan(threads)
         tree.add_thread(60, "kworker/0:1+events", RECOVERY_STACK, "D")
         loop.call_soon_threadsafe(probing.apply_event, ProbeEvent(ProbeEventKind.EVENTS_LOST))
+        asyncio.run_coroutine_threadsafe(asyncio.sleep(0), loop).result()  # until the event has been applied
         return result
 
     monkeypatch.setattr(KernelThreads, "is_any_recovering", scan_and_lose)

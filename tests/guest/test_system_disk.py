@@ -40,6 +40,7 @@ class TestMirror:
 
     @pytest.mark.long_guest
     def test_a_killed_watchdog_is_replaced_and_needs_its_files_no_longer(self, system):
+        system.wait_for_protection()
         old = system.run(f"echo {WATCHDOG}; kill -9 {WATCHDOG}")
         system.run(f'until [ -s /run/holdfast/watchdog.status ] && [ "{WATCHDOG}" != {old} ]; do sleep 1; done')
         system.run("mv /usr/lib/holdfast /usr/lib/replaced")

@@ -107,7 +107,7 @@ def probe(port, function, lines, memory, min_s=1.0, awaits_removal=True, suspend
     """
     files = (
         file
-        for top in ("", "memory/")
+        for top in ("", "systemd/", "memory/")
         for file in _SYSTEM.glob(f"sys/fs/cgroup/{top}system.slice/holdfast*/cgroup.procs")
     )
     processes = {Path("/proc", pid): file.parent for file in files for pid in read(file).split()}

@@ -64,8 +64,8 @@ def find_in_use_refusal(uses: Sequence[Use], overrides: Sequence[str], port: Add
         return make_refusal(
             Reason.IN_USE,
             f"in use below {port}: {vital.function}: {vital.detail}. Holdfast runs from that file system, which has no "
-            "other copy, so it could not bind the driver again or unmask the slot. No override allows that. Keep the "
-            "driver bound, with `reset --method kernel` or `hold --drivers keep`",
+            "other copy, so it could not bind the driver again or unmask the slot. No override allows that. An NVMe "
+            "drive can keep its driver in `reset --method kernel`. For anything else, boot from another disk first",
         )
     blocking = [use for use in uses if not find_matching_overrides((use,), overrides)]
     return _make_in_use_refusal(port, blocking) if blocking else None

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -103,7 +104,7 @@ def _fail_pending_io(slot: SysfsSlot, run_dir: Path) -> None:
     # The unbind of a GPU or of VFIO below the same switch may wait for a process, which may be waiting for the disk.
     functions = [function for function in _walk(slot) if _is_storage_or_network(function)]
     if not any(ConfigSpace(function).responds for function in functions):
-        execute.unbind_drivers(slot, functions)
+        _unbind_absent(slot, functions)
         return
     marker = run_dir / f"{_LINK_PREFIX}{slot.directory.name}"
     try:
@@ -115,11 +116,27 @@ def _fail_pending_io(slot: SysfsSlot, run_dir: Path) -> None:
         return
     try:
         _wait_for_link(slot, is_active=False)
-        execute.unbind_drivers(slot, functions)
+        _unbind_absent(slot, functions)
     finally:
         slot.set_link_disabled(False)
         marker.unlink(missing_ok=True)
     _wait_for_link(slot, is_active=True)  # pciehp would take a late link for the next card
+
+
+def _unbind_absent(slot: SysfsSlot, functions: list[Path]) -> None:
+    """Unbind the drivers of functions that do not respond.
+
+    libata would first wait 30 s for its lost commands. A scan starts its error handler, which gives them 3 s
+    (ATA_EH_FASTDRAIN_INTERVAL), and returns when that handler has given the port up.
+    """
+    hosts = {target.parent for function in functions for target in function.glob("ata*/host*/target*")}
+    writes = ([(host / "scsi_host" / host.name / "scan", "- - -")] for host in hosts)
+    scans = [threading.Thread(target=execute.write_in_this_thread, args=(slot, write)) for write in writes]
+    for scan in scans:
+        scan.start()
+    for scan in scans:
+        scan.join()
+    execute.unbind_drivers(slot, functions)
 
 
 def clean_up_removals(root: Root, run_dir: Path) -> None:

@@ -2,9 +2,9 @@
 
 import pytest
 
-from .links import load_modules
+from .links import load_modules, set_parameters
 from .packages import UnavailableError
-from .storage.bed import DATA, PLAIN, PORTS, boot_storage_bed, build_image
+from .storage.bed import DATA, PLAIN, PORTS, SWITCHED, boot_storage_bed, build_image
 from .storage.faults import fail_member
 
 pytestmark = pytest.mark.timeout(1500)
@@ -57,6 +57,23 @@ class TestMirror:
         system.protect()
         system.run(f"holdfast {command.format(PLAIN.function)}")
         system.rejoin(PLAIN)
+
+    @pytest.mark.long_guest
+    def test_a_member_can_be_switched_off_and_on(self, system):
+        system.protect()
+        system.run(f"holdfast power off {SWITCHED.port} --yes; sync")
+        system.guest.eventually(lambda: system.guest.inode(SWITCHED.function) is None, "the removal")
+        system.run(f"holdfast power on {SWITCHED.port}")
+        system.rejoin(SWITCHED)
+
+    @pytest.mark.long_guest
+    def test_a_reset_that_is_requested_during_a_recovery_hangs_nothing(self, system):
+        system.protect()
+        set_parameters(system.guest, "slow_nvme", detected_ms=30_000)
+        system.links.act("ghes", DATA.port)
+        system.attempt(f"holdfast reset {DATA.function} --method kernel --yes --wait 90")
+        set_parameters(system.guest, "slow_nvme", detected_ms=0)
+        system.run(f"dd if={system.find_disk(DATA)} of=/dev/null count=1 iflag=direct")
 
     @pytest.mark.long_guest
     def test_a_stalled_disk_costs_no_other_slot_its_card(self, system):

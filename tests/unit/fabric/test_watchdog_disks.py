@@ -153,6 +153,16 @@ def test_a_reseated_drive_is_unbound_while_it_is_absent_and_is_not_reset(tree, s
     assert seen == [("unbind", True), ("bind", False), ("power", False), ("power", False)]
 
 
+def test_libata_gives_up_each_port_that_has_a_disk_before_the_unbind(tree, stepped):
+    for number in range(3):
+        tree.file(f"sys/bus/pci/devices/{UP}/ata{number}/host{number}/scsi_host/host{number}/scan")
+    for number in range(2):
+        tree.file(f"sys/bus/pci/devices/{UP}/ata{number}/host{number}/target{number}:0:0/uevent")
+    fail_card(tree, "link down")
+    stepped.poll(4)
+    assert list_writes(tree) == ["scan", "scan", *REPLACED]
+
+
 def test_losing_the_race_for_the_bind_is_no_error(tree):
     def lose(slot, _writes):
         tree.bind(slot.service, "pciehp")

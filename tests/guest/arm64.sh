@@ -25,7 +25,7 @@ holdfast up --real --mode protect > /tmp/up.log 2>&1 &
 while [ -e /sys/bus/pci_express/drivers/pciehp/*:pcie004 ] && kill -0 \$!; do sleep 1; done
 uname -mr; cat /sys/kernel/tracing/kprobe_events; tail -n 15 /tmp/up.log
 grep VmLck /proc/\$(cut -d ' ' -f 1 /run/holdfast/watchdog.status)/status
-holdfast doctor
+holdfast doctor | cat
 holdfast reset nvme0n1 --method bus --yes; echo "reset exits with \$?"
 holdfast hold 01:00.0 --drivers unbind -- true; echo "hold exits with \$?"
 poweroff -f

@@ -9,6 +9,7 @@ import fcntl
 import json
 import mmap
 import os
+import signal
 import struct
 import sys
 import threading
@@ -44,7 +45,12 @@ def count_major_faults(processes):
 
 def push_into_swap(group):
     if (group / "memory.force_empty").exists():  # cgroup v1
-        (group / "memory.force_empty").write_text("1")
+        # The write continues for as long as the service faults pages in again.
+        signal.signal(signal.SIGALRM, signal.default_int_handler)
+        with contextlib.suppress(KeyboardInterrupt), (group / "memory.force_empty").open("wb", buffering=0) as file:
+            signal.setitimer(signal.ITIMER_REAL, 0.7)
+            file.write(b"1")
+            signal.pause()
     elif (group / "memory.reclaim").exists():  # since Linux 5.19
         with contextlib.suppress(BlockingIOError):  # less was reclaimed
             (group / "memory.reclaim").write_text(read(group / "memory.current"))

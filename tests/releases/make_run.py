@@ -19,8 +19,8 @@ from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.protocol.requests import DriverCall, DriverReply, DriverResult, DriverStep, Vote
 from tests.simulated import simulated
 from tests.unit.console.audit.audit_images import DRIVE, drive
-from tests.unit.console.audit.check_runner import BOOT, check, check_with_log
-from tests.unit.console.audit.conftest import host, tree  # noqa: F401 - fixtures
+from tests.unit.console.check.check_runner import BOOT, check, check_with_log
+from tests.unit.console.check.conftest import host, tree  # noqa: F401 - fixtures
 from tests.unit.kernel.conftest import rig, stopped_rig  # noqa: F401 - fixtures
 from tests.unit.kernel.rig import CARD, CONTAINED, OTHER_CARD, OTHER_PORT, PORT, recover
 

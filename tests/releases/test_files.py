@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from structlog.testing import capture_logs
 
-from holdfast.services.console.audit import acknowledgements, lost_devices, state_files
+from holdfast.services.console.check import acknowledgements, lost_devices, state_files
 from holdfast.services.kernel import drivers
 from holdfast.services.selftest.progress import ProgressFile
 from holdfast.shared.examples import DATA_DIRECTORY

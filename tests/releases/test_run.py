@@ -6,7 +6,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from holdfast.services.console.audit import acknowledgements, error_scan, lost_devices, state_files
+from holdfast.services.console.check import acknowledgements, error_scan, lost_devices, state_files
 from holdfast.services.fabric.linux.protect.orders import parse_orders
 from holdfast.services.kernel import drivers
 from holdfast.services.kernel.linux_host import LinuxHost

@@ -7,6 +7,7 @@ import msgspec
 from click.exceptions import Exit
 from rich.text import Text
 
+from holdfast.services.console.check.card_scan import read_cards
 from holdfast.services.console.local import LocalOption, run_remote_or_local
 from holdfast.services.console.offline.source import LspciOption, SysfsOption, read_offline_source
 from holdfast.shared.client import Session
@@ -24,7 +25,6 @@ from holdfast.shared.terminal.output import print_json, print_status
 from holdfast.shared.terminal.parameters import Option
 from holdfast.shared.terminal.rich_output import print_table
 
-from .card_scan import read_cards
 from .live import AuditReport, audit_host, fix_host
 
 _SEVERITY_STYLES: Final = {

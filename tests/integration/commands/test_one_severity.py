@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from prometheus_client.parser import text_string_to_metric_families
 
 from holdfast.services.console.app import app
-from holdfast.services.console.audit import service_scan
+from holdfast.services.console.check import service_scan
 from holdfast.services.monitor import merge
 from holdfast.services.page.host_view import HostObservations, build_host_view
 from holdfast.shared.client import (

@@ -11,7 +11,7 @@ from typing import Any, Final
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from holdfast.services.console.audit.textfile import write_metrics
+from holdfast.services.console.check.textfile import write_metrics
 from holdfast.services.monitor.merge import HOST_HEALTH_METRIC, HUB_METRIC, SERVICE_UP_METRIC, UNSTABLE_METRIC
 from holdfast.shared.protocol.routes import SERVICE_USERS, SIMULATOR_SERVICES
 from holdfast.shared.runtime.metrics import Metrics

@@ -5,8 +5,8 @@ import io
 import msgspec
 import pytest
 
-from holdfast.services.console.audit.failed_starts import Binding
-from holdfast.services.console.audit.lost_devices import _read_losses
+from holdfast.services.console.check.failed_starts import Binding
+from holdfast.services.console.check.lost_devices import _read_losses
 from holdfast.shared.evaluator.findings import FindingSeverity
 from tests.unit.diagnosis.log_lines import (
     CARD,

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from holdfast.services.console.audit import lost_devices, state_files
+from holdfast.services.console.check import lost_devices, state_files
 from holdfast.services.kernel.drivers import SysfsDriverBinder
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.requests import DriverCall, DriverReply, DriverResult, DriverStep, Vote

@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from holdfast.services.console.audit.logged_errors import count_logged_errors
+from holdfast.services.console.check.logged_errors import count_logged_errors
 from holdfast.shared.client import read_host
 from holdfast.shared.evaluator.stability import ErrorKind
 from holdfast.shared.history.operations import RowBuilder

@@ -6,10 +6,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from holdfast.services.console.audit import acknowledgements
+from holdfast.services.console.check import acknowledgements
 from holdfast.shared.evaluator.findings import AuditFinding, FindingSeverity
 from tests.unit.console.audit.audit_images import DRIVE, PORT, drive
-from tests.unit.console.audit.check_runner import BOOT, DEAD, LATER, check, check_with_log, refusal
+from tests.unit.console.check.check_runner import BOOT, DEAD, LATER, check, check_with_log, refusal
 
 
 def failure(at):

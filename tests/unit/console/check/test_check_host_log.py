@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.services.console.audit import (
-    check_command,
+from holdfast.services.console.check import (
+    command,
     service_scan,
 )
 from holdfast.shared.health import Assessment, Health
 from tests.unit.console.audit.audit_images import DRIVE, PORT, drive
-from tests.unit.console.audit.check_runner import BOOT, LATER, check, check_with_log
+from tests.unit.console.check.check_runner import BOOT, LATER, check, check_with_log
 
 LOSS = f"""\
 [   81.000000] pcieport {PORT}: DPC: containment event, status:0x1f01 source:0x0000
@@ -115,7 +115,7 @@ def test_saved_losses_are_not_writable_by_other_users_whatever_the_umask(host):
 
 
 def test_url_of_the_package_selects_the_services_only_as_an_option(host, monkeypatch):
-    monkeypatch.setattr(check_command, "_PACKAGED_NATS_URL", "tls://packaged")
+    monkeypatch.setattr(command, "_PACKAGED_NATS_URL", "tls://packaged")
     down = [Assessment("NATS", Health.FAILED, "down")], service_scan.ServiceScan()
     monkeypatch.setattr(service_scan, "_query_services", lambda _: down)
     monkeypatch.setenv("HOLDFAST_NATS_URL", "tls://packaged")

@@ -12,7 +12,7 @@ from holdfast.shared.evaluator.image import ConfigImage
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as reg
 from tests.unit.console.audit.audit_images import AER, DPC, EXPRESS, drive, port
-from tests.unit.console.audit.check_runner import check
+from tests.unit.console.check.check_runner import check
 
 SEEDS = range(8)
 SLOT = reg.SlotCapabilities.HOTPLUG_CAPABLE | reg.SlotCapabilities.POWER_CONTROLLER

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.unit.console.audit.audit_images import DRIVE, PORT, drive, port
-from tests.unit.console.audit.check_runner import BOOT, check, check_with_log
+from tests.unit.console.check.check_runner import BOOT, check, check_with_log
 
 XID = f"NVRM: Xid (PCI:{str(DRIVE)[:-2]})"
 NAGIOS_STATUS_AND_NAME_BY_LINE = {

@@ -6,7 +6,7 @@ import os
 import pytest
 
 from holdfast.shared.linux import _inventory
-from tests.unit.console.audit.card_server import (
+from tests.unit.console.check.card_server import (
     CRITICAL,
     FAILED_PROBE,
     FALLEN,
@@ -17,7 +17,7 @@ from tests.unit.console.audit.card_server import (
     lose_second_gpu,
     status,
 )
-from tests.unit.console.audit.check_runner import check, refusal
+from tests.unit.console.check.check_runner import check, refusal
 
 pytestmark = pytest.mark.parametrize("code", [errno.EROFS, errno.ENOSPC, errno.EACCES], ids=errno.errorcode.get)
 

@@ -6,7 +6,7 @@ import pytest
 
 from holdfast.shared.pcie import registers as reg
 from tests.unit.console.audit.audit_images import DRIVE, PORT, drive, port
-from tests.unit.console.audit.check_runner import BOOT, check
+from tests.unit.console.check.check_runner import BOOT, check
 from tests.unit.diagnosis.logged_cases import diagnose_text
 
 OK, WARNING, CRITICAL, UNKNOWN = range(4)

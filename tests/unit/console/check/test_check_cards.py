@@ -6,10 +6,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from holdfast.services.console.audit import card_scan
+from holdfast.services.console.check import card_scan
 from holdfast.shared.evaluator.inventory import Evidence
 from holdfast.shared.linux import InventoryFile, _inventory, read_card_functions
-from tests.unit.console.audit.card_server import (
+from tests.unit.console.check.card_server import (
     CRITICAL,
     DRIVE,
     FAILED_PROBE,
@@ -24,7 +24,7 @@ from tests.unit.console.audit.card_server import (
     lose_second_gpu,
     status,
 )
-from tests.unit.console.audit.check_runner import check, refusal
+from tests.unit.console.check.check_runner import check, refusal
 
 # --- The state of a card ---
 

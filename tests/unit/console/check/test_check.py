@@ -14,14 +14,14 @@ from typing import Final
 import msgspec
 import pytest
 
-from holdfast.services.console.audit import health_scan
+from holdfast.services.console.check import health_scan
 from holdfast.shared.evaluator.image import ConfigImage
 from holdfast.shared.examples import DATA_DIRECTORY
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as reg
 from tests.unit.console.audit.audit_dumps import DUMPS, EXPECTED
 from tests.unit.console.audit.audit_images import AER, DRIVE, EXPRESS, PORT, drive, format_dump, port
-from tests.unit.console.audit.check_runner import DEAD, check
+from tests.unit.console.check.check_runner import DEAD, check
 from tests.unit.console.sysfs_tree import add_function
 
 STATE: Final = Path(__file__).parents[3] / "releases/states/340390f.tar.xz"

@@ -2,7 +2,7 @@
 
 import shutil
 
-from tests.unit.console.audit.check_runner import BOOT, check
+from tests.unit.console.check.check_runner import BOOT, check
 
 OK, WARNING, CRITICAL, UNKNOWN = range(4)
 GPU, DRIVE, SOUND = (0x10DE, 0x2330, 0x030200), (0x144D, 0xA80A, 0x010802), (0x1102, 0x0012, 0x040300)

@@ -8,7 +8,7 @@ from holdfast.shared.diagnosis import classify_line, find_failed_probes
 from holdfast.shared.kernel_log import parse_log
 from holdfast.shared.pcie import registers as reg
 from tests.unit.console.audit.audit_images import DRIVE, PORT, drive, format_dump, port
-from tests.unit.console.audit.check_runner import BOOT, LATER, check
+from tests.unit.console.check.check_runner import BOOT, LATER, check
 from tests.unit.diagnosis.logged_cases import diagnose_text
 
 OK, WARNING, CRITICAL, UNKNOWN = range(4)

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.services.console.audit import (
+from holdfast.services.console.check import (
     card_scan,
-    check_command,
+    command,
     health_scan,
     lost_devices,
     service_scan,
@@ -16,7 +16,7 @@ from holdfast.services.console.audit import (
 )
 from holdfast.shared.evaluator.image import ConfigImage
 from tests.unit.console.audit.audit_images import port
-from tests.unit.console.audit.card_server import (
+from tests.unit.console.check.card_server import (
     FIRST,
     OK,
     SECOND,
@@ -30,7 +30,7 @@ from tests.unit.console.sysfs_tree import add_function
 def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., str]:
     """A function that writes a sysfs tree and returns its path. The pause between two scans is skipped."""
     monkeypatch.setattr(health_scan.time, "sleep", lambda _: None)
-    monkeypatch.setattr(check_command, "DEFAULT_NATS_URL", "invalid")  # these hosts have no NATS server to connect to
+    monkeypatch.setattr(command, "DEFAULT_NATS_URL", "invalid")  # these hosts have no NATS server to connect to
     monkeypatch.setenv("HOLDFAST_LEDGER", str(tmp_path / "no.ledger"))
 
     def write(*images: ConfigImage) -> str:

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast.services.console.audit import error_scan
+from holdfast.services.console.check import error_scan
 from tests.unit.console.audit.audit_images import DRIVE, PORT, drive
-from tests.unit.console.audit.check_runner import BOOT, check
+from tests.unit.console.check.check_runner import BOOT, check
 
 OK, WARNING = 0, 1
 RECOVERED = f"pcieport {PORT}: AER: device recovery successful"

@@ -53,7 +53,10 @@ class DeviceReconciler:
         """
 
         def is_ours(device: Device) -> bool:
-            return topology.control(device.port).hotplug is Owner.KERNEL
+            # A port that has left with its switch belongs to the slot of that switch.
+            above = () if topology.find(device.port) else (item for item in topology if item.kind.is_bridge)
+            ports = (device.port, *(bridge.address for bridge in above if bridge.routes_to(device.port)))
+            return all(topology.control(port).hotplug is Owner.KERNEL for port in ports)
 
         self._boot_id = topology.boot_id
         await self._registry.repeat_unconfirmed_writes(is_ours)

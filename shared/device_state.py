@@ -53,8 +53,9 @@ EXPORTED_STATES: Final[Mapping[str, Mapping[str, Condition]]] = {
         "deleted": Condition.GAVE_UP,
         "deleted/recovery": Condition.GAVE_UP,
     },
-    # net/core/dev.c, netif_device_detach, for an interface that is up. Its carrier depends on the cable.
-    "net": {"registered": Condition.WORKING, "attached": Condition.WORKING, "detached": Condition.GAVE_UP},
+    # net/core/dev.c, netif_device_detach, for an interface that is up. Its carrier depends on the cable. A driver detaches
+    # it for its own reset, and also when it gives up. Only the duration distinguishes the two.
+    "net": {"registered": Condition.WORKING, "attached": Condition.WORKING, "detached": Condition.STARTING},
     # drivers/infiniband/core/sysfs.c, state_show. A port's state depends on the cable and the subnet manager, but the
     # read fails if the adapter does not execute the query.
     "infiniband": {
@@ -67,6 +68,7 @@ EXPORTED_STATES: Final[Mapping[str, Mapping[str, Condition]]] = {
 }
 # Before Linux 6.2, nvme unbinds itself from a controller that it gives up (nvme_remove_dead_ctrl).
 SELF_UNBINDING_DRIVERS: Final = frozenset({"nvme"})
+_PASSTHROUGH_NAME_PARTS: Final = ("vfio", "stub", "uio", "pciback")
 _FAILED: Final = frozenset({Condition.ABSENT, Condition.SILENT, Condition.UNASSIGNED, Condition.GAVE_UP})
 _WORST_FIRST: Final = {
     Condition.GAVE_UP: "its driver has given up",
@@ -82,8 +84,20 @@ class DeviceFacts(msgspec.Struct, frozen=True, kw_only=True):
     responds: bool | None = None
     has_unassigned_bar: bool = False
     is_unconfigured: bool = False  # a reset has cleared the BARs that the kernel assigned; only operations read this
+    has_cleared_bars: bool = False  # the same by its header alone, which the evaluator reports from the registers
     driver: str | None = None
     exported: tuple[ExportedState, ...] = ()
+    has_interrupts: bool = False  # MSI or MSI-X is enabled; only read if `starts_on_open`
+
+    @property
+    def is_started(self) -> bool:
+        """Whether sysfs shows that its driver has set the hardware up. Many drivers never show that."""
+        return self.has_interrupts if starts_on_open(self.driver) else bool(self.exported)
+
+    @property
+    def detached_interface(self) -> str:
+        """The name of an interface that its driver has detached; empty if there is none."""
+        return next((item.name for item in self.exported if item.value == "detached"), "")
 
 
 class DeviceState(NamedTuple):
@@ -106,6 +120,16 @@ class DeviceState(NamedTuple):
 BLOCKED_STATE: Final = DeviceState(Condition.STARTING, "the kernel has locked it, as during a reset or a probe")
 
 
+def starts_on_open(driver: str | None) -> bool:
+    """Return whether a driver binds and registers its devices, but starts the hardware only when a program opens it."""
+    return driver == "nvidia"
+
+
+def is_passthrough_driver(driver: str | None) -> bool:
+    """Return whether a driver accepts any device, and leaves it to a VM or a program."""
+    return any(part in (driver or "") for part in _PASSTHROUGH_NAME_PARTS)
+
+
 def judge_device(facts: DeviceFacts) -> DeviceState:
     """Return whether a function works: it is present, responds, has its BARs and a driver, and the driver runs it."""
     if not facts.is_present:
@@ -113,8 +137,7 @@ def judge_device(facts: DeviceFacts) -> DeviceState:
     if facts.responds is False:
         return DeviceState(Condition.SILENT, "it does not respond")
     exported = {EXPORTED_STATES[item.kind].get(item.value, Condition.UNKNOWN): item for item in facts.exported}
-    # A driver that has registered its objects has every BAR that it needs.
-    if facts.has_unassigned_bar and not exported:
+    if facts.has_unassigned_bar and not facts.is_started:  # otherwise its driver has every BAR that it needs
         return DeviceState(Condition.UNASSIGNED, "the kernel has not assigned an address to each of its memory BARs")
     if facts.is_unconfigured and Condition.GAVE_UP not in exported:
         return DeviceState(Condition.UNASSIGNED, "it was reset, and its config space has not been restored")

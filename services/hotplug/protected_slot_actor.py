@@ -68,7 +68,7 @@ class ProtectedSlotActor(SlotActor):
         if decision.hand_over is not None:
             if observation.lease_list.watchdog_removal:
                 # After a long stall, the service that has unregistered the card may never have seen it work.
-                await self.host.registry.set_outage_boot(self.port, observation.topology.boot_id)
+                await self.host.registry.mark_lost(self.port, observation.topology.boot_id)
             try:
                 await self.host.fabric.hand_over(
                     HandOver(port=self.port, action=decision.hand_over, takeover_id=takeover_id)

@@ -177,6 +177,8 @@ class SlotActor(DeviceTrackingActor):
                 return 0.0  # the port is gone, so the decision is discarded
         if decision.record_switched_off is not None:
             await lease.set_switched_off(off=decision.record_switched_off)
+            if decision.record_switched_off:
+                await self.host.registry.dismiss(observation.port)
         await start_permit.aclose()  # the rest may wait for a slow driver
         await self._apply_decision(decision, observation, lease.id)
         if decision.operation is not None:
@@ -215,7 +217,7 @@ class SlotActor(DeviceTrackingActor):
     async def _answer_power_request(self, refusal: Refused | None) -> None:
         """Reply to the oldest request. An operator who powers a slot off no longer expects a device in it."""
         if refusal is None and _parse_power_request(self.power_requests[0].subject) is PowerRequest.OFF:
-            await self.host.registry.set_outage_boot(self.port, msgspec.UNSET)
+            await self.host.registry.dismiss(self.host.topology.get(self.port))
         await self.power_requests.popleft().respond(refusal or self.status_report())
 
     async def _run_slot_work(
@@ -239,7 +241,7 @@ class SlotActor(DeviceTrackingActor):
                     await self._operations.remove_card(lease, decision.why, observation)
         except CardNotReadyError as failure:
             if decision.reason is SwitchReason.ON_REQUEST:  # the operator expects a device again
-                await self.host.registry.set_outage_boot(self.port, self.host.topology.boot_id)
+                await self.host.registry.mark_lost(self.port, self.host.topology.boot_id)
             now = asyncio.get_running_loop().time()
             self.slot = self.slot.after_failure(failure, now, self._delays)
         else:

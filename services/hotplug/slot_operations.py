@@ -12,8 +12,6 @@ from collections.abc import AsyncIterator, Coroutine
 from functools import partial
 from typing import Any, Final, TypeVar
 
-import msgspec
-
 from holdfast.shared.config_access import EmitEvent, Pause, RunOperations, modify_op
 from holdfast.shared.effects import EffectCoroutine, run_with_effects
 from holdfast.shared.pcie import Address, Function, Presence, RegisterValue, Topology, is_answered
@@ -195,7 +193,7 @@ class SlotOperations:
                     modify_op(function, r.COMMAND, mask=int(_COMMAND_BITS_TO_CLEAR | off), value=int(off))
                 )
             await self._host.registry.mark_removed(device.function, lease=lease.id, why=why)
-        await self._host.registry.set_outage_boot(self._slot.port, msgspec.UNSET)
+        await self._host.registry.dismiss(self._port)
         await self._power_down(lease)
 
     async def remove_card(self, lease: SlotOperationLease, why: str, observation: PortObservation) -> None:

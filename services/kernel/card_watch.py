@@ -7,13 +7,19 @@ read for every request, and periodically for the metrics and the list of cards.
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from holdfast.shared.config_access import read_op
 from holdfast.shared.evaluator.device_states import FunctionReading, evaluate_device_states
-from holdfast.shared.evaluator.devices import evaluate_losses
+from holdfast.shared.evaluator.devices import DRIVER_FAILED_CHECK, STILL_FAILED_CHECK, evaluate_losses
 from holdfast.shared.evaluator.findings import AuditFinding
-from holdfast.shared.evaluator.inventory import INVENTORY_CHECK, Evidence, list_lost_names, make_unread_states
+from holdfast.shared.evaluator.inventory import (
+    INVENTORY_CHECK,
+    KERNEL_REPORTER,
+    Evidence,
+    list_lost_names,
+    make_unread_states,
+)
 from holdfast.shared.health import Health
 from holdfast.shared.linux import CallTimeoutError, HostUnreadableError
 from holdfast.shared.pcie import Address, is_answered
@@ -28,9 +34,14 @@ from .failed_probes import ProbeLog
 from .gpu_uuids import GpuUuidLog
 from .interface import HostKernel
 
-_REPORTER: Final = "kernel"
 _REPLY_DELAY_S: Final = 2.0  # a client waits 3 s; it then gets the result of the previous reading
 _CONFIRMATION_DELAY_S: Final = 0.5  # the hardware acts before a lease accounts for that
+
+
+class _VacantPorts(NamedTuple):
+    lost: set[Address]
+    powered_off: set[Address]  # without a loss
+    dismissed: set[Address]  # the cards of slots that an operator has switched off
 
 
 class CardWatch:
@@ -38,6 +49,9 @@ class CardWatch:
 
     def __init__(self, context: ServiceContext, kernel: HostKernel, read_drivers: Callable[[], DriverStates]) -> None:
         self.faults: tuple[AuditFinding, ...] = (make_unread_states("the kernel service has just started"),)
+        self.earlier_faults: tuple[AuditFinding, ...] = ()  # that are not over
+        self.hidden_faults: tuple[AuditFinding, ...] = ()  # those of them that no other metric shows
+        self._suspected_at: dict[Address, float] = {}  # functions and ports that were failed in every reading since
         self.lost_names: dict[str, tuple[Address, ...]] = {}
         self._context, self._kernel, self._read_drivers = context, kernel, read_drivers
         self._fabric = FabricReader(context.bus, context.host)
@@ -67,7 +81,7 @@ class CardWatch:
 
     def on_driver_changed(self) -> None:
         """Check at once whether a fault has ended. A healthy host is not read for each of a switch's many uevents."""
-        if self.faults:
+        if self.faults or self.earlier_faults:
             self._wanted.set()
 
     async def refresh(self) -> None:
@@ -84,18 +98,27 @@ class CardWatch:
             leases, functions, of_states = await self._read_states()
             of_states = tuple(fault for fault in of_states if fault.function in troubled)
         self._of_states = of_states
-        lost, powered_off = await self._classify_vacant_ports(functions)
-        quarantined = (quarantine.port for quarantine in leases.quarantines)
+        vacant, drivers = await self._classify_vacant_ports(functions), self._read_drivers()
+        # These are reported as soon as they are seen.
+        certain = {*drivers.failed, *_select_failed(item for item in of_states if item.check == DRIVER_FAILED_CHECK)}
+        certain |= {quarantine.port for quarantine in leases.quarantines}
+        unleased = self._select_unleased({*vacant.lost, *drivers.stopped}, leases)
+        unconfigured = (item.address for item in functions if item.has_driver and item.facts.has_cleared_bars)
         evidence = Evidence(
-            reporter=_REPORTER,
-            failed={*_select_failed(of_states), *self._read_drivers().failed, *quarantined, *lost},
+            reporter=KERNEL_REPORTER,
+            failed=certain | self._confirm({*_select_failed(of_states), *unleased, *unconfigured}),
             failed_probes=await self._probes.list_failed(functions),
-            switched_off=leases.switched_off,
-            powered_off=powered_off,
+            switched_off={*leases.switched_off, *vacant.dismissed},
+            powered_off=vacant.powered_off,
             is_booting=self._kernel.is_booting(),
+            uptime_s=self._kernel.uptime_s(),
             logged_names=await self._gpu_uuids.read(),
         )
         of_inventory = await self._kernel.update_inventory(functions, evidence)
+        self._seen |= {card.path for card in self._kernel.list_cards() if card.boot_id == self._kernel.boot_id}
+        self.earlier_faults = tuple(finding for finding in of_inventory if finding.check == STILL_FAILED_CHECK)
+        shown = {str(path[-1]) for path in self._seen if not (certain | vacant.lost).isdisjoint(path)}
+        self.hidden_faults = tuple(finding for finding in self.earlier_faults if finding.function not in shown)
         self.lost_names = list_lost_names(self._kernel.list_cards(), functions)
         notes = {
             item.description for item in of_inventory if item.check == INVENTORY_CHECK and item.health is Health.HEALTHY
@@ -103,7 +126,18 @@ class CardWatch:
         for note in notes - self._notes:
             self._context.log.warning("list of cards", why=note)
         self._notes = notes
-        return *of_states, *(finding for finding in of_inventory if finding.health is not Health.HEALTHY)
+        problems = (finding for finding in of_inventory if finding.health is not Health.HEALTHY)
+        return *of_states, *(finding for finding in problems if finding.check != STILL_FAILED_CHECK)
+
+    def _select_unleased(self, addresses: set[Address], leases: LeaseList) -> set[Address]:
+        leased = {lease.port for lease in leases.leases}
+        return addresses - {hop for path in self._seen if not leased.isdisjoint(path) for hop in path[-2:]}
+
+    def _confirm(self, suspects: set[Address]) -> set[Address]:
+        """Return those that an earlier reading has found too. A client, which reads twice, reports just these."""
+        now = asyncio.get_running_loop().time()
+        self._suspected_at = {address: self._suspected_at.get(address, now) for address in suspects}
+        return {address for address, since in self._suspected_at.items() if now - since >= _CONFIRMATION_DELAY_S}
 
     async def _read_states(self) -> tuple[LeaseList, Sequence[FunctionReading], tuple[AuditFinding, ...]]:
         """Read the functions that nothing is resetting. The others keep their faults."""
@@ -116,12 +150,12 @@ class CardWatch:
         kept = (fault for fault in self._of_states if fault.function in unread and fault.health is Health.FAILED)
         return leases, functions, (*evaluate_device_states(functions, is_booting=self._kernel.is_booting()), *kept)
 
-    async def _classify_vacant_ports(self, functions: Sequence[FunctionReading]) -> tuple[set[Address], set[Address]]:
-        """Return the ports that have lost their card, and those that are off without a loss. Raises BusError, RefusedError."""
+    async def _classify_vacant_ports(self, functions: Sequence[FunctionReading]) -> _VacantPorts:
+        """Read why cards are absent. Raises BusError, RefusedError."""
         present = {function.path for function in functions}
         self._seen |= present
         if not (vacant := {path[-2] for path in self._seen - present if len(path) > 1}):
-            return set(), set()
+            return _VacantPorts(set(), set(), set())
         registry = DeviceRegistry(self._context)  # the hotplug service maintains some of the records
         await registry.load()
         topology = await self._fabric.read_topology()
@@ -137,7 +171,9 @@ class CardWatch:
             for slot, value in zip(slots, controls, strict=True)
             if is_answered(value) and value & SlotControl.POWER_OFF
         )
-        return set(_select_failed(losses)), {slot.address for slot in off}
+        dismissed = {device.function for device in registry.records.values() if device.is_dismissed}
+        dismissed &= {path[-1] for path in self._seen}  # those of this boot
+        return _VacantPorts(set(_select_failed(losses)), {slot.address for slot in off}, dismissed)
 
 
 def _select_failed(findings: Iterable[AuditFinding]) -> Iterator[Address]:

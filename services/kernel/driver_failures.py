@@ -8,11 +8,13 @@ it. If a failure is read and the binding is not the confirmed one, either may ha
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from itertools import filterfalse
 from typing import Final
 
 import structlog
 
+from holdfast.shared.evaluator.failures import Proof, Sign, collect_proofs, is_over
 from holdfast.shared.linux import HostUnreadableError
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.records import Verdict
@@ -46,6 +48,7 @@ class DriverFailures:
         self.confirmed_bindings = dict(confirmed_bindings)
         self.stored_at: Final = kernel.state_stored_at(_FAILED_FILE)  # by an earlier process
         self.success_counts: Final = Counter[Address]()  # of the kernel's recoveries
+        self.on_proof: Callable[[Address, str], object] = lambda *_: None  # gets a mark of `losses.PROOFS_BY_MARK`
         self._kernel = kernel
         self._seen_bindings: dict[Address, int] = {}  # not confirmed yet
         self._slow_rebinds: set[Address] = set()  # their call has timed out, but the kernel continues with it
@@ -102,6 +105,8 @@ class DriverFailures:
         kept = [function for function, verdict in verdicts if verdict is Verdict.KEPT]
         self.success_counts.update(kept)
         self._update(failed=failed, unknown=unknown, cleared=kept)
+        for function in filterfalse(self.may_have_failed, recovery.functions):
+            self.on_proof(function, "resumed")
 
     def on_results_lost(self, functions: Iterable[Address] | None, why: str) -> None:
         """Record that any recovery of these functions may have failed; with None, of any function."""
@@ -154,13 +159,17 @@ class DriverFailures:
             outdated = [entry for entry in entries if function in {None, entry[0]} and not self._is_current(*entry)]
         except HostUnreadableError:  # a later failure is then unknown
             return
+        for address in (address for address, _ in outdated if self._seen_bindings.get(address)):
+            self.on_proof(address, "rebound")
         self._store(
             {address: binding for address, binding in self._failed.items() if (address, binding) not in outdated},
             {address: entry for address, entry in self._unknown.items() if (address, entry[0]) not in outdated},
         )
 
     def _is_current(self, function: Address, binding: int) -> bool:
-        return self._kernel.has_function(function) and self._kernel.binding_id(function) in {0, binding}
+        """Return False also for a function that was removed: the list of cards remembers that failure."""
+        proofs = collect_proofs({Proof.NEW_BINDING: self._kernel.binding_id(function) not in {0, binding}})
+        return self._kernel.has_function(function) and not is_over(Sign.RECOVERY, proofs)
 
     def _update(
         self,

@@ -9,7 +9,7 @@ from datetime import datetime
 from math import inf
 from typing import Final
 
-from holdfast.shared.kernel_log.resets import LoggedReset, parse_reset
+from holdfast.shared.kernel_log.resets import LoggedReset, ResetParser
 from holdfast.shared.linux import HostUnreadableError
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.events import DRIVER_RESET_FINDING, PLANNED_RESET_FINDING, FindingMade
@@ -27,13 +27,14 @@ class DriverResetReporter:
     def __init__(self, context: ServiceContext, kernel: HostKernel) -> None:
         self._context = context
         self._kernel = kernel
+        self._parser = ResetParser()
         self._reported_at_s: dict[LoggedReset, float] = {}
 
     def on_log_line(self, line: str, at: datetime) -> None:
         """Publish the reset that a line shows, if any. `at`: when it was logged."""
-        if (reset := parse_reset(line)) is None:
-            return
         at_s = at.timestamp()
+        if (reset := self._parser.parse(line, at_s)) is None:
+            return
         if 0 <= at_s - self._reported_at_s.get(reset, -inf) < _MIN_INTERVAL_S:
             return
         self._reported_at_s[reset] = at_s

@@ -43,7 +43,7 @@ class KernelEndpoints:
             router.read_driver_states,
             self._read_device,
             self._is_undone,
-            router.refresh_driver_states,
+            lambda _: router.refresh_driver_states(),
         )
         self._reply_tasks: set[asyncio.Task[Any]] = set()
 

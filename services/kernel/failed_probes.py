@@ -74,7 +74,7 @@ class ProbeLog:
 
     def _is_relevant(self, text: str, names: Iterable[str]) -> bool:
         if not any(name in text for name in names):
-            return text.startswith((_FIRST_MESSAGE, *self._prefixes))
+            return text.startswith((_FIRST_MESSAGE, *self._prefixes)) or "modeset" in text
         if (prefix := _DRIVER_PREFIX.match(text)) and prefix[0] not in PCI_CORE_PREFIXES:
             self._prefixes.add(prefix[0])
         return True

@@ -18,6 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast.shared.kernel_log import FirmwareRecords, classify_firmware_error
+from holdfast.shared.kernel_log.verdicts import Aftermath, RecoveryFacts, decide_function_result
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie.errors import Severity
 from holdfast.shared.protocol.events import ContainmentEntered
@@ -26,10 +27,10 @@ from holdfast.shared.protocol.requests import Cause
 
 from .event_data import make_containment_event
 from .events import KernelEvent, KernelEventType
-from .verdicts import RecoveryFacts, decide_function_result
 
 _CAUSES_WITH_RESET: Final = frozenset({Cause.DPC, Cause.AER_FATAL})
 _RESULT_BY_EVENT: Final = {KernelEventType.RECOVERED: Verdict.KEPT, KernelEventType.RECOVERY_FAILED: Verdict.FAILED}
+_VERDICT_BY_AFTERMATH: Final = {Aftermath.RESUMED: Verdict.KEPT, Aftermath.FAILED: Verdict.FAILED}
 # These name the function that had the error. All other events name the port.
 ERROR_EVENT_TYPES: Final = frozenset({KernelEventType.UNCORRECTABLE_LOGGED, KernelEventType.FIRMWARE_ERROR_FORWARDED})
 # These need the endpoints below their port.
@@ -347,7 +348,7 @@ def _with_verdicts(ended: KernelRecovery, port: Address, subtree: Subtree, state
     assert ended.result is not None
     lacks_callback = not state.without_callback.isdisjoint(ended.functions)
     facts = RecoveryFacts(
-        result=ended.result,
+        has_succeeded=ended.result is Verdict.KEPT,
         was_reset=ended.was_reset,
         # Only a non-fatal error is rate-limited. If a gap has hidden the start instead, the drivers are unknown already.
         is_nonfatal=ended.cause is Cause.AER_NONFATAL or (ended.cause is None and lacks_callback),
@@ -364,8 +365,8 @@ def _with_verdicts(ended: KernelRecovery, port: Address, subtree: Subtree, state
             verdicts[function] = Verdict.FAILED
         elif function not in ended.added:
             has_callback = function not in state.without_callback
-            verdict, doubt = decide_function_result(facts, subtree.drivers.get(function), has_callback=has_callback)
-            verdicts |= {} if verdict is None else {function: verdict}
+            left, doubt = decide_function_result(facts, subtree.drivers.get(function), has_callback=has_callback)
+            verdicts |= {function: _VERDICT_BY_AFTERMATH[left]} if left in _VERDICT_BY_AFTERMATH else {}
             doubts |= {function: doubt} if doubt else {}
     if not verdicts and ended.result is Verdict.FAILED and ended.was_reset:
         verdicts[port] = Verdict.FAILED

@@ -20,7 +20,9 @@ from holdfast.shared.device_state import (
     BLOCKED_STATE,
     SELF_UNBINDING_DRIVERS,
     Condition,
+    DeviceState,
     describe_failures,
+    explain_failure,
     judge_device,
 )
 from holdfast.shared.pcie import Address
@@ -38,7 +40,6 @@ from .leases import KERNEL_HOLDER_NAME, LEASE_ID_SUFFIX_BYTES, KernelActivityLea
 from .recovery_parser import KernelRecovery
 from .recovery_store import RecoveryStore
 from .second_stage import request_second_stage
-from .verdicts import explain_false_success
 
 _DEDUP_ID_BYTES: Final = 12
 _RECENT_S: Final = 2.0  # an older recovery may have run before the lease that covers its port now
@@ -183,7 +184,7 @@ class RecoveryPublisher:
                 state = BLOCKED_STATE if facts is None else judge_device(facts)
                 if state.condition is not Condition.STARTING or loop.time() >= deadline:
                     had_driver = function in may_unbind and function not in self._kernel.drivers.unbound_functions
-                    failures[function] = explain_false_success(state, had_driver=had_driver)
+                    failures[function] = _explain_false_success(state, had_driver=had_driver)
                     break
                 await asyncio.sleep(_POLL_S)
         return {function: why for function, why in failures.items() if why}
@@ -292,6 +293,15 @@ class RecoveryPublisher:
             await asyncio.sleep(duration_s)
         else:
             await wait_for_first(progress.ended.wait(), timeout_s=duration_s)
+
+
+def _explain_false_success(state: DeviceState, *, had_driver: bool) -> str:
+    """Return why a function does not work after a recovery that the kernel calls successful; empty if it may.
+
+    No lease kept the port meanwhile. If the function is gone or silent, the next fault has begun.
+    """
+    is_next_fault = state.condition in {Condition.ABSENT, Condition.SILENT, Condition.UNASSIGNED}
+    return "" if is_next_fault else explain_failure(state, had_driver=had_driver)
 
 
 def _make_closed_event(recovery: KernelRecovery, failures: Mapping[Address, str]) -> RecoveryClosed:

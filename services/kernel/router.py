@@ -8,7 +8,9 @@ from typing import Final
 
 import msgspec
 
+from holdfast.shared.device_state import starts_on_open
 from holdfast.shared.evaluator.devices import DRIVER_FAILED_CHECK
+from holdfast.shared.evaluator.findings import AuditFinding
 from holdfast.shared.linux import HostUnreadableError
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.fabric import Mode
@@ -49,6 +51,7 @@ class KernelEventRouter:
         self.actor: Final = KernelEventActor(context, kernel, self._leases, recoveries)
         self._reader = KernelReader(kernel, self, recoveries.next_sequence)
         self._publisher = RecoveryPublisher(context, kernel, self._leases, recoveries, self._reader.catch_up)
+        recoveries.failures.on_proof = self._mark_for_check
         recoveries.on_change = self._on_recovery_changed
         self._errors = ErrorRateLimiter(lambda error, at: context.events.publish(error, error.function, at=at))
         self._blocked_calls = BlockedCallWatch(kernel)
@@ -72,24 +75,25 @@ class KernelEventRouter:
     async def refresh_driver_states(self) -> DriverStates:
         """Return the state of the drivers and of the cards at this moment."""
         await self.cards.refresh()
-        states = self.read_driver_states()
+        states = self._add_faults(self.cards.faults)
+        states = msgspec.structs.replace(states, earlier_faults=_to_faults(self.cards.earlier_faults))
         with contextlib.suppress(HostUnreadableError):
             suspended = filter(self._kernel.is_suspended, self._kernel.list_functions())
             states = msgspec.structs.replace(states, suspended=tuple(suspended))
         return states
 
     def read_driver_states(self) -> DriverStates:
-        """Return the state of the drivers, and that of the cards at their last reading."""
-        states, findings = self._read_recovery_results(), self.cards.faults
+        """Return the state of the drivers, and that of the cards at their last reading, for the metrics."""
+        return self._add_faults((*self.cards.faults, *self.cards.hidden_faults))
+
+    def _add_faults(self, findings: Collection[AuditFinding]) -> DriverStates:
+        states = self._read_recovery_results()
         # Earlier releases read only `failed`.
         dead = (Address.parse(item.function) for item in findings if item.check == DRIVER_FAILED_CHECK)
-        faults = (
-            DeviceFault(item.function, item.check, item.health, item.description, item.advice) for item in findings
-        )
         return msgspec.structs.replace(
             states,
             failed=tuple(sorted({*states.failed, *dead})),
-            faults=tuple(faults),
+            faults=_to_faults(findings),
             lost_names=self.cards.lost_names,
         )
 
@@ -123,10 +127,15 @@ class KernelEventRouter:
         is_rebound = self._kernel.binding_id(function) not in {0, binding}
         has_started = isinstance(reply, DriverResult) and (is_rebound or reply.vote is Vote.RECOVERED)
         self.cards.on_driver_changed()
-        if has_started:  # `check` then ignores its earlier lines, and judges it by its state
-            position = self._kernel.boot_id, self._reader.last_record_time_s
-            store_state(self._kernel, f"restarted-{function}.json", position)
+        if has_started:
+            self._mark_for_check(
+                function, "rebound" if starts_on_open(self._kernel.driver_name(function)) else "restarted"
+            )
         return reply
+
+    def _mark_for_check(self, function: Address, mark: str) -> None:
+        """Store a mark of `losses.PROOFS_BY_MARK`, with the position in the log."""
+        store_state(self._kernel, f"{mark}-{function}.json", (self._kernel.boot_id, self._reader.last_record_time_s))
 
     def on_event(self, event: KernelEvent) -> None:
         """Handle an event from a uevent or a tracepoint."""
@@ -169,3 +178,9 @@ class KernelEventRouter:
 
     def _is_ignored(self, address: Address | None) -> bool:
         return address is not None and address.is_behind_vmd and not self._reads_vmd
+
+
+def _to_faults(findings: Collection[AuditFinding]) -> tuple[DeviceFault, ...]:
+    return tuple(
+        DeviceFault(item.function, item.check, item.health, item.description, item.advice) for item in findings
+    )

@@ -8,11 +8,20 @@ import structlog
 from holdfast.shared.device_state import DeviceFacts
 from holdfast.shared.pcie import AddressError
 from holdfast.shared.protocol import Message, Reason, make_refusal, subjects
-from holdfast.shared.protocol.requests import Injected, InjectRequest, ReadDevice
+from holdfast.shared.protocol.requests import (
+    DriverCall,
+    DriverReply,
+    DriverStates,
+    Injected,
+    InjectRequest,
+    ListDrivers,
+    ReadDevice,
+)
 from holdfast.shared.runtime import cancel_and_wait, start_tracked_task
 from holdfast.shared.runtime.bus import Bus, EndpointTable, Request, Subscription
 from holdfast.shared.runtime.ports import DriverCallServer
 
+from .failure_memory import FailureMemory
 from .machine import Machine
 from .topology.specs import InvalidHardwareError
 
@@ -27,8 +36,13 @@ class MachineEndpoints:
     def __init__(self, machine: Machine, host: str) -> None:
         self._machine = machine
         self._host = host
+        self._failures = FailureMemory(machine)
         self.driver_calls = DriverCallServer(
-            host, machine.call_driver, machine.board.drivers.read_states, self._read_device
+            host,
+            self._call_driver,
+            machine.board.drivers.read_states,
+            self._read_device,
+            refresh_states=self._list_drivers,
         )
         self._injection_tasks: set[asyncio.Task[Any]] = set()
 
@@ -47,6 +61,15 @@ class MachineEndpoints:
         """Cancel all running injections and driver callbacks, including those that hang."""
         await cancel_and_wait(*self._injection_tasks)
         await self.driver_calls.close()
+
+    async def _call_driver(self, call: DriverCall) -> DriverReply:
+        self._failures.observe(call.function)
+        reply = await self._machine.call_driver(call)
+        self._failures.observe(call.function)
+        return reply
+
+    async def _list_drivers(self, request: ListDrivers) -> DriverStates:
+        return self._failures.read_states(request.suspects or ())
 
     async def _read_device(self, request: ReadDevice) -> DeviceFacts:
         return self._machine.board.drivers.read_device(request.device)

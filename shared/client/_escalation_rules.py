@@ -14,7 +14,6 @@ from ._outcome import Outcome
 
 PEERS_OVERRIDE: Final = "peers"
 _NVIDIA, _AMD = 0x10DE, 0x1002
-_NVSWITCH_CLASS: Final = 0x0680
 _INSTINCT_CLASSES: Final = frozenset({0x0380, 0x1200})  # GPUs without an output
 _RESTORE_BY_BASE_CLASS: Final = {
     0x01: "the mounts of its disks, and their membership in a RAID array or a volume",
@@ -156,7 +155,7 @@ def find_peer_link(identity: Identity, port: Address, topology: Topology) -> tup
     """
     others = [function.identity for function in topology if port not in topology.path_to_root(function.address)]
     if identity.vendor == _NVIDIA and identity.is_display:
-        has_switch = any((other.vendor, other.class_code >> 8) == (_NVIDIA, _NVSWITCH_CLASS) for other in others)
+        has_switch = any(other.is_nvswitch for other in others)
         return ("NVLink", "nvidia-smi --gpu-reset") if has_switch else None
     is_instinct = identity.vendor == _AMD and identity.class_code >> 8 in _INSTINCT_CLASSES
     if is_instinct and any((other.vendor, other.device) == (_AMD, identity.device) for other in others):

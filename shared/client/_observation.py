@@ -23,6 +23,7 @@ from holdfast.shared.evaluator.register_rules import list_needed_registers
 from holdfast.shared.evaluator.stability import UnstableCard
 from holdfast.shared.evaluator.views import FunctionView, FunctionViews, connect_views
 from holdfast.shared.failures import ExitCode, Failure
+from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address, Function, Owner, PortView, Topology, all_ones, is_answered
 from holdfast.shared.pcie.registers import COMMAND, PM_CONTROL, PM_POWER_STATE, Register
 from holdfast.shared.protocol.fabric import HostTopology, LeaseList, Mode, PortService, find_highest_quarantine
@@ -65,11 +66,11 @@ async def read_host(
     session: Session, previous: Evaluation = _NO_FINDINGS, scope: RegisterScope = RegisterScope.ALL
 ) -> HostReading:
     """Read and evaluate the host, twice if it has a problem that the `previous` evaluation does not confirm."""
-    first = await _read_with_retry(session, scope)
+    first = await _read_with_retry(session, scope, previous)
     if not needs_second_reading(first.evaluation, previous):
         return first
     await asyncio.sleep(_SECOND_READING_DELAY_S)
-    second = await _read_with_retry(session, scope)
+    second = await _read_with_retry(session, scope, first.evaluation)
     return msgspec.structs.replace(second, evaluation=confirm(second.evaluation, first.evaluation))
 
 
@@ -93,22 +94,22 @@ async def read_unstable_cards(session: Session) -> tuple[UnstableCard, ...]:
     return msgspec.structs.replace(observation, devices=records).list_unstable_cards()
 
 
-async def _read_with_retry(session: Session, scope: RegisterScope) -> HostReading:
+async def _read_with_retry(session: Session, scope: RegisterScope, previous: Evaluation) -> HostReading:
     """Retry if a card is removed between the topology query and the register reads."""
     for _ in range(_MAX_READ_ATTEMPTS - 1):
         try:
-            return await _read_once(session, scope)
+            return await _read_once(session, scope, previous)
         except Failure as failure:
             if failure.code is not ExitCode.ABSENT:
                 raise
-    return await _read_once(session, scope)
+    return await _read_once(session, scope, previous)
 
 
-async def _read_once(session: Session, scope: RegisterScope) -> HostReading:
+async def _read_once(session: Session, scope: RegisterScope, previous: Evaluation) -> HostReading:
     started = asyncio.get_running_loop().time()
     before, host = await session.leases(), await session.host_topology()
     topology = host.topology
-    drivers, drivers_error = await _read_driver_states(session)
+    drivers, drivers_error = await _read_driver_states(session, _list_suspects(previous, topology, before))
     unread = _select_unread(topology, scope, drivers)
     functions = [function for function in topology if function.address not in unread]
     values = await _read_registers(session, functions)
@@ -197,10 +198,21 @@ def _select_expected(
             yield address
 
 
-async def _read_driver_states(session: Session) -> tuple[DriverStates | None, str]:
+def _list_suspects(previous: Evaluation, topology: Topology, leases: LeaseList) -> tuple[Address, ...]:
+    """Return `ListDrivers.suspects`."""
+    if topology.has_kernel:
+        return ()
+    failed = (Address.parse(item.function) for item in previous.findings if item.health is Health.FAILED)
+    leased = {*(lease.port for lease in leases.leases), *leases.open_edr_ports}
+    return tuple(address for address in failed if leased.isdisjoint(topology.path_to_root(address)))
+
+
+async def _read_driver_states(session: Session, suspects: tuple[Address, ...]) -> tuple[DriverStates | None, str]:
     """Return the state of the drivers, or the reason why it is unknown."""
     try:
-        reply = await session.request("drivers", ListDrivers(), timeout_s=PROBE_TIMEOUT_S)
+        reply = await session.request(
+            "drivers", ListDrivers(suspects=suspects or msgspec.UNSET), timeout_s=PROBE_TIMEOUT_S
+        )
     except Failure as failure:
         return None, failure.problem if isinstance(failure, ServiceUnavailable) else str(failure)
     return (reply, "") if isinstance(reply, DriverStates) else (None, reply.message)

@@ -8,8 +8,9 @@ findings in each group. `_incidents` joins the two.
 
 from ._diagnose import diagnose, find_failed_probes
 from ._log_view import Certainty, LogView, format_time_span
+from ._losses import list_losses
 from ._platform import find_host_bridge, read_host_bridges
-from ._probes import PASSTHROUGH_DRIVERS, FailedProbe
+from ._probes import FailedProbe
 from ._report import (
     Diagnosis,
     FunctionStatus,

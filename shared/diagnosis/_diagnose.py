@@ -11,6 +11,7 @@ from holdfast.shared.kernel_log import Boot, KernelLog, LogEvent, has_pager_cuts
 from holdfast.shared.pcie import Address
 
 from ._devices import list_devices
+from ._false_alarms import drop_false_alarms
 from ._incidents import BootAnalysis
 from ._matches import build_legacy_matches
 from ._probes import FailedProbe, list_failed_probes
@@ -54,7 +55,8 @@ def find_failed_probes(log: KernelLog) -> dict[Address, FailedProbe]:
         if boot.index >= last_restart:  # a step of the clock may look like another boot
             tree = InferredHierarchy(part)
             probes = {function: probe for function, probe in probes.items() if not tree.driver_of(function)}
-            probes |= {probe.function: probe for probe in list_failed_probes(part, tree)}
+            rest = msgspec.structs.replace(part, events=drop_false_alarms(part, tree))
+            probes |= {probe.function: probe for probe in list_failed_probes(rest, tree)}
     return probes
 
 

@@ -22,12 +22,12 @@ from holdfast.shared.kernel_log import (
 )
 from holdfast.shared.kernel_log.logged import deduplication_key
 from holdfast.shared.pcie import Address
-from holdfast.shared.pcie.errors import Severity
 from holdfast.shared.protocol.requests import DriverStep
 
 from ._eeh import EehTracker
 from ._history import Histories, Observation, Outage, Recovery
 from ._log_view import AerReport
+from ._recovery_results import choose_signals
 from ._resources import MISSING_RESOURCE_KIND
 from ._states import FunctionState, Signal
 from ._traces import read_traces
@@ -91,6 +91,10 @@ def _is_restarting(outage: Outage) -> bool:
     """Return whether the last line about a function is from its driver's return after the reset in a recovery."""
     last = outage.steps[-1].event
     return isinstance(last, logged.CallbackEvent) and last.step is not DriverStep.ERROR_DETECTED
+
+
+def _has_only_errors(outage: Outage | None) -> bool:
+    return outage is not None and all(step.signal in {Signal.ERROR, Signal.CARRIER} for step in outage.steps)
 
 
 class _HistoryFolder:
@@ -242,29 +246,29 @@ class _HistoryFolder:
 
     def _on_recovery_end(self, event: KernelDecision) -> None:
         recovery = self._recoveries.finish(event)
+        notified = [step.function for step in logged.select_events(recovery.events, logged.NoCallback)]
         devices = list(
-            dict.fromkeys([*self._list_port_and_subtree(event.function, event), *recovery.instances, recovery.device])
+            dict.fromkeys(
+                [*self._list_port_and_subtree(event.function, event), *recovery.instances, *notified, recovery.device]
+            )
         )
-        link_was_down = recovery.is_contained or recovery.was_reset or recovery.severity is Severity.FATAL
-        if event.what is KernelOutcome.RECOVERED:
-            signal = Signal.RECOVERY_SUCCEEDED
-        else:
-            may_still_work = (recovery.lacks_error_callbacks or recovery.events == [event]) and not link_was_down
-            signal = Signal.RECOVERY_SKIPPED if may_still_work else Signal.RECOVERY_FAILED
         # The result says nothing about a function that hotplug has removed, and perhaps added again, meanwhile.
         affected = [device for device in devices if not self._was_removed_in(device, recovery)]
-        # Linux 5.7 to 5.10 and RHEL 8.3 and 8.4 report success even if they have reset a card behind its driver.
-        unaware = {step.function for step in logged.select_events(recovery.events, logged.NoCallback, driver=bool)}
-        harmed = unaware if link_was_down and signal is Signal.RECOVERY_SUCCEEDED else set()
-        outages = self._signal_devices(
-            [device for device in affected if device not in harmed], Observation(signal, event, is_from_port_above=True)
-        ) + self._signal_devices(
-            [device for device in affected if device in harmed], Observation(Signal.RECOVERY_FAILED, event)
-        )
+        signals, outages = choose_signals(recovery, event, affected, self._tree), []
+        for signal in dict.fromkeys(signals.values()):
+            own = [device for device in affected if signals[device] is signal]
+            if signal is Signal.RECOVERY_HARMLESS:  # it ends no other trouble
+                own = [device for device in own if _has_only_errors(self.histories.find_open_outage(device))]
+            if signal is Signal.RECOVERY_SUCCEEDED:  # it has also resumed the drivers that an earlier one left stopped
+                stopped = filter(None, map(self.histories.find_open_outage, own))
+                resumed = [outage.device for outage in stopped if outage.is_only_of_recoveries]
+                self._signal_devices(resumed, Observation(Signal.RESTARTING, event))
+            is_harmed = signal is Signal.RECOVERY_FAILED and event.what is KernelOutcome.RECOVERED
+            outages += self._signal_devices(own, Observation(signal, event, is_from_port_above=not is_harmed))
         for outage in outages:
             if outage.find_last(Signal.REMOVAL) is None:
                 outage.recovery = recovery
-        if signal is Signal.RECOVERY_SUCCEEDED and recovery.events == [event]:
+        if event.what is KernelOutcome.RECOVERED and recovery.events == [event]:
             self._doubt_recovery(affected, event)
 
     def _doubt_recovery(self, devices: list[DeviceRef], end: LogEvent) -> None:

@@ -28,6 +28,7 @@ _RETURN_TEXT_BY_SIGNAL: Final = {
     Signal.ENUMERATED: "re-enumerated",
     Signal.REBOUND: "bound to a driver again",
     Signal.WORKS: "working again",
+    Signal.RECOVERY_HARMLESS: "the kernel has reset nothing, and no failure was logged since",
 }
 
 

@@ -11,6 +11,7 @@ from ._states import DOWN_STATES, NEXT_STATE_BY_STATE_AND_SIGNAL, FunctionState,
 from ._tree import DeviceRef
 
 _FAILURE_SIGNALS: Final = frozenset({Signal.FAILURE, Signal.PROBE_DECLINED, Signal.RECOVERY_FAILED})
+_RECOVERY_SIGNALS: Final = frozenset({Signal.ERROR, Signal.RECOVERY_FAILED, Signal.RECOVERY_SKIPPED})
 _TROUBLE_SIGNALS: Final = _FAILURE_SIGNALS | {
     Signal.ERROR, Signal.STALL, Signal.UNRECOGNISED, Signal.DEGRADATION, Signal.BLOCKED, Signal.CRASH, Signal.REMOVAL,
     Signal.NO_LINK, Signal.RECOVERY_SKIPPED,
@@ -74,6 +75,11 @@ class Outage(msgspec.Struct, eq=False):
     def find_first(self, *signals: Signal) -> Observation | None:
         """Return the first step with one of these signals."""
         return next((step for step in self.steps if step.signal in signals), None)
+
+    @property
+    def is_only_of_recoveries(self) -> bool:
+        """Whether no line shows a fault of the function apart from errors and their recoveries."""
+        return all(trouble.signal in _RECOVERY_SIGNALS for trouble in self.troubles)
 
     @property
     def awaits_reset(self) -> bool:

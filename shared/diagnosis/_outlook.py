@@ -1,15 +1,17 @@
 """Recognise the outages that are no loss of a working function: one that never started, and a stall that may be over."""
 
 import re
+from itertools import takewhile
 from typing import Final
 
+from holdfast.shared.evaluator.failures import Sign
 from holdfast.shared.kernel_log import KernelLog, LogEvent, logged, strip_prefix
 from holdfast.shared.pcie import Address
 
 from ._history import Histories, Observation, Outage
 from ._probes import MAX_BIND_DELAY_S, PROBE_KIND, START_WORDS_REGEX
 from ._states import FunctionState, Signal
-from ._tree import InferredHierarchy
+from ._tree import InferredHierarchy, driver_family
 from ._triggers import follows_closely
 from .kinds import FINDING_KINDS, Silence, rate_silence
 
@@ -79,6 +81,25 @@ def was_released(outage: Outage, log: KernelLog) -> bool:
     end = LogEvent(at=log.boots[last.boot].last_timestamp)
     is_request = all("Relaying device request" in log.source_line(step.event.line) for step in outage.troubles)
     return is_request and (logged.seconds_between(last, end) or 0.0) > _MAX_VFIO_REQUEST_GAP_S
+
+
+def name_sign(outage: Outage | None, tree: InferredHierarchy) -> Sign:
+    """Return how an outage has shown, which decides what ends it."""
+    if outage is None or not outage.is_only_of_recoveries:
+        return Sign.UNBIND if outage and find_unbinding_driver(outage, tree) else Sign.MESSAGE
+    # A driver that is missing only in a later recovery may have been stopped by the first.
+    first = takewhile(lambda trouble: trouble.signal is Signal.ERROR, outage.troubles)
+    is_idle = any(isinstance(item.event, logged.NoCallback) and not item.event.driver for item in first)
+    return Sign.IDLE_RECOVERY if is_idle else Sign.RECOVERY
+
+
+def find_unbinding_driver(outage: Outage, tree: InferredHierarchy) -> str:
+    """Return the driver that has waited for the users of a function, if that is all of an outage."""
+    if {trouble.signal for trouble in outage.troubles} != {Signal.BLOCKED} or not isinstance(outage.device, Address):
+        return ""
+    own = [trouble.event for trouble in outage.troubles if tree.device_of(trouble.event) == outage.device]
+    prefix: str = getattr(own[-1], "driver", "") if own else ""
+    return prefix and (prefix if tree.has_logged(outage.device, prefix) and prefix.islower() else driver_family(prefix))
 
 
 def is_transient(outage: Outage, log: KernelLog) -> bool:

@@ -134,6 +134,16 @@ class FunctionStatus(msgspec.Struct, frozen=True):
     ] = None
     events_text: Annotated[str, _described_as("The part of `text` that says what happened; it may be empty.")] = ""
     state_text: Annotated[str, _described_as("The part of `text` that says in which state it was left.")] = ""
+    sign: Annotated[
+        str,
+        _described_as(
+            "Its only trouble: an `unbind` that has waited, a PCIe error and its `recovery`, or the same while it had no "
+            "driver (`idle_recovery`). `message` for any other."
+        ),
+    ] = "message"
+    unbinding_driver: Annotated[
+        str, _described_as("The driver whose unbind has waited, if that is its only trouble; otherwise empty.")
+    ] = ""
 
 
 class LegacyMatch(msgspec.Struct, frozen=True):

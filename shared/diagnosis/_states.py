@@ -40,7 +40,8 @@ class Signal(StrEnum):
     WORKS = "works"  # a line that a driver logs only for a working device
     RECOVERY_SUCCEEDED = "recovery_succeeded"
     RECOVERY_FAILED = "recovery_failed"
-    RECOVERY_SKIPPED = "recovery_skipped"  # "failed", but no line shows that the link was reset
+    RECOVERY_SKIPPED = "recovery_skipped"  # a callback that its driver may need
+    RECOVERY_HARMLESS = "recovery_harmless"  # "failed", but nothing was reset, and its driver was not stopped
 
 
 DOWN_STATES: Final = frozenset({FunctionState.HUNG, FunctionState.FAILED, FunctionState.REMOVED, FunctionState.UNKNOWN})
@@ -78,6 +79,7 @@ NEXT_STATE_BY_STATE_AND_SIGNAL: Final[Mapping[FunctionState, Mapping[Signal, Fun
         **_STATE_AFTER_INSERTION_SIGNAL,
         Signal.CARRIER: FunctionState.UNKNOWN,
         Signal.PROBE_DECLINED: FunctionState.FAILED,
+        Signal.RECOVERY_HARMLESS: FunctionState.RECOVERED,
         Signal.RECOVERY_SUCCEEDED: FunctionState.RECOVERED,
     },
     FunctionState.FAILED: {

@@ -79,6 +79,8 @@ class RecoveryTracker:
         if isinstance(device, Address) and not self._tree.is_bridge(device):
             port = self._tree.port_above(device) or device
         recovery = self.find(port, event) if isinstance(port, Address) else self._latest
+        if recovery is None and isinstance(event, logged.NoCallback) and port == device:
+            recovery = self._latest  # only a recovery logs that, and the log does not show the function's port
         if recovery is None or recovery.end is not None or not _is_recovery_current(recovery, event):
             recovery = Recovery(device)
         self._by_port[port] = self._latest = recovery

@@ -1,10 +1,10 @@
 """Predicates for register values that are abnormal on an idle function, one for each rule of `register_rules.toml`."""
 
-import re
 from collections.abc import Callable, Mapping
 from itertools import pairwise
 from typing import Final, TypeAlias
 
+from holdfast.shared.device_state import is_passthrough_driver
 from holdfast.shared.pcie import CurrentAndBestRate, PortView, is_orphan_mask, removal_interrupt_enables
 from holdfast.shared.pcie import registers as reg
 
@@ -13,7 +13,6 @@ from .views import FunctionView
 Condition: TypeAlias = Callable[[FunctionView, int], object]
 
 _DECODING_OR_MASTERING: Final = reg.Command.IO_SPACE | reg.Command.MEMORY_SPACE | reg.Command.BUS_MASTER
-_GENERIC_DRIVER: Final = re.compile("vfio|stub|uio|pciback")
 _BAR_TYPE_BITS: Final = 0xF  # read-only (§7.5.1.2.1)
 _BAR_64_BIT: Final = 0x4  # the next BAR is the upper half of its address
 
@@ -120,7 +119,7 @@ def _is_unconfigured(view: FunctionView, command: int) -> bool:
     if view.image.driver is None or view.function.kind.is_bridge or command & _DECODING_OR_MASTERING:
         return False
     bars = [view.read_register(bar) for bar in reg.BAR]
-    needs_bars = any(bars) or (view.parent_port is not None and not _GENERIC_DRIVER.search(view.image.driver))
+    needs_bars = any(bars) or (view.parent_port is not None and not is_passthrough_driver(view.image.driver))
     has_upper_address = any(lower and lower & _BAR_64_BIT and upper for lower, upper in pairwise(bars))
     return needs_bars and not has_upper_address and all(bar is not None and not bar & ~_BAR_TYPE_BITS for bar in bars)
 

@@ -5,11 +5,12 @@ from typing import Final
 
 import msgspec
 
-from holdfast.shared.device_state import Condition, DeviceState
+from holdfast.shared.device_state import Condition, DeviceFacts, DeviceState, is_passthrough_driver
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address, Identity
 
 from .devices import DRIVER_FAILED_CHECK, RESET_ADVICE
+from .failures import Proof, Sign, collect_proofs
 from .findings import AuditFinding, make_finding
 
 UNANSWERED_CHECK: Final = "unanswered"
@@ -33,11 +34,28 @@ class FunctionReading(msgspec.Struct, frozen=True):
     state: DeviceState | None  # None if it was not read
     is_registered: bool = False  # its driver has registered a device, which it does late in its probe
     names: tuple[str, ...] = ()  # of its interfaces, controllers and disks
+    facts: DeviceFacts = DeviceFacts()  # from which `state` follows
+    serial: int | None = None  # only read for an essential function without a driver
+    inode: int | None = None  # of its sysfs directory, which changes when it is enumerated again
 
     @property
     def address(self) -> Address:
         """The address of the function."""
         return self.path[-1]
+
+    @property
+    def sign(self) -> Sign:
+        """The sign of a failure that is seen now."""
+        return Sign.OUT_OF_SERVICE if self.facts.is_started else Sign.STOPPED if self.has_driver else Sign.SILENT
+
+    @property
+    def proofs(self) -> Proof:
+        """Its evidence against an earlier failure. The host cannot see whether a VM has started a function."""
+        if self.state is None:
+            return Proof.NONE
+        responds = self.state.works or self.state.condition is Condition.NO_DRIVER
+        is_started = self.facts.is_started or is_passthrough_driver(self.facts.driver)
+        return collect_proofs({Proof.RESPONDS: responds, Proof.BOUND: self.state.works, Proof.STARTED: is_started})
 
 
 def evaluate_device_states(functions: Iterable[FunctionReading], *, is_booting: bool) -> Iterator[AuditFinding]:

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from holdfast.shared.health import Health
-from holdfast.shared.pcie import Address, PortView
+from holdfast.shared.pcie import Address, Function, PortView
 from holdfast.shared.remedies import ESCALATE_COMMAND
 
 from .findings import AuditFinding, make_finding, make_unknown
 
 if TYPE_CHECKING:
     from holdfast.shared.protocol.records import Device, RecoveryRecord
-    from holdfast.shared.protocol.requests import DriverStates, UnknownDriver
+    from holdfast.shared.protocol.requests import DeviceFault, DriverStates, UnknownDriver
 
 DRIVER_FAILED_CHECK: Final = "driver_failed"
 DRIVER_STOPPED_CHECK: Final = "driver_stopped"
@@ -24,6 +24,9 @@ RESULT_UNKNOWN_CHECK: Final = "recovery_result_unknown"
 DRIVER_UNREAD_CHECK: Final = "driver_unread"
 FROZEN_CHECK: Final = "frozen"
 NO_DEVICE_CHECK: Final = "no_device"
+STILL_FAILED_CHECK: Final = "still_failed"
+CARD_MISSING_CHECK: Final = "card_missing"
+_PAST_CHECKS: Final = frozenset({STILL_FAILED_CHECK, CARD_MISSING_CHECK})
 RESET_ADVICE: Final = f"run `{ESCALATE_COMMAND}`"
 _UNUSED_SLOT_ADVICE: Final = "if the slot is meant to be unused: holdfast power off {}"
 _FORGET_ADVICE: Final = "delete unknown-drivers.json in HOLDFAST_RUN_DIR (/run/holdfast)"
@@ -41,9 +44,37 @@ def make_driver_failure(function: Address) -> AuditFinding:
     return make_finding(function, DRIVER_FAILED_CHECK, Health.FAILED, why, RESET_ADVICE.format(function))
 
 
+def make_still_failed(function: Address, state: str = "", advice: str = "") -> AuditFinding:
+    """Return the finding for an earlier failure that is not over. `state` says why, and `advice` how else it ends."""
+    why = "it has failed, and has not been seen to work since" + (state and f": {state}")
+    advice = "; ".join(filter(None, (f"unless a reset is running, {RESET_ADVICE.format(function)}", advice)))
+    return make_finding(function, STILL_FAILED_CHECK, Health.FAILED, why, advice)
+
+
+def drop_repeated_failures(
+    findings: Iterable[AuditFinding], functions: Mapping[Address, Function]
+) -> list[AuditFinding]:
+    """Leave out each earlier failure for whose card, or a bridge above it, there is a present one."""
+    findings = list(findings)
+    failed = {item.function for item in findings if item.health is Health.FAILED and item.check not in _PAST_CHECKS}
+
+    def is_repeated(address: Address) -> bool:
+        above = (item for item in functions.values() if item.kind.is_bridge and item.routes_to(address))
+        return str(address) in failed or any(str(bridge.address) in failed for bridge in above)
+
+    return [
+        item for item in findings if item.check != STILL_FAILED_CHECK or not is_repeated(Address.parse(item.function))
+    ]
+
+
+def fault_to_finding(fault: DeviceFault) -> AuditFinding:
+    """Return a finding that a service has sent."""
+    return make_finding(fault.subject, fault.check, fault.health, fault.why, fault.advice)
+
+
 def evaluate_driver_states(states: DriverStates) -> tuple[AuditFinding, ...]:
     """Return the worst finding of each device that the kernel service reports as not working, or as unknown."""
-    faults = [make_finding(item.subject, item.check, item.health, item.why, item.advice) for item in states.faults]
+    faults = list(map(fault_to_finding, states.faults))
     # The kernel's state describes a failure better than the result of the last recovery does.
     described = (fault for fault in faults if fault.health is Health.FAILED)
     others = (fault for fault in faults if fault.health is not Health.FAILED)

@@ -8,16 +8,17 @@ from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address
 
 from .devices import (
+    CARD_MISSING_CHECK,
     DRIVER_BLOCKED_CHECK,
     DRIVER_STOPPED_CHECK,
     DRIVER_UNREAD_CHECK,
     FROZEN_CHECK,
     RESET_ADVICE,
     evaluate_driver_states,
+    fault_to_finding,
     make_driver_failure,
 )
 from .findings import AuditFinding, make_finding, make_unknown
-from .inventory import CARD_MISSING_CHECK
 from .observation import HostObservation
 
 
@@ -33,6 +34,14 @@ def evaluate_drivers(observation: HostObservation) -> Iterator[AuditFinding]:
         if program:  # otherwise the driver may just be slow
             why = "an unbind of its card is blocked"
             yield make_finding(address, DRIVER_BLOCKED_CHECK, Health.DEGRADED, why, _advise_on_blocked_call(program))
+
+
+def list_earlier_failures(observation: HostObservation) -> Iterator[AuditFinding]:
+    """Yield the failures that a service remembers, except in a slot that an operator has switched off since."""
+    for fault in observation.drivers.earlier_faults if observation.drivers else ():
+        record = observation.devices.get(Address.parse(fault.subject))
+        if record is None or record.present or not record.is_dismissed:
+            yield fault_to_finding(fault)
 
 
 def _advise_on_blocked_call(program: str) -> str:

@@ -15,10 +15,13 @@ from .devices import (
     DRIVER_FAILED_CHECK,
     DRIVER_UNREAD_CHECK,
     FROZEN_CHECK,
+    NO_DEVICE_CHECK,
     RESET_ADVICE,
     RESULT_UNKNOWN_CHECK,
+    STILL_FAILED_CHECK,
+    drop_repeated_failures,
 )
-from .drivers import evaluate_drivers
+from .drivers import evaluate_drivers, list_earlier_failures
 from .findings import AuditFinding, make_finding, reword_advice
 from .inventory import INVENTORY_CHECK, INVENTORY_CHECKS
 from .leases import (
@@ -28,6 +31,7 @@ from .leases import (
     evaluate_leases,
     is_at_or_below,
     list_covers,
+    predates_leases,
 )
 from .observation import HostObservation
 from .occupancy import evaluate_occupancy
@@ -43,6 +47,7 @@ _PAST_RESULT_CHECKS: Final = frozenset(
 _RECORDED_CHECKS: Final = frozenset({QUARANTINE_CHECK, ABANDONED_LEASE_CHECK, *_PAST_RESULT_CHECKS})
 # These are transient, but the first reading may have had the fault at the port instead.
 _SECOND_READING_CHECKS: Final = frozenset({FROZEN_CHECK, DRIVER_UNREAD_CHECK})
+_MOVING_CHECKS: Final = frozenset({UNANSWERED_CHECK, NO_DEVICE_CHECK, DRIVER_FAILED_CHECK, STILL_FAILED_CHECK})
 
 
 class ExplainedFinding(msgspec.Struct, frozen=True):
@@ -75,9 +80,8 @@ def evaluate(observation: HostObservation) -> Evaluation:
             continue
         address = Address.parse(finding.function)
         ports = (port for port in covers if is_at_or_below(address, port, observation.functions))
-        port = next(
-            (port for port in ports if finding.check not in _PAST_RESULT_CHECKS or str(port) in quarantines), None
-        )
+        is_older = finding.check in _PAST_RESULT_CHECKS or predates_leases(finding, observation)
+        port = next((port for port in ports if not is_older or str(port) in quarantines), None)
         if port is None and _follows_power_off(finding, observation):
             explained.append(ExplainedFinding(finding, f"the power-off of {address}"))
         elif port is None:
@@ -85,6 +89,7 @@ def evaluate(observation: HostObservation) -> Evaluation:
         elif finding.check != FROZEN_CHECK:  # any lease freezes its devices, even without a recovery
             explained.append(ExplainedFinding(finding, covers[port]))
     recoveries = tuple(finding for finding in of_leases if finding.check == RECOVERY_CHECK)
+    findings = drop_repeated_failures(findings, observation.functions)
     return Evaluation(_adapt_to_mode(findings, observation), tuple(explained), recoveries)
 
 
@@ -112,6 +117,7 @@ def _list_findings(observation: HostObservation) -> Iterator[AuditFinding]:
         if finding.check != UNANSWERED_CHECK or finding.function not in silent:
             yield finding
     yield from evaluate_occupancy(observation)
+    yield from list_earlier_failures(observation)
     yield from observation.gaps
 
 
@@ -140,6 +146,10 @@ def needs_second_reading(current: Evaluation, previous: Evaluation) -> bool:
 def confirm(current: Evaluation, previous: Evaluation) -> Evaluation:
     """Return an evaluation without the problems that the previous one does not confirm."""
     troubled = _select_troubled(previous.findings)
+    # The failure of a card moves to its port when the card is removed, and back when it is found again.
+    had_failure = any(
+        finding.health is Health.FAILED and finding.check in _MOVING_CHECKS for finding in previous.findings
+    )
     confirmed = (
         finding
         for finding in current.findings
@@ -147,6 +157,7 @@ def confirm(current: Evaluation, previous: Evaluation) -> Evaluation:
         or finding.check in _RECORDED_CHECKS
         or finding.function in troubled
         or (finding.check in _SECOND_READING_CHECKS and troubled)
+        or (finding.health is Health.FAILED and had_failure)
     )
     return msgspec.structs.replace(current, findings=tuple(confirmed))
 

@@ -1,35 +1,39 @@
-"""Compare a host's cards with those that it had before a reboot. No I/O: `linux.update_inventory` stores the list.
+"""Remember a host's cards and their failures, also across a reboot. No I/O: `linux.InventoryFile` stores the list.
 
 Theory of operation
 -------------------
 The kernel's log and the services' records end with a boot. Without a list, a host that starts with one card too few
 looks like a host that never had it. `check` and the kernel service both maintain the list, so either works alone.
 
-A card that leaves during a boot is reported by the rules that saw it leave. The list only records whether they called
-it failed, and reports the card from the next boot on.
+Most signs of a failure vanish while the card is still broken: when a lease covers it, its driver is unbound, or it is
+removed. The list therefore records each card that a reporter has called failed, until `failures` says that this is over.
 
 Bus numbers move when a card is added or removed. A card is therefore recognised by its place, which is the device and
 function numbers on the way from the root, and by its model. A new card of the same kind replaces a missing one.
 """
 
-from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
 
+from holdfast.shared.device_state import starts_on_open
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address, Identity, class_name
 
 from .device_states import FunctionReading
-from .devices import RESET_ADVICE
+from .devices import CARD_MISSING_CHECK, DRIVER_FAILED_CHECK, RESET_ADVICE, STILL_FAILED_CHECK, make_still_failed
+from .failures import Sign, is_over
 from .findings import AuditFinding, make_finding, make_unknown
 
-CARD_MISSING_CHECK: Final = "card_missing"
 NOT_STARTED_CHECK: Final = "not_started"
 INVENTORY_CHECK: Final = "card_list"
-INVENTORY_CHECKS: Final = frozenset({CARD_MISSING_CHECK, NOT_STARTED_CHECK, INVENTORY_CHECK})
+INVENTORY_CHECKS: Final = frozenset({CARD_MISSING_CHECK, NOT_STARTED_CHECK, STILL_FAILED_CHECK, INVENTORY_CHECK})
+KERNEL_REPORTER: Final = "kernel"  # the service, which does not read the messages of drivers
+_MAX_DETACHED_S: Final = 120.0  # mlx5 waits a minute for its firmware
 WHOLE_INVENTORY: Final = "cards"  # stands for the function in a finding about the list itself
 ACCEPT_COMMAND: Final = "holdfast check --acknowledge {}"
+_ACCEPT_ADVICE: Final = f"if it is not needed: {ACCEPT_COMMAND}"
 _MAX_FORMER_NAMES: Final = 64  # of one card; container runtimes give an interface random names
 
 
@@ -46,6 +50,12 @@ class Card(msgspec.Struct, frozen=True, omit_defaults=True):
     accepted: tuple[int, ...] = ()  # such functions that an operator does not need
     is_excused: bool = False  # it is absent on purpose, and is listed only so that its return replaces no other card
     names: tuple[tuple[str, int], ...] = ()  # that it has had in that boot, each with the number of its function
+    # Release 0.6.0 drops the following fields when it writes the list.
+    signs: tuple[tuple[int, Sign], ...] = ()  # of the failures in that boot that are not over, by function
+    serial: int | None = None  # while it has `unstarted` or `accepted` functions
+    inode: int | None = None  # likewise
+    detached_at: float | None = None  # the uptime since which every reading has found an interface detached
+    is_switched_off: bool = False  # that is its excuse
 
     @property
     def address(self) -> Address:
@@ -62,14 +72,19 @@ class Card(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.path[0], *((hop.device, hop.function) for hop in self.path[1:])
 
     @property
-    def is_essential(self) -> bool:
-        """Whether jobs are likely to need it."""
-        return Identity(self.vendor, self.device, self.class_code, revision=0, subsystem=0).is_essential
+    def identity(self) -> Identity:
+        """Its model and class."""
+        return Identity(self.vendor, self.device, self.class_code, revision=0, subsystem=0)
+
+    def function_address(self, number: int) -> Address:
+        """Return the last address of one of its functions."""
+        return Address(self.address.domain, self.address.bus, self.address.device, number)
 
     @property
     def description(self) -> str:
         """Its kind and model."""
-        return f"{class_name(self.class_code)} [{self.vendor:04x}:{self.device:04x}]" if self.vendor else "card"
+        kind = "NVSwitch" if self.identity.is_nvswitch else class_name(self.class_code)
+        return f"{kind} [{self.vendor:04x}:{self.device:04x}]" if self.vendor else "card"
 
 
 class Evidence(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,11 +97,9 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
     failed_probes: Collection[Address] = ()
     switched_off: Collection[Address] = ()  # ports that Holdfast keeps off on request, also after a reboot
     powered_off: Collection[Address] = ()  # ports whose slot is off, and about which nothing is reported
-    acknowledged: Collection[
-        Address
-    ] = ()  # functions and ports whose failure in this boot an operator has acknowledged
-    accepted: Collection[Address] = ()  # cards whose absence an operator is accepting, by their last address
+    acknowledged: Collection[Address] = ()  # functions and ports whose logged failure an operator has acknowledged
     is_booting: bool = False
+    uptime_s: float | None = None
     logged_names: Collection[tuple[str, Address]] = ()  # names that sysfs does not have
 
 
@@ -145,19 +158,33 @@ def _match(remembered: Iterable[Card], found: Iterable[Card]) -> tuple[dict[Card
         left = []
         for card in missing:
             same = candidates.get(key(card), []) if key is _MATCH_KEYS[0] or not card.is_excused else []
-            # A card that has failed may appear with another class, as one does that waits for its firmware.
-            if match := next((other for other in same if other.is_essential or not card.is_essential), None):
+            if match := next((other for other in same if _may_replace(other, card)), None):
                 same.remove(match)
                 pairs[match] = card
             else:
                 left.append(card)
         missing, new = left, [card for card in new if card not in pairs]
     for card, unidentified in zip(
-        new, [card for card in missing if not (card.vendor or card.is_excused)], strict=False
+        [card for card in new if _is_physical_card(card)],
+        [card for card in missing if not (card.vendor or card.is_excused)],
+        strict=False,
     ):
         pairs[card] = unidentified
         missing.remove(unidentified)
     return pairs, missing
+
+
+def _is_physical_card(card: Card) -> bool:
+    return len(card.path) > 1 and not card.identity.is_virtual
+
+
+def _may_replace(new: Card, old: Card) -> bool:
+    """Return False for a volume in place of a drive, and for a card that waits for its firmware under another class."""
+    is_same_model = (new.vendor, new.device) == (old.vendor, old.device)
+    is_comparable = (
+        is_same_model or _is_physical_card(new) or not (old.failed_by or old.unstarted or new.identity.is_virtual)
+    )
+    return is_comparable and (new.identity.is_essential or not old.identity.is_essential)
 
 
 def _update_present(
@@ -165,16 +192,45 @@ def _update_present(
 ) -> Card:
     is_same = previous is not None and (previous.vendor, previous.device) == (card.vendor, card.device)
     previous = previous if previous is not None and is_same else card
-    addresses = {function.address for function in functions}
-    failed_by = previous.failed_by if previous.boot_id == card.boot_id else ""
-    if not addresses.union(card.path).isdisjoint(evidence.failed):
-        failed_by = failed_by or evidence.reporter
-    elif evidence.overrules or failed_by == evidence.reporter:
-        failed_by = ""
-    card = msgspec.structs.replace(
-        card, failed_by=failed_by, names=previous.names if previous.path == card.path else ()
-    )
-    return _update_starts(card, previous, functions, evidence)
+    earlier = previous if (previous.boot_id, previous.path) == (card.boot_id, card.path) else card
+    detached_at = earlier.detached_at
+    if all(function.state is not None for function in functions):
+        is_detached = any(function.facts.detached_interface for function in functions)
+        detached_at = (detached_at or evidence.uptime_s) if is_detached else None
+    card = msgspec.structs.replace(card, names=earlier.names, detached_at=detached_at)
+    return _update_starts(_update_failure(card, earlier, functions, evidence), previous, functions, evidence)
+
+
+def _list_given_up(card: Card, functions: Iterable[FunctionReading], evidence: Evidence) -> list[FunctionReading]:
+    """Return the functions whose interface has been detached for longer than a reset takes."""
+    if card.detached_at is None or (evidence.uptime_s or 0.0) - card.detached_at < _MAX_DETACHED_S:
+        return []
+    return [function for function in functions if function.facts.detached_interface]
+
+
+def _list_open_signs(card: Card, functions: Iterable[FunctionReading]) -> dict[int, Sign]:
+    """Return the failures of a present card that its state does not end. That of a port above has no sign of its own."""
+    signs = {item.address.function: (dict(card.signs).get(item.address.function), item) for item in functions}
+    return {
+        number: sign or Sign.SILENT
+        for number, (sign, item) in signs.items()
+        if card.failed_by and (sign or not card.signs) and not is_over(sign or Sign.SILENT, item.proofs)
+    }
+
+
+def _update_failure(card: Card, earlier: Card, functions: Sequence[FunctionReading], evidence: Evidence) -> Card:
+    failed = {*evidence.failed, *(function.address for function in _list_given_up(card, functions, evidence))}
+    signs = _list_open_signs(earlier, (item for item in functions if item.address not in evidence.acknowledged))
+    for function in (item for item in functions if item.address in failed):
+        known = dict(earlier.signs).get(function.address.function, Sign.SILENT)
+        signs[function.address.function] = max(known, function.sign, key=tuple(Sign).index)
+    if not failed.isdisjoint((*card.path, *(function.address for function in functions))):
+        failed_by = KERNEL_REPORTER if evidence.reporter == KERNEL_REPORTER else earlier.failed_by or evidence.reporter
+    elif evidence.overrules or earlier.failed_by in {evidence.reporter, KERNEL_REPORTER}:
+        failed_by = earlier.failed_by if signs else ""
+    else:  # the other reporter may have evidence that this one lacks
+        failed_by, signs = earlier.failed_by, dict(earlier.signs)
+    return msgspec.structs.replace(card, failed_by=failed_by, signs=tuple(sorted(signs.items())))
 
 
 def _update_starts(card: Card, previous: Card, functions: Sequence[FunctionReading], evidence: Evidence) -> Card:
@@ -184,35 +240,77 @@ def _update_starts(card: Card, previous: Card, functions: Sequence[FunctionReadi
     failed = (
         item.address.function for item in essential if not item.has_driver and item.address in evidence.failed_probes
     )
-    unstarted, accepted = idle & {*previous.unstarted, *failed}, idle & {*previous.accepted}
-    if any(item.address in evidence.accepted or item.address in evidence.acknowledged for item in functions):
+    serial = next((item.serial for item in essential if item.serial is not None), previous.serial)
+    unstarted = idle & {*previous.unstarted, *failed}
+    accepted = idle & {*previous.accepted} if _is_same_specimen(card, previous, functions[0], serial) else set()
+    if any(item.address in evidence.acknowledged for item in functions):
         accepted |= unstarted
     return msgspec.structs.replace(
-        card, unstarted=tuple(sorted(unstarted - accepted)), accepted=tuple(sorted(accepted))
+        card,
+        unstarted=tuple(sorted(unstarted - accepted)),
+        accepted=tuple(sorted(accepted)),
+        serial=serial if unstarted or accepted else None,
+        inode=functions[0].inode if unstarted or accepted else None,
     )
 
 
+def _is_same_specimen(card: Card, previous: Card, first: FunctionReading, serial: int | None) -> bool:
+    """Return False if anything shows that another card of its model has replaced a card."""
+    if previous.serial is not None:
+        return serial == previous.serial
+    is_enumerated_again = previous.boot_id == card.boot_id and previous.inode not in {None, first.inode}
+    return previous.place == card.place and not is_enumerated_again
+
+
 def _has_started(function: FunctionReading, evidence: Evidence) -> bool:
-    """Return whether a driver has started a function. Sysfs shows a driver from the start of its probe."""
-    works = function.state is not None and function.state.works
-    return works and (function.is_registered or not evidence.is_booting)
+    """Return whether a probe has succeeded. Sysfs shows a driver from the start of its probe."""
+    return is_over(Sign.PROBE, function.proofs) and (function.is_registered or not evidence.is_booting)
+
+
+def accept_cards(
+    cards: Iterable[Card], functions: Iterable[FunctionReading], address: Address | None, boot_id: str
+) -> dict[Card, Card]:
+    """Return the new record of the card with this address, or with None of each, if only the list reports it.
+
+    If another card has taken the address of a missing one, the address stands for the missing one.
+    """
+    present, accepted = {group[0].path: group for group in _group_by_card(functions)}, {}
+    for card in (card for card in cards if not card.is_excused and (address is None or card.has_function(address))):
+        own = _find_functions(card, present) if card.boot_id == boot_id else []
+        is_hidden = address and not any(item.state is not None and item.state.has_failed for item in own)
+        if not own or card.unstarted or (is_hidden and _list_open_signs(card, own)):
+            accepted[card] = _accept(card, boot_id, is_present=bool(own))
+    of_earlier_boots = {card: new for card, new in accepted.items() if card.boot_id != boot_id}
+    return of_earlier_boots if address and of_earlier_boots else accepted
+
+
+def _accept(card: Card, boot_id: str, *, is_present: bool) -> Card:
+    accepted = tuple(sorted({*card.accepted, *card.unstarted})) if is_present else ()
+    return msgspec.structs.replace(
+        card, boot_id=boot_id, failed_by="", signs=(), unstarted=(), accepted=accepted, is_excused=not is_present
+    )
 
 
 def _update_missing(card: Card, evidence: Evidence, boot_id: str) -> Card | None:
     """Return the record of a card that is absent; None once an intended absence has outlasted a boot."""
-    path = set(card.path)
-    excused = msgspec.structs.replace(card, boot_id=boot_id, failed_by="", unstarted=(), is_excused=True)
-    if card.address in evidence.accepted or not path.isdisjoint(evidence.switched_off):
-        return excused
+    path, has_failed = set(card.path), bool(card.failed_by or card.unstarted)
+    excused = _accept(card, boot_id, is_present=False)
+    if not path.isdisjoint(evidence.switched_off):
+        return msgspec.structs.replace(excused, is_switched_off=True)
     if card.boot_id != boot_id:  # its addresses may now be those of other cards
-        return None if card.is_excused else card
+        return None if card.is_excused or (card.identity.is_virtual and not has_failed) else _forget_acceptance(card)
     if card.is_excused or not path.isdisjoint(evidence.acknowledged):
         return excused
     if not path.isdisjoint(evidence.failed):
-        return msgspec.structs.replace(card, failed_by=card.failed_by or evidence.reporter)
-    # Only software removes a function from a root bus, as a hypervisor does with a volume that is detached.
-    is_orderly = len(card.path) == 1 or not path.isdisjoint(evidence.powered_off)
-    return excused if is_orderly and not (card.failed_by or card.unstarted) else card
+        return msgspec.structs.replace(_forget_acceptance(card), failed_by=card.failed_by or evidence.reporter)
+    # Only software removes a function from a root bus.
+    is_orderly = not _is_physical_card(card) or not path.isdisjoint(evidence.powered_off)
+    return excused if is_orderly and not has_failed else _forget_acceptance(card)
+
+
+def _forget_acceptance(card: Card) -> Card:
+    """Without a serial number, the card that returns may be another one."""
+    return card if card.serial is not None else msgspec.structs.replace(card, accepted=())
 
 
 def _update_names(card: Card, current: Collection[tuple[str, Address]], boot_id: str) -> Card:
@@ -236,34 +334,64 @@ def list_lost_names(cards: Iterable[Card], functions: Sequence[FunctionReading])
     lost: dict[str, tuple[Address, ...]] = {}
     for card in cards:
         for name, number in card.names:
-            address = Address(card.address.domain, card.address.bus, card.address.device, number)
+            address = card.function_address(number)
             if address not in in_use or (*card.path[:-1], address) in not_working:
                 lost[name] = (*lost.get(name, ()), address)
     return lost
 
 
 def evaluate_cards(
-    cards: Iterable[Card], functions: Iterable[FunctionReading], boot_id: str, *, is_booting: bool
+    cards: Iterable[Card], functions: Iterable[FunctionReading], evidence: Evidence, boot_id: str
 ) -> Iterator[AuditFinding]:
-    """Yield a finding for each card of an updated list that is missing since a reboot, or that did not start."""
-    present = {function.address for function in functions}
-    domains = {0, *(address.domain for address in present)}
-    for card in cards:
-        accept = f"if it is not needed: {ACCEPT_COMMAND.format(card.address)}"
+    """Yield a finding for each card of an updated list that is missing since a reboot, or whose failure is not over."""
+    present = {group[0].path: group for group in _group_by_card(functions)}
+    domains = {0, *(path[-1].domain for path in present)}
+    for card in (card for card in cards if not card.is_excused):
+        accept = _ACCEPT_ADVICE.format(card.address)
         if card.boot_id == boot_id:
-            for number in (*card.unstarted, *card.accepted) if card.address in present else ():
-                why = f"the driver of this {card.description} has failed, and none has started it since"
-                function = Address(card.address.domain, card.address.bus, card.address.device, number)
-                health = Health.FAILED if number in card.unstarted else Health.HEALTHY
-                advice = f"see `holdfast explain`, then {RESET_ADVICE.format(function)}; {accept}"
-                yield make_finding(function, NOT_STARTED_CHECK, health, why, advice)
+            yield from _evaluate_failures(card, _find_functions(card, present), evidence)
         elif card.failed_by or card.unstarted:
             why = f"missing: this {card.description} had failed before a reboot, and is not back"
             advice = f"switch the host off and on, or check the card; {accept}"
             yield make_finding(card.address, CARD_MISSING_CHECK, Health.FAILED, why, advice)
-        elif card.address.domain in domains or not is_booting:  # a driver creates some domains, such as Intel VMD's
+        elif card.address.domain in domains or not evidence.is_booting:  # a driver creates the domains of Intel VMD
             why = f"missing: the host had this {card.description} before a reboot"
             yield make_finding(card.address, CARD_MISSING_CHECK, Health.DEGRADED, why, f"check the card; {accept}")
+
+
+def _find_functions(card: Card, present: Mapping[tuple[Address, ...], list[FunctionReading]]) -> list[FunctionReading]:
+    """Return none if the card is absent. A placeholder may have its address."""
+    functions = present.get(card.path, [])
+    return functions if functions and functions[0].identity.class_code == card.class_code else []
+
+
+def _evaluate_failures(card: Card, functions: Sequence[FunctionReading], evidence: Evidence) -> Iterator[AuditFinding]:
+    accept = _ACCEPT_ADVICE.format(card.address)
+    if not functions:
+        if card.failed_by or card.unstarted:
+            yield make_still_failed(card.address, "the kernel no longer lists it", accept)
+        return
+    for number in (*card.unstarted, *card.accepted):
+        why = f"the driver of this {card.description} has failed, and none has started it since"
+        health = Health.FAILED if number in card.unstarted else Health.HEALTHY
+        advice = f"see `holdfast explain`, then {RESET_ADVICE.format(card.function_address(number))}; {accept}"
+        yield make_finding(card.function_address(number), NOT_STARTED_CHECK, health, why, advice)
+    for item in _list_given_up(card, functions, evidence):
+        why = f"its driver has given up ({item.facts.detached_interface} is detached, as at each reading for over {_MAX_DETACHED_S:g} s)"
+        yield make_finding(item.address, DRIVER_FAILED_CHECK, Health.FAILED, why, RESET_ADVICE.format(item.address))
+    # The service cannot see the end of a failure that only `check` has seen, and `check` may not run again.
+    if evidence.reporter != KERNEL_REPORTER or card.failed_by == KERNEL_REPORTER:
+        numbers = _list_open_signs(card, functions).keys() - {*card.accepted}
+        for item in (item for item in functions if item.address.function in numbers):
+            yield make_still_failed(item.address, _describe_unproven(item), accept)
+
+
+def _describe_unproven(function: FunctionReading) -> str:
+    if function.state is None:
+        return "a reset, hold or recovery is running"
+    if function.state.works and starts_on_open(function.facts.driver):
+        return "its driver starts it only when a program opens it, as `nvidia-smi -pm 1` does"
+    return function.state.why or "its driver has registered no device"
 
 
 def make_unread_states(why: str) -> AuditFinding:

@@ -1,31 +1,37 @@
 """The one rule for leases: what they account for, and when they are a failure themselves.
 
 A lease, a quarantine or an EDR event accounts for the findings in its subtree if it existed before or after the
-registers were read, or began and ended in between. Without a running fabric only a quarantine does. A quarantine, and a
-lease that has expired or has no fabric, are failures. So that a slot operation of the kernel cannot hide a dead card
-forever, it is a finding itself once it has lasted too long.
+registers were read, or began and ended in between. Without a running fabric only a quarantine does. No lease accounts for
+a failure that is older than itself. A quarantine, and a lease that has expired or has no fabric, are failures. A slot
+operation of the kernel is a finding once it has lasted too long.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from math import inf
 from typing import TYPE_CHECKING, Final
 
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address, Function
 
+from .device_states import UNANSWERED_CHECK
+from .devices import NO_DEVICE_CHECK
 from .findings import AuditFinding, make_finding
-from .observation import LeaseWindow
+from .observation import HostObservation, LeaseWindow
 
 if TYPE_CHECKING:
-    from holdfast.shared.protocol.fabric import Quarantine
+    from holdfast.shared.protocol.fabric import Lease, LeaseList, Quarantine, SavedFunction
 
 QUARANTINE_CHECK: Final = "quarantine"
 ABANDONED_LEASE_CHECK: Final = "abandoned_lease"
 RECOVERY_CHECK: Final = "recovering"
 SLOT_BUSY_CHECK: Final = "slot_busy"
 MAX_SLOT_OPERATION_S: Final = 90.0  # the kernel waits up to 60 s for a card
-_KERNEL_ROLE: Final = "kernel"  # importing the protocol would slow down a check without the services
+_SEQUEL_S: Final = 5.0  # within which hotplug begins to enumerate a card that a tool has reloaded
+# Importing the protocol would slow down a check without the services.
+_KERNEL_ROLE: Final = "kernel"
+_RESPONDING_RESULTS: Final = ("recovered", "replaced")
 
 
 def advise_on_quarantine(quarantine: Quarantine) -> str:
@@ -74,6 +80,48 @@ def list_covers(window: LeaseWindow) -> dict[Address, str]:
         for lease in lease_list.leases if window.is_fabric_alive else ():
             covers[lease.port] = f"lease {lease.ref.description}"
     return covers
+
+
+def predates_leases(finding: AuditFinding, observation: HostObservation) -> bool:
+    """Return whether a card was already lost or silent when each lease that covers it was opened.
+
+    A recovery begins with the silence of its card, and so does the slot operation that follows a pull.
+    """
+    window, functions, address = observation.leases, observation.functions, Address.parse(finding.function)
+    if window is None or finding.health is not Health.FAILED or address not in functions:
+        return False
+    leases = [
+        item for item in (*window.before.leases, *window.after.leases) if is_at_or_below(address, item.port, functions)
+    ]
+    if finding.check == NO_DEVICE_CHECK:
+        return not any(_had_card(lease, functions[address], window.after, functions) for lease in leases)
+    port = observation.views.get(observation.find_card_port(address))
+    has_link = port is not None and port.is_link_active
+    return (
+        finding.check == UNANSWERED_CHECK
+        and bool(leases)
+        and all(
+            not lease.is_recovery
+            and (has_link or not lease.is_passive)
+            and any(saved.address == address and _was_silent(saved, functions) for saved in lease.functions)
+            for lease in leases
+        )
+    )
+
+
+def _was_silent(saved: SavedFunction, functions: Mapping[Address, Function]) -> bool:
+    """Return False if the lease does not show it: it has saved the AER status of each function that responded."""
+    function = functions.get(saved.address)
+    return saved.uncorrectable_status is None and function is not None and bool(function.capabilities.aer)
+
+
+def _had_card(lease: Lease, port: Function, leases: LeaseList, functions: Mapping[Address, Function]) -> bool:
+    """Return whether a port's card responded when a lease was opened, or at the end of a hold or reset just before."""
+    if any(port.routes_to(saved.address) and not _was_silent(saved, functions) for saved in lease.functions):
+        return True
+    recent = (item for item in leases.retired if leases.retired_age_s.get(item.lease.id, inf) < lease.age_s + _SEQUEL_S)
+    outcomes = (outcome for retired in recent for outcome in retired.outcomes if port.routes_to(outcome.function))
+    return lease.is_passive and any(outcome.result in _RESPONDING_RESULTS for outcome in outcomes)
 
 
 def is_at_or_below(address: Address, top: Address, functions: Mapping[Address, Function]) -> bool:

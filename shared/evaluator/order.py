@@ -13,7 +13,7 @@ _SIMULATOR: Final = "machine"
 _CHECK_GROUPS: Final = (
     ("ledger", "abandoned_lease"),  # they leave a slot masked
     ("quarantine",),  # it explains the state of the devices below it
-    ("lost", "unanswered", "no_device", "card_missing"),
+    ("lost", "unanswered", "no_device", "card_missing", "still_failed"),
     ("driver_failed", "driver_stopped", "not_started", "bar_unassigned", "no_link", "not_enumerated"),
 )
 _GROUP_BY_CHECK: Final = {

@@ -11,9 +11,10 @@ from holdfast.shared.health import Assessment, Health, health_rank
 from holdfast.shared.pcie import Address, LinkRate
 from holdfast.shared.pcie.registers import LINK_STATUS
 
+from .devices import CARD_MISSING_CHECK
 from .evaluate import Evaluation
 from .findings import AuditFinding
-from .inventory import CARD_MISSING_CHECK, INVENTORY_CHECK
+from .inventory import INVENTORY_CHECK
 from .leases import ABANDONED_LEASE_CHECK, QUARANTINE_CHECK, RECOVERY_CHECK
 from .observation import HostObservation, HostPort
 from .occupancy import evaluate_vacant_port, group_by_port, is_vacant

@@ -6,6 +6,7 @@ pattern.
 """
 
 import re
+from math import inf
 from typing import Final, NamedTuple
 
 from holdfast.shared.pcie import Address
@@ -78,6 +79,9 @@ _FPGA_LOAD_REGEX, _PLANNED_REGEX, _FAULT_REGEX = (
 )
 # Other names, such as those of USB devices, stand for no PCI function.
 _CONTROLLER_NAME_REGEX: Final = re.compile(r"(?:nvme|mpt[23]sas(?:_cm)?|mpi3mr)\d+")
+_CARRIER_REGEX: Final = re.compile(r"(?P<interface>[^\s:]+):? NIC Link is (?P<state>Up|Down)")
+_FLUSH_REGEX: Final = re.compile(r"(?P<interface>[^\s:]+): Reset adapter")
+_MAX_FLUSH_DELAY_S: Final = 5.0  # their watchdog runs every 2 s
 
 
 def is_reset_after_fault(message: str) -> bool:
@@ -100,3 +104,20 @@ def parse_reset(text: str, function: Address | None = None) -> LoggedReset | Non
     if _PLANNED_REGEX.search(text):
         return LoggedReset(device, is_planned=True)
     return LoggedReset(device, is_planned=False) if is_reset_after_fault(text) else None
+
+
+class ResetParser:
+    """Parses the lines of one log in order. Intel's drivers also reset a NIC to drop its packets after a cable is pulled."""
+
+    def __init__(self) -> None:
+        self._carrier_lost_at_s: dict[str, float] = {}  # by interface
+
+    def parse(self, text: str, at_s: float, function: Address | None = None) -> LoggedReset | None:
+        """Return the result of `parse_reset`, unless the loss of the carrier has caused the reset."""
+        if "NIC Link is" in text and (carrier := _CARRIER_REGEX.search(text)):
+            self._carrier_lost_at_s[carrier["interface"]] = at_s if carrier["state"] == "Down" else -inf
+        reset = parse_reset(text, function)
+        if reset is not None and (flush := _FLUSH_REGEX.search(text)):
+            is_flush = at_s - self._carrier_lost_at_s.pop(flush["interface"], -inf) <= _MAX_FLUSH_DELAY_S
+            return None if is_flush else reset
+        return reset

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 from holdfast.shared.lazy import make_lazy_getattr
 
-from ._cards import is_booting, read_card_functions
+from ._cards import is_booting, read_card_functions, read_inode, read_uptime
 from ._controllers import find_controller
-from ._device_facts import read_device_facts
+from ._device_facts import has_interrupts, read_device_facts
 from ._inventory import InventoryFile
 from ._sysfs import (
     GONE_ERRNOS,

@@ -1,5 +1,6 @@
 """List the functions of a host's cards, each with the kernel's state."""
 
+import contextlib
 import itertools
 import re
 from collections.abc import Iterator
@@ -7,7 +8,7 @@ from collections.abc import Set as AbstractSet
 from pathlib import Path
 from typing import Final
 
-from holdfast.shared.device_state import judge_device
+from holdfast.shared.device_state import DeviceFacts, judge_device
 from holdfast.shared.evaluator.device_states import BOOT_S, FunctionReading
 from holdfast.shared.pcie import Address, Identity
 
@@ -15,6 +16,8 @@ from ._device_facts import read_device_facts
 from ._sysfs import link_target_name, list_directory, parse_address_or_none, read_text, resolve_links
 
 _PLACEHOLDER_IDS: Final = (0x1000, 0x02B2)  # a Broadcom switch shows this endpoint at a port without a link
+_SERIAL_NUMBER_ID: Final = 0x03
+_OTHER_BRIDGE_SUBCLASS: Final = 0x0680  # such a function is an endpoint, as a non-transparent bridge is
 _VF_DEVICE_FILE: Final = "sriov_vf_device"
 _IDENTITY_FILES: Final = ("vendor", "device", "class")  # the kernel's copies, which are valid for a dead card too
 _NAMED_CLASSES: Final = frozenset({"net", "block", "nvme", "infiniband"})
@@ -39,8 +42,41 @@ def read_card_functions(tree: Path, busy: AbstractSet[Address] = frozenset()) ->
             state = None if facts is None else judge_device(facts)
             has_driver = link_target_name(directory / "driver") is not None
             is_registered, names = bool(facts and facts.exported), tuple(_list_names(directory))
-            functions.append(FunctionReading(path, identity, has_driver, state, is_registered, names))
+            is_unclaimed = facts is not None and facts.responds and identity.is_essential and not has_driver
+            serial = _read_serial(directory) if is_unclaimed else None
+            functions.append(
+                FunctionReading(
+                    path,
+                    identity,
+                    has_driver,
+                    state,
+                    is_registered,
+                    names,
+                    facts or DeviceFacts(),
+                    serial,
+                    read_inode(directory),
+                )
+            )
     return tuple(functions)
+
+
+def read_inode(path: Path, *, follows_link: bool = True) -> int | None:
+    """Return a number that sysfs gives to no other file; None if the file is missing."""
+    try:
+        return path.stat(follow_symlinks=follows_link).st_ino
+    except OSError:
+        return None
+
+
+def _read_serial(directory: Path) -> int | None:
+    """Return the Device Serial Number (§7.9.3); None if the function has none, or if this user may not read it."""
+    from holdfast.shared.handover.slot import ConfigSpace  # noqa: PLC0415 - rarely needed
+
+    config = ConfigSpace(directory)
+    with contextlib.suppress(OSError):
+        if offset := config.find_extended_capability(_SERIAL_NUMBER_ID):
+            return config.read(offset + 4, 8)
+    return None
 
 
 def _list_names(directory: Path) -> Iterator[str]:
@@ -55,7 +91,8 @@ def _list_names(directory: Path) -> Iterator[str]:
 
 
 def _is_card(directory: Path, identity: Identity, path: tuple[Address, ...]) -> bool:
-    if not (identity.is_essential or (len(path) > 1 and not identity.is_bridge)):
+    is_endpoint = not identity.is_bridge or identity.class_code >> 8 == _OTHER_BRIDGE_SUBCLASS
+    if not (identity.is_essential or (len(path) > 1 and is_endpoint)):
         return False
     if (identity.vendor, identity.device) == _PLACEHOLDER_IDS or read_text(directory / "removable") == "removable":
         return False
@@ -65,12 +102,17 @@ def _is_card(directory: Path, identity: Identity, path: tuple[Address, ...]) -> 
     return all(read_text(parent / name / _VF_DEVICE_FILE) != f"{identity.device:x}" for name in siblings if ":" in name)
 
 
+def read_uptime(uptime_file: Path) -> float | None:
+    """Return the seconds since the boot; None if they are unknown."""
+    try:
+        return float(uptime_file.read_text().partition(" ")[0])
+    except (OSError, ValueError):
+        return None
+
+
 def is_booting(uptime_file: Path) -> bool:
     """Return whether the host has just started; False if that is unknown."""
-    try:
-        return float(uptime_file.read_text().partition(" ")[0]) < BOOT_S
-    except (OSError, ValueError):
-        return False
+    return (uptime_s := read_uptime(uptime_file)) is not None and uptime_s < BOOT_S
 
 
 def _read_identity(directory: Path) -> Identity | None:

@@ -2,11 +2,12 @@
 
 import os
 import re
+import struct
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from holdfast.shared.device_state import DeviceFacts, ExportedState
+from holdfast.shared.device_state import DeviceFacts, ExportedState, starts_on_open
 
 from ._driver_queries import query_driver
 from ._sysfs import (
@@ -19,6 +20,8 @@ from ._sysfs import (
 )
 
 _COMMAND_OFFSET: Final = 0x04  # the Vendor ID of a virtual function always reads all ones
+_DECODING_OR_MASTERING: Final = 0x7
+_BAR_TYPE_BITS: Final = 0xF
 _BAR_COUNT: Final = 6
 _FIRST_BAR_OFFSET: Final = 0x10
 _BAR_IS_IO, _BAR_IS_64_BIT = 0x1, 0x4
@@ -42,9 +45,16 @@ def read_device_facts(directory: Path) -> DeviceFacts:
     return DeviceFacts(
         responds=responds,
         has_unassigned_bar=is_endpoint and _has_unassigned_bar(directory, header if responds else None),
+        has_cleared_bars=header is not None and is_endpoint and _has_cleared_bars(header),
         driver=driver,
         exported=tuple(_read_exported_states(directory, entries, is_awake=bool(responds))) if driver else (),
+        has_interrupts=starts_on_open(driver) and has_interrupts(directory),
     )
+
+
+def has_interrupts(directory: Path) -> bool:
+    """Return whether a function has MSI or MSI-X vectors. The kernel may keep their directory after it has freed them."""
+    return any(directory.glob("msi_irqs/*"))
 
 
 def _read_header(file: Path) -> bytes | None:
@@ -56,6 +66,12 @@ def _read_header(file: Path) -> bytes | None:
         raise_if_local_error(error, file)
         return None
     return header if header and len(header) == size else None
+
+
+def _has_cleared_bars(header: bytes) -> bool:
+    """Return whether decoding is off, and the BARs have only their type bits."""
+    bars = struct.unpack_from(f"<{_BAR_COUNT}I", header, _FIRST_BAR_OFFSET)
+    return not header[_COMMAND_OFFSET] & _DECODING_OR_MASTERING and 0 < max(bars) <= _BAR_TYPE_BITS
 
 
 def _has_unassigned_bar(directory: Path, header: bytes | None) -> bool:
@@ -107,9 +123,16 @@ def _query_interface(directory: Path) -> str:
 
 
 def _query_adapter(directory: Path) -> str:
-    """Query the first port of an InfiniBand adapter. Each query is a command to the same firmware."""
-    ports = list_directory(directory / "ports")
-    return query_driver("infiniband", str(directory.absolute() / "ports" / ports[0] / "state")) if ports else ""
+    """Query the first port of an RDMA adapter. Each query is a command to the same firmware.
+
+    An Ethernet port without a carrier has no speed, about which the kernel would log a warning (ib_get_eth_speed).
+    """
+    if not (ports := list_directory(directory / "ports")):
+        return ""
+    port, interfaces = directory.absolute() / "ports" / ports[0], directory.parent.with_name("net")
+    states = (read_text(interfaces / name / "operstate") for name in list_directory(interfaces))
+    lacks_carrier = read_text(port / "link_layer") == "Ethernet" and {*states} != {"up"}
+    return "" if lacks_carrier else query_driver("infiniband", str(port / "state"))
 
 
 _QUERIES: Final = {"net": _query_interface, "infiniband": _query_adapter}

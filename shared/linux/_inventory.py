@@ -23,6 +23,7 @@ from holdfast.shared.evaluator.inventory import (
     WHOLE_INVENTORY,
     Card,
     Evidence,
+    accept_cards,
     evaluate_cards,
     update_cards,
 )
@@ -55,6 +56,7 @@ class InventoryFile:
         self.cards: tuple[Card, ...] = ()  # as of the last update
         self._sys_directory = sys_directory
         self._boot_id = boot_id.strip()
+        self._unstored: tuple[_Inventory | None, _Inventory] | None = None  # the file's content, and its update
 
     def update(self, functions: Sequence[FunctionReading], evidence: Evidence) -> tuple[AuditFinding, ...]:
         """Bring the list up to date, and return its findings. A list that cannot be stored is still compared."""
@@ -66,7 +68,9 @@ class InventoryFile:
                 obstacle = error
             try:
                 stored = self._load()
-                inventory = self._apply(stored, functions, evidence)
+                # The disk that has failed may be the one of the list.
+                latest = self._unstored[1] if self._unstored and self._unstored[0] == stored else stored
+                inventory = self._apply(latest, functions, evidence)
             except (OSError, ValueError) as error:
                 return (self._explain_unusable(error),)
             self.cards = inventory.cards
@@ -75,6 +79,7 @@ class InventoryFile:
                     self._store(inventory)
                 except OSError as error:
                     obstacle = error
+        self._unstored = None if obstacle is None else (stored, inventory)
         notes = []
         if inventory.moved_in == self._boot_id:
             notes.append("the list of cards was that of other hardware, and starts anew")
@@ -83,12 +88,12 @@ class InventoryFile:
                 f"changes of the cards are not remembered, because {self.path} cannot be written: {obstacle.strerror}"
             )
         return (
-            *evaluate_cards(inventory.cards, functions, self._boot_id, is_booting=evidence.is_booting),
+            *evaluate_cards(inventory.cards, functions, evidence, self._boot_id),
             *(make_note(WHOLE_INVENTORY, INVENTORY_CHECK, note) for note in notes),
         )
 
     def accept(self, functions: Sequence[FunctionReading], address: Address | None) -> tuple[Card, ...]:
-        """Forget that a card is missing or did not start; with None, all. Return those cards. Raises OSError.
+        """Forget that a card is missing or has failed; with None, all. Return their former records. Raises OSError.
 
         With None, a list that cannot be used is renamed. Otherwise it raises ValueError.
         """
@@ -101,18 +106,9 @@ class InventoryFile:
                 self.path.replace(f"{self.path}.old")
                 stored = None
             before = self._apply(stored, functions, Evidence(reporter=""))
-            present = {function.address for function in functions}
-            affected = tuple(
-                card
-                for card in before.cards
-                if (card.boot_id != self._boot_id or card.address not in present or card.unstarted)
-                and not card.is_excused
-                and (address is None or address.shares_device(card.address))
-            )
-            self._store(
-                self._apply(before, functions, Evidence(reporter="", accepted=[item.address for item in affected]))
-            )
-        return affected
+            accepted = accept_cards(before.cards, functions, address, self._boot_id)
+            self._store(msgspec.structs.replace(before, cards=tuple(accepted.get(card, card) for card in before.cards)))
+        return tuple(accepted)
 
     def _apply(self, stored: _Inventory | None, functions: Sequence[FunctionReading], evidence: Evidence) -> _Inventory:
         machine = self._identify_machine()

@@ -145,6 +145,8 @@ class Device(Message, frozen=True):
     # Its slot became empty without an error, a hold or a reset, so an operator has probably pulled the card.
     # Release 0.5.0 leaves it unset for every loss, and 0.6.0 instead of False: see `classify_loss`.
     was_pulled: bool | msgspec.UnsetType = msgspec.UNSET
+    # An operator has asked to switch its slot off. That ends its failure, whereas a removal through sysfs does not.
+    is_dismissed: bool | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def is_frozen(self) -> bool:

@@ -375,7 +375,13 @@ CardReply = CardReport | Refused
 
 
 class ListDrivers(Message, frozen=True):
-    """Request the functions whose driver is not running."""
+    """Request the functions whose driver is not running.
+
+    `suspects`: functions and ports that the sender has found failed, and that no lease covers. Only the simulator reads
+    them, because it does not know the leases.
+    """
+
+    suspects: tuple[Address, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class UnknownDriver(msgspec.Struct, frozen=True):
@@ -415,6 +421,7 @@ class DriverStates(Message, frozen=True, tag="drivers"):
     source_remedy: str = ""  # the likely cause of that error, and what to do
     blocked: tuple[BlockedDriver, ...] = ()
     faults: tuple[DeviceFault, ...] = ()  # by the state of the devices, and the list of cards
+    earlier_faults: tuple[DeviceFault, ...] = ()  # that are not over, whether or not anything else still shows them
     # The interfaces, disks and GPU UUIDs that functions had in this boot, before they left or stopped working.
     lost_names: dict[str, tuple[Address, ...]] = msgspec.field(default_factory=dict)
 

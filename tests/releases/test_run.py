@@ -6,7 +6,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from holdfast.services.console.check import acknowledgements, error_scan, lost_devices, state_files
+from holdfast.services.console.check import acknowledgements, bindings, error_scan, lost_devices, state_files
 from holdfast.services.fabric.linux.protect.orders import parse_orders
 from holdfast.services.kernel import drivers
 from holdfast.services.kernel.linux_host import LinuxHost
@@ -62,7 +62,7 @@ async def test_the_kernel_service_continues_its_recovery_and_keeps_its_failures(
 async def test_unbound_drivers_restarts_and_orders_open_whole(run):
     file = run / "holdfast/drivers.json"
     assert json.loads(msgspec.json.encode(to_builtins(drivers._load_unbound_drivers(file)))) == read(file)
-    assert lost_devices._read_restarts() == {CARD: read(run / f"holdfast/restarted-{CARD}.json")[1]}
+    assert bindings.read_service_marks("restarted") == {CARD: read(run / f"holdfast/restarted-{CARD}.json")[1]}
     orders = parse_orders((run / "holdfast/watchdog.json").read_bytes())
     assert (orders.slots, orders.identities) == ((str(PORT), str(OTHER_PORT)), {str(CARD): {0: 0xA808144D}})
 

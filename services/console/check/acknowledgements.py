@@ -28,6 +28,12 @@ class Occurrence(NamedTuple):
 
     finding: AuditFinding
     marker: str
+    may_fail_by_removal: bool = False  # an operator who acknowledges it may remove the function next
+
+    def to_acknowledgement(self) -> "_Acknowledgement":
+        """Return the record to store."""
+        health = Health.FAILED if self.may_fail_by_removal else self.finding.health
+        return _Acknowledgement(self.finding.function, self.finding.check, self.marker, health)
 
 
 class _Acknowledgement(msgspec.Struct, frozen=True):
@@ -66,7 +72,7 @@ def acknowledge(
     if not chosen:
         raise UsageError(_explain_refusal(function, occurrences, problems))
     try:
-        _store([_Acknowledgement(function, finding.check, marker, finding.health) for finding, marker in chosen])
+        _store([item.to_acknowledgement() for item in chosen])
     except OSError as error:
         hint = "; run as root" if isinstance(error, PermissionError) else ""
         file = state_files.STATE_DIRECTORY / _FILE_NAME
@@ -81,7 +87,7 @@ def _explain_refusal(function: str, occurrences: Sequence[Occurrence], problems:
         if present is None
         else f"{function}: its finding is a present state, which cannot be acknowledged ({present.description})"
     )
-    choices = ", ".join(f"{finding.function} ({finding.description})" for finding, _ in occurrences)
+    choices = ", ".join(f"{finding.function} ({finding.description})" for finding, *_ in occurrences)
     return f"{reason}; " + (f"these can be acknowledged: {choices}" if choices else "there is nothing to acknowledge")
 
 

@@ -8,14 +8,17 @@ from typing import Final, NamedTuple
 import msgspec
 
 from holdfast.shared.evaluator.device_states import FunctionReading, evaluate_device_states
+from holdfast.shared.evaluator.devices import CARD_MISSING_CHECK, drop_repeated_failures
 from holdfast.shared.evaluator.findings import AuditFinding
 from holdfast.shared.evaluator.inventory import (
     INVENTORY_CHECKS,
     NOT_STARTED_CHECK,
     WHOLE_INVENTORY,
+    Card,
     Evidence,
     make_unread_states,
 )
+from holdfast.shared.evaluator.losses import LOST_CHECK
 from holdfast.shared.evaluator.observation import HostObservation
 from holdfast.shared.failures import UsageError
 from holdfast.shared.health import Health
@@ -25,6 +28,7 @@ from holdfast.shared.linux import (
     is_booting,
     parse_address_or_none,
     read_card_functions,
+    read_uptime,
 )
 from holdfast.shared.pcie import Address
 
@@ -32,6 +36,7 @@ from . import lost_devices, state_files
 from .acknowledgements import demote
 
 SYS_DIRECTORY: Final = Path("/sys")
+_MAX_FUNCTIONS: Final = 8
 _REPORTER: Final = "check"
 
 
@@ -62,23 +67,32 @@ def remember_cards(
     """Record this scan's findings in the list of cards. Return them with those of the list."""
     others = [finding for finding in findings if finding.check not in INVENTORY_CHECKS]
     evidence = msgspec.structs.replace(_collect_evidence(others, observation, functions), switched_off={*switched_off})
-    of_list = _open_inventory(ledger).update(functions, evidence)
+    inventory = _open_inventory(ledger)
+    of_list = inventory.update(functions, evidence)
     accepted = {item.function for item in of_list if item.check == NOT_STARTED_CHECK and item.health is Health.HEALTHY}
-    is_accepted = {item: item.check == lost_devices.LOST_CHECK and item.function in accepted for item in others}
+    accepted |= _list_switched_off(inventory.cards, functions)
+    is_accepted = {item: item.check == LOST_CHECK and item.function in accepted for item in others}
     others = [demote(item) if is_accepted[item] and item.health is not Health.HEALTHY else item for item in others]
     failed = {finding.function for finding in others if finding.health is Health.FAILED}
-    own = (item for item in of_list if item.check != NOT_STARTED_CHECK or item.function not in failed)
+    own = (item for item in of_list if item.check == CARD_MISSING_CHECK or item.function not in failed)
     # The services may keep a list elsewhere, as they do in a container.
     known = {finding.function for finding in of_list} | failed
     of_services = (item for item in findings if item.check in INVENTORY_CHECKS and item.function not in known)
-    return (*others, *own, *of_services)
+    return tuple(drop_repeated_failures((*others, *own, *of_services), observation.functions))
+
+
+def _list_switched_off(cards: Iterable[Card], functions: Iterable[FunctionReading]) -> set[str]:
+    """Return the functions and bridges that lead to no card but those in slots that an operator has switched off."""
+    off = [card for card in cards if card.is_switched_off]
+    hops = {hop for card in off for hop in (*card.path, *map(card.function_address, range(_MAX_FUNCTIONS)))}
+    return set(map(str, hops - {hop for function in functions for hop in function.path}))
 
 
 def _collect_evidence(
     findings: Sequence[AuditFinding], observation: HostObservation, functions: Sequence[FunctionReading]
 ) -> Evidence:
     by_address = [(address, item) for item in findings if (address := parse_address_or_none(item.function))]
-    logged = [(address, item.health) for address, item in by_address if item.check == lost_devices.LOST_CHECK]
+    logged = [(address, item.health) for address, item in by_address if item.check == LOST_CHECK]
     failed_in_log = {address for address, health in logged if health is Health.FAILED}
     troubled = {address for address, item in by_address if item.health is not Health.HEALTHY}
     is_complete = all(finding.health is not Health.UNKNOWN for finding in findings)
@@ -91,6 +105,7 @@ def _collect_evidence(
         failed_probes=failed_in_log,  # it counts only for a function without a driver
         powered_off=_list_unused_slots(observation, troubled) if is_complete else (),
         is_booting=is_booting(lost_devices.UPTIME_FILE),
+        uptime_s=read_uptime(lost_devices.UPTIME_FILE),
         acknowledged={address for address, health in logged if health is Health.HEALTHY},
     )
 
@@ -106,21 +121,27 @@ def _find_path(address: Address, observation: HostObservation) -> tuple[Address,
     return (*(bridge.address for bridge in sorted(above, key=lambda bridge: bridge.secondary_bus)), address)
 
 
-def accept_change(name: str, ledger: Path, tree: Path) -> dict[str, str]:
-    """Accept that a card is missing or did not start, or with `cards` that all are. Describe each by name. Raises Failure."""
+def accept_change(name: str, ledger: Path, tree: Path) -> tuple[dict[str, str], list[str]]:
+    """Accept that a card is missing or has failed, or with `cards` that all are. Raises Failure.
+
+    Return a description of each by its name, and the names whose findings in this boot's log are about those cards.
+    """
     if (address := parse_address_or_none(name)) is None and name != WHOLE_INVENTORY:
-        return {}
+        return {}, [name]
     inventory = _open_inventory(ledger)
     try:
         cards = inventory.accept(read_card_functions(tree), address)
     except ValueError:  # the list is reported, and has nothing to accept
-        return {}
+        return {}, [name]
     except (OSError, HostUnreadableError) as error:
         hint = "; run as root" if isinstance(error, PermissionError) else ""
         cause = error.strerror if isinstance(error, OSError) else error
         raise UsageError(f"not acknowledged: {inventory.path} cannot be written: {cause}{hint}") from error
     accepted = {str(card.address): f"the {card.description} is no longer expected" for card in cards}
-    return accepted if address is not None else accepted | {WHOLE_INVENTORY: "the present ones are the new list"}
+    of_this_boot = [str(card.address) for card in cards if card.boot_id == state_files.read_boot_id().strip()]
+    if address is None:
+        return accepted | {WHOLE_INVENTORY: "the present ones are the new list"}, of_this_boot
+    return accepted, [name, *of_this_boot] if of_this_boot or not cards else []
 
 
 def _open_inventory(ledger: Path) -> InventoryFile:

@@ -143,14 +143,14 @@ def _acknowledge(name: str, scan: HealthScan, sources: ScanSources) -> None:
     """Acknowledge what the log and the list of cards have about a function. Raises Failure if neither has anything."""
     assert sources.sysfs_tree is not None
     try:
-        accepted = accept_change(name, sources.ledger, sources.sysfs_tree)
+        accepted, logged = accept_change(name, sources.ledger, sources.sysfs_tree)
     except UsageError:
         # The log's findings are acknowledged in /run. The first scan that can write the list copies that into it.
         address = parse_address_or_none(name)
         if address is None or not any(item.finding.function == str(address) for item in scan.occurrences):
             raise
-        accepted = {}
-    for function in dict.fromkeys((name, *accepted)):
+        accepted, logged = {}, [name]
+    for function in dict.fromkeys(logged):
         for finding in acknowledge(function, scan.occurrences, scan.problems, may_be_none=bool(accepted)):
             accepted[finding.function] = finding.description
     for function, description in accepted.items():

@@ -19,6 +19,7 @@ from holdfast.shared.evaluator.dump import observe_dump, require_checkable
 from holdfast.shared.evaluator.evaluate import Evaluation, confirm, evaluate, needs_second_reading
 from holdfast.shared.evaluator.findings import AuditFinding, assess_findings, reword_advice
 from holdfast.shared.evaluator.image import HostDump
+from holdfast.shared.evaluator.losses import LOST_CHECK
 from holdfast.shared.evaluator.observation import HostObservation, LeaseWindow
 from holdfast.shared.evaluator.order import order_findings
 from holdfast.shared.evaluator.views import FunctionViews
@@ -31,7 +32,7 @@ from .acknowledgements import Occurrence, demote, select_acknowledged
 from .card_scan import CardReading, read_cards, remember_cards
 from .error_scan import find_unstable_cards
 from .ledger_scan import FabricProcess, find_fabric_process, read_ledger
-from .lost_devices import LOST_CHECK, find_lost_devices
+from .lost_devices import find_lost_devices
 from .service_scan import ServiceScan, read_services
 
 if TYPE_CHECKING:
@@ -121,6 +122,7 @@ def _scan_sources(sources: ScanSources) -> tuple[HealthScan, ServiceScan]:
         evaluate(msgspec.structs.replace(observation, faults=cards.faults)),
         {fault.function for fault in cards.faults},
     )
+    before = leases
     if troubled or needs_second_reading(first, Evaluation()):
         time.sleep(_RESCAN_DELAY_S)
         source, dump, observation = _observe_registers(sources)
@@ -128,9 +130,12 @@ def _scan_sources(sources: ScanSources) -> tuple[HealthScan, ServiceScan]:
         faults = tuple(fault for fault in cards.faults if fault.function in troubled)
         observation = msgspec.structs.replace(observation, faults=faults)
     fabric = find_fabric_process(sources.ledger)
-    if leases is not None and leases.leases and fabric is FabricProcess.NONE:
-        leases, ledger_findings = read_ledger(sources.ledger)  # a `--local` command may have closed them and exited
-    window = None if leases is None else LeaseWindow(leases, leases, fabric.is_running and not services.is_fabric_down)
+    # A lease may have been opened since, or a `--local` command may have closed its leases and exited.
+    has_failure = assess_findings(first.findings) is Health.FAILED
+    if (fabric.is_running and has_failure) or (leases is not None and leases.leases and fabric is FabricProcess.NONE):
+        leases, ledger_findings = read_ledger(sources.ledger)
+    is_alive = fabric.is_running and not services.is_fabric_down
+    window = None if leases is None else LeaseWindow(before or leases, leases, is_alive)
     of_host = confirm(evaluate(msgspec.structs.replace(observation, leases=window)), first).findings
     past, others = _scan_log(sources, dump, observation, services)
     findings = (*ledger_findings, *of_host, *(item.finding for item in past), *others)

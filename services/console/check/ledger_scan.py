@@ -112,4 +112,5 @@ def read_ledger(ledger: Path) -> tuple[LeaseList | None, tuple[AuditFinding, ...
     from holdfast.shared.protocol.fabric import LeaseList  # noqa: PLC0415
 
     content = msgspec.json.decode(process.stdout)
-    return from_builtins({name: content[name] for name in ("leases", "quarantines", "edr")}, LeaseList), ()
+    fields = {name: content[name] for name in ("leases", "quarantines", "edr", "switched_off")}
+    return from_builtins(fields | {"retired": content["ended"]}, LeaseList), ()

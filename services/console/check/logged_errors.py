@@ -22,7 +22,7 @@ from holdfast.shared.kernel_log import (
     logged,
     strip_timestamp,
 )
-from holdfast.shared.kernel_log.resets import parse_reset
+from holdfast.shared.kernel_log.resets import ResetParser
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie.errors import Severity
 from holdfast.shared.pcie.registers import DpcReason
@@ -77,7 +77,7 @@ class _LogReader:
         self.function_by_name: dict[str, Address] = {}
         self._log, self._observation, self._find_controller = log, observation, find_controller
         self._firmware_error_at_s: dict[Address, float] = {}  # by port
-        self._records = FirmwareRecords()
+        self._records, self._resets = FirmwareRecords(), ResetParser()
         # They show in which order the kernel handled the records.
         self._has_forwarded_errors = logged.find_event(log.events, logged.ForwardedError) is not None
 
@@ -109,7 +109,7 @@ class _LogReader:
         text = self._log.source_line(event.line)
         if _INJECTION_MARK in text and event.function is not None:
             self.counter.on_injection(self.find_port(event.function), at_s)
-        if (reset := parse_reset(strip_timestamp(text), event.function)) is None:
+        if (reset := self._resets.parse(strip_timestamp(text), at_s, event.function)) is None:
             return
         count = self.counter.on_planned_reset if reset.is_planned else self.counter.on_driver_reset
         for card in (reset.device,) if reset.device else select_possible_fpgas(self._observation.functions.values()):

@@ -34,7 +34,9 @@ _ACS_BITS_BY_NAME: Final = {
 }  # §7.7.11
 # A bit has several names where versions of lspci differ.
 _LABEL_RULES: Final = (
-    _LabelRule("Control", reg.COMMAND, {"BusMaster": reg.Command.BUS_MASTER, "SERR": reg.Command.SERR}),
+    _LabelRule("Control", reg.COMMAND, {
+        "I/O": reg.Command.IO_SPACE, "Mem": reg.Command.MEMORY_SPACE, "BusMaster": reg.Command.BUS_MASTER,
+        "SERR": reg.Command.SERR}),
     _LabelRule("BridgeCtl", reg.BRIDGE_CONTROL,
            {"SERR": reg.BridgeControl.SERR, "Reset": reg.BridgeControl.SECONDARY_BUS_RESET}),
     _LabelRule("DevCtl", reg.DEVICE_CONTROL, {
@@ -89,6 +91,11 @@ _VENDOR_DEVICE_IDS: Final = re.compile(r"\[([0-9a-f]{4}):([0-9a-f]{4})\]")
 _EXPRESS_CAPABILITY_REGEX: Final = re.compile(r"\] Express (?:\(v\d\) )?([A-Z][\w/ -]*\w)(?: \(Slot([+-])\))?")
 _DISPLAY_CONTROLLER_REGEX: Final = re.compile(r"^(?:VGA compatible|XGA compatible|3D|Display) controller|^03\d\d:")
 _NO_RESPONSE_REGEX: Final = re.compile(r"\(rev ff\)|Unknown header type 7f")
+_REGION_REGEX: Final = re.compile(r"\bRegion \d: ")
+_RUNNING_REGEX: Final = re.compile(r"Status: D0|LnkSta: Speed \d")
+_ASLEEP_OR_VF_REGEX: Final = re.compile(r"Status: D[123]|LnkSta: Speed unknown")  # a VF has no link of its own
+_IDE_OR_VF_NAME_REGEX: Final = re.compile(r"^IDE |^(?:Class )?0101:|Virtual Function|\bVF\b")
+_CLEARED_BAR: Final = 0x8  # a type bit, which shows that the BAR is implemented
 
 _DEVICE_TYPE_BY_NAME: Final = {
     "Endpoint": reg.DeviceType.ENDPOINT,
@@ -122,12 +129,27 @@ def image_from_decoded_text(address: Address, name: str, text: str) -> ConfigIma
     registers = _parse_registers(text)
     if not registers:
         return None
+    if _has_cleared_bars(name, text):
+        registers |= dict.fromkeys(reg.BAR, 0) | {reg.BAR[0]: _CLEARED_BAR}
     space = SimulatedConfigSpace()
     bases = _lay_out_capabilities(space, name, text, registers)
     for register, value in registers.items():
         space.set_as_hardware(bases[register.capability] + register.offset, register.width, value)
     length = reg.HEADER_SIZE if "access denied" in text else reg.CONFIG_SPACE_SIZE
     return ConfigImage(address, space.to_bytes()[:length], decoded_registers=frozenset({*registers, reg.STATUS}))
+
+
+def _has_cleared_bars(name: str, text: str) -> bool:
+    """Return whether lspci marks each memory region as virtual: the kernel has an address for it, and the BAR has none.
+
+    That is normal for a VF, for the fixed ports of IDE and in D3, which only the capabilities rule out.
+    """
+    header, _, capabilities = text.partition("Capabilities:")
+    regions = [region.partition("Expansion ROM")[0] for region in _REGION_REGEX.split(header)[1:]]
+    memory = [region for region in regions if "Memory at" in region]
+    if _is_bridge(name, text) or _IDE_OR_VF_NAME_REGEX.search(name) or _ASLEEP_OR_VF_REGEX.search(capabilities):
+        return False
+    return bool(memory and _RUNNING_REGEX.search(capabilities)) and all("[virtual]" in item for item in memory)
 
 
 def _parse_registers(text: str) -> dict[reg.Register, int]:

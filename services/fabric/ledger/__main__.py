@@ -112,6 +112,7 @@ def _summarize_state(state: FabricState) -> dict[str, Any]:
         "ended": [to_builtins(ended.retired) for ended in state.ended_leases],
         "functions": len(state.snapshots),
         "edr": to_builtins(state.open_edr_ports),
+        "switched_off": to_builtins(state.switched_off_ports),
         "facts_unpublished": len(state.unpublished_events),
     }
 

@@ -128,6 +128,10 @@ class SimulatedDrivers:
         state = ExportedState("nvme", driver.name, "dead" if driver.dead else "live")
         return DeviceFacts(driver=driver.name, exported=(state,))
 
+    def has_failed(self, function: Address) -> bool:
+        """Return whether `read_states` lists a function as failed."""
+        return function in self._failed_functions or self._is_dead(function)
+
     def _is_dead(self, function: Address) -> bool:
         return judge_device(self.read_device(function)).has_failed
 

@@ -31,6 +31,8 @@ class ContextLineKind(StrEnum):
     BAR_ASSIGNED = "bar_assigned"
     HOST_BRIDGE = "host_bridge"
     OSC = "osc"
+    NO_MODESET = "no_modeset"  # GPU drivers were asked to decline their devices
+    SLOT_FOUND = "slot_found"  # pciehp lists the capabilities of a slot
     HOST_LINK_UP = "host_link_up"
 
 
@@ -82,5 +84,7 @@ REGEXES_BY_CONTEXT: Final[Mapping[ContextLineKind, tuple[str, ...]]] = {
     ContextLineKind.BAR_ASSIGNED: (r"BAR \d+(?:: assigned \[mem| \[mem .*: assigned)", r"window \[mem .*: assigned"),
     ContextLineKind.HOST_BRIDGE: (r"PCI Root Bridge \[",),
     ContextLineKind.OSC: (r"_OSC:? (?:OS now controls|OS supports|not requesting|platform retains|failed)",),
+    ContextLineKind.NO_MODESET: (r"line: .*(?:nomodeset|\.modeset=0)", r"with (?:the )?nomodeset", r"VGACON disables"),
+    ContextLineKind.SLOT_FOUND: (r"Slot #\d+ AttnBtn",),
     ContextLineKind.HOST_LINK_UP: (r"PCIe Gen.*link up", r"Link up, Gen"),
 }  # fmt: skip

@@ -50,7 +50,7 @@ class DriverCallServer:
         read_states: Callable[[], DriverStates],
         read_device: Callable[[ReadDevice], Awaitable[DeviceFacts | None]],
         is_undone: Callable[[DriverCall], bool] = lambda _: False,
-        refresh_states: Callable[[], Awaitable[DriverStates]] | None = None,
+        refresh_states: Callable[[ListDrivers], Awaitable[DriverStates]] | None = None,
     ) -> None:
         """Create the server. `read_device` returns None while the kernel blocks the function's config space.
 
@@ -87,7 +87,8 @@ class DriverCallServer:
 
     def _on_states_request(self, request: Request) -> None:
         async def respond() -> None:
-            await request.respond(await self._refresh_states() if self._refresh_states else self._read_states())
+            query = cast("ListDrivers", request.message)
+            await request.respond(await self._refresh_states(query) if self._refresh_states else self._read_states())
 
         self._start_task(respond())
 

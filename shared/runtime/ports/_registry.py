@@ -229,12 +229,17 @@ class DeviceRegistry:
         outage_boot_id = msgspec.UNSET if channel is ChannelState.NORMAL else last_worked
         await self._update(device, event, lease, channel=channel, outage_boot_id=outage_boot_id)
 
-    async def set_outage_boot(self, port: Address, boot_id: str | msgspec.UnsetType) -> None:
-        """Report the removed devices of a port as lost in this boot, or with UNSET no longer."""
-        was_pulled = msgspec.UNSET if boot_id is msgspec.UNSET else False
+    async def mark_lost(self, port: Address, boot_id: str) -> None:
+        """Report the removed devices of a port as lost in this boot."""
         for device in self.records_of_port(port):
-            if not device.present and (device.outage_boot_id, device.was_pulled) != (boot_id, was_pulled):
-                await self._update(device, outage_boot_id=boot_id, was_pulled=was_pulled)
+            if not device.present and (device.outage_boot_id, device.was_pulled) != (boot_id, False):
+                await self._update(device, outage_boot_id=boot_id, was_pulled=False, is_dismissed=msgspec.UNSET)
+
+    async def dismiss(self, port: Function) -> None:
+        """Record that an operator no longer expects the removed devices below a port."""
+        for device in [device for device in self._devices.values() if port.routes_to(device.function)]:
+            if not (device.present or device.is_dismissed):
+                await self._update(device, outage_boot_id=msgspec.UNSET, was_pulled=msgspec.UNSET, is_dismissed=True)
 
     async def classify_losses(self, view: PortView, boot_id: str) -> None:
         """Complete an earlier release's records of a port, so that readers without registers evaluate them alike."""

@@ -5,9 +5,9 @@ import io
 import msgspec
 import pytest
 
-from holdfast.services.console.check.failed_starts import Binding
 from holdfast.services.console.check.lost_devices import _read_losses
 from holdfast.shared.evaluator.findings import FindingSeverity
+from holdfast.shared.evaluator.losses import Binding
 from tests.unit.diagnosis.log_lines import (
     CARD,
     CONTAINED,

@@ -39,7 +39,7 @@ HISTORIES = {
     "log ends in containment": ((CONTAINED,), "unknown", "non-fatal error, contained by DPC"),
     "recovered": ((CONTAINED, RECOVERED), "recovered", "DPC recovery succeeded"),
     "recovery failed": ((CONTAINED, NO_CALLBACK, NOT_RECOVERED), "failed", "DPC recovery failed"),
-    "no callback and no reset": ((NONFATAL, NO_CALLBACK, NOT_RECOVERED), "unknown", "does not show whether"),
+    "no callback and no reset": ((NONFATAL, NO_CALLBACK, NOT_RECOVERED), "recovered", "has reset nothing"),
     "success is not revival": ((NONFATAL, NIC_LOST, RECOVERED), "failed", "reported success"),
     "removed in recovery": ((CONTAINED, LINK_DOWN, NOT_RECOVERED), "removed", "during DPC recovery"),
     "late verdict": ((CONTAINED, LINK_DOWN, PRESENT, LINK_UP, NOT_RECOVERED), "unknown", "are back"),

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from holdfast.services.console.check import lost_devices, state_files
+from holdfast.services.console.check import bindings, state_files
 from holdfast.services.kernel.drivers import SysfsDriverBinder
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.requests import DriverCall, DriverReply, DriverResult, DriverStep, Vote
@@ -46,4 +46,6 @@ async def test_check_reads_a_restart_exactly_if_status_clears_the_failure(
     )
 
     assert (await rig.read_drivers()).failed == (() if has_started else (CARD,))
-    assert lost_devices._read_restarts() == ({CARD: pytest.approx(logged_at[0], abs=1e-5)} if has_started else {})
+    assert bindings.read_service_marks("restarted") == (
+        {CARD: pytest.approx(logged_at[0], abs=1e-5)} if has_started else {}
+    )

@@ -13,7 +13,7 @@ from holdfast.services.kernel.interface import KernelStream
 from holdfast.shared.device_state import DeviceFacts, judge_device
 from holdfast.shared.evaluator.device_states import FunctionReading
 from holdfast.shared.evaluator.findings import AuditFinding
-from holdfast.shared.evaluator.inventory import Card, Evidence
+from holdfast.shared.evaluator.inventory import Card, Evidence, evaluate_cards, update_cards
 from holdfast.shared.linux import RemovalBlocker, Uevent
 from holdfast.shared.pcie import Address, Identity
 
@@ -84,17 +84,21 @@ class SimulatedHostKernel:
             device = self._devices.by_address[address]
             spec, path = device.function.spec, tuple(item.address for item in self._devices.path_to_root(device))[::-1]
             identity = Identity(spec.vendor, spec.device, spec.class_code or 0, revision=0, subsystem=0)
-            state = judge_device(self._read_device(address)) if busy.isdisjoint(path) else None
-            readings.append(FunctionReading(path, identity, device.driver is not None, state))
+            facts = self._read_device(address) if busy.isdisjoint(path) else None
+            state = None if facts is None else judge_device(facts)
+            # Only a dead controller exports a state here.
+            header = DeviceFacts(has_cleared_bars=facts is not None and self._devices.has_lost_bars(device))
+            readings.append(FunctionReading(path, identity, device.driver is not None, state, facts=header))
         return tuple(readings)
 
     async def update_inventory(
         self, functions: Sequence[FunctionReading], evidence: Evidence
     ) -> tuple[AuditFinding, ...]:
-        return ()  # a simulated kernel is never rebooted
+        self._kernel.cards = update_cards(self._kernel.cards, functions, evidence, self.boot_id)
+        return tuple(evaluate_cards(self._kernel.cards, functions, evidence, self.boot_id))
 
     def list_cards(self) -> tuple[Card, ...]:
-        return ()
+        return self._kernel.cards
 
     def _read_device(self, function: Address) -> DeviceFacts:
         return self._devices.read_facts(function)

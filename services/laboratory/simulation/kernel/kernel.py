@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple, TypeVar, cast
 from holdfast.services.fabric.hardware.interface import SlotName, WatchdogStatus
 from holdfast.services.laboratory.simulation.loop import SimulatedLoop
 from holdfast.services.machine.machine import Machine
+from holdfast.shared.evaluator.inventory import Card
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.injection import AerError
 from holdfast.shared.pcie import Address, Function, Topology
@@ -62,6 +63,7 @@ class SimulatedKernel:
         }
         self.driver_core = DriverCoreModel(self.devices, self.slots)
         self.unbound_drivers: dict[Address, UnboundDriver] = {}  # a file in /run, which outlives the kernel service
+        self.cards: tuple[Card, ...] = ()  # the stored list
         self.state_files: dict[str, bytes] = {}  # its other files there
         self.blocked: set[Address] = set()  # functions with a config access that waits for a reset
         self.crashes: list[str] = []  # exceptions in this model

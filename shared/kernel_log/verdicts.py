@@ -1,4 +1,4 @@
-"""Decide what the result of a kernel recovery means for one function. No I/O.
+"""Decide what the result of a kernel recovery means for one function, for the kernel service and the diagnosis.
 
 The kernel logs one result for all functions below a port, and it can be wrong for a function in both directions:
 
@@ -9,10 +9,8 @@ The kernel logs one result for all functions below a port, and it can be wrong f
 - It reports success even if nvme then fails to restart its controller.
 """
 
+from enum import Enum, auto
 from typing import Final, NamedTuple
-
-from holdfast.shared.device_state import Condition, DeviceState, explain_failure
-from holdfast.shared.protocol.records import Verdict
 
 # By the error_detected callback of each driver, for pci_channel_io_normal.
 _CONTINUING_DRIVERS: Final = frozenset({"amdgpu", "mpt3sas", "nvme"})
@@ -24,7 +22,7 @@ _NOT_RESTORED: Final = "the kernel has reset the device, and has skipped the dri
 class RecoveryFacts(NamedTuple):
     """The evidence about one ended recovery."""
 
-    result: Verdict
+    has_succeeded: bool  # as the kernel has logged
     was_reset: bool
     is_nonfatal: bool
     lacks_callback: bool  # any of its functions
@@ -32,33 +30,33 @@ class RecoveryFacts(NamedTuple):
     drivers: frozenset[str]  # of all its functions
 
 
-class FunctionResult(NamedTuple):
-    """The result for one function. With neither a verdict nor a doubt, the recovery has not changed its state."""
+class Aftermath(Enum):
+    """The state in which a recovery has left a driver."""
 
-    verdict: Verdict | None = None
+    RESUMED = auto()
+    UNCHANGED = auto()
+    DOUBTFUL = auto()
+    FAILED = auto()
+
+
+class FunctionResult(NamedTuple):
+    """The result for one function."""
+
+    aftermath: Aftermath
     doubt: str = ""  # why its driver may have failed
 
 
 def decide_function_result(recovery: RecoveryFacts, driver: str | None, *, has_callback: bool) -> FunctionResult:
     """Return the result for a function that is still present."""
     if not has_callback:  # its driver was neither stopped nor resumed, so only a reset harms it
-        return FunctionResult(Verdict.FAILED if recovery.was_reset else None)
-    if recovery.result is Verdict.KEPT:
+        return FunctionResult(Aftermath.FAILED if recovery.was_reset else Aftermath.UNCHANGED)
+    if recovery.has_succeeded:
         is_skipped = recovery.was_reset and (recovery.lacks_callback or driver in recovery.stopped_drivers)
-        return FunctionResult(doubt=_NOT_RESTORED) if is_skipped else FunctionResult(Verdict.KEPT)
+        return FunctionResult(Aftermath.DOUBTFUL, _NOT_RESTORED) if is_skipped else FunctionResult(Aftermath.RESUMED)
     if recovery.was_reset or not recovery.is_nonfatal or driver in _STOPPING_DRIVERS | recovery.stopped_drivers:
-        return FunctionResult(Verdict.FAILED)
+        return FunctionResult(Aftermath.FAILED)
     if driver in _CONTINUING_DRIVERS:
-        return FunctionResult()
+        return FunctionResult(Aftermath.UNCHANGED)
     # If every function has callbacks, the recovery has failed because a driver gave up.
     is_cause = not recovery.lacks_callback and recovery.drivers - _CONTINUING_DRIVERS <= {driver}
-    return FunctionResult(Verdict.FAILED) if is_cause else FunctionResult(doubt=_NOT_RESUMED)
-
-
-def explain_false_success(state: DeviceState, *, had_driver: bool) -> str:
-    """Return why a function does not work after a recovery that the kernel calls successful; empty if it may.
-
-    No lease kept the port meanwhile. If the function is gone or silent, the next fault has begun.
-    """
-    is_next_fault = state.condition in {Condition.ABSENT, Condition.SILENT, Condition.UNASSIGNED}
-    return "" if is_next_fault else explain_failure(state, had_driver=had_driver)
+    return FunctionResult(Aftermath.FAILED) if is_cause else FunctionResult(Aftermath.DOUBTFUL, _NOT_RESUMED)

@@ -1,0 +1,52 @@
+"""Remember the simulated functions that have failed, as the list of cards does on a real host."""
+
+from collections.abc import Collection
+
+import msgspec
+
+from holdfast.shared.evaluator.devices import make_still_failed
+from holdfast.shared.evaluator.failures import Proof, Sign, collect_proofs, is_over
+from holdfast.shared.pcie import Address
+from holdfast.shared.protocol.requests import DeviceFault, DriverStates
+
+from .machine import Machine
+from .topology.specs import FunctionSpec
+
+
+class FailureMemory:
+    """The failures of one machine that are not over."""
+
+    def __init__(self, machine: Machine) -> None:
+        self._machine, self._drivers = machine, machine.board.drivers
+        self._failed: dict[Address, FunctionSpec] = {}  # another card has another object
+
+    def observe(self, function: Address) -> None:
+        """Read a function around a call of its driver, which may end a failure or hide it."""
+        if function in self._failed or self._drivers.has_failed(function):
+            self._update((function,))
+
+    def read_states(self, suspects: Collection[Address]) -> DriverStates:
+        """Return the state of the drivers, and remember the `suspects` that do not work."""
+        states = self._drivers.read_states()
+        if self._failed or suspects or states.failed:
+            self._update((*suspects, *states.failed))
+        findings = map(make_still_failed, sorted(self._failed))
+        faults = (
+            DeviceFault(item.function, item.check, item.health, item.description, item.advice) for item in findings
+        )
+        return msgspec.structs.replace(states, earlier_faults=tuple(faults))
+
+    def _update(self, suspects: Collection[Address]) -> None:
+        responding = frozenset(self._machine.enumerate_addresses())
+        for function in (item for item in self._machine.board.iter_functions() if not item.spec.is_bridge):
+            address, drivers = function.address, self._drivers
+            if self._failed.get(address) is not function.spec:
+                self._failed.pop(address, None)
+                if address not in suspects and function.spec.parent not in suspects:
+                    continue
+            runs = (
+                address in responding and address not in drivers.stopped_functions and not drivers.has_failed(address)
+            )
+            self._failed[address] = function.spec
+            if is_over(Sign.STOPPED, collect_proofs({Proof.BOUND: runs})):
+                del self._failed[address]

@@ -1,0 +1,65 @@
+"""Collect the facts of a logged recovery, and turn the result of `kernel_log.verdicts` into a signal for each function."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from holdfast.shared.kernel_log import KernelDecision, KernelOutcome, logged
+from holdfast.shared.kernel_log.verdicts import Aftermath, RecoveryFacts, decide_function_result
+from holdfast.shared.pcie import Address
+from holdfast.shared.pcie.errors import Severity
+from holdfast.shared.protocol.requests import DriverStep
+
+from ._history import Recovery
+from ._states import Signal
+from ._tree import DeviceRef, InferredHierarchy
+
+_SIGNAL_BY_AFTERMATH: Final = {
+    Aftermath.RESUMED: Signal.RECOVERY_SUCCEEDED,
+    Aftermath.UNCHANGED: Signal.RECOVERY_HARMLESS,
+    Aftermath.DOUBTFUL: Signal.RECOVERY_SKIPPED,
+    Aftermath.FAILED: Signal.RECOVERY_FAILED,
+}
+
+
+def choose_signals(
+    recovery: Recovery, end: KernelDecision, devices: Sequence[DeviceRef], tree: InferredHierarchy
+) -> dict[DeviceRef, Signal]:
+    """Return the signal for each of a port, the functions below it, and the drivers that have logged no address."""
+    has_succeeded = end.what is KernelOutcome.RECOVERED
+    if recovery.events == [end] and not has_succeeded:  # the log has lost everything that would decide
+        return dict.fromkeys(devices, Signal.RECOVERY_SKIPPED)
+    unaware = {step.function: step.driver for step in logged.select_events(recovery.events, logged.NoCallback)}
+    drivers = {
+        device: tree.driver_of(device) if isinstance(device, Address) else tree.name_driver_family(device)
+        for device in devices
+        if not tree.is_bridge(device)
+    }
+    was_reset = recovery.is_contained or recovery.was_reset or recovery.severity is Severity.FATAL
+    facts = RecoveryFacts(
+        has_succeeded=has_succeeded,
+        was_reset=was_reset,
+        is_nonfatal=recovery.severity is Severity.NONFATAL or bool(unaware),
+        lacks_callback=bool(unaware),
+        stopped_drivers=_list_stopped_drivers(recovery),
+        drivers=frozenset(filter(None, drivers.values())),
+    )
+    results = {
+        device: decide_function_result(facts, driver or None, has_callback=device not in unaware).aftermath
+        for device, driver in drivers.items()
+    }
+    if has_succeeded:  # there is no driver that the reset could have harmed
+        results |= {function: Aftermath.RESUMED for function, driver in unaware.items() if not driver}
+    # A port stands for the devices that the log does not name.
+    of_port = Aftermath.RESUMED if has_succeeded else Aftermath.FAILED
+    if not (has_succeeded or was_reset) and (unaware or results):
+        of_port = Aftermath.UNCHANGED
+    if results and not has_succeeded:  # the other ports of their switch may be empty
+        results |= {port: Aftermath.UNCHANGED for port in tree.descendants(end.function) if tree.is_bridge(port)}
+    return {device: _SIGNAL_BY_AFTERMATH[results.get(device, of_port)] for device in devices}
+
+
+def _list_stopped_drivers(recovery: Recovery) -> frozenset[str]:
+    """Return nvme if it has stopped a controller without a restart. It logs both, and the stop only before a reset."""
+    callbacks = logged.select_events(recovery.events, logged.CallbackEvent, driver="nvme")
+    last_steps = {callback.instance or callback.function: callback.step for callback in callbacks}
+    return frozenset({"nvme"} if DriverStep.ERROR_DETECTED in last_steps.values() else ())

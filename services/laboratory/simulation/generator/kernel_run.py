@@ -76,10 +76,14 @@ class KernelModeRun(SimulationRun):
         )
         sampling = asyncio.create_task(self._watch_slot_deadlines())
         additions = asyncio.create_task(self._watch_additions())
-        await self._run_actions()
-        unsettled = await self._wait_until_consistent(_FINAL_QUIET_PERIOD_S)
+        async with self._monitoring_health(topology) as of_health:
+            await self._run_actions()
+            unsettled = [] if self._plan.has_hang else await self._wait_until_consistent(_FINAL_QUIET_PERIOD_S)
         await cancel_and_wait(sampling, additions)
+        if self._plan.has_hang:
+            return [*self._kernel.crashes, *of_health]
         return [
+            *of_health,
             *self._kernel.crashes,
             *self.write_monitor.violations,
             *self._hold_violations,

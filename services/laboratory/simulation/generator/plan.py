@@ -54,7 +54,7 @@ class OperatorRequest(_TimedAction, frozen=True, tag="ask"):
     `drops_link`, its tool takes the link down for a part of that time.
     """
 
-    operation: Literal["reset", "hold", "power_on", "power_off"] = msgspec.field(name="what")
+    operation: Literal["reset", "escalate", "hold", "power_on", "power_off"] = msgspec.field(name="what")
     target: Address
     method: ResetMethod | None = None
     for_s: float = 1.0
@@ -136,6 +136,12 @@ class SimulationPlan(msgspec.Struct, frozen=True, kw_only=True):
     # If one of these is set, the host has a simulated kernel and runs in that mode.
     protect: KernelConfig | msgspec.UnsetType = msgspec.UNSET
     guard: KernelConfig | msgspec.UnsetType = msgspec.UNSET
+    checks_health: bool | msgspec.UnsetType = msgspec.UNSET  # at random moments, which changes the order of messages
+
+    @property
+    def has_hang(self) -> bool:
+        """Whether a card hangs. The host may then never settle, because hotplug keeps retrying."""
+        return any(isinstance(item, HardwareInjection) and item.inject.what is Injection.HANG for item in self.actions)
 
     @property
     def mode(self) -> Mode:

@@ -6,10 +6,13 @@ import contextvars
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final
 
+from holdfast.shared.client import HostClient
+from holdfast.shared.failures import Failure
 from holdfast.shared.protocol import decode, requests, subjects
 from holdfast.shared.protocol.fabric import ClientHeartbeat, HeartbeatAck, HeartbeatReply, Role, hash_client_key
 from holdfast.shared.protocol.records import RecoveryRecord, Step
 from holdfast.shared.runtime import Bus, BusError, cancel_and_wait, random_id
+from holdfast.shared.target import BusTarget
 
 from .plan import OperatorRequest
 
@@ -53,6 +56,11 @@ class SimulatedOperator:
             case "reset":
                 request = requests.Reset(function=action.target, method=action.method, whole_subtree=True)
                 await self.request(subjects.coordinator(self._host, "reset"), request, requests.AcceptReply)
+            case "escalate":
+                with contextlib.suppress(Failure, BusError):
+                    await HostClient(self._bus, BusTarget("memory", self._host)).reset(
+                        str(action.target), escalate=True
+                    )
             case "hold":
                 await self._run_hold(action)
             case power_request:

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import random
 import signal
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from datetime import datetime
 from functools import cache
 from typing import Final
@@ -30,6 +30,7 @@ from holdfast.services.laboratory.simulation.invariants.health import (
     check_health,
     list_working_functions,
 )
+from holdfast.services.laboratory.simulation.invariants.health_monitor import HealthMonitor
 from holdfast.services.laboratory.simulation.invariants.history import check_history
 from holdfast.services.laboratory.simulation.invariants.registers import ConfigWriteMonitor
 from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
@@ -44,6 +45,7 @@ from holdfast.shared.runtime import MemoryBus, MemoryServer, Settings, observe_f
 from holdfast.shared.target import BusTarget
 
 from . import plan as plan_types
+from .health_plan import list_unharmed
 from .plan import ServiceFault, SimulationPlan
 from .simulated_operator import SimulatedOperator
 from .topologies import bus_range_below
@@ -105,6 +107,7 @@ class SimulationRun:
         self._expiry_violations: list[str] = []  # leases that never expired
         self._card_swaps: list[tuple[datetime, Address]] = []  # functions whose card was swapped
         self._dead_drivers: list[DeadDriver] = []
+        self._health: HealthMonitor | None = None
         self._archived_events: dict[str, bytes] = {}  # survives a server that loses its storage
         # The checks read the whole history at every poll.
         self._decode_event: Callable[[bytes], Event] = cache(lambda data: decode(data, Event))
@@ -125,8 +128,11 @@ class SimulationRun:
         self.functions = topology.functions
         self.write_monitor = ConfigWriteMonitor(topology, self._host.machine.read)
         self._host.on_write = self.write_monitor
-        await self._run_actions()
-        after = await self._wait_until_settled(before)
+        async with self._monitoring_health(topology) as of_health:
+            await self._run_actions()
+            if self._plan.has_hang:
+                return [*of_health]
+            after = await self._wait_until_settled(before)
         if isinstance(after, str):
             return [
                 *self.write_monitor.violations,
@@ -157,8 +163,28 @@ class SimulationRun:
                 registry_lost=bool(self._server.incarnation),
             ),
             *self._check_dead_drivers(),
+            *of_health,
             *await self._check_health(None),
         ]
+
+    @contextlib.asynccontextmanager
+    async def _monitoring_health(self, topology: Topology) -> AsyncIterator[Collection[str]]:
+        """Yield the violations, which grow until the exit."""
+        if not self._plan.checks_health:
+            yield ()
+            return
+        session = Session(MemoryBus(self._server), BusTarget("memory", _HOST_NAME))
+        unharmed = list_unharmed(self._plan, topology)
+        self._health = HealthMonitor(session, topology, self._host.machine, self._host.kernel, unharmed)
+        rng = random.Random(f"{self._plan.seed} moments")  # noqa: S311
+        async with asyncio.TaskGroup() as tasks:
+            task = tasks.create_task(self._health.run(rng))
+            yield self._health.violations
+            task.cancel()
+
+    def _forget_failures(self, port: Address | None) -> None:
+        if self._health is not None:
+            self._health.forget(port)
 
     def _check_dead_drivers(self) -> Iterator[str]:
         is_calm = all(
@@ -217,17 +243,11 @@ class SimulationRun:
         await asyncio.sleep(action.at)
         match action:
             case plan_types.HardwareInjection():
-                at = self.loop.now
-                if await self._inject(action.inject):
-                    self.injected.append((at, action.inject))
-                    self._note_dead_driver(action.inject)
-                    self._card_swaps = [
-                        swap for swap in self._card_swaps if not self._is_on_nested_card(action.inject, swap[1])
-                    ]
-                    if action.inject.what is Injection.SWAP:
-                        self._card_swaps += self._swapped_functions(action.inject)
+                await self._perform_injection(action)
             case plan_types.OperatorRequest():
                 await self._perform_request(action)
+                if action.operation == "power_off":
+                    self._forget_failures(action.target)
             case ServiceFault(failpoint=""):
                 self._begin_fault(action)
                 await self._end_fault_later(action)
@@ -239,10 +259,25 @@ class SimulationRun:
                 # Including new ones, if an overlapping fault has restarted it.
                 self._archived_events |= self._stored_events()
                 self._server.start(lose_data=action.loses_storage)
+                if action.loses_storage:
+                    self._forget_failures(None)
             case plan_types.ClockRateFault():
                 self._host.processes[action.service].node.set_clock_rate(action.rate, self.loop.now)
             case plan_types.MessageFaults():
                 self._message_faults = action
+
+    async def _perform_injection(self, action: plan_types.HardwareInjection) -> None:
+        at = self.loop.now
+        if await self._inject(action.inject):
+            self.injected.append((at, action.inject))
+            self._note_dead_driver(action.inject)
+            if action.inject.what in {Injection.INSERT, Injection.SWAP}:
+                self._forget_failures(action.inject.target)
+            self._card_swaps = [
+                swap for swap in self._card_swaps if not self._is_on_nested_card(action.inject, swap[1])
+            ]
+            if action.inject.what is Injection.SWAP:
+                self._card_swaps += self._swapped_functions(action.inject)
 
     async def _perform_request(self, action: plan_types.OperatorRequest) -> None:
         await self._operator.perform_request(action)

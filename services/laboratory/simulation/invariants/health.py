@@ -17,6 +17,7 @@ from holdfast.shared.evaluator.observation import HostPort
 from holdfast.shared.evaluator.ports import AssessedPort
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address
+from holdfast.shared.pcie.registers import BAR
 
 # A dump does not show whether it lists all functions, nor which drivers are bound.
 _NOT_SHOWN_BY_A_DUMP: Final = frozenset({"not_enumerated", "unconfigured", "interrupts_off"})
@@ -39,6 +40,7 @@ def list_working_functions(machine: Machine, kernel: SimulatedKernel | None) -> 
         if kernel is None:
             drivers = machine.board.drivers
             is_dead = (driver := drivers.bound_drivers.get(address)) is not None and driver.dead
+            is_dead |= bool(driver and function.spec.bars) and not function.get_register(BAR[0]) >> 4
             works[address] = address in reachable and address not in drivers.stopped_functions and not is_dead
         elif function.spec.parent not in kernel.devices.by_address:
             continue

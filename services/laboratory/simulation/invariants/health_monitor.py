@@ -1,0 +1,127 @@
+"""Compare the reported health with the simulated machine at random moments of a run, as a monitoring system would."""
+
+import asyncio
+import contextlib
+import random
+from collections.abc import Iterator, Mapping
+from functools import partial
+from typing import Final
+
+from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
+from holdfast.services.machine.machine import Machine
+from holdfast.shared.client import HostReading, Session, read_host
+from holdfast.shared.evaluator.findings import AuditFinding
+from holdfast.shared.failures import Failure
+from holdfast.shared.health import Health
+from holdfast.shared.pcie import Address, Topology
+from holdfast.shared.runtime import BusError
+
+from .health import list_working_functions
+from .log_health import LogComparison
+
+_MAX_FIRST_PAUSE_S: Final = 3.0
+_PAUSE_GROWTH: Final = 0.2  # of the age of the run, whose end is mostly idle
+_TRUTH_POLL_S: Final = 0.2
+# These are faults of a port or of Holdfast, and end without any change of the device.
+_PORT_CHECKS: Final = frozenset(
+    {"abandoned_lease", "masked", "half_masked", "interrupts_off", "in_reset", "link_disabled"}
+)
+_IDLE_READINGS_TO_NOTICE: Final = 2
+
+
+class HealthMonitor:
+    """The monitor of one run. `unharmed`: the functions to which nothing happens in it but resets and holds."""
+
+    def __init__(
+        self,
+        session: Session,
+        topology: Topology,
+        machine: Machine,
+        kernel: SimulatedKernel | None,
+        unharmed: frozenset[Address],
+    ) -> None:
+        self.violations: dict[str, None] = {}
+        self._session, self._machine, self._unharmed = session, machine, unharmed
+        self._paths = {
+            item.address: topology.path_to_root(item.address) for item in topology if not item.kind.is_bridge
+        }
+        self._read_truth = partial(list_working_functions, machine, kernel)
+        self._log = None if kernel is None else LogComparison(kernel, topology)
+        self._failed: dict[Address, str] = {}  # the check of the last report, until the device may have worked
+        self._accused: dict[Address, int] = {}  # consecutive readings in which a working device was failed
+        self._changed: set[Address] = set()  # during this reading
+
+    async def run(self, rng: random.Random) -> None:
+        """Read the health until cancelled."""
+        loop = asyncio.get_running_loop()
+        started = loop.time()
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._follow_truth())
+            while True:
+                await asyncio.sleep(rng.uniform(0.0, _MAX_FIRST_PAUSE_S + _PAUSE_GROWTH * (loop.time() - started)))
+                self._changed.clear()
+                before = self._read_truth()
+                with contextlib.suppress(Failure, BusError):  # no command then calls the host healthy
+                    reading = await read_host(self._session)
+                    of_log = () if self._log is None else self._log.compare(reading)
+                    self.violations.update(dict.fromkeys((*self._compare(reading, before), *of_log)))
+
+    def forget(self, port: Address | None) -> None:
+        """Stop expecting the failures below a port whose card is replaced or switched off; with None, all."""
+        for function, path in self._paths.items():
+            if port is None or port in path:
+                self._failed.pop(function, None)
+                self._changed.add(function)
+
+    async def _follow_truth(self) -> None:
+        while True:
+            await asyncio.sleep(_TRUTH_POLL_S)
+            if self._failed or self._accused:
+                self._update(self._read_truth())
+
+    def _update(self, works: Mapping[Address, bool]) -> None:
+        self._failed = {
+            function: check
+            for function, check in self._failed.items()
+            if works.get(function) is False or self._machine.board.find_function(function) is None
+        }
+        self._accused = {function: count for function, count in self._accused.items() if works.get(function)}
+
+    def _compare(self, reading: HostReading, before: Mapping[Address, bool]) -> Iterator[str]:
+        self._update(works := self._read_truth())
+        for port in reading.leases.switched_off:
+            self.forget(port)
+        failures = [item for item in reading.evaluation.findings if item.health is Health.FAILED]
+        is_unknown = any(item.health is Health.UNKNOWN for item in reading.evaluation.findings)
+        for function, path in self._paths.items():
+            own = [item for item in failures if _is_about(item, path)]
+            if function in self._failed and not (own or is_unknown):
+                leases = ", ".join(lease.cause for lease in reading.leases.leases) or "no lease"
+                yield f"health: {function} was failed ({self._failed[function]}), has not worked, and is not failed ({leases})"
+            direct = [
+                item.check for item in own if item.function in map(str, path[:2]) and item.check not in _PORT_CHECKS
+            ]
+            if direct and works.get(function) is before.get(function) is False and function not in self._changed:
+                self._failed[function] = direct[0]
+            if direct and function in self._unharmed:
+                yield f"health: {function} was only reset or held, but has the finding {direct[0]}"
+            yield from self._check_working(
+                function, own if works.get(function) and before.get(function) else [], reading
+            )
+
+    def _check_working(self, function: Address, findings: list[AuditFinding], reading: HostReading) -> Iterator[str]:
+        """No service reads a device under a lease, so its failure may last until the lease has closed."""
+        checks = [item.check for item in findings if item.function == str(function)]
+        is_leased = any(lease.port in self._paths[function] for lease in reading.leases.leases)
+        if not checks or is_leased or reading.observation.drivers is None:
+            self._accused.pop(function, None)
+            return
+        self._accused[function] = self._accused.get(function, 0) + 1
+        if self._accused[function] > _IDLE_READINGS_TO_NOTICE:
+            yield f"health: {function} works, but keeps the finding {checks[0]}"
+
+
+def _is_about(finding: AuditFinding, path: tuple[Address, ...]) -> bool:
+    """Return whether a finding names a bridge above a function, or any function of its card."""
+    address = Address.parse(finding.function)
+    return address in path or address.shares_device(path[0])

@@ -193,7 +193,7 @@ class SlotActor(DeviceTrackingActor):
         for event in decision.events:
             self.context.events.publish(event, self.port, lease=decision.lease or lease, cause=decision.cause)
         for answer in decision.power_replies:
-            await self._answer_power_request(answer)
+            await self._answer_power_request(answer, observation)
         if decision.freeze_channels:
             await self.freeze_channels(decision.why)
         card = self.devices_below() if decision.unregister_card else ()
@@ -214,10 +214,10 @@ class SlotActor(DeviceTrackingActor):
             self.schedule_reconcile(DEFERRED_RECONCILE_INTERVAL_S)
         return decision.repeat_after_s
 
-    async def _answer_power_request(self, refusal: Refused | None) -> None:
+    async def _answer_power_request(self, refusal: Refused | None, observation: PortObservation) -> None:
         """Reply to the oldest request. An operator who powers a slot off no longer expects a device in it."""
         if refusal is None and _parse_power_request(self.power_requests[0].subject) is PowerRequest.OFF:
-            await self.host.registry.dismiss(self.host.topology.get(self.port))
+            await self.host.registry.dismiss(observation.port)
         await self.power_requests.popleft().respond(refusal or self.status_report())
 
     async def _run_slot_work(

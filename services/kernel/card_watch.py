@@ -98,6 +98,20 @@ class CardWatch:
             leases, functions, of_states = await self._read_states()
             of_states = tuple(fault for fault in of_states if fault.function in troubled)
         self._of_states = of_states
+        of_inventory = await self._update_inventory(leases, functions, of_states)
+        self.lost_names = list_lost_names(self._kernel.list_cards(), functions)
+        notes = {
+            item.description for item in of_inventory if item.check == INVENTORY_CHECK and item.health is Health.HEALTHY
+        }
+        for note in notes - self._notes:
+            self._context.log.warning("list of cards", why=note)
+        self._notes = notes
+        problems = (finding for finding in of_inventory if finding.health is not Health.HEALTHY)
+        return *of_states, *(finding for finding in problems if finding.check != STILL_FAILED_CHECK)
+
+    async def _update_inventory(
+        self, leases: LeaseList, functions: Sequence[FunctionReading], of_states: Sequence[AuditFinding]
+    ) -> tuple[AuditFinding, ...]:
         vacant, drivers = await self._classify_vacant_ports(functions), self._read_drivers()
         # These are reported as soon as they are seen.
         certain = {*drivers.failed, *_select_failed(item for item in of_states if item.check == DRIVER_FAILED_CHECK)}
@@ -119,15 +133,7 @@ class CardWatch:
         self.earlier_faults = tuple(finding for finding in of_inventory if finding.check == STILL_FAILED_CHECK)
         shown = {str(path[-1]) for path in self._seen if not (certain | vacant.lost).isdisjoint(path)}
         self.hidden_faults = tuple(finding for finding in self.earlier_faults if finding.function not in shown)
-        self.lost_names = list_lost_names(self._kernel.list_cards(), functions)
-        notes = {
-            item.description for item in of_inventory if item.check == INVENTORY_CHECK and item.health is Health.HEALTHY
-        }
-        for note in notes - self._notes:
-            self._context.log.warning("list of cards", why=note)
-        self._notes = notes
-        problems = (finding for finding in of_inventory if finding.health is not Health.HEALTHY)
-        return *of_states, *(finding for finding in problems if finding.check != STILL_FAILED_CHECK)
+        return of_inventory
 
     def _select_unleased(self, addresses: set[Address], leases: LeaseList) -> set[Address]:
         leased = {lease.port for lease in leases.leases}

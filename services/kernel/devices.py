@@ -1,6 +1,7 @@
 """Keep the device registry in line with the functions and drivers that the host's kernel has."""
 
 from collections.abc import Iterable, Mapping
+from functools import partial
 
 from holdfast.shared.pcie import Address, Function, Owner, Topology
 from holdfast.shared.pcie.registers import DeviceType
@@ -51,13 +52,7 @@ class DeviceReconciler:
 
         Return False if the kernel has functions that the fabric has not found yet.
         """
-
-        def is_ours(device: Device) -> bool:
-            # A port that has left with its switch belongs to the slot of that switch.
-            above = () if topology.find(device.port) else (item for item in topology if item.kind.is_bridge)
-            ports = (device.port, *(bridge.address for bridge in above if bridge.routes_to(device.port)))
-            return all(topology.control(port).hotplug is Owner.KERNEL for port in ports)
-
+        is_ours = partial(_belongs_to_kernel, topology=topology)
         self._boot_id = topology.boot_id
         await self._registry.repeat_unconfirmed_writes(is_ours)
         enumerated = frozenset(self._kernel.list_functions())
@@ -144,3 +139,10 @@ class DeviceReconciler:
             await self._registry.set_driver(address, driver, rebound=rebound)
         if rebound:
             self._unbound_functions.discard(address)
+
+
+def _belongs_to_kernel(device: Device, topology: Topology) -> bool:
+    """Return whether this service keeps a record. A port that has left with its switch belongs to the switch's slot."""
+    above = () if topology.find(device.port) else (item for item in topology if item.kind.is_bridge)
+    ports = (device.port, *(bridge.address for bridge in above if bridge.routes_to(device.port)))
+    return all(topology.control(port).hotplug is Owner.KERNEL for port in ports)

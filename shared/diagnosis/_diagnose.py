@@ -55,7 +55,7 @@ def find_failed_probes(log: KernelLog) -> dict[Address, FailedProbe]:
         if boot.index >= last_restart:  # a step of the clock may look like another boot
             tree = InferredHierarchy(part)
             probes = {function: probe for function, probe in probes.items() if not tree.driver_of(function)}
-            rest = msgspec.structs.replace(part, events=drop_false_alarms(part, tree))
+            rest = msgspec.structs.replace(part, events=drop_false_alarms(part, tree, knows_drivers=True))
             probes |= {probe.function: probe for probe in list_failed_probes(rest, tree)}
     return probes
 

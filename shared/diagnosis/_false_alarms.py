@@ -1,10 +1,11 @@
-"""Drop the errors that other lines of their boot refute: declined probes, and power faults that cannot be real."""
+"""Drop the errors that other lines of their boot refute or explain, such as a probe that the command line has forbidden."""
 
 import re
 from collections.abc import Iterator
 from typing import Final
 
 from holdfast.shared.kernel_log import PCI_CORE_PREFIXES, KernelLog, LogEvent, logged, strip_prefix
+from holdfast.shared.kernel_log.resets import ResetParser
 from holdfast.shared.pcie import Address
 
 from ._probes import PASSTHROUGH_DRIVERS, PROBE_KIND
@@ -13,7 +14,9 @@ from ._triggers import follows_closely
 from .kinds import ContextLineKind, reports_error
 
 # A parameter of the kernel or of one module, and the kernel's notes about it.
-_NO_MODESET_REGEX: Final = re.compile(r"(?<![\w.])nomodeset\b|VGACON disables|\b(?P<module>\w+)\.modeset=0\b")
+_MODESET_REGEX: Final = re.compile(
+    r"(?<![\w.])nomodeset\b|VGACON disables|\b(?P<module>\w+)\.modeset=(?P<value>[01])\b"
+)
 # Their probes check drm_firmware_drivers_only(). That of nvidia does not.
 _MODESETTING_DRIVERS: Final = frozenset({"amdgpu", "radeon", "i915", "xe", "nouveau", "ast", "mgag200"})
 _REFUSAL_REGEX: Final = re.compile(r"error -(?:19|22)\b")  # ENODEV and EINVAL
@@ -21,30 +24,40 @@ _MAX_PROBE_S: Final = 15.0
 _NOT_STARTING: Final = frozenset({*PCI_CORE_PREFIXES, *PASSTHROUGH_DRIVERS})
 
 
-def drop_false_alarms(log: KernelLog, tree: InferredHierarchy) -> tuple[LogEvent, ...]:
-    """Return the other events of one boot."""
+def drop_false_alarms(log: KernelLog, tree: InferredHierarchy, *, knows_drivers: bool) -> tuple[LogEvent, ...]:
+    """Return the other events of one boot. `knows_drivers`: the caller will see whether another driver has taken over."""
     lines = tuple(logged.select_events(log.events, logged.ClassifiedLine))
-    dropped = {*_list_declined_probes(lines, log, tree), *_list_stale_power_faults(lines, log)}
-    return tuple(event for event in log.events if event.line not in dropped) if dropped else log.events
-
-
-def _list_declined_probes(
-    lines: tuple[logged.ClassifiedLine, ...], log: KernelLog, tree: InferredHierarchy
-) -> Iterator[int]:
-    """Yield the lines of each probe that the command line has forbidden, or after which another driver took over."""
-    texts = (log.source_line(line.line) for line in lines if ContextLineKind.NO_MODESET in line.kinds)
-    modules = {match["module"] for text in texts for match in _NO_MODESET_REGEX.finditer(text)}
-    forbidden = modules | (_MODESETTING_DRIVERS if None in modules else set())
+    dropped = {*_list_stale_power_faults(lines, log), *_list_resets_without_carrier(lines, log)}
     by_function: dict[Address | None, list[logged.ClassifiedLine]] = {}
     for line in lines:
         by_function.setdefault(line.function, []).append(line)
+    forbidden = _list_forbidden_drivers(lines, log)
     for probe in (line for line in lines if PROBE_KIND in line.kinds and line.function is not None):
         own = by_function[probe.function]
-        is_forbidden = probe.driver in forbidden and _REFUSAL_REGEX.search(log.source_line(probe.line))
-        if is_forbidden or _has_successor(probe, own, log, tree):
-            yield from (
-                line.line for line in own if line.driver == probe.driver and follows_closely(line, probe, _MAX_PROBE_S)
-            )
+        attempt = [line for line in own if line.driver == probe.driver and follows_closely(line, probe, _MAX_PROBE_S)]
+        is_declined = probe.driver in forbidden and _is_refusal(attempt, log)
+        if is_declined or (not knows_drivers and _has_successor(probe, own, log, tree)):
+            dropped.update(line.line for line in attempt)
+    return tuple(event for event in log.events if event.line not in dropped)
+
+
+def _list_forbidden_drivers(lines: tuple[logged.ClassifiedLine, ...], log: KernelLog) -> set[str]:
+    """Return the drivers that the command line has asked to decline their GPUs. A module's parameter takes precedence."""
+    texts = (log.source_line(line.line) for line in lines if ContextLineKind.NO_MODESET in line.kinds)
+    values = {match["module"]: match["value"] for text in texts for match in _MODESET_REGEX.finditer(text)}
+    values = dict.fromkeys(_MODESETTING_DRIVERS if None in values else (), "0") | values
+    return {module for module, value in values.items() if value == "0"}
+
+
+def _is_refusal(attempt: list[logged.ClassifiedLine], log: KernelLog) -> bool:
+    """Return whether a probe has failed without any error of the driver's own."""
+    errors = [text for line in attempt if reports_error(text := strip_prefix(log.source_line(line.line)), line.level)]
+    return all(_REFUSAL_REGEX.search(text) or _MODESET_REGEX.search(text) for text in errors)
+
+
+def _list_resets_without_carrier(lines: tuple[logged.ClassifiedLine, ...], log: KernelLog) -> Iterator[int]:
+    parser = ResetParser()
+    return (line.line for line in lines if line.at is not None and parser.is_flush(log.source_line(line.line), line.at))
 
 
 def _has_successor(

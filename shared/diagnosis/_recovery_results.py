@@ -1,6 +1,6 @@
 """Collect the facts of a logged recovery, and turn the result of `kernel_log.verdicts` into a signal for each function."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from holdfast.shared.kernel_log import KernelDecision, KernelOutcome, logged
@@ -34,32 +34,32 @@ def choose_signals(
         for device in devices
         if not tree.is_bridge(device)
     }
-    was_reset = recovery.is_contained or recovery.was_reset or recovery.severity is Severity.FATAL
-    facts = RecoveryFacts(
-        has_succeeded=has_succeeded,
-        was_reset=was_reset,
-        is_nonfatal=recovery.severity is Severity.NONFATAL or bool(unaware),
-        lacks_callback=bool(unaware),
-        stopped_drivers=_list_stopped_drivers(recovery),
-        drivers=frozenset(filter(None, drivers.values())),
-    )
+    facts = _collect_facts(recovery, drivers.values(), has_succeeded=has_succeeded)
     results = {
         device: decide_function_result(facts, driver or None, has_callback=device not in unaware).aftermath
         for device, driver in drivers.items()
     }
-    if has_succeeded:  # there is no driver that the reset could have harmed
-        results |= {function: Aftermath.RESUMED for function, driver in unaware.items() if not driver}
     # A port stands for the devices that the log does not name.
-    of_port = Aftermath.RESUMED if has_succeeded else Aftermath.FAILED
-    if not (has_succeeded or was_reset) and (unaware or results):
-        of_port = Aftermath.UNCHANGED
-    if results and not has_succeeded:  # the other ports of their switch may be empty
-        results |= {port: Aftermath.UNCHANGED for port in tree.descendants(end.function) if tree.is_bridge(port)}
+    if has_succeeded:  # without a driver there is none that the reset could have harmed
+        results |= {function: Aftermath.RESUMED for function, driver in unaware.items() if not driver}
+        of_port = Aftermath.RESUMED
+    elif results:  # the other ports of their switch may be empty
+        results |= dict.fromkeys(filter(tree.is_bridge, tree.descendants(end.function)), Aftermath.UNCHANGED)
+        of_port = Aftermath.FAILED if facts.was_reset else Aftermath.UNCHANGED
+    else:
+        of_port = Aftermath.FAILED
     return {device: _SIGNAL_BY_AFTERMATH[results.get(device, of_port)] for device in devices}
 
 
-def _list_stopped_drivers(recovery: Recovery) -> frozenset[str]:
-    """Return nvme if it has stopped a controller without a restart. It logs both, and the stop only before a reset."""
+def _collect_facts(recovery: Recovery, drivers: Iterable[str], *, has_succeeded: bool) -> RecoveryFacts:
+    # nvme logs both the stop of a controller, which only precedes a reset, and its restart.
     callbacks = logged.select_events(recovery.events, logged.CallbackEvent, driver="nvme")
     last_steps = {callback.instance or callback.function: callback.step for callback in callbacks}
-    return frozenset({"nvme"} if DriverStep.ERROR_DETECTED in last_steps.values() else ())
+    return RecoveryFacts(
+        has_succeeded=has_succeeded,
+        was_reset=recovery.is_contained or recovery.was_reset or recovery.severity is Severity.FATAL,
+        is_nonfatal=recovery.severity is Severity.NONFATAL or recovery.lacks_error_callbacks,
+        lacks_callback=recovery.lacks_error_callbacks,
+        stopped_drivers=frozenset({"nvme"} if DriverStep.ERROR_DETECTED in last_steps.values() else ()),
+        drivers=frozenset(filter(None, drivers)),
+    )

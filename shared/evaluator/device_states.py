@@ -35,7 +35,7 @@ class FunctionReading(msgspec.Struct, frozen=True):
     is_registered: bool = False  # its driver has registered a device, which it does late in its probe
     names: tuple[str, ...] = ()  # of its interfaces, controllers and disks
     facts: DeviceFacts = DeviceFacts()  # from which `state` follows
-    serial: int | None = None  # only read for an essential function without a driver
+    serial: int | None = None  # only read for an essential function that has no driver, or one that `starts_on_open`
     inode: int | None = None  # of its sysfs directory, which changes when it is enumerated again
 
     @property

@@ -80,7 +80,7 @@ def evaluate(observation: HostObservation) -> Evaluation:
             continue
         address = Address.parse(finding.function)
         ports = (port for port in covers if is_at_or_below(address, port, observation.functions))
-        is_older = finding.check in _PAST_RESULT_CHECKS or predates_leases(finding, observation)
+        is_older = _is_older_than_leases(finding, observation)
         port = next((port for port in ports if not is_older or str(port) in quarantines), None)
         if port is None and _follows_power_off(finding, observation):
             explained.append(ExplainedFinding(finding, f"the power-off of {address}"))
@@ -91,6 +91,10 @@ def evaluate(observation: HostObservation) -> Evaluation:
     recoveries = tuple(finding for finding in of_leases if finding.check == RECOVERY_CHECK)
     findings = drop_repeated_failures(findings, observation.functions)
     return Evaluation(_adapt_to_mode(findings, observation), tuple(explained), recoveries)
+
+
+def _is_older_than_leases(finding: AuditFinding, observation: HostObservation) -> bool:
+    return finding.check in _PAST_RESULT_CHECKS or predates_leases(finding, observation)
 
 
 def _adapt_to_mode(findings: Iterable[AuditFinding], observation: HostObservation) -> tuple[AuditFinding, ...]:

@@ -23,7 +23,7 @@ from holdfast.shared.pcie import Address, Identity, class_name
 
 from .device_states import FunctionReading
 from .devices import CARD_MISSING_CHECK, DRIVER_FAILED_CHECK, RESET_ADVICE, STILL_FAILED_CHECK, make_still_failed
-from .failures import Sign, is_over
+from .failures import Proof, Sign, is_over
 from .findings import AuditFinding, make_finding, make_unknown
 
 NOT_STARTED_CHECK: Final = "not_started"
@@ -52,8 +52,9 @@ class Card(msgspec.Struct, frozen=True, omit_defaults=True):
     names: tuple[tuple[str, int], ...] = ()  # that it has had in that boot, each with the number of its function
     # Release 0.6.0 drops the following fields when it writes the list.
     signs: tuple[tuple[int, Sign], ...] = ()  # of the failures in that boot that are not over, by function
-    serial: int | None = None  # while it has `unstarted` or `accepted` functions
-    inode: int | None = None  # likewise
+    serial: int | None = None  # as last read
+    inode: int | None = None  # while it has `unstarted` or `accepted` functions
+    outlasts_acknowledgement: bool = False  # it has a failure besides the acknowledged one in the log
     detached_at: float | None = None  # the uptime since which every reading has found an interface detached
     is_switched_off: bool = False  # that is its excuse
 
@@ -192,12 +193,16 @@ def _update_present(
 ) -> Card:
     is_same = previous is not None and (previous.vendor, previous.device) == (card.vendor, card.device)
     previous = previous if previous is not None and is_same else card
-    earlier = previous if (previous.boot_id, previous.path) == (card.boot_id, card.path) else card
+    serial = next((item.serial for item in functions if item.serial is not None), previous.serial)
+    is_same = (
+        previous.boot_id == card.boot_id and previous.has_function(card.address) and previous.serial in {None, serial}
+    )
+    earlier = previous if is_same else card
     detached_at = earlier.detached_at
     if all(function.state is not None for function in functions):
         is_detached = any(function.facts.detached_interface for function in functions)
         detached_at = (detached_at or evidence.uptime_s) if is_detached else None
-    card = msgspec.structs.replace(card, names=earlier.names, detached_at=detached_at)
+    card = msgspec.structs.replace(card, names=earlier.names, detached_at=detached_at, serial=serial)
     return _update_starts(_update_failure(card, earlier, functions, evidence), previous, functions, evidence)
 
 
@@ -210,27 +215,41 @@ def _list_given_up(card: Card, functions: Iterable[FunctionReading], evidence: E
 
 def _list_open_signs(card: Card, functions: Iterable[FunctionReading]) -> dict[int, Sign]:
     """Return the failures of a present card that its state does not end. That of a port above has no sign of its own."""
-    signs = {item.address.function: (dict(card.signs).get(item.address.function), item) for item in functions}
-    return {
-        number: sign or Sign.SILENT
-        for number, (sign, item) in signs.items()
-        if card.failed_by and (sign or not card.signs) and not is_over(sign or Sign.SILENT, item.proofs)
-    }
+    proofs = {item.address.function: item.proofs for item in functions}
+    signs = dict(card.signs) or dict.fromkeys(proofs if card.failed_by else (), Sign.SILENT)
+    return {number: sign for number, sign in signs.items() if not is_over(sign, proofs.get(number, Proof.NONE))}
+
+
+def _is_acknowledged(card: Card, addresses: Iterable[Address], evidence: Evidence) -> bool:
+    """Return whether its failure is the one that was acknowledged while the list could not be written."""
+    is_other = card.outlasts_acknowledgement or card.failed_by == KERNEL_REPORTER
+    return not is_other and any(address in evidence.acknowledged for address in addresses)
+
+
+def _choose_sign(function: FunctionReading, earlier: Card, evidence: Evidence) -> Sign:
+    """Return the strictest sign of a function that is failed now. A rescan does not refute what an idle GPU has logged."""
+    if starts_on_open(function.facts.driver) and function.address in evidence.failed_probes:
+        return Sign.OUT_OF_SERVICE
+    return max(dict(earlier.signs).get(function.address.function, Sign.SILENT), function.sign, key=tuple(Sign).index)
 
 
 def _update_failure(card: Card, earlier: Card, functions: Sequence[FunctionReading], evidence: Evidence) -> Card:
     failed = {*evidence.failed, *(function.address for function in _list_given_up(card, functions, evidence))}
-    signs = _list_open_signs(earlier, (item for item in functions if item.address not in evidence.acknowledged))
-    for function in (item for item in functions if item.address in failed):
-        known = dict(earlier.signs).get(function.address.function, Sign.SILENT)
-        signs[function.address.function] = max(known, function.sign, key=tuple(Sign).index)
-    if not failed.isdisjoint((*card.path, *(function.address for function in functions))):
+    addresses = {function.address for function in functions}
+    signs = {} if _is_acknowledged(earlier, addresses, evidence) else _list_open_signs(earlier, functions)
+    signs |= {
+        item.address.function: _choose_sign(item, earlier, evidence) for item in functions if item.address in failed
+    }
+    outlasts = earlier.outlasts_acknowledgement or not (addresses & failed).isdisjoint(evidence.acknowledged)
+    if not failed.isdisjoint((*card.path, *addresses)):
         failed_by = KERNEL_REPORTER if evidence.reporter == KERNEL_REPORTER else earlier.failed_by or evidence.reporter
     elif evidence.overrules or earlier.failed_by in {evidence.reporter, KERNEL_REPORTER}:
         failed_by = earlier.failed_by if signs else ""
     else:  # the other reporter may have evidence that this one lacks
         failed_by, signs = earlier.failed_by, dict(earlier.signs)
-    return msgspec.structs.replace(card, failed_by=failed_by, signs=tuple(sorted(signs.items())))
+    return msgspec.structs.replace(
+        card, failed_by=failed_by, signs=tuple(sorted(signs.items())), outlasts_acknowledgement=outlasts and bool(signs)
+    )
 
 
 def _update_starts(card: Card, previous: Card, functions: Sequence[FunctionReading], evidence: Evidence) -> Card:
@@ -240,24 +259,22 @@ def _update_starts(card: Card, previous: Card, functions: Sequence[FunctionReadi
     failed = (
         item.address.function for item in essential if not item.has_driver and item.address in evidence.failed_probes
     )
-    serial = next((item.serial for item in essential if item.serial is not None), previous.serial)
     unstarted = idle & {*previous.unstarted, *failed}
-    accepted = idle & {*previous.accepted} if _is_same_specimen(card, previous, functions[0], serial) else set()
+    accepted = idle & {*previous.accepted} if _is_same_specimen(card, previous, functions[0]) else set()
     if any(item.address in evidence.acknowledged for item in functions):
         accepted |= unstarted
     return msgspec.structs.replace(
         card,
         unstarted=tuple(sorted(unstarted - accepted)),
         accepted=tuple(sorted(accepted)),
-        serial=serial if unstarted or accepted else None,
         inode=functions[0].inode if unstarted or accepted else None,
     )
 
 
-def _is_same_specimen(card: Card, previous: Card, first: FunctionReading, serial: int | None) -> bool:
+def _is_same_specimen(card: Card, previous: Card, first: FunctionReading) -> bool:
     """Return False if anything shows that another card of its model has replaced a card."""
     if previous.serial is not None:
-        return serial == previous.serial
+        return card.serial == previous.serial
     is_enumerated_again = previous.boot_id == card.boot_id and previous.inode not in {None, first.inode}
     return previous.place == card.place and not is_enumerated_again
 
@@ -299,7 +316,7 @@ def _update_missing(card: Card, evidence: Evidence, boot_id: str) -> Card | None
         return msgspec.structs.replace(excused, is_switched_off=True)
     if card.boot_id != boot_id:  # its addresses may now be those of other cards
         return None if card.is_excused or (card.identity.is_virtual and not has_failed) else _forget_acceptance(card)
-    if card.is_excused or not path.isdisjoint(evidence.acknowledged):
+    if card.is_excused or _is_acknowledged(card, path, evidence):
         return excused
     if not path.isdisjoint(evidence.failed):
         return msgspec.structs.replace(_forget_acceptance(card), failed_by=card.failed_by or evidence.reporter)
@@ -369,7 +386,7 @@ def _evaluate_failures(card: Card, functions: Sequence[FunctionReading], evidenc
     accept = _ACCEPT_ADVICE.format(card.address)
     if not functions:
         if card.failed_by or card.unstarted:
-            yield make_still_failed(card.address, "the kernel no longer lists it", accept)
+            yield make_still_failed(card.address, _describe_unproven(None), accept)
         return
     for number in (*card.unstarted, *card.accepted):
         why = f"the driver of this {card.description} has failed, and none has started it since"
@@ -381,12 +398,14 @@ def _evaluate_failures(card: Card, functions: Sequence[FunctionReading], evidenc
         yield make_finding(item.address, DRIVER_FAILED_CHECK, Health.FAILED, why, RESET_ADVICE.format(item.address))
     # The service cannot see the end of a failure that only `check` has seen, and `check` may not run again.
     if evidence.reporter != KERNEL_REPORTER or card.failed_by == KERNEL_REPORTER:
-        numbers = _list_open_signs(card, functions).keys() - {*card.accepted}
-        for item in (item for item in functions if item.address.function in numbers):
-            yield make_still_failed(item.address, _describe_unproven(item), accept)
+        by_number = {item.address.function: item for item in functions}
+        for number in sorted(_list_open_signs(card, functions).keys() - {*card.accepted}):
+            yield make_still_failed(card.function_address(number), _describe_unproven(by_number.get(number)), accept)
 
 
-def _describe_unproven(function: FunctionReading) -> str:
+def _describe_unproven(function: FunctionReading | None) -> str:
+    if function is None:
+        return "the kernel no longer lists it"
     if function.state is None:
         return "a reset, hold or recovery is running"
     if function.state.works and starts_on_open(function.facts.driver):

@@ -114,10 +114,11 @@ class ResetParser:
 
     def parse(self, text: str, at_s: float, function: Address | None = None) -> LoggedReset | None:
         """Return the result of `parse_reset`, unless the loss of the carrier has caused the reset."""
+        return None if self.is_flush(text, at_s) else parse_reset(text, function)
+
+    def is_flush(self, text: str, at_s: float) -> bool:
+        """Follow a line, and return whether it is such a reset."""
         if "NIC Link is" in text and (carrier := _CARRIER_REGEX.search(text)):
             self._carrier_lost_at_s[carrier["interface"]] = at_s if carrier["state"] == "Down" else -inf
-        reset = parse_reset(text, function)
-        if reset is not None and (flush := _FLUSH_REGEX.search(text)):
-            is_flush = at_s - self._carrier_lost_at_s.pop(flush["interface"], -inf) <= _MAX_FLUSH_DELAY_S
-            return None if is_flush else reset
-        return reset
+        reset = _FLUSH_REGEX.search(text) if "Reset adapter" in text else None
+        return reset is not None and at_s - self._carrier_lost_at_s.pop(reset["interface"], -inf) <= _MAX_FLUSH_DELAY_S

@@ -8,7 +8,7 @@ from collections.abc import Set as AbstractSet
 from pathlib import Path
 from typing import Final
 
-from holdfast.shared.device_state import DeviceFacts, judge_device
+from holdfast.shared.device_state import DeviceFacts, judge_device, starts_on_open
 from holdfast.shared.evaluator.device_states import BOOT_S, FunctionReading
 from holdfast.shared.pcie import Address, Identity
 
@@ -42,8 +42,8 @@ def read_card_functions(tree: Path, busy: AbstractSet[Address] = frozenset()) ->
             state = None if facts is None else judge_device(facts)
             has_driver = link_target_name(directory / "driver") is not None
             is_registered, names = bool(facts and facts.exported), tuple(_list_names(directory))
-            is_unclaimed = facts is not None and facts.responds and identity.is_essential and not has_driver
-            serial = _read_serial(directory) if is_unclaimed else None
+            is_unproven = facts is not None and facts.responds and (not facts.driver or starts_on_open(facts.driver))
+            serial = _read_serial(directory) if is_unproven and identity.is_essential else None
             functions.append(
                 FunctionReading(
                     path,

@@ -132,7 +132,8 @@ def _query_adapter(directory: Path) -> str:
     port, interfaces = directory.absolute() / "ports" / ports[0], directory.parent.with_name("net")
     states = (read_text(interfaces / name / "operstate") for name in list_directory(interfaces))
     lacks_carrier = read_text(port / "link_layer") == "Ethernet" and {*states} != {"up"}
-    return "" if lacks_carrier else query_driver("infiniband", str(port / "state"))
+    is_mellanox = (link_target_name(interfaces.with_name("driver")) or "").startswith("mlx")  # it has its own way
+    return "" if lacks_carrier and not is_mellanox else query_driver("infiniband", str(port / "state"))
 
 
 _QUERIES: Final = {"net": _query_interface, "infiniband": _query_adapter}

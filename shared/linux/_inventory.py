@@ -46,6 +46,8 @@ class _Inventory(msgspec.Struct, frozen=True, kw_only=True):
     machine: str
     cards: tuple[Card, ...]
     moved_in: str = ""  # the boot that has found the list of another machine
+    # In the file, the cards with the class of a bridge. Release 0.6.0 does not list them, and would call them missing.
+    bridges: tuple[Card, ...] = ()
 
 
 class InventoryFile:
@@ -141,11 +143,16 @@ class InventoryFile:
             inventory = msgspec.json.decode(read_stored(self.path), type=_Inventory, dec_hook=_decode_address)
         except (FileNotFoundError, NotADirectoryError):
             return None
-        if not all(card.path for card in inventory.cards):
+        cards = sorted((*inventory.cards, *inventory.bridges), key=lambda card: card.path)
+        if not all(card.path for card in cards):
             raise ValueError("a card has no address")
-        return inventory
+        return msgspec.structs.replace(inventory, cards=tuple(cards), bridges=())
 
     def _store(self, inventory: _Inventory) -> None:
+        cards, bridges = (
+            tuple(card for card in inventory.cards if card.identity.is_bridge is kind) for kind in (False, True)
+        )
+        inventory = msgspec.structs.replace(inventory, cards=cards, bridges=bridges)
         # The next thing that happens to a host with a lost card is often a power cycle.
         replace_file(self.path, msgspec.json.encode(inventory, enc_hook=str), mode=0o644, sync=True)
         sync_directory(self.path.parent)

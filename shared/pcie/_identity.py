@@ -16,8 +16,7 @@ _ESSENTIAL_BASE_CLASSES: Final = frozenset({0x01, 0x02, _DISPLAY_BASE_CLASS, 0x1
 _ESSENTIAL_SUBCLASSES: Final = frozenset({0x0C04, 0x0C06})
 _BMC_VENDORS: Final = frozenset({0x1A03, 0x102B, 0x19E5})  # the consoles of ASPEED, Matrox and Huawei
 _NVSWITCH: Final = (0x10DE, 0x0680)  # vendor and subclass
-_DISK_AND_NIC_BASE_CLASSES: Final = frozenset({0x01, 0x02})
-_HYPERVISOR_VENDORS: Final = frozenset({0x1AF4, 0x15AD, 0x1AE0})  # virtio, VMware and Google Compute Engine
+_HYPERVISOR_VENDORS: Final = frozenset({0x1AF4, 0x15AD})  # virtio and VMware
 # EBS and ENA. The instance's own drives have the same vendor.
 _EC2_ATTACHMENTS: Final = frozenset({(0x1D0F, 0x0065), (0x1D0F, 0x8061), (0x1D0F, 0xEC20)})
 
@@ -73,11 +72,7 @@ class Identity(msgspec.Struct, frozen=True):
     @property
     def is_virtual(self) -> bool:
         """Whether the function is a volume, a NIC or another device that a hypervisor attaches on request."""
-        is_accelerator = self.is_essential and self.class_code >> 16 not in _DISK_AND_NIC_BASE_CLASSES
-        return (self.vendor in _HYPERVISOR_VENDORS and not is_accelerator) or (
-            self.vendor,
-            self.device,
-        ) in _EC2_ATTACHMENTS
+        return self.vendor in _HYPERVISOR_VENDORS or (self.vendor, self.device) in _EC2_ATTACHMENTS
 
     def differences(self, other: Identity) -> frozenset[IdentityField]:
         """Return the fields in which the two identities differ; empty if they may be the same device."""

@@ -56,6 +56,23 @@ def test_exported_state_decides(judge, file, content, condition):
     assert judge({file: content}).condition is condition
 
 
+@pytest.mark.parametrize(
+    ("driver", "file", "works"), [("nvidia", "irq", False), ("nvidia", "msi_irqs/80", True), ("amdgpu", "irq", True)]
+)
+def test_a_drm_device_excuses_a_missing_bar_only_if_the_gpu_is_started(judge, driver, file, works):
+    assert judge({"drm/card1/dev": "226:1", file: ""}, driver=driver, resource=NO_RESOURCE).works is works
+
+
+@pytest.mark.parametrize(
+    ("layer", "interface", "is_queried"),
+    [("Ethernet", "down", False), ("Ethernet", "up", True), ("InfiniBand", "down", True)],
+)
+def test_an_rdma_port_on_ethernet_is_queried_only_with_a_carrier(judge, layer, interface, is_queried):
+    port = "infiniband/rocep1s0/ports/1"
+    state = judge({f"{port}/state": "9: UNKNOWN", f"{port}/link_layer": layer, "net/eth0/operstate": interface})
+    assert state.works is not is_queried
+
+
 def test_worst_object_is_named(judge):
     state = judge({"nvme/nvme3/state": "dead", "nvme/nvme4/state": "live"})
     assert state.has_failed

@@ -100,19 +100,22 @@ class HealthScan(msgspec.Struct, frozen=True):
 
 def scan_health(sources: ScanSources) -> HealthScan:
     """Scan the host, and scan again to confirm any problem. Raises Failure if no registers can be checked."""
-    scan, services = _scan_sources(sources)
+    scan, services = _scan_tree(sources) if sources.lspci is None else _scan_dump(sources)
     return msgspec.structs.replace(scan, findings=reword_advice(scan.findings, services.adapt_advice))
 
 
-def _scan_sources(sources: ScanSources) -> tuple[HealthScan, ServiceScan]:
+def _scan_dump(sources: ScanSources) -> tuple[HealthScan, ServiceScan]:
     source, dump, observation = _observe_registers(sources)
-    if sources.lspci is not None:
-        past, others = _scan_log(sources, dump, observation, ServiceScan())
-        findings = (*evaluate(observation).findings, *(item.finding for item in past), *others)
-        services = ServiceScan()
-        if sources.has_nats_option:
-            services = read_services(sources.target, sources.ledger, names_nats=True, is_local_host=False)
-        return HealthScan(source, dump, _merge(findings, services, observation.views), observation.views), services
+    past, others = _scan_log(sources, dump, observation, ServiceScan())
+    findings = (*evaluate(observation).findings, *(item.finding for item in past), *others)
+    services = ServiceScan()
+    if sources.has_nats_option:
+        services = read_services(sources.target, sources.ledger, names_nats=True, is_local_host=False)
+    return HealthScan(source, dump, _merge(findings, services, observation.views), observation.views), services
+
+
+def _scan_tree(sources: ScanSources) -> tuple[HealthScan, ServiceScan]:
+    source, dump, observation = _observe_registers(sources)
     services = read_services(
         sources.target, sources.ledger, names_nats=sources.names_nats, is_local_host=sources.is_local_host
     )

@@ -5,6 +5,7 @@ from typing import Final
 
 from holdfast.services.laboratory.simulation.kernel.devices import KernelPciDevice
 from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
+from holdfast.services.machine.functions.function import SimulatedFunction
 from holdfast.services.machine.machine import Machine
 from holdfast.shared.client import HostReading, Session, read_host
 from holdfast.shared.evaluator.devices import RESULT_UNKNOWN_CHECK
@@ -38,10 +39,7 @@ def list_working_functions(machine: Machine, kernel: SimulatedKernel | None) -> 
         if function.spec.is_bridge:
             continue
         if kernel is None:
-            drivers = machine.board.drivers
-            is_dead = (driver := drivers.bound_drivers.get(address)) is not None and driver.dead
-            is_dead |= bool(driver and function.spec.bars) and not function.get_register(BAR[0]) >> 4
-            works[address] = address in reachable and address not in drivers.stopped_functions and not is_dead
+            works[address] = address in reachable and _is_run_by_simulated_driver(machine, function)
         elif function.spec.parent not in kernel.devices.by_address:
             continue
         elif (device := kernel.devices.by_address.get(address)) is None or address not in reachable:
@@ -54,6 +52,13 @@ def list_working_functions(machine: Machine, kernel: SimulatedKernel | None) -> 
         elif device.function is function and not _is_undecided(device):
             works[address] = True
     return works
+
+
+def _is_run_by_simulated_driver(machine: Machine, function: SimulatedFunction) -> bool:
+    drivers = machine.board.drivers
+    driver = drivers.bound_drivers.get(function.address)
+    has_lost_bars = bool(function.spec.bars) and not function.get_register(BAR[0]) >> 4
+    return function.address not in drivers.stopped_functions and not (driver and (driver.dead or has_lost_bars))
 
 
 def _is_undecided(device: KernelPciDevice) -> bool:

@@ -98,9 +98,7 @@ class HealthMonitor:
             if function in self._failed and not (own or is_unknown):
                 leases = ", ".join(lease.cause for lease in reading.leases.leases) or "no lease"
                 yield f"health: {function} was failed ({self._failed[function]}), has not worked, and is not failed ({leases})"
-            direct = [
-                item.check for item in own if item.function in map(str, path[:2]) and item.check not in _PORT_CHECKS
-            ]
+            direct = _list_device_checks(own, path)
             if direct and works.get(function) is before.get(function) is False and function not in self._changed:
                 self._failed[function] = direct[0]
             if direct and function in self._unharmed:
@@ -119,6 +117,10 @@ class HealthMonitor:
         self._accused[function] = self._accused.get(function, 0) + 1
         if self._accused[function] > _IDLE_READINGS_TO_NOTICE:
             yield f"health: {function} works, but keeps the finding {checks[0]}"
+
+
+def _list_device_checks(findings: list[AuditFinding], path: tuple[Address, ...]) -> list[str]:
+    return [item.check for item in findings if item.function in map(str, path[:2]) and item.check not in _PORT_CHECKS]
 
 
 def _is_about(finding: AuditFinding, path: tuple[Address, ...]) -> bool:

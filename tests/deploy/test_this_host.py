@@ -31,6 +31,26 @@ def test_fabric_gets_the_ports_for_injection(deploy: Deployments) -> None:
     assert "HOLDFAST_INJECT=0000:00:08.0" in engine.inspect(deployment.container("fabric"))["Config"]["Env"]
 
 
+# The slot does not exist, and the run directory is the container's own, so the watchdog only reads.
+START_WATCHDOG = """
+import pathlib, time
+from holdfast.services.fabric.linux.protect.watchdog_control import WatchdogController
+controller = WatchdogController(pathlib.Path("/tmp"), pathlib.Path("/"))
+controller.arm(["ffff:ff:1f.7"], 60, {})
+while not any(controller.status):
+    time.sleep(0.1)
+    controller.renew(60)
+print(controller.status)
+controller.arm([], 60, {})
+"""
+
+
+def test_p11_the_watchdog_can_lock_its_memory_in_the_container_of_the_fabric(deploy: Deployments) -> None:
+    deployment = deploy("compose.host.yaml", HOLDFAST_HOST=THIS_HOST)
+    output = deployment.compose("run", "--rm", "--no-deps", "-T", "fabric", "python", "-c", START_WATCHDOG)
+    assert "is_running=True, defect=''" in output, output
+
+
 def test_monitor_serves_and_is_probed_at_the_configured_address(deploy: Deployments) -> None:
     metrics, source = (f"127.0.0.1:{_free_port()}" for _ in range(2))
     settings = {"HOLDFAST_METRICS": metrics, "HOLDFAST_METRICS_SOURCES": f"fabric={source}"}

@@ -83,7 +83,7 @@ def test_failed_probe_and_card_that_is_gone_after_a_reboot(guest, own_nats_serve
         assert_healthy(guest, holdfast)
 
 
-def test_interface_that_its_driver_has_detached_is_critical_without_the_log(guest):
+def test_interface_that_its_driver_has_detached_is_reported_without_the_log(guest):
     interface = guest.run(f"ls /sys/bus/pci/devices/{NIC}/net")
     guest.run(f"/run/busybox ifconfig {interface} up")
     guest.inject_error(NIC, uncorrectable=MALFORMED_TLP)  # the other function has no callbacks

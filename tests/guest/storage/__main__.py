@@ -38,7 +38,7 @@ def compare(bed, faults, memories, runs):
         [f"Linux {bed.kernel.version}, median of {runs}", "Linux alone", *(f"`protect`, {name}" for name in memories)],
         [[name, *(f"{seconds:.1f} s" for seconds in (alone[name], *protected[name]))] for name in faults],
     )
-    return all(max(protected[name]) <= alone[name] + _MARGIN_S for name in faults)
+    return all(max(protected[name]) <= max(alone[name], FAULTS[name].worst_alone_s) + _MARGIN_S for name in faults)
 
 
 def main():

@@ -10,6 +10,7 @@ class Fault(NamedTuple):
     actions: tuple[str, ...]  # of the module link_ports
     is_removed: bool = True  # by Linux alone
     returns: bool = False  # by itself, as a new device
+    worst_alone_s: float = 0.0  # the baseline, if chance decides whether Linux alone waits for a timeout
 
 
 FAULTS: Final = {
@@ -20,7 +21,7 @@ FAULTS: Final = {
     "contained": Fault(PLAIN, ("dpc",)),
     "silent": Fault(PLAIN, ("silent 3",), is_removed=False),
     "switch-pulled": Fault(SWITCH, ("pull",)),
-    "hba-link-down": Fault(HBA, ("stuck 3",)),
+    "hba-link-down": Fault(HBA, ("stuck 3",), worst_alone_s=30.0),
 }
 
 

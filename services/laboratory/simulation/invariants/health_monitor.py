@@ -68,6 +68,7 @@ class HealthMonitor:
 
     def forget(self, port: Address | None) -> None:
         """Stop expecting the failures below a port whose card is replaced or switched off; with None, all."""
+        self._log = None if port is None else self._log  # the services have lost their records, but the log has not
         for function, path in self._paths.items():
             if port is None or port in path:
                 self._failed.pop(function, None)

@@ -10,16 +10,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from holdfast.shared.config_access import read_op
+from holdfast.shared.evaluator.cards import KERNEL_REPORTER, Evidence
 from holdfast.shared.evaluator.device_states import FunctionReading, evaluate_device_states
 from holdfast.shared.evaluator.devices import DRIVER_FAILED_CHECK, STILL_FAILED_CHECK, evaluate_losses
 from holdfast.shared.evaluator.findings import AuditFinding
-from holdfast.shared.evaluator.inventory import (
-    INVENTORY_CHECK,
-    KERNEL_REPORTER,
-    Evidence,
-    list_lost_names,
-    make_unread_states,
-)
+from holdfast.shared.evaluator.inventory import INVENTORY_CHECK, list_lost_names, make_unread_states
 from holdfast.shared.health import Health
 from holdfast.shared.linux import CallTimeoutError, HostUnreadableError
 from holdfast.shared.pcie import Address, is_answered

@@ -14,9 +14,9 @@ from typing import Final
 import structlog
 
 from holdfast.shared.atomic_file import replace_file
+from holdfast.shared.evaluator.cards import Card, Evidence
 from holdfast.shared.evaluator.device_states import FunctionReading
 from holdfast.shared.evaluator.findings import AuditFinding
-from holdfast.shared.evaluator.inventory import Card, Evidence
 from holdfast.shared.file_format import read_stored
 from holdfast.shared.kernel_threads import KernelThreads
 from holdfast.shared.linux import (

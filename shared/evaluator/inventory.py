@@ -5,9 +5,6 @@ Theory of operation
 The kernel's log and the services' records end with a boot. Without a list, a host that starts with one card too few
 looks like a host that never had it. `check` and the kernel service both maintain the list, so either works alone.
 
-Most signs of a failure vanish while the card is still broken: when a lease covers it, its driver is unbound, or it is
-removed. The list therefore records each card that a reporter has called failed, until `failures` says that this is over.
-
 Bus numbers move when a card is added or removed. A card is therefore recognised by its place, which is the device and
 function numbers on the way from the root, and by its model. A new card of the same kind replaces a missing one.
 """
@@ -17,91 +14,27 @@ from typing import Final
 
 import msgspec
 
-from holdfast.shared.device_state import starts_on_open
 from holdfast.shared.health import Health
-from holdfast.shared.pcie import Address, Identity, class_name
+from holdfast.shared.pcie import Address
 
+from .card_failures import (
+    ACCEPT_ADVICE,
+    NOT_STARTED_CHECK,
+    evaluate_failures,
+    is_acknowledged,
+    list_open_signs,
+    update_failure,
+)
+from .cards import Card, Evidence
 from .device_states import FunctionReading
-from .devices import CARD_MISSING_CHECK, DRIVER_FAILED_CHECK, RESET_ADVICE, STILL_FAILED_CHECK, make_still_failed
-from .failures import Proof, Sign, is_over
+from .devices import CARD_MISSING_CHECK, STILL_FAILED_CHECK
+from .failures import Sign, is_over
 from .findings import AuditFinding, make_finding, make_unknown
 
-NOT_STARTED_CHECK: Final = "not_started"
 INVENTORY_CHECK: Final = "card_list"
 INVENTORY_CHECKS: Final = frozenset({CARD_MISSING_CHECK, NOT_STARTED_CHECK, STILL_FAILED_CHECK, INVENTORY_CHECK})
-KERNEL_REPORTER: Final = "kernel"  # the service, which does not read the messages of drivers
-_MAX_DETACHED_S: Final = 120.0  # mlx5 waits a minute for its firmware
 WHOLE_INVENTORY: Final = "cards"  # stands for the function in a finding about the list itself
-ACCEPT_COMMAND: Final = "holdfast check --acknowledge {}"
-_ACCEPT_ADVICE: Final = f"if it is not needed: {ACCEPT_COMMAND}"
 _MAX_FORMER_NAMES: Final = 64  # of one card; container runtimes give an interface random names
-
-
-class Card(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A remembered card, as its first function was last seen. The ids are 0 if it was lost before it was listed."""
-
-    path: tuple[Address, ...]
-    boot_id: str
-    vendor: int = 0
-    device: int = 0
-    class_code: int = 0
-    failed_by: str = ""  # the reporter that has called it failed in that boot
-    unstarted: tuple[int, ...] = ()  # the functions that a driver has failed to start, and none has started since
-    accepted: tuple[int, ...] = ()  # such functions that an operator does not need
-    is_excused: bool = False  # it is absent on purpose, and is listed only so that its return replaces no other card
-    names: tuple[tuple[str, int], ...] = ()  # that it has had in that boot, each with the number of its function
-    # Release 0.6.0 drops the following fields when it writes the list.
-    signs: tuple[tuple[int, Sign], ...] = ()  # of the failures in that boot that are not over, by function
-    serial: int | None = None  # as last read
-    inode: int | None = None  # while it has `unstarted` or `accepted` functions
-    outlasts_acknowledgement: bool = False  # it has a failure besides the acknowledged one in the log
-    detached_at: float | None = None  # the uptime since which every reading has found an interface detached
-    is_switched_off: bool = False  # that is its excuse
-
-    @property
-    def address(self) -> Address:
-        """Its last address."""
-        return self.path[-1]
-
-    def has_function(self, address: Address) -> bool:
-        """Return whether an address is that of one of its functions. On a root bus, each function is a card."""
-        return self.address.shares_device(address) if len(self.path) > 1 else self.address == address
-
-    @property
-    def place(self) -> Hashable:
-        """Its position in the tree, without the bus numbers that the firmware or the kernel assigns to bridges."""
-        return self.path[0], *((hop.device, hop.function) for hop in self.path[1:])
-
-    @property
-    def identity(self) -> Identity:
-        """Its model and class."""
-        return Identity(self.vendor, self.device, self.class_code, revision=0, subsystem=0)
-
-    def function_address(self, number: int) -> Address:
-        """Return the last address of one of its functions."""
-        return Address(self.address.domain, self.address.bus, self.address.device, number)
-
-    @property
-    def description(self) -> str:
-        """Its kind and model."""
-        kind = "NVSwitch" if self.identity.is_nvswitch else class_name(self.class_code)
-        return f"{kind} [{self.vendor:04x}:{self.device:04x}]" if self.vendor else "card"
-
-
-class Evidence(msgspec.Struct, frozen=True, kw_only=True):
-    """A reporter's data for this boot, apart from the functions that the kernel lists."""
-
-    reporter: str
-    overrules: bool = False  # it has asked the other reporter, so a card that it does not call failed is not
-    failed: Collection[Address] = ()  # functions and ports
-    lost: Collection[tuple[Address, ...]] = ()  # the paths of those failed functions that the kernel does not list
-    failed_probes: Collection[Address] = ()
-    switched_off: Collection[Address] = ()  # ports that Holdfast keeps off on request, also after a reboot
-    powered_off: Collection[Address] = ()  # ports whose slot is off, and about which nothing is reported
-    acknowledged: Collection[Address] = ()  # functions and ports whose logged failure an operator has acknowledged
-    is_booting: bool = False
-    uptime_s: float | None = None
-    logged_names: Collection[tuple[str, Address]] = ()  # names that sysfs does not have
 
 
 # From the most to the least exact. Two cards are the same, or one replaces the other, if a key is equal.
@@ -203,53 +136,7 @@ def _update_present(
         is_detached = any(function.facts.detached_interface for function in functions)
         detached_at = (detached_at or evidence.uptime_s) if is_detached else None
     card = msgspec.structs.replace(card, names=earlier.names, detached_at=detached_at, serial=serial)
-    return _update_starts(_update_failure(card, earlier, functions, evidence), previous, functions, evidence)
-
-
-def _list_given_up(card: Card, functions: Iterable[FunctionReading], evidence: Evidence) -> list[FunctionReading]:
-    """Return the functions whose interface has been detached for longer than a reset takes."""
-    if card.detached_at is None or (evidence.uptime_s or 0.0) - card.detached_at < _MAX_DETACHED_S:
-        return []
-    return [function for function in functions if function.facts.detached_interface]
-
-
-def _list_open_signs(card: Card, functions: Iterable[FunctionReading]) -> dict[int, Sign]:
-    """Return the failures of a present card that its state does not end. That of a port above has no sign of its own."""
-    proofs = {item.address.function: item.proofs for item in functions}
-    signs = dict(card.signs) or dict.fromkeys(proofs if card.failed_by else (), Sign.SILENT)
-    return {number: sign for number, sign in signs.items() if not is_over(sign, proofs.get(number, Proof.NONE))}
-
-
-def _is_acknowledged(card: Card, addresses: Iterable[Address], evidence: Evidence) -> bool:
-    """Return whether its failure is the one that was acknowledged while the list could not be written."""
-    is_other = card.outlasts_acknowledgement or card.failed_by == KERNEL_REPORTER
-    return not is_other and any(address in evidence.acknowledged for address in addresses)
-
-
-def _choose_sign(function: FunctionReading, earlier: Card, evidence: Evidence) -> Sign:
-    """Return the strictest sign of a function that is failed now. A rescan does not refute what an idle GPU has logged."""
-    if starts_on_open(function.facts.driver) and function.address in evidence.failed_probes:
-        return Sign.OUT_OF_SERVICE
-    return max(dict(earlier.signs).get(function.address.function, Sign.SILENT), function.sign, key=tuple(Sign).index)
-
-
-def _update_failure(card: Card, earlier: Card, functions: Sequence[FunctionReading], evidence: Evidence) -> Card:
-    failed = {*evidence.failed, *(function.address for function in _list_given_up(card, functions, evidence))}
-    addresses = {function.address for function in functions}
-    signs = {} if _is_acknowledged(earlier, addresses, evidence) else _list_open_signs(earlier, functions)
-    signs |= {
-        item.address.function: _choose_sign(item, earlier, evidence) for item in functions if item.address in failed
-    }
-    outlasts = earlier.outlasts_acknowledgement or not (addresses & failed).isdisjoint(evidence.acknowledged)
-    if not failed.isdisjoint((*card.path, *addresses)):
-        failed_by = KERNEL_REPORTER if evidence.reporter == KERNEL_REPORTER else earlier.failed_by or evidence.reporter
-    elif evidence.overrules or earlier.failed_by in {evidence.reporter, KERNEL_REPORTER}:
-        failed_by = earlier.failed_by if signs else ""
-    else:  # the other reporter may have evidence that this one lacks
-        failed_by, signs = earlier.failed_by, dict(earlier.signs)
-    return msgspec.structs.replace(
-        card, failed_by=failed_by, signs=tuple(sorted(signs.items())), outlasts_acknowledgement=outlasts and bool(signs)
-    )
+    return _update_starts(update_failure(card, earlier, functions, evidence), previous, functions, evidence)
 
 
 def _update_starts(card: Card, previous: Card, functions: Sequence[FunctionReading], evidence: Evidence) -> Card:
@@ -295,7 +182,7 @@ def accept_cards(
     for card in (card for card in cards if not card.is_excused and (address is None or card.has_function(address))):
         own = _find_functions(card, present) if card.boot_id == boot_id else []
         is_hidden = address and not any(item.state is not None and item.state.has_failed for item in own)
-        if not own or card.unstarted or (is_hidden and _list_open_signs(card, own)):
+        if not own or card.unstarted or (is_hidden and list_open_signs(card, own)):
             accepted[card] = _accept(card, boot_id, is_present=bool(own))
     of_earlier_boots = {card: new for card, new in accepted.items() if card.boot_id != boot_id}
     return of_earlier_boots if address and of_earlier_boots else accepted
@@ -316,7 +203,7 @@ def _update_missing(card: Card, evidence: Evidence, boot_id: str) -> Card | None
         return msgspec.structs.replace(excused, is_switched_off=True)
     if card.boot_id != boot_id:  # its addresses may now be those of other cards
         return None if card.is_excused or (card.identity.is_virtual and not has_failed) else _forget_acceptance(card)
-    if card.is_excused or _is_acknowledged(card, path, evidence):
+    if card.is_excused or is_acknowledged(card, path, evidence):
         return excused
     if not path.isdisjoint(evidence.failed):
         return msgspec.structs.replace(_forget_acceptance(card), failed_by=card.failed_by or evidence.reporter)
@@ -364,9 +251,9 @@ def evaluate_cards(
     present = {group[0].path: group for group in _group_by_card(functions)}
     domains = {0, *(path[-1].domain for path in present)}
     for card in (card for card in cards if not card.is_excused):
-        accept = _ACCEPT_ADVICE.format(card.address)
+        accept = ACCEPT_ADVICE.format(card.address)
         if card.boot_id == boot_id:
-            yield from _evaluate_failures(card, _find_functions(card, present), evidence)
+            yield from evaluate_failures(card, _find_functions(card, present), evidence)
         elif card.failed_by or card.unstarted:
             why = f"missing: this {card.description} had failed before a reboot, and is not back"
             advice = f"switch the host off and on, or check the card; {accept}"
@@ -380,37 +267,6 @@ def _find_functions(card: Card, present: Mapping[tuple[Address, ...], list[Funct
     """Return none if the card is absent. A placeholder may have its address."""
     functions = present.get(card.path, [])
     return functions if functions and functions[0].identity.class_code == card.class_code else []
-
-
-def _evaluate_failures(card: Card, functions: Sequence[FunctionReading], evidence: Evidence) -> Iterator[AuditFinding]:
-    accept = _ACCEPT_ADVICE.format(card.address)
-    if not functions:
-        if card.failed_by or card.unstarted:
-            yield make_still_failed(card.address, _describe_unproven(None), accept)
-        return
-    for number in (*card.unstarted, *card.accepted):
-        why = f"the driver of this {card.description} has failed, and none has started it since"
-        health = Health.FAILED if number in card.unstarted else Health.HEALTHY
-        advice = f"see `holdfast explain`, then {RESET_ADVICE.format(card.function_address(number))}; {accept}"
-        yield make_finding(card.function_address(number), NOT_STARTED_CHECK, health, why, advice)
-    for item in _list_given_up(card, functions, evidence):
-        why = f"its driver has given up ({item.facts.detached_interface} is detached, as at each reading for over {_MAX_DETACHED_S:g} s)"
-        yield make_finding(item.address, DRIVER_FAILED_CHECK, Health.FAILED, why, RESET_ADVICE.format(item.address))
-    # The service cannot see the end of a failure that only `check` has seen, and `check` may not run again.
-    if evidence.reporter != KERNEL_REPORTER or card.failed_by == KERNEL_REPORTER:
-        by_number = {item.address.function: item for item in functions}
-        for number in sorted(_list_open_signs(card, functions).keys() - {*card.accepted}):
-            yield make_still_failed(card.function_address(number), _describe_unproven(by_number.get(number)), accept)
-
-
-def _describe_unproven(function: FunctionReading | None) -> str:
-    if function is None:
-        return "the kernel no longer lists it"
-    if function.state is None:
-        return "a reset, hold or recovery is running"
-    if function.state.works and starts_on_open(function.facts.driver):
-        return "its driver starts it only when a program opens it, as `nvidia-smi -pm 1` does"
-    return function.state.why or "its driver has registered no device"
 
 
 def make_unread_states(why: str) -> AuditFinding:

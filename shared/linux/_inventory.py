@@ -15,14 +15,13 @@ from typing import Any, Final
 import msgspec
 
 from holdfast.shared.atomic_file import replace_file, sync_directory
+from holdfast.shared.evaluator.card_failures import ACCEPT_COMMAND
+from holdfast.shared.evaluator.cards import Card, Evidence
 from holdfast.shared.evaluator.device_states import FunctionReading
 from holdfast.shared.evaluator.findings import AuditFinding, make_note, make_unknown
 from holdfast.shared.evaluator.inventory import (
-    ACCEPT_COMMAND,
     INVENTORY_CHECK,
     WHOLE_INVENTORY,
-    Card,
-    Evidence,
     accept_cards,
     evaluate_cards,
     update_cards,

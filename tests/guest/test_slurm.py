@@ -38,7 +38,7 @@ def bed(kernel, tmp_path):
         with boot_recovery_bed(kernel, tmp_path) as booted:
             precompile()
             booted.guest.run(SET_UP)
-            booted.ensure_holdfast(Mode.PROTECT, HOLDFAST_READY_S="20")
+            booted.ensure_holdfast(Mode.PROTECT)
             yield booted
     except UnavailableError as missing:
         pytest.skip(str(missing))
@@ -70,8 +70,8 @@ def test_only_a_dead_drive_drains_the_node_and_its_escalation_does_not_resume_it
         with holdfast.hold(PORT, "--drivers", "unbind"):
             bed.links.act("stuck 3", PORT)
             bed.guest.eventually(lambda: read(bed, "results"), "a check during the hold")
-            bed.links.act("unblock", PORT)
-        while len(read(bed, "results")) < 3:
+            bed.links.act("restore", PORT)
+        while len(read(bed, "results")) < 2:
             assert (result := holdfast.run("reset", DRIVE, "--method", "bus", "--yes", "--wait", "60"))[0] == 0, result
         assert (read(bed, "updates"), {line[0] for line in read(bed, "results")}) == ([], {"0"}), read(bed, "results")
 

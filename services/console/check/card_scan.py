@@ -7,17 +7,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from holdfast.shared.evaluator.card_failures import NOT_STARTED_CHECK
+from holdfast.shared.evaluator.cards import Card, Evidence
 from holdfast.shared.evaluator.device_states import FunctionReading, evaluate_device_states
 from holdfast.shared.evaluator.devices import CARD_MISSING_CHECK, drop_repeated_failures
 from holdfast.shared.evaluator.findings import AuditFinding
-from holdfast.shared.evaluator.inventory import (
-    INVENTORY_CHECKS,
-    NOT_STARTED_CHECK,
-    WHOLE_INVENTORY,
-    Card,
-    Evidence,
-    make_unread_states,
-)
+from holdfast.shared.evaluator.inventory import INVENTORY_CHECKS, WHOLE_INVENTORY, make_unread_states
 from holdfast.shared.evaluator.losses import LOST_CHECK
 from holdfast.shared.evaluator.observation import HostObservation
 from holdfast.shared.failures import UsageError

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple, TypeVar, cast
 from holdfast.services.fabric.hardware.interface import SlotName, WatchdogStatus
 from holdfast.services.laboratory.simulation.loop import SimulatedLoop
 from holdfast.services.machine.machine import Machine
-from holdfast.shared.evaluator.inventory import Card
+from holdfast.shared.evaluator.cards import Card
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.injection import AerError
 from holdfast.shared.pcie import Address, Function, Topology

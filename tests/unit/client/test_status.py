@@ -16,7 +16,7 @@ async def test_card_removed_during_status_causes_a_retry(
 ) -> None:
     calls: list[Any] = []
 
-    async def read_once(session: Any, _scope: Any) -> str:
+    async def read_once(session: Any, *_: Any) -> str:
         calls.append(session)
         if len(calls) == 1:
             raise Failure(code, "read: no function at 0000:01:00.0")
@@ -26,9 +26,9 @@ async def test_card_removed_during_status_causes_a_retry(
     session: Any = object()
     if attempts == 1:
         with pytest.raises(Failure):
-            await _observation._read_with_retry(session, _observation.RegisterScope.ALL)
+            await _observation._read_with_retry(session, _observation.RegisterScope.ALL, None)
     else:
-        assert await _observation._read_with_retry(session, _observation.RegisterScope.ALL) == "reading"
+        assert await _observation._read_with_retry(session, _observation.RegisterScope.ALL, None) == "reading"
     assert len(calls) == attempts
 
 

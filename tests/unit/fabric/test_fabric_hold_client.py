@@ -174,7 +174,8 @@ async def test_p7_client_that_resumes_during_expiry_is_refused(rig: FabricRig) -
 
 
 @pytest.fixture
-def sockets():
+def sockets(monkeypatch):
+    monkeypatch.setattr("holdfast.shared.keeper.watch._SEARCH_WAIT_S", 100)  # real time, while the rest is virtual
     bound = LivenessAndStopSockets.bind(hash_client_key(KEY))
     yield bound
     bound.signal_hold_ended()

@@ -49,7 +49,7 @@ class HealthMonitor:
         self._log = None if kernel is None else LogComparison(kernel, topology)
         self._failed: dict[Address, str] = {}  # the check of the last report, until the device may have worked
         self._accused: dict[Address, int] = {}  # consecutive readings in which a working device was failed
-        self._changed: set[Address] = set()  # during this reading
+        self._changed: set[Address] = set()  # a report may still be about their previous card
 
     async def run(self, rng: random.Random) -> None:
         """Read the health until cancelled."""
@@ -59,7 +59,6 @@ class HealthMonitor:
             tasks.create_task(self._follow_truth())
             while True:
                 await asyncio.sleep(rng.uniform(0.0, _MAX_FIRST_PAUSE_S + _PAUSE_GROWTH * (loop.time() - started)))
-                self._changed.clear()
                 before = self._read_truth()
                 with contextlib.suppress(Failure, BusError):  # no command then calls the host healthy
                     reading = await read_host(self._session)
@@ -102,6 +101,8 @@ class HealthMonitor:
             direct = _list_device_checks(own, path)
             if direct and works.get(function) is before.get(function) is False and function not in self._changed:
                 self._failed[function] = direct[0]
+            if not own:
+                self._changed.discard(function)
             if direct and function in self._unharmed:
                 yield f"health: {function} was only reset or held, but has the finding {direct[0]}"
             yield from self._check_working(

@@ -5,6 +5,7 @@ import contextlib
 import random
 from collections.abc import Iterator, Mapping
 from functools import partial
+from operator import attrgetter
 from typing import Final
 
 from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
@@ -92,17 +93,17 @@ class HealthMonitor:
         for port in reading.leases.switched_off:
             self.forget(port)
         failures = [item for item in reading.evaluation.findings if item.health is Health.FAILED]
-        is_unknown = any(item.health is Health.UNKNOWN for item in reading.evaluation.findings)
+        is_unknown = Health.UNKNOWN in map(attrgetter("health"), reading.evaluation.findings)
         for function, path in self._paths.items():
             own = [item for item in failures if _is_about(item, path)]
             if function in self._failed and not (own or is_unknown):
                 leases = ", ".join(lease.cause for lease in reading.leases.leases) or "no lease"
                 yield f"health: {function} was failed ({self._failed[function]}), has not worked, and is not failed ({leases})"
             direct = _list_device_checks(own, path)
-            if direct and works.get(function) is before.get(function) is False and function not in self._changed:
-                self._failed[function] = direct[0]
             if not own:
                 self._changed.discard(function)
+            elif direct and function not in self._changed and works.get(function) is before.get(function) is False:
+                self._failed[function] = direct[0]
             if direct and function in self._unharmed:
                 yield f"health: {function} was only reset or held, but has the finding {direct[0]}"
             yield from self._check_working(

@@ -13,7 +13,7 @@ from tests.guest.kernels import Kernel
 from tests.guest.packages import UnavailableError
 from tests.guest.recovery.command import add_lockdown_option, argument_parser, report, report_table
 
-from .bed import boot_storage_bed, build_image
+from .bed import HBA, PLAIN, boot_storage_bed, build_image
 from .faults import FAULTS, fail_member
 
 _MARGIN_S: Final = 2.0
@@ -58,6 +58,7 @@ def main():
         with boot_storage_bed(Kernel(options.kernel), directory, image, parameters=parameters) as bed:
             if options.lockdown:
                 bed.guest.lock_down()
+                options.faults = [name for name in options.faults if FAULTS[name].bay in {PLAIN, HBA}]
             sys.exit(not compare(bed, options.faults, options.memory, options.runs))
     except UnavailableError as missing:
         sys.exit(str(missing))

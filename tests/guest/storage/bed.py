@@ -124,7 +124,9 @@ class StorageBed:
         self.wait_for_protection()
 
     def wait_for_protection(self):
-        self.guest.eventually(lambda: not self.guest.pciehp_ports(), "the protection of all bays")
+        # Under lockdown pciehp keeps the slots with a power indicator, and the switch above one.
+        left = {DATA.port, SWITCHED.port, SWITCH.port} if self.guest.is_locked_down() else set()
+        self.guest.eventually(lambda: self.guest.pciehp_ports() <= left, "the protection of all bays")
 
     def probe(self, bay, actions, memory, **options):
         """Cause a fault while the root file system is written, and return what `probe.py` has measured."""

@@ -137,6 +137,8 @@ def _scan_tree(sources: ScanSources) -> tuple[HealthScan, ServiceScan]:
     has_failure = assess_findings(first.findings) is Health.FAILED
     if (fabric.is_running and has_failure) or (leases is not None and leases.leases and fabric is FabricProcess.NONE):
         leases, ledger_findings = read_ledger(sources.ledger)
+        if leases is None and fabric.is_running:  # a read that times out has not ended the known leases
+            leases = before
     is_alive = fabric.is_running and not services.is_fabric_down
     window = None if leases is None else LeaseWindow(before or leases, leases, is_alive)
     of_host = confirm(evaluate(msgspec.structs.replace(observation, leases=window)), first).findings

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 import pytest
 
-from holdfast.services.console.check import health_scan
+from holdfast.services.console.check import health_scan, ledger_scan
 from holdfast.shared.evaluator.image import ConfigImage
 from holdfast.shared.examples import DATA_DIRECTORY
 from holdfast.shared.pcie import Address
@@ -238,3 +238,20 @@ def test_log_that_a_pager_has_cut_is_not_good_news(tree, tmp_path):
         "[    0.000000] Linux version 6.1.0\n[   70.100000] usb 1-1: new high-speed USB dev>\n"
     )
     assert check("--sysfs", tree(port(), drive()), "--log", str(tmp_path / "cut.log"))[0] == 2
+
+
+def test_lease_still_counts_if_the_second_read_of_the_ledger_times_out(tree, tmp_path, monkeypatch):
+    with tarfile.open(STATE) as state:
+        (tmp_path / "fabric.ledger").write_bytes(state.extractfile("fabric.ledger").read())
+    root = tree(msgspec.structs.replace(port(), address=LEASED_PORT), DEAD)
+
+    def read_once(ledger):
+        result = ledger_scan.read_ledger(ledger)
+        monkeypatch.setattr(ledger_scan, "_LEDGER_TIMEOUT_S", 0)
+        return result
+
+    monkeypatch.setattr(health_scan, "read_ledger", read_once)
+    with (tmp_path / "fabric.ledger.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        document = check("--sysfs", root, "--ledger", str(tmp_path / "fabric.ledger"), "--json")[1]
+    assert {finding["check"] for finding in json.loads(document)["findings"]} == {"quarantine", "ledger"}

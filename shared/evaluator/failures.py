@@ -37,7 +37,6 @@ class Proof(Flag):
     NEW_BINDING = auto()  # or a reset has restarted its driver
     NEW_DEVICE = auto()  # the kernel has enumerated it again
     RESUMED = auto()  # by a recovery, according to the kernel service, which knows more of it than the log shows
-    DISMISSED = auto()  # an operator has acknowledged the failure, or has switched the slot off
 
 
 # Each entry suffices. A rescan also finds a dead card again, so it ends only what the driver would then log again.
@@ -56,7 +55,7 @@ _ENDED_BY: Final[Mapping[Sign, tuple[Proof, ...]]] = {
 
 def is_over(sign: Sign, proofs: Proof) -> bool:
     """Return whether these observations end a failure."""
-    return any(needed in proofs for needed in (Proof.DISMISSED, *_ENDED_BY[sign]))
+    return any(needed in proofs for needed in _ENDED_BY[sign])
 
 
 def collect_proofs(observed: Mapping[Proof, object]) -> Proof:

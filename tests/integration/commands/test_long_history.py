@@ -69,7 +69,7 @@ async def test_no_command_reads_an_old_flood(stack, resets_before):
 
 async def test_history_shows_the_operations_before_a_flood_and_that_it_was_cut(stack):
     samples = await record_samples(stack)
-    await store(stack.url, samples.flood(MAX_FLOOD_EVENTS + 100, wall_clock()))
+    await store(stack.url, samples.flood(4 * MAX_FLOOD_EVENTS, wall_clock()))  # a late event of the reset may divide it
     note = f"only the last {MAX_FLOOD_EVENTS} events of a flood"
     limited, complete = [(await run_counted(stack, command))[0] for command in ("history --limit 5", "history")]
     assert (note in limited, RESET_CARD in limited, NOISY_CARD in limited) == (True, True, True), limited

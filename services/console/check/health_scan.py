@@ -17,8 +17,9 @@ from holdfast.services.console.offline.source import read_offline_source
 from holdfast.shared.evaluator.devices import NO_DEVICE_CHECK
 from holdfast.shared.evaluator.dump import observe_dump, require_checkable
 from holdfast.shared.evaluator.evaluate import Evaluation, confirm, evaluate, needs_second_reading
-from holdfast.shared.evaluator.findings import AuditFinding, assess_findings, reword_advice
+from holdfast.shared.evaluator.findings import AuditFinding, assess_findings, make_unknown, reword_advice
 from holdfast.shared.evaluator.image import HostDump
+from holdfast.shared.evaluator.leases import ABANDONED_LEASE_CHECK, QUARANTINE_CHECK
 from holdfast.shared.evaluator.losses import LOST_CHECK
 from holdfast.shared.evaluator.observation import HostObservation, LeaseWindow
 from holdfast.shared.evaluator.order import order_findings
@@ -137,11 +138,13 @@ def _scan_tree(sources: ScanSources) -> tuple[HealthScan, ServiceScan]:
     has_failure = assess_findings(first.findings) is Health.FAILED
     if (fabric.is_running and has_failure) or (leases is not None and leases.leases and fabric is FabricProcess.NONE):
         leases, ledger_findings = read_ledger(sources.ledger)
-        if leases is None and fabric.is_running:  # a read that times out has not ended the known leases
-            leases = before
     is_alive = fabric.is_running and not services.is_fabric_down
+    are_leases_unknown = leases is None and is_alive
+    leases = before if are_leases_unknown else leases  # a read that times out has not ended the known leases
     window = None if leases is None else LeaseWindow(before or leases, leases, is_alive)
     of_host = confirm(evaluate(msgspec.structs.replace(observation, leases=window)), first).findings
+    if are_leases_unknown:
+        of_host = tuple(map(_doubt_failure, of_host))
     past, others = _scan_log(sources, dump, observation, services)
     findings = (*ledger_findings, *of_host, *(item.finding for item in past), *others)
     scan = HealthScan(source, dump, _merge(findings, services, observation.views), observation.views, leases, past)
@@ -153,6 +156,13 @@ def _scan_tree(sources: ScanSources) -> tuple[HealthScan, ServiceScan]:
     switched_off = () if leases is None else leases.switched_off
     findings = remember_cards(sources.ledger, cards.functions, observation, scan.findings, switched_off)
     return msgspec.structs.replace(scan, findings=findings), services
+
+
+def _doubt_failure(finding: AuditFinding) -> AuditFinding:
+    """Return a finding for a reader that lacks the leases. The services, which have them, report a real failure."""
+    if finding.health is not Health.FAILED or finding.check in {QUARANTINE_CHECK, ABANDONED_LEASE_CHECK}:
+        return finding
+    return make_unknown(finding.function, finding.check, f"{finding.description}; a reset or hold may explain that")
 
 
 def _read_cards(sources: ScanSources, leases: LeaseList | None) -> CardReading:

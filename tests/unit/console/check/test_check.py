@@ -255,3 +255,13 @@ def test_lease_still_counts_if_the_second_read_of_the_ledger_times_out(tree, tmp
         fcntl.flock(lock, fcntl.LOCK_EX)
         document = check("--sysfs", root, "--ledger", str(tmp_path / "fabric.ledger"), "--json")[1]
     assert {finding["check"] for finding in json.loads(document)["findings"]} == {"quarantine", "ledger"}
+
+
+def test_silent_device_is_unknown_while_the_leases_of_a_running_fabric_cannot_be_read(tree, tmp_path, monkeypatch):
+    (tmp_path / "fabric.ledger").touch()
+    monkeypatch.setattr(ledger_scan, "_LEDGER_TIMEOUT_S", 0)
+    options = "--sysfs", tree(port(), DEAD), "--ledger", str(tmp_path / "fabric.ledger"), "--for", "slurm"
+    with (tmp_path / "fabric.ledger.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        assert check(*options)[0] == 3
+    assert check(*options)[0] == 1

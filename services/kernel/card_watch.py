@@ -7,12 +7,14 @@ read for every request, and periodically for the metrics and the list of cards.
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from math import inf
 from typing import Final, NamedTuple
 
 from holdfast.shared.config_access import read_op
 from holdfast.shared.evaluator.cards import KERNEL_REPORTER, Evidence
 from holdfast.shared.evaluator.device_states import FunctionReading, evaluate_device_states
 from holdfast.shared.evaluator.devices import DRIVER_FAILED_CHECK, STILL_FAILED_CHECK, evaluate_losses
+from holdfast.shared.evaluator.failures import Proof
 from holdfast.shared.evaluator.findings import AuditFinding
 from holdfast.shared.evaluator.inventory import INVENTORY_CHECK, list_lost_names, make_unread_states
 from holdfast.shared.health import Health
@@ -28,6 +30,7 @@ from holdfast.shared.runtime.service import ServiceContext
 from .failed_probes import ProbeLog
 from .gpu_uuids import GpuUuidLog
 from .interface import HostKernel
+from .recovery_store import RecoveryStore
 
 _REPLY_DELAY_S: Final = 2.0  # a client waits 3 s; it then gets the result of the previous reading
 _CONFIRMATION_DELAY_S: Final = 0.5  # the hardware acts before a lease accounts for that
@@ -42,13 +45,21 @@ class _VacantPorts(NamedTuple):
 class CardWatch:
     """The faults of one host's cards. `read_drivers` returns the results of the recoveries and resets."""
 
-    def __init__(self, context: ServiceContext, kernel: HostKernel, read_drivers: Callable[[], DriverStates]) -> None:
+    def __init__(
+        self,
+        context: ServiceContext,
+        kernel: HostKernel,
+        recoveries: RecoveryStore,
+        read_drivers: Callable[[], DriverStates],
+    ) -> None:
         self.faults: tuple[AuditFinding, ...] = (make_unread_states("the kernel service has just started"),)
         self.earlier_faults: tuple[AuditFinding, ...] = ()  # that are not over
         self.hidden_faults: tuple[AuditFinding, ...] = ()  # those of them that no other metric shows
-        self._suspected_at: dict[Address, float] = {}  # functions and ports that were failed in every reading since
+        # The functions and ports that were failed in every reading since; None before the first reading.
+        self._suspected_at: dict[Address, float] | None = None
         self.lost_names: dict[str, tuple[Address, ...]] = {}
         self._context, self._kernel, self._read_drivers = context, kernel, read_drivers
+        self._recoveries = recoveries
         self._fabric = FabricReader(context.bus, context.host)
         self._probes = ProbeLog(context, kernel)
         self._gpu_uuids = GpuUuidLog(kernel)
@@ -113,9 +124,12 @@ class CardWatch:
         certain |= {quarantine.port for quarantine in leases.quarantines}
         unleased = self._select_unleased({*vacant.lost, *drivers.stopped}, leases)
         unconfigured = (item.address for item in functions if item.has_driver and item.facts.has_cleared_bars)
+        lost = sorted(filter(self._recoveries.departures.is_lost, self._seen - {item.path for item in functions}))
         evidence = Evidence(
             reporter=KERNEL_REPORTER,
-            failed=certain | self._confirm({*_select_failed(of_states), *unleased, *unconfigured}),
+            failed=certain
+            | {path[-1] for path in lost}
+            | self._confirm({*_select_failed(of_states), *unleased, *unconfigured}),
             failed_probes=await self._probes.list_failed(functions),
             switched_off={*leases.switched_off, *vacant.dismissed},
             powered_off=vacant.powered_off,
@@ -124,7 +138,10 @@ class CardWatch:
             logged_names=await self._gpu_uuids.read(),
         )
         of_inventory = await self._kernel.update_inventory(functions, evidence)
-        self._seen |= {card.path for card in self._kernel.list_cards() if card.boot_id == self._kernel.boot_id}
+        listed = {card.path for card in self._kernel.list_cards() if card.boot_id == self._kernel.boot_id}
+        if not listed <= self._seen:  # they have left before this service started
+            self._seen |= listed
+            return await self._update_inventory(leases, functions, of_states)
         self.earlier_faults = tuple(finding for finding in of_inventory if finding.check == STILL_FAILED_CHECK)
         shown = {str(path[-1]) for path in self._seen if not (certain | vacant.lost).isdisjoint(path)}
         self.hidden_faults = tuple(finding for finding in self.earlier_faults if finding.function not in shown)
@@ -135,17 +152,23 @@ class CardWatch:
         return addresses - {hop for path in self._seen if not leased.isdisjoint(path) for hop in path[-2:]}
 
     def _confirm(self, suspects: set[Address]) -> set[Address]:
-        """Return those that an earlier reading has found too. A client, which reads twice, reports just these."""
-        now = asyncio.get_running_loop().time()
-        self._suspected_at = {address: self._suspected_at.get(address, now) for address in suspects}
+        """Return those that an earlier reading has found too. A client, which reads twice, reports just these.
+
+        It may have made its first reading before this service started.
+        """
+        now, known = asyncio.get_running_loop().time(), self._suspected_at
+        self._suspected_at = {address: -inf if known is None else known.get(address, now) for address in suspects}
         return {address for address, since in self._suspected_at.items() if now - since >= _CONFIRMATION_DELAY_S}
 
     async def _read_states(self) -> tuple[LeaseList, Sequence[FunctionReading], tuple[AuditFinding, ...]]:
         """Read the functions that nothing is resetting. The others keep their faults."""
         leases = await self._fabric.list_leases()
         covered = (*(lease.port for lease in leases.leases), *(entry.port for entry in leases.quarantines))
-        functions = await self._kernel.read_card_functions(
-            {*covered, *leases.open_edr_ports, *self._read_drivers().recovering}
+        busy = {*covered, *leases.open_edr_ports, *self._read_drivers().recovering}
+        departures = self._recoveries.departures
+        functions = await self._kernel.read_card_functions(busy)
+        self._recoveries.record_survivors(
+            [item.path for item in functions if Proof.RESPONDS in item.proofs], departures
         )
         unread = {str(function.address) for function in functions if function.state is None}
         kept = (fault for fault in self._of_states if fault.function in unread and fault.health is Health.FAILED)

@@ -24,6 +24,7 @@ from holdfast.shared.protocol.requests import ChannelState
 from holdfast.shared.runtime import random_id, wall_clock
 
 from . import recovery_parser as parser
+from .departures import Departures
 from .driver_failures import DriverFailures
 from .events import KernelEvent, KernelEventType
 from .interface import HostKernel
@@ -47,6 +48,7 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
     next_sequence: int | None = None
     parser: ParserState = msgspec.field(default=ParserState(), name="tracker")
     confirmed_bindings: Mapping[Address, int] = {}
+    departures: Departures = Departures()
 
 
 class RecoveryStore:
@@ -71,6 +73,7 @@ class RecoveryStore:
         if stored is None or is_new_boot:
             stored = Checkpoint(boot_id=kernel.boot_id, salt=random_id(_SALT_BYTES))
         self.state, self.next_sequence, self._salt = stored.parser, stored.next_sequence, stored.salt
+        self.departures = stored.departures
         self.failures = DriverFailures(kernel, stored.confirmed_bindings, is_new_boot=is_new_boot)
         if is_damaged:
             self.failures.on_results_lost(None, "the kernel service could not read its position in the kernel log")
@@ -104,6 +107,7 @@ class RecoveryStore:
         drivers = {function: kernel.driver_name(function) for function in endpoints}
         state = parser.apply_logged_event(self.state, event, Subtree(port, endpoints, drivers))
         self._set_state(state)
+        self.departures = self.departures.with_event(event)
         self._is_dirty = True
 
     def on_log_gap(self, suspects: Collection[Address] | None) -> None:
@@ -140,6 +144,13 @@ class RecoveryStore:
             self.state = self.state.with_recovery(msgspec.structs.replace(recovery, **fields))
             self._store()
 
+    def record_survivors(self, paths: Collection[tuple[Address, ...]], before: Departures) -> None:
+        """Store which functions have responded. `before` is the value of `departures` before they were read."""
+        if (departures := self.departures.with_survivors(paths, before)) != self.departures:
+            self.departures = departures
+            if not self.is_looking_back:
+                self._store()
+
     def forget(self, sequence: int) -> None:
         """Forget a recovery for which the next instance of the service would have nothing to do."""
         self.state = self.state.without(sequence)
@@ -159,6 +170,7 @@ class RecoveryStore:
                 continue
             if not (recovery.is_running or recovery.is_skipped or self._is_superseded(recovery.ended_at)):
                 self.failures.on_recovery_ended(recovery)
+                self.departures = self.departures.with_recovery(recovery)
             if self.is_looking_back and not recovery.is_running:
                 self.state = self.state.with_recovery(msgspec.structs.replace(recovery, is_published=True))
             elif not self.is_looking_back:
@@ -184,5 +196,6 @@ class RecoveryStore:
             next_sequence=self.next_sequence,
             parser=self.state,
             confirmed_bindings=self.failures.confirmed_bindings,
+            departures=self.departures,
         )
         store_state(self._kernel, CHECKPOINT_FILE, checkpoint)

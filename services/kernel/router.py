@@ -56,7 +56,7 @@ class KernelEventRouter:
         self._errors = ErrorRateLimiter(lambda error, at: context.events.publish(error, error.function, at=at))
         self._blocked_calls = BlockedCallWatch(kernel)
         self._driver_resets = DriverResetReporter(context, kernel)
-        self.cards: Final = CardWatch(context, kernel, self._read_recovery_results)
+        self.cards: Final = CardWatch(context, kernel, recoveries, self._read_recovery_results)
         self._kernel, self._links = kernel, links
         self._on_log_line = on_log_line
         self._reads_vmd = context.settings.mode is Mode.OBSERVE  # as the fabric does

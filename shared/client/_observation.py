@@ -10,6 +10,7 @@ import msgspec
 from holdfast.shared.config_access import read_op
 from holdfast.shared.evaluator.devices import (
     DRIVER_UNREAD_CHECK,
+    NO_DEVICE_CHECK,
     classify_loss,
     is_unclassified_loss,
 )
@@ -202,9 +203,13 @@ def _list_suspects(previous: Evaluation, topology: Topology, leases: LeaseList) 
     """Return `ListDrivers.suspects`."""
     if topology.has_kernel:
         return ()
-    failed = (Address.parse(item.function) for item in previous.findings if item.health is Health.FAILED)
+    failed = ((Address.parse(item.function), item.check) for item in previous.findings if item.health is Health.FAILED)
     leased = {*(lease.port for lease in leases.leases), *leases.open_edr_ports}
-    return tuple(address for address in failed if leased.isdisjoint(topology.path_to_root(address)))
+    return tuple(
+        address
+        for address, check in failed
+        if check == NO_DEVICE_CHECK or leased.isdisjoint(topology.path_to_root(address))
+    )
 
 
 async def _read_driver_states(session: Session, suspects: tuple[Address, ...]) -> tuple[DriverStates | None, str]:

@@ -21,6 +21,7 @@ from holdfast.shared.kernel_log import (
     strip_prefix,
 )
 from holdfast.shared.kernel_log.logged import deduplication_key
+from holdfast.shared.kernel_log.verdicts import MAX_REMOVAL_LEAD_S
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.requests import DriverStep
 
@@ -50,7 +51,6 @@ _LOCKUP_WINDOW_S: Final = 90.0  # the lockup and RCU stall detectors report afte
 _BUTTON_WINDOW_S: Final = 30.0
 _PROBE_WINDOW_S: Final = 90.0  # from enumeration until a slow driver gives up
 _RESET_WINDOW_S: Final = 90.0  # a later failure is the result of a reset, and not a symptom during it
-_MAX_SIMULTANEOUS_GAP_S: Final = 0.1  # pciehp may log the link change just before DPC logs the containment
 _SIGNALS_STRONGEST_FIRST: Final = (Signal.CRASH, Signal.BLOCKED, Signal.FAILURE, Signal.STALL, Signal.NO_LINK)
 _HARDWARE_ERRNO_REGEX: Final = re.compile(r"error -(?:5|12|62|110)\b")  # EIO, ENOMEM, ETIME, ETIMEDOUT
 _MISSING_FILE_REGEX: Final = re.compile(r"error -2\b")
@@ -238,7 +238,7 @@ class _HistoryFolder:
         for outage in outages:
             removal = outage.find_last(Signal.REMOVAL)
             if removal is None or (
-                outage.recovery is None and logged.is_within(removal.event, event, _MAX_SIMULTANEOUS_GAP_S)
+                outage.recovery is None and logged.is_within(removal.event, event, MAX_REMOVAL_LEAD_S)
             ):
                 outage.recovery = recovery
             if isinstance(device, Address) and not outage.reset:

@@ -4,6 +4,7 @@ import re
 from typing import Final
 
 from holdfast.shared.kernel_log import KernelDecision, KernelOutcome, LogEvent, classify_firmware_error, logged
+from holdfast.shared.kernel_log.verdicts import MAX_REMOVAL_DELAY_S
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie.errors import Severity
 from holdfast.shared.pcie.registers import DpcReason
@@ -14,7 +15,6 @@ from ._tree import DeviceRef, InferredHierarchy
 from .kinds import ContextLineKind
 
 _MAX_RECOVERY_GAP_S: Final = 90.0  # a recovery may wait 60 s for a device without logging
-_MAX_RESET_S: Final = 5.0  # from a reset, or the end of a recovery, to pciehp's reaction
 _MAX_FPGA_LOAD_S: Final = 30.0  # over a serial interface
 _MAX_UNTIMED_LINES: Final = 100  # stands in for any window if the log has no timestamps
 _MAX_CLOCK_JITTER_S: Final = 1.0
@@ -144,7 +144,9 @@ def may_still_succeed(recovery: Recovery, event: LogEvent) -> bool:
 
 
 def _is_recovery_current(recovery: Recovery, event: LogEvent) -> bool:
-    return follows_closely(recovery.events[-1], event, _MAX_RECOVERY_GAP_S if recovery.end is None else _MAX_RESET_S)
+    return follows_closely(
+        recovery.events[-1], event, _MAX_RECOVERY_GAP_S if recovery.end is None else MAX_REMOVAL_DELAY_S
+    )
 
 
 class ResetTracker:
@@ -184,7 +186,7 @@ class ResetTracker:
     def find(self, port: Address, event: LogEvent) -> tuple[LogEvent, ...]:
         """Return the line of a reset at or below a port just before an event; empty if there is none."""
         for reset in (self._by_port.get(port), self._latest):
-            max_s = _MAX_FPGA_LOAD_S if reset is not None and is_fpga_load(reset) else _MAX_RESET_S
+            max_s = _MAX_FPGA_LOAD_S if reset is not None and is_fpga_load(reset) else MAX_REMOVAL_DELAY_S
             if reset is not None and follows_closely(reset, event, max_s) and self._is_in_slot(reset, port):
                 return (reset,)
         return ()
@@ -195,8 +197,8 @@ class ResetTracker:
         if not self._is_in_slot(reset[-1], removal.function):
             return False
         if len(reset) > 1:
-            return follows_closely(reset[0], removal, _MAX_RESET_S) and removal.line < reset[-1].line
-        return not isinstance(reset[0], logged.Resetting) and follows_closely(removal, reset[0], _MAX_RESET_S)
+            return follows_closely(reset[0], removal, MAX_REMOVAL_DELAY_S) and removal.line < reset[-1].line
+        return not isinstance(reset[0], logged.Resetting) and follows_closely(removal, reset[0], MAX_REMOVAL_DELAY_S)
 
     def _is_in_slot(self, event: LogEvent, port: Address) -> bool:
         device = self._tree.device_of(event)

@@ -64,15 +64,23 @@ def _evaluate_states(observation: HostObservation) -> Iterator[AuditFinding]:
         # The record is only a substitute: it outlasts a reset that has restarted the driver.
         if observation.drivers_error and device is not None and device.has_failed:
             yield make_driver_failure(address)
-        elif address in recovering or (device is not None and device.is_frozen):
+            continue
+        if address in recovering or (device is not None and device.is_frozen):
             yield make_finding(address, FROZEN_CHECK, Health.DEGRADED, "it is waiting for the end of a recovery")
         elif address in stopped:
             why = "its driver was stopped for a recovery, reset or hold, and has not started again"
             yield make_finding(address, DRIVER_STOPPED_CHECK, Health.FAILED, why, RESET_ADVICE.format(address))
-        elif error and device is not None and device.driver:
-            yield make_unknown(
-                address, DRIVER_UNREAD_CHECK, f"its driver's state is unknown: {error}", "run `holdfast doctor`"
-            )
+        if error and device is not None and (device.driver or not (states or device.identity.is_bridge)):
+            yield _make_unread(address, error)
+    for device in observation.devices.values() if observation.drivers_error else ():
+        if not (device.present or device.identity.is_bridge) and device.outage_boot_id == observation.boot_id:
+            yield _make_unread(device.function, error)
+
+
+def _make_unread(address: Address, error: str) -> AuditFinding:
+    return make_unknown(
+        address, DRIVER_UNREAD_CHECK, f"its driver's state is unknown: {error}", "run `holdfast doctor`"
+    )
 
 
 def _select_reported(observation: HostObservation) -> list[AuditFinding]:

@@ -63,6 +63,7 @@ class Evaluation(msgspec.Struct, frozen=True):
     findings: tuple[AuditFinding, ...] = ()
     explained: tuple[ExplainedFinding, ...] = ()
     recoveries: tuple[AuditFinding, ...] = ()
+    has_earlier_failure: bool = False  # that is left out, because a present one describes it better
 
 
 def evaluate(observation: HostObservation) -> Evaluation:
@@ -89,12 +90,14 @@ def evaluate(observation: HostObservation) -> Evaluation:
         elif finding.check != FROZEN_CHECK:  # any lease freezes its devices, even without a recovery
             explained.append(ExplainedFinding(finding, covers[port]))
     recoveries = tuple(finding for finding in of_leases if finding.check == RECOVERY_CHECK)
-    findings = drop_repeated_failures(findings, observation.functions)
-    return Evaluation(_adapt_to_mode(findings, observation), tuple(explained), recoveries)
+    distinct = drop_repeated_failures(findings, observation.functions)
+    return Evaluation(_adapt_to_mode(distinct, observation), tuple(explained), recoveries, distinct != findings)
 
 
 def _is_older_than_leases(finding: AuditFinding, observation: HostObservation) -> bool:
-    return finding.check in _PAST_RESULT_CHECKS or predates_leases(finding, observation)
+    """Return True also if that cannot be ruled out, because the service that remembers failures does not respond."""
+    is_unread = finding.check == DRIVER_UNREAD_CHECK and observation.drivers is None
+    return is_unread or finding.check in _PAST_RESULT_CHECKS or predates_leases(finding, observation)
 
 
 def _adapt_to_mode(findings: Iterable[AuditFinding], observation: HostObservation) -> tuple[AuditFinding, ...]:
@@ -151,7 +154,7 @@ def confirm(current: Evaluation, previous: Evaluation) -> Evaluation:
     """Return an evaluation without the problems that the previous one does not confirm."""
     troubled = _select_troubled(previous.findings)
     # The failure of a card moves to its port when the card is removed, and back when it is found again.
-    had_failure = any(
+    had_failure = current.has_earlier_failure or any(
         finding.health is Health.FAILED and finding.check in _MOVING_CHECKS for finding in previous.findings
     )
     confirmed = (

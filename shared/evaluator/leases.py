@@ -28,6 +28,7 @@ ABANDONED_LEASE_CHECK: Final = "abandoned_lease"
 RECOVERY_CHECK: Final = "recovering"
 SLOT_BUSY_CHECK: Final = "slot_busy"
 MAX_SLOT_OPERATION_S: Final = 90.0  # the kernel waits up to 60 s for a card
+_UNCONFIGURED_CHECK: Final = "unconfigured"
 _SEQUEL_S: Final = 5.0  # within which hotplug begins to enumerate a card that a tool has reloaded
 # Importing the protocol would slow down a check without the services.
 _KERNEL_ROLE: Final = "kernel"
@@ -98,7 +99,7 @@ def predates_leases(finding: AuditFinding, observation: HostObservation) -> bool
     port = observation.views.get(observation.find_card_port(address))
     has_link = port is not None and port.is_link_active
     return (
-        finding.check == UNANSWERED_CHECK
+        finding.check in {UNANSWERED_CHECK, _UNCONFIGURED_CHECK}
         and bool(leases)
         and all(
             not lease.is_recovery

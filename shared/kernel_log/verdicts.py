@@ -12,6 +12,9 @@ The kernel logs one result for all functions below a port, and it can be wrong f
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
+# A removal by pciehp belongs to a recovery if it is logged this close to it.
+MAX_REMOVAL_LEAD_S: Final = 0.1  # pciehp may log the link change just before DPC logs the containment
+MAX_REMOVAL_DELAY_S: Final = 5.0  # this also applies to a reset
 # By the error_detected callback of each driver, for pci_channel_io_normal.
 _CONTINUING_DRIVERS: Final = frozenset({"amdgpu", "mpt3sas", "nvme"})
 _STOPPING_DRIVERS: Final = frozenset({"bnxt_en", "e1000e", "i40e", "ice", "ixgbe", "mlx5_core", "tg3"})

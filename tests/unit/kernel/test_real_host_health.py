@@ -79,7 +79,7 @@ async def test_record_of_a_vmd_device_from_mode_observe_is_no_problem(rig):
 async def test_recorded_failure_is_reported_while_the_drivers_cannot_be_queried(rig):
     await fail_recovery(rig)
     await stop_kernel_service(rig)  # an earlier release does not answer either
-    assert await list_problems(rig) == [(str(CARD), "driver_failed")]
+    assert await list_problems(rig) == [(str(CARD), "driver_failed"), ("0000:02:00.0", "driver_unread")]
 
 
 # --- What `check` learns from the services ---

@@ -25,8 +25,9 @@ _PAUSE_GROWTH: Final = 0.2  # of the age of the run, whose end is mostly idle
 _TRUTH_POLL_S: Final = 0.2
 # These are faults of a port or of Holdfast, and end without any change of the device.
 _PORT_CHECKS: Final = frozenset(
-    {"abandoned_lease", "masked", "half_masked", "interrupts_off", "in_reset", "link_disabled"}
+    {"abandoned_lease", "masked", "half_masked", "interrupts_off", "in_reset", "link_disabled", "contained"}
 )
+_SYMPTOMS_OF_RECOVERY: Final = frozenset({"unanswered", "unconfigured"})
 _IDLE_READINGS_TO_NOTICE: Final = 2
 
 
@@ -42,7 +43,7 @@ class HealthMonitor:
         unharmed: frozenset[Address],
     ) -> None:
         self.violations: dict[str, None] = {}
-        self._session, self._machine, self._unharmed = session, machine, unharmed
+        self._session, self._machine, self._kernel, self._unharmed = session, machine, kernel, unharmed
         self._paths = {
             item.address: topology.path_to_root(item.address) for item in topology if not item.kind.is_bridge
         }
@@ -50,6 +51,7 @@ class HealthMonitor:
         self._log = None if kernel is None else LogComparison(kernel, topology)
         self._failed: dict[Address, str] = {}  # the check of the last report, until the device may have worked
         self._accused: dict[Address, int] = {}  # consecutive readings in which a working device was failed
+        self._ambiguous: set[Address] = set()
         self._changed: set[Address] = set()  # a report may still be about their previous card
 
     async def run(self, rng: random.Random) -> None:
@@ -96,6 +98,8 @@ class HealthMonitor:
         is_unknown = Health.UNKNOWN in map(attrgetter("health"), reading.evaluation.findings)
         for function, path in self._paths.items():
             own = [item for item in failures if _is_about(item, path)]
+            if function in self._ambiguous and any(_is_about(item, path) for item in reading.evaluation.recoveries):
+                self._failed.pop(function, None)
             if function in self._failed and not (own or is_unknown):
                 leases = ", ".join(lease.cause for lease in reading.leases.leases) or "no lease"
                 yield f"health: {function} was failed ({self._failed[function]}), has not worked, and is not failed ({leases})"
@@ -103,12 +107,21 @@ class HealthMonitor:
             if not own:
                 self._changed.discard(function)
             elif direct and function not in self._changed and works.get(function) is before.get(function) is False:
-                self._failed[function] = direct[0]
+                self._record_failure(function, direct, reading)
             if direct and function in self._unharmed:
                 yield f"health: {function} was only reset or held, but has the finding {direct[0]}"
             yield from self._check_working(
                 function, own if works.get(function) and before.get(function) else [], reading
             )
+
+    def _record_failure(self, function: Address, checks: list[str], reading: HostReading) -> None:
+        """Note a silence that no service can tell from that of a recovery, whose lease may therefore excuse it."""
+        is_recovering = self._kernel is not None and not self._kernel.recovery.is_idle
+        if not (_SYMPTOMS_OF_RECOVERY.issuperset(checks) and (is_recovering or reading.observation.drivers is None)):
+            self._ambiguous.discard(function)
+        elif function not in self._failed:
+            self._ambiguous.add(function)
+        self._failed[function] = checks[0]
 
     def _check_working(self, function: Address, findings: list[AuditFinding], reading: HostReading) -> Iterator[str]:
         """No service reads a device under a lease, so its failure may last until the lease has closed."""

@@ -8,6 +8,7 @@ from holdfast.services.laboratory.simulation.kernel.host_kernel import Simulated
 from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
 from holdfast.shared.client import HostReading
 from holdfast.shared.diagnosis import classify_line, list_losses
+from holdfast.shared.evaluator.devices import RESULT_UNKNOWN_CHECK
 from holdfast.shared.evaluator.findings import AuditFinding, assess_findings
 from holdfast.shared.evaluator.losses import (
     LOST_CHECK,
@@ -62,10 +63,11 @@ class LogComparison:
         for loss in self._list_losses():
             assert loss.address is not None
             logged = AuditFinding(loss.function, LOST_CHECK, loss.severity, "").health
-            shown = assess_findings(
-                item for item in reading.evaluation.findings if self._are_related(item, loss.address)
-            )
-            if logged is not Health.DEGRADED and health_rank(logged) > health_rank(shown):
+            related = [item for item in reading.evaluation.findings if self._are_related(item, loss.address)]
+            shown = assess_findings(related)
+            # The service knows that the driver may be newer than the failure. A first `check` assumes that it is not.
+            is_doubted = any(item.check == RESULT_UNKNOWN_CHECK for item in related)
+            if logged is not Health.DEGRADED and health_rank(logged) > health_rank(shown) and not is_doubted:
                 yield f"health: {loss.function} is {shown} in status, but {logged} in check: {loss.description}"
 
     def _are_related(self, finding: AuditFinding, address: Address) -> bool:

@@ -18,9 +18,15 @@ PORT, DRIVE = Card.NVME.port, Card.NVME.function
 # The guest has neither the package nor Slurm. Its `holdfast-check` and `scontrol` record their results.
 SET_UP = rf"""mkdir /run/slurm; cd /run/slurm; touch reason updates results
 sed 's,/usr/bin/holdfast-check,/run/slurm/check,' {REPOSITORY}/deploy/integrations/slurm/health-check > health-check
+cat > check.py <<'END'
+import runpy
+from holdfast.services.console.check import ledger_scan, service_scan
+ledger_scan._LEDGER_TIMEOUT_S = service_scan._TIMEOUT_S = 120  # an emulated processor needs over 10 s for the imports
+runpy.run_module("holdfast", run_name="__main__")
+END
 cat > check <<'END'
 #!/bin/sh
-line=$({sys.executable} -m holdfast check --for "$@"); code=$?
+line=$({sys.executable} check.py check --for "$@"); code=$?
 echo "$code $line" >> results; echo "$line"; exit $code
 END
 cat > scontrol <<'END'

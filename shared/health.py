@@ -9,6 +9,8 @@ from typing import Final
 
 import msgspec
 
+from .remedies import Remedy
+
 
 class Health(StrEnum):
     """The state of a component, or of a whole host."""
@@ -33,6 +35,7 @@ class Assessment(msgspec.Struct, frozen=True):
     component: str
     health: Health
     reason: str = ""  # the observation; required unless the component is healthy
+    remedy: Remedy | msgspec.UnsetType = msgspec.UNSET  # `reason` has its text too
 
 
 class ErrorLimits(msgspec.Struct, frozen=True):

@@ -1,21 +1,20 @@
-"""Make the commands in a message safe to paste: every host has the same PCI addresses.
+"""A remedy as a value, and commands that are safe to paste: every host has the same PCI addresses.
 
-Services and rules word their remedies without a host. The program that shows one adds it, because only that program
-knows how its user reaches the host.
+`evaluator.remedy_table` chooses the remedy for a fault. Only the program that shows one knows how its user reaches the
+host, so it supplies the `RemedyTarget` that builds the command.
 """
 
 import os
 import re
+import shlex
 from contextvars import ContextVar
-from shlex import quote
+from enum import StrEnum
 from typing import Final, NamedTuple, Self
+
+import msgspec
 
 from .target import DEFAULT_HOST, DEFAULT_NATS_URL, LOCAL_MODE_HOST_NAME
 
-# The one remedy for a device that is dead or lost. It takes the device, or the port above it.
-ESCALATE_COMMAND: Final = "holdfast reset {} --escalate"
-_ESCALATION: Final = re.compile(r"holdfast reset(?= \S+ --escalate)")
-_READ_ONLY_NOTE: Final = " (mode observe refuses a reset: first set HOLDFAST_MODE=guard in /etc/holdfast/holdfast.conf, and restart the services)"
 # The options go before the arguments: if a terminal wraps a command, no first part of it acts on another host.
 _REMOTE_COMMAND: Final = re.compile(
     r"(?<![\w/.-])holdfast (?:(?:lease|quarantine) (?:list|show|break|release)|power (?:on|off)|audit|doctor|dump|history"
@@ -25,9 +24,44 @@ _REMOTE_COMMAND: Final = re.compile(
 # These act on the machine on which they are typed. So does the tool of a hold.
 _LOCAL_COMMAND: Final = re.compile(
     r"holdfast (?:check|explain|hold|ledger|selftest)|holdfast [^`;]* --(?:local|sysfs)|python -m |/sys/|/run/"
-    r"|\b(?:setpci|systemctl|journalctl|modprobe|rmmod) "
+    r"|\b(?:setpci|systemctl|journalctl|modprobe|rmmod|mdadm|umount|swapoff) "
 )
 _URL_CREDENTIALS: Final = re.compile(r"//[^/,]*@")
+
+
+class RemedyAction(StrEnum):
+    """What an operator has to do. The values are part of the JSON output."""
+
+    ESCALATE = "escalate"
+    RETRAIN = "retrain"
+    VENDOR_RESET = "vendor_reset"
+    STOP_USERS = "stop_users"
+    RESET_IN_VM = "reset_in_vm"
+    ADD_TO_ARRAY = "add_to_array"
+    CHANGE_MODE = "change_mode"
+    INSPECT = "inspect"
+    INSERT = "insert"
+    RESEAT = "reseat"
+    REBOOT = "reboot"
+    COLD_BOOT = "cold_boot"
+
+
+class Remedy(msgspec.Struct, frozen=True):
+    """The next step for one fault. `instruction` leads up to `command`, which is empty for a manual step.
+
+    `affects` has the other devices that the step interrupts.
+    """
+
+    action: RemedyAction
+    target: str
+    reason: str
+    instruction: str
+    command: str = ""
+    affects: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        step = f"{self.instruction} `{self.command}`" if self.command else self.instruction
+        return f"{self.reason}: {step}"
 
 
 class RemedyTarget(NamedTuple):
@@ -54,30 +88,24 @@ class RemedyTarget(NamedTuple):
         """The words that name the host at the end of a prompt or a result."""
         return self.host and f" on host {self.host}"
 
-    def qualify(self, text: str) -> str:
-        """Add the host to each command that accepts one, and say where to run the others. Idempotent."""
-        if self.is_local:
-            return _ESCALATION.sub(r"\g<0> --local", text)
-        options = "".join(
-            f" --{name} {quote(value)}" for name, value in (("host", self.host), ("nats", self.url)) if value
-        )
+    @property
+    def _options(self) -> list[str]:
+        return [word for pair in (("--host", self.host), ("--nats", self.url)) if pair[1] for word in pair]
 
+    def make_command(self, name: str, *arguments: object) -> str:
+        """Return a `holdfast` command for this host. Without the services, that works for `reset` and `hold`."""
+        options = ["--local"] if self.is_local else self._options
+        return shlex.join(("holdfast", *name.split(), *options, *map(str, arguments)))
+
+    def qualify(self, text: str) -> str:
+        """Add the host to the commands in a message or a stored event, and say where to run the others. Idempotent."""
+        options = "".join(f" {shlex.quote(word)}" for word in self._options)
         text = _REMOTE_COMMAND.sub(lambda match: match[0] + options, text)
         text, note = (
             text.replace(" on this host", self.on_host or " on this host"),
             f" (log in to host {self.host} for this)",
         )
         return text + note if self.host and note not in text and _LOCAL_COMMAND.search(text) else text
-
-
-def has_escalation(text: str) -> bool:
-    """Return whether a text advises `ESCALATE_COMMAND`, and no option has been added to that yet."""
-    return _ESCALATION.search(text) is not None
-
-
-def note_read_only_mode(text: str) -> str:
-    """Say what must precede an escalation on a host in mode observe. Idempotent; call it before `qualify`."""
-    return text + _READ_ONLY_NOTE if has_escalation(text) and _READ_ONLY_NOTE not in text else text
 
 
 # That of the session which a command has open.

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from holdfast.shared.client import Session, parse_literal_address, reset_target_of
+from holdfast.shared.client import Session, parse_literal_address, preview_port, reset_target_of
 from holdfast.shared.pcie import Address, Topology, class_name
 from holdfast.shared.protocol.requests import PlanReset, ResetMethod, ResetPlan
 
@@ -29,6 +29,11 @@ async def describe_endpoints_below(session: Session, topology: Topology, port: A
     return await describe_functions(session, topology, below)
 
 
+def add_risks(question: str, risks: Iterable[str]) -> str:
+    """Put the warnings of the fabric's interlock before a question."""
+    return "".join(f"Warning: {risk}. " for risk in risks) + question
+
+
 async def ask_about_reset(
     session: Session, device: str, method: ResetMethod | None, *, subtree: bool, wait_s: float
 ) -> str:
@@ -40,7 +45,11 @@ async def ask_about_reset(
     affected = (address, *plan.affected) if isinstance(plan, ResetPlan) else (address,)
     target, *others = await describe_functions(session, topology, dict.fromkeys(affected))
     how = f", method: {plan.method.label}" if isinstance(plan, ResetPlan) else ""
-    return f"Reset {target}{session.remedy_target.on_host}{how}{', and with it ' if others else ''}{', '.join(others)}?"
+    question = (
+        f"Reset {target}{session.remedy_target.on_host}{how}{', and with it ' if others else ''}{', '.join(others)}?"
+    )
+    preview = await preview_port(session, address)
+    return add_risks(question, (preview and preview.risks) or ())
 
 
 async def ask_about_port(session: Session, action: str, device: str, effect: str) -> str:

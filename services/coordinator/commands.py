@@ -12,8 +12,10 @@ import msgspec
 
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Message, Reason, Refused, make_refusal
-from holdfast.shared.protocol.events import RecoveryBroken, RecoveryStarted
+from holdfast.shared.protocol.events import RecoveryBroken, RecoveryProgress, RecoveryStarted
 from holdfast.shared.protocol.fabric import (
+    CUTS_POWER_OVERRIDE,
+    ESCALATES_OVERRIDE,
     UNBINDS_DRIVERS_OVERRIDE,
     Lease,
     Open,
@@ -31,6 +33,7 @@ from holdfast.shared.protocol.requests import (
     BreakLease,
     CardReport,
     Cause,
+    ClaimCard,
     Hold,
     HoldDriverPolicy,
     PlanReset,
@@ -100,6 +103,13 @@ async def start_reset(
     """Choose a reset method and start the reset, or return a refusal."""
     if request.dry_run:
         return await plan_reset(sessions, port, request)
+    now = asyncio.get_running_loop().time()
+    if request.escalation and (
+        conflict := sessions.claims.find_conflict(request.escalation, port, sessions.topology, now)
+    ):
+        return make_refusal(
+            Reason.FENCED, conflict
+        )  # it must not wait, because its choice of the step would be outdated
     chosen = await _choose_reset_method(sessions, request)
     if isinstance(chosen, Refused):
         return chosen
@@ -130,7 +140,12 @@ async def start_reset(
         sessions.new_lease_id("u", port), target, Priority.USER, Cause.USER_RESET, chosen.scope, holder=requested_by
     )
     by_kernel = (kernel_reset_override(request.function),) if chosen.method is ResetMethod.KERNEL else ()
-    command = msgspec.structs.replace(command, overrides=(*request.overrides, *by_kernel, *_announce_unbind(sessions)))
+    of_step = (ESCALATES_OVERRIDE,) * bool(request.escalation) + (CUTS_POWER_OVERRIDE,) * (
+        request.step is ResetStep.SLOT_POWER
+    )
+    command = msgspec.structs.replace(
+        command, overrides=(*request.overrides, *by_kernel, *of_step, *_announce_unbind(sessions))
+    )
     return await _open_lease_and_start(sessions, command, started, details=details)
 
 
@@ -148,6 +163,23 @@ async def plan_reset(
     return (
         chosen.to_dry_run_reply(request.function, port, sessions.topology) if quarantine is None else quarantine.refusal
     )
+
+
+async def claim_card(
+    sessions: SessionTable, port: Address, request: ClaimCard, _requester: Requester | None = None
+) -> Message:
+    """Make, renew or end the claim of an escalation, and publish its conclusion."""
+    claims, now = sessions.claims, asyncio.get_running_loop().time()
+    if request.has_ended:
+        claims.release(request.escalation)
+        if (conclusion := request.conclusion) is not None:
+            progress = RecoveryProgress(step="conclusion", why=conclusion.why, conclusion=conclusion)
+            sessions.context.events.publish(progress, port, lease=conclusion.lease, cause=Cause.USER_RESET)
+    elif conflict := claims.find_conflict(request.escalation, port, sessions.topology, now):
+        return make_refusal(Reason.LEASE_CONFLICT, conflict)
+    else:
+        claims.renew(request.escalation, port, now)
+    return Accepted(lease=request.escalation)
 
 
 async def read_card(
@@ -461,6 +493,7 @@ COMMAND_HANDLERS: Final[Mapping[type[Message], Callable[..., Awaitable[Message]]
     Reset: start_reset,
     SecondStage: start_second_stage,
     PlanReset: plan_reset,
+    ClaimCard: claim_card,
     ReadCard: read_card,
     Hold: start_hold,
     ReleaseHold: release_hold,

@@ -21,6 +21,7 @@ from holdfast.shared.protocol.records import RecoveryRecord, RecoveryState
 from holdfast.shared.protocol.requests import (
     BreakLease,
     Cause,
+    ClaimCard,
     Hold,
     PlanReset,
     ReadCard,
@@ -55,7 +56,7 @@ from .sessions.start import finish_pending_callbacks, restore_storm_count, resum
 # `commands` all others.
 _REQUEST_TYPE_BY_SUBJECT_TOKEN: Final[dict[str, type[Message] | tuple[type[Message], ...]]] = {
     "recover": Recover,
-    "reset": Reset,
+    "reset": (ClaimCard, Reset),
     "plan": (ReadCard, PlanReset),
     "hold": Hold,
     "release": ReleaseHold,
@@ -199,7 +200,7 @@ class HostCoordinator(Actor[Request]):
         match request:
             case Recover() | SecondStage():
                 return await self._resolve_lease_port(request.port, allow_portless=True)
-            case PlanReset(function=address) | ReadCard(card=address):
+            case PlanReset(function=address) | ReadCard(card=address) | ClaimCard(card=address):
                 return await self._resolve_lease_port(address, allow_portless=True)
             case Hold():
                 return await self._resolve_lease_port(request.port)

@@ -157,6 +157,9 @@ class RequestHandler:
             reply = await self._protection.add_mode_support(reply)
         if request.include_names is True:
             reply = msgspec.structs.replace(reply, names=await self._executor.kernel.read_device_names())
+        if request.former_members_of:
+            members = await self._executor.kernel.find_former_members(request.former_members_of)
+            reply = msgspec.structs.replace(reply, former_members=members)
         return self._topology_replies.narrow_reply(reply, request)
 
     async def _execute_command(self, message: Message, role: Role) -> Message:

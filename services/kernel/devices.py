@@ -110,6 +110,10 @@ class DeviceReconciler:
             else:
                 await self._registry.mark_pulled(device.function, self._boot_id)
 
+    async def dismiss(self, port: Function) -> None:
+        """Record that an operator no longer expects the removed devices below a port."""
+        await self._registry.dismiss(port)
+
     async def on_unbound(self, function: Address) -> None:
         """Record that a driver was unbound. The kernel is not asked, as it may already have the next device."""
         if self._registry.is_present(function):

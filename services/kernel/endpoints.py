@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import shlex
 from typing import Any, Final
 
 from holdfast.shared.device_state import DeviceFacts
@@ -15,6 +16,7 @@ from holdfast.shared.protocol.requests import (
     ReadDevice,
     SlotReports,
     SlotRequest,
+    SlotState,
     Vote,
 )
 from holdfast.shared.runtime import BusError, Request, Subscription, cancel_and_wait
@@ -109,5 +111,12 @@ class KernelEndpoints:
             return Refused(reason=Reason.UNKNOWN_PORT, message=f"{token} is not a hotplug slot, or does not respond")
         if verb == "status":
             return report
-        command = f"echo {int(verb == 'power_on')} > /sys/bus/pci/slots/{report.slot_number}/power"
+        if verb == "power_off" and report.state is SlotState.OFF and not report.devices:
+            with contextlib.suppress(BusError):  # nothing is left to switch off, except the alarm about a lost card
+                await self._host.dismiss_lost_card(report.port)
+                return report
+        if (name := self._kernel.find_slot_name(report.port)) is None:
+            why = "the kernel controls this slot, but no hotplug driver is bound to it now; see `holdfast status`"
+            return Refused(reason=Reason.POLICY, message=why)
+        command = f"echo {int(verb == 'power_on')} > {shlex.quote(f'/sys/bus/pci/slots/{name}/power')}"
         return Refused(reason=Reason.POLICY, message=f"the kernel controls this slot; as root, run: {command}")

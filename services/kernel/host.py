@@ -94,6 +94,10 @@ class KernelEventActor(Actor[KernelEvent]):
         state = derive_slot_state(view, self._slot_snapshot_by_port.get(port), has_devices=bool(devices)).state
         return SlotReport(port=port, slot_number=function.slot_number, state=state, devices=devices, lease=lease)
 
+    async def dismiss_lost_card(self, port: Address) -> None:
+        """Record that an operator no longer expects the card that a slot has lost. Raises BusError."""
+        await self._devices.dismiss(self._topology.get(port))
+
     async def report_all_slots(self) -> tuple[SlotReport, ...]:
         """Read the status of every slot that the kernel drives. Raises BusError, RefusedError."""
         reports = [

@@ -93,6 +93,9 @@ class HostKernel(Protocol):
     def list_functions(self) -> tuple[Address, ...]:
         """Return the functions that the kernel has enumerated."""
 
+    def find_slot_name(self, port: Address) -> str | None:
+        """Return the name of a port's slot in /sys/bus/pci/slots; None while it has no entry."""
+
     def has_function(self, function: Address) -> bool:
         """Return whether the kernel has enumerated this function."""
 

@@ -18,6 +18,7 @@ from holdfast.shared.evaluator.cards import Card, Evidence
 from holdfast.shared.evaluator.device_states import FunctionReading
 from holdfast.shared.evaluator.findings import AuditFinding
 from holdfast.shared.file_format import read_stored
+from holdfast.shared.handover.slot import SysfsSlot
 from holdfast.shared.kernel_threads import KernelThreads
 from holdfast.shared.linux import (
     BlockingCallRunner,
@@ -107,6 +108,10 @@ class LinuxHost:
 
     def list_functions(self) -> tuple[Address, ...]:
         return self._files.list_functions()
+
+    def find_slot_name(self, port: Address) -> str | None:
+        entry = SysfsSlot(self._files.root, str(port)).find_entry()
+        return None if entry is None else entry.name
 
     def has_function(self, function: Address) -> bool:
         return self._files.device_inode(function) is not None

@@ -9,12 +9,15 @@ from typing import Final
 import msgspec
 
 from holdfast.shared.device_state import starts_on_open
+from holdfast.shared.evaluator.advice import advise
 from holdfast.shared.evaluator.devices import DRIVER_FAILED_CHECK
 from holdfast.shared.evaluator.findings import AuditFinding
+from holdfast.shared.evaluator.observation import HostObservation
 from holdfast.shared.linux import HostUnreadableError
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.protocol.requests import DeviceFault, DriverCall, DriverReply, DriverResult, DriverStates, Vote
+from holdfast.shared.remedies import RemedyTarget
 from holdfast.shared.runtime.service import ServiceContext
 
 from .blocked_calls import BlockedCallWatch
@@ -181,6 +184,8 @@ class KernelEventRouter:
 
 
 def _to_faults(findings: Collection[AuditFinding]) -> tuple[DeviceFault, ...]:
+    """Only clients of release 0.6.0 print this advice. Later ones choose the remedy with more knowledge."""
+    findings = advise(findings, HostObservation(remedy_target=RemedyTarget()))
     return tuple(
         DeviceFault(item.function, item.check, item.health, item.description, item.advice) for item in findings
     )

@@ -47,7 +47,7 @@ async def request_second_stage(context: ServiceContext, lease: LeaseHandle, is_d
             elif reply.reason in _COORDINATOR_UNAVAILABLE_REASONS:
                 why, unanswered = reply.message, unanswered + 1
             else:
-                why, is_decided = reply.message, reply.reason is not Reason.LEASE_CONFLICT
+                why, is_decided = reply.message, reply.reason not in {Reason.LEASE_CONFLICT, Reason.USE_CHECK_PENDING}
                 if is_decided:
                     break
         await asyncio.sleep(backoff.next_delay_s())

@@ -63,7 +63,7 @@ def build_host_view(observed: HostObservations) -> HostView:
     ] or [Assessment("Services", Health.UNKNOWN, "not checked yet")]
     names = {str(port.port): port.name for port in observed.ports}
     of_devices = [
-        Assessment(names.get(problem.component, problem.component), problem.health, problem.reason)
+        msgspec.structs.replace(problem, component=names.get(problem.component, problem.component))
         for problem in (observed.device_problems if stale_reason is None else ())
     ]
     if stale_reason is not None:

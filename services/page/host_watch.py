@@ -147,6 +147,9 @@ class HostWatch:
     async def _read_ports(self) -> float:
         """Update the rows, and return the seconds that one reading of the host took."""
         reading = await read_host(self.session, self._previous_evaluation)
+        reading = reading.with_observation(
+            msgspec.structs.replace(reading.observation, remedy_target=RemedyTarget(self.session.host))
+        )
         self._previous_evaluation = reading.evaluation
         host, lease_list, assessed = reading.host, reading.leases, reading.assess()
         now = wall_clock()

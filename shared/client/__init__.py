@@ -26,7 +26,7 @@ from ._names import (
     resolve_device,
     resolve_lease_id,
 )
-from ._observation import HostReading, read_device_problems, read_host, read_unstable_cards
+from ._observation import HostReading, RegisterScope, read_device_problems, read_host, read_unstable_cards
 from ._outcome import (
     Outcome,
     RecoveryEventBuffer,
@@ -35,6 +35,7 @@ from ._outcome import (
     run_recovery_request,
     wait_for_outcome,
 )
+from ._previews import list_power_risks, preview_port
 from ._refusals import describe_unused_overrides, exit_code_of_verdicts, refusal_to_failure
 from ._root_keys import advertise_root_keys
 from ._services import ServicesReport, ServiceState, assess_services, list_instances, report_services

@@ -91,13 +91,14 @@ async def _read_card_once(session: Session, card: Card, driven: Collection[Addre
     listed = (topology.find(address) for address, item in reports.items() if item.condition != Condition.ABSENT)
     functions = tuple(item for item in listed if item is not None and _belongs_to(named, item))
     view = (await session.ports((port,)))[port.address] if port.is_port else None
-    vendors = await session.read(read_op(function, function.probe_register) for function in functions)
+    probed = (*functions, named) if named is not None and named != port and named.kind.is_bridge else functions
+    vendors = await session.read(read_op(function, function.probe_register) for function in probed)
     request = ReadPortState(port=card.port, operations=())
     leases = (await session.call("fabric.look", request, PortState)).related_leases
     states = await session.call("drivers", ListDrivers(), DriverStates)
     missing_drivers, faults = _find_faults(functions, reports, states, driven, has_kernel=topology.has_kernel)
-    silent = [item.address for item, vendor in zip(functions, vendors, strict=True) if not is_answered(vendor)]
-    state, why = _classify(card, view, silent, faults, is_listed=bool(functions) and named is not None)
+    silent = [item.address for item, vendor in zip(probed, vendors, strict=True) if not is_answered(vendor)]
+    state, why = _classify(card, view, silent, faults, is_listed=bool(probed) and named is not None)
     if state is CardState.WORKING:
         why = _describe_working_card({item.address: reports[item.address] for item in functions})
     return CardReading(

@@ -25,6 +25,11 @@ class Card(msgspec.Struct, frozen=True):
     identity: Identity | None
     is_port_named: bool = False
 
+    @property
+    def is_switch(self) -> bool:
+        """Whether other devices are below it."""
+        return self.identity is not None and self.identity.is_bridge and not self.identity.is_nvswitch
+
     def __str__(self) -> str:
         return str(self.function or self.port)
 
@@ -52,8 +57,6 @@ async def find_card(session: Session, name: str, *, wait_s: float = 0.0) -> Card
         if last is None:
             return Card(address, None, None, is_port_named=True)
         return Card(address, last.function, last.identity, is_port_named=True)
-    if function.kind.is_bridge:
-        raise Failure(ExitCode.POLICY, f"{function.address} is a bridge: reset a function below it")
     return Card(topology.lease_address(function.address), function.address, function.identity)
 
 

@@ -2,8 +2,10 @@
 
 Theory of operation
 -------------------
-Each step is one reset request, which the coordinator runs under a lease of its own. This process holds nothing, so it
-may die at any time. A step's verdict does not decide whether the next one runs, because hotplug may remove or enumerate
+Each step is one reset request, which the coordinator runs under a lease of its own. This process holds only a claim, which
+expires, so it may die at any time.
+
+A step's verdict does not decide whether the next one runs, because hotplug may remove or enumerate
 the card after the lease has closed. The card is read again instead, once it has settled.
 """
 
@@ -14,10 +16,16 @@ from typing import Final
 
 import msgspec
 
+from holdfast.shared.evaluator.observation import CardHistory
+from holdfast.shared.evaluator.ports import DEGRADED_LINK_CHECKS
+from holdfast.shared.evaluator.remedy_table import FaultCause, choose_remedy
 from holdfast.shared.failures import ExitCode, Failure, UsageError
 from holdfast.shared.pcie import Address, Topology
+from holdfast.shared.pcie.peers import PEERS_OVERRIDE
 from holdfast.shared.protocol import Reason, Refused
 from holdfast.shared.protocol.fabric import (
+    CUTS_POWER_OVERRIDE,
+    ESCALATES_OVERRIDE,
     UNBINDS_DRIVERS_OVERRIDE,
     LeasePreview,
     Mode,
@@ -28,26 +36,29 @@ from holdfast.shared.protocol.fabric import (
     kernel_reset_override,
 )
 from holdfast.shared.protocol.records import Verdict
-from holdfast.shared.protocol.requests import PlanReset, Reset, ResetMethod, ResetPlan, ResetStep
-from holdfast.shared.runtime import BusError, random_id
+from holdfast.shared.protocol.requests import Conclusion, PlanReset, Reset, ResetMethod, ResetPlan, ResetStep
+from holdfast.shared.remedies import Remedy, RemedyAction
+from holdfast.shared.runtime import BusError
 
+from ._card_history import describe_users
 from ._card_state import CardReading, read_card
 from ._cards import Card, move_to_nearest_port
+from ._claim import CardClaim
 from ._escalation_rules import (
-    PEERS_OVERRIDE,
+    NEXT_ACTION_BY_REMEDY,
     CardState,
     Escalation,
     NextAction,
     StepReport,
     StepResult,
-    advise_after_last_step,
-    advise_on_blocked_kernel,
-    find_peer_link,
     list_remaining_steps,
     list_unrestored,
 )
+from ._next_step import describe_fault, find_array_remedy
+from ._observation import RegisterScope, read_host
 from ._outcome import Outcome, RecoveryEventBuffer, enclosing_leases, run_recovery_request
-from ._refusals import RequestRefused, describe_unused_overrides, refusal_to_failure
+from ._previews import preview_port
+from ._refusals import RequestRefused, describe_unused_overrides, exit_code_of_verdicts, refusal_to_failure
 from ._session import Session
 
 _POLL_S: Final = 0.5
@@ -80,6 +91,7 @@ class Escalator:
         self._outcomes: list[Outcome] = []
         self._has_been_unlisted = False
         self._has_seen_fault = False
+        self._conclusion: Conclusion | None = None
 
     async def read_first_state(self) -> CardReading:
         """Read the card, and raise Failure if it must be left alone."""
@@ -89,15 +101,23 @@ class Escalator:
         reading = await self._read(max(self._wait_s, _FIRST_READ_S))
         self._refuse_if_out_of_service(reading)
         if reading.is_port_silent and not reading.is_changing:
-            why = f"its port {card.port} does not respond, so the fault is further up; run `holdfast doctor`"
+            why = f"its port {card.port} does not respond, so the fault is further up; {await self._advise_above()}"
             raise Failure(ExitCode.ABSENT, f"reset {card}: {why}")
         if card.function is None and not reading.is_detected:
             raise Failure(ExitCode.POLICY, f"reset {card}: the slot is empty, and no card is known to have been in it")
         host = await self._session.host_topology()
         if host.mode is Mode.OBSERVE and (refused := (await self._preview(card.port, Scope.NO_MASK)).refused):
             raise refusal_to_failure(refused, f"reset {card}")
-        self._refuse_if_linked_to_peers(host.topology)
+        self._refuse_if_others_are_affected(reading, host.topology)
         return reading
+
+    async def _advise_above(self) -> str:
+        with contextlib.suppress(Failure, BusError):
+            findings = (await read_host(self._session)).evaluation.findings
+            tops = {item.part_of or item.function for item in findings if item.function == str(self.card.port)}
+            for finding in (item for item in findings if item.function in tops and item.remedy):
+                return f"{finding.function}: {finding.remedy}"
+        return "run `holdfast doctor`"
 
     def _refuse_if_out_of_service(self, reading: CardReading) -> None:
         """Raise Failure if the slot is quarantined or switched off. An operator may do that between two steps."""
@@ -127,7 +147,7 @@ class Escalator:
             if isinstance(plan, Refused):
                 self._reports.append(StepReport(step, StepResult.SKIPPED, plan.message))
                 continue
-            refused = await self._find_lease_refusal(plan)
+            refused = await self._find_lease_refusal(plan, step)
             if refused is not None and not any(item.result is StepResult.PLANNED for item in self._reports):
                 refusal = refusal or refused.message
             affected = ", ".join(map(str, plan.affected)) or f"the empty port {plan.port}"
@@ -140,13 +160,31 @@ class Escalator:
         self, first: CardReading, on_step: Callable[[StepReport], object], only: ResetStep | None = None
     ) -> Escalation:
         """Run steps until the card works or none is left. With `only`, run just that one, or raise its refusal."""
-        reading, escalation = await self._wait_for_hotplug(first), msgspec.UNSET if only else random_id(6)
+        if only is not None:
+            return await self._run_steps(first, first, on_step, only, msgspec.UNSET)
+        async with CardClaim(self._session, self.card.port, self._wait_s) as claim:
+            self._has_been_unlisted |= claim.has_waited  # the other escalation may have enumerated it again
+            try:
+                current = await self._read(_SERVICE_RESTART_S) if claim.has_waited else first
+                return await self._run_steps(first, current, on_step, None, claim.id)
+            finally:
+                claim.port, claim.conclusion = self.card.port, self._conclusion
+
+    async def _run_steps(
+        self,
+        first: CardReading,
+        current: CardReading,
+        on_step: Callable[[StepReport], object],
+        only: ResetStep | None,
+        escalation: str | msgspec.UnsetType,
+    ) -> Escalation:
+        reading = await self._wait_for_hotplug(current)
         while (step := self._choose_next_step(first, reading, only)) is not None:
             try:
                 reading = await self._run_step(self._make_request(step, reading, escalation))
             except RequestRefused as error:
                 if only is None and error.refused.reason is Reason.IN_USE:
-                    return self._conclude(first, reading, error.refused.message)
+                    return await self._conclude(first, reading, error.refused.message)
                 if only is not None or error.refused.reason not in _SKIPPING_REASONS:
                     raise
                 self._reports.append(StepReport(step, StepResult.SKIPPED, error.refused.message))
@@ -155,7 +193,7 @@ class Escalator:
         if not self._outcomes and first.state is reading.state is CardState.WORKING and reading.blocked_by is None:
             raise Failure(ExitCode.POLICY, f"reset {self.card}: no step is possible, so it was not reset")
         await self._warn_about_unused_overrides()
-        return self._conclude(first, reading, None)
+        return await self._conclude(first, reading, None)
 
     async def _warn_about_unused_overrides(self) -> None:
         uses = [name for name in self._overrides if name not in {PEERS_OVERRIDE, ReactionKind.SURPRISE_DOWN}]
@@ -184,7 +222,9 @@ class Escalator:
         own = (item for item in reading.functions if reading.topology.lease_address(item.address) == self.card.port)
         listed = [function.address for function in own]
         named = self.card.function
-        if named is not None and (named in listed or (listed and reading.topology.find(named))):
+        if named is not None and self.card.is_switch and reading.topology.find(named):
+            target = self.card.port if step is ResetStep.ENUMERATION else named
+        elif named is not None and (named in listed or (listed and reading.topology.find(named))):
             target = named
         else:
             target = listed[0] if listed and step is not ResetStep.ENUMERATION else self.card.port
@@ -278,26 +318,70 @@ class Escalator:
         has_other_serial = None not in {known.serial, found.identity.serial} and known.serial != found.identity.serial
         return has_other_serial or (known.vendor, known.device) != (found.identity.vendor, found.identity.device)
 
-    def _conclude(self, first: CardReading, last: CardReading, in_use: str | None) -> Escalation:
-        card, verdicts = self.card, self._decide_verdicts(last) if self._outcomes or in_use is None else {}
-        if in_use is not None:
-            action, advice = NextAction.STOP_PROCESSES, f"The card is {in_use}"
-        elif last.blocked_by is not None:
-            action, advice = advise_on_blocked_kernel(last.blocked_by, is_listed=bool(last.functions))
+    async def _choose_remedy(self, last: CardReading, *, is_in_use: bool) -> tuple[Remedy | None, bool]:
+        """Return the next step, and whether no step of an escalation is left that could help."""
+        session, card = self._session, self.card
+        fault = describe_fault(card, last, peer_link=None)
+        if is_in_use:
+            preview = await preview_port(session, card.port)
+            users, stop_command = describe_users((preview and preview.uses) or ())
+            fault = msgspec.structs.replace(fault, users=users or "see the refusal", stop_command=stop_command)
+        elif fault.cause is FaultCause.BLOCKED:
+            pass
         elif self._is_replaced(last):
-            action = NextAction.CHECK_CARD
-            advice = "Another device responds in its place. An FPGA does so when it has lost its bitstream"
+            reason = "another device responds in its place, as an FPGA does when it has lost its bitstream"
+            return Remedy(RemedyAction.INSERT, str(card), reason, "check the card"), False
         elif last.state is CardState.WORKING:
-            action, advice = NextAction.NOTHING, ""
-        elif last.is_detected and list_remaining_steps(last.state, [report.step for report in self._reports]):
-            action, advice = (
-                NextAction.ESCALATE,
-                f"It does not work: {last.why}. Run `holdfast reset {card} --escalate`",
+            slow = await self._find_remedy_for_link()
+            return await find_array_remedy(session, card, last) or slow, False
+        elif (
+            last.blocked_by is not None
+            or not last.is_detected
+            or not list_remaining_steps(last.state, [item.step for item in self._reports])
+        ):
+            fault = msgspec.structs.replace(fault, tried="the escalation")
+        return choose_remedy(fault, session.remedy_target), bool(fault.tried)
+
+    @property
+    def _has_retrained(self) -> bool:
+        return any(item.lease and item.step in {ResetStep.BUS_RESET, ResetStep.SLOT_POWER} for item in self._reports)
+
+    async def _find_remedy_for_link(self) -> Remedy | None:
+        """Read the link as `status` does. A step reports only a link that it has made worse."""
+        with contextlib.suppress(Failure, BusError):
+            reading = await read_host(self._session, scope=RegisterScope.AWAKE)
+            history = CardHistory(has_retrained=self._has_retrained)
+            reading = reading.with_observation(
+                msgspec.structs.replace(reading.observation, histories={self.card.port: history})
             )
-        else:
-            action, advice = advise_after_last_step(last.state, self._reports, card.port, is_detected=last.is_detected)
+            for finding in reading.assess().problems_by_owner.get(self.card.port, ()):
+                if finding.check in DEGRADED_LINK_CHECKS and finding.remedy:
+                    return msgspec.structs.replace(
+                        finding.remedy, reason=f"{finding.description}; {finding.remedy.reason}"
+                    )
+        return None
+
+    async def _conclude(self, first: CardReading, last: CardReading, in_use: str | None) -> Escalation:
+        card, verdicts = self.card, self._decide_verdicts(last) if self._outcomes or in_use is None else {}
+        remedy, is_exhausted = await self._choose_remedy(last, is_in_use=in_use is not None)
+        works = bool(verdicts) and exit_code_of_verdicts(verdicts.values()) is ExitCode.OK
+        action = (
+            NextAction.NOTHING
+            if remedy is None or works
+            else NEXT_ACTION_BY_REMEDY.get(remedy.action, NextAction.ESCALATE)
+        )
+        advice = str(remedy or "") if in_use is None else f"The card is {in_use}"
         rebound = (item for item in last.functions if verdicts.get(str(item.address)) is Verdict.REBOUND)
         outcome = self._outcomes[-1] if self._outcomes else Outcome("", str(card.port), {})
+        if self._outcomes or is_exhausted:
+            self._conclusion = Conclusion(
+                has_succeeded=works,
+                why=last.why if works or is_exhausted or remedy is None else remedy.reason,
+                lease=outcome.lease or None,
+                is_exhausted=is_exhausted,
+                has_retrained=self._has_retrained,
+                boot_id=last.topology.boot_id,
+            )
         return Escalation(
             **msgspec.structs.asdict(msgspec.structs.replace(outcome, verdicts=verdicts)),
             found=first.why,
@@ -306,6 +390,7 @@ class Escalator:
             advice=advice,
             not_restored=list_unrestored(item.identity for item in rebound if last.drivers[item.address]),
             refused=in_use,
+            remedy=remedy,
         )
 
     def _decide_verdicts(self, last: CardReading) -> dict[str, Verdict]:
@@ -321,21 +406,26 @@ class Escalator:
         others = self._outcomes[-1].verdicts.items() if self._subtree and self._outcomes else ()
         return {address: verdict for address, verdict in others if address != str(self.card.port)} | verdicts
 
-    def _refuse_if_linked_to_peers(self, topology: Topology) -> None:
-        card = self.card
-        link = None if card.identity is None else find_peer_link(card.identity, card.port, topology)
-        if link is not None and PEERS_OVERRIDE not in self._overrides:
+    def _refuse_if_others_are_affected(self, reading: CardReading, topology: Topology) -> None:
+        """Raise Failure before the first step. The fabric checks each step too, but does not know a card that has left."""
+        card, host = self.card, self._session.remedy_target
+        fault = describe_fault(card, msgspec.structs.replace(reading, topology=topology))
+        if card.is_switch and topology.children(card.port) and not self._subtree:
             raise Failure(
-                ExitCode.POLICY,
-                f"reset {card}: it is probably linked to other GPUs by {link[0]}, and its reset could hang them. Stop all "
-                f"GPU jobs, and run `holdfast hold {card.port} --drivers keep -- {link[1]}`, naming the port of each "
-                f"GPU. To reset it alone, add --override {PEERS_OVERRIDE}",
+                ExitCode.POLICY, f"reset {card}: it is a bridge, which needs --subtree; {choose_remedy(fault, host)}"
             )
+        if fault.peer_link is not None and PEERS_OVERRIDE not in self._overrides:
+            advice = f"{choose_remedy(fault, host)}. To reset it alone, add --override {PEERS_OVERRIDE}"
+            raise Failure(ExitCode.POLICY, f"reset {card}: {advice}")
 
-    async def _find_lease_refusal(self, plan: ResetPlan) -> Refused | None:
+    async def _find_lease_refusal(self, plan: ResetPlan, step: ResetStep) -> Refused | None:
         by_kernel = (kernel_reset_override(plan.function),) if plan.method is ResetMethod.KERNEL else ()
         scope = Scope.NO_MASK if plan.port in plan.affected else Scope.LINK_RESET
-        return (await self._preview(plan.function, scope, *by_kernel)).refused
+        of_step = (ESCALATES_OVERRIDE, *(CUTS_POWER_OVERRIDE,) * (step is ResetStep.SLOT_POWER))
+        preview = await self._preview(plan.function, scope, *by_kernel, *of_step)
+        for risk in preview.risks or ():
+            self._session.warn_once(risk)
+        return preview.refused
 
     async def _preview(self, address: Address, scope: Scope, *overrides: str) -> LeasePreview:
         overrides = (*self._overrides, *overrides, UNBINDS_DRIVERS_OVERRIDE)

@@ -7,14 +7,12 @@ from typing import Final
 import msgspec
 
 from holdfast.shared.failures import ExitCode, Failure
-from holdfast.shared.pcie import Address, Identity, Topology
+from holdfast.shared.pcie import Identity
 from holdfast.shared.protocol.requests import ResetStep
+from holdfast.shared.remedies import Remedy, RemedyAction
 
 from ._outcome import Outcome
 
-PEERS_OVERRIDE: Final = "peers"
-_NVIDIA, _AMD = 0x10DE, 0x1002
-_INSTINCT_CLASSES: Final = frozenset({0x0380, 0x1200})  # GPUs without an output
 _RESTORE_BY_BASE_CLASS: Final = {
     0x01: "the mounts of its disks, and their membership in a RAID array or a volume",
     0x02: "the addresses and routes of its interfaces, and their membership in a bond or a bridge",
@@ -84,7 +82,7 @@ class NextAction(StrEnum):
 class Escalation(Outcome, frozen=True):
     """The result of `reset --escalate`. `lease` is that of the last step; empty if none has run.
 
-    `found` describes the card before the first step. `advice` explains `next_action`. `not_restored` lists what the card
+    `found` describes the card before the first step. `advice` is the text of `remedy`. `not_restored` lists what the card
     has lost with its driver. `refused` is set if a device in use has stopped the escalation.
     """
 
@@ -94,6 +92,7 @@ class Escalation(Outcome, frozen=True):
     advice: str = ""
     not_restored: tuple[str, ...] = ()
     refused: str | None = None
+    remedy: Remedy | None = None
 
     @property
     def exit_code(self) -> ExitCode:
@@ -109,55 +108,17 @@ class SlotEmpty(Failure):
         self.outcome = outcome
 
 
-def advise_after_last_step(
-    state: CardState, reports: Iterable[StepReport], port: Address, *, is_detected: bool
-) -> tuple[NextAction, str]:
-    """Return what to do about a card that still does not work. `is_detected`: nothing shows that its slot is empty."""
-    if not is_detected:
-        unused = f"if it was pulled on purpose, run `holdfast power off {port}`"
-        return NextAction.CHECK_CARD, f"No card is detected. Check that it is seated; {unused}"
-    if state is CardState.DRIVER_FAILED:
-        return NextAction.REBOOT, "The card responds, so run `holdfast explain` for its driver's messages. Then reboot"
-    if any(report.step is _POWER and report.result is StepResult.FAILED for report in reports):
-        return NextAction.CHECK_CARD, (
-            "Check the card's seating, its cable and its auxiliary power. If it has auxiliary power, which the slot "
-            "does not cut, switch the host off and on first"
-        )
-    return NextAction.COLD_BOOT, "Drain the host, and switch it off and on; a warm reboot may not be enough"
-
-
-def advise_on_blocked_kernel(programs: Collection[str], *, is_listed: bool) -> tuple[NextAction, str]:
-    """Return what to do about a kernel operation that has not returned. `is_listed`: the kernel still has the card."""
-    if programs:
-        waiting = "; ".join(programs)
-        return NextAction.STOP_PROCESSES, f"The kernel is waiting because {waiting}. Stop that, and repeat this command"
-    if not is_listed:  # a function stays listed until its driver has returned
-        return NextAction.CHECK_CARD, (
-            "The kernel has removed the card, and is still busy with its slot; pciehp may be retrying a card that does "
-            "not respond. Check the card's seating, its cable and its auxiliary power"
-        )
-    return NextAction.REBOOT, (
-        "A driver has not released the card, so a further step could hang the host. Drain the host and reboot it. "
-        "The reboot may hang too; then switch the host off and on"
-    )
+NEXT_ACTION_BY_REMEDY: Final = {
+    RemedyAction.STOP_USERS: NextAction.STOP_PROCESSES,
+    RemedyAction.RESET_IN_VM: NextAction.STOP_PROCESSES,
+    RemedyAction.INSERT: NextAction.CHECK_CARD,
+    RemedyAction.RESEAT: NextAction.CHECK_CARD,
+    RemedyAction.REBOOT: NextAction.REBOOT,
+    RemedyAction.COLD_BOOT: NextAction.COLD_BOOT,
+}  # any other is a reset
 
 
 def list_unrestored(identities: Iterable[Identity]) -> tuple[str, ...]:
     """Return what the users of these functions must set up again, because their drivers were bound again."""
     lost = (_RESTORE_BY_BASE_CLASS.get(identity.class_code >> 16) for identity in identities)
     return tuple(dict.fromkeys(item or "the state of the programs that used it" for item in lost))
-
-
-def find_peer_link(identity: Identity, port: Address, topology: Topology) -> tuple[str, str] | None:
-    """Return the interconnect that probably links a GPU to others, and the vendor's command that resets them together.
-
-    Config space does not show these links, so a bridge between two cards is missed.
-    """
-    others = [function.identity for function in topology if port not in topology.path_to_root(function.address)]
-    if identity.vendor == _NVIDIA and identity.is_display:
-        has_switch = any(other.is_nvswitch for other in others)
-        return ("NVLink", "nvidia-smi --gpu-reset") if has_switch else None
-    is_instinct = identity.vendor == _AMD and identity.class_code >> 8 in _INSTINCT_CLASSES
-    if is_instinct and any((other.vendor, other.device) == (_AMD, identity.device) for other in others):
-        return "XGMI", "amd-smi reset --gpureset --gpu all"
-    return None

@@ -147,25 +147,25 @@ class HoldClient(HoldHeartbeats):
     async def _acquire_lease(self, request: Hold, deadline: float) -> None:
         description = f"hold {request.port}"
         try:
-            lease = (
-                await self._session.call(
-                    "hold",
-                    request,
-                    Accepted,
-                    what=description,
-                    wait_s=seconds_until(deadline),
-                    takes=True,
-                    repeats=True,
-                )
-            ).lease
+            accepted = await self._session.call(
+                "hold",
+                request,
+                Accepted,
+                what=description,
+                wait_s=seconds_until(deadline),
+                takes=True,
+                repeats=True,
+            )
         except Failure as failure:
             if failure.code is not ExitCode.USAGE or request.command is msgspec.UNSET:
                 raise
             # A coordinator of release 0.1.1 refuses a field that it does not know.
             await self._acquire_lease(msgspec.structs.replace(request, command=msgspec.UNSET), deadline)
             return
-        self.leases[lease] = request.port
-        await self.join(request.port, lease, wait_s=seconds_until(deadline))
+        self.leases[accepted.lease] = request.port
+        for risk in accepted.risks or ():
+            self._session.warn_once(risk)
+        await self.join(request.port, accepted.lease, wait_s=seconds_until(deadline))
 
     async def join(self, port: Address, *leases: str, wait_s: float = 0.0) -> None:
         """Join whichever of these leases covers `port`. Raises Failure if none does."""

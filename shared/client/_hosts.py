@@ -59,7 +59,9 @@ async def summarize_host(session: Session, *, reads_registers: bool = True) -> H
             mode = str(host.mode) if host.kernel_release else SIMULATOR_MODE_NAME
             leases = len((await session.leases()).leases)
             findings = await read_device_problems(session, reads_registers=reads_registers)
-            of_devices += (Assessment(item.function, item.health, item.description) for item in findings)
+            of_devices += (
+                Assessment(item.function, item.health, item.description) for item in findings if not item.part_of
+            )
     except (Failure, BusError, ProtocolError) as error:
         assessments.append(Assessment("devices", Health.UNKNOWN, str(error)))
     return HostSummary(

@@ -8,6 +8,7 @@ from typing import Final
 import msgspec
 
 from holdfast.shared.config_access import read_op
+from holdfast.shared.evaluator.advice import advise
 from holdfast.shared.evaluator.devices import (
     DRIVER_UNREAD_CHECK,
     NO_DEVICE_CHECK,
@@ -31,6 +32,7 @@ from holdfast.shared.protocol.fabric import HostTopology, LeaseList, Mode, PortS
 from holdfast.shared.protocol.records import Device
 from holdfast.shared.protocol.requests import DriverStates, ListDrivers
 
+from ._card_history import add_histories
 from ._error_counts import read_error_counts
 from ._services import PROBE_TIMEOUT_S
 from ._session import ServiceUnavailable, Session
@@ -62,27 +64,46 @@ class HostReading(msgspec.Struct, frozen=True):
         """Return the health of each port."""
         return assess_host(self.observation, self.evaluation)
 
+    def with_observation(self, observation: HostObservation) -> "HostReading":
+        """Return the reading with the remedies that follow from this version of its observation."""
+        evaluation = msgspec.structs.replace(self.evaluation, findings=advise(self.evaluation.findings, observation))
+        return msgspec.structs.replace(self, observation=observation, evaluation=evaluation)
+
+    def list_problems(self) -> tuple[AuditFinding, ...]:
+        """Return the findings other than notes, the worst first."""
+        findings, states = self.evaluation.findings, self.observation.drivers
+        if error := self.observation.drivers_error if states is None else states.source_error:
+            others = (finding for finding in findings if finding.check != DRIVER_UNREAD_CHECK)
+            findings = (*others, make_unknown("drivers", DRIVER_UNREAD_CHECK, error))  # one cause, not one per device
+        return order_findings(findings)
+
 
 async def read_host(
-    session: Session, previous: Evaluation = _NO_FINDINGS, scope: RegisterScope = RegisterScope.ALL
+    session: Session,
+    previous: Evaluation = _NO_FINDINGS,
+    scope: RegisterScope = RegisterScope.ALL,
+    *,
+    with_users: bool = False,
 ) -> HostReading:
-    """Read and evaluate the host, twice if it has a problem that the `previous` evaluation does not confirm."""
-    first = await _read_with_retry(session, scope, previous)
-    if not needs_second_reading(first.evaluation, previous):
-        return first
-    await asyncio.sleep(_SECOND_READING_DELAY_S)
-    second = await _read_with_retry(session, scope, first.evaluation)
-    return msgspec.structs.replace(second, evaluation=confirm(second.evaluation, first.evaluation))
+    """Read and evaluate the host, twice if it has a problem that the `previous` evaluation does not confirm.
+
+    `with_users`: the remedies also consider what uses each failed card, which can take seconds.
+    """
+    reading = await _read_with_retry(session, scope, previous)
+    evaluation = reading.evaluation
+    if needs_second_reading(evaluation, previous):
+        await asyncio.sleep(_SECOND_READING_DELAY_S)
+        reading = await _read_with_retry(session, scope, evaluation)
+        evaluation = confirm(reading.evaluation, evaluation)
+    observation = await add_histories(session, reading.observation, evaluation.findings, with_users=with_users)
+    return msgspec.structs.replace(reading, evaluation=evaluation).with_observation(observation)
 
 
 async def read_device_problems(session: Session, *, reads_registers: bool = True) -> tuple[AuditFinding, ...]:
     """Return the problems that `status` shows, the worst first, but wake no suspended device. Raises Failure."""
-    reading = await read_host(session, scope=RegisterScope.AWAKE if reads_registers else RegisterScope.NONE)
-    findings, states = reading.evaluation.findings, reading.observation.drivers
-    if error := reading.observation.drivers_error if states is None else states.source_error:
-        others = (finding for finding in findings if finding.check != DRIVER_UNREAD_CHECK)
-        findings = (*others, make_unknown("drivers", DRIVER_UNREAD_CHECK, error))  # one cause, and not one per device
-    return order_findings(findings)
+    return (
+        await read_host(session, scope=RegisterScope.AWAKE if reads_registers else RegisterScope.NONE)
+    ).list_problems()
 
 
 async def read_unstable_cards(session: Session) -> tuple[UnstableCard, ...]:
@@ -154,6 +175,7 @@ async def _read_once(session: Session, scope: RegisterScope, previous: Evaluatio
         errors=await read_error_counts(session, host),
         boot_id=topology.boot_id,
         is_read_only=host.mode is Mode.OBSERVE,
+        remedy_target=session.remedy_target,
     )
     duration_s = asyncio.get_running_loop().time() - started
     return HostReading(host, after, observation, evaluate(observation), bound, duration_s)

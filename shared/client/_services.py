@@ -142,7 +142,8 @@ def _needed_services(host: HostTopology | None, *, has_kernel_service: bool) -> 
     """Return the services that a host needs. `host` is None if the fabric does not respond."""
     if host is None:
         return REAL_HOST_SERVICES if has_kernel_service else SIMULATOR_SERVICES
-    return REAL_HOST_SERVICES | port_drivers_for_mode(host.mode) if host.kernel_release else SIMULATOR_SERVICES
+    has_kernel = host.kernel_release or host.topology.has_kernel  # the kernel model has no release
+    return REAL_HOST_SERVICES | port_drivers_for_mode(host.mode) if has_kernel else SIMULATOR_SERVICES
 
 
 async def _query_host_kind(session: Session) -> HostTopology | None:

@@ -12,6 +12,7 @@ from holdfast.shared.failures import UsageError
 from holdfast.shared.kernel_log import KernelLog, has_pager_cuts, logged
 from holdfast.shared.pcie import Address
 
+from ._causes import find_incurable_cause
 from ._diagnose import diagnose, find_failed_probes
 from ._log_view import Certainty
 from ._probes import PASSTHROUGH_DRIVERS, FailedProbe
@@ -70,7 +71,15 @@ def _add_failed_probe(known: LostFunction | None, probe: FailedProbe, binding: B
     ):
         return known
     text = _describe_failed_probe(probe, binding)
-    return LostFunction(str(probe.function), text, severity, False, is_back_if_bound=True, logged_at=probe.event.at)
+    return LostFunction(
+        str(probe.function),
+        text,
+        severity,
+        False,
+        is_back_if_bound=True,
+        logged_at=probe.event.at,
+        cause=known.cause if known else "",
+    )
 
 
 def _find_last_restart(log: KernelLog) -> int:
@@ -127,6 +136,8 @@ def _make_loss(
         return None
     text = "; ".join(filter(None, (status.events_text, status.state_text)))
     is_lost = not status.never_started and (status.was_removed or severity is FindingSeverity.ERROR)
+    kinds = [finding.kind for finding in incident.findings] if incident else []
+    is_blocked = status.state is FunctionState.HUNG or bool(status.unbinding_driver)
     prefix = "lost, " if is_lost else ""
     return LostFunction(
         status.name,
@@ -140,6 +151,7 @@ def _make_loss(
         events_text=prefix + status.events_text,
         logged_sign=Sign(status.sign),
         unbinding_driver=status.unbinding_driver,
+        cause=find_incurable_cause(kinds, is_blocked=is_blocked) or "",
     )
 
 

@@ -15,7 +15,7 @@ from holdfast.shared.pcie import Address
 
 from .cards import KERNEL_REPORTER, Card, Evidence
 from .device_states import FunctionReading
-from .devices import DRIVER_FAILED_CHECK, RESET_ADVICE, make_still_failed
+from .devices import DRIVER_FAILED_CHECK, make_still_failed
 from .failures import Proof, Sign, is_over
 from .findings import AuditFinding, make_finding
 
@@ -74,24 +74,22 @@ def _choose_sign(function: FunctionReading, earlier: Card, evidence: Evidence) -
 
 def evaluate_failures(card: Card, functions: Sequence[FunctionReading], evidence: Evidence) -> Iterator[AuditFinding]:
     """Yield the failures of a card of this boot. It has no `functions` if it is absent."""
-    accept = ACCEPT_ADVICE.format(card.address)
     if not functions:
         if card.failed_by or card.unstarted:
-            yield make_still_failed(card.address, _describe_unproven(None), accept)
+            yield make_still_failed(card.address, _describe_unproven(None))
         return
     for number in (*card.unstarted, *card.accepted):
         why = f"the driver of this {card.description} has failed, and none has started it since"
         health = Health.FAILED if number in card.unstarted else Health.HEALTHY
-        advice = f"see `holdfast explain`, then {RESET_ADVICE.format(card.function_address(number))}; {accept}"
-        yield make_finding(card.function_address(number), NOT_STARTED_CHECK, health, why, advice)
+        yield make_finding(card.function_address(number), NOT_STARTED_CHECK, health, why)
     for item in _list_given_up(card, functions, evidence):
         why = f"its driver has given up ({item.facts.detached_interface} is detached, as at each reading for over {_MAX_DETACHED_S:g} s)"
-        yield make_finding(item.address, DRIVER_FAILED_CHECK, Health.FAILED, why, RESET_ADVICE.format(item.address))
+        yield make_finding(item.address, DRIVER_FAILED_CHECK, Health.FAILED, why)
     # The service cannot see the end of a failure that only `check` has seen, and `check` may not run again.
     if evidence.reporter != KERNEL_REPORTER or card.failed_by == KERNEL_REPORTER:
         by_number = {item.address.function: item for item in functions}
         for number in sorted(list_open_signs(card, functions).keys() - {*card.accepted}):
-            yield make_still_failed(card.function_address(number), _describe_unproven(by_number.get(number)), accept)
+            yield make_still_failed(card.function_address(number), _describe_unproven(by_number.get(number)))
 
 
 def _describe_unproven(function: FunctionReading | None) -> str:

@@ -9,7 +9,7 @@ from holdfast.shared.device_state import Condition, DeviceFacts, DeviceState, is
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address, Identity
 
-from .devices import DRIVER_FAILED_CHECK, RESET_ADVICE
+from .devices import DRIVER_FAILED_CHECK
 from .failures import Proof, Sign, collect_proofs
 from .findings import AuditFinding, make_finding
 
@@ -17,10 +17,10 @@ UNANSWERED_CHECK: Final = "unanswered"
 DEVICE_STARTING_CHECK: Final = "device_starting"
 BOOT_S: Final = 300.0  # until then, drivers are expected to be starting their devices and creating their buses
 _RULES: Final = {
-    Condition.SILENT: (UNANSWERED_CHECK, Health.FAILED, RESET_ADVICE),
-    Condition.GAVE_UP: (DRIVER_FAILED_CHECK, Health.FAILED, RESET_ADVICE),
-    Condition.UNASSIGNED: ("bar_unassigned", Health.FAILED, "run `holdfast explain` for the cause and the remedy"),
-    Condition.STARTING: (DEVICE_STARTING_CHECK, Health.DEGRADED, "if that lasts, " + RESET_ADVICE),
+    Condition.SILENT: (UNANSWERED_CHECK, Health.FAILED, ""),
+    Condition.GAVE_UP: (DRIVER_FAILED_CHECK, Health.FAILED, ""),
+    Condition.UNASSIGNED: ("bar_unassigned", Health.FAILED, ""),
+    Condition.STARTING: (DEVICE_STARTING_CHECK, Health.DEGRADED, ""),
     Condition.UNKNOWN: ("device_state_unknown", Health.UNKNOWN, "upgrade Holdfast"),
 }
 
@@ -68,4 +68,4 @@ def evaluate_device_states(functions: Iterable[FunctionReading], *, is_booting: 
         is_unused = state.condition is Condition.UNASSIGNED and not function.identity.is_essential
         if not (is_expected or is_unused):
             check, health, advice = _RULES[state.condition]
-            yield make_finding(function.address, check, health, state.why, advice.format(function.address))
+            yield make_finding(function.address, check, health, state.why, advice)

@@ -9,7 +9,6 @@ import msgspec
 
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address, Function, PortView
-from holdfast.shared.remedies import ESCALATE_COMMAND
 
 from .findings import AuditFinding, make_finding, make_unknown
 
@@ -27,28 +26,23 @@ NO_DEVICE_CHECK: Final = "no_device"
 STILL_FAILED_CHECK: Final = "still_failed"
 CARD_MISSING_CHECK: Final = "card_missing"
 _PAST_CHECKS: Final = frozenset({STILL_FAILED_CHECK, CARD_MISSING_CHECK})
-RESET_ADVICE: Final = f"run `{ESCALATE_COMMAND}`"
-_UNUSED_SLOT_ADVICE: Final = "if the slot is meant to be unused: holdfast power off {}"
-_FORGET_ADVICE: Final = "delete unknown-drivers.json in HOLDFAST_RUN_DIR (/run/holdfast)"
 
 
 def make_unknown_result(driver: UnknownDriver) -> AuditFinding:
     """Return the finding for a driver that a recovery may have left failed."""
-    advice = f"if it does not work, {RESET_ADVICE.format(driver.function)}; if it does, {_FORGET_ADVICE}"
-    return make_unknown(driver.function, RESULT_UNKNOWN_CHECK, f"its driver may have failed: {driver.why}", advice)
+    return make_unknown(driver.function, RESULT_UNKNOWN_CHECK, f"its driver may have failed: {driver.why}")
 
 
 def make_driver_failure(function: Address) -> AuditFinding:
     """Return the finding for a function whose driver has failed."""
     why = "its recovery or reset has failed, and no driver has started it since"
-    return make_finding(function, DRIVER_FAILED_CHECK, Health.FAILED, why, RESET_ADVICE.format(function))
+    return make_finding(function, DRIVER_FAILED_CHECK, Health.FAILED, why)
 
 
-def make_still_failed(function: Address, state: str = "", advice: str = "") -> AuditFinding:
-    """Return the finding for an earlier failure that is not over. `state` says why, and `advice` how else it ends."""
+def make_still_failed(function: Address, state: str = "") -> AuditFinding:
+    """Return the finding for an earlier failure that is not over. `state` says why."""
     why = "it has failed, and has not been seen to work since" + (state and f": {state}")
-    advice = "; ".join(filter(None, (f"unless a reset is running, {RESET_ADVICE.format(function)}", advice)))
-    return make_finding(function, STILL_FAILED_CHECK, Health.FAILED, why, advice)
+    return make_finding(function, STILL_FAILED_CHECK, Health.FAILED, why)
 
 
 def drop_repeated_failures(
@@ -114,14 +108,7 @@ def evaluate_losses(devices: Iterable[Device], boot_id: str) -> Iterator[AuditFi
     for port, records in below.items():
         health, why = evaluate_empty_slot(records, boot_id, "")
         if health is not Health.HEALTHY and not any(device.present for device in records):
-            yield make_finding(port, NO_DEVICE_CHECK, health, why, advise_on_vacant_port(port, health))
-
-
-def advise_on_vacant_port(port: Address, health: Health, *, has_card: bool = False) -> str:
-    """Return the remedy for a port without a device. No reset brings back a card that was probably pulled."""
-    is_pulled = health is not Health.FAILED and not has_card
-    first = f"see `holdfast history {port} --explain`" if is_pulled else RESET_ADVICE.format(port)
-    return f"{first}; {_UNUSED_SLOT_ADVICE.format(port)}"
+            yield make_finding(port, NO_DEVICE_CHECK, health, why)
 
 
 def evaluate_empty_slot(removed: Sequence[Device], boot_id: str, description: str) -> tuple[Health, str]:

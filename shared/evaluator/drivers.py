@@ -2,8 +2,6 @@
 
 from collections.abc import Iterator
 
-import msgspec
-
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address
 
@@ -13,7 +11,6 @@ from .devices import (
     DRIVER_STOPPED_CHECK,
     DRIVER_UNREAD_CHECK,
     FROZEN_CHECK,
-    RESET_ADVICE,
     evaluate_driver_states,
     fault_to_finding,
     make_driver_failure,
@@ -24,16 +21,12 @@ from .observation import HostObservation
 
 def evaluate_drivers(observation: HostObservation) -> Iterator[AuditFinding]:
     """Yield a finding for each function that its driver is not using. A blocked driver call also blocks a reset."""
-    programs = (
-        {str(entry.function): entry.program for entry in observation.drivers.blocked} if observation.drivers else {}
-    )
-    for finding in _evaluate_states(observation):
-        program = programs.get(finding.function)
-        yield finding if program is None else msgspec.structs.replace(finding, advice=_advise_on_blocked_call(program))
-    for address, program in programs.items():
-        if program:  # otherwise the driver may just be slow
-            why = "an unbind of its card is blocked"
-            yield make_finding(address, DRIVER_BLOCKED_CHECK, Health.DEGRADED, why, _advise_on_blocked_call(program))
+    yield from _evaluate_states(observation)
+    for entry in observation.drivers.blocked if observation.drivers else ():
+        if entry.program:  # otherwise the driver may just be slow
+            yield make_finding(
+                entry.function, DRIVER_BLOCKED_CHECK, Health.DEGRADED, "an unbind of its card is blocked"
+            )
 
 
 def list_earlier_failures(observation: HostObservation) -> Iterator[AuditFinding]:
@@ -42,12 +35,6 @@ def list_earlier_failures(observation: HostObservation) -> Iterator[AuditFinding
         record = observation.devices.get(Address.parse(fault.subject))
         if record is None or record.present or not record.is_dismissed:
             yield fault_to_finding(fault)
-
-
-def _advise_on_blocked_call(program: str) -> str:
-    if program:
-        return f"the kernel is waiting because {program}: stop that program"
-    return "the kernel is still waiting for a driver of its card; if that lasts, stop the programs that use the card"
 
 
 def _evaluate_states(observation: HostObservation) -> Iterator[AuditFinding]:
@@ -69,7 +56,7 @@ def _evaluate_states(observation: HostObservation) -> Iterator[AuditFinding]:
             yield make_finding(address, FROZEN_CHECK, Health.DEGRADED, "it is waiting for the end of a recovery")
         elif address in stopped:
             why = "its driver was stopped for a recovery, reset or hold, and has not started again"
-            yield make_finding(address, DRIVER_STOPPED_CHECK, Health.FAILED, why, RESET_ADVICE.format(address))
+            yield make_finding(address, DRIVER_STOPPED_CHECK, Health.FAILED, why)
         if error and device is not None and (device.driver or not (states or device.identity.is_bridge)):
             yield _make_unread(address, error)
     for device in observation.devices.values() if observation.drivers_error else ():

@@ -7,8 +7,8 @@ import msgspec
 
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address
-from holdfast.shared.remedies import note_read_only_mode
 
+from .advice import advise
 from .device_states import UNANSWERED_CHECK
 from .devices import (
     DRIVER_BLOCKED_CHECK,
@@ -16,13 +16,12 @@ from .devices import (
     DRIVER_UNREAD_CHECK,
     FROZEN_CHECK,
     NO_DEVICE_CHECK,
-    RESET_ADVICE,
     RESULT_UNKNOWN_CHECK,
     STILL_FAILED_CHECK,
     drop_repeated_failures,
 )
 from .drivers import evaluate_drivers, list_earlier_failures
-from .findings import AuditFinding, make_finding, reword_advice
+from .findings import AuditFinding, make_finding
 from .inventory import INVENTORY_CHECK, INVENTORY_CHECKS
 from .leases import (
     ABANDONED_LEASE_CHECK,
@@ -91,17 +90,13 @@ def evaluate(observation: HostObservation) -> Evaluation:
             explained.append(ExplainedFinding(finding, covers[port]))
     recoveries = tuple(finding for finding in of_leases if finding.check == RECOVERY_CHECK)
     distinct = drop_repeated_failures(findings, observation.functions)
-    return Evaluation(_adapt_to_mode(distinct, observation), tuple(explained), recoveries, distinct != findings)
+    return Evaluation(advise(distinct, observation), tuple(explained), recoveries, distinct != findings)
 
 
 def _is_older_than_leases(finding: AuditFinding, observation: HostObservation) -> bool:
     """Return True also if that cannot be ruled out, because the service that remembers failures does not respond."""
     is_unread = finding.check == DRIVER_UNREAD_CHECK and observation.drivers is None
     return is_unread or finding.check in _PAST_RESULT_CHECKS or predates_leases(finding, observation)
-
-
-def _adapt_to_mode(findings: Iterable[AuditFinding], observation: HostObservation) -> tuple[AuditFinding, ...]:
-    return reword_advice(findings, note_read_only_mode) if observation.is_read_only else tuple(findings)
 
 
 def _follows_power_off(finding: AuditFinding, observation: HostObservation) -> bool:
@@ -130,14 +125,11 @@ def _list_findings(observation: HostObservation) -> Iterator[AuditFinding]:
 
 def _evaluate_silent_function(address: Address, contained: Iterable[FunctionView]) -> AuditFinding:
     """Return the finding for a function that reads all ones. Below a contained port, the missing recovery is the fault."""
-    reset = RESET_ADVICE.format(address)
     if port := next((view.function for view in contained if view.function.routes_to(address)), None):
         why = f"does not respond: DPC has taken the link of {port.address} down, and no recovery has restored it"
-        advice = f"start any service that is not responding; if the link then stays down, {reset}"
     else:
         why = "does not respond: removed, powered off, in reset or hung"
-        advice = f"{reset}; a GPU that is powered down to save energy looks the same"
-    return make_finding(address, UNANSWERED_CHECK, Health.FAILED, why, advice)
+    return make_finding(address, UNANSWERED_CHECK, Health.FAILED, why)
 
 
 # --- Reading twice ---

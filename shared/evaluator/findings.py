@@ -10,6 +10,7 @@ import msgspec
 from holdfast.shared.failures import ExitCode
 from holdfast.shared.health import Health, worst_health
 from holdfast.shared.pcie import Address
+from holdfast.shared.remedies import Remedy
 
 
 class FindingSeverity(StrEnum):
@@ -39,6 +40,8 @@ class AuditFinding(msgspec.Struct, frozen=True):
     advice: str = msgspec.field(default="", name="todo")
     register: str | None = None
     value: int | None = None
+    remedy: Remedy | msgspec.UnsetType = msgspec.UNSET  # `advice` begins with its text
+    part_of: str | msgspec.UnsetType = msgspec.UNSET  # the function whose finding has the remedy for this fault
 
     @property
     def health(self) -> Health:

@@ -52,6 +52,7 @@ class LostFunction(msgspec.Struct, frozen=True):
     driver_inode: int | None = None
     logged_sign: Sign = Sign.MESSAGE
     unbinding_driver: str = ""  # its only trouble is that the unbind of this driver has waited
+    cause: str = ""  # a `FaultCause`, if the log shows that no reset can help
 
     @property
     def address(self) -> Address | None:

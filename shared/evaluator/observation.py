@@ -9,6 +9,7 @@ import msgspec
 
 from holdfast.shared.pcie import Address, Function, PortView, is_hotplug_masked
 from holdfast.shared.pcie.registers import MASKED_SLOT_ENABLES, SLOT_CONTROL
+from holdfast.shared.remedies import RemedyTarget
 
 from .findings import AuditFinding
 from .stability import ErrorCounts, UnstableCard, find_unstable_cards
@@ -64,6 +65,16 @@ class LeaseWindow(msgspec.Struct, frozen=True):
     is_fabric_alive: bool = True
 
 
+class CardHistory(msgspec.Struct, frozen=True):
+    """What has been tried on a card since it last worked, and what stands in the way of a reset."""
+
+    failed_escalation: str = ""  # its description
+    has_retrained: bool = False  # the link, in its last operation
+    demands_reboot: bool = False
+    users: str = ""
+    stop_command: str = ""
+
+
 class HostObservation(msgspec.Struct, frozen=True, kw_only=True):
     """One reading of a host."""
 
@@ -80,6 +91,10 @@ class HostObservation(msgspec.Struct, frozen=True, kw_only=True):
     errors: ErrorCounts = ErrorCounts()
     boot_id: str = ""
     is_read_only: bool = False  # its services run in mode observe
+    # These only determine the remedies.
+    remedy_target: RemedyTarget = RemedyTarget(is_local=True)
+    histories: Mapping[Address | str, CardHistory] = {}  # by the keys of `advice.group_by_card`
+    logged_causes: Mapping[str, str] = {}  # a `FaultCause` by function
 
     def find_card_port(self, address: Address) -> Address:
         """Return the address under which the errors of a function count: that of its port, or else its own."""

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from holdfast.shared.health import Health, worst_health
 from holdfast.shared.pcie import Address, PortView
 
-from .devices import NO_DEVICE_CHECK, advise_on_vacant_port, evaluate_empty_slot, evaluate_losses
+from .devices import NO_DEVICE_CHECK, evaluate_empty_slot, evaluate_losses
 from .findings import AuditFinding, make_finding, make_unknown
 from .observation import HostObservation, HostPort
 
@@ -33,9 +33,7 @@ def evaluate_occupancy(observation: HostObservation) -> Iterator[AuditFinding]:
         if port.view is not None and is_vacant(port, devices):
             health, why = evaluate_vacant_port(port, port.view, devices, observation.boot_id)
             if health is not Health.HEALTHY:
-                address = port.function.address
-                advice = advise_on_vacant_port(address, health, has_card=bool(port.view.presence_detected))
-                yield make_finding(address, NO_DEVICE_CHECK, health, why, advice)
+                yield make_finding(port.function.address, NO_DEVICE_CHECK, health, why)
 
 
 def group_by_port(observation: HostObservation) -> dict[Address, list[Device]]:

@@ -48,7 +48,11 @@ class AssessedHost(msgspec.Struct, frozen=True):
     def problems_by_owner(self) -> dict[Address | str, tuple[AuditFinding, ...]]:
         """The problems of the ports and other functions that have any, the worst first."""
         of_ports = ((entry.port.function.address, entry.problems) for entry in self.ports if entry.problems)
-        owners = (*of_ports, *self.other_problems.items())
+        distinct = (
+            (owner, tuple(item for item in items if not item.part_of))
+            for owner, items in (*of_ports, *self.other_problems.items())
+        )
+        owners = (pair for pair in distinct if pair[1])
         return dict(sorted(owners, key=lambda pair: min(map(rank_finding, pair[1]))))
 
     @property
@@ -60,7 +64,9 @@ class AssessedHost(msgspec.Struct, frozen=True):
 def assess_host(observation: HostObservation, evaluation: Evaluation) -> AssessedHost:
     """Return the health of each port."""
     problems: dict[Address | str, tuple[AuditFinding, ...]] = {}
-    for finding in sorted((*evaluation.findings, *evaluation.recoveries), key=rank_finding):
+    for finding in sorted(
+        (*evaluation.findings, *evaluation.recoveries), key=lambda item: (rank_finding(item), bool(item.part_of))
+    ):
         if finding.health is not Health.HEALTHY:
             # The address of a missing card may now lead to another one.
             is_unplaced = finding.check in {CARD_MISSING_CHECK, INVENTORY_CHECK}
@@ -75,8 +81,10 @@ def assess_finding(component: Address | str, finding: AuditFinding) -> Assessmen
     """Return the assessment of a port or function whose worst problem is this one."""
     subject = "" if finding.function == str(component) else f"{finding.function}: "
     # The advice for a register is too long for a status line.
-    advice = "run `holdfast audit`" if finding.register else finding.advice
-    return Assessment(str(component), finding.health, "; ".join(filter(None, (subject + finding.description, advice))))
+    advice = "run `holdfast audit`" if finding.register and not (finding.remedy or finding.part_of) else finding.advice
+    return Assessment(
+        str(component), finding.health, "; ".join(filter(None, (subject + finding.description, advice))), finding.remedy
+    )
 
 
 def _assess_port(

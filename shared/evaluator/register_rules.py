@@ -30,7 +30,7 @@ class AuditRule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     register: str
     severity: FindingSeverity
     description: str = msgspec.field(name="why")
-    offline_advice: str = msgspec.field(name="linux")
+    offline_advice: str = msgspec.field(default="", name="linux")
     live_advice: str = msgspec.field(default="", name="live")
     offline_severity: FindingSeverity | None = msgspec.field(default=None, name="linux_severity")
 

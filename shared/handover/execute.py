@@ -233,11 +233,9 @@ def unbind_drivers(slot: SysfsSlot, functions: Collection[Path]) -> None:
 
 def _find_power_file(slot: SysfsSlot) -> Path:
     """Raise FileNotFoundError if the slot has no entry."""
-    address = None if (bus := slot.bus) is None else f"{bus.name}:00"
-    for entry in (slot.root / "sys/bus/pci/slots").iterdir():
-        if read_attribute(entry / "address") == address:
-            return entry / POWER_FILE
-    raise FileNotFoundError(POWER_FILE)
+    if (entry := slot.find_entry()) is None:
+        raise FileNotFoundError(POWER_FILE)
+    return entry / POWER_FILE
 
 
 def write_in_this_thread(slot: SysfsSlot, writes: Sequence[SysfsWrite]) -> None:

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, TypeAlias
 from holdfast.shared.kernel_threads import Root
 
 from .failure import CardFailure
-from .plan import SlotFacts
+from .plan import DRIVERS_WHOSE_UNBIND_MAY_HANG, SlotFacts
 
 # By function: the expected dwords of its config space, by offset.
 Identities: TypeAlias = Mapping[str, Mapping[int, int]]
@@ -205,6 +205,12 @@ class SysfsSlot:
         """The directory of the port's secondary bus; None if the port is gone."""
         return next(self.directory.glob("pci_bus/*"), None)
 
+    def find_entry(self) -> Path | None:
+        """Return its directory in /sys/bus/pci/slots. Its number does not identify that: a second slot 5 is `5-1`."""
+        address = None if (bus := self.bus) is None else f"{bus.name}:00"
+        entries = _list_matching(self.root / "sys/bus/pci/slots", "*")
+        return next((entry for entry in entries if read_attribute(entry / "address") == address), None)
+
     def list_functions(self) -> list[Path]:
         """Return the card's functions, last one first, as pciehp removes them. Virtual functions are left out."""
         functions = _list_matching(self.directory, _FUNCTION_GLOB)
@@ -353,7 +359,9 @@ class SysfsSlot:
         if any(_has_other_identity(function, identities.get(function.name, {}), ignored) for function in responding):
             return True
         is_passed_through = any("vfio" in driver_name(function) for function in functions)  # the VM restores its BARs
-        return not is_passed_through and is_unconfigured(*responding)
+        # Without a link change, pciehp would leave it alone too.
+        is_spared = not events and not DRIVERS_WHOSE_UNBIND_MAY_HANG.isdisjoint(map(driver_name, functions))
+        return not (is_passed_through or is_spared) and is_unconfigured(*responding)
 
     # --- Max Payload Size ---
 

@@ -4,6 +4,7 @@ A step's verdict may not be its result. The lease for a lost card covers only it
 or removes one that has failed, after that lease has closed.
 """
 
+from collections.abc import Iterable
 from datetime import datetime, timedelta
 from typing import Final
 
@@ -12,7 +13,7 @@ from holdfast.shared.protocol import events
 from holdfast.shared.protocol.earlier_releases import is_power_request
 from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.protocol.records import Verdict
-from holdfast.shared.protocol.requests import ResetStep
+from holdfast.shared.protocol.requests import Conclusion, ResetStep
 
 from .outage import find_final_verdicts
 
@@ -32,6 +33,18 @@ def starts_search(event: Event) -> bool:
     if start is None or not start.step or start.step is ResetStep.FUNCTION_RESET:  # a function may have no port
         return False
     return start.functions == (event.port,)
+
+
+def find_conclusion(lease_events: Iterable[Event]) -> Conclusion | None:
+    """Return the conclusion among the events of an escalation's last step. Clients up to 0.6.0 record none."""
+    reports = filter(None, (event.read(events.RecoveryProgress) for event in lease_events))
+    return next((report.conclusion for report in reports if report.conclusion is not None), None)
+
+
+def find_escalation_id(lease_events: Iterable[Event]) -> str | None:
+    """Return the escalation of which a lease is a step."""
+    starts = filter(None, (event.read(events.RecoveryStarted) for event in lease_events))
+    return next((start.escalation for start in starts if start.escalation), None)
 
 
 class EscalationRecord:
@@ -60,6 +73,8 @@ class EscalationRecord:
     def add_step_event(self, event: Event) -> None:
         """Add an event of the last step's lease."""
         self.last_step.append(event)
+        if (conclusion := find_conclusion([event])) is not None and not conclusion.has_succeeded:
+            self._settled_at = event.at  # a card that appears now was reseated or swapped
         if event.what is EventType.RECOVERY_CLOSED:
             self.is_running, self._last_at = False, event.at
             verdicts = find_final_verdicts([event])

@@ -31,6 +31,7 @@ class EventRow(msgspec.Struct, frozen=True):
     error: str  # empty if there was none
     outcome: str = ""  # that of a lease is in its summary
     lease: str | None = None
+    is_escalation: bool = False
 
 
 # The events that count as errors: their severity, label and counter.

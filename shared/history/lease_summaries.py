@@ -14,7 +14,7 @@ from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.protocol.records import Step, Verdict
 from holdfast.shared.protocol.requests import UNKNOWN_CAUSE, Cause
 
-from .escalations import starts_search
+from .escalations import find_conclusion, find_escalation_id, starts_search
 from .event_table import EventRow, build_error_row, build_lease_row, count_error, is_error
 from .lease_log import LeaseFootprint, add_related_events, is_lease_finished
 from .outage import OUTAGE_EVENT_TYPES, find_final_verdicts, find_successor
@@ -184,12 +184,16 @@ class RecentActivity:
 
     def build_event_rows(self) -> dict[str, EventRow]:
         """Return a row for each lease, and one for each error that no lease has handled."""
-        rows = {}
+        rows: dict[str, EventRow] = {}
         handled = set()  # by the identity of their data, which a redated copy of an event shares
+        last_steps: dict[str, str] = {}  # an escalation has one row: that of its last step
         for lease, summary in self.summarize().items():
             related = self._related_events[lease]
             has_failed = summary.succeeded is False and summary.cause != Cause.SLOT_OPERATION
             rows[lease] = build_lease_row(lease, summary.port, related, has_failed=has_failed)
+            if escalation := find_escalation_id(self._events_by_lease[lease]):
+                rows.pop(last_steps.get(escalation, ""), None)
+                rows[lease], last_steps[escalation] = msgspec.structs.replace(rows[lease], is_escalation=True), lease
             handled |= {id(event.data) for event in related if event.what is not EventType.ERROR_CORRECTABLE}
         for event in self._errors:
             if id(event.data) not in handled:
@@ -221,6 +225,9 @@ def summarize_lease(lease: str, lease_events: list[Event], related_events: list[
         if rule.text and event.at <= last and not never_down and not _changes_nothing(event):
             milestones.setdefault(rule.text, Milestone(rule.text, round((event.at - first).total_seconds(), 3)))
     outcome, succeeded = _describe_outcome(lease_events)
+    if (conclusion := find_conclusion(lease_events)) is not None and not (succeeded and conclusion.has_succeeded):
+        succeeded = conclusion.has_succeeded
+        outcome = "Device works again" if succeeded else f"Escalation failed ({conclusion.why})"
     if outcome is not None and (exit_code := find_exit_code(lease_events)):  # "Device kept" would read as a success
         outcome, succeeded = f"Command failed with exit code {exit_code}; {outcome[0].lower()}{outcome[1:]}", False
     return LeaseSummary(

@@ -15,7 +15,7 @@ from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event, EventType
 from holdfast.shared.protocol.records import Verdict
 from holdfast.shared.protocol.requests import Cause, SlotState
 
-from .escalations import EscalationRecord, EscalationTracker
+from .escalations import EscalationRecord, EscalationTracker, find_conclusion
 from .event_table import build_error_row, build_lease_row, is_error
 from .failures import has_operation_failed, is_failure
 from .lease_log import ACTIVITY_BY_START_EVENT, LeaseFootprint, add_related_events, is_lease_finished
@@ -227,7 +227,10 @@ def _build_escalation_row(record: EscalationRecord) -> HistoryRow:
     duration_s = (summary.started_at - first.at).total_seconds() + summary.duration_s
     summary = msgspec.structs.replace(summary, duration_s=duration_s)
     has_failed = summary.succeeded is False
-    if (change := record.change) is not None:
+    conclusion, change = find_conclusion(own), record.change
+    if change is not None and (
+        conclusion is None or (conclusion.has_succeeded and change.what is EventType.DEVICE_ADDED)
+    ):
         has_failed = change.what is not EventType.DEVICE_ADDED
         label = "Device added" if change.what is EventType.DEVICE_ADDED else "Device removed"
         duration_s = max(duration_s, (change.at - first.at).total_seconds())

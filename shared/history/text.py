@@ -221,6 +221,8 @@ def _format_vote(data: events.RecoveryVote, _: Event) -> str:
 
 
 def _format_progress(data: events.RecoveryProgress, _: Event) -> str:
+    if data.conclusion is not None:
+        return f"the escalation has {'succeeded' if data.conclusion.has_succeeded else 'failed'}: {data.conclusion.why}"
     if data.skipped:
         return f"{_underscores_to_spaces(data.step)} step skipped: {data.skipped}"
     if isinstance(data.exit_code, int):

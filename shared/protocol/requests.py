@@ -149,6 +149,32 @@ class PlanReset(Message, frozen=True):
     overrides: tuple[str, ...] | msgspec.UnsetType = msgspec.field(default=msgspec.UNSET, name="despite")  # of a step
 
 
+CLAIM_TTL_S: Final = 8.0
+
+
+class Conclusion(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of an escalation. `why` is the state of the card, and `lease` that of the last step."""
+
+    has_succeeded: bool
+    why: str
+    lease: str | None = None
+    is_exhausted: bool = False  # it has failed, and another one would run no other step
+    has_retrained: bool = False  # the link
+    boot_id: str = ""
+
+
+class ClaimCard(Message, frozen=True):
+    """Reserve the card below a port for one escalation until `CLAIM_TTL_S` from now, or end that reservation.
+
+    It shares the subject of `Reset`, so that existing keys permit it. Releases up to 0.6 refuse it as malformed.
+    """
+
+    card: Address
+    escalation: Annotated[str, msgspec.Meta(max_length=64)]
+    has_ended: bool = False
+    conclusion: Conclusion | None = None
+
+
 class ReadCard(Message, frozen=True):
     """Request the state of the functions below the port `card`, or of a function that has no port.
 
@@ -221,6 +247,7 @@ class Accepted(Message, frozen=True, tag="accepted"):
 
     lease: str
     joined: bool = False
+    risks: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET  # as in `fabric.Opened`
 
 
 class ResetPlan(Message, frozen=True, tag="planned"):

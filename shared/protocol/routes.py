@@ -222,6 +222,11 @@ def _coordinator_routes() -> Iterator[Route]:
     plan, description = subjects.coordinator(_HOST, "plan"), "Read whether the functions of a card work."
     read = _request_route(User.COORDINATOR, plan, description, requests.ReadCard, requests.CardReply, HUMAN_USERS)
     yield msgspec.structs.replace(read, name="read_card")
+    reset, description = subjects.coordinator(_HOST, "reset"), "Reserve a card for an escalation, or record its end."
+    claim = _request_route(
+        User.COORDINATOR, reset, description, requests.ClaimCard, requests.AcceptReply, _OPERATOR_ONLY
+    )
+    yield msgspec.structs.replace(claim, name="claim_card")
 
 
 def _slot_routes() -> Iterator[Route]:

@@ -1,7 +1,7 @@
 """`reset --escalate` on a real kernel: every fault in every type of slot and every mode, beside a neighbour under load.
 
-In each round, four drives fail at once, each in another way. Two rounds have every fault. Each mode begins at another
-round, and ROUNDS=8 gives each of them every fault in every slot.
+In each round, four drives fail at once, each in another way. Each mode begins at another round, so that together
+they have every fault. ROUNDS=8 gives each of them every fault in every slot.
 """
 
 import json
@@ -32,8 +32,9 @@ from .server import writer
 pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(1800)]
 DEVICES = "/sys/bus/pci/devices"
 MODES = (Mode.GUARD, Mode.PROTECT, Mode.OWN, None)  # None: --local
-ROUNDS, FIRST_ROUND = int(os.environ.get("ROUNDS", "2")), int(os.environ.get("FIRST_ROUND", "0"))
+ROUNDS, FIRST_ROUND = int(os.environ.get("ROUNDS", "1")), int(os.environ.get("FIRST_ROUND", "0"))
 SETTINGS = {"HOLDFAST_READY_S": "8", "HOLDFAST_ALLOWED_S": "40", "HOLDFAST_OWNER_S": "40"}
+LOCAL_SETTINGS = SETTINGS | {"PYTHONPATH": str(REPOSITORY), "HOLDFAST_LEDGER": "/run/local/ledger"}
 
 
 class Slot(NamedTuple):
@@ -54,6 +55,8 @@ IN_BAND = Slot("in-band", "0000:00:09.0", 6)
 FIXED = Slot("no-hotplug", "0000:00:0a.0", 7, has_hotplug=False)
 TARGETS = (POWERED, BAY, IN_BAND, FIXED)
 ROOT_PORTS = ("0000:00:08.0", IN_BAND.port, FIXED.port)
+IS_POWER_OFF = f"[ $((0x$(setpci -s {POWERED.port} CAP_EXP+18.w) & 0x400)) != 0 ]"
+WAIT_FOR_POWER_OFF = f"until {IS_POWER_OFF}; do sleep 0.05; done"
 
 # The mildest step that cures each fault; None if none does.
 CURES = {
@@ -72,7 +75,8 @@ def create_devices(directory: Path) -> Iterator[str]:
     yield "pcie-root-port,id=switch,addr=0x8,chassis=0,slot=1,hotplug=off"
     yield "x3130-upstream,bus=switch,id=upstream"
     for number, slot in enumerate((POWERED, BAY, NEIGHBOUR)):
-        yield f"xio3130-downstream,bus=upstream,id={slot.name},addr={number:#x},chassis=1,slot={20 + number}"
+        place = f"chassis={1 + number},slot={22 if slot is NEIGHBOUR else 5}"  # Linux names the bays 5 and 5-1
+        yield f"xio3130-downstream,bus=upstream,id={slot.name},addr={number:#x},{place}"
     yield f"pcie-root-port,id={IN_BAND.name},addr=0x9,chassis=0,slot=2"
     yield f"pcie-root-port,id={FIXED.name},addr=0xa,chassis=0,slot=3,hotplug=off"
     for slot in (*TARGETS, NEIGHBOUR):
@@ -139,8 +143,7 @@ class Server:
         if self.holdfast is not None:
             return self.holdfast.run(*arguments, timeout_s=600)
         command = shlex.join((sys.executable, "-m", "holdfast", *arguments, "--local"))
-        environment = SETTINGS | {"PYTHONPATH": str(REPOSITORY), "HOLDFAST_LEDGER": "/run/local/ledger"}
-        return self.guest.start(command, **environment).wait(600)
+        return self.guest.start(command, **LOCAL_SETTINGS).wait(600)
 
     def escalate(self, slot: Slot, *options: str) -> tuple[int, dict]:
         code, output = self.run("reset", slot.drive, "--escalate", "--yes", "--json", "--wait", "60", *options)
@@ -162,17 +165,17 @@ class Server:
         return bool(int(self.guest.run(f"setpci -s {slot.port} BRIDGE_CONTROL"), 16) & 0x40)
 
     @contextmanager
-    def neighbour_under_load(self) -> Iterator[None]:
-        guest, inode = self.guest, self.guest.inode(NEIGHBOUR.drive)
+    def neighbour_under_load(self, slot: Slot = NEIGHBOUR) -> Iterator[None]:
+        guest, inode = self.guest, self.guest.inode(slot.drive)
         guest.run("rm -f /run/writing")
-        process = guest.start(f"exec {sys.executable} -I -S {writer.__file__} /dev/{self.disk(NEIGHBOUR)} /run/writing")
+        process = guest.start(f"exec {sys.executable} -I -S {writer.__file__} /dev/{self.disk(slot)} /run/writing")
         guest.run("until [ -e /run/writing ]; do sleep 0.2; done")
         try:
             yield
         finally:
             guest.run(f"kill {process.pid}")
         written = json.loads(process.wait()[1])
-        assert (written["writes"] > 0, written["errors"], guest.inode(NEIGHBOUR.drive)) == (True, 0, inode)
+        assert (written["writes"] > 0, written["errors"], guest.inode(slot.drive)) == (True, 0, inode)
 
 
 @pytest.fixture(scope="module", params=MODES, ids=lambda mode: mode or "local")
@@ -180,7 +183,9 @@ def server(request, kernel: Kernel, tmp_path_factory: pytest.TempPathFactory) ->
     directory = tmp_path_factory.mktemp("escalation")
     precompile()
     nats = NatsServer(directory)
-    with boot_guest(kernel, directory, tuple(create_devices(directory)), "loglevel=2", force_native=False) as guest:
+    with boot_guest(
+        kernel, directory, tuple(create_devices(directory)), "loglevel=2", force_native=False, modules=("nvme-loop",)
+    ) as guest:
         server = Server(guest, kernel, directory, request.param)
         try:
             if request.param is not None:
@@ -215,7 +220,7 @@ def find_problem(server: Server, slot: Slot, fault: str, code: int, result: dict
 
 @pytest.mark.parametrize("number", range(ROUNDS))
 def test_every_fault_in_every_slot(server: Server, number: int) -> None:
-    names, shift = list(CURES), FIRST_ROUND + 2 * MODES.index(server.mode) + number
+    names, shift = list(CURES), FIRST_ROUND + MODES.index(server.mode) + number
     faults = {slot: names[(shift + 2 * index) % len(names)] for index, slot in enumerate(TARGETS)}
     if server.mode is None:  # one command at a time can have the hardware, and each starts the services anew
         faults = dict(list(faults.items())[number % 2 :: 2])
@@ -275,11 +280,70 @@ def test_mounted_drive_is_refused_and_a_lost_one_is_found_by_its_name(server: Se
     assert (code, f"{BAY.drive} rebound" in output, server.does_io(BAY)) == (0, True, True), output
 
 
-@pytest.mark.parametrize("victim", ["command", "coordinator", "fabric"])
-def test_slot_is_powered_again_after_a_crash(server: Server, victim: str) -> None:
+@pytest.mark.parametrize("server", [Mode.GUARD], indirect=True)
+def test_drive_that_nvmet_exports_is_in_use(server: Server) -> None:
+    disk = server.disk(FIXED)
+    server.guest.run(
+        "mountpoint -q /sys/kernel/config || mount -t configfs none /sys/kernel/config; cd /sys/kernel/config/nvmet && "
+        "mkdir subsystems/s subsystems/s/namespaces/1 ports/1 && echo 1 > subsystems/s/attr_allow_any_host && "
+        f"printf /dev/{disk} > subsystems/s/namespaces/1/device_path && echo 1 > subsystems/s/namespaces/1/enable && "
+        "echo loop > ports/1/addr_trtype && ln -s $PWD/subsystems/s ports/1/subsystems/s && "
+        "echo transport=loop,nqn=s > /dev/nvme-fabrics"
+    )
+    reset = "reset", FIXED.drive, "--method", "bus", "--yes"
+    code, output = server.run(*reset)
+    server.guest.run(
+        "cd /sys/kernel/config/nvmet && rm ports/1/subsystems/s && echo 0 > subsystems/s/namespaces/1/enable"
+    )
+    assert (code, f"nvmet exports {disk}" in output) == (ExitCode.POLICY, True), output
+    assert server.run(*reset, "--dry-run")[0] == 0
+
+
+@pytest.mark.parametrize("server", [Mode.GUARD, Mode.PROTECT], indirect=True)
+def test_drive_in_the_second_slot_of_a_number_is_replaced_as_printed(server: Server) -> None:
+    guest = server.guest
+
+    def switch(state: str) -> None:
+        code, output = server.run("power", state, BAY.port, "--yes")
+        if code:
+            assert "/slots/5-1/power" in output, output
+            guest.run(output.partition("as root, run: ")[2].splitlines()[0])
+
+    server.wait_for_slots()
+    with server.neighbour_under_load(POWERED):
+        switch("off")
+        guest.eventually(lambda: guest.inode(BAY.drive) is None, "the removal of the drive")
+        guest.run(
+            f"{server.links.command('pull', BAY.port)}; sleep 5; {server.links.command('swap', BAY.port)}; sleep 5"
+        )
+        if guest.inode(BAY.drive) is None:
+            switch("on")
+        guest.eventually(lambda: server.does_io(BAY), "the new drive")
+
+
+def kill_local_command_while_the_power_is_off(server: Server) -> None:
+    guest = server.guest
+    script = (  # pciehp cycles the power of a card that fails a milder step, so those are left out
+        "import runpy; from holdfast.shared.client._escalation_rules import *\n"
+        "STEPS_BY_STATE[CardState.WORKING] = (ResetStep.SLOT_POWER,); runpy.run_module('holdfast', run_name='__main__')"
+    )
+    arguments = sys.executable, "-c", script, "reset", POWERED.drive, "--escalate", "--yes", "--local", "--wait", "60"
+    command = guest.start(f"exec {shlex.join(arguments)}", **LOCAL_SETTINGS)
+    assert guest.start(f"{WAIT_FOR_POWER_OFF}; kill -9 {command.pid}; sleep 1; {IS_POWER_OFF}").wait(300)[0] == 0
+    guest.eventually(lambda: not (server.is_powered_off(POWERED) or server.is_in_reset(POWERED)), "the power")
+    guest.eventually(lambda: server.does_io(POWERED) and POWERED.port in guest.pciehp_ports(), "the drive and pciehp")
+
+
+def test_slot_is_powered_again_after_a_crash(server: Server) -> None:
+    if server.holdfast is None:
+        kill_local_command_while_the_power_is_off(server)
+    else:
+        for victim in ("command", "coordinator", "fabric"):
+            kill_service_while_the_power_is_off(server, victim)
+
+
+def kill_service_while_the_power_is_off(server: Server, victim: str) -> None:
     holdfast, guest = server.holdfast, server.guest
-    if holdfast is None:
-        pytest.skip("with --local the command is all three; test_local.py covers its cleanup process")
     server.wait_for_slots()
     # Hotplug leaves no working card to this step, so the request is sent as an escalation would send it.
     script = (
@@ -292,9 +356,7 @@ def test_slot_is_powered_again_after_a_crash(server: Server, victim: str) -> Non
         "asyncio.run(main())\n"
     )
     kill_fabric = f"kill -9 {holdfast.pid('fabric')}" if victim == "fabric" else "true"
-    watcher = guest.start(
-        f"until [ $((0x$(setpci -s {POWERED.port} CAP_EXP+18.w) & 0x400)) != 0 ]; do sleep 0.05; done; {kill_fabric}"
-    )
+    watcher = guest.start(f"{WAIT_FOR_POWER_OFF}; {kill_fabric}")
     subprocess.run([sys.executable, "-c", script], check=True)
     assert watcher.wait()[0] == 0
     if victim == "coordinator":

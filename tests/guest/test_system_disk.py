@@ -1,5 +1,7 @@
 """P11 in a guest that runs from its drives. `python -m tests.guest.storage` measures the stalls."""
 
+import re
+
 import pytest
 
 from .links import load_modules, set_parameters
@@ -56,6 +58,30 @@ class TestMirror:
     def test_a_member_can_be_taken_away_with_an_override(self, system, command):
         system.protect()
         system.run(f"holdfast {command.format(PLAIN.function)}")
+        system.rejoin(PLAIN)
+
+    @pytest.mark.long_guest
+    def test_a_failed_member_is_revived_and_added_again_as_printed(self, system):
+        system.protect()
+        system.links.act("stuck 1", PLAIN.port)
+        system.run(
+            "dd if=/dev/zero of=/data bs=1M count=1 conv=fsync; until grep -q '\\[3/2\\]' /proc/mdstat; do sleep 1; done"
+        )
+        output = system.attempt("holdfast doctor")[1]
+        for start in ("devices of", "next:"):
+            print(output)  # noqa: T201
+            command = re.search(f"{start}[^`]*`([^`]*)`", output)[1]
+            assert "--override" not in command
+            output = system.run(command)
+        system.guest.eventually(lambda: "[UUU]" in system.guest.run("cat /proc/mdstat"), "the resync")
+
+    @pytest.mark.long_guest
+    def test_a_working_member_leaves_its_array_for_a_reset_as_printed(self, system):
+        system.protect()
+        refusal = system.attempt(f"holdfast reset {PLAIN.function} --method bus --yes")[1]
+        assert "--override" not in refusal
+        system.run(re.search("`(mdadm [^`]*)`", refusal)[1])
+        system.run(f"holdfast reset {PLAIN.function} --method bus --yes")
         system.rejoin(PLAIN)
 
     @pytest.mark.long_guest

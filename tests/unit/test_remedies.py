@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.shared.remedies import RemedyTarget, note_read_only_mode
+from holdfast.shared.remedies import RemedyTarget
 from holdfast.shared.target import DEFAULT_NATS_URL, LOCAL_MODE_HOST_NAME
 
 NOTE = " (log in to host node2 for this)"
@@ -48,16 +48,8 @@ def test_server_from_the_command_line_is_repeated_without_its_password(monkeypat
 
 
 def test_escalation_is_local_without_services():
-    qualify = RemedyTarget.from_connection(LOCAL_MODE_HOST_NAME, DEFAULT_NATS_URL, is_hub=False).qualify
-    once = qualify("see `holdfast explain`, then run `holdfast reset 03:00.0 --escalate`")
-    assert once == qualify(once) == "see `holdfast explain`, then run `holdfast reset --local 03:00.0 --escalate`"
-
-
-def test_only_an_escalation_gets_the_note_on_mode_observe():
-    once = note_read_only_mode("run `holdfast reset 03:00.0 --escalate`")
-    assert "HOLDFAST_MODE=guard" in once
-    assert note_read_only_mode(once) == once
-    assert note_read_only_mode("run `holdfast doctor`") == "run `holdfast doctor`"
+    target = RemedyTarget.from_connection(LOCAL_MODE_HOST_NAME, DEFAULT_NATS_URL, is_hub=False)
+    assert target.make_command("reset", "my $drive", "--escalate") == "holdfast reset --local 'my $drive' --escalate"
 
 
 def test_no_remedy_names_the_global_rescan():

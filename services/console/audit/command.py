@@ -14,11 +14,10 @@ from holdfast.shared.client import Session
 from holdfast.shared.command.connection import add_connection_options
 from holdfast.shared.evaluator.dump import observe_dump, require_checkable
 from holdfast.shared.evaluator.evaluate import evaluate
-from holdfast.shared.evaluator.findings import AuditFinding, FindingSeverity, reword_advice, select_exit_code
+from holdfast.shared.evaluator.findings import AuditFinding, FindingSeverity, select_exit_code
 from holdfast.shared.evaluator.image import HostDump
 from holdfast.shared.evaluator.register_rules import LEASE_FIXABLE_CHECKS
 from holdfast.shared.failures import ExitCode, UsageError
-from holdfast.shared.remedies import RemedyTarget
 from holdfast.shared.target import BusTarget
 from holdfast.shared.terminal.options import JsonOption
 from holdfast.shared.terminal.output import print_json, print_status
@@ -80,7 +79,7 @@ def _audit_offline(source: str, dump: HostDump, tree: Path | None, *, as_json: b
     require_checkable(source, dump, observation)
     if tree is not None:
         observation = msgspec.structs.replace(observation, faults=read_cards(tree).faults)
-    findings = reword_advice(evaluate(observation).findings, RemedyTarget(is_local=True).qualify)
+    findings = evaluate(observation).findings
     report = AuditReport(source, len(dump.functions), findings)
     if not as_json and any(finding.check in LEASE_FIXABLE_CHECKS for finding in report.findings):
         print_status("leases are not visible offline, so ports masked by an open lease are also reported")

@@ -29,6 +29,7 @@ class Occurrence(NamedTuple):
     finding: AuditFinding
     marker: str
     may_fail_by_removal: bool = False  # an operator who acknowledges it may remove the function next
+    cause: str = ""  # as in LostFunction
 
     def to_acknowledgement(self) -> "_Acknowledgement":
         """Return the record to store."""
@@ -58,7 +59,9 @@ def select_acknowledged(occurrences: Sequence[Occurrence]) -> frozenset[AuditFin
 def demote(finding: AuditFinding) -> AuditFinding:
     """Return the note that stands for an acknowledged finding."""
     description = f"acknowledged: {finding.description}"
-    return msgspec.structs.replace(finding, severity=FindingSeverity.NOTE, description=description, advice="")
+    return msgspec.structs.replace(
+        finding, severity=FindingSeverity.NOTE, description=description, advice="", remedy=msgspec.UNSET
+    )
 
 
 def acknowledge(

@@ -14,10 +14,11 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from holdfast.services.console.offline.source import read_offline_source
+from holdfast.shared.evaluator.advice import advise
 from holdfast.shared.evaluator.devices import NO_DEVICE_CHECK
 from holdfast.shared.evaluator.dump import observe_dump, require_checkable
 from holdfast.shared.evaluator.evaluate import Evaluation, confirm, evaluate, needs_second_reading
-from holdfast.shared.evaluator.findings import AuditFinding, assess_findings, make_unknown, reword_advice
+from holdfast.shared.evaluator.findings import AuditFinding, assess_findings, make_unknown
 from holdfast.shared.evaluator.image import HostDump
 from holdfast.shared.evaluator.leases import ABANDONED_LEASE_CHECK, QUARANTINE_CHECK
 from holdfast.shared.evaluator.losses import LOST_CHECK
@@ -72,12 +73,12 @@ class ScanSources(msgspec.Struct, frozen=True):
 
 
 class HealthScan(msgspec.Struct, frozen=True):
-    """The result of a health scan. `dump`, `views` and `leases` come from the last pass."""
+    """The result of a health scan. `dump`, `observation` and `leases` come from the last pass."""
 
     source: str
     dump: HostDump
     findings: tuple[AuditFinding, ...]
-    views: FunctionViews
+    observation: HostObservation
     leases: LeaseList | None = None  # None: this host has no readable ledger
     occurrences: tuple[Occurrence, ...] = ()  # the findings that can be acknowledged
     acknowledged_count: int = 0
@@ -87,6 +88,11 @@ class HealthScan(msgspec.Struct, frozen=True):
         acknowledged = select_acknowledged(self.occurrences)
         findings = tuple(demote(finding) if finding in acknowledged else finding for finding in self.findings)
         return msgspec.structs.replace(self, findings=findings, acknowledged_count=len(acknowledged))
+
+    @property
+    def views(self) -> FunctionViews:
+        """The functions that respond."""
+        return self.observation.views
 
     @property
     def health(self) -> Health:
@@ -102,7 +108,12 @@ class HealthScan(msgspec.Struct, frozen=True):
 def scan_health(sources: ScanSources) -> HealthScan:
     """Scan the host, and scan again to confirm any problem. Raises Failure if no registers can be checked."""
     scan, services = _scan_tree(sources) if sources.lspci is None else _scan_dump(sources)
-    return msgspec.structs.replace(scan, findings=reword_advice(scan.findings, services.adapt_advice))
+    observation = msgspec.structs.replace(
+        services.observation or scan.observation,
+        remedy_target=services.remedy_target,
+        logged_causes=scan.observation.logged_causes,
+    )
+    return msgspec.structs.replace(scan, findings=advise(scan.findings, observation))
 
 
 def _scan_dump(sources: ScanSources) -> tuple[HealthScan, ServiceScan]:
@@ -112,7 +123,9 @@ def _scan_dump(sources: ScanSources) -> tuple[HealthScan, ServiceScan]:
     services = ServiceScan()
     if sources.has_nats_option:
         services = read_services(sources.target, sources.ledger, names_nats=True, is_local_host=False)
-    return HealthScan(source, dump, _merge(findings, services, observation.views), observation.views), services
+    return HealthScan(
+        source, dump, _merge(findings, services, observation.views), _with_causes(observation, past)
+    ), services
 
 
 def _scan_tree(sources: ScanSources) -> tuple[HealthScan, ServiceScan]:
@@ -147,7 +160,9 @@ def _scan_tree(sources: ScanSources) -> tuple[HealthScan, ServiceScan]:
         of_host = tuple(map(_doubt_failure, of_host))
     past, others = _scan_log(sources, dump, observation, services)
     findings = (*ledger_findings, *of_host, *(item.finding for item in past), *others)
-    scan = HealthScan(source, dump, _merge(findings, services, observation.views), observation.views, leases, past)
+    scan = HealthScan(
+        source, dump, _merge(findings, services, observation.views), _with_causes(observation, past), leases, past
+    )
     if not sources.has_acknowledgements:
         return scan, services
     scan = scan.apply_acknowledgements()
@@ -156,6 +171,10 @@ def _scan_tree(sources: ScanSources) -> tuple[HealthScan, ServiceScan]:
     switched_off = () if leases is None else leases.switched_off
     findings = remember_cards(sources.ledger, cards.functions, observation, scan.findings, switched_off)
     return msgspec.structs.replace(scan, findings=findings), services
+
+
+def _with_causes(observation: HostObservation, past: tuple[Occurrence, ...]) -> HostObservation:
+    return msgspec.structs.replace(observation, logged_causes={item.finding.function: item.cause for item in past})
 
 
 def _doubt_failure(finding: AuditFinding) -> AuditFinding:

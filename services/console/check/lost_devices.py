@@ -17,7 +17,6 @@ import msgspec
 
 from holdfast.services.console.offline.source import FIRST_KERNEL_MESSAGE, read_boot_log
 from holdfast.services.console.offline.sysfs import read_function
-from holdfast.shared.evaluator.devices import RESET_ADVICE
 from holdfast.shared.evaluator.failures import Sign
 from holdfast.shared.evaluator.findings import AuditFinding, FindingSeverity, make_unknown
 from holdfast.shared.evaluator.image import DumpError, HostDump
@@ -46,7 +45,9 @@ if TYPE_CHECKING:
 
 _LOSSES_FILE: Final = ("lost.json", "losses")
 _ENDS_FILE: Final = ("ended.json", "ends")
-_LOST_ADVICE: Final = "see `holdfast explain`{}; if the device works, or is not needed: holdfast check --acknowledge {}"
+_WHOLE_LOG_ADVICE: Final = (
+    f"see `holdfast explain`; if all devices work: holdfast check --acknowledge {quote(WHOLE_LOG)}"
+)
 UPTIME_FILE: Final = Path("/proc/uptime")
 
 LogHandler = Callable[["KernelLog"], object]
@@ -98,11 +99,10 @@ def find_lost_devices(
 
 
 def _make_occurrence(loss: LostFunction) -> Occurrence:
-    reset = "" if loss.function == WHOLE_LOG else f", then {RESET_ADVICE.format(quote(loss.function))}"
-    advice = _LOST_ADVICE.format(reset, loss.function)
+    advice = _WHOLE_LOG_ADVICE if loss.function == WHOLE_LOG else ""
     finding = AuditFinding(loss.function, LOST_CHECK, loss.severity, loss.description, advice)
     marker = loss.description if loss.logged_at is None else f"{loss.logged_at:.6f}"
-    return Occurrence(finding, marker, may_fail_by_removal=loss.is_lost_if_absent)
+    return Occurrence(finding, marker, may_fail_by_removal=loss.is_lost_if_absent, cause=loss.cause)
 
 
 def _split_losses(

@@ -7,9 +7,10 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from holdfast.shared.evaluator.findings import AuditFinding, FindingSeverity, make_finding, make_unknown, reword_advice
+from holdfast.shared.evaluator.observation import HostObservation
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.health import NOT_RESPONDING, Assessment, Health
-from holdfast.shared.remedies import RemedyTarget, has_escalation, note_read_only_mode
+from holdfast.shared.remedies import RemedyTarget
 from holdfast.shared.target import BusTarget
 
 from .ledger_scan import FabricProcess, find_fabric_process
@@ -30,13 +31,7 @@ class ServiceScan(NamedTuple):
     is_fabric_down: bool = False
     has_read_devices: bool = False
     remedy_target: RemedyTarget = RemedyTarget(is_local=True)
-    is_read_only: bool = False  # they run in mode observe
-
-    def adapt_advice(self, advice: str) -> str:
-        """Make the reset in the advice of another source fit these services, or a host without any."""
-        if not has_escalation(advice):
-            return advice
-        return self.remedy_target.qualify(note_read_only_mode(advice) if self.is_read_only else advice)
+    observation: HostObservation | None = None
 
 
 def read_services(target: BusTarget, ledger: Path, *, names_nats: bool, is_local_host: bool) -> ServiceScan:
@@ -87,8 +82,7 @@ def _query_services(target: BusTarget) -> tuple[list[Assessment], ServiceScan]:
     """Return the health of the services, and the problems of the devices that they know."""
     import asyncio  # noqa: PLC0415 - slow, and not needed on a host without services
 
-    from holdfast.shared.client import assess_services, connect_to_nats, open_client, read_device_problems  # noqa: PLC0415
-    from holdfast.shared.protocol.fabric import Mode  # noqa: PLC0415
+    from holdfast.shared.client import RegisterScope, assess_services, connect_to_nats, open_client, read_host  # noqa: PLC0415
     from holdfast.shared.runtime import BusError  # noqa: PLC0415
 
     # Both are kept if closing the connection fails.
@@ -103,9 +97,9 @@ def _query_services(target: BusTarget) -> tuple[list[Assessment], ServiceScan]:
             if _can_read_devices(states):
                 unread = make_unknown("devices", "service", "their records could not be read")
                 scan = ServiceScan((unread,), remedy_target=session.remedy_target)
-                scan = scan._replace(is_read_only=(await session.host_topology()).mode is Mode.OBSERVE)
-                problems = await read_device_problems(session)
-                scan = scan._replace(findings=reword_advice(problems, session.remedy_target.qualify))
+                reading = await read_host(session, scope=RegisterScope.AWAKE)
+                problems = reword_advice(reading.list_problems(), session.remedy_target.qualify)
+                scan = scan._replace(findings=problems, observation=reading.observation)
 
     try:
         asyncio.run(query())

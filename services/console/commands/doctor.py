@@ -1,6 +1,7 @@
 """`holdfast doctor`: check that the host can recover a port, and that no port needs attention."""
 
 import re
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
 from enum import StrEnum
@@ -28,10 +29,11 @@ from holdfast.shared.protocol.events import DRIVER_RESET_FINDING, PLANNED_RESET_
 from holdfast.shared.protocol.fabric import HostTopology, LeaseList, Mode, PortService, PortSupport
 from holdfast.shared.protocol.requests import DriverStates
 from holdfast.shared.protocol.routes import User
+from holdfast.shared.remedies import Remedy
 from holdfast.shared.runtime import wall_clock
 from holdfast.shared.settings_file import SETTINGS_FILE, describe_ignored_lines, is_this_machine
 from holdfast.shared.terminal.options import JsonOption
-from holdfast.shared.terminal.output import print_json
+from holdfast.shared.terminal.output import print_json, print_line
 from holdfast.shared.terminal.rich_output import print_table
 
 
@@ -51,6 +53,7 @@ class CheckResult(msgspec.Struct, frozen=True):
     status: CheckStatus = msgspec.field(name="grade")
     details: str = msgspec.field(name="says")
     exit_code: ExitCode = msgspec.field(default=ExitCode.OK, name="code")
+    remedy: Remedy | msgspec.UnsetType = msgspec.UNSET
 
 
 _LOCKDOWN_NOTE: Final = (
@@ -130,7 +133,7 @@ async def doctor(session: Session, *, as_json: JsonOption = False) -> ExitCode:
     try:
         _require_fabric(report)
         host = await session.host_topology(support=True)
-        reading = await read_host(session)
+        reading = await read_host(session, with_users=True)
         lease_list, assessed = reading.leases, reading.assess()
         assessments[:0] = assessed.problems
         checks += [
@@ -163,6 +166,11 @@ async def doctor(session: Session, *, as_json: JsonOption = False) -> ExitCode:
             for check in checks
         ]
         print_table(("CHECK", "RESULT", "DETAILS"), rows)
+        # The table wraps on a terminal, and the first half of a command is another command.
+        for remedy in (
+            check.remedy for check in checks if check.remedy and check.remedy.command and sys.stdout.isatty()
+        ):
+            print_line(f"to copy for {remedy.target}:  {remedy.command}")
     return max(check.exit_code for check in checks)
 
 
@@ -214,7 +222,7 @@ def _check_devices(assessed: AssessedHost) -> Iterator[CheckResult]:
             reported = True
             code = ExitCode.FAILED if finding.health is Health.FAILED else ExitCode.OK
             reason = assess_finding(address, finding).reason
-            yield CheckResult(f"devices of {address}", _STATUS_BY_HEALTH[finding.health], reason, code)
+            yield CheckResult(f"devices of {address}", _STATUS_BY_HEALTH[finding.health], reason, code, finding.remedy)
     if not reported and all(item.health is not Health.FAILED for item in assessed.problems):
         yield CheckResult("devices", CheckStatus.OK, "none is lost or contained")
 
@@ -345,13 +353,9 @@ def _check_degraded_links(ports: Sequence[AssessedPort]) -> Iterator[CheckResult
     if not degraded:
         yield CheckResult("links", CheckStatus.OK, f"no link is degraded ({len(ports)} checked)")
     for entry in degraded:
-        device = next((record.function for record in entry.devices if record.present), "DEVICE")
-        retrain = f"stop using the device, and run `holdfast reset {device} --method bus`"
-        details = (
-            f"degraded: running at {entry.link}, capable of {entry.supported_rate}; {retrain}; "
-            "if that does not help, reseat the card or check its cable"
-        )
-        yield CheckResult(f"link of {entry.port.function.address}", CheckStatus.WARNING, details)
+        finding = next(item for item in entry.problems if item.check in DEGRADED_LINK_CHECKS)
+        details = f"degraded: running at {entry.link}, capable of {entry.supported_rate}; {finding.advice}"
+        yield CheckResult(f"link of {entry.port.function.address}", CheckStatus.WARNING, details, remedy=finding.remedy)
 
 
 async def _check_unreported_containments(

@@ -76,7 +76,10 @@ async def dry_run_hold(session: Session, devices: Sequence[str], options: HoldOp
         )
         for driver in reply.resetting_drivers or ():
             print_status(f"{driver.description}; `--drivers unbind` rules that out")
-    for warning in describe_unused_overrides(options.overrides, previews):
+    for warning in (
+        *describe_unused_overrides(options.overrides, previews),
+        *(risk for item in previews for risk in item.risks or ()),
+    ):
         session.on_warning(warning)
     if failures:
         raise Failure(failures[0].code, f"{'; '.join(map(str, failures))}; nothing was changed")
@@ -142,7 +145,7 @@ async def dry_run_reset(
         plan = msgspec.structs.replace(
             plan, masked=masked, unmasked=preview.unmasked, resetting_drivers=preview.resetting_drivers or ()
         )
-        for warning in describe_unused_overrides(overrides, (preview,)):
+        for warning in (*describe_unused_overrides(overrides, (preview,)), *(preview.risks or ())):
             session.on_warning(warning)
     if as_json:
         print_json(plan)

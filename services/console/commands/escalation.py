@@ -1,20 +1,36 @@
 """`holdfast reset --escalate`: print the state of the card, each step, and the result."""
 
+import asyncio
+import re
 from collections.abc import Sequence
+from typing import Final
 
 from holdfast.services.console.outcome import make_step_printer
-from holdfast.shared.client import Escalation, Escalator, HostClient, StepReport, StepResult, find_card
+from holdfast.services.console.questions import add_risks
+from holdfast.shared.client import (
+    Escalation,
+    Escalator,
+    HostClient,
+    StepReport,
+    StepResult,
+    find_card,
+    list_power_risks,
+)
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.protocol.records import Verdict
 from holdfast.shared.protocol.requests import ResetStep
-from holdfast.shared.terminal.output import print_json, print_status
+from holdfast.shared.remedies import current_remedy_target
+from holdfast.shared.terminal.output import print_json, print_line, print_status
+
+_HIDDEN_DISK_REGEX: Final = re.compile(r"nvme\d+c\d+n\d+")  # one path of a multipath namespace, which has no node
 
 
 async def ask_about_escalation(session: HostClient, device: str, *, wait_s: float) -> str:
     """Return the question of the confirmation prompt."""
     card = await find_card(session, device, wait_s=wait_s)
     kind = "" if card.identity is None else f" ({card.identity})"
-    return f"Reset {card}{kind}{session.remedy_target.on_host}, and cut the power of its slot if nothing milder helps?"
+    question = f"Reset {card}{kind}{' with all devices below it' * card.is_switch}{session.remedy_target.on_host}, and cut the power of its slot if nothing milder helps?"
+    return add_risks(question, await list_power_risks(session, card.port))
 
 
 async def make_escalator(
@@ -32,8 +48,12 @@ async def run_escalation(session: HostClient, escalator: Escalator, *, dry_run: 
     first = await escalator.read_first_state()
     print_step = (lambda _: None) if as_json else _print_step
     if not as_json:
-        print_status(f"{card}{session.remedy_target.on_host}: {first.why}{' (dry run)' if dry_run else ''}")
-    result = await (escalator.plan(first) if dry_run else escalator.run(first, print_step))
+        _print_report(f"{card}{session.remedy_target.on_host}: {first.why}{' (dry run)' if dry_run else ''}")
+    try:
+        result = await (escalator.plan(first) if dry_run else escalator.run(first, print_step))
+    except asyncio.CancelledError:
+        print_status(f"interrupted: no further step will run; `holdfast doctor` shows the state of {card}")
+        raise
     if as_json:
         print_json(result)
     if dry_run:
@@ -48,11 +68,15 @@ async def run_escalation(session: HostClient, escalator: Escalator, *, dry_run: 
     return result.exit_code
 
 
+def _print_report(line: str) -> None:
+    print_line(current_remedy_target.get().qualify(line))
+
+
 def _print_step(report: StepReport) -> None:
     width = max(len(step.label) for step in ResetStep)
     prefix = "" if report.result is StepResult.CURED else f"{report.result}: "
     duration = "" if report.duration_s is None else f" ({report.duration_s:.1f} s)"
-    print_status(f"  {report.step.label:{width}}  {prefix}{report.why}{duration}")
+    _print_report(f"  {report.step.label:{width}}  {prefix}{report.why}{duration}")
 
 
 async def print_escalation(session: HostClient, result: Escalation) -> None:
@@ -63,10 +87,11 @@ async def print_escalation(session: HostClient, result: Escalation) -> None:
         {str(function): found for function, found in (await session.device_names()).items()} if has_new_names else {}
     )
     for function, verdict in sorted(result.verdicts.items()):
-        name = f"; it is {', '.join(names[function])}" if function in names else ""
+        shown = [name for name in names.get(function, ()) if not _HIDDEN_DISK_REGEX.fullmatch(name)]
+        name = f"; it is {', '.join(shown)}" if shown else ""
         degraded = ", but its link is degraded; see `holdfast status`" if function in result.degraded else ""
-        print_status(f"{function} {verdict}{session.remedy_target.on_host}{name}{degraded}")
+        _print_report(f"{function} {verdict}{session.remedy_target.on_host}{name}{degraded}")
     for item in result.not_restored:
-        print_status(f"not restored: {item}")
+        _print_report(f"not restored: {item}")
     remaining = "restore that yourself; the device works" if result.not_restored else "nothing else needs to be done"
-    print_status(f"next: {result.advice or remaining}")
+    _print_report(f"next: {result.advice or remaining}")

@@ -6,8 +6,8 @@ from functools import partial
 from typing import Annotated, Final, Literal
 
 from holdfast.services.console.outcome import make_step_printer
-from holdfast.services.console.questions import ask_about_port, describe_endpoints_below
-from holdfast.shared.client import Session, requester_name, require_lease_port, run_recovery_request
+from holdfast.services.console.questions import add_risks, ask_about_port, describe_endpoints_below
+from holdfast.shared.client import Session, list_power_risks, requester_name, require_lease_port, run_recovery_request
 from holdfast.shared.command.connection import add_connection_options, call_with_client, run_and_exit
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.history.text import describe_event, format_event
@@ -16,7 +16,6 @@ from holdfast.shared.pcie.registers import SlotCapabilities
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.protocol.requests import ReleaseQuarantine, SlotReport, SlotRequest, SlotState
-from holdfast.shared.remedies import ESCALATE_COMMAND
 from holdfast.shared.target import BusTarget
 from holdfast.shared.terminal.options import JsonOption, PortArgument, YesOption
 from holdfast.shared.terminal.output import confirm, print_json, print_line, print_status
@@ -51,9 +50,19 @@ def power(
     if dry_run:
         run_and_exit(target, lambda session: _print_dry_run(session, which, port, as_json=as_json))
     if which == "off":
-        ask = partial(ask_about_port, action="Power off the slot of", device=port, effect="remove")
-        confirm(lambda: call_with_client(target, ask), yes=yes)
+        confirm(lambda: call_with_client(target, partial(_ask, name=port)), yes=yes)
     run_and_exit(target, lambda session: _set_power(session, which, port, as_json=as_json))
+
+
+async def _ask(session: Session, name: str) -> str:
+    port, _ = await _resolve_slot(session, name)
+    question = await ask_about_port(session, "Power off the slot of", name, "remove")
+    return add_risks(question, await list_power_risks(session, port.address))
+
+
+async def _warn_about_risks(session: Session, power_state: str, port: Address) -> None:
+    for risk in await list_power_risks(session, port) if power_state == "off" else ():
+        session.on_warning(risk)
 
 
 async def _resolve_slot(session: Session, name: str) -> tuple[Function, Topology]:
@@ -67,6 +76,7 @@ async def _resolve_slot(session: Session, name: str) -> tuple[Function, Topology
 async def _print_dry_run(session: Session, power_state: str, name: str, *, as_json: bool) -> None:
     port, topology = await _resolve_slot(session, name)
     report = await _send_slot_request(session, port.address, "status")
+    await _warn_about_risks(session, power_state, port.address)
     if as_json:
         print_json(report)
         return
@@ -78,6 +88,7 @@ async def _print_dry_run(session: Session, power_state: str, name: str, *, as_js
 
 async def _set_power(session: Session, power_state: str, name: str, *, as_json: bool) -> ExitCode:
     port, _ = await _resolve_slot(session, name)
+    await _warn_about_risks(session, power_state, port.address)
     was_quarantined = power_state == "on" and await _end_quarantine_of_replaced_card(session, port.address)
     # Hotplug may still see the lease that has ended the quarantine, and a card that has kept its power may start another.
     wait_s = session.timeout_s if was_quarantined else 0.0
@@ -99,7 +110,7 @@ async def _set_power(session: Session, power_state: str, name: str, *, as_json: 
         print_json(report)
     if report.state is not SlotState(power_state):
         reason = reasons[-1] if reasons else f"its state is {report.state}"
-        reason += f"; run `{ESCALATE_COMMAND.format(port.address)}`" if power_state == "on" else ""
+        reason += "; `holdfast doctor` names the next step" if power_state == "on" else ""
         raise Failure(
             ExitCode.FAILED, f"slot {report.slot_number} ({port.address}) did not power {power_state}: {reason}"
         )

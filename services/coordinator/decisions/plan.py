@@ -106,6 +106,9 @@ def choose_reset(
     `supported` holds the function-level methods that its registers advertise. A method that also resets other devices
     is chosen only with `allow_subtree`.
     """
+    is_switch = function.kind.is_bridge and not function.is_port and not topology.locked_down
+    if is_switch and allow_subtree and requested in {None, *list_reset_methods(ResetKind.BUS)}:
+        return _try_bus_reset(requested or ResetMethod.BUS, function, topology)
     refused = _find_unresettable_refusal(function)
     if refused is not None:
         return refused
@@ -194,7 +197,7 @@ def _find_unresettable_refusal(function: Function) -> Refused | None:
     if function.kind.is_bridge:
         return make_refusal(
             Reason.UNSUPPORTED,
-            f"{address} is a bridge: reset a function below it; --method bus resets all functions below the bridge",
+            f"{address} is a bridge: reset a function below it, or all of them with `holdfast reset {address} --escalate --subtree`",
         )
     if function.identity.class_code >> _CLASS_CODE_SHIFT == _HOST_BRIDGE_CLASS:
         return make_refusal(

@@ -71,9 +71,11 @@ async def choose_port_step(
 
 
 def _find_target_refusal(step: ResetStep, target: Function, port: Function, *, is_vacant: bool) -> Refused | None:
-    """Refuse a virtual function, and a bridge other than a port that is empty or whose bus is only to be scanned."""
+    """Refuse a virtual function, and a port other than one that is empty or whose bus is only to be scanned."""
     if target.physical_function is not None:
         return _unsafe(f"it would also affect the physical function {target.physical_function}; name that instead")
+    if target.kind.is_bridge and not target.is_port and step is not ResetStep.ENUMERATION:
+        return None  # the devices below the switch need `allow_subtree`
     if target.kind.is_bridge and not (target == port and (is_vacant or step is ResetStep.ENUMERATION)):
         return _unsupported(f"{target.address} is a bridge: name a function below it")
     return None
@@ -99,7 +101,9 @@ async def _find_power_refusal(port: Function, topology: Topology, overrides: Col
     if not await has_native_hotplug(topology, port):
         return _unsupported(f"the firmware controls the power of {slot}")
     if topology.locked_down:
-        return _unsafe(f"{LOCKDOWN_REASON}; write 0 and then 1 to the file `power` of {slot} in /sys/bus/pci/slots")
+        return _unsafe(
+            f"{LOCKDOWN_REASON}; run `holdfast power off {port.address}`, and then `holdfast power on {port.address}`"
+        )
     view = await read_port_view(port)
     if view is None or not (view.presence_detected or view.link_active):
         return _unsupported(f"{slot} detects no card")

@@ -54,7 +54,7 @@ async def start_session(sessions: SessionTable, opened: Opened, record: Recovery
         handle = LeaseHandle(opened.lease)
         await sessions.cancel_preempted_sessions(opened.preempted, handle)
         sessions.start_session_task(create_session(sessions, handle, record), event)
-    return Accepted(lease=record.lease)
+    return Accepted(lease=record.lease, risks=opened.risks)
 
 
 def create_session(sessions: SessionTable, handle: LeaseHandle, record: RecoveryRecord) -> LeaseSession:

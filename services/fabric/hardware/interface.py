@@ -252,6 +252,9 @@ class Kernel(Protocol):
     async def find_device_uses(self, functions: Iterable[Address]) -> tuple[Use, ...]:
         """Return how these functions are in use."""
 
+    async def find_former_members(self, functions: Iterable[Address]) -> dict[str, str]:
+        """Return the disks of these working functions that belong in a degraded md array, each with that array."""
+
     async def read_device_names(self) -> dict[str, tuple[Address, ...]]:
         """Return the functions of each network interface, disk and GPU name."""
 

@@ -99,6 +99,9 @@ class NoKernel:
     async def find_device_uses(self, functions: Iterable[Address]) -> tuple[Use, ...]:
         return ()
 
+    async def find_former_members(self, functions: Iterable[Address]) -> dict[str, str]:
+        return {}
+
     async def read_device_names(self) -> dict[str, tuple[Address, ...]]:
         return {}
 

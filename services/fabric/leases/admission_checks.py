@@ -22,7 +22,7 @@ from holdfast.services.fabric.rules.quarantine import find_quarantine_refusal
 from holdfast.services.fabric.rules.recovery_needed import find_needless_recovery_refusal
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Reason, Refused, make_refusal
-from holdfast.shared.protocol.fabric import Lease, Mode, Open, Priority, Role, Scope
+from holdfast.shared.protocol.fabric import Lease, Mode, Open, Priority, Role, Scope, Use
 from holdfast.shared.protocol.requests import Cause
 
 from .kernel_recoveries import find_link_recovery_refusal
@@ -38,6 +38,7 @@ class Candidate:
     request: Open
     role: Role
     used_overrides: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET  # set by `check_not_in_use`
+    uses: tuple[Use, ...] = ()  # likewise
 
     @cached_property
     def existing(self) -> Lease | None:
@@ -172,10 +173,10 @@ async def check_config_accessible(candidate: Candidate) -> Refused | None:
 
 
 async def check_not_in_use(candidate: Candidate) -> Refused | None:
-    """Refuse a new hold or user reset that would break a use of a device."""
+    """Refuse a new hold, user reset or second stage that would break a use of a device."""
     if candidate.existing is not None:
         return None
-    uses = await find_endangered_uses(candidate.state, candidate.request, candidate.port)
+    uses = candidate.uses = await find_endangered_uses(candidate.state, candidate.request, candidate.port)
     if overrides := candidate.request.overrides:
         candidate.used_overrides = find_matching_overrides(uses, overrides)
     return find_in_use_refusal(uses, overrides, candidate.port)

@@ -18,6 +18,7 @@ from holdfast.services.fabric.ledger.effects import (
 from holdfast.services.fabric.ledger.entries import LeaseGranted
 from holdfast.services.fabric.ledger.state import EventRecorded, FabricState
 from holdfast.services.fabric.rules.driver_resets import find_awaited_unbinds, list_postponed_slots, list_slots_to_mask
+from holdfast.services.fabric.rules.in_use import list_risks
 from holdfast.services.fabric.rules.masking import describe_masked_slots, mask_slots
 from holdfast.shared.config_access import RunOperations
 from holdfast.shared.pcie import Topology
@@ -47,7 +48,8 @@ async def open_lease(state: FabricState, request: Open, role: Role) -> OpenReply
         return lease
     if lease != opened.lease:
         await PersistEntry(LeaseGranted(lease=lease))
-    return Opened(lease=with_pending_callbacks(state, lease), preempted=opened.preempted)
+    risks = list_risks(state.topology, request, lease.port) or msgspec.UNSET
+    return Opened(lease=with_pending_callbacks(state, lease), preempted=opened.preempted, risks=risks)
 
 
 async def _admit_and_grant(candidate: Candidate) -> OpenReply:

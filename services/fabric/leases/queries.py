@@ -10,6 +10,7 @@ from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.services.fabric.rules.coverage import find_link_down_reactions
 from holdfast.services.fabric.rules.driver_resets import find_colliding_drivers
 from holdfast.services.fabric.rules.heartbeats import HeartbeatTracker, heartbeat_age, quarantine_activity_key
+from holdfast.services.fabric.rules.in_use import list_risks
 from holdfast.services.fabric.rules.register_rules import find_format_error
 from holdfast.shared.config_access import run_in_lockstep, run_operations
 from holdfast.shared.pcie import Address, Topology, values_to_wire
@@ -34,6 +35,7 @@ from holdfast.shared.protocol.fabric import (
     ReadReply,
     RegisterValues,
     Role,
+    UseKind,
     Verb,
 )
 
@@ -57,6 +59,8 @@ async def preview_lease(state: FabricState, query: PreviewLease) -> PreviewReply
         unmasked=tuple(reaction for reaction in reactions if reaction.why),
         refused=refusal,
         used_overrides=candidate.used_overrides,
+        uses=tuple(use for use in candidate.uses if use.kind is not UseKind.DRIVER_BOUND) or msgspec.UNSET,
+        risks=list_risks(state.topology, request, candidate.port) or msgspec.UNSET,
         resetting_drivers=await find_colliding_drivers(state, request, candidate.port) or msgspec.UNSET,
     )
 

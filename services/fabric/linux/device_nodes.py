@@ -17,8 +17,6 @@ from .use_readers import find_parent_functions, read_disks
 from .uses import DeviceInUse
 
 _DEVNAME_REGEX: Final = re.compile(r"^DEVNAME=(.+)$", re.MULTILINE)
-_NVIDIA_MINOR_REGEX: Final = re.compile(r"^Device Minor:\s*(\d+)$", re.MULTILINE)
-_NVIDIA_MAJOR: Final = 195  # Documentation/admin-guide/devices.txt
 _BAR_PATH_REGEX: Final = re.compile(r"/sys/devices/.*/(?P<function>[^/]+)/(?P<bar>resource\d)(_wc)?")
 _MAX_PROCESSES_LISTED: Final = 4  # per node; a GPU can have hundreds
 
@@ -36,7 +34,6 @@ def read_device_nodes(files: PciSysfs, functions: frozenset[Address]) -> tuple[D
     nodes = (
         *(DeviceNode(disk.dev_node, f"b{disk.major_minor}", disk.functions) for _, disk in read_disks(files.root)),
         *_character_nodes(files.root),
-        *_nvidia_nodes(files.root, functions),
         *_vfio_nodes(files, functions),
     )
     return tuple(node for node in nodes if node.functions & functions)
@@ -53,15 +50,6 @@ def _character_nodes(root: Path) -> Iterator[DeviceNode]:
         if functions := find_parent_functions(registered / target):
             name = _DEVNAME_REGEX.search(read_text(registered / number / "uevent") or "")
             yield DeviceNode(target.name if name is None else name[1], f"c{number}", functions)
-
-
-def _nvidia_nodes(root: Path, functions: Iterable[Address]) -> Iterator[DeviceNode]:
-    """Yield the nodes of NVIDIA's driver, which does not register them in sysfs."""
-    for function in functions:
-        if minor := _NVIDIA_MINOR_REGEX.search(
-            read_text(root / f"proc/driver/nvidia/gpus/{function}/information") or ""
-        ):
-            yield DeviceNode(f"nvidia{minor[1]}", f"c{_NVIDIA_MAJOR}:{minor[1]}", frozenset({function}))
 
 
 def _vfio_nodes(files: PciSysfs, functions: Iterable[Address]) -> Iterator[DeviceNode]:

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -16,6 +17,8 @@ from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.handover.slot import Identities, SysfsSlot, read_attribute
 from holdfast.shared.injection import AerError
 from holdfast.shared.linux import (
+    BlockingCallRunner,
+    CallTimeoutError,
     HostUnreadableError,
     PciSysfs,
     RemovalBlocker,
@@ -37,6 +40,7 @@ from .aer_injector import has_aer_injector, write_aer_error
 from .device_nodes import find_open_uses, read_device_nodes
 from .disk_claims import DiskClaimProbe
 from .interface_names import is_udev_busy, preserve_interface_names
+from .nvidia import NvidiaReader
 from .open_files import OpenFileScanner
 from .port_services import (
     bind_services,
@@ -61,7 +65,7 @@ from .sysfs_changes import (
     wait_for_writer,
 )
 from .system_disks import SystemDisks
-from .use_readers import read_device_names, read_host_uses
+from .use_readers import find_former_members, read_device_names, read_host_uses
 from .uses import DeviceInUse, list_uses
 
 _PCIEPORT_DRIVER: Final = "pcieport"  # bound to the ports themselves; its unbind never blocks
@@ -70,6 +74,8 @@ _RESCAN_WAIT_S: Final = 0.1  # the caller polls until the rescan has finished
 _MAX_LEASED_STALL_S: Final = 30.0  # a tool may yet bring the disk back, until the I/O timeout of nvme and SCSI
 _SUSPEND_COUNT_FILE: Final = "sys/power/suspend_stats/success"
 _IDENTITY_FILES: Final = ("vendor", "device", "class", "revision", "subsystem_vendor", "subsystem_device")
+
+_SUPERBLOCK_TIMEOUT_S: Final = 6.0
 
 _log = structlog.get_logger()
 
@@ -110,6 +116,8 @@ class LinuxKernel:
         self._run_dir = run_dir
         self._files = files
         self._claims = DiskClaimProbe(files.root)
+        self._nvidia = NvidiaReader(files)
+        self._disk_reads = BlockingCallRunner()
         self._open_files = OpenFileScanner(files.root)
         self._disabled_resets = disabled_resets
         self._changes: Final = SlotChangeQueue()
@@ -382,7 +390,9 @@ class LinuxKernel:
         try:
             open_files = await self._open_files.scan()
             nodes = await asyncio.to_thread(read_device_nodes, self._files, functions)
-            return await asyncio.to_thread(find_open_uses, self._files.root, nodes, open_files)
+            nodes += tuple(await self._nvidia.read_nodes(functions))
+            opened = await asyncio.to_thread(find_open_uses, self._files.root, nodes, open_files)
+            return *opened, *self._nvidia.find_kernel_uses(functions)
         except HostUnreadableError as error:
             detail = f"cannot determine whether a process is using it ({error})"
             return tuple(
@@ -390,10 +400,20 @@ class LinuxKernel:
                 for address in sorted(functions)
             )
 
+    async def find_former_members(self, functions: Iterable[Address]) -> dict[str, str]:
+        """Return the disks of these working functions that belong in a degraded md array, each with that array."""
+        selected = frozenset(functions)
+        try:
+            read = partial(find_former_members, self._files.root, selected)
+            return await self._disk_reads.run(selected, read, timeout_s=_SUPERBLOCK_TIMEOUT_S)
+        except (CallTimeoutError, HostUnreadableError) as error:
+            _log.warning("cannot read the md superblocks", why=str(error))
+            return {}
+
     async def read_device_names(self) -> dict[str, tuple[Address, ...]]:
         """Return the functions of each interface, disk and GPU name; none if sysfs cannot be read."""
         try:
-            return await asyncio.to_thread(read_device_names, self._files)
+            return await asyncio.to_thread(read_device_names, self._files) | await self._nvidia.read_uuids()
         except HostUnreadableError as error:
             _log.warning("cannot read device names", why=str(error))
             return {}

@@ -2,6 +2,7 @@
 
 import os
 import re
+import time
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
@@ -19,13 +20,15 @@ from holdfast.shared.linux import (
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.fabric import UseKind
 
-from .uses import BlockDevice, DeviceInUse, HostUses, Mount
+from .md_arrays import list_degraded_arrays, read_array_uuid, read_members
+from .uses import BlockDevice, DeviceInUse, HostUses, Mount, functions_of_disks
 
 _OCTAL_ESCAPE_REGEX: Final = re.compile(r"\\([0-7]{3})")  # proc(5): a space in a path is \040
 _IFF_UP: Final = 0x1  # IFF_UP, netdevice(7)
 # The sysfs classes whose entries name a device. `nvme` and `infiniband` have the names that their vendors' tools use.
 _NAMED_DEVICE_CLASSES: Final = ("net", "block", "nvme", "infiniband")
-_GPU_UUID_REGEX: Final = re.compile(r"^GPU UUID:\s*(GPU-[0-9a-f-]+)$", re.MULTILINE)
+_FC_HOST_PORT_REGEX: Final = re.compile(r"host_traddr=nn-\w+:pn-(?:0x)?([0-9a-f]+)", re.IGNORECASE)
+_DISK_SCAN_S: Final = 2.0  # a driver adds the disks after it has started its controller
 _CXL_MEMORY_CLASS: Final = "0x0502"  # PCI Code and ID Assignment 1.6
 _NVME_SUBSYSTEM_REGEX: Final = re.compile(r"nvme-subsys\d+")
 _NVME_CONTROLLER_REGEX: Final = re.compile(r"nvme\d+")
@@ -43,6 +46,7 @@ def read_host_uses(files: PciSysfs, functions: Iterable[Address]) -> HostUses:
         devices=(
             *_read_active_interfaces(files.root, selected),
             *_read_foreign_interfaces(files, selected),
+            *_read_nvmet_exports(files.root, disks),
             *_read_consoles(files, selected),
             *_read_cxl_memory(files, selected),
         ),
@@ -60,20 +64,12 @@ def _read_drivers(files: PciSysfs, functions: Iterable[Address]) -> dict[Address
 
 
 def read_device_names(files: PciSysfs) -> dict[str, tuple[Address, ...]]:
-    """Return the functions of each interface and disk name, and of each GPU UUID that NVIDIA's driver reports."""
+    """Return the functions of each interface and disk name."""
     by_name: dict[str, tuple[Address, ...]] = {}
     for kind in _NAMED_DEVICE_CLASSES:
         for name in list_directory(files.root / "sys/class" / kind):
             if functions := find_parent_functions(resolve_links(files.root / "sys/class" / kind / name)):
                 by_name[name] = tuple(sorted({*functions, *by_name.get(name, ())}))
-    gpus = files.root / "proc/driver/nvidia/gpus"
-    for name in list_directory(gpus):
-        uuid, function = (
-            _GPU_UUID_REGEX.search(read_text(gpus / name / "information") or ""),
-            parse_address_or_none(name),
-        )
-        if uuid is not None and function is not None:
-            by_name[uuid[1]] = (function,)
     return by_name
 
 
@@ -82,10 +78,49 @@ def find_parent_functions(path: Path) -> frozenset[Address]:
     for directory in (path, *path.parents):
         if (function := parse_address_or_none(directory.name)) is not None:
             return frozenset({function})
+        if directory.parts[-3:-1] == ("nvme-fabrics", "ctl"):
+            return _find_fc_adapter(directory)
         if _NVME_SUBSYSTEM_REGEX.fullmatch(directory.name):
             controllers = (name for name in list_directory(directory) if _NVME_CONTROLLER_REGEX.fullmatch(name))
             return frozenset().union(*(find_parent_functions(resolve_links(directory / name)) for name in controllers))
     return frozenset()
+
+
+def _find_fc_adapter(controller: Path) -> frozenset[Address]:
+    """Return the HBA of an NVMe over Fibre Channel controller. Only the port name links the two."""
+    if (match := _FC_HOST_PORT_REGEX.search(read_text(controller / "address") or "")) is None:
+        return frozenset()
+    devices = controller.parents[4] / "bus/pci/devices"
+    ports = (*devices.glob("*/host*/fc_host/*/port_name"), *devices.glob("*/host*/vport-*/host*/fc_host/*/port_name"))
+    own = (port for port in ports if int(read_text(port) or "0", 16) == int(match[1], 16))
+    return frozenset().union(*map(find_parent_functions, own))
+
+
+def _read_nvmet_exports(root: Path, disks: Mapping[str, BlockDevice]) -> Iterator[DeviceInUse]:
+    """Yield the disks and controllers that the NVMe target exports. It opens them without a claim."""
+    subsystems = root / "sys/kernel/config/nvmet/subsystems"
+    for export in sorted((*subsystems.glob("*/namespaces/*"), *subsystems.glob("*/passthru"))):
+        path = read_text(export / "device_path") or ""
+        if read_text(export / "enable") == "1" and path.startswith("/dev/"):  # a file is covered by its mount
+            name = resolve_links(root / path.lstrip("/")).name
+            key = next((key for key, disk in disks.items() if disk.name == name), name)
+            functions = functions_of_disks(disks, [key]) or find_parent_functions(
+                resolve_links(root / "sys/class/nvme" / name)
+            )
+            detail = f"nvmet exports {name} ({export.relative_to(subsystems)})"
+            yield DeviceInUse(UseKind.EXCLUSIVELY_CLAIMED, name, functions, detail)
+
+
+def find_former_members(root: Path, functions: frozenset[Address]) -> dict[str, str]:
+    """Return the disks of working functions that belong in a degraded md array, each with that array."""
+    if not (arrays := list_degraded_arrays(root)):
+        return {}
+    if not any(disk.functions & functions for _, disk in read_disks(root)):
+        time.sleep(_DISK_SCAN_S)
+    disks = dict(read_disks(root))
+    active = {member for disk in disks.values() for member in disk.backing_devices}  # or it has partitions
+    nodes = (disk.dev_node for key, disk in disks.items() if disk.functions & functions and key not in active)
+    return {node: array for node in nodes if (array := arrays.get(read_array_uuid(root / "dev" / node) or ""))}
 
 
 def read_disks(root: Path) -> Iterator[tuple[str, BlockDevice]]:
@@ -97,6 +132,7 @@ def read_disks(root: Path) -> Iterator[tuple[str, BlockDevice]]:
             continue  # one path of a multipath NVMe namespace
         below = (*list_directory(path / "slaves"), *_loop_backing_device(path))
         whole = (path.parent.name,) if (path / "partition").exists() else ()
+        failed, redundant = read_members(path) if below else (frozenset[str](), frozenset[str]())
         yield (
             name,
             BlockDevice(
@@ -104,7 +140,9 @@ def read_disks(root: Path) -> Iterator[tuple[str, BlockDevice]]:
                 dev_node=name.replace("!", "/"),  # cciss/c0d0 is cciss!c0d0 in sysfs
                 major_minor=read_text(path / "dev") or "",
                 functions=find_parent_functions(path),
-                backing_devices=frozenset((*below, *whole)),
+                backing_devices=frozenset((*below, *whole)) - failed,
+                failed_members=failed,
+                redundant_members=redundant,
                 is_volume=bool(below),
             ),
         )

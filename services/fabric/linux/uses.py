@@ -26,6 +26,8 @@ class BlockDevice(msgspec.Struct, frozen=True, kw_only=True):
     functions: frozenset[Address] = frozenset()  # through which it is attached
     backing_devices: frozenset[str] = frozenset()  # the block devices directly below it
     is_volume: bool = False  # of device mapper, md, bcache …
+    failed_members: frozenset[str] = frozenset()  # an md array claims them, but they are no `backing_devices`
+    redundant_members: frozenset[str] = frozenset()  # an md array can lose any one of them
 
 
 class Mount(msgspec.Struct, frozen=True):
@@ -43,6 +45,7 @@ class DeviceInUse(msgspec.Struct, frozen=True):
     name: str
     functions: frozenset[Address]
     detail: str
+    stop_command: tuple[str, ...] = ()
 
 
 class HostUses(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,47 +67,70 @@ class DiskClaims(msgspec.Struct, frozen=True, kw_only=True):
 
 def list_uses(host_uses: HostUses, claims: DiskClaims, functions: frozenset[Address]) -> tuple[Use, ...]:
     """Return every use of these functions."""
-    return tuple(use for use in _all_uses(host_uses, claims) if use.function in functions)
+    return tuple(use for use in _all_uses(host_uses, claims, functions) if use.function in functions)
 
 
-def _all_uses(host_uses: HostUses, claims: DiskClaims) -> Iterator[Use]:
+def _all_uses(host_uses: HostUses, claims: DiskClaims, functions: frozenset[Address]) -> Iterator[Use]:
     for function, driver in host_uses.drivers.items():
         if driver != _PCIEPORT_DRIVER:
             yield Use(function=function, kind=UseKind.DRIVER_BOUND, name=driver)
-    for device in (*_used_disks(host_uses), *_claimed_disks(host_uses, claims), *host_uses.devices):
+    for device in (*_used_disks(host_uses, functions), *_claimed_disks(host_uses, claims), *host_uses.devices):
         for function in sorted(device.functions):
-            yield Use(function=function, kind=device.kind, name=device.name, detail=device.detail)
+            yield Use(
+                function=function,
+                kind=device.kind,
+                name=device.name,
+                detail=device.detail,
+                stop_command=device.stop_command,
+            )
 
 
-def _used_disks(host_uses: HostUses) -> Iterator[DeviceInUse]:
+def _used_disks(host_uses: HostUses, functions: frozenset[Address]) -> Iterator[DeviceInUse]:
     disks, reported = host_uses.disks, set(host_uses.swaps)
+
+    def make_use(kind: UseKind, name: str, keys: list[str], detail: str, *stop_command: str) -> DeviceInUse:
+        command = _find_member_removal(disks, keys, functions) or stop_command
+        return DeviceInUse(kind, name, functions_of_disks(disks, keys), detail, command)
+
     for mount in host_uses.mounts:
-        unreported = sorted(mount.disks - reported)
+        unreported, path = sorted(mount.disks - reported), mount.mount_point
         reported |= mount.disks
         if unreported:
-            detail = f"{mount.mount_point} ({mount.fs_type} on {', '.join(disks[disk].name for disk in unreported)})"
-            yield DeviceInUse(UseKind.MOUNTED, mount.mount_point, functions_of_disks(disks, unreported), detail)
+            detail = f"{path} ({mount.fs_type} on {', '.join(disks[disk].name for disk in unreported)})"
+            yield make_use(UseKind.MOUNTED, path, unreported, detail, *(() if path == "/" else ("umount", path)))
     for swap in host_uses.swaps:
         name = disks[swap].name
-        yield DeviceInUse(UseKind.SWAP, name, functions_of_disks(disks, [swap]), f"swap on {name}")
+        yield make_use(UseKind.SWAP, name, [swap], f"swap on {name}", "swapoff", f"/dev/{disks[swap].dev_node}")
     below_another = {part for disk in disks.values() for part in disk.backing_devices}
     for key in sorted(disks.keys() - reported - below_another):
         if disks[key].is_volume:
-            name = disks[key].name
-            yield DeviceInUse(UseKind.VOLUME_MEMBER, name, functions_of_disks(disks, [key]), f"volume {name}")
+            yield make_use(UseKind.VOLUME_MEMBER, disks[key].name, [key], f"volume {disks[key].name}")
+
+
+def _find_member_removal(
+    disks: Mapping[str, BlockDevice], keys: Iterable[str], functions: frozenset[Address]
+) -> tuple[str, ...]:
+    """Return the command that frees these block devices from `functions`, if an array can spare its one member there."""
+    affected = [key for key in keys if functions_of_disks(disks, [key]) & functions]
+    if len(affected) != 1:
+        return ()
+    top = disks[affected[0]]
+    members = [key for key in top.backing_devices if functions_of_disks(disks, [key]) & functions]
+    if len(members) == 1 and members[0] in top.redundant_members:
+        node = f"/dev/{disks[members[0]].dev_node}"
+        return "mdadm", f"/dev/{top.dev_node}", "--fail", node, "--remove", node
+    return _find_member_removal(disks, members, functions)
 
 
 def _claimed_disks(host_uses: HostUses, claims: DiskClaims) -> Iterator[DeviceInUse]:
     """Yield the disks that are claimed by an unidentified user, and those whose state is unknown."""
     volumes = (disk for disk in host_uses.disks.values() if disk.is_volume)
     named = frozenset(host_uses.swaps).union(
-        *(mount.disks for mount in host_uses.mounts), *(disk.backing_devices for disk in volumes)
+        *(mount.disks for mount in host_uses.mounts), *(disk.backing_devices | disk.failed_members for disk in volumes)
     )
     for key in sorted(claims.claimed):
         if not named & {key, *host_uses.disks[key].backing_devices}:
-            detail = (
-                f"{key} is held open exclusively, for example by a storage pool (ZFS, bcachefs) or as a filesystem log"
-            )
+            detail = f"{key} is held open exclusively, by a user that the host's mounts do not show: a container's mount, ZFS or the like"
             yield DeviceInUse(UseKind.EXCLUSIVELY_CLAIMED, key, host_uses.disks[key].functions, detail)
     for key, why in claims.unknown_reasons.items():
         detail = f"cannot determine whether {key} is in use ({why})"

@@ -1,23 +1,40 @@
-"""Refuse a reset or a hold that would break something that the operating system is using."""
+"""The interlock: what a reset, a hold, a power-off or a second stage would break.
 
-from collections.abc import Sequence
-from shlex import quote
+| | a use of a device | a GPU with peers |
+|---|---|---|
+| `reset`, `hold` | refused unless overridden | a risk |
+| a step of an escalation | refused unless overridden | refused unless overridden |
+| `power off`, which only previews a lease | a risk | a risk |
+| the second stage, which no operator has asked for | refused if the unbind would hang | refused |
+"""
 
-from holdfast.services.fabric.ledger.effects import QueryDeviceUses
+import re
+import shlex
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from holdfast.services.fabric.ledger.effects import QueryDeviceUses, QueryVfioFunctions
 from holdfast.services.fabric.ledger.state import FabricState
-from holdfast.shared.pcie import Address
+from holdfast.shared.pcie import Address, Function, Topology
+from holdfast.shared.pcie.peers import NVIDIA_VENDOR, PEERS_OVERRIDE, find_other_half, find_peer_link
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.fabric import (
+    CUTS_POWER_OVERRIDE,
     DRIVERS_WITH_RESET_CALLBACKS,
+    ESCALATES_OVERRIDE,
     UNBINDS_DRIVERS_OVERRIDE,
     Open,
     Priority,
     Scope,
     Use,
     UseKind,
+    join_stop_commands,
     kernel_reset_override,
 )
 from holdfast.shared.protocol.requests import Cause
+
+_NVME_CONTROLLER_REGEX: Final = re.compile(r"nvme\d+")  # its user may be formatting it, or loading firmware
+_BLOCKS_UNBIND: Final = frozenset({UseKind.OPEN_IN_PROCESS, UseKind.EXCLUSIVELY_CLAIMED, UseKind.VFIO})
 
 
 async def find_endangered_uses(state: FabricState, request: Open, port: Address) -> tuple[Use, ...]:
@@ -27,9 +44,11 @@ async def find_endangered_uses(state: FabricState, request: Open, port: Address)
     nothing. A bound driver does not block a user's reset, which notifies or unbinds it. A reset within one function
     also affects its virtual functions.
     """
-    if request.priority not in {Priority.USER, Priority.HOLD} or request.cause == Cause.ORPHAN_REPAIR:
-        return ()
     topology = state.topology
+    if request.cause == Cause.SECOND_STAGE:
+        return (*_list_peer_uses(topology, port),) or await _find_unbind_blockers(topology, port)
+    if not _is_requested(request):
+        return ()
     affected = (
         {function.address for function in topology.subtree(port)}
         if request.scope is Scope.LINK_RESET
@@ -55,7 +74,62 @@ async def find_endangered_uses(state: FabricState, request: Open, port: Address)
     harmless = (
         {UseKind.DRIVER_BOUND, *_surviving_use_kinds(by_kernel, uses)} if request.priority is Priority.USER else set()
     )
-    return tuple(use for use in uses if use.kind not in harmless)
+    peers = _list_peer_uses(topology, port) if _are_peers_a_use(request) else ()
+    return *(use for use in uses if use.kind not in harmless or _NVME_CONTROLLER_REGEX.fullmatch(use.name)), *peers
+
+
+def _are_peers_a_use(request: Open) -> bool:
+    return not {ESCALATES_OVERRIDE, PEERS_OVERRIDE}.isdisjoint(request.overrides)
+
+
+def _is_requested(request: Open) -> bool:
+    return request.priority in {Priority.USER, Priority.HOLD} and request.cause != Cause.ORPHAN_REPAIR
+
+
+async def _find_unbind_blockers(topology: Topology, port: Address) -> tuple[Use, ...]:
+    """Return the users for which NVIDIA's drivers or VFIO would wait. Since release 595, nvidia then waits for ever."""
+    below = topology.descendants(port)
+    functions = {item.address for item in below if item.identity.vendor == NVIDIA_VENDOR and not item.kind.is_bridge}
+    functions.update(await QueryVfioFunctions(tuple(item.address for item in below)))
+    uses = await QueryDeviceUses(tuple(sorted(functions))) if functions else ()
+    return tuple(use for use in uses if use.kind in _BLOCKS_UNBIND)
+
+
+def _split_at(topology: Topology, port: Address) -> tuple[list[Function], list[Function]]:
+    """Return the physical endpoints at or below a port, and the others."""
+    inside = {function.address for function in topology.subtree(port)}
+    endpoints = [item for item in topology if not item.kind.is_bridge and item.physical_function is None]
+    return [item for item in endpoints if item.address in inside], [
+        item for item in endpoints if item.address not in inside
+    ]
+
+
+def _list_peer_uses(topology: Topology, port: Address) -> Iterator[Use]:
+    own, others = _split_at(topology, port)
+    for function in own:
+        if (link := find_peer_link(function.identity, others)) is not None:
+            yield Use(
+                function=function.address, kind=UseKind.EXCLUSIVELY_CLAIMED, name=PEERS_OVERRIDE, detail=link.risk
+            )
+
+
+def list_risks(topology: Topology, request: Open, port: Address) -> tuple[str, ...]:
+    """Return the dangers of a reset or hold that do not refuse it."""
+    if not _is_requested(request) or topology.find(port) is None:
+        return ()
+    risks = (
+        []
+        if _are_peers_a_use(request)
+        else [f"{use.function}: {use.detail}" for use in _list_peer_uses(topology, port)]
+    )
+    if CUTS_POWER_OVERRIDE in request.overrides:
+        own, others = _split_at(topology, port)
+        halves = dict.fromkeys(filter(None, (find_other_half(item.identity, others) for item in own)))
+        risks += (
+            f"{half} has the same serial number as the card below {port}, so it may also lose power with that slot"
+            for half in halves
+        )
+    return tuple(risks)
 
 
 def find_in_use_refusal(uses: Sequence[Use], overrides: Sequence[str], port: Address) -> Refused | None:
@@ -90,7 +164,10 @@ def _surviving_use_kinds(function: Address | None, uses: Sequence[Use]) -> froze
 def _make_in_use_refusal(port: Address, uses: Sequence[Use]) -> Refused:
     named = "; ".join(f"{use.function}: {use.detail or use.name}" for use in uses)
     options = ["--drivers unbind|keep"] if any(use.kind is UseKind.DRIVER_BOUND for use in uses) else []
-    overrides = dict.fromkeys(f"--override {quote(use.name)}" for use in uses if use.kind is not UseKind.DRIVER_BOUND)
+    # An override of the array's mount would also unlock its last good member.
+    unavoidable = (use for use in uses if use.kind is not UseKind.DRIVER_BOUND and use.stop_command[:1] != ("mdadm",))
+    overrides = dict.fromkeys(f"--override {shlex.quote(use.name)}" for use in unavoidable)
     risk = "A reset can cause I/O errors or data loss there. " if overrides else ""
-    advice = f"Stop using it first, or override with {' '.join((*options, *overrides))}"
+    advice = "Stop using it first" + (f" with `{command}`" if (command := join_stop_commands(uses)) else "")
+    advice += f", or override with {' '.join((*options, *overrides))}" if options or overrides else ""
     return make_refusal(Reason.IN_USE, f"in use below {port}: {named}. {risk}{advice}")

@@ -12,6 +12,7 @@ import msgspec
 
 from holdfast.shared.config_access import read_op
 from holdfast.shared.effects import Effect
+from holdfast.shared.handover.plan import DRIVERS_WHOSE_UNBIND_MAY_HANG
 from holdfast.shared.pcie import (
     NO_ANSWER,
     Address,
@@ -468,6 +469,9 @@ def _compare_device_identity(
     if observation.is_protect_mode:
         # vfio-pci does not restore config space after a recovery: it leaves that to the VM.
         skip_command_check = not is_unconfigured(setup) or device.function in (observation.lease_list.passthrough or ())
+        # After a failed recovery, only the second stage may unbind such a driver, because it checks for users first.
+        has_failed = observation.lease_list.failed_recovery_age_s is not msgspec.UNSET
+        skip_command_check |= has_failed and device.driver in DRIVERS_WHOSE_UNBIND_MAY_HANG
     else:
         skip_command_check = observation.topology.has_kernel and device.driver is None  # the kernel does not enable it
     # A virtual function is configured through its physical function.

@@ -43,8 +43,12 @@ export function renderList(parent, models, build) {
     [...parent.querySelectorAll("a")].find((link) => link.getAttribute("href") === focusedHref)?.focus();
 }
 
+// A line may break only between two words, and not at the hyphens of an option.
+export const code = (text) =>
+  element("code", "", ...text.split(/( )/).map((word) => (word.trim() ? element("span", "", word) : word)));
+
 // Split at backticks, and show the quoted parts as code.
-export const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? element("code", "", part) : part));
+export const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? code(part) : part));
 
 export const badge = (className, label) => element("span", `badge ${className}`, label);
 export const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);

@@ -40,7 +40,7 @@ function buildEventModel(host, row, shownLease) {
   // An error of the port itself concerns the device below it.
   const reporter = row.function === row.port ? null : row.function;
   const card = reporter ? cards.find((card) => card.function === reporter) : cards[0];
-  const operation = lease ? causeLabel(lease) : "";
+  const operation = row.is_escalation ? "Escalation" : lease ? causeLabel(lease) : "";
   return {
     href: urlOf(host, row.lease ?? row.port),
     severity: row.severity,

@@ -1,6 +1,6 @@
 // The header, the status banner and the health of the services.
 
-import { anchor, badge, byId, capitalize, element, formatDate, plural, renderList, setText, withCode } from "./dom.js";
+import { anchor, badge, byId, capitalize, code, element, formatDate, plural, renderList, setText, withCode } from "./dom.js";
 import { HEALTH_BEST_TO_WORST, countByHealth, getHost, hostHealth, listSummaries, server, urlOf } from "./state.js";
 
 const MAX_PROBLEMS = 5;
@@ -46,7 +46,7 @@ function renderBanner(host, portModels) {
     problems = [...problems, problem];
     if (HEALTH_BEST_TO_WORST.indexOf(problem.health) > HEALTH_BEST_TO_WORST.indexOf(health)) health = problem.health;
   }
-  const lines = problems.slice(0, MAX_PROBLEMS).map(({ component, reason }) => `${component}: ${reason}`);
+  const lines = problems.slice(0, MAX_PROBLEMS);
   if (problems.length > MAX_PROBLEMS) lines.push(`and ${problems.length - MAX_PROBLEMS} more`);
   if (!lines.length && health === "healthy")
     lines.push(`All services are running. No problems on ${plural(portModels.length, "port")}.`);
@@ -56,10 +56,28 @@ function renderBanner(host, portModels) {
   document.title = `${capitalize(health)}: ${host}${others} - Holdfast`;
 }
 
+// The reason has the cause, then the text of the remedy, and then any alternative to it.
+function buildProblem({ component, reason, remedy }) {
+  const start = remedy ? reason.indexOf(`; ${remedy.reason}: ${remedy.instruction}`) : -1;
+  const name = element("strong", "", `${component}: `);
+  if (start < 0) return element("li", "", name, ...withCode(reason));
+  const step = `${remedy.reason}: ${remedy.instruction}`;
+  const rest = reason.slice(start + step.length + 2).replace(` \`${remedy.command}\``, "").replace(/^;? /, "");
+  return element(
+    "li",
+    "",
+    name,
+    ...withCode(reason.slice(0, start)),
+    element("p", "", capitalize(step)),
+    remedy.command && element("p", "command", code(remedy.command)),
+    rest && element("p", "alternative", ...withCode(capitalize(rest))),
+  );
+}
+
 export function showBanner(health, title, lines, note) {
   byId("banner").className = health;
   setText(byId("banner-title"), title);
-  renderList(byId("problems"), lines, (line) => element("li", "", ...withCode(line)));
+  renderList(byId("problems"), lines, (line) => (line.component ? buildProblem(line) : element("li", "", ...withCode(line))));
   setText(byId("mode"), note);
 }
 

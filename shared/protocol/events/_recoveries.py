@@ -8,7 +8,7 @@ from holdfast.shared.pcie import Address
 from holdfast.shared.pcie.errors import ErrorReport
 from holdfast.shared.protocol.fabric import Scope
 from holdfast.shared.protocol.records import Verdict
-from holdfast.shared.protocol.requests import Cause, ResetMethod, ResetStep, Vote
+from holdfast.shared.protocol.requests import Cause, Conclusion, ResetMethod, ResetStep, Vote
 
 from ._event import EventData
 
@@ -83,6 +83,7 @@ class RecoveryProgress(EventData, frozen=True):
     heartbeat_age_s: float | None = msgspec.field(default=None, name="silent_s")
     exit_code: int | msgspec.UnsetType = msgspec.UNSET  # of a hold's command, or of a failed --before or --after
     is_state_unknown: bool = False  # step verify could not determine whether the function works
+    conclusion: Conclusion | None = None  # of an escalation, after the end of its last lease
 
 
 class ClearedErrors(msgspec.Struct, frozen=True, kw_only=True):

@@ -41,6 +41,7 @@ from ._host import (
     ResettingDriver,
     Use,
     UseKind,
+    join_stop_commands,
 )
 from ._leases import (
     FunctionOutcome,
@@ -85,7 +86,9 @@ from ._queries import (
     TopologyReply,
 )
 from ._reset_drivers import (
+    CUTS_POWER_OVERRIDE,
     DRIVERS_WITH_RESET_CALLBACKS,
+    ESCALATES_OVERRIDE,
     STATELESS_DRIVERS,
     UNBINDS_DRIVERS_OVERRIDE,
     driver_handles_reset,

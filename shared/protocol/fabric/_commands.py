@@ -50,6 +50,7 @@ class Opened(Message, frozen=True, tag="opened"):
 
     lease: Lease
     preempted: tuple[str, ...] = msgspec.field(default=(), name="absorbed")
+    risks: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET  # of a reset or hold, which do not refuse it
 
 
 class Execute(Message, frozen=True):

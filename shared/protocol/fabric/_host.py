@@ -1,5 +1,7 @@
 """Types that describe a real host: the mode, the support for each mode, and the uses of its devices."""
 
+import shlex
+from collections.abc import Iterable
 from enum import IntFlag, StrEnum
 
 import msgspec
@@ -107,9 +109,14 @@ class Use(msgspec.Struct, frozen=True, kw_only=True):
     kind: UseKind
     name: str  # of the driver, mount point, volume, interface or group
     detail: str = ""  # for display: "ext4 on nvme0n1p1"
-    is_vital: bool = (
-        False  # the root file system or the ledger, which has no copy on the functions that were not queried
-    )
+    # The root file system or the ledger, which has no copy on the functions that were not queried.
+    is_vital: bool = False
+    stop_command: tuple[str, ...] = ()  # that ends this use in order, if one is known
+
+
+def join_stop_commands(uses: Iterable[Use]) -> str:
+    """Return one shell command for the `stop_command` of all these uses. A later mount may be on top of an earlier one."""
+    return " && ".join(reversed(dict.fromkeys(shlex.join(use.stop_command) for use in uses if use.stop_command)))
 
 
 class HostSupport(msgspec.Struct, frozen=True, kw_only=True):

@@ -6,7 +6,7 @@ from holdfast.shared.health import ErrorLimits
 from holdfast.shared.pcie import Address, Topology
 from holdfast.shared.protocol._base import Message, Refused
 
-from ._host import HostSupport, KernelActivity, KernelDelay, Mode, ResettingDriver
+from ._host import HostSupport, KernelActivity, KernelDelay, Mode, ResettingDriver, Use
 from ._leases import Lease, PendingCallbacks, Priority, Quarantine, Reaction, RetiredLease, Scope
 from ._operations import Operation
 
@@ -107,6 +107,8 @@ class GetTopology(Message, frozen=True):
     only_trees_of: tuple[str, ...] | msgspec.UnsetType = msgspec.field(default=msgspec.UNSET, name="near")
     # The `version` of an earlier reply: if it is still current, list no functions.
     cached_version: str | msgspec.UnsetType = msgspec.field(default=msgspec.UNSET, name="unless")
+    # Functions that work again: read whether their disks belong in a degraded md array.
+    former_members_of: tuple[Address, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class HostTopology(Message, frozen=True, tag="topology"):
@@ -118,6 +120,7 @@ class HostTopology(Message, frozen=True, tag="topology"):
     locked_down: bool = False  # kernel lockdown forbids writes to config space
     # The functions of each network interface, disk and GPU UUID. A multipath disk has several.
     names: dict[str, tuple[Address, ...]] | msgspec.UnsetType = msgspec.UNSET
+    former_members: dict[str, str] | msgspec.UnsetType = msgspec.UNSET  # the array of each such disk
     support: HostSupport | msgspec.UnsetType = msgspec.UNSET
     version: str | msgspec.UnsetType = msgspec.UNSET  # of a real host's whole topology
     error_limits: ErrorLimits | msgspec.UnsetType = msgspec.UNSET  # so that every client evaluates the host alike
@@ -143,6 +146,8 @@ class LeasePreview(Message, frozen=True, tag="previewed"):
     used_overrides: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET  # as in Lease; unset after an earlier refusal
     # The drivers that would be bound while pciehp is unbound from their slot, and could reset it then.
     resetting_drivers: tuple[ResettingDriver, ...] | msgspec.UnsetType = msgspec.UNSET
+    uses: tuple[Use, ...] | msgspec.UnsetType = msgspec.UNSET  # that it would break; unset after an earlier refusal
+    risks: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET  # as in Opened
 
 
 PreviewReply = LeasePreview | Refused

@@ -32,6 +32,9 @@ STATELESS_DRIVERS: Final = frozenset({"pci-stub", "vfio-pci"})
 # The entry of `Open.overrides` which states that the holder will unbind the drivers, and honours `awaited_unbinds`. It
 # is not a field of its own for the same reason as `kernel_reset_override`.
 UNBINDS_DRIVERS_OVERRIDE: Final = "holder:unbinds-drivers"
+# Further such entries: the lease is for a step of an escalation, or its holder will cut the power of the slot.
+ESCALATES_OVERRIDE: Final = "holder:escalates"
+CUTS_POWER_OVERRIDE: Final = "holder:cuts-power"
 
 
 def driver_handles_reset(driver: str) -> bool:

@@ -13,7 +13,7 @@ from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as r
 from holdfast.shared.protocol import from_builtins
-from holdfast.shared.protocol.fabric import Mode
+from holdfast.shared.protocol.fabric import Mode, Use
 from holdfast.shared.protocol.requests import Inject
 from holdfast.shared.runtime import MemoryBus
 from holdfast.shared.target import BusTarget
@@ -90,6 +90,11 @@ class Rig:
     def inject(self, what, target=CARD, **fields):
         self.host.inject(from_builtins({"what": what, "target": target, **fields}, Inject))
 
+    def add_use(self, **fields):
+        """Make the kernel model report a use of the card. Return a list, from which it can be removed."""
+        self.kernel.uses.append(Use(function=Address.parse(CARD), **fields))
+        return self.kernel.uses
+
     async def hang(self, reason, until):
         """Hang the card, and let hotplug do what it does by itself."""
         self.inject("hang", reason=reason, until=until)
@@ -118,7 +123,7 @@ class Rig:
     def card_works(self):
         """Whether every function responds, has its BAR, and has a driver that runs."""
         works = self._list_working()
-        return self.port.hang is None and all(
+        return self.find(self.seat.port).port.hang is None and all(
             works.get(address) and self._has_driver(address) and self.find(str(address)).get_register(r.BAR[0]) >> 4
             for address in self._functions
         )

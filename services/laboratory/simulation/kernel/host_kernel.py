@@ -65,6 +65,12 @@ class SimulatedHostKernel:
     def list_functions(self) -> tuple[Address, ...]:
         return tuple(sorted(self._devices.by_address))
 
+    def find_slot_name(self, port: Address) -> str | None:
+        specs = (item.spec for item in self._devices.machine.board.iter_functions())
+        numbers = {spec.address: spec.slot.number for spec in specs if spec.slot is not None}
+        earlier = sum(other < port and number == numbers.get(port) for other, number in numbers.items())
+        return f"{numbers[port]}{f'-{earlier}' * bool(earlier)}" if port in numbers else None
+
     def has_function(self, function: Address) -> bool:
         return function in self._devices.by_address
 

@@ -63,6 +63,7 @@ class SimulatedKernel:
         }
         self.driver_core = DriverCoreModel(self.devices, self.slots)
         self.unbound_drivers: dict[Address, UnboundDriver] = {}  # a file in /run, which outlives the kernel service
+        self.uses: list[Use] = []
         self.cards: tuple[Card, ...] = ()  # the stored list
         self.state_files: dict[str, bytes] = {}  # its other files there
         self.blocked: set[Address] = set()  # functions with a config access that waits for a reset
@@ -327,13 +328,11 @@ class SimulatedKernel:
         return tuple(KernelDelay(port=slot, seconds=seconds) for slot, seconds in self.pending_change_ages().items())
 
     async def find_device_uses(self, functions: Iterable[Address]) -> tuple[Use, ...]:
-        """Return the bound drivers. Nothing else uses a simulated device."""
+        """Return the bound drivers, and those of `uses` that go through them."""
         devices = filter(None, map(self.devices.by_address.get, sorted(functions)))
-        return tuple(
-            Use(function=device.address, kind=UseKind.DRIVER_BOUND, name=device.driver)
-            for device in devices
-            if device.driver is not None
-        )
+        drivers = {device.address: device.driver for device in devices if device.driver is not None}
+        bound = (Use(function=address, kind=UseKind.DRIVER_BOUND, name=name) for address, name in drivers.items())
+        return *bound, *(use for use in self.uses if use.function in drivers)
 
     def can_inject_errors(self) -> bool:
         """Return False: a simulation injects its errors into the board."""
@@ -342,6 +341,11 @@ class SimulatedKernel:
     def inject_error(self, error: AerError) -> str:
         """Refuse the error."""
         return f"the simulated kernel cannot inject an error at {error.function}"
+
+    async def find_former_members(self, functions: Iterable[Address]) -> dict[str, str]:
+        """Return none: the model has no arrays."""
+        del functions
+        return {}
 
     async def read_device_names(self) -> dict[str, tuple[Address, ...]]:
         """Return no names."""

@@ -1,0 +1,32 @@
+"""Let one escalation at a time work on a card. No I/O.
+
+Each step has its own lease, because hotplug must act between two steps. The claim covers the gaps. It masks nothing, so
+it is not stored: after a restart, the client's next renewal makes it again.
+"""
+
+from holdfast.shared.pcie import Address, Topology
+from holdfast.shared.protocol.requests import CLAIM_TTL_S
+
+
+class EscalationClaims:
+    """The running escalations of one host."""
+
+    def __init__(self) -> None:
+        self._port_and_renewal_by_id: dict[str, tuple[Address, float]] = {}
+
+    def find_conflict(self, escalation: str, port: Address, topology: Topology, now: float) -> str | None:
+        """Describe another escalation at, above or below a port."""
+        claims = self._port_and_renewal_by_id.items()
+        self._port_and_renewal_by_id = {key: claim for key, claim in claims if now - claim[1] < CLAIM_TTL_S}
+        for key, (other, _) in self._port_and_renewal_by_id.items():
+            if key != escalation and (other in topology.path_to_root(port) or port in topology.path_to_root(other)):
+                return f"another escalation is running at {other}; `holdfast history {other}` will have its result"
+        return None
+
+    def renew(self, escalation: str, port: Address, now: float) -> None:
+        """Make or extend a claim that has no conflict."""
+        self._port_and_renewal_by_id[escalation] = port, now
+
+    def release(self, escalation: str) -> None:
+        """End a claim."""
+        self._port_and_renewal_by_id.pop(escalation, None)

@@ -1,0 +1,86 @@
+"""Read what has been tried on a card that has a fault, and what uses it. A healthy host costs no request."""
+
+import contextlib
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Final
+
+from msgspec.structs import replace
+
+from holdfast.shared.evaluator.advice import group_by_card
+from holdfast.shared.evaluator.findings import AuditFinding
+from holdfast.shared.evaluator.observation import CardHistory, HostObservation
+from holdfast.shared.failures import Failure
+from holdfast.shared.pcie import Address
+from holdfast.shared.protocol import events
+from holdfast.shared.protocol.events import EventType
+from holdfast.shared.protocol.fabric import Use, join_stop_commands
+from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.requests import ResetMethod
+from holdfast.shared.runtime import BusError, wall_clock
+
+from ._previews import preview_port
+from ._session import Session
+
+_KINDS: Final = (EventType.RECOVERY_PROGRESS, EventType.RECOVERY_CLOSED, EventType.DEVICE_ADDED)
+_MAX_EVENTS: Final = 200
+_REBOOT_FINDING: Final = "gpu_wants_reboot"
+_MAX_FINDING_AGE: Final = timedelta(days=1)  # an event does not name its boot
+
+
+async def add_histories(
+    session: Session, observation: HostObservation, findings: Sequence[AuditFinding], *, with_users: bool
+) -> HostObservation:
+    """Return the observation with its `histories`. Finding the users takes a scan of the host's open files."""
+    histories: dict[Address | str, CardHistory] = {}
+    for port in group_by_card(findings, observation):
+        assert isinstance(port, Address)
+        with contextlib.suppress(Failure, BusError):  # the fault must be reported in any case
+            history = histories[port] = await _read_attempts(session, port, observation.boot_id)
+            gpus = [
+                item.function for item in observation.devices.values() if item.port == port and item.identity.is_display
+            ]
+            if gpus and await _has_demanded_reboot(session, (port, *gpus)):
+                histories[port] = replace(history, demands_reboot=True)
+            elif with_users and not history.failed_escalation and (preview := await preview_port(session, port)):
+                users, stop_command = describe_users(preview.uses or ())
+                histories[port] = replace(history, users=users, stop_command=stop_command)
+    return replace(observation, histories=histories)
+
+
+def describe_users(uses: Sequence[Use]) -> tuple[str, str]:
+    """Return a list of the uses, and the command that ends them all; that is empty unless each has one."""
+    users = "; ".join(dict.fromkeys(use.detail or use.name for use in uses))
+    return users, join_stop_commands(uses) if all(use.stop_command for use in uses) else ""
+
+
+async def _read_attempts(session: Session, port: Address, boot_id: str) -> CardHistory:
+    """Read backwards to the last sign that the card worked, or was another one."""
+    count = 0
+    async for _, event in session.read_events_newest_first(_KINDS, (port,)):
+        progress, closed = event.read(events.RecoveryProgress), event.read(events.RecoveryClosed)
+        if progress is not None and (conclusion := progress.conclusion) is not None:
+            if conclusion.boot_id != boot_id or conclusion.has_succeeded:
+                return CardHistory(has_retrained=conclusion.boot_id == boot_id and conclusion.has_retrained)
+            if conclusion.is_exhausted:
+                return CardHistory(failed_escalation=f"the escalation at {event.at:%Y-%m-%d %H:%M} UTC")
+        if closed is not None:
+            below = {verdict for name, verdict in closed.verdicts.items() if name != str(port)}
+            if below and below <= {Verdict.KEPT, Verdict.REBOUND}:
+                return CardHistory(has_retrained=await _was_bus_reset(session, port, event.lease))
+        if event.what is EventType.DEVICE_ADDED or (count := count + 1) == _MAX_EVENTS:
+            break
+    return CardHistory()
+
+
+async def _was_bus_reset(session: Session, port: Address, lease: str | None) -> bool:
+    record = await session.recovery(port)
+    return record is not None and record.lease == lease and record.details.method is ResetMethod.BUS
+
+
+async def _has_demanded_reboot(session: Session, addresses: Sequence[Address]) -> bool:
+    since = wall_clock() - _MAX_FINDING_AGE
+    async for _, event in session.read_events_newest_first((EventType.FINDING_MADE,), addresses, stored_after=since):
+        if event.at >= since and (finding := event.read(events.FindingMade)) and finding.kind == _REBOOT_FINDING:
+            return True
+    return False

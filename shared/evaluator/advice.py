@@ -1,0 +1,223 @@
+"""Give each fault one remedy, at the highest device that has failed. No I/O.
+
+The findings below one working port are about one card, which may be a switch. The worst of them gets the remedy from
+`remedy_table`, and the others refer to it.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from shlex import quote
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from holdfast.shared.device_state import is_passthrough_driver
+from holdfast.shared.health import Health
+from holdfast.shared.pcie import Address, AddressError, Function, Identity
+from holdfast.shared.pcie import registers as reg
+from holdfast.shared.pcie.peers import find_peer_link
+
+from .findings import AuditFinding
+from .losses import WHOLE_LOG
+from .observation import CardHistory, HostObservation
+from .order import rank_finding
+from .remedy_table import Fault, FaultCause, choose_remedy
+
+_CAUSE_BY_CHECK: Final = {
+    **dict.fromkeys(
+        ("unanswered", "no_device", "no_link", "not_enumerated", "lost", "still_failed"), FaultCause.SILENT
+    ),
+    **dict.fromkeys(("driver_failed", "driver_stopped", "not_started", "unconfigured"), FaultCause.DRIVER),
+    **dict.fromkeys(("device_starting", "recovery_result_unknown"), FaultCause.DOUBTED),
+    **dict.fromkeys(("slower", "narrower"), FaultCause.SLOW_LINK),
+    "bar_unassigned": FaultCause.NO_ADDRESS_SPACE,
+    "driver_blocked": FaultCause.BLOCKED,
+}
+# For an operator who knows that nothing needs a repair.
+_ACKNOWLEDGE: Final = "if it works, or is not needed: holdfast check --acknowledge {function}"
+_ALTERNATIVE_BY_CHECK: Final = {
+    "no_device": "if the slot is meant to be unused: `{power_off}`",
+    "recovery_result_unknown": "if it does, delete unknown-drivers.json in HOLDFAST_RUN_DIR (/run/holdfast)",
+    "lost": f"`holdfast explain` has the details; {_ACKNOWLEDGE}",
+    "not_started": f"`holdfast explain` has the details; {_ACKNOWLEDGE}",
+    "still_failed": _ACKNOWLEDGE,
+}
+_GPU_NOTE: Final = "a GPU that is powered down to save energy looks the same"
+_CONTAINMENT_NOTE: Final = "first start any service that is not responding"
+
+
+def advise(findings: Iterable[AuditFinding], observation: HostObservation) -> tuple[AuditFinding, ...]:
+    """Return the findings with their remedies. It may be called again when more is known."""
+    findings, advised = tuple(findings), dict[AuditFinding, AuditFinding]()
+    for place, group in group_by_card(findings, observation).items():
+        lead, port = group[0], observation.functions.get(place) if isinstance(place, Address) else None
+        fault = _describe_fault(group, port if port is not None and port.is_port else None, observation)
+        fault = _add_history(fault, observation.histories.get(place, CardHistory()))
+        if fault.cause is FaultCause.SLOW_LINK and not (observation.ports or fault.peer_link):
+            continue  # a dump may be that of a host without Holdfast, so the advice of its rule stays
+        remedy = choose_remedy(fault, observation.remedy_target)
+        advice = "; ".join(filter(None, (str(remedy), _choose_note(lead, fault, observation))))
+        silent = {item.function for item in group if item.check == "unanswered"}
+        for other in (*group[1:], *(item for item in findings if item.check == "frozen" and item.function in silent)):
+            advised[other] = replace(other, advice=f"see {lead.function}", remedy=msgspec.UNSET, part_of=lead.function)
+        advised[lead] = replace(lead, advice=advice, remedy=remedy, part_of=msgspec.UNSET)
+    return tuple(advised.get(finding, finding) for finding in findings)
+
+
+def group_by_card(
+    findings: Iterable[AuditFinding], observation: HostObservation
+) -> Mapping[Address | str, Sequence[AuditFinding]]:
+    """Return the findings that have a remedy, the worst first: by their nearest working port, or else by function."""
+    groups = defaultdict[Address | str, list[AuditFinding]](list)
+    for finding in sorted(filter(_has_remedy, findings), key=lambda item: (rank_finding(item), item.function)):
+        try:
+            groups[_find_working_port(Address.parse(finding.function), observation)].append(finding)
+        except AddressError:  # a log may have only the driver's name for it
+            groups[finding.function].append(finding)
+    return groups
+
+
+def _has_remedy(finding: AuditFinding) -> bool:
+    is_one_register = (finding.check, finding.health) == ("unanswered", Health.UNKNOWN)
+    is_problem = finding.health is not Health.HEALTHY and finding.function != WHOLE_LOG
+    return is_problem and finding.check in _CAUSE_BY_CHECK and not is_one_register
+
+
+def _find_working_port(address: Address, observation: HostObservation) -> Address:
+    def works(port: Function) -> bool:
+        record = observation.devices.get(port.address)
+        return port.address not in observation.unanswered and (record is None or record.present)
+
+    ports = (item for item in observation.functions.values() if item.is_port)
+    above = (port.address for port in ports if (port.address == address or port.routes_to(address)) and works(port))
+    return max(above, default=address)
+
+
+def _describe_fault(group: Sequence[AuditFinding], port: Function | None, observation: HostObservation) -> Fault:
+    """Return the inputs of the table for the findings of one card."""
+    lead, functions = group[0], observation.functions
+    address = next(
+        (item for item in (*functions, *observation.devices, *observation.unanswered) if str(item) == lead.function),
+        None,
+    )
+    name, is_switch = lead.function, False
+    if port is not None:
+        first = Address(port.address.domain, port.secondary_bus, 0, 0)
+        function = None if address is None else functions.get(address)
+        is_own = (
+            function is not None
+            and not function.kind.is_bridge
+            and (function.parent == port.address or _responds(function, observation))
+        )
+        top = _find_identity(first, observation)
+        is_deep = any(port.routes_to(item) and item.bus > first.bus for item in observation.unanswered)
+        is_switch = not is_own and (is_deep if top is None else top.is_bridge and not top.is_nvswitch)
+        if is_switch:
+            name = str(first if first in functions or first in observation.unanswered else port.address)
+        address = first if is_switch or address == port.address else address
+    cause, users = _find_cause(group, port, observation)
+    fault = Fault(cause, name, port, is_switch=is_switch, users=users, is_read_only=observation.is_read_only)
+    return fault if address is None else _add_device(fault, address, observation)
+
+
+def _responds(function: Function, observation: HostObservation) -> bool:
+    return function.address in observation.views or function.physical_function is not None
+
+
+def _find_identity(address: Address, observation: HostObservation) -> Identity | None:
+    known = observation.functions.get(address) or observation.devices.get(address)
+    return None if known is None else known.identity
+
+
+def _add_device(fault: Fault, address: Address, observation: HostObservation) -> Fault:
+    record, view = observation.devices.get(address), observation.views.get(address)
+    driver = record.driver if record is not None else None if view is None else view.image.driver
+    fault = replace(
+        fault, identity=_find_identity(address, observation), is_passed_through=is_passthrough_driver(driver)
+    )
+    return locate_fault(fault, address, observation.functions.values())
+
+
+def locate_fault(fault: Fault, address: Address, functions: Iterable[Function]) -> Fault:
+    """Add the devices that a reset of this one would affect, through its port or through a peer link."""
+    port, endpoints = fault.port, [item for item in functions if not item.kind.is_bridge]
+    own = next((item for item in endpoints if item.address == address), None)
+    below = {
+        item.address: item for item in endpoints if item is own or (port is not None and port.routes_to(item.address))
+    }
+    elsewhere = [item for item in endpoints if item.address not in below]
+    identities = filter(None, (fault.identity, *(item.identity for item in below.values())))
+    others = (at for at, item in below.items() if at.bus != address.bus and item.physical_function is None)
+    physical = None if own is None else own.physical_function
+    return replace(
+        fault,
+        others=() if physical else tuple(map(str, others)),
+        physical_function=physical,
+        peer_link=next(filter(None, (find_peer_link(identity, elsewhere) for identity in identities)), None),
+    )
+
+
+def _find_cause(
+    group: Sequence[AuditFinding], port: Function | None, observation: HostObservation
+) -> tuple[FaultCause, str]:
+    """Return the cause, and the programs for which the kernel waits."""
+    lead, names = group[0], {item.function for item in group}
+    waits = [
+        item.program
+        for item in (observation.drivers.blocked if observation.drivers else ())
+        if str(item.function) in names
+    ]
+    delays = (observation.leases and observation.leases.after.delays) or ()
+    waits += (delay.program for delay in delays if port is not None and delay.port == port.address and delay.program)
+    if waits:
+        return FaultCause.BLOCKED, "; ".join(dict.fromkeys(filter(None, waits)))
+    causes = {
+        *(observation.logged_causes.get(name) for name in names),
+        *(_CAUSE_BY_CHECK[item.check] for item in group),
+    }
+    for incurable in (FaultCause.DEMANDS_REBOOT, FaultCause.BLOCKED, FaultCause.NO_ADDRESS_SPACE):
+        if incurable in causes:
+            return incurable, ""
+    if port is not None and _is_slot_empty(port, observation, has_failed=lead.health is Health.FAILED):
+        return FaultCause.EMPTY_SLOT, ""
+    if lead.check in {"lost", "still_failed"}:
+        if lead.health is not Health.FAILED:
+            return FaultCause.DOUBTED, ""
+        if any(str(item) == lead.function and not view.function.is_port for item, view in observation.views.items()):
+            return FaultCause.DRIVER, ""
+    return _CAUSE_BY_CHECK[lead.check], ""
+
+
+def _is_slot_empty(port: Function, observation: HostObservation, *, has_failed: bool) -> bool:
+    """Return False for a failed card whose presence follows its link."""
+    if (view := observation.views.get(port.address)) is None or not port.hotplug_capable or view.is_link_active:
+        return False
+    status, control = view.read_register(reg.SLOT_STATUS), view.read_register(reg.SLOT_CONTROL)
+    if status is None or control is None or status & reg.SlotStatus.PRESENCE:
+        return False
+    return not has_failed or bool(control & (reg.SlotControl.IN_BAND_PRESENCE_DISABLE | reg.SlotControl.POWER_OFF))
+
+
+def _add_history(fault: Fault, history: CardHistory) -> Fault:
+    if fault.cause in {FaultCause.BLOCKED, FaultCause.EMPTY_SLOT}:
+        return fault
+    if fault.cause is FaultCause.SLOW_LINK:
+        fault = replace(fault, tried="a reset" * history.has_retrained)
+    elif history.demands_reboot:
+        fault = replace(fault, cause=FaultCause.DEMANDS_REBOOT)
+    else:
+        fault = replace(fault, tried=history.failed_escalation)
+    return replace(fault, users=history.users, stop_command=history.stop_command)
+
+
+def _choose_note(lead: AuditFinding, fault: Fault, observation: HostObservation) -> str:
+    port = fault.port and observation.views.get(fault.port.address)
+    if lead.check == "unanswered":
+        if port and port.is_live and port.is_contained:
+            return _CONTAINMENT_NOTE
+        return _GPU_NOTE * (fault.identity is not None and fault.identity.is_display and not fault.tried)
+    if lead.check == "no_device" and fault.port is not None and not fault.port.hotplug_capable:
+        return ""
+    power_off = observation.remedy_target.make_command("power off", lead.function)
+    return _ALTERNATIVE_BY_CHECK.get(lead.check, "").format(function=quote(lead.function), power_off=power_off)

@@ -1,0 +1,155 @@
+"""The one table that chooses the remedy for a fault. No I/O.
+
+The first row that applies wins. Causes that no reset can cure come first, then what has been tried, then the obstacles
+to a reset, and last the resets themselves.
+"""
+
+from collections.abc import Callable
+from enum import StrEnum
+from typing import Final, NamedTuple
+
+import msgspec
+
+from holdfast.shared.pcie import Address, Function, Identity
+from holdfast.shared.pcie.peers import PeerLink
+from holdfast.shared.pcie.registers import SlotCapabilities
+from holdfast.shared.remedies import Remedy, RemedyAction, RemedyTarget
+
+_STORAGE_CLASS, _ACCELERATOR_CLASS = 0x01, 0x12
+
+
+class FaultCause(StrEnum):
+    """Why a device does not work, as far as that determines the remedy. The values are stored."""
+
+    SILENT = "silent"  # or it has left the kernel
+    DRIVER = "driver"  # it responds
+    DOUBTED = "doubted"  # it may work
+    SLOW_LINK = "slow_link"
+    EMPTY_SLOT = "empty_slot"
+    NO_ADDRESS_SPACE = "no_address_space"
+    DEMANDS_REBOOT = "demands_reboot"
+    BLOCKED = "blocked"  # an unbind or a removal has not returned
+
+
+class Fault(msgspec.Struct, frozen=True):
+    """The inputs of the table. A reader omits what it cannot know."""
+
+    cause: FaultCause
+    device: str  # or the port that has lost it
+    port: Function | None = None
+    identity: Identity | None = None
+    is_switch: bool = False
+    others: tuple[str, ...] = ()  # the other devices below its port
+    physical_function: Address | None = None
+    is_passed_through: bool = False
+    peer_link: PeerLink | None = None
+    users: str = ""  # that a reset would break, or for which the kernel waits
+    stop_command: str = ""
+    is_read_only: bool = False
+    tried: str = ""  # the resets that have not helped
+
+    @property
+    def is_hot_swappable(self) -> bool:
+        """Whether the card can be reseated while the host runs. A GPU cannot, although its slot often claims so."""
+        if self.port is None or not self.port.hotplug_capable:
+            return False
+        kind = None if self.identity is None else self.identity.class_code >> 16
+        if self.identity is not None and (
+            self.identity.is_display or self.identity.is_nvswitch or kind == _ACCELERATOR_CLASS
+        ):
+            return False
+        features = SlotCapabilities.HOTPLUG_SURPRISE | SlotCapabilities.POWER_CONTROLLER
+        return kind == _STORAGE_CLASS or bool((self.port.slot_capabilities or 0) & features)
+
+
+def _escalate(fault: Fault, host: RemedyTarget) -> str:
+    return host.make_command(
+        "reset", fault.device, "--escalate", *("--subtree",) * (fault.is_switch or bool(fault.others))
+    )
+
+
+def _reset(fault: Fault, host: RemedyTarget) -> str:
+    if fault.cause is not FaultCause.SLOW_LINK:
+        return _escalate(fault, host)
+    return host.make_command(
+        "reset", fault.device, "--method", "bus", *("--subtree",) * (fault.is_switch or bool(fault.others))
+    )
+
+
+def _reset_with_peers(fault: Fault, host: RemedyTarget) -> str:
+    assert fault.peer_link is not None
+    return host.make_command(
+        "hold", fault.device, *fault.peer_link.peers, "--drivers", "keep", "--", *fault.peer_link.tool
+    )
+
+
+class _Row(NamedTuple):
+    applies: Callable[[Fault], object]
+    action: RemedyAction
+    reason: str
+    instruction: str
+    command: Callable[[Fault, RemedyTarget], str] = lambda *_: ""
+
+
+_A, _C = RemedyAction, FaultCause
+_COLD_BOOT: Final = "drain the host, and switch it off and on; if that does not help, reseat or replace the card"
+_RESEAT_COLD: Final = "the next time that the host is off, reseat the card, and check its riser and cable"
+_ROWS: Final = (
+    _Row(lambda f: f.cause is _C.BLOCKED and f.users, _A.STOP_USERS,
+         "the kernel is waiting because {users}", "stop that program"),
+    _Row(lambda f: f.cause is _C.BLOCKED, _A.REBOOT,
+         "the kernel is still waiting for a driver, so a reset could hang the host",
+         "stop the programs that use the card; if the wait lasts, drain the host and reboot it, or switch it off and on"),
+    _Row(lambda f: f.cause is _C.DEMANDS_REBOOT, _A.REBOOT,
+         "its driver has asked for a reboot", "drain the host and reboot it; if it is then missing, switch the host off and on"),
+    _Row(lambda f: f.cause is _C.NO_ADDRESS_SPACE, _A.INSPECT,
+         "no reset creates address space", "for the boot setting that does, run", lambda *_: "holdfast explain"),
+    _Row(lambda f: f.cause is _C.EMPTY_SLOT, _A.INSERT,
+         "no card is detected in {slot}", "reseat or replace the card"),
+    _Row(lambda f: f.physical_function and f.is_passed_through, _A.RESET_IN_VM,
+         "it is a virtual function that is passed through", "reset it from inside its VM, or restart that VM"),
+    # What has been tried
+    _Row(lambda f: f.tried and f.physical_function, _A.ESCALATE,
+         "{tried} has not helped", "to reset its physical function with all virtual functions, run",
+         lambda f, host: host.make_command("reset", f.physical_function, "--escalate")),
+    _Row(lambda f: f.tried and f.is_hot_swappable, _A.RESEAT,
+         "{tried} has not helped", "reseat the card in {slot}{with_others}; if it fails again, replace it"),
+    _Row(lambda f: f.tried and f.cause is _C.SLOW_LINK, _A.COLD_BOOT, "{tried} has not helped", _RESEAT_COLD),
+    _Row(lambda f: f.tried and f.cause is _C.DRIVER, _A.REBOOT,
+         "{tried} has not helped, although the card responds", "drain the host and reboot it"),
+    _Row(lambda f: f.tried, _A.COLD_BOOT, "{tried} has not helped", _COLD_BOOT),
+    # Obstacles to a reset
+    _Row(lambda f: f.peer_link and f.cause is _C.SLOW_LINK, _A.COLD_BOOT, "{peers}", _RESEAT_COLD),
+    _Row(lambda f: f.peer_link and f.cause is _C.SILENT, _A.COLD_BOOT, "{peers}", _COLD_BOOT),
+    _Row(lambda f: f.is_read_only, _A.CHANGE_MODE,
+         "mode observe refuses a reset",
+         "{if_broken}set HOLDFAST_MODE=guard in /etc/holdfast/holdfast.conf, restart the services, and run",
+         lambda f, host: (_reset_with_peers if f.peer_link else _reset)(f, host)),
+    _Row(lambda f: f.peer_link, _A.VENDOR_RESET,
+         "{peers}", "{if_broken}stop all GPU jobs, and reset the GPUs together with", _reset_with_peers),
+    _Row(lambda f: f.users and f.stop_command, _A.STOP_USERS,
+         "it is in use ({users})", "{if_broken}free it and reset it{with_others} with",
+         lambda f, host: f"{f.stop_command} && {_reset(f, host)}"),
+    _Row(lambda f: f.users, _A.STOP_USERS,
+         "it is in use ({users})", "{if_broken}stop using it, and then reset it{with_others} with", _reset),
+    # The resets
+    _Row(lambda f: f.cause is _C.SLOW_LINK, _A.RETRAIN,
+         "a bus reset retrains the link", "stop using the device{with_others}, and run", _reset),
+    _Row(lambda _: True, _A.ESCALATE, "a reset may bring it back{with_others}", "{if_broken}run", _escalate),
+)  # fmt: skip
+
+
+def choose_remedy(fault: Fault, host: RemedyTarget) -> Remedy:
+    """Return the next step for a fault."""
+    row, port, link = next(row for row in _ROWS if row.applies(fault)), fault.port, fault.peer_link
+    words = {
+        "users": fault.users,
+        "tried": fault.tried,
+        "peers": link and link.risk,
+        "slot": "its slot" if port is None else f"slot {port.slot_number} (port {port.address})",
+        "with_others": f" (this also interrupts {', '.join(fault.others)})" if fault.others else "",
+        "if_broken": "if it does not work, " * (fault.cause is FaultCause.DOUBTED),
+    }
+    reason, instruction = row.reason.format_map(words), row.instruction.format_map(words)
+    affects = fault.others if link is None else tuple(map(str, link.peers))
+    return Remedy(row.action, fault.device, reason, instruction, row.command(fault, host), affects)

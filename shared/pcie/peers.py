@@ -1,0 +1,54 @@
+"""Find the devices that a reset can disturb through something other than PCIe. Config space shows no such link."""
+
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from . import Address, Function, Identity
+
+PEERS_OVERRIDE: Final = "peers"
+NVIDIA_VENDOR: Final = 0x10DE
+_AMD_VENDOR: Final = 0x1002
+_INSTINCT_CLASSES: Final = frozenset({0x0380, 0x1200})  # GPUs without an output
+# GPUs that exist only on boards with NVLink. A board with four has no NVSwitch, and since B200 that is no PCI function.
+_NVLINK_MODULES: Final = frozenset({
+    0x15F9, 0x1DB1, 0x1DB5, 0x1DB8,  # P100, V100
+    0x20B0, 0x20B2, 0x20B3, 0x20BD, 0x20F3,  # A100, A800
+    0x2324, 0x2329, 0x232C, 0x2330, 0x2335, 0x2339,  # H800, H20, H100, H200
+    0x2901, 0x2941, 0x3182, 0x31C2,  # B200, GB200, B300, GB300
+})  # fmt: skip
+_UNSET_SERIALS: Final = frozenset({None, 0, (1 << 64) - 1})
+
+
+class PeerLink(NamedTuple):
+    """An interconnect, the vendor's command that resets its devices together, and the other devices."""
+
+    name: str
+    tool: tuple[str, ...]
+    peers: tuple[Address, ...]
+
+    @property
+    def risk(self) -> str:
+        """Why a device must not be reset alone."""
+        return f"it is probably linked to other GPUs by {self.name}, and its reset could hang them"
+
+
+def find_peer_link(identity: Identity, others: Iterable[Function]) -> PeerLink | None:
+    """Return the link between a device and any of `others`. A bridge between two add-in cards is missed."""
+    others = [item for item in others if item.identity.vendor == identity.vendor and item.physical_function is None]
+    twins = tuple(item.address for item in others if item.identity.device == identity.device)
+    if identity.vendor == NVIDIA_VENDOR and (identity.is_display or identity.is_nvswitch):
+        linked = [item for item in others if item.identity.is_display or item.identity.is_nvswitch]
+        has_switch = any(identity.is_nvswitch or item.identity.is_nvswitch for item in linked)
+        if has_switch or (twins and identity.device in _NVLINK_MODULES):
+            return PeerLink("NVLink", ("nvidia-smi", "--gpu-reset"), tuple(item.address for item in linked))
+    if identity.vendor == _AMD_VENDOR and identity.class_code >> 8 in _INSTINCT_CLASSES and twins:
+        return PeerLink("XGMI", ("amd-smi", "reset", "--gpureset", "--gpu", "all"), twins)
+    return None
+
+
+def find_other_half(identity: Identity, others: Iterable[Function]) -> Address | None:
+    """Return a function of `others` with the same serial number, as a card with two PCIe links has."""
+    same = (
+        item for item in others if (item.identity.vendor, item.identity.serial) == (identity.vendor, identity.serial)
+    )
+    return None if identity.serial in _UNSET_SERIALS else next((item.address for item in same), None)

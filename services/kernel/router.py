@@ -17,7 +17,6 @@ from holdfast.shared.linux import HostUnreadableError
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.protocol.requests import DeviceFault, DriverCall, DriverReply, DriverResult, DriverStates, Vote
-from holdfast.shared.remedies import RemedyTarget
 from holdfast.shared.runtime.service import ServiceContext
 
 from .blocked_calls import BlockedCallWatch
@@ -185,7 +184,7 @@ class KernelEventRouter:
 
 def _to_faults(findings: Collection[AuditFinding]) -> tuple[DeviceFault, ...]:
     """Only clients of release 0.6.0 print this advice. Later ones choose the remedy with more knowledge."""
-    findings = advise(findings, HostObservation(remedy_target=RemedyTarget()))
+    findings = advise(findings, HostObservation())
     return tuple(
         DeviceFault(item.function, item.check, item.health, item.description, item.advice) for item in findings
     )

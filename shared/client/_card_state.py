@@ -91,7 +91,7 @@ async def _read_card_once(session: Session, card: Card, driven: Collection[Addre
     listed = (topology.find(address) for address, item in reports.items() if item.condition != Condition.ABSENT)
     functions = tuple(item for item in listed if item is not None and _belongs_to(named, item))
     view = (await session.ports((port,)))[port.address] if port.is_port else None
-    probed = (*functions, named) if named is not None and named != port and named.kind.is_bridge else functions
+    probed = (*functions, *_select_switch(named))
     vendors = await session.read(read_op(function, function.probe_register) for function in probed)
     request = ReadPortState(port=card.port, operations=())
     leases = (await session.call("fabric.look", request, PortState)).related_leases
@@ -116,6 +116,10 @@ async def _read_card_once(session: Session, card: Card, driven: Collection[Addre
         blocked_by=await _find_blockers(session, port, states, leases),
         leases=leases,
     )
+
+
+def _select_switch(named: Function | None) -> tuple[Function, ...]:
+    return (named,) if named is not None and named.kind.is_bridge and not named.is_port else ()
 
 
 async def _resolve_port(session: Session, card: Card) -> tuple[Function, Topology]:

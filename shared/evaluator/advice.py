@@ -44,7 +44,6 @@ _ALTERNATIVE_BY_CHECK: Final = {
     "still_failed": _ACKNOWLEDGE,
 }
 _GPU_NOTE: Final = "a GPU that is powered down to save energy looks the same"
-_CONTAINMENT_NOTE: Final = "first start any service that is not responding"
 
 
 def advise(findings: Iterable[AuditFinding], observation: HostObservation) -> tuple[AuditFinding, ...]:
@@ -116,8 +115,9 @@ def _describe_fault(group: Sequence[AuditFinding], port: Function | None, observ
         if is_switch:
             name = str(first if first in functions or first in observation.unanswered else port.address)
         address = first if is_switch or address == port.address else address
-    cause, users = _find_cause(group, port, observation)
-    fault = Fault(cause, name, port, is_switch=is_switch, users=users, is_read_only=observation.is_read_only)
+    cause = _find_cause(group, port, observation)
+    fault = Fault(cause, name, port, is_switch=is_switch, is_read_only=observation.is_read_only)
+    fault = _add_wait(fault, {item.function for item in group}, observation)
     return fault if address is None else _add_device(fault, address, observation)
 
 
@@ -158,35 +158,37 @@ def locate_fault(fault: Fault, address: Address, functions: Iterable[Function]) 
     )
 
 
-def _find_cause(
-    group: Sequence[AuditFinding], port: Function | None, observation: HostObservation
-) -> tuple[FaultCause, str]:
-    """Return the cause, and the programs for which the kernel waits."""
-    lead, names = group[0], {item.function for item in group}
-    waits = [
-        item.program
-        for item in (observation.drivers.blocked if observation.drivers else ())
-        if str(item.function) in names
-    ]
+def _add_wait(fault: Fault, names: set[str], observation: HostObservation) -> Fault:
+    """Return the fault as blocked if the kernel waits for a driver of its card."""
+    blocked = observation.drivers.blocked if observation.drivers else ()
     delays = (observation.leases and observation.leases.after.delays) or ()
-    waits += (delay.program for delay in delays if port is not None and delay.port == port.address and delay.program)
-    if waits:
-        return FaultCause.BLOCKED, "; ".join(dict.fromkeys(filter(None, waits)))
+    own = [delay for delay in delays if fault.port and delay.port == fault.port.address and delay.program]
+    programs = [*(item.program for item in blocked if str(item.function) in names), *(delay.program for delay in own)]
+    if not programs:
+        return fault
+    first = "; ".join(command for delay in own for command in delay.prerequisite_commands)
+    return replace(
+        fault, cause=FaultCause.BLOCKED, users="; ".join(dict.fromkeys(filter(None, programs))), stop_command=first
+    )
+
+
+def _find_cause(group: Sequence[AuditFinding], port: Function | None, observation: HostObservation) -> FaultCause:
+    lead, names = group[0], {item.function for item in group}
     causes = {
         *(observation.logged_causes.get(name) for name in names),
         *(_CAUSE_BY_CHECK[item.check] for item in group),
     }
     for incurable in (FaultCause.DEMANDS_REBOOT, FaultCause.BLOCKED, FaultCause.NO_ADDRESS_SPACE):
         if incurable in causes:
-            return incurable, ""
+            return incurable
     if port is not None and _is_slot_empty(port, observation, has_failed=lead.health is Health.FAILED):
-        return FaultCause.EMPTY_SLOT, ""
+        return FaultCause.EMPTY_SLOT
     if lead.check in {"lost", "still_failed"}:
         if lead.health is not Health.FAILED:
-            return FaultCause.DOUBTED, ""
+            return FaultCause.DOUBTED
         if any(str(item) == lead.function and not view.function.is_port for item, view in observation.views.items()):
-            return FaultCause.DRIVER, ""
-    return _CAUSE_BY_CHECK[lead.check], ""
+            return FaultCause.DRIVER
+    return _CAUSE_BY_CHECK[lead.check]
 
 
 def _is_slot_empty(port: Function, observation: HostObservation, *, has_failed: bool) -> bool:
@@ -212,12 +214,11 @@ def _add_history(fault: Fault, history: CardHistory) -> Fault:
 
 
 def _choose_note(lead: AuditFinding, fault: Fault, observation: HostObservation) -> str:
-    port = fault.port and observation.views.get(fault.port.address)
     if lead.check == "unanswered":
-        if port and port.is_live and port.is_contained:
-            return _CONTAINMENT_NOTE
         return _GPU_NOTE * (fault.identity is not None and fault.identity.is_display and not fault.tried)
-    if lead.check == "no_device" and fault.port is not None and not fault.port.hotplug_capable:
+    if lead.check == "no_device" and (
+        observation.remedy_target.is_local or (fault.port and not fault.port.hotplug_capable)
+    ):
         return ""
     power_off = observation.remedy_target.make_command("power off", lead.function)
     return _ALTERNATIVE_BY_CHECK.get(lead.check, "").format(function=quote(lead.function), power_off=power_off)

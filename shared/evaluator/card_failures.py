@@ -94,7 +94,7 @@ def evaluate_failures(card: Card, functions: Sequence[FunctionReading], evidence
 
 def _describe_unproven(function: FunctionReading | None) -> str:
     if function is None:
-        return "the kernel no longer lists it"
+        return "it has disappeared from the kernel"
     if function.state is None:
         return "a reset, hold or recovery is running"
     if function.state.works and starts_on_open(function.facts.driver):

@@ -22,6 +22,7 @@ from .observation import HostObservation
 def evaluate_drivers(observation: HostObservation) -> Iterator[AuditFinding]:
     """Yield a finding for each function that its driver is not using. A blocked driver call also blocks a reset."""
     yield from _evaluate_states(observation)
+    yield from _list_unread_without_driver(observation)
     for entry in observation.drivers.blocked if observation.drivers else ():
         if entry.program:  # otherwise the driver may just be slow
             yield make_finding(
@@ -57,11 +58,16 @@ def _evaluate_states(observation: HostObservation) -> Iterator[AuditFinding]:
         elif address in stopped:
             why = "its driver was stopped for a recovery, reset or hold, and has not started again"
             yield make_finding(address, DRIVER_STOPPED_CHECK, Health.FAILED, why)
-        if error and device is not None and (device.driver or not (states or device.identity.is_bridge)):
+        if error and device is not None and device.driver:
             yield _make_unread(address, error)
+
+
+def _list_unread_without_driver(observation: HostObservation) -> Iterator[AuditFinding]:
+    """Yield the functions that may have failed before they were unbound or lost, if no service can be asked."""
     for device in observation.devices.values() if observation.drivers_error else ():
-        if not (device.present or device.identity.is_bridge) and device.outage_boot_id == observation.boot_id:
-            yield _make_unread(device.function, error)
+        is_relevant = not device.has_failed if device.present else device.outage_boot_id == observation.boot_id
+        if is_relevant and not (device.driver or device.identity.is_bridge):
+            yield _make_unread(device.function, observation.drivers_error)
 
 
 def _make_unread(address: Address, error: str) -> AuditFinding:

@@ -7,6 +7,7 @@ from holdfast.shared.failures import UsageError
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address, parse_function
 from holdfast.shared.pcie import registers as reg
+from holdfast.shared.remedies import RemedyTarget
 
 from .evaluate import evaluate
 from .findings import AuditFinding, make_note, make_unknown
@@ -30,6 +31,7 @@ def observe_dump(dump: HostDump, *, live: bool = False, is_whole_host: bool = Fa
     return HostObservation(
         functions={address: view.function for address, view in views.items()},
         views=views,
+        remedy_target=RemedyTarget(is_local=True),
         unanswered=tuple(image.address for image in silent if not _is_virtual_function(image.config)),
         gaps=tuple(_list_gaps(dump, views)),
     )

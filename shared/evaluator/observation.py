@@ -92,7 +92,7 @@ class HostObservation(msgspec.Struct, frozen=True, kw_only=True):
     boot_id: str = ""
     is_read_only: bool = False  # its services run in mode observe
     # These only determine the remedies.
-    remedy_target: RemedyTarget = RemedyTarget(is_local=True)
+    remedy_target: RemedyTarget = RemedyTarget()
     histories: Mapping[Address | str, CardHistory] = {}  # by the keys of `advice.group_by_card`
     logged_causes: Mapping[str, str] = {}  # a `FaultCause` by function
 

@@ -95,6 +95,9 @@ _A, _C = RemedyAction, FaultCause
 _COLD_BOOT: Final = "drain the host, and switch it off and on; if that does not help, reseat or replace the card"
 _RESEAT_COLD: Final = "the next time that the host is off, reseat the card, and check its riser and cable"
 _ROWS: Final = (
+    _Row(lambda f: f.cause is _C.BLOCKED and f.stop_command, _A.STOP_USERS,
+         "the kernel is waiting because {users}, whose exit would hang the host",
+         "stop that program only after you have run", lambda f, _: f.stop_command),
     _Row(lambda f: f.cause is _C.BLOCKED and f.users, _A.STOP_USERS,
          "the kernel is waiting because {users}", "stop that program"),
     _Row(lambda f: f.cause is _C.BLOCKED, _A.REBOOT,

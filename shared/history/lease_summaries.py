@@ -224,10 +224,7 @@ def summarize_lease(lease: str, lease_events: list[Event], related_events: list[
         link_down = link_down if rule.link_down is None else rule.link_down
         if rule.text and event.at <= last and not never_down and not _changes_nothing(event):
             milestones.setdefault(rule.text, Milestone(rule.text, round((event.at - first).total_seconds(), 3)))
-    outcome, succeeded = _describe_outcome(lease_events)
-    if (conclusion := find_conclusion(lease_events)) is not None and not (succeeded and conclusion.has_succeeded):
-        succeeded = conclusion.has_succeeded
-        outcome = "Device works again" if succeeded else f"Escalation failed ({conclusion.why})"
+    outcome, succeeded = _describe_final_outcome(lease_events)
     if outcome is not None and (exit_code := find_exit_code(lease_events)):  # "Device kept" would read as a success
         outcome, succeeded = f"Command failed with exit code {exit_code}; {outcome[0].lower()}{outcome[1:]}", False
     return LeaseSummary(
@@ -266,6 +263,17 @@ def _changes_nothing(event: Event) -> bool:
     """Return whether no slot was masked, or a slot stays masked because it is quarantined or does not respond."""
     masked, unmasked = event.read(events.LeaseMasked), event.read(events.LeaseUnmasked)
     return (masked is not None and not masked.slots) or (unmasked is not None and unmasked.verdict in {"hold", "drop"})
+
+
+def _describe_final_outcome(lease_events: Sequence[Event]) -> tuple[str | None, bool | None]:
+    """Prefer the conclusion of an escalation, which has waited for hotplug, to the verdict of its last step."""
+    (outcome, succeeded), conclusion = _describe_outcome(lease_events), find_conclusion(lease_events)
+    if conclusion is None or (succeeded and conclusion.has_succeeded):
+        return outcome, succeeded
+    return (
+        "Device works again" if conclusion.has_succeeded else f"Escalation failed ({conclusion.why})",
+        conclusion.has_succeeded,
+    )
 
 
 def _describe_outcome(lease_events: Sequence[Event]) -> tuple[str | None, bool | None]:

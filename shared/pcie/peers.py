@@ -36,14 +36,18 @@ def find_peer_link(identity: Identity, others: Iterable[Function]) -> PeerLink |
     """Return the link between a device and any of `others`. A bridge between two add-in cards is missed."""
     others = [item for item in others if item.identity.vendor == identity.vendor and item.physical_function is None]
     twins = tuple(item.address for item in others if item.identity.device == identity.device)
-    if identity.vendor == NVIDIA_VENDOR and (identity.is_display or identity.is_nvswitch):
-        linked = [item for item in others if item.identity.is_display or item.identity.is_nvswitch]
+    if identity.vendor == NVIDIA_VENDOR and _may_have_nvlink(identity):
+        linked = [item for item in others if _may_have_nvlink(item.identity)]
         has_switch = any(identity.is_nvswitch or item.identity.is_nvswitch for item in linked)
         if has_switch or (twins and identity.device in _NVLINK_MODULES):
             return PeerLink("NVLink", ("nvidia-smi", "--gpu-reset"), tuple(item.address for item in linked))
     if identity.vendor == _AMD_VENDOR and identity.class_code >> 8 in _INSTINCT_CLASSES and twins:
         return PeerLink("XGMI", ("amd-smi", "reset", "--gpureset", "--gpu", "all"), twins)
     return None
+
+
+def _may_have_nvlink(identity: Identity) -> bool:
+    return identity.is_display or identity.is_nvswitch
 
 
 def find_other_half(identity: Identity, others: Iterable[Function]) -> Address | None:

@@ -163,14 +163,18 @@ def _scan_tree(sources: ScanSources) -> tuple[HealthScan, ServiceScan]:
     scan = HealthScan(
         source, dump, _merge(findings, services, observation.views), _with_causes(observation, past), leases, past
     )
-    if not sources.has_acknowledgements:
-        return scan, services
+    return _add_host_records(scan, sources.ledger, cards) if sources.has_acknowledgements else scan, services
+
+
+def _add_host_records(scan: HealthScan, ledger: Path, cards: CardReading) -> HealthScan:
+    """Apply this host's acknowledgements and its list of cards."""
+    leases, observation = scan.leases, scan.observation
     scan = scan.apply_acknowledgements()
     if cards.functions is None:
-        return scan, services
+        return scan
     switched_off = () if leases is None else leases.switched_off
-    findings = remember_cards(sources.ledger, cards.functions, observation, scan.findings, switched_off)
-    return msgspec.structs.replace(scan, findings=findings), services
+    findings = remember_cards(ledger, cards.functions, observation, scan.findings, switched_off)
+    return msgspec.structs.replace(scan, findings=findings)
 
 
 def _with_causes(observation: HostObservation, past: tuple[Occurrence, ...]) -> HostObservation:

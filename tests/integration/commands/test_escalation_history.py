@@ -33,19 +33,19 @@ async def run(lab, *arguments, expected=0):
 async def read_rows(lab, *arguments):
     """Return the device, the event, the outcome without its duration, and the requester of each row."""
     lines = (await run(lab, "history", *arguments)).splitlines()[1:]
-    return [tuple(re.split("  +", re.sub(r" after [\d.]+ s", "", line))[2:6]) for line in lines]
+    return [tuple(re.split("  +", re.sub(r"((?<=failed) \(.*\))? after [\d.]+ s", "", line))[2:6]) for line in lines]
 
 
 @pytest.mark.parametrize(
     ("device", "reason", "until", "steps", "outcome"),
     [
         (POWERED, "driver", "enumeration", "bus reset, enumeration", "device kept, driver rebound"),
-        (POWERED, "driver", "never", "bus reset, enumeration, slot power", "recovery failed"),
+        (POWERED, "driver", "never", "bus reset, enumeration, slot power", "escalation failed"),
         (POWERED, "all_ones", "slot_power", "bus reset", "device added"),  # hotplug cuts the power of a failed card
-        (POWERED, "link_down", "never", "slot power", "no device was added"),
+        (POWERED, "link_down", "never", "slot power", "escalation failed"),
         (UNPOWERED, "link_down", "bus_reset", "bus reset", "device added"),
-        (UNPOWERED, "link_down", "never", "bus reset", "no device was added"),
-        (UNPOWERED, "all_ones", "never", "bus reset, enumeration", "no device was added"),
+        (UNPOWERED, "link_down", "never", "bus reset", "escalation failed"),
+        (UNPOWERED, "all_ones", "never", "bus reset, enumeration", "escalation failed"),
     ],
 )
 async def test_escalation_is_one_row(lab, device, reason, until, steps, outcome):
@@ -86,7 +86,7 @@ async def test_later_return_of_the_card_is_not_its_result(lab, pause_s, by_reque
         await run(lab, "inject", "link_up", "slot:1")
         await run(lab, "inject", "swap", "slot:1")
     rows = await read_rows(lab)
-    assert [row[2] for row in rows if row[1].startswith("escalation")] == ["no device was added"]
+    assert [row[2] for row in rows if row[1].startswith("escalation")] == ["escalation failed"]
     assert rows[-1][2] == "device added"
 
 

@@ -120,7 +120,7 @@ async def test_dry_run_lists_affected_functions_and_changes_nothing(bench: Bench
 
 @pytest.mark.parametrize("bridge", ["0000:00:01.0", "0000:04:00.0"], ids=["port", "pci_bridge"])
 async def test_bridge_reset_is_refused_with_advice(bench: Bench, bridge: str) -> None:
-    refused = await request_reset(bench, bridge, whole_subtree=True)
+    refused = await request_reset(bench, bridge)
     assert isinstance(refused, Refused)
     assert refused.reason is Reason.UNSUPPORTED
     assert "below it" in refused.message

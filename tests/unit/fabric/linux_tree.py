@@ -247,3 +247,18 @@ def device_path(function: Address) -> str:
 async def find_uses(tree: LinuxTree, *functions: Address) -> list[tuple[Address, UseKind, str, str]]:
     uses: tuple[Use, ...] = await LinuxHardware(Mode.GUARD, lambda: False, tree.root).kernel.find_device_uses(functions)
     return [(use.function, use.kind, use.name, use.detail) for use in uses if use.kind is not UseKind.DRIVER_BOUND]
+
+
+def add_disk(tree: LinuxTree, path: str, number: str, *, slaves: tuple[str, ...] = (), partition: bool = False) -> None:
+    """Register a block device at `path` below /sys/devices."""
+    directory = tree.root / "sys/devices" / path
+    tree.file(f"sys/devices/{path}/dev", f"{number}\n")
+    for name in slaves:
+        tree.link(f"sys/devices/{path}/slaves/{name}", tree.root / "sys/class/block" / name)
+    if partition:
+        tree.file(f"sys/devices/{path}/partition", "1\n")
+    tree.link(f"sys/class/block/{directory.name}", directory)
+
+
+def set_mounts(tree: LinuxTree, *lines: str) -> None:
+    tree.file("proc/1/mountinfo", "".join(f"{index} 1 {line}\n" for index, line in enumerate(lines)))

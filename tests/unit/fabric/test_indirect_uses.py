@@ -11,8 +11,7 @@ from holdfast.services.fabric.linux.linux_hardware import LinuxHardware
 from holdfast.services.fabric.rules.in_use import find_in_use_refusal
 from holdfast.shared.protocol.fabric import Mode
 from tests.unit.fabric.fake_hardware import CARD, OTHER_CARD, ROOT
-from tests.unit.fabric.linux_tree import device_path
-from tests.unit.fabric.test_linux_uses import add_disk, set_mounts
+from tests.unit.fabric.linux_tree import add_disk, device_path, set_mounts
 
 BELOW, ARRAY = device_path(CARD), "sys/devices/virtual/block/md0"
 

@@ -11,22 +11,7 @@ from holdfast.shared.protocol.fabric import Mode, Use, UseKind
 from holdfast.shared.runtime import timeouts
 
 from .fake_hardware import CARD, NESTED, OTHER_CARD, ROOT
-from .linux_tree import LinuxTree, device_path, find_uses
-
-
-def add_disk(tree: LinuxTree, path: str, number: str, *, slaves: tuple[str, ...] = (), partition: bool = False) -> None:
-    """Register a block device at `path` below /sys/devices."""
-    directory = tree.root / "sys/devices" / path
-    tree.file(f"sys/devices/{path}/dev", f"{number}\n")
-    for name in slaves:
-        tree.link(f"sys/devices/{path}/slaves/{name}", tree.root / "sys/class/block" / name)
-    if partition:
-        tree.file(f"sys/devices/{path}/partition", "1\n")
-    tree.link(f"sys/class/block/{directory.name}", directory)
-
-
-def set_mounts(tree: LinuxTree, *lines: str) -> None:
-    tree.file("proc/1/mountinfo", "".join(f"{index} 1 {line}\n" for index, line in enumerate(lines)))
+from .linux_tree import LinuxTree, add_disk, device_path, find_uses, set_mounts
 
 
 async def test_filesystem_mounted_twice_is_reported_once(tree: LinuxTree) -> None:

@@ -90,5 +90,5 @@ async def test_remedy_says_how_to_leave_mode_observe(rig, drive, mode, monkeypat
     monkeypatch.setattr(rig.session, "host_topology", partial(asyncio.sleep, 0, host))  # the simulator has no such mode
     (drive / "nvme/nvme0/state").write_text("dead")
     (problem,) = await read_device_problems(rig.session)
-    assert f"`holdfast reset {CARD} --escalate`" in problem.advice
+    assert problem.remedy.command == f"holdfast reset --nats memory {CARD} --escalate"
     assert ("HOLDFAST_MODE=guard" in problem.advice) is (mode is Mode.OBSERVE)

@@ -92,14 +92,11 @@ class HealthMonitor:
 
     def _compare(self, reading: HostReading, before: Mapping[Address, bool]) -> Iterator[str]:
         self._update(works := self._read_truth())
-        for port in reading.leases.switched_off:
-            self.forget(port)
+        self._forget_excused(reading)
         failures = [item for item in reading.evaluation.findings if item.health is Health.FAILED]
         is_unknown = Health.UNKNOWN in map(attrgetter("health"), reading.evaluation.findings)
         for function, path in self._paths.items():
             own = [item for item in failures if _is_about(item, path)]
-            if function in self._ambiguous and any(_is_about(item, path) for item in reading.evaluation.recoveries):
-                self._failed.pop(function, None)
             if function in self._failed and not (own or is_unknown):
                 leases = ", ".join(lease.cause for lease in reading.leases.leases) or "no lease"
                 yield f"health: {function} was failed ({self._failed[function]}), has not worked, and is not failed ({leases})"
@@ -113,6 +110,13 @@ class HealthMonitor:
             yield from self._check_working(
                 function, own if works.get(function) and before.get(function) else [], reading
             )
+
+    def _forget_excused(self, reading: HostReading) -> None:
+        for port in reading.leases.switched_off:
+            self.forget(port)
+        for function in self._ambiguous:
+            if any(_is_about(item, self._paths[function]) for item in reading.evaluation.recoveries):
+                self._failed.pop(function, None)
 
     def _record_failure(self, function: Address, checks: list[str], reading: HostReading) -> None:
         """Note a silence that no service can tell from that of a recovery, whose lease may therefore excuse it."""

@@ -5,6 +5,7 @@ import re
 import pytest
 from msgspec.structs import replace
 
+from holdfast.shared.evaluator.advice import _CAUSE_BY_CHECK
 from holdfast.shared.evaluator.findings import AuditFinding, FindingSeverity
 from holdfast.shared.evaluator.image import ConfigImage, HostDump
 from holdfast.shared.evaluator.register_rules import RULES
@@ -84,7 +85,7 @@ def test_each_fault_yields_exactly_one_finding(changes: Changes, check: str, sev
 
 def test_every_rule_has_a_reason_and_a_unique_name() -> None:
     assert len({rule.check for rule in RULES}) == len(RULES)
-    assert all(rule.description and rule.offline_advice for rule in RULES)
+    assert all(rule.description and (rule.offline_advice or rule.check in _CAUSE_BY_CHECK) for rule in RULES)
 
 
 def test_unforwarded_errors_are_a_warning_live_and_a_note_in_a_dump() -> None:

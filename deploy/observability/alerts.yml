@@ -384,9 +384,7 @@ groups:
         annotations: &device_failed
           summary: "{{ $labels.host }}: the device at {{ $labels.component }} has failed or is lost"
           description: >-
-            Run `holdfast doctor --host {{ $labels.host }}` for the reason and the remedy. For a device that has died in
-            this boot, that is `holdfast reset {{ $labels.component }} --escalate --host {{ $labels.host }}`, in a mode
-            other than observe.
+            Run `holdfast doctor --host {{ $labels.host }}` for the reason and the remedy.
           runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastdevicefailed
 
       # The worst fault in the registers, which only the monitor reads. `check --textfile` has alerts of its own for them.

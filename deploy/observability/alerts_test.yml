@@ -219,8 +219,7 @@ tests:
             exp_annotations:
               summary: "lab: the device at 0000:3b:00.0 has failed or is lost"
               description: >-
-                Run `holdfast doctor --host lab` for the reason and the remedy. For a device that has died in this boot,
-                that is `holdfast reset 0000:3b:00.0 --escalate --host lab`, in a mode other than observe.
+                Run `holdfast doctor --host lab` for the reason and the remedy.
               runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastdevicefailed
 
   - name: a card that is degraded or unknown is a warning, as in every command
@@ -262,8 +261,7 @@ tests:
             exp_annotations:
               summary: "a: the device at 0000:00:02.0 has failed or is lost"
               description: >-
-                Run `holdfast doctor --host a` for the reason and the remedy. For a device that has died in this boot,
-                that is `holdfast reset 0000:00:02.0 --escalate --host a`, in a mode other than observe.
+                Run `holdfast doctor --host a` for the reason and the remedy.
               runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastdevicefailed
 
   - name: a host without an owner

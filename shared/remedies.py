@@ -105,7 +105,11 @@ class RemedyTarget(NamedTuple):
             text.replace(" on this host", self.on_host or " on this host"),
             f" (log in to host {self.host} for this)",
         )
-        return text + note if self.host and note not in text and _LOCAL_COMMAND.search(text) else text
+        return (
+            text + note
+            if self.host and f"log in to host {self.host}" not in text and _LOCAL_COMMAND.search(text)
+            else text
+        )
 
 
 # That of the session which a command has open.

@@ -112,9 +112,9 @@ class KernelEndpoints:
         if verb == "status":
             return report
         if verb == "power_off" and report.state is SlotState.OFF and not report.devices:
-            with contextlib.suppress(BusError):  # nothing is left to switch off, except the alarm about a lost card
-                await self._host.dismiss_lost_card(report.port)
-                return report
+            with contextlib.suppress(BusError, RefusedError):  # only the alarm is left to switch off
+                if await self._host.dismiss_lost_card(report.port):
+                    return report
         if (name := self._kernel.find_slot_name(report.port)) is None:
             why = "the kernel controls this slot, but no hotplug driver is bound to it now; see `holdfast status`"
             return Refused(reason=Reason.POLICY, message=why)

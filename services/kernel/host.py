@@ -94,9 +94,13 @@ class KernelEventActor(Actor[KernelEvent]):
         state = derive_slot_state(view, self._slot_snapshot_by_port.get(port), has_devices=bool(devices)).state
         return SlotReport(port=port, slot_number=function.slot_number, state=state, devices=devices, lease=lease)
 
-    async def dismiss_lost_card(self, port: Address) -> None:
-        """Record that an operator no longer expects the card that a slot has lost. Raises BusError."""
-        await self._devices.dismiss(self._topology.get(port))
+    async def dismiss_lost_card(self, port: Address) -> bool:
+        """Stop expecting the card of a slot, unless it is still there and powered. Raises BusError, RefusedError."""
+        view, _ = await self._read_port_and_lease(slot := self._topology.get(port))
+        if view is None or (view.powered and view.presence_detected):
+            return False
+        await self._devices.dismiss(slot)
+        return True
 
     async def report_all_slots(self) -> tuple[SlotReport, ...]:
         """Read the status of every slot that the kernel drives. Raises BusError, RefusedError."""

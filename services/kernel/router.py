@@ -78,7 +78,9 @@ class KernelEventRouter:
         """Return the state of the drivers and of the cards at this moment."""
         await self.cards.refresh()
         states = self._add_faults(self.cards.faults)
-        states = msgspec.structs.replace(states, earlier_faults=_to_faults(self.cards.earlier_faults))
+        states = msgspec.structs.replace(
+            states, earlier_faults=_to_faults(self.cards.earlier_faults), uptime_s=self._kernel.uptime_s()
+        )
         with contextlib.suppress(HostUnreadableError):
             suspended = filter(self._kernel.is_suspended, self._kernel.list_functions())
             states = msgspec.structs.replace(states, suspended=tuple(suspended))

@@ -25,7 +25,6 @@ from ._session import Session
 _KINDS: Final = (EventType.RECOVERY_PROGRESS, EventType.RECOVERY_CLOSED, EventType.DEVICE_ADDED)
 _MAX_EVENTS: Final = 200
 _REBOOT_FINDING: Final = "gpu_wants_reboot"
-_MAX_FINDING_AGE: Final = timedelta(days=1)  # an event does not name its boot
 
 
 async def add_histories(
@@ -40,7 +39,7 @@ async def add_histories(
             gpus = [
                 item.function for item in observation.devices.values() if item.port == port and item.identity.is_display
             ]
-            if gpus and await _has_demanded_reboot(session, (port, *gpus)):
+            if gpus and await _has_demanded_reboot(session, (port, *gpus), observation):
                 histories[port] = replace(history, demands_reboot=True)
             elif with_users and not history.failed_escalation and (preview := await preview_port(session, port)):
                 users, stop_command = describe_users(preview.uses or ())
@@ -63,7 +62,9 @@ async def _read_attempts(session: Session, port: Address, boot_id: str) -> CardH
             if conclusion.boot_id != boot_id or conclusion.has_succeeded:
                 return CardHistory(has_retrained=conclusion.boot_id == boot_id and conclusion.has_retrained)
             if conclusion.is_exhausted:
-                return CardHistory(failed_escalation=f"the escalation at {event.at:%Y-%m-%d %H:%M} UTC")
+                return CardHistory(
+                    failed_escalation=f"the escalation at {event.at:%Y-%m-%d %H:%M} UTC{conclusion.skipped}"
+                )
         if closed is not None:
             below = {verdict for name, verdict in closed.verdicts.items() if name != str(port)}
             if below and below <= {Verdict.KEPT, Verdict.REBOUND}:
@@ -78,8 +79,8 @@ async def _was_bus_reset(session: Session, port: Address, lease: str | None) -> 
     return record is not None and record.lease == lease and record.details.method is ResetMethod.BUS
 
 
-async def _has_demanded_reboot(session: Session, addresses: Sequence[Address]) -> bool:
-    since = wall_clock() - _MAX_FINDING_AGE
+async def _has_demanded_reboot(session: Session, addresses: Sequence[Address], observation: HostObservation) -> bool:
+    since = wall_clock() - timedelta(seconds=(observation.drivers and observation.drivers.uptime_s) or 0.0)
     async for _, event in session.read_events_newest_first((EventType.FINDING_MADE,), addresses, stored_after=since):
         if event.at >= since and (finding := event.read(events.FindingMade)) and finding.kind == _REBOOT_FINDING:
             return True

@@ -50,6 +50,7 @@ class CardReading(msgspec.Struct, frozen=True):
     is_starting: bool  # a driver is
     blocked_by: tuple[str, ...] | None  # the processes for which an unbind or a removal waits, if one has not returned
     leases: LeaseList
+    forwards: bool = False  # it is a switch, and a device below it responds
 
     @property
     def absence(self) -> str | None:
@@ -115,6 +116,7 @@ async def _read_card_once(session: Session, card: Card, driven: Collection[Addre
         is_starting=any(reports[item.address].condition == Condition.STARTING for item in functions),
         blocked_by=await _find_blockers(session, port, states, leases),
         leases=leases,
+        forwards=all((card.is_switch, any(map(is_answered, vendors[: len(functions)])))),
     )
 
 

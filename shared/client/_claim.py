@@ -27,6 +27,11 @@ class CardClaim:
         self._session, self._wait_s = session, max(wait_s, CLAIM_TTL_S + _RENEWAL_S)
         self._renewals: asyncio.Task[None] | None = None
 
+    @property
+    def is_supported(self) -> bool:
+        """Whether the services know claims."""
+        return self._renewals is not None
+
     async def __aenter__(self) -> Self:
         try:
             await self._claim(0.0)

@@ -16,8 +16,6 @@ from typing import Final
 
 import msgspec
 
-from holdfast.shared.evaluator.observation import CardHistory
-from holdfast.shared.evaluator.ports import DEGRADED_LINK_CHECKS
 from holdfast.shared.evaluator.remedy_table import FaultCause, choose_remedy
 from holdfast.shared.failures import ExitCode, Failure, UsageError
 from holdfast.shared.pcie import Address, Topology
@@ -45,17 +43,15 @@ from ._card_state import CardReading, read_card
 from ._cards import Card, move_to_nearest_port
 from ._claim import CardClaim
 from ._escalation_rules import (
-    NEXT_ACTION_BY_REMEDY,
     CardState,
     Escalation,
-    NextAction,
     StepReport,
     StepResult,
+    choose_next_action,
     list_remaining_steps,
     list_unrestored,
 )
-from ._next_step import describe_fault, find_array_remedy
-from ._observation import RegisterScope, read_host
+from ._next_step import describe_fault, find_array_remedy, find_link_remedy, find_nearby_remedy
 from ._outcome import Outcome, RecoveryEventBuffer, enclosing_leases, run_recovery_request
 from ._previews import preview_port
 from ._refusals import RequestRefused, describe_unused_overrides, exit_code_of_verdicts, refusal_to_failure
@@ -91,6 +87,7 @@ class Escalator:
         self._outcomes: list[Outcome] = []
         self._has_been_unlisted = False
         self._has_seen_fault = False
+        self._skipped = ""
         self._conclusion: Conclusion | None = None
 
     async def read_first_state(self) -> CardReading:
@@ -101,7 +98,8 @@ class Escalator:
         reading = await self._read(max(self._wait_s, _FIRST_READ_S))
         self._refuse_if_out_of_service(reading)
         if reading.is_port_silent and not reading.is_changing:
-            why = f"its port {card.port} does not respond, so the fault is further up; {await self._advise_above()}"
+            remedy = await find_nearby_remedy(self._session, card.port) or "run `holdfast doctor`"
+            why = f"its port {card.port} does not respond, so the fault is further up; {remedy}"
             raise Failure(ExitCode.ABSENT, f"reset {card}: {why}")
         if card.function is None and not reading.is_detected:
             raise Failure(ExitCode.POLICY, f"reset {card}: the slot is empty, and no card is known to have been in it")
@@ -110,14 +108,6 @@ class Escalator:
             raise refusal_to_failure(refused, f"reset {card}")
         self._refuse_if_others_are_affected(reading, host.topology)
         return reading
-
-    async def _advise_above(self) -> str:
-        with contextlib.suppress(Failure, BusError):
-            findings = (await read_host(self._session)).evaluation.findings
-            tops = {item.part_of or item.function for item in findings if item.function == str(self.card.port)}
-            for finding in (item for item in findings if item.function in tops and item.remedy):
-                return f"{finding.function}: {finding.remedy}"
-        return "run `holdfast doctor`"
 
     def _refuse_if_out_of_service(self, reading: CardReading) -> None:
         """Raise Failure if the slot is quarantined or switched off. An operator may do that between two steps."""
@@ -163,9 +153,13 @@ class Escalator:
         if only is not None:
             return await self._run_steps(first, first, on_step, only, msgspec.UNSET)
         async with CardClaim(self._session, self.card.port, self._wait_s) as claim:
-            self._has_been_unlisted |= claim.has_waited  # the other escalation may have enumerated it again
+            if self.card.is_switch and first.topology.children(self.card.port) and not claim.is_supported:
+                raise Failure(
+                    ExitCode.POLICY, f"reset {self.card}: the services are too old to reset a switch; upgrade them"
+                )
             try:
                 current = await self._read(_SERVICE_RESTART_S) if claim.has_waited else first
+                self._has_been_unlisted |= current.state is not first.state  # by the other escalation, perhaps
                 return await self._run_steps(first, current, on_step, None, claim.id)
             finally:
                 claim.port, claim.conclusion = self.card.port, self._conclusion
@@ -188,6 +182,8 @@ class Escalator:
                 if only is not None or error.refused.reason not in _SKIPPING_REASONS:
                     raise
                 self._reports.append(StepReport(step, StepResult.SKIPPED, error.refused.message))
+                if error.refused.reason is Reason.POLICY:
+                    self._skipped = f" (without {step.label}: {error.refused.message})"
                 reading = await self._read(_SERVICE_RESTART_S)
             on_step(self._reports[-1])
         if not self._outcomes and first.state is reading.state is CardState.WORKING and reading.blocked_by is None:
@@ -208,6 +204,7 @@ class Escalator:
     def _choose_next_step(self, first: CardReading, last: CardReading, only: ResetStep | None) -> ResetStep | None:
         """Return None if the card works again, if a further step could do harm, or if none is left."""
         is_cured = last.state is CardState.WORKING and (first.state is not CardState.WORKING or self._outcomes)
+        is_cured = is_cured or (last.forwards and not first.forwards)  # any fault that is left is that of one device
         is_out_of_reach = last.state is CardState.PULLED or (last.is_port_silent and not last.is_changing)
         if is_cured or is_out_of_reach or last.blocked_by is not None or self._is_replaced(last):
             return None
@@ -331,45 +328,31 @@ class Escalator:
         elif self._is_replaced(last):
             reason = "another device responds in its place, as an FPGA does when it has lost its bitstream"
             return Remedy(RemedyAction.INSERT, str(card), reason, "check the card"), False
+        elif last.forwards and last.state is not CardState.WORKING:
+            return await find_nearby_remedy(session, card.port), False
         elif last.state is CardState.WORKING:
-            slow = await self._find_remedy_for_link()
-            return await find_array_remedy(session, card, last) or slow, False
+            slow = await find_link_remedy(session, card.port, has_retrained=self._has_retrained)
+            return await find_array_remedy(
+                session, {item.address: item.identity for item in last.functions}
+            ) or slow, False
         elif (
             last.blocked_by is not None
             or not last.is_detected
             or not list_remaining_steps(last.state, [item.step for item in self._reports])
         ):
-            fault = msgspec.structs.replace(fault, tried="the escalation")
+            fault = msgspec.structs.replace(fault, tried=f"the escalation{self._skipped}")
         return choose_remedy(fault, session.remedy_target), bool(fault.tried)
 
     @property
     def _has_retrained(self) -> bool:
         return any(item.lease and item.step in {ResetStep.BUS_RESET, ResetStep.SLOT_POWER} for item in self._reports)
 
-    async def _find_remedy_for_link(self) -> Remedy | None:
-        """Read the link as `status` does. A step reports only a link that it has made worse."""
-        with contextlib.suppress(Failure, BusError):
-            reading = await read_host(self._session, scope=RegisterScope.AWAKE)
-            history = CardHistory(has_retrained=self._has_retrained)
-            reading = reading.with_observation(
-                msgspec.structs.replace(reading.observation, histories={self.card.port: history})
-            )
-            for finding in reading.assess().problems_by_owner.get(self.card.port, ()):
-                if finding.check in DEGRADED_LINK_CHECKS and finding.remedy:
-                    return msgspec.structs.replace(
-                        finding.remedy, reason=f"{finding.description}; {finding.remedy.reason}"
-                    )
-        return None
-
     async def _conclude(self, first: CardReading, last: CardReading, in_use: str | None) -> Escalation:
         card, verdicts = self.card, self._decide_verdicts(last) if self._outcomes or in_use is None else {}
         remedy, is_exhausted = await self._choose_remedy(last, is_in_use=in_use is not None)
+        if last.forwards and remedy is not None and verdicts == {str(card): Verdict.FAILED}:
+            verdicts = {remedy.target: Verdict.FAILED}
         works = bool(verdicts) and exit_code_of_verdicts(verdicts.values()) is ExitCode.OK
-        action = (
-            NextAction.NOTHING
-            if remedy is None or works
-            else NEXT_ACTION_BY_REMEDY.get(remedy.action, NextAction.ESCALATE)
-        )
         advice = str(remedy or "") if in_use is None else f"The card is {in_use}"
         rebound = (item for item in last.functions if verdicts.get(str(item.address)) is Verdict.REBOUND)
         outcome = self._outcomes[-1] if self._outcomes else Outcome("", str(card.port), {})
@@ -379,6 +362,7 @@ class Escalator:
                 why=last.why if works or is_exhausted or remedy is None else remedy.reason,
                 lease=outcome.lease or None,
                 is_exhausted=is_exhausted,
+                skipped=self._skipped,
                 has_retrained=self._has_retrained,
                 boot_id=last.topology.boot_id,
             )
@@ -386,7 +370,7 @@ class Escalator:
             **msgspec.structs.asdict(msgspec.structs.replace(outcome, verdicts=verdicts)),
             found=first.why,
             steps=tuple(self._reports),
-            next_action=action,
+            next_action=choose_next_action(remedy, works=works),
             advice=advice,
             not_restored=list_unrestored(item.identity for item in rebound if last.drivers[item.address]),
             refused=in_use,
@@ -424,7 +408,7 @@ class Escalator:
         of_step = (ESCALATES_OVERRIDE, *(CUTS_POWER_OVERRIDE,) * (step is ResetStep.SLOT_POWER))
         preview = await self._preview(plan.function, scope, *by_kernel, *of_step)
         for risk in preview.risks or ():
-            self._session.warn_once(risk)
+            self._session.on_warning(risk)
         return preview.refused
 
     async def _preview(self, address: Address, scope: Scope, *overrides: str) -> LeasePreview:

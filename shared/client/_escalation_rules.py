@@ -108,14 +108,21 @@ class SlotEmpty(Failure):
         self.outcome = outcome
 
 
-NEXT_ACTION_BY_REMEDY: Final = {
+_NEXT_ACTION_BY_REMEDY: Final = {
     RemedyAction.STOP_USERS: NextAction.STOP_PROCESSES,
     RemedyAction.RESET_IN_VM: NextAction.STOP_PROCESSES,
     RemedyAction.INSERT: NextAction.CHECK_CARD,
     RemedyAction.RESEAT: NextAction.CHECK_CARD,
     RemedyAction.REBOOT: NextAction.REBOOT,
     RemedyAction.COLD_BOOT: NextAction.COLD_BOOT,
-}  # any other is a reset
+}
+
+
+def choose_next_action(remedy: Remedy | None, *, works: bool) -> NextAction:
+    """Return the released name for a remedy."""
+    if works:
+        return NextAction.NOTHING
+    return NextAction.CHECK_CARD if remedy is None else _NEXT_ACTION_BY_REMEDY.get(remedy.action, NextAction.ESCALATE)
 
 
 def list_unrestored(identities: Iterable[Identity]) -> tuple[str, ...]:

@@ -164,7 +164,7 @@ class HoldClient(HoldHeartbeats):
             return
         self.leases[accepted.lease] = request.port
         for risk in accepted.risks or ():
-            self._session.warn_once(risk)
+            self._session.on_warning(risk)
         await self.join(request.port, accepted.lease, wait_s=seconds_until(deadline))
 
     async def join(self, port: Address, *leases: str, wait_s: float = 0.0) -> None:

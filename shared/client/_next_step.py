@@ -2,19 +2,25 @@
 
 import contextlib
 import shlex
+from collections.abc import Mapping
 from typing import Any, Final
 
 from msgspec.structs import replace
 
 from holdfast.shared.evaluator.advice import locate_fault
+from holdfast.shared.evaluator.observation import CardHistory
+from holdfast.shared.evaluator.ports import DEGRADED_LINK_CHECKS
 from holdfast.shared.evaluator.remedy_table import Fault, FaultCause
 from holdfast.shared.failures import Failure
+from holdfast.shared.pcie import Address, Identity
 from holdfast.shared.protocol.fabric import GetTopology, HostTopology
 from holdfast.shared.remedies import Remedy, RemedyAction
+from holdfast.shared.runtime import BusError
 
 from ._card_state import CardReading
 from ._cards import Card
 from ._escalation_rules import CardState
+from ._observation import RegisterScope, read_host
 from ._session import Session
 
 _STORAGE_CLASS: Final = 0x01
@@ -36,11 +42,11 @@ def describe_fault(card: Card, reading: CardReading, **known: Any) -> Fault:
     return replace(locate_fault(fault, card.function or card.port, reading.topology), **known)
 
 
-async def find_array_remedy(session: Session, card: Card, reading: CardReading) -> Remedy | None:
+async def find_array_remedy(session: Session, identities: Mapping[Address, Identity]) -> Remedy | None:
     """Return the command that puts a revived drive back into its md arrays. Its name may have changed."""
-    drives = tuple(item.address for item in reading.functions if item.identity.class_code >> 16 == _STORAGE_CLASS)
+    drives = tuple(address for address, identity in identities.items() if identity.class_code >> 16 == _STORAGE_CLASS)
     members: dict[str, str] = {}
-    if drives and reading.topology.has_kernel:
+    if drives:
         with contextlib.suppress(Failure):  # `not_restored` names the arrays in general
             request = GetTopology(only_trees_of=(), former_members_of=drives)
             members = (await session.call("fabric.topology", request, HostTopology)).former_members or {}
@@ -51,5 +57,34 @@ async def find_array_remedy(session: Session, card: Card, reading: CardReading) 
     )
     reason = f"it works, but {', '.join(dict.fromkeys(members.values()))} is degraded without it"
     return Remedy(
-        RemedyAction.ADD_TO_ARRAY, str(card), reason, "add it again with", " && ".join(map(shlex.join, commands))
+        RemedyAction.ADD_TO_ARRAY,
+        str(drives[0]),
+        reason,
+        f"add it again{session.remedy_target.on_host} with",
+        " && ".join(map(shlex.join, commands)),
     )
+
+
+async def find_link_remedy(session: Session, port: Address, *, has_retrained: bool) -> Remedy | None:
+    """Read the link as `status` does. A step reports only a link that it has made worse."""
+    with contextlib.suppress(Failure, BusError):
+        reading = await read_host(session, scope=RegisterScope.AWAKE)
+        observation = replace(reading.observation, histories={port: CardHistory(has_retrained=has_retrained)})
+        for finding in reading.with_observation(observation).assess().problems_by_owner.get(port, ()):
+            if finding.check in DEGRADED_LINK_CHECKS and finding.remedy:
+                return replace(finding.remedy, reason=f"{finding.description}; {finding.remedy.reason}")
+    return None
+
+
+async def find_nearby_remedy(session: Session, port: Address) -> Remedy | None:
+    """Return the remedy of `status` for a fault that includes a port, or is below it."""
+    with contextlib.suppress(Failure, BusError):
+        reading = await read_host(session)
+        names, findings = {str(item.address) for item in reading.host.topology.subtree(port)}, reading.list_problems()
+        tops = {item.part_of or item.function for item in findings if item.function in names}
+        for finding in findings:
+            if finding.function in tops and finding.remedy:
+                return replace(
+                    finding.remedy, reason=f"{finding.function}: {finding.description}; {finding.remedy.reason}"
+                )
+    return None

@@ -123,7 +123,7 @@ async def run_recovery_request(
         if accepted.joined and not isinstance(request, BreakLease):  # a break always concerns an open lease
             session.on_progress(f"{port} is already being recovered under lease {accepted.lease}")
         for risk in accepted.risks or ():
-            session.warn_once(risk)
+            session.on_warning(risk)
         watcher.follow(accepted.lease)
         return await wait_for_outcome(session, port, accepted.lease, watcher)
 

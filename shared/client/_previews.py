@@ -2,6 +2,7 @@
 
 from holdfast.shared.failures import Failure
 from holdfast.shared.pcie import Address
+from holdfast.shared.protocol import Reason
 from holdfast.shared.protocol.fabric import CUTS_POWER_OVERRIDE, LeasePreview, PreviewLease, Priority
 
 from ._session import Session
@@ -20,5 +21,8 @@ async def list_power_risks(session: Session, port: Address) -> tuple[str, ...]:
     """Return what it would break to switch a slot off."""
     if (preview := await preview_port(session, port, CUTS_POWER_OVERRIDE)) is None:
         return (f"cannot determine whether the devices below {port} are in use",)
+    if preview.refused is not None and not preview.uses:  # by an earlier check, or by a fabric of release 0.6.0
+        unknown = f"the devices below {port} may be in use ({preview.refused.message})"
+        return *(unknown,) * (preview.refused.reason is not Reason.QUARANTINED), *(preview.risks or ())
     uses = (f"{use.function} is in use: {use.detail or use.name}" for use in preview.uses or ())
     return *uses, *(preview.risks or ())

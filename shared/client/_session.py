@@ -96,7 +96,6 @@ class Session:
         self.bus = bus
         self.on_progress = on_progress
         self.on_warning = on_warning
-        self._warnings: set[str] = set()
         self.host = target.host
         self._url = target.url
         self.timeout_s = target.timeout_s
@@ -226,12 +225,6 @@ class Session:
                     "fabric.topology", fabric.GetTopology(include_support=True), fabric.HostTopology
                 )
         return reply
-
-    def warn_once(self, warning: str) -> None:
-        """Pass a warning to `on_warning`, unless an earlier step has had it too."""
-        if warning not in self._warnings:
-            self._warnings.add(warning)
-            self.on_warning(warning)
 
     async def device_names(self) -> dict[Address, list[str]]:
         """Return the interface, disk and GPU names that Linux has for each function."""

@@ -216,9 +216,15 @@ def _add_history(fault: Fault, history: CardHistory) -> Fault:
 def _choose_note(lead: AuditFinding, fault: Fault, observation: HostObservation) -> str:
     if lead.check == "unanswered":
         return _GPU_NOTE * (fault.identity is not None and fault.identity.is_display and not fault.tried)
-    if lead.check == "no_device" and (
-        observation.remedy_target.is_local or (fault.port and not fault.port.hotplug_capable)
-    ):
+    if lead.check == "no_device" and not _can_be_switched_off(lead.function, observation):
         return ""
     power_off = observation.remedy_target.make_command("power off", lead.function)
     return _ALTERNATIVE_BY_CHECK.get(lead.check, "").format(function=quote(lead.function), power_off=power_off)
+
+
+def _can_be_switched_off(name: str, observation: HostObservation) -> bool:
+    """Return whether `power off` ends the alarm. Where pciehp has the slot, its card must be gone or without power."""
+    port = next((item for item in observation.ports if str(item.function.address) == name), None)
+    if port is None or port.view is None or observation.remedy_target.is_local or not port.function.hotplug_capable:
+        return False
+    return port.is_owned or port.awaits_takeover or not (port.view.powered and port.view.presence_detected)

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from holdfast.shared.pcie import Address, Function, Identity
-from holdfast.shared.pcie.peers import PeerLink
+from holdfast.shared.pcie.peers import PEERS_OVERRIDE, PeerLink
 from holdfast.shared.pcie.registers import SlotCapabilities
 from holdfast.shared.remedies import Remedy, RemedyAction, RemedyTarget
 
@@ -79,7 +79,15 @@ def _reset(fault: Fault, host: RemedyTarget) -> str:
 def _reset_with_peers(fault: Fault, host: RemedyTarget) -> str:
     assert fault.peer_link is not None
     return host.make_command(
-        "hold", fault.device, *fault.peer_link.peers, "--drivers", "keep", "--", *fault.peer_link.tool
+        "hold",
+        fault.device,
+        *fault.peer_link.peers,
+        "--drivers",
+        "keep",
+        "--override",
+        PEERS_OVERRIDE,
+        "--",
+        *fault.peer_link.tool,
     )
 
 
@@ -97,7 +105,7 @@ _RESEAT_COLD: Final = "the next time that the host is off, reseat the card, and 
 _ROWS: Final = (
     _Row(lambda f: f.cause is _C.BLOCKED and f.stop_command, _A.STOP_USERS,
          "the kernel is waiting because {users}, whose exit would hang the host",
-         "stop that program only after you have run", lambda f, _: f.stop_command),
+         "{log_in}stop that program only after you have run", lambda f, _: f.stop_command),
     _Row(lambda f: f.cause is _C.BLOCKED and f.users, _A.STOP_USERS,
          "the kernel is waiting because {users}", "stop that program"),
     _Row(lambda f: f.cause is _C.BLOCKED, _A.REBOOT,
@@ -129,9 +137,10 @@ _ROWS: Final = (
          "{if_broken}set HOLDFAST_MODE=guard in /etc/holdfast/holdfast.conf, restart the services, and run",
          lambda f, host: (_reset_with_peers if f.peer_link else _reset)(f, host)),
     _Row(lambda f: f.peer_link, _A.VENDOR_RESET,
-         "{peers}", "{if_broken}stop all GPU jobs, and reset the GPUs together with", _reset_with_peers),
+         "{peers}", "{if_broken}{log_in}stop all GPU jobs and, for this step, daemons such as Fabric Manager; then run",
+         _reset_with_peers),
     _Row(lambda f: f.users and f.stop_command, _A.STOP_USERS,
-         "it is in use ({users})", "{if_broken}free it and reset it{with_others} with",
+         "it is in use ({users})", "{if_broken}{log_in}free it and reset it{with_others} with",
          lambda f, host: f"{f.stop_command} && {_reset(f, host)}"),
     _Row(lambda f: f.users, _A.STOP_USERS,
          "it is in use ({users})", "{if_broken}stop using it, and then reset it{with_others} with", _reset),
@@ -151,6 +160,7 @@ def choose_remedy(fault: Fault, host: RemedyTarget) -> Remedy:
         "peers": link and link.risk,
         "slot": "its slot" if port is None else f"slot {port.slot_number} (port {port.address})",
         "with_others": f" (this also interrupts {', '.join(fault.others)})" if fault.others else "",
+        "log_in": host.host and f"log in to host {host.host}, and ",
         "if_broken": "if it does not work, " * (fault.cause is FaultCause.DOUBTED),
     }
     reason, instruction = row.reason.format_map(words), row.instruction.format_map(words)

@@ -159,6 +159,7 @@ class Conclusion(msgspec.Struct, frozen=True, kw_only=True):
     why: str
     lease: str | None = None
     is_exhausted: bool = False  # it has failed, and another one would run no other step
+    skipped: str = ""  # a remark on the last step that was skipped as unsafe
     has_retrained: bool = False  # the link
     boot_id: str = ""
 
@@ -447,6 +448,7 @@ class DriverStates(Message, frozen=True, tag="drivers"):
     source_error: str = ""  # why it has not been read to its end; the state of every driver is then unknown
     source_remedy: str = ""  # the likely cause of that error, and what to do
     blocked: tuple[BlockedDriver, ...] = ()
+    uptime_s: float | None = None
     faults: tuple[DeviceFault, ...] = ()  # by the state of the devices, and the list of cards
     earlier_faults: tuple[DeviceFault, ...] = ()  # that are not over, whether or not anything else still shows them
     # The interfaces, disks and GPU UUIDs that functions had in this boot, before they left or stopped working.

@@ -81,8 +81,9 @@ class TestMirror:
         refusal = system.attempt(f"holdfast reset {PLAIN.function} --method bus --yes")[1]
         assert "--override" not in refusal
         system.run(re.search("`(mdadm [^`]*)`", refusal)[1])
-        system.run(f"holdfast reset {PLAIN.function} --method bus --yes")
-        system.rejoin(PLAIN)
+        output = system.run(f"holdfast reset {PLAIN.function} --method bus --yes")
+        system.run(re.search("`(mdadm [^`]*)`", output)[1])
+        system.guest.eventually(lambda: "[UUU]" in system.guest.run("cat /proc/mdstat"), "the resync")
 
     @pytest.mark.long_guest
     def test_a_member_can_be_switched_off_and_on(self, system):

@@ -170,7 +170,8 @@ async def doctor(session: Session, *, as_json: JsonOption = False) -> ExitCode:
         for remedy in (
             check.remedy for check in checks if check.remedy and check.remedy.command and sys.stdout.isatty()
         ):
-            print_line(f"to copy for {remedy.target}:  {remedy.command}")
+            print_line(f"{remedy.target}: {remedy.instruction}")
+            print_line(f"  {remedy.command}")
     return max(check.exit_code for check in checks)
 
 

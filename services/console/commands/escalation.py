@@ -94,4 +94,5 @@ async def print_escalation(session: HostClient, result: Escalation) -> None:
     for item in result.not_restored:
         _print_report(f"not restored: {item}")
     remaining = "restore that yourself; the device works" if result.not_restored else "nothing else needs to be done"
+    remaining = "run `holdfast doctor`" if result.exit_code else remaining
     _print_report(f"next: {result.advice or remaining}")

@@ -1,18 +1,30 @@
 """`holdfast reset`: request a reset, print its steps, and print the outcome for each function."""
 
+from contextlib import suppress
 from functools import partial
 from typing import Annotated
 
 from holdfast.services.console.local import LocalOption, run_remote_or_local
 from holdfast.services.console.outcome import StepsOption, make_step_printer, print_outcome
 from holdfast.services.console.questions import ask_about_reset
-from holdfast.shared.client import ESCALATE_WITH_METHOD, Escalation, HostClient, SlotEmpty, find_lost_card
+from holdfast.shared.client import (
+    ESCALATE_WITH_METHOD,
+    Escalation,
+    HostClient,
+    Outcome,
+    SlotEmpty,
+    find_array_remedy,
+    find_lost_card,
+)
 from holdfast.shared.command.connection import add_connection_options, call_with_client
 from holdfast.shared.failures import ExitCode, UsageError
+from holdfast.shared.pcie import Address
+from holdfast.shared.protocol.records import Verdict
 from holdfast.shared.protocol.requests import ResetMethod
+from holdfast.shared.runtime import BusError
 from holdfast.shared.target import BusTarget
 from holdfast.shared.terminal.options import JsonOption, OverrideOption, WaitOption, YesOption
-from holdfast.shared.terminal.output import confirm
+from holdfast.shared.terminal.output import confirm, print_status
 from holdfast.shared.terminal.parameters import Argument, Option
 
 from .escalation import ask_about_escalation, make_escalator, print_escalation, run_escalation
@@ -93,9 +105,18 @@ def reset(
             await print_escalation(session, outcome)
         else:
             print_outcome(outcome, as_json=as_json, verbose=verbose)
+            await _advise_on_arrays(session, outcome)
         return outcome.exit_code
 
     run_remote_or_local(target, run, local=local, wait_s=wait, dry_run=dry_run)
+
+
+async def _advise_on_arrays(session: HostClient, outcome: Outcome) -> None:
+    rebound = [Address.parse(name) for name, verdict in outcome.verdicts.items() if verdict is Verdict.REBOUND]
+    with suppress(BusError):  # advice is not worth the exit code
+        devices = await session.devices_at(rebound)
+        if remedy := await find_array_remedy(session, {address: item.identity for address, item in devices.items()}):
+            print_status(f"next: {remedy}")
 
 
 async def _ask(

@@ -74,8 +74,15 @@ async def find_endangered_uses(state: FabricState, request: Open, port: Address)
     harmless = (
         {UseKind.DRIVER_BOUND, *_surviving_use_kinds(by_kernel, uses)} if request.priority is Priority.USER else set()
     )
+    uses = _drop_if_drivers_stay(uses, request)
     peers = _list_peer_uses(topology, port) if _are_peers_a_use(request) else ()
     return *(use for use in uses if use.kind not in harmless or _NVME_CONTROLLER_REGEX.fullmatch(use.name)), *peers
+
+
+def _drop_if_drivers_stay(uses: tuple[Use, ...], request: Open) -> tuple[Use, ...]:
+    """Leave out the use that only blocks an unbind, for a hold that unbinds nothing."""
+    keeps_drivers = request.priority is Priority.HOLD and UNBINDS_DRIVERS_OVERRIDE not in request.overrides
+    return tuple(use for use in uses if not (keeps_drivers and use.name == "nvidia_drm"))
 
 
 def _are_peers_a_use(request: Open) -> bool:
@@ -169,5 +176,6 @@ def _make_in_use_refusal(port: Address, uses: Sequence[Use]) -> Refused:
     overrides = dict.fromkeys(f"--override {shlex.quote(use.name)}" for use in unavoidable)
     risk = "A reset can cause I/O errors or data loss there. " if overrides else ""
     advice = "Stop using it first" + (f" with `{command}`" if (command := join_stop_commands(uses)) else "")
+    advice += " (afterwards, add the member again)" * ("mdadm " in command)
     advice += f", or override with {' '.join((*options, *overrides))}" if options or overrides else ""
     return make_refusal(Reason.IN_USE, f"in use below {port}: {named}. {risk}{advice}")

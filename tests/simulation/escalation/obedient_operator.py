@@ -68,7 +68,7 @@ class ObedientOperator:
         if self._rig.find(port).children:
             self._rig.inject("remove", target=port)
             await asyncio.sleep(SETTLE_S)
-        self._rig.inject("link_up", target=port)
+        self._rig.find(port).port.link.limit_rate()  # the bad contact leaves with the card
         self._rig.inject("insert", target=port)
 
     async def find_slot_to_switch_off(self, port):

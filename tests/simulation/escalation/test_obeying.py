@@ -92,6 +92,7 @@ async def break_card(rig, case):
         rig.inject("remove", target=case.port)
     elif case.fault == "slow":
         rig.inject("degraded_link", target=case.port, speed=1, width=1)
+        rig.inject("dpc", target=case.port)  # the link trains again
     else:
         rig.inject("hang", target=case.target, reason=case.fault, until=case.until)
     await asyncio.sleep(SETTLE_S)
@@ -110,6 +111,7 @@ async def obey_until_done(rig, case, operator):
 
 
 def check_steps(case, steps):
+    assert steps or not case.needs_hands, "the fault was not reported"
     physical = [step for step in steps if "holdfast" not in step]
     if case.kind == "linked GPU" and case.target == CARD:
         assert not any("holdfast reset" in step for step in steps), "a GPU was reset without its peers"

@@ -106,3 +106,11 @@ async def test_link_that_stays_slow_is_the_next_step():
         await rig.hang("driver", "bus_reset")
         outcome = await rig.connect().reset(CARD, escalate=True)
         assert (outcome.exit_code, outcome.remedy.action, "2.5 GT/s" in outcome.advice) == (0, "reseat", True)
+
+
+async def test_escalation_of_a_switch_ends_when_only_one_drive_is_left_dead():
+    async with start_rig("switch", Mode.GUARD) as rig:
+        await rig.hang("driver", "never")
+        rig.inject("hang", target="0000:01:00.0", reason="all_ones")
+        outcome = await rig.connect().reset("01:00.0", escalate=True, subtree=True)
+        assert (len(outcome.steps), outcome.verdicts, outcome.remedy.action) == (1, {CARD: "failed"}, "escalate")

@@ -50,7 +50,9 @@ async def test_failed_member_is_not_in_use_and_the_last_one_is_never_to_be_faile
 
 async def test_redundant_member_is_to_be_removed_without_an_override(tree):
     add_root_mirror(tree, "in_sync", "in_sync")
-    assert (await refuse(tree)).endswith("`mdadm /dev/md0 --fail /dev/nvme0n1 --remove /dev/nvme0n1`")
+    assert (await refuse(tree)).endswith(
+        "`mdadm /dev/md0 --fail /dev/nvme0n1 --remove /dev/nvme0n1` (afterwards, add the member again)"
+    )
 
 
 @pytest.mark.parametrize("offset", [0, 4096, (1 << 16) - 8192])

@@ -19,6 +19,7 @@ class ObedientOperator:
 
     def __init__(self, rig, uses):
         self.steps, self.transcript = [], []
+        self.suggested = []  # the physical steps in the last lines of its commands
         self._rig, self._uses = rig, uses
 
     async def run(self, *argv):
@@ -63,6 +64,8 @@ class ObedientOperator:
         code, out, err = await self.run(*argv[1:])
         assert code in {0, 5, 7}, "the remedy was refused"
         assert not code or "next: " in out + err, "it has failed without a next step"
+        last_line = (out + err).partition("next: ")[2].partition(";")[0]
+        self.suggested += (step for pattern, step in _PHYSICAL_STEPS.items() if re.search(pattern, last_line))
 
     async def replace_card(self, port):
         if self._rig.find(port).children:

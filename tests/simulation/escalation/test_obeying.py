@@ -103,6 +103,7 @@ async def obey_until_done(rig, case, operator):
         assert len(advice) == 1, "one fault is listed several times"
         assert len(operator.steps) < MAX_REMEDIES
         step = await operator.obey(advice[0])
+        check_steps(case, [step, *operator.suggested] if "holdfast" in step else [step])
         if case.target == CARD:
             rig.assert_neighbour_is_untouched()
         if step in {"reboot", "cold boot"} or step.startswith("holdfast hold"):

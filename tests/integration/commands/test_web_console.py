@@ -16,6 +16,7 @@ from tests.browser import chromium, needs_chromium
 from tests.integration.bench import READY_TIMEOUT_S, make_bench
 from tests.integration.commands.web_console import MARKUP, Console, count_of, port, port_row, text_of
 from tests.simulated import on_processes
+from tests.simulation.escalation.rig import SEATS
 
 pytestmark = [on_processes("module"), needs_chromium]
 
@@ -302,3 +303,16 @@ async def test_problem_comes_first_among_300_ports(tab, tmp_path):
         await console.check_layouts("300-ports")
         await console.bench.unhang_driver(function)
         await console.wait_banner("healthy")
+
+
+async def test_hung_switch_is_one_problem_with_a_command_that_cures_it(tab, tmp_path):
+    async with start_console(SEATS["switch"].topology, tmp_path, tab) as console:
+        await console.bench.inject("hang", "0000:01:00.0", reason="all_ones")
+        await console.open()
+        await console.wait_banner("failed", "--subtree")
+        assert await tab.evaluate(count_of("#problems li")) == 1
+        await console.check_layouts("hung-switch")
+        _, *arguments = (await tab.evaluate(text_of("#problems .command"))).split()
+        assert (await console.bench.stack.run_command(*arguments)).exit_code == 0
+        await console.wait_banner("healthy")
+        await tab.wait_until(f"{text_of('#event-rows')}.includes('Escalation')")

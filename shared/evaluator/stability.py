@@ -1,4 +1,4 @@
-"""The rule for a card that works, but keeps failing. docs/reference/unstable-cards.md explains the limits.
+"""The rule for a card that works, but keeps failing. docs/reference/cards.md#unstable-cards has the limits.
 
 `outages` has the rule for what counts.
 """

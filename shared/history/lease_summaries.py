@@ -13,12 +13,12 @@ from holdfast.shared.protocol import events
 from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.protocol.records import Step, Verdict
 from holdfast.shared.protocol.requests import UNKNOWN_CAUSE, Cause
+from holdfast.shared.protocol.write_effects import WriteEffect, get_write_effects
 
 from .escalations import find_conclusion, find_escalation_id, starts_search
 from .event_table import EventRow, build_error_row, build_lease_row, count_error, is_error
 from .lease_log import LeaseFootprint, add_related_events, is_lease_finished
 from .outage import OUTAGE_EVENT_TYPES, find_final_verdicts, find_successor
-from .write_effects import WriteEffect, get_write_effects
 
 NO_NEW_DEVICE_LABEL: Final = "Ended without a new device"  # hotplug may add it after the lease
 MAX_SUMMARIES: Final = 100  # that a browser has to keep

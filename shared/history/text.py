@@ -12,9 +12,8 @@ from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event, EventData
 from holdfast.shared.protocol.procedures import PortResult
 from holdfast.shared.protocol.records import Step
 from holdfast.shared.protocol.requests import Cause, ChannelState, DriverStep, Vote
+from holdfast.shared.protocol.write_effects import get_write_effects
 from holdfast.shared.terminal.output import format_field_value
-
-from .write_effects import get_write_effects
 
 _REASON_FIELDS: Final = ("why", "because", "skipped", "reason")  # fields that give a reason, the most specific first
 _OST_STATUS_SUCCESS: Final = 0x80  # PCI Firmware 3.3, 4.6.12

@@ -25,11 +25,11 @@ from holdfast.shared.protocol.events import (
 )
 from holdfast.shared.protocol.records import Step, Verdict
 from holdfast.shared.protocol.requests import DriverStep
+from holdfast.shared.protocol.write_effects import WriteEffect, get_write_effects
 
 from .lease_log import add_related_events
 from .outage import find_final_verdicts, find_successor
 from .text import EVENT_FORMATS, VOTING_CALLBACKS
-from .write_effects import WriteEffect, get_write_effects
 
 _END_EVENTS_BY_START_EVENT: Final = {
     EventType.LEASE_OPENED: (EventType.LEASE_CLOSED, "lease"),

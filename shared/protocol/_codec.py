@@ -148,6 +148,8 @@ def decode(data: bytes, message_type: type[M] | Any, *, strict: bool = False) ->
             if (fields := _validate_fields(raw_fields, message_type, allows_extra=allows_extra)) != raw_fields:
                 data = codec.encode(fields)
         message: M = _get_decoders(cache_key)[format_index].decode(data)
+    except msgspec.ValidationError as error:
+        raise ProtocolError(f"invalid message: {error}") from error
     except (msgspec.MsgspecError, AddressError, UnicodeDecodeError, RecursionError, OverflowError) as error:
         raise ProtocolError(f"not a valid {format_name} message: {error}") from error
     return message

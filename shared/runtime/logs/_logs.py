@@ -1,5 +1,6 @@
 """Logs: one line per event on stdout, as JSON or in the console format, and optionally as JSON in a file."""
 
+import contextlib
 import logging
 import sys
 from collections.abc import MutableMapping
@@ -9,7 +10,10 @@ from typing import Any, Final
 import msgspec
 import structlog
 
+from holdfast.shared.protocol import ProtocolError, from_builtins
+from holdfast.shared.protocol.events import LeaseExecuted
 from holdfast.shared.protocol.requests import Level
+from holdfast.shared.protocol.write_effects import classify_writes
 from holdfast.shared.runtime._settings import LogFormat
 
 from ._console import ConsoleRenderer
@@ -120,10 +124,15 @@ def _drop_all(_logger: Any, _method: str, _event: dict[str, Any]) -> dict[str, A
 
 
 def _drop_register_writes(_logger: Any, _method: str, event: dict[str, Any]) -> dict[str, Any]:
-    """Show register writes on the console only at level debug. JSON always has them: scripts may read them."""
-    if event["event"] in REGISTER_WRITE_EVENTS and _level_filter.level is not Level.DEBUG:
-        raise structlog.DropEvent
-    return event
+    """Below level debug, show only a reset or a restore on the console. JSON has all writes: scripts may read them."""
+    if event["event"] not in REGISTER_WRITE_EVENTS or _level_filter.level is Level.DEBUG:
+        return event
+    with contextlib.suppress(ProtocolError):
+        writes = classify_writes(from_builtins(event, LeaseExecuted), event.get("cause"))
+        if effects := dict.fromkeys(effect for effect, _ in writes):
+            kept = {key: value for key, value in event.items() if key not in LeaseExecuted.__struct_encode_fields__}
+            return kept | {"text": ", ".join(effects)}
+    raise structlog.DropEvent
 
 
 class _JsonRenderer:

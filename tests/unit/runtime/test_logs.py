@@ -178,3 +178,11 @@ def test_console_format_shows_register_writes_only_at_debug(capfd: pytest.Captur
 )
 def test_level_of_an_event(what: EventType, data: dict[str, Any], level: int) -> None:
     assert event_log_level(what, data) == level
+
+
+def test_console_format_names_a_reset(capfd):
+    configure_logging("fabric", Level.INFO, log_format=LogFormat.CONSOLE)
+    structlog.get_logger().info(
+        "lease.executed", n=1, operations=[WRITE | {"offset": 0x3E, "mask": 0x40, "value": 0x40}]
+    )
+    assert 'text="Secondary Bus Reset asserted"' in capfd.readouterr().out

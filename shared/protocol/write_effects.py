@@ -37,24 +37,23 @@ class WriteEffect(StrEnum):
 def get_write_effects(event: Event) -> dict[WriteEffect, list[Address]]:
     """Return the notable effects of an event's register writes, each with the functions written to."""
     functions_by_effect: dict[WriteEffect, list[Address]] = {}
-    for effect, function in dict.fromkeys(_classify_writes(event)):
+    executed = event.read(LeaseExecuted)
+    for effect, function in dict.fromkeys(classify_writes(executed, event.cause) if executed else ()):
         functions_by_effect.setdefault(effect, []).append(function)
     return functions_by_effect
 
 
-def _classify_writes(event: Event) -> Iterator[tuple[WriteEffect, Address]]:
-    executed = event.read(LeaseExecuted)
-    if executed is None:
-        return
+def classify_writes(executed: LeaseExecuted, cause: str | None) -> Iterator[tuple[WriteEffect, Address]]:
+    """Yield the effect of each notable write, with its function. `cause` is that of the lease."""
     for write in executed.operations:
         if write.value is None:  # the function did not respond
             continue
         if (write.offset, write.mask) == (BRIDGE_CONTROL.offset, BridgeControl.SECONDARY_BUS_RESET):
             asserted = write.value & BridgeControl.SECONDARY_BUS_RESET
             yield WriteEffect.BUS_RESET if asserted else WriteEffect.BUS_RESET_END, write.function
-        elif write.mask in _POWER_MASKS and write.offset != COMMAND.offset and event.cause == Cause.USER_RESET:
+        elif write.mask in _POWER_MASKS and write.offset != COMMAND.offset and cause == Cause.USER_RESET:
             yield WriteEffect.POWER_OFF if write.value & SlotControl.POWER_OFF else WriteEffect.POWER_ON, write.function
         elif write.mask == DeviceControl.INITIATE_FLR and len(executed.operations) == 1:  # its offset varies by device
             yield WriteEffect.FLR, write.function
-        elif (write.verb, write.offset) == (Verb.WRITE, COMMAND.offset) and event.cause != Cause.SLOT_OPERATION:
+        elif (write.verb, write.offset) == (Verb.WRITE, COMMAND.offset) and cause != Cause.SLOT_OPERATION:
             yield WriteEffect.RESTORE, write.function  # a restore ends with the Command register

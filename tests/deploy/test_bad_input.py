@@ -2,6 +2,7 @@
 
 import shutil
 import socket
+import time
 from pathlib import Path
 
 import pytest
@@ -105,3 +106,15 @@ def test_cluster_without_keys_does_not_start_and_no_directory_is_made_in_their_p
     assert code != 0
     assert str(tmp_path / "none") in output
     assert not (tmp_path / "none").exists()
+
+
+def test_each_service_reports_a_killed_nats_without_errors_of_asyncio(deploy: Deployments) -> None:
+    deployment = deploy("compose.yaml")
+    deployment.up()
+    deployment.compose("kill", "nats")
+    time.sleep(25)  # for several attempts to resolve its name
+    for service in ("fabric", "coordinator", "hotplug", "aer", "dpc"):
+        events = [line["event"] for line in deployment.log(service) if line["level"] in {"warning", "error"}]
+        assert (events.count("cannot connect to NATS, retrying"), "never retrieved" in str(events)) == (1, False), (
+            deployment.log(service)[-12:]
+        )

@@ -29,7 +29,8 @@ services:
     user: "0:0"
     network_mode: host
     pid: host
-    cap_add: [SYS_ADMIN, SYS_PTRACE, DAC_READ_SEARCH]
+    # IPC_LOCK: the watchdog locks its memory. With `ulimits`, the container would not start if Docker cannot raise them.
+    cap_add: [SYS_ADMIN, SYS_PTRACE, DAC_READ_SEARCH, IPC_LOCK]
     security_opt: ["apparmor:unconfined"] # Docker's profile forbids writes to /sys
     environment: &on-the-host
       HOLDFAST_NATS_URL: nats://127.0.0.1:${HOLDFAST_PORT:-4222}
@@ -43,7 +44,6 @@ services:
       HOLDFAST_LEDGER: /state/ledger # owned by root, which has no DAC_OVERRIDE here
       HOLDFAST_INSTANCE: fabric
       HOLDFAST_HEALTH: 127.0.0.1:9461
-    ulimits: {memlock: -1} # the watchdog must never wait for the drive that it has to remove
     device_cgroup_rules: ["b *:* r"]
     volumes:
       - /dev:/dev:ro

@@ -117,7 +117,7 @@ class WatchdogController:
         if self._stat_file is None and (report := read_attribute(file)):
             pid, _, why = report.partition(" ")
             self._stat_file, self._locked_out_since = Path("/proc", pid, "stat"), inf
-            advice = "raise the limit of the fabric (LimitMEMLOCK=, or a container's `ulimits`)"
+            advice = "raise the limit of the fabric (LimitMEMLOCK=), or give its container IPC_LOCK"
             defect = why and f"the watchdog cannot lock its memory ({why}); {advice}"
         elif self._stat_file is None and exit_code:
             defect = f"the watchdog does not start (exit code {exit_code}); restart the fabric"

@@ -111,10 +111,12 @@ def test_cluster_without_keys_does_not_start_and_no_directory_is_made_in_their_p
 def test_each_service_reports_a_killed_nats_without_errors_of_asyncio(deploy: Deployments) -> None:
     deployment = deploy("compose.yaml")
     deployment.up()
+    starts = {service: len(deployment.log(service)) for service in ("fabric", "coordinator", "hotplug", "aer", "dpc")}
     deployment.compose("kill", "nats")
     time.sleep(25)  # for several attempts to resolve its name
-    for service in ("fabric", "coordinator", "hotplug", "aer", "dpc"):
-        events = [line["event"] for line in deployment.log(service) if line["level"] in {"warning", "error"}]
+    for service, start in starts.items():
+        events = [line["event"] for line in deployment.log(service)[start:] if line["level"] in {"warning", "error"}]
+        print(service, events)  # noqa: T201
         assert (events.count("cannot connect to NATS, retrying"), "never retrieved" in str(events)) == (1, False), (
-            deployment.log(service)[-12:]
+            events
         )

@@ -53,7 +53,7 @@ DRAIN_TIMEOUT_S: Final = 2
 FLUSH_TIMEOUT_S: Final = 2
 MAX_UNSENT_BYTES: Final = 1 << 20  # queued but not yet taken by the socket
 _PING_COMMAND: Final = b"PING\r\n"
-_CONNECTION_WARNING_INTERVAL_S: Final = 3.0  # while the server does not respond
+_CONNECTION_WARNING_INTERVAL_S: Final = 3.0
 _PERMISSION_VIOLATION_PATTERN: Final = re.compile(r'permissions violation for (publish|subscription) to "([^"]*)"')
 _SUBSCRIPTION_VIOLATION_WORD: Final = "subscription"
 _MAX_LOGGED_VIOLATIONS: Final = 256  # a client that invents reply subjects could cause any number
@@ -90,6 +90,7 @@ class PatchedNatsClient(Client):
         self._nuid = _RandomInboxTokens()
         self.slow_consumer_count = 0
         self.closed = asyncio.Event()  # closed permanently: no reconnect follows
+        self._logged_outage_causes: set[str] = set()
         self._last_warning_time: float | None = None
         self._redacted_url = ""
         self._shutting_down = False
@@ -126,7 +127,7 @@ class PatchedNatsClient(Client):
         )
         await _await_with_reliable_cancel(connecting)
         self._opening = False
-        self._last_warning_time = None
+        self._logged_outage_causes.clear()
         if self.is_server_unauthenticated:
             library_log.warning(UNAUTHENTICATED_SERVER_WARNING, url=self._redacted_url)
 
@@ -321,19 +322,25 @@ class PatchedNatsClient(Client):
             library_log.error("not permitted", what=verb, subject=subject, url=self._redacted_url)
 
     def _log_connection_error(self, error: Exception) -> None:
-        """Log a connection error, at most once every few seconds."""
+        """Log an error of an open connection at most every few seconds, and each cause of an outage once."""
         now = asyncio.get_running_loop().time()
-        if self._last_warning_time is None or now - self._last_warning_time >= _CONNECTION_WARNING_INTERVAL_S:
-            self._last_warning_time = now
-            message = "bus error" if self.is_connected else "cannot connect to NATS, retrying"
-            library_log.warning(message, url=self._redacted_url, error=describe_error(error))
+        if self.is_connected:
+            if self._last_warning_time is None or now - self._last_warning_time >= _CONNECTION_WARNING_INTERVAL_S:
+                self._last_warning_time = now
+                library_log.warning("bus error", url=self._redacted_url, error=describe_error(error))
+            return
+        # A server that returns with another certificate or other keys is a new cause. All network errors are one.
+        cause = str(security.as_auth_error(error, self._redacted_url, self._settings))
+        if cause not in self._logged_outage_causes:
+            self._logged_outage_causes.add(cause)
+            library_log.warning("cannot connect to NATS, retrying", url=self._redacted_url, error=describe_error(error))
 
     async def _on_disconnected(self) -> None:
         if not self._shutting_down:
             library_log.warning("bus disconnected", url=self._redacted_url)
 
     async def _on_reconnected(self) -> None:
-        self._last_warning_time = None
+        self._logged_outage_causes.clear()
         library_log.info("bus reconnected", url=self._redacted_url)
 
     async def _on_closed(self) -> None:

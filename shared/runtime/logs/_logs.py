@@ -2,6 +2,7 @@
 
 import contextlib
 import logging
+import socket
 import sys
 from collections.abc import MutableMapping
 from pathlib import Path
@@ -31,6 +32,9 @@ class _StructlogForwarder(logging.Handler):
     """Forwards the log records of libraries (asyncio, nats) to structlog."""
 
     def emit(self, record: logging.LogRecord) -> None:
+        # The event loop leaves the error of a failed name look-up unread. The connection attempt reports the same error.
+        if record.name == "asyncio" and record.exc_info and isinstance(record.exc_info[1], socket.gaierror):
+            return
         structlog.get_logger().log(
             record.levelno, record.getMessage(), logger=record.name, exc_info=record.exc_info or None
         )

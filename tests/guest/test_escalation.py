@@ -57,6 +57,7 @@ TARGETS = (POWERED, BAY, IN_BAND, FIXED)
 ROOT_PORTS = ("0000:00:08.0", IN_BAND.port, FIXED.port)
 IS_POWER_OFF = f"[ $((0x$(setpci -s {POWERED.port} CAP_EXP+18.w) & 0x400)) != 0 ]"
 WAIT_FOR_POWER_OFF = f"until {IS_POWER_OFF}; do sleep 0.05; done"
+VICTIMS = {Mode.GUARD: "coordinator", Mode.PROTECT: "fabric", Mode.OWN: "command"}  # all of them with more ROUNDS
 
 # The mildest step that cures each fault; None if none does.
 CURES = {
@@ -184,7 +185,12 @@ def server(request, kernel: Kernel, tmp_path_factory: pytest.TempPathFactory) ->
     precompile()
     nats = NatsServer(directory)
     with boot_guest(
-        kernel, directory, tuple(create_devices(directory)), "loglevel=2", force_native=False, modules=("nvme-loop",)
+        kernel,
+        directory,
+        tuple(create_devices(directory)),
+        "loglevel=2",
+        force_native=False,
+        modules=("nvmet", "nvme-loop"),
     ) as guest:
         server = Server(guest, kernel, directory, request.param)
         try:
@@ -281,7 +287,9 @@ def test_mounted_drive_is_refused_and_a_lost_one_is_found_by_its_name(server: Se
 
 
 @pytest.mark.parametrize("server", [Mode.GUARD], indirect=True)
-def test_drive_that_nvmet_exports_is_in_use(server: Server) -> None:
+def test_drive_that_nvmet_exports_is_in_use(server: Server, kernel: Kernel) -> None:
+    if not kernel.modules("nvme-loop"):
+        pytest.skip("this kernel has no loop transport; use GUEST_KERNEL=6.12")
     disk = server.disk(FIXED)
     server.guest.run(
         "mountpoint -q /sys/kernel/config || mount -t configfs none /sys/kernel/config; cd /sys/kernel/config/nvmet && "
@@ -338,7 +346,7 @@ def test_slot_is_powered_again_after_a_crash(server: Server) -> None:
     if server.holdfast is None:
         kill_local_command_while_the_power_is_off(server)
     else:
-        for victim in ("command", "coordinator", "fabric"):
+        for victim in VICTIMS.values() if ROUNDS > 1 else (VICTIMS[server.mode],):
             kill_service_while_the_power_is_off(server, victim)
 
 

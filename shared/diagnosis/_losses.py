@@ -8,6 +8,7 @@ import msgspec
 from holdfast.shared.evaluator.failures import Sign
 from holdfast.shared.evaluator.findings import FindingSeverity
 from holdfast.shared.evaluator.losses import WHOLE_LOG, Binding, LostFunction, expire
+from holdfast.shared.evaluator.remedy_table import FaultCause
 from holdfast.shared.failures import UsageError
 from holdfast.shared.kernel_log import KernelLog, has_pager_cuts, logged
 from holdfast.shared.pcie import Address
@@ -136,8 +137,6 @@ def _make_loss(
         return None
     text = "; ".join(filter(None, (status.events_text, status.state_text)))
     is_lost = not status.never_started and (status.was_removed or severity is FindingSeverity.ERROR)
-    kinds = [finding.kind for finding in incident.findings] if incident else []
-    is_blocked = status.state is FunctionState.HUNG or bool(status.unbinding_driver)
     prefix = "lost, " if is_lost else ""
     return LostFunction(
         status.name,
@@ -151,8 +150,19 @@ def _make_loss(
         events_text=prefix + status.events_text,
         logged_sign=Sign(status.sign),
         unbinding_driver=status.unbinding_driver,
-        cause=find_incurable_cause(kinds, is_blocked=is_blocked) or "",
+        cause=_find_cause(status, incident),
     )
+
+
+def _find_cause(status: FunctionStatus, incident: Incident | None) -> str:
+    kinds = [finding.kind for finding in incident.findings] if incident else []
+    if cause := find_incurable_cause(
+        kinds, is_blocked=status.state is FunctionState.HUNG or bool(status.unbinding_driver)
+    ):
+        return cause
+    if status.was_removed:
+        return FaultCause.EMPTY_SLOT if kinds == ["card_removed"] else ""
+    return FaultCause.IN_VM if status.driver in PASSTHROUGH_DRIVERS else ""
 
 
 def _rate_failed_start(status: FunctionStatus, binding: Binding) -> FindingSeverity | None:

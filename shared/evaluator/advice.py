@@ -183,12 +183,20 @@ def _find_cause(group: Sequence[AuditFinding], port: Function | None, observatio
             return incurable
     if port is not None and _is_slot_empty(port, observation, has_failed=lead.health is Health.FAILED):
         return FaultCause.EMPTY_SLOT
-    if lead.check in {"lost", "still_failed"}:
-        if lead.health is not Health.FAILED:
-            return FaultCause.DOUBTED
-        if any(str(item) == lead.function and not view.function.is_port for item, view in observation.views.items()):
-            return FaultCause.DRIVER
-    return _CAUSE_BY_CHECK[lead.check]
+    is_past = lead.check in {"lost", "still_failed"}
+    return _find_past_cause(lead, port, observation) if is_past else _CAUSE_BY_CHECK[lead.check]
+
+
+def _find_past_cause(lead: AuditFinding, port: Function | None, observation: HostObservation) -> FaultCause:
+    """Trust the log where the registers show nothing: of a slot that was not read, or of a virtual function."""
+    logged = observation.logged_causes.get(lead.function)
+    is_read = any(str(item) == lead.function for item in (*observation.views, *observation.unanswered))
+    if (logged == FaultCause.EMPTY_SLOT and port is None) or (logged == FaultCause.IN_VM and not is_read):
+        return FaultCause(logged or "")
+    if lead.health is not Health.FAILED:
+        return FaultCause.DOUBTED
+    responds = any(str(item) == lead.function and not view.function.is_port for item, view in observation.views.items())
+    return FaultCause.DRIVER if responds else FaultCause.SILENT
 
 
 def _is_slot_empty(port: Function, observation: HostObservation, *, has_failed: bool) -> bool:

@@ -28,6 +28,7 @@ class FaultCause(StrEnum):
     EMPTY_SLOT = "empty_slot"
     NO_ADDRESS_SPACE = "no_address_space"
     DEMANDS_REBOOT = "demands_reboot"
+    IN_VM = "in_vm"  # a log shows its failure under VFIO
     BLOCKED = "blocked"  # an unbind or a removal has not returned
 
 
@@ -117,8 +118,8 @@ _ROWS: Final = (
          "no reset creates address space", "for the boot setting that does, run", lambda *_: "holdfast explain"),
     _Row(lambda f: f.cause is _C.EMPTY_SLOT, _A.INSERT,
          "no card is detected in {slot}", "reseat or replace the card"),
-    _Row(lambda f: f.physical_function and f.is_passed_through, _A.RESET_IN_VM,
-         "it is a virtual function that is passed through", "reset it from inside its VM, or restart that VM"),
+    _Row(lambda f: f.cause is _C.IN_VM or (f.physical_function and f.is_passed_through), _A.RESET_IN_VM,
+         "it is passed through", "reset it from inside its VM, or restart that VM"),
     # What has been tried
     _Row(lambda f: f.tried and f.physical_function, _A.ESCALATE,
          "{tried} has not helped", "to reset its physical function with all virtual functions, run",

@@ -116,7 +116,6 @@ def test_each_service_reports_a_killed_nats_without_errors_of_asyncio(deploy: De
     time.sleep(25)  # for several attempts to resolve its name
     for service, start in starts.items():
         events = [line["event"] for line in deployment.log(service)[start:] if line["level"] in {"warning", "error"}]
-        print(service, events)  # noqa: T201
         assert (events.count("cannot connect to NATS, retrying"), "never retrieved" in str(events)) == (1, False), (
             events
         )

@@ -325,6 +325,8 @@ class PatchedNatsClient(Client):
         """Log an error of an open connection at most every few seconds, and each cause of an outage once."""
         now = asyncio.get_running_loop().time()
         if self.is_connected:
+            if isinstance(error, nats.errors.UnexpectedEOF):  # the disconnection is logged next
+                return
             if self._last_warning_time is None or now - self._last_warning_time >= _CONNECTION_WARNING_INTERVAL_S:
                 self._last_warning_time = now
                 library_log.warning("bus error", url=self._redacted_url, error=describe_error(error))

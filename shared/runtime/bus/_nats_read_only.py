@@ -111,6 +111,10 @@ class ReadOnlyClient(PatchedNatsClient):
                 max(_MIN_PAUSE_S, min(_PAUSE_TO_HANDLING_RATIO * (loop.time() - started), _MAX_PAUSE_S))
             )
 
+    def _log_connection_error(self, error: Exception) -> None:
+        if self._main.is_connected:  # otherwise the main connection reports the outage
+            super()._log_connection_error(error)
+
     async def _on_disconnected(self) -> None:
         if self._main.is_connected and not self._shutting_down:
             self.dropped_count += 1

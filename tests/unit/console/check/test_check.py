@@ -265,3 +265,24 @@ def test_silent_device_is_unknown_while_the_leases_of_a_running_fabric_cannot_be
         fcntl.flock(lock, fcntl.LOCK_EX)
         assert check(*options)[0] == 3
     assert check(*options)[0] == 1
+
+
+@pytest.mark.parametrize(
+    ("last_line", "action"),
+    [
+        ("", "escalate"),
+        ("Xid (PCI:{card}): 154, GPU recovery action changed from 0x0 (None) to 0x2 (OS Reboot)", "reboot"),
+        (
+            "Xid (PCI:{card}): 154, GPU recovery action changed from 0x1 (GPU Reset Required) to 0x2 (Node Reboot Required)",
+            "reboot",
+        ),
+        ("Attempting to remove device {card}.0 with non-zero usage count!", "reboot"),
+    ],
+)
+def test_log_decides_whether_a_reset_is_the_remedy(tree, tmp_path, last_line, action):
+    lines = ("Xid (PCI:{card}): 79, pid=1, name=job, GPU has fallen off the bus.", last_line)
+    text = "".join(f"[  90.{index}00000] NVRM: {line}\n" for index, line in enumerate(lines) if line)
+    (tmp_path / "log").write_text(text.format(card=str(DEAD.address)[:-2]))
+    document = check("--sysfs", tree(port(), DEAD), "--log", str(tmp_path / "log"), "--json")[1]
+    remedies = [finding["remedy"]["action"] for finding in json.loads(document)["findings"] if "remedy" in finding]
+    assert (remedies, "--escalate" in document) == ([action], action == "escalate")

@@ -281,6 +281,11 @@ def boot_guest(
         qemu.kill()
 
 
+# The first tracepoint patches the scheduler's code. On a busy host, QEMU may still run the breakpoint of that patch on
+# the other processor, and the kernel panics. This parameter has the patch made before the second processor starts.
+EARLY_TRACING: Final = "trace_event=ras:aer_event"
+
+
 def retry_set_up(
     boot: Callable[P, AbstractContextManager[T]], tries: int = 3
 ) -> Callable[P, AbstractContextManager[T]]:

@@ -23,7 +23,7 @@ from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.protocol.requests import ResetStep
 from tests.conftest import NatsServer
 
-from .guest import Guest, boot_guest
+from .guest import EARLY_TRACING, Guest, boot_guest
 from .holdfast import REPOSITORY, Holdfast, precompile, services_for_mode
 from .kernels import Kernel
 from .links import LinkPorts, set_parameters
@@ -188,7 +188,7 @@ def server(request, kernel: Kernel, tmp_path_factory: pytest.TempPathFactory) ->
         kernel,
         directory,
         tuple(create_devices(directory)),
-        "loglevel=2",
+        f"loglevel=2 {EARLY_TRACING}",
         force_native=False,
         modules=("nvmet", "nvme-loop"),
     ) as guest:

@@ -30,6 +30,7 @@ from .leases import (
     evaluate_leases,
     is_at_or_below,
     list_covers,
+    list_failures_before_leases,
     predates_leases,
 )
 from .observation import HostObservation
@@ -120,6 +121,7 @@ def _list_findings(observation: HostObservation) -> Iterator[AuditFinding]:
             yield finding
     yield from evaluate_occupancy(observation)
     yield from list_earlier_failures(observation)
+    yield from list_failures_before_leases(observation)
     yield from observation.gaps
 
 

@@ -16,7 +16,7 @@ from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address, Function
 
 from .device_states import UNANSWERED_CHECK
-from .devices import NO_DEVICE_CHECK
+from .devices import NO_DEVICE_CHECK, make_still_failed
 from .findings import AuditFinding, make_finding
 from .observation import HostObservation, LeaseWindow
 
@@ -28,7 +28,6 @@ ABANDONED_LEASE_CHECK: Final = "abandoned_lease"
 RECOVERY_CHECK: Final = "recovering"
 SLOT_BUSY_CHECK: Final = "slot_busy"
 MAX_SLOT_OPERATION_S: Final = 90.0  # the kernel waits up to 60 s for a card
-_UNCONFIGURED_CHECK: Final = "unconfigured"
 _SEQUEL_S: Final = 5.0  # within which hotplug begins to enumerate a card that a tool has reloaded
 # Importing the protocol would slow down a check without the services.
 _KERNEL_ROLE: Final = "kernel"
@@ -99,7 +98,7 @@ def predates_leases(finding: AuditFinding, observation: HostObservation) -> bool
     port = observation.views.get(observation.find_card_port(address))
     has_link = port is not None and port.is_link_active
     return (
-        finding.check in {UNANSWERED_CHECK, _UNCONFIGURED_CHECK}
+        finding.check == UNANSWERED_CHECK
         and bool(leases)
         and all(
             not lease.is_recovery
@@ -108,6 +107,20 @@ def predates_leases(finding: AuditFinding, observation: HostObservation) -> bool
             for lease in leases
         )
     )
+
+
+def list_failures_before_leases(observation: HostObservation) -> Iterator[AuditFinding]:
+    """Yield the devices that were silent when a running reset or hold began. A response does not show that they work."""
+    window, states = observation.leases, observation.drivers
+    if window is None or states is None:
+        return
+    known = {fault.subject for fault in states.earlier_faults}
+    for lease in (item for item in window.after.leases if not (item.is_recovery or item.is_passive)):
+        for saved in lease.functions:
+            view = observation.views.get(saved.address)
+            is_unreported = view is not None and not view.function.kind.is_bridge and str(saved.address) not in known
+            if is_unreported and _was_silent(saved, observation.functions):
+                yield make_still_failed(saved.address, "a reset or hold is running")
 
 
 def _was_silent(saved: SavedFunction, functions: Mapping[Address, Function]) -> bool:

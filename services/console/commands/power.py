@@ -7,7 +7,14 @@ from typing import Annotated, Final, Literal
 
 from holdfast.services.console.outcome import make_step_printer
 from holdfast.services.console.questions import add_risks, ask_about_port, describe_endpoints_below
-from holdfast.shared.client import Session, list_power_risks, requester_name, require_lease_port, run_recovery_request
+from holdfast.shared.client import (
+    Session,
+    find_nearby_remedy,
+    list_power_risks,
+    requester_name,
+    require_lease_port,
+    run_recovery_request,
+)
 from holdfast.shared.command.connection import add_connection_options, call_with_client, run_and_exit
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.history.text import describe_event, format_event
@@ -110,7 +117,8 @@ async def _set_power(session: Session, power_state: str, name: str, *, as_json: 
         print_json(report)
     if report.state is not SlotState(power_state):
         reason = reasons[-1] if reasons else f"its state is {report.state}"
-        reason += "; `holdfast doctor` names the next step" if power_state == "on" else ""
+        if power_state == "on":
+            reason += f"; {await find_nearby_remedy(session, port.address) or 'run `holdfast doctor`'}"
         raise Failure(
             ExitCode.FAILED, f"slot {report.slot_number} ({port.address}) did not power {power_state}: {reason}"
         )

@@ -100,7 +100,8 @@ async def test_slot_status_follows_registers_and_power_requests_are_refused(rig:
     assert [slot_report.slot_number for slot_report in all_slots.slots] == [1, 2]
     refused = await rig.send_request(f"{PORT.token}.slot.power_off", SlotRequest(), SlotReply)
     assert isinstance(refused, Refused)
-    assert "echo 0 > /sys/bus/pci/slots/1/power" in refused.message
+    assert "no hotplug driver" in refused.message  # the tree has no entry in `slots`, so no file may be advised
+    assert "/power" not in refused.message
 
 
 async def test_p6_kernel_recovery_holds_a_lease_that_blocks_ours(rig: KernelRig) -> None:

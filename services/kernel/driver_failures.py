@@ -88,7 +88,8 @@ class DriverFailures:
         """Record the result of a kernel recovery for every driver below its port."""
         if recovery.result is None:
             why = "the kernel has logged no result for its last recovery"
-            self._update(unknown=dict.fromkeys(filter(self._kernel.binding_id, recovery.functions), why))
+            bound = dict.fromkeys(filter(self._kernel.binding_id, recovery.functions), why)
+            self._update(unknown=bound, cleared=bound)  # it may also have restarted a driver that had failed
             return
         verdicts = recovery.verdicts.items()
         blamed = [function for function, verdict in verdicts if verdict is Verdict.FAILED]

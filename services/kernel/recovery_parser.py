@@ -302,7 +302,9 @@ def _with_start(state: ParserState, new: KernelRecovery, running: Collection[Ker
     for lower in state.recoveries:
         if lower.is_running and not lower.may_have_ended and _may_cover(new, lower):
             state = state.with_recovery(replace(lower, is_doubtful=True))
-    return state.with_recovery(replace(new, is_concurrent=bool(running)))
+    # If the log is read late, sysfs may list a function again that pciehp had removed by then.
+    removed = frozenset[Address]().union(*(item.removed - item.added for item in state.recoveries if item.is_running))
+    return state.with_recovery(replace(new, is_concurrent=bool(running), removed=removed.intersection(new.functions)))
 
 
 def _note_overlap(state: ParserState, new: KernelRecovery, running: Collection[KernelRecovery]) -> ParserState:

@@ -15,11 +15,14 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final
 
+from msgspec.structs import replace
+
 from holdfast.shared.backoff import Backoff
 from holdfast.shared.device_state import (
     BLOCKED_STATE,
     SELF_UNBINDING_DRIVERS,
     Condition,
+    DeviceFacts,
     DeviceState,
     describe_failures,
     explain_failure,
@@ -181,7 +184,7 @@ class RecoveryPublisher:
         for function in (item for item, verdict in recovery.verdicts.items() if verdict is Verdict.KEPT):
             while self._is_last_at_port(recovery):  # otherwise the state is the result of a later recovery
                 facts = await self._kernel.drivers.read_device(function)
-                state = BLOCKED_STATE if facts is None else judge_device(facts)
+                state = BLOCKED_STATE if facts is None else _judge_after_recovery(facts)
                 if state.condition is not Condition.STARTING or loop.time() >= deadline:
                     had_driver = function in may_unbind and function not in self._kernel.drivers.unbound_functions
                     failures[function] = _explain_false_success(state, had_driver=had_driver)
@@ -293,6 +296,12 @@ class RecoveryPublisher:
             await asyncio.sleep(duration_s)
         else:
             await wait_for_first(progress.ended.wait(), timeout_s=duration_s)
+
+
+def _judge_after_recovery(facts: DeviceFacts) -> DeviceState:
+    """Prefer a driver that has given up to the silence of its function: no driver has waited for it to be ready."""
+    of_driver = judge_device(replace(facts, responds=True))
+    return of_driver if of_driver.condition is Condition.GAVE_UP else judge_device(facts)
 
 
 def _explain_false_success(state: DeviceState, *, had_driver: bool) -> str:

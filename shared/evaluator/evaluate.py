@@ -40,6 +40,7 @@ from .stability import UNSTABLE_CHECK
 from .views import FunctionView
 
 _NO_LINK_CHECK: Final = "no_link"
+_UNCONFIGURED_CHECK: Final = "unconfigured"
 _PAST_RESULT_CHECKS: Final = frozenset(
     {DRIVER_FAILED_CHECK, DRIVER_BLOCKED_CHECK, RESULT_UNKNOWN_CHECK, UNSTABLE_CHECK, *INVENTORY_CHECKS}
 )
@@ -85,6 +86,8 @@ def evaluate(observation: HostObservation) -> Evaluation:
         port = next((port for port in ports if not is_older or str(port) in quarantines), None)
         if port is None and _follows_power_off(finding, observation):
             explained.append(ExplainedFinding(finding, f"the power-off of {address}"))
+        elif port is None and _awaits_restore(finding, observation):
+            explained.append(ExplainedFinding(finding, "the kernel's running recovery"))
         elif port is None:
             findings.append(finding)
         elif finding.check != FROZEN_CHECK:  # any lease freezes its devices, even without a recovery
@@ -104,6 +107,12 @@ def _follows_power_off(finding: AuditFinding, observation: HostObservation) -> b
     """Return whether a link is down in a slot that is off. Without a power controller, no register shows that it is."""
     switched_off = (str(port.function.address) for port in observation.ports if port.is_switched_off)
     return finding.check == _NO_LINK_CHECK and finding.function in switched_off
+
+
+def _awaits_restore(finding: AuditFinding, observation: HostObservation) -> bool:
+    """Return whether the kernel is recovering an unconfigured function. Another lease may have kept it from its own."""
+    recovering = () if observation.drivers is None else observation.drivers.recovering
+    return finding.check == _UNCONFIGURED_CHECK and finding.function in map(str, recovering)
 
 
 def _list_findings(observation: HostObservation) -> Iterator[AuditFinding]:

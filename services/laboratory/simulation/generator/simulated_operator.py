@@ -57,10 +57,9 @@ class SimulatedOperator:
                 request = requests.Reset(function=action.target, method=action.method, whole_subtree=True)
                 await self.request(subjects.coordinator(self._host, "reset"), request, requests.AcceptReply)
             case "escalate":
+                client = HostClient(self._bus, BusTarget("memory", self._host), on_warning=lambda _: None)
                 with contextlib.suppress(Failure, BusError):
-                    await HostClient(self._bus, BusTarget("memory", self._host)).reset(
-                        str(action.target), escalate=True
-                    )
+                    await client.reset(str(action.target), escalate=True)
             case "hold":
                 await self._run_hold(action)
             case power_request:

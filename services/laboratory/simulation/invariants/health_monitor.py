@@ -114,14 +114,20 @@ class HealthMonitor:
     def _forget_excused(self, reading: HostReading) -> None:
         for port in reading.leases.switched_off:
             self.forget(port)
+        drivers = reading.observation.drivers
         for function in self._ambiguous:
-            if any(_is_about(item, self._paths[function]) for item in reading.evaluation.recoveries):
+            is_leased = any(_is_about(item, self._paths[function]) for item in reading.evaluation.recoveries)
+            if is_leased or (drivers is not None and function in drivers.recovering):
                 self._failed.pop(function, None)
 
     def _record_failure(self, function: Address, checks: list[str], reading: HostReading) -> None:
         """Note a silence that no service can tell from that of a recovery, whose lease may therefore excuse it."""
         is_recovering = self._kernel is not None and not self._kernel.recovery.is_idle
-        if not (_SYMPTOMS_OF_RECOVERY.issuperset(checks) and (is_recovering or reading.observation.drivers is None)):
+        drivers = reading.observation.drivers
+        is_remembered = drivers is not None and any(item.subject == str(function) for item in drivers.earlier_faults)
+        # Otherwise still_failed only says that the function was silent when a lease was opened.
+        symptoms = _SYMPTOMS_OF_RECOVERY.union(() if is_remembered else ("still_failed",))
+        if not (symptoms.issuperset(checks) and (is_recovering or drivers is None)):
             self._ambiguous.discard(function)
         elif function not in self._failed:
             self._ambiguous.add(function)

@@ -144,6 +144,8 @@ def check_p6_no_overlapping_recoveries(history: Iterable[Event], topology: Topol
         if (preemption := event.read(events.LeasePreempted)) is not None
     }
     removed = {removal.function for event in history if (removal := event.read(events.DeviceRemoved)) is not None}
+    refusals = ((event.port, event.read(events.LeaseRefused)) for event in history)
+    removed |= {port for port, refusal in refusals if refusal is not None and refusal.reason == "unknown_port"}
     live: dict[str, Address] = {}
     for event in history:
         lease = event.lease or ""

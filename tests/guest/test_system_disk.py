@@ -1,6 +1,7 @@
 """P11 in a guest that runs from its drives. `python -m tests.guest.storage` measures the stalls."""
 
 import re
+from pathlib import Path
 
 import pytest
 
@@ -26,6 +27,15 @@ def system(request, kernel, image, tmp_path_factory):
     with boot_storage_bed(kernel, tmp_path_factory.mktemp("guest"), image, **request.cls.OPTIONS) as bed:
         bed.protect("holdfast@fabric holdfast@hotplug")
         yield bed
+
+
+def run_doctor_until(system, pattern):
+    """On the emulated processor, a request can time out while the services are busy with a card."""
+    for _ in range(5):
+        if re.search(pattern, output := system.attempt("holdfast doctor")[1]):
+            return output
+        print(output)  # noqa: T201
+    raise AssertionError(output)
 
 
 class TestMirror:
@@ -67,7 +77,7 @@ class TestMirror:
         system.run(
             "dd if=/dev/zero of=/data bs=1M count=1 conv=fsync; until grep -q '\\[3/2\\]' /proc/mdstat; do sleep 1; done"
         )
-        output = system.attempt("holdfast doctor")[1]
+        output = run_doctor_until(system, "devices of")
         for start in ("devices of", "next:"):
             print(output)  # noqa: T201
             command = re.search(f"{start}[^`]*`([^`]*)`", output)[1]
@@ -83,6 +93,25 @@ class TestMirror:
         system.run(re.search("`(mdadm [^`]*)`", refusal)[1])
         output = system.run(f"holdfast reset {PLAIN.function} --method bus --yes")
         system.run(re.search("`(mdadm [^`]*)`", output)[1])
+        system.guest.eventually(lambda: "[UUU]" in system.guest.run("cat /proc/mdstat"), "the resync")
+
+    @pytest.mark.long_guest
+    def test_a_member_is_replaced_with_the_commands_of_the_manual(self, system):
+        system.protect()
+        steps = (Path(__file__).parents[2] / "docs/replace-a-drive.md").read_text().partition("\n1. ")[2]
+        commands = re.findall("`((?:holdfast (?:status|power)|mdadm) [^`]*)`", steps.partition("If you pull")[0])
+        disk, outputs = system.find_disk(SWITCHED), []
+        for command in commands:
+            if "power on" in command:
+                system.links.act("pull", SWITCHED.port)
+                system.links.act("swap", SWITCHED.port)
+            outputs.append(system.run(command.replace("PORT", SWITCHED.port).replace("nvme3n1", Path(disk).name)))
+            if "power on" in command:
+                system.wait_for_protection()
+                disk = system.find_disk(SWITCHED)
+        expected = (SWITCHED.port, "removed", SWITCHED.function, "is off", "is on", Path(disk).name, "added")
+        assert all(words in output for words, output in zip(expected, outputs, strict=True)), outputs
+        run_doctor_until(system, r"health +healthy")
         system.guest.eventually(lambda: "[UUU]" in system.guest.run("cat /proc/mdstat"), "the resync")
 
     @pytest.mark.long_guest

@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from holdfast.shared.kernel_log import logged
+from holdfast.shared.remedies import Remedy
 
 from ._log_view import Certainty
 from ._states import FunctionState
@@ -76,6 +77,7 @@ class LogFinding(msgspec.Struct, frozen=True):
     scenario: Annotated[int | None, _described_as("Its number among the known failures of Linux.")]
     holdfast_behaviour: Annotated[str, _described_as("What Holdfast does instead.")] = msgspec.field(name="holdfast")
     evidence: tuple[QuotedLine, ...]
+    remedy: Annotated[Remedy | msgspec.UnsetType, _described_as("The reset that the advice names.")] = msgspec.UNSET
 
 
 class Incident(msgspec.Struct, frozen=True):

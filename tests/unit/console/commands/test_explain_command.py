@@ -57,6 +57,15 @@ def test_json_is_one_document_for_each_log() -> None:
     assert first.evidence[-1].text == "pcieport 0000:00:01.4: pciehp: Slot(16): Link Down"
 
 
+def test_json_has_a_remedy_only_where_the_advice_names_that_reset() -> None:
+    log = "[ 100.000000] NVRM: Xid (PCI:0000:3b:00): 79, GPU has fallen off the bus.\n"
+    reboot = "[ 100.100000] NVRM: Xid (PCI:0000:3b:00): 154, GPU recovery action changed from 0x0 (None) to 0x2 (Node Reboot Required)\n"
+
+    (finding,) = msgspec.json.decode(run("--json", "-", stdin=log), type=Diagnosis).incidents[0].findings
+    assert finding.remedy.command == "holdfast reset 0000:3b:00.0 --escalate"
+    assert '"remedy"' not in run("--json", "-", stdin=log + reboot)
+
+
 def test_text_shows_devices_findings_and_advice_in_80_columns() -> None:
     output = run(DATA / "03.txt")
 

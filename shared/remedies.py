@@ -89,6 +89,11 @@ class RemedyTarget(NamedTuple):
         return self.host and f" on host {self.host}"
 
     @property
+    def log_in(self) -> str:
+        """The words that precede an instruction which acts on the machine on which it is typed."""
+        return self.host and f"log in to host {self.host}, and "
+
+    @property
     def _options(self) -> list[str]:
         return [word for pair in (("--host", self.host), ("--nats", self.url)) if pair[1] for word in pair]
 

@@ -60,7 +60,7 @@ async def find_array_remedy(session: Session, identities: Mapping[Address, Ident
         RemedyAction.ADD_TO_ARRAY,
         str(drives[0]),
         reason,
-        f"add it again{session.remedy_target.on_host} with",
+        f"{session.remedy_target.log_in}add it again with",
         " && ".join(map(shlex.join, commands)),
     )
 

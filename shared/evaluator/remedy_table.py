@@ -161,7 +161,7 @@ def choose_remedy(fault: Fault, host: RemedyTarget) -> Remedy:
         "peers": link and link.risk,
         "slot": "its slot" if port is None else f"slot {port.slot_number} (port {port.address})",
         "with_others": f" (this also interrupts {', '.join(fault.others)})" if fault.others else "",
-        "log_in": host.host and f"log in to host {host.host}, and ",
+        "log_in": host.log_in,
         "if_broken": "if it does not work, " * (fault.cause is FaultCause.DOUBTED),
     }
     reason, instruction = row.reason.format_map(words), row.instruction.format_map(words)

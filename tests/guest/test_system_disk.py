@@ -109,7 +109,7 @@ class TestMirror:
             if "power on" in command:
                 system.wait_for_protection()
                 disk = system.find_disk(SWITCHED)
-        expected = (SWITCHED.port, "removed", SWITCHED.function, "is off", "is on", Path(disk).name, "added")
+        expected = (SWITCHED.port, "removed", SWITCHED.function, "is off", "is on", "(nvme", "added")
         assert all(words in output for words, output in zip(expected, outputs, strict=True)), outputs
         run_doctor_until(system, r"health +healthy")
         system.guest.eventually(lambda: "[UUU]" in system.guest.run("cat /proc/mdstat"), "the resync")

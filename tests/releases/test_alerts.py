@@ -35,7 +35,7 @@ CORRECTED_PAGES = {
     "interval: 1m": {"1116da47", "e08ca924"},  # a single failed check, which is a warning
 }
 # A component that a release's services never reported, and that its rules would therefore misread.
-LATER_COMPONENTS = {'component="cards"': set(ARCHIVES), 'component="0000:': {"1116da47"}}
+LATER_COMPONENTS = {'component="cards"': {*BEFORE_ONE_PAGE, "6e0e2e97"}, 'component="0000:': {"1116da47"}}
 MAX_DURATION_S = 420  # longer than every `for`
 
 
@@ -81,7 +81,7 @@ def isolate(commit):
     rules = read_released(commit, "alerts.yml")
     rules = re.sub(r'(alert: |alertname=~?"|\|)Holdfast', rf"\1R{commit}Holdfast", rules)
     rules = rules.replace("holdfast:", f"r{commit}:").replace("{severity: ", f"{{release: r{commit}, was: ")
-    return rules.replace('ALERTS{severity="critical"', f'ALERTS{{release="r{commit}", was="critical"')
+    return rules.replace('severity="critical"', f'release="r{commit}", was="critical"')
 
 
 def list_fired(matchers, *, labels):

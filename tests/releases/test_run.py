@@ -55,7 +55,8 @@ async def test_the_kernel_service_continues_its_recovery_and_keeps_its_failures(
     assert (states.failed, [entry.function for entry in states.unknown]) == ((CARD,), [OTHER_CARD])
     assert [(recovery.port, recovery.is_running) for recovery in store.state.recoveries] == [(PORT, True)]
     store._store()
-    old["format"] = old.pop("version")
+    if "version" in old:  # its name in 0.5.0
+        old["format"] = old.pop("version")
     assert contains(read(directory / "recoveries.json"), old)
 
 

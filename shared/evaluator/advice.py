@@ -59,7 +59,8 @@ def advise(findings: Iterable[AuditFinding], observation: HostObservation) -> tu
         advice = "; ".join(filter(None, (str(remedy), _choose_note(lead, fault, observation))))
         silent = {item.function for item in group if item.check == "unanswered"}
         for other in (*group[1:], *(item for item in findings if item.check == "frozen" and item.function in silent)):
-            advised[other] = replace(other, advice=f"see {lead.function}", remedy=msgspec.UNSET, part_of=lead.function)
+            see = f"see its finding {lead.check}" if other.function == lead.function else f"see {lead.function}"
+            advised[other] = replace(other, advice=see, remedy=msgspec.UNSET, part_of=lead.function)
         advised[lead] = replace(lead, advice=advice, remedy=remedy, part_of=msgspec.UNSET)
     return tuple(advised.get(finding, finding) for finding in findings)
 

@@ -72,6 +72,7 @@ class RestoreTarget(msgspec.Struct, frozen=True):
     quarantined: bool = False  # its link must stay down
     firmware_owned: bool = False  # its AER and DPC registers must not be written
     saved_reporting: SavedReporting | None = None  # if the lease has disabled its error reporting
+    has_pciehp: bool = False  # its mask was postponed, so no bind at the close would set its enables again
 
 
 async def find_still_configured(
@@ -260,6 +261,7 @@ def value_to_restore(target: RestoreTarget, register: SavedRegister, current: in
         (reg.LINK_CONTROL, True, int(reg.LinkControl.RETRAIN_LINK), 0),
         (reg.LINK_CONTROL, True, link_disable, current & link_disable if target.quarantined else 0),
         (reg.SLOT_CONTROL, slot is not None and slot.native_hotplug, int(reg.MASKED_SLOT_ENABLES), 0),
+        (reg.SLOT_CONTROL, target.has_pciehp, all_ones(register.width), current),
         (reg.DPC_CONTROL, slot is not None and bool(slot.dpc_triggers), DPC_TRIGGER_ENABLES, 0),
         (reg.UNCORRECTABLE_MASK, masks_surprise_down, surprise_down, surprise_down),
     )

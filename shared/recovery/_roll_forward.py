@@ -129,6 +129,7 @@ def _build_restore_targets(lease: Lease, topology: Topology) -> dict[Address, Re
     """Return a restore target for each saved function that is still in the topology."""
     slots = {slot.port: slot for slot in lease.slots}
     reporting = {saved.function: saved for saved in lease.saved_reporting}
+    postponed = {function.parent for function in filter(None, map(topology.find, lease.awaited_unbinds or ()))}
     return {
         saved.address: RestoreTarget(
             function,
@@ -138,6 +139,7 @@ def _build_restore_targets(lease: Lease, topology: Topology) -> dict[Address, Re
             quarantined=saved.address in lease.quarantined,
             firmware_owned=lease.firmware_owned,
             saved_reporting=reporting.get(saved.address),
+            has_pciehp=saved.address in postponed,
         )
         for saved in lease.functions
         if (function := topology.find(saved.address)) is not None

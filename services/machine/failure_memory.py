@@ -1,16 +1,20 @@
 """Remember the simulated functions that have failed, as the list of cards does on a real host."""
 
 from collections.abc import Collection
+from typing import Final
 
 import msgspec
 
 from holdfast.shared.evaluator.devices import make_still_failed
 from holdfast.shared.evaluator.failures import Proof, Sign, collect_proofs, is_over
 from holdfast.shared.pcie import Address
+from holdfast.shared.pcie.registers import BAR
 from holdfast.shared.protocol.requests import DeviceFault, DriverStates
 
 from .machine import Machine
 from .topology.specs import FunctionSpec
+
+_BAR_FLAGS: Final = 0xF
 
 
 class FailureMemory:
@@ -47,6 +51,8 @@ class FailureMemory:
             runs = (
                 address in responding and address not in drivers.stopped_functions and not drivers.has_failed(address)
             )
+            needs_bars = bool(function.spec.bars) and address in drivers.bound_drivers
+            is_configured = not needs_bars or any(function.get_register(bar) & ~_BAR_FLAGS for bar in BAR)
             self._failed[address] = function.spec
-            if is_over(Sign.STOPPED, collect_proofs({Proof.BOUND: runs})):
+            if is_over(Sign.STOPPED, collect_proofs({Proof.BOUND: runs and is_configured})):
                 del self._failed[address]

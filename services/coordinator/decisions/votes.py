@@ -126,7 +126,8 @@ def with_device_states(record: RecoveryRecord, states: Mapping[Address, DeviceSt
     """Return the journal with the functions that do not work in these states."""
     driven = record.details.driven_functions
     reasons = {function: explain_failure(state, had_driver=function in driven) for function, state in states.items()}
-    not_working = {function: why for function, why in reasons.items() if why}
+    # A successor that only closes the lease reads no function.
+    not_working = {function: why for function, why in {**record.details.not_working, **reasons}.items() if why}
     return msgspec.structs.replace(record, details=msgspec.structs.replace(record.details, not_working=not_working))
 
 

@@ -34,6 +34,7 @@ from holdfast.shared.protocol.fabric import (
     Lease,
     Open,
     PendingCleanup,
+    Priority,
     Quarantine,
     Reaction,
     SavedFunction,
@@ -69,6 +70,7 @@ async def build_lease(state: FabricState, candidate: Candidate) -> Lease:
     quarantined = quarantined_ports_in(topology, quarantines, port)
     predecessors = [*candidate.overlap.preempted, *([existing] if existing is not None else [])]
     inherited_state = _collect_inherited_state(port, predecessors, released)
+    interrupted = candidate.overlap.preempted if request.priority is Priority.HOLD else ()
     subtree = functions_outside_quarantine(topology, port, quarantined)
     if not rules.saves_behind_bridges:
         subtree = tuple(function for function in subtree if port in {function.address, function.parent})
@@ -84,7 +86,7 @@ async def build_lease(state: FabricState, candidate: Candidate) -> Lease:
     unreported_ports = await ports_to_disable_reporting(state, request, port, reactions, saved)
     masked = frozenset(slot.port for slot in saved if slot.native_hotplug)
     functions, links = await run_both_in_lockstep(
-        _save_function_states(state, subtree, inherited_state, masked=masked),
+        _save_function_states(state, subtree, inherited_state, interrupted, masked=masked),
         _save_link_rates(state, subtree, inherited_state.links),
     )
     if not rules.saves_registers:
@@ -182,11 +184,16 @@ async def _save_function_states(
     state: FabricState,
     subtree: tuple[Function, ...],
     inherited_state: _InheritedSavedState,
+    interrupted: Iterable[Lease],
     *,
     masked: frozenset[Address],
 ) -> tuple[SavedFunction, ...]:
-    """Return the identity, the restorable registers and the current error status of each function."""
+    """Return the identity, the restorable registers and the current error status of each function.
+
+    A function that an `interrupted` reset has silenced keeps its earlier status. Without one, it would count as failed.
+    """
     saved = []
+    earlier = {item.address: item for lease in interrupted for item in lease.functions}
     shared = state.topology.has_kernel
     statuses = await run_operation_groups(
         [read_op(member, row) for row in _ERROR_STATUS_REGISTERS if member.capabilities.aer] for member in subtree
@@ -197,6 +204,8 @@ async def _save_function_states(
         uncorrectable, correctable = (
             value if is_answered(value) else None for value in errors or (NO_ANSWER, NO_ANSWER)
         )
+        if uncorrectable is None and (before := earlier.get(function.address)) is not None:
+            uncorrectable, correctable = before.uncorrectable_status, before.correctable_status
         saved.append(
             SavedFunction(
                 address=function.address,

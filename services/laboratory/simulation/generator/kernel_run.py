@@ -28,6 +28,7 @@ from holdfast.services.machine.topology.specs import InvalidHardwareError
 from holdfast.shared.failures import ExitCode
 from holdfast.shared.linux import Uevent
 from holdfast.shared.pcie import Address
+from holdfast.shared.pcie.registers import DPC_CONTROL
 from holdfast.shared.protocol import from_builtins
 from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.protocol.requests import Inject, Injection
@@ -106,6 +107,8 @@ class KernelModeRun(SimulationRun):
         if inject.what is Injection.DRIVER:  # otherwise, a driver of the kernel model can only give up in slot_reset
             self._kernel.recovery.failing_functions.add(inject.target)
             return True
+        if inject.what is Injection.DPC and not self._kernel.devices.read_register(inject.target, DPC_CONTROL):
+            return False  # a reset has disabled DPC, and only the firmware may enable it
         with self._racing_with_writes(inject.target, _RACE_WINDOW_S):
             try:
                 self._host.inject(inject)

@@ -52,6 +52,7 @@ class HealthMonitor:
         self._failed: dict[Address, str] = {}  # the check of the last report, until the device may have worked
         self._accused: dict[Address, int] = {}  # consecutive readings in which a working device was failed
         self._ambiguous: set[Address] = set()
+        self._unwitnessed: set[Address] = set()  # failed only while the kernel service, which remembers that, was down
         self._changed: set[Address] = set()  # a report may still be about their previous card
 
     async def run(self, rng: random.Random) -> None:
@@ -101,7 +102,7 @@ class HealthMonitor:
                 leases = ", ".join(lease.cause for lease in reading.leases.leases) or "no lease"
                 yield f"health: {function} was failed ({self._failed[function]}), has not worked, and is not failed ({leases})"
             direct = _list_device_checks(own, path)
-            if not own:
+            if not (own or any(lease.port in path for lease in reading.leases.leases)):
                 self._changed.discard(function)
             elif direct and function not in self._changed and works.get(function) is before.get(function) is False:
                 self._record_failure(function, direct, reading)
@@ -115,6 +116,11 @@ class HealthMonitor:
         for port in reading.leases.switched_off:
             self.forget(port)
         drivers = reading.observation.drivers
+        for function in self._unwitnessed & self._failed.keys():
+            is_leased = any(lease.port in self._paths[function] for lease in reading.leases.leases)
+            is_hidden = is_leased and self._failed[function] == "driver_failed"
+            if is_hidden or self._machine.board.find_function(function) is None:
+                del self._failed[function]
         for function in self._ambiguous:
             is_leased = any(_is_about(item, self._paths[function]) for item in reading.evaluation.recoveries)
             if is_leased or (drivers is not None and function in drivers.recovering):
@@ -131,6 +137,10 @@ class HealthMonitor:
             self._ambiguous.discard(function)
         elif function not in self._failed:
             self._ambiguous.add(function)
+        if drivers is not None:
+            self._unwitnessed.discard(function)
+        elif function not in self._failed:
+            self._unwitnessed.add(function)
         self._failed[function] = checks[0]
 
     def _check_working(self, function: Address, findings: list[AuditFinding], reading: HostReading) -> Iterator[str]:

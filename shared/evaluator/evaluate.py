@@ -84,10 +84,8 @@ def evaluate(observation: HostObservation) -> Evaluation:
         ports = (port for port in covers if is_at_or_below(address, port, observation.functions))
         is_older = _is_older_than_leases(finding, observation)
         port = next((port for port in ports if not is_older or str(port) in quarantines), None)
-        if port is None and _follows_power_off(finding, observation):
-            explained.append(ExplainedFinding(finding, f"the power-off of {address}"))
-        elif port is None and _awaits_restore(finding, observation):
-            explained.append(ExplainedFinding(finding, "the kernel's running recovery"))
+        if port is None and (excuse := _explain_without_lease(finding, observation)):
+            explained.append(ExplainedFinding(finding, excuse))
         elif port is None:
             findings.append(finding)
         elif finding.check != FROZEN_CHECK:  # any lease freezes its devices, even without a recovery
@@ -101,6 +99,12 @@ def _is_older_than_leases(finding: AuditFinding, observation: HostObservation) -
     """Return True also if that cannot be ruled out, because the service that remembers failures does not respond."""
     is_unread = finding.check == DRIVER_UNREAD_CHECK and observation.drivers is None
     return is_unread or finding.check in _PAST_RESULT_CHECKS or predates_leases(finding, observation)
+
+
+def _explain_without_lease(finding: AuditFinding, observation: HostObservation) -> str:
+    if _follows_power_off(finding, observation):
+        return f"the power-off of {finding.function}"
+    return "the kernel's running recovery" if _awaits_restore(finding, observation) else ""
 
 
 def _follows_power_off(finding: AuditFinding, observation: HostObservation) -> bool:

@@ -102,7 +102,7 @@ class HealthMonitor:
                 leases = ", ".join(lease.cause for lease in reading.leases.leases) or "no lease"
                 yield f"health: {function} was failed ({self._failed[function]}), has not worked, and is not failed ({leases})"
             direct = _list_device_checks(own, path)
-            if not (own or any(lease.port in path for lease in reading.leases.leases)):
+            if not (own or _is_leased(path, reading)):
                 self._changed.discard(function)
             elif direct and function not in self._changed and works.get(function) is before.get(function) is False:
                 self._record_failure(function, direct, reading)
@@ -117,7 +117,7 @@ class HealthMonitor:
             self.forget(port)
         drivers = reading.observation.drivers
         for function in self._unwitnessed & self._failed.keys():
-            is_leased = any(lease.port in self._paths[function] for lease in reading.leases.leases)
+            is_leased = _is_leased(self._paths[function], reading)
             is_hidden = is_leased and self._failed[function] == "driver_failed"
             if is_hidden or self._machine.board.find_function(function) is None:
                 del self._failed[function]
@@ -146,13 +146,17 @@ class HealthMonitor:
     def _check_working(self, function: Address, findings: list[AuditFinding], reading: HostReading) -> Iterator[str]:
         """No service reads a device under a lease, so its failure may last until the lease has closed."""
         checks = [item.check for item in findings if item.function == str(function)]
-        is_leased = any(lease.port in self._paths[function] for lease in reading.leases.leases)
+        is_leased = _is_leased(self._paths[function], reading)
         if not checks or is_leased or reading.observation.drivers is None:
             self._accused.pop(function, None)
             return
         self._accused[function] = self._accused.get(function, 0) + 1
         if self._accused[function] > _IDLE_READINGS_TO_NOTICE:
             yield f"health: {function} works, but keeps the finding {checks[0]}"
+
+
+def _is_leased(path: tuple[Address, ...], reading: HostReading) -> bool:
+    return any(lease.port in path for lease in reading.leases.leases)
 
 
 def _list_device_checks(findings: list[AuditFinding], path: tuple[Address, ...]) -> list[str]:

@@ -28,7 +28,6 @@ _HEADER_TYPE: Final = 0x0E
 _HEADER_LAYOUT: Final = 0x7F  # zero for an endpoint
 _BAR0: Final = 0x10
 _BAR_COUNT: Final = 6
-_BAR_IO: Final = 0x1  # in a memory BAR: the function does not respond
 _BAR_FLAG_BITS: Final = 0xF
 _SECONDARY_BUS: Final = 0x19
 _CAPABILITY_POINTER: Final = 0x34
@@ -451,14 +450,9 @@ def _read_assigned_registers(function: Path) -> Iterator[int]:
     if (function / "pci_bus").is_dir():
         yield config.read(_SECONDARY_BUS, 1)
     for index, line in enumerate(read_attribute(function / "resource").splitlines()[:_BAR_COUNT]):
-        start, end, flags = (int(field, 16) for field in line.split())
+        start, _, flags = (int(field, 16) for field in line.split())
         if start and flags & _IORESOURCE_MEM and not flags & (_IORESOURCE_UNSET | _IORESOURCE_PCI_FIXED):
-            width = 8 if flags & _IORESOURCE_MEM_64 else 4
-            value = config.read(_BAR0 + 4 * index, width)
-            address = value & ~_BAR_FLAG_BITS
-            # A reset while the link is down saves all ones, and restores them. Of those, a BAR keeps its size.
-            is_size = not value & _BAR_IO and address != start and address + end - start + 1 == 1 << 8 * width
-            yield 0 if is_size else address
+            yield config.read(_BAR0 + 4 * index, 8 if flags & _IORESOURCE_MEM_64 else 4) & ~_BAR_FLAG_BITS
 
 
 def _has_other_identity(function: Path, expected: Mapping[int, int], ignored: tuple[int, ...]) -> bool:

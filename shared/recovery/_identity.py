@@ -31,10 +31,6 @@ _CLASS_CODE_SHIFT: Final = 8  # §7.5.1.1.6: the class code is above the revisio
 _REVISION_MASK: Final = 0xFF
 _EXTENDED_ID_MASK: Final = 0xFFFF  # §7.6.3: the id in an extended capability's header
 _DWORD_BYTES: Final = 4
-_ALL_ONES: Final = 0xFFFF_FFFF
-_RESERVED_TOP_BYTES: Final = 16 << 20  # the firmware is mapped there; a lower BAR may just happen to look like a size
-_BAR_IO: Final = 0x1
-_BAR_64_BIT: Final = 0x4
 _BAR_ADDRESS_MASK: Final = 0xFFFF_FFF0  # §7.5.1.2.1: the low bits are flags
 _BRIDGE_BAR_COUNT: Final = 2  # §7.5.1.3: a type 1 header has two
 _SERIAL_ONLY: Final = frozenset({IdentityField.SERIAL})
@@ -240,22 +236,9 @@ def is_unconfigured(values: Sequence[RegisterValue]) -> bool:
     A driver may disable decoding, but only a reset also clears the BARs. A 64-bit BAR counts through either half.
     """
     *bars, command = values
-    if not is_answered(command):
+    if not is_answered(command) or command & reg.Command.MEMORY_SPACE:
         return False
-    if command & reg.Command.MEMORY_SPACE:
-        return _holds_all_ones([bar if is_answered(bar) else _ALL_ONES for bar in bars])
     return not any(is_answered(bar) and bar & _BAR_ADDRESS_MASK for bar in bars)
-
-
-def _holds_all_ones(bars: Sequence[int]) -> bool:
-    """Return whether all ones were written to the memory BARs.
-
-    If the kernel resets a function while its link is down, it saves all ones as its config space, and restores that.
-    """
-    remaining = iter(bars)
-    tops = [next(remaining, 0) if bar & _BAR_64_BIT else bar for bar in remaining if bar and not bar & _BAR_IO]
-    sizes = [_ALL_ONES + 1 - (top & _BAR_ADDRESS_MASK) for top in tops]
-    return bool(sizes) and all(size.bit_count() == 1 for size in sizes) and min(sizes) <= _RESERVED_TOP_BYTES
 
 
 def _command_if_bars_cleared(command: RegisterValue = NO_ANSWER, *bars: RegisterValue) -> RegisterValue:

@@ -476,8 +476,6 @@ def _compare_device_identity(
         skip_command_check = observation.topology.has_kernel and device.driver is None  # the kernel does not enable it
     # A virtual function is configured through its physical function.
     command = NO_ANSWER if skip_command_check or function.physical_function is not None else setup[-1]
-    if observation.is_protect_mode and is_answered(command):
-        command = 0  # the BARs have decided; a restore of all ones also enables decoding
     return compare_identity(
         function,
         device.identity,

@@ -118,9 +118,7 @@ def test_p4_a_presence_change_proves_a_reseat_only_with_presence_pins(tree, slot
     assert slot.read_facts({}).is_stale is is_stale
 
 
-@pytest.mark.parametrize(
-    ("bar", "is_stale"), [(0x4, True), (0xFFFF_FFFF_FFFF_C004, True), (0xFE00_0004, False), (0x38_0000_0004, False)]
-)
+@pytest.mark.parametrize(("bar", "is_stale"), [(0x4, True), (0xFE00_0004, False), (0x38_0000_0004, False)])
 def test_a_card_that_has_lost_its_bars_is_stale_unless_a_vm_restores_them(tree, slot, bar, is_stale) -> None:
     assign_bar(tree, bar)
     assert slot.read_facts({}).is_stale is is_stale

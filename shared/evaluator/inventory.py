@@ -126,7 +126,9 @@ def _update_present(
 ) -> Card:
     is_same = previous is not None and (previous.vendor, previous.device) == (card.vendor, card.device)
     previous = previous if previous is not None and is_same else card
-    serial = next((item.serial for item in functions if item.serial is not None), previous.serial)
+    # That of a working card is not read, so it would go stale if that card were replaced.
+    known_serial = previous.serial if previous.failed_by or previous.unstarted or previous.accepted else None
+    serial = next((item.serial for item in functions if item.serial is not None), known_serial)
     is_same = (
         previous.boot_id == card.boot_id and previous.has_function(card.address) and previous.serial in {None, serial}
     )

@@ -22,3 +22,7 @@ def test_each_card_is_failed_from_its_failure_until_it_works_or_is_acknowledged(
         if violation := model.run(random.Random(seed)):  # noqa: S311 - to repeat a run
             violations[seed] = violation
     assert not violations, "\n".join(f"seed {seed}: {text}" for seed, text in violations.items())
+
+
+def test_the_serial_number_of_its_predecessor_does_not_end_the_failure_of_a_drive(host, monkeypatch):
+    assert ModelledHost(host, monkeypatch).run(random.Random(92749)) is None  # noqa: S311 - to repeat a run

@@ -23,7 +23,7 @@ echo root:x:0:0::/root:/bin/sh > /etc/passwd; hostname arm; ifconfig lo 127.0.0.
 for module in $modules; do insmod /\$module.ko; done
 holdfast up --real --mode protect > /tmp/up.log 2>&1 &
 while [ -e /sys/bus/pci_express/drivers/pciehp/*:pcie004 ] && kill -0 \$!; do sleep 1; done
-uname -mr; cat /sys/kernel/tracing/kprobe_events; tail -n 15 /tmp/up.log
+uname -mr; cat /sys/kernel/tracing/kprobe_events; grep -v "will retry" /tmp/up.log | tail -n 60
 grep VmLck /proc/\$(cut -d ' ' -f 1 /run/holdfast/watchdog.status)/status
 holdfast doctor | cat
 holdfast reset nvme0n1 --method bus --yes; echo "reset exits with \$?"

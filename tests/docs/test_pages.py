@@ -14,6 +14,8 @@ from holdfast.shared.runtime._settings import _unknown_variable_problems
 from tests.docs.blocks import PAGES, ROOT, page_id
 from tests.docs.generated import regenerate
 
+from .links import is_broken_link
+
 _WALKTHROUGH_ROW: Final = re.compile(r"\| `([\w/.]+\.py)` \| ((?:`\w+`(?:, )?)+) \|$", re.MULTILINE)
 _PATH: Final = re.compile(r"`((?:shared|services|deploy|tests)/[\w/.-]+)`")
 _GENERATED: Final = ("deploy/keys", "deploy/.env")
@@ -26,14 +28,6 @@ every_page = pytest.mark.parametrize("page", PAGES, ids=page_id)
 def defined_names(path: Path) -> set[str]:
     kinds = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
     return {node.name for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, kinds)}
-
-
-def is_broken_link(page: Path, heading: str) -> bool:
-    """Return whether a page or its heading is missing. GitHub derives the anchor from the heading's words."""
-    if not page.exists():
-        return True
-    headings = re.findall(r"^#+ (.*)$", page.read_text(), re.MULTILINE) if heading else ()
-    return heading not in {"", *(re.sub(r"[^\w -]", "", item.lower()).replace(" ", "-") for item in headings)}
 
 
 def test_every_function_in_the_walkthrough_is_in_its_file() -> None:

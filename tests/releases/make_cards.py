@@ -4,7 +4,8 @@
     tar -cJf PATH/cards/RELEASE.tar.xz -C cards .
 
 Each history gets a directory with `cards.json`, the state of `check` in /run, and the release's own last result.
-In 0.6.0, `card_server` and the fixture `server` are part of `test_check_cards`, in `tests.unit.console.audit`.
+In 0.6.0, `card_server` and the fixture `server` are part of `test_check_cards`, in `tests.unit.console.audit`, and
+`named_slots` is part of `test_slot_names`.
 """
 
 import json
@@ -18,7 +19,7 @@ from tests.unit.console.check.card_server import DRIVE, FAILED_PROBE, FALLEN, FI
 from tests.unit.console.check.check_runner import check
 from tests.unit.console.check.conftest import host, server, tree  # noqa: F401 - fixtures
 from tests.unit.fabric.linux_tree import LinuxTree
-from tests.unit.fabric.test_slot_names import SLOTS, NamedSlots
+from tests.unit.fabric.named_slots import SLOTS, NamedSlots
 
 NVSWITCH, VOLUME = (0x10DE, 0x22A3, 0x068000), (0x1D0F, 0x8061, 0x010802)
 STEPS = {

@@ -10,16 +10,16 @@ import json
 import re
 import shutil
 import subprocess
-import tarfile
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
+from .released_alerts import ARCHIVES, read_released
+
 pytestmark = pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed")
 
 OBSERVABILITY = Path(__file__).parents[2] / "deploy/observability"
-ARCHIVES = {file.name.partition(".")[0]: file for file in sorted((Path(__file__).parent / "alerts").iterdir())}
 # Their page for an outage of NATS was HoldfastBusDisconnected, which is a warning beside HoldfastCannotRecover now.
 BEFORE_CANNOT_RECOVER = {"e834086", "340390f", "4509672"}
 BEFORE_ONE_PAGE = {*BEFORE_CANNOT_RECOVER, "1116da47", "e08ca924"}
@@ -56,11 +56,6 @@ def add_healthy_state(series):
     failed = 'component="NATS",state="failed"'
     added = {name.replace('"failed"', '"healthy"'): "0" for name, _ in series if failed in name}
     return tuple((added | dict(series)).items())
-
-
-def read_released(commit, name):
-    with tarfile.open(ARCHIVES[commit]) as archive:
-        return archive.extractfile(name).read().decode()
 
 
 def read_cases():

@@ -10,7 +10,7 @@ import pytest
 from tests.unit.console.check.card_server import CRITICAL, FIRST, OK, SECOND, WARNING, status
 from tests.unit.console.check.check_runner import check
 from tests.unit.console.check.conftest import host, server, tree  # noqa: F401 - fixtures
-from tests.unit.fabric.test_slot_names import SLOTS
+from tests.unit.fabric.named_slots import SLOTS
 
 from . import extract
 from .make_cards import FAILED, HEALTHY, HISTORIES, STEPS, read_inodes, unbind_twin_slots

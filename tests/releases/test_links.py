@@ -3,9 +3,9 @@
 import re
 
 from tests.docs.blocks import ROOT
-from tests.docs.test_pages import is_broken_link
+from tests.docs.links import is_broken_link
 
-from .test_alerts import ARCHIVES, read_released
+from .released_alerts import ARCHIVES, read_released
 
 IN_MESSAGES = {("docs/fleet-maintenance.md", "")}  # the warning about a cloned host
 

@@ -70,8 +70,12 @@ async def test_p2_process_killed_while_the_power_is_off(bench, victim):
     if victim != "command":
         await bench.restart(victim)
     code, out, err = await wait_for_command(command)
-    step = bench.events(EventType.RECOVERY_STARTED, PORT, since)[-1]
-    assert step.data["step"] == "slot_power"
+
+    async def find_power_step():  # its event may arrive after a killed command has ended
+        started = bench.events(EventType.RECOVERY_STARTED, PORT, since)
+        return next((event for event in started if event.data["step"] == "slot_power"), None)
+
+    step = await bench.eventually(find_power_step, "the third step has started")
     await bench.wait_closed(PORT, step.lease)
     if victim != "command":
         assert (code, json.loads(out)["next_action"]) == (ExitCode.OK, "nothing"), err

@@ -12,6 +12,7 @@ from ._identity import (
     command_register_read_op,
     compare_identity,
     configuration_read_ops,
+    has_memory_bar,
     identity_read_ops,
     is_ready_response,
     is_unconfigured,

@@ -31,6 +31,7 @@ _CLASS_CODE_SHIFT: Final = 8  # §7.5.1.1.6: the class code is above the revisio
 _REVISION_MASK: Final = 0xFF
 _EXTENDED_ID_MASK: Final = 0xFFFF  # §7.6.3: the id in an extended capability's header
 _DWORD_BYTES: Final = 4
+_BAR_IO: Final = 0x1
 _BAR_ADDRESS_MASK: Final = 0xFFFF_FFF0  # §7.5.1.2.1: the low bits are flags
 _BRIDGE_BAR_COUNT: Final = 2  # §7.5.1.3: a type 1 header has two
 _SERIAL_ONLY: Final = frozenset({IdentityField.SERIAL})
@@ -239,6 +240,11 @@ def is_unconfigured(values: Sequence[RegisterValue]) -> bool:
     if not is_answered(command) or command & reg.Command.MEMORY_SPACE:
         return False
     return not any(is_answered(bar) and bar & _BAR_ADDRESS_MASK for bar in bars)
+
+
+def has_memory_bar(values: Sequence[RegisterValue]) -> bool:
+    """Return whether the results of `configuration_read_ops` show a memory BAR, by its address or its flags."""
+    return any(is_answered(bar) and bar and not bar & _BAR_IO for bar in values[:-1])
 
 
 def _command_if_bars_cleared(command: RegisterValue = NO_ANSWER, *bars: RegisterValue) -> RegisterValue:

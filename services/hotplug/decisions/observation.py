@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 
 from holdfast.shared.config_access import read_op
+from holdfast.shared.device_state import is_passthrough_driver
 from holdfast.shared.effects import Effect
 from holdfast.shared.handover.plan import DRIVERS_WHOSE_UNBIND_MAY_HANG
 from holdfast.shared.pcie import (
@@ -46,6 +47,7 @@ from holdfast.shared.recovery import (
     command_register_read_op,
     compare_identity,
     configuration_read_ops,
+    has_memory_bar,
     identity_read_ops,
     is_unconfigured,
 )
@@ -242,9 +244,20 @@ class PortObservation(msgspec.Struct, frozen=True):
             return IdentityMatch.DIFFERENT
         # The end of a second stage clears the event of a reset that has followed its enumeration.
         may_be_reset = changed or Cause.SECOND_STAGE in self.causes_since_comparison
-        if may_be_reset and responding and not any(finding.is_intact for finding in responding):
+        if may_be_reset and responding and self._needs_enumeration(responding):
             return IdentityMatch.DIFFERENT
         return IdentityMatch.SAME if responding or not checks else IdentityMatch.NO_RESPONSE
+
+    def _needs_enumeration(self, responding: list[IdentityCheckResult]) -> bool:
+        """Return whether the card is unconfigured, or was reseated while a user's reset was restarting its functions."""
+        follows_reset = self.is_protect_mode and Cause.USER_RESET in self.causes_since_comparison
+        unconfigured = (check.function for check in responding if check.is_unconfigured and follows_reset)
+        is_partly_failed = FunctionResult.FAILED in map(self._find_last_result, unconfigured)
+        return is_partly_failed or not any(check.is_intact for check in responding)
+
+    def _find_last_result(self, function: Address) -> FunctionResult | None:
+        outcomes = (outcome for retired in self.closed_leases(function) for outcome in retired.outcomes)
+        return next((outcome.result for outcome in outcomes if outcome.function == function), None)
 
     @property
     def _is_card_requested(self) -> bool:
@@ -280,13 +293,8 @@ class PortObservation(msgspec.Struct, frozen=True):
             return None
         if finding.responds:
             return f"a different device responds; changed: {', '.join(sorted(finding.changed_fields))}"
-        outcomes = (outcome for retired in self.closed_leases(device.function) for outcome in retired.outcomes)
-        newest = next((outcome for outcome in outcomes if outcome.function == device.function), None)
-        return (
-            "the device was absent when its lease closed"
-            if newest is not None and newest.result is FunctionResult.REMOVED
-            else None
-        )
+        was_absent = self._find_last_result(device.function) is FunctionResult.REMOVED
+        return "the device was absent when its lease closed" if was_absent else None
 
     # --- The slot ---
 
@@ -467,8 +475,11 @@ def _compare_device_identity(
     count = len(identity_read_ops(function))
     identity, setup = values[:count], values[count:]
     if observation.is_protect_mode:
+        may_be_reset = is_unconfigured(setup) or (
+            has_memory_bar(setup) and _must_decode_memory(device, observation, compared_leases)
+        )
         # vfio-pci does not restore config space after a recovery: it leaves that to the VM.
-        skip_command_check = not is_unconfigured(setup) or device.function in (observation.lease_list.passthrough or ())
+        skip_command_check = not may_be_reset or device.function in (observation.lease_list.passthrough or ())
         # After a failed recovery, only the second stage may unbind such a driver, because it checks for users first.
         has_failed = observation.lease_list.failed_recovery_age_s is not msgspec.UNSET
         skip_command_check |= has_failed and device.driver in DRIVERS_WHOSE_UNBIND_MAY_HANG
@@ -483,6 +494,20 @@ def _compare_device_identity(
         command,
         accepted_fields=_accepted_identity_changes(device, observation, compared_leases),
     )
+
+
+def _must_decode_memory(
+    device: Device, observation: PortObservation, compared_leases: Mapping[Address, frozenset[str]]
+) -> bool:
+    """Return whether a function whose driver is given time to restore it has had a link drop that no lease explains.
+
+    Its BARs then prove nothing. If the kernel resets a function while its link is down, it cannot save its state, and
+    may restore the one from before the driver's probe.
+    """
+    has_driver = device.driver is not None and not is_passthrough_driver(device.driver)
+    is_awaited = has_driver and device.identity.class_code >> 16 not in _PROMPTLY_REMOVED_CLASSES
+    has_changed = bool(observation.port_views and observation.slot_view.latched_changes)
+    return is_awaited and has_changed and not _find_causes_since_comparison(observation, compared_leases)
 
 
 def _is_enabled_and_unleased(

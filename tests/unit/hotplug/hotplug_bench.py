@@ -312,6 +312,7 @@ class FakeBus:
     def __init__(self) -> None:
         self.records: dict[str, Message] = {}
         self.calls: list[DriverCall] = []
+        self.driver: str | None = "nvme"
         self.slow: asyncio.Event | None = None  # a driver call returns only when it is set
         self.release_requests: list[ReleaseQuarantine] = []
         self.coordinator_down = False
@@ -346,7 +347,7 @@ class FakeBus:
         self.calls.append(call)
         if self.slow is not None:
             await self.slow.wait()
-        return DriverResult(vote=Vote.NONE, driver="nvme")
+        return DriverResult(vote=Vote.NONE, driver=self.driver)
 
 
 @dataclass

@@ -470,13 +470,30 @@ async def accelerator():
     return slot
 
 
+def restore_card(slot, bar, command):
+    slot.bench.registers.update({(CARD, r.BAR[0].offset): bar, (CARD, r.COMMAND.offset): command})
+
+
+@pytest.mark.parametrize(
+    ("driver", "bar", "is_kept"),
+    [("xocl", 0x9000_0000, False), ("xocl", 0xC001, True), ("pci-stub", 0x9000_0000, True), (None, 0x9000_0000, True)],
+)
+async def test_p4_a_card_that_is_restored_without_decoding_is_replaced_if_it_needs_that(driver, bar, is_kept):
+    slot = ProtectedSlotLab(ROOT)
+    slot.bus.driver = driver
+    await slot.start_with_card(ACCELERATOR)
+    reset_card(slot, ACCELERATOR)
+    restore_card(slot, bar, 0)
+    assert await is_kept_for(slot, 20) is is_kept
+
+
 @pytest.mark.parametrize("in_band", [False, True])
 async def test_p3_a_card_that_its_driver_resets_and_restores_is_kept(accelerator, in_band):
     accelerator.bench.pull()
     accelerator.bench.status |= 0 if in_band else PRESENT
     call_later = asyncio.get_running_loop().call_later
     call_later(0.3, reset_card, accelerator, ACCELERATOR)  # the link has trained
-    call_later(5, lambda: accelerator.bench.registers.update({(CARD, r.BAR[0].offset): 0x9000_0000}))
+    call_later(5, restore_card, accelerator, 0x9000_0000, int(r.Command.MEMORY_SPACE))
     assert await is_kept_for(accelerator, 20)
     assert accelerator.published(EventType.DEVICE_KEPT)
 

@@ -41,17 +41,16 @@ class FailureMemory:
         return msgspec.structs.replace(states, earlier_faults=tuple(faults))
 
     def _update(self, suspects: Collection[Address]) -> None:
-        responding = frozenset(self._machine.enumerate_addresses())
+        reachable, now = frozenset(self._machine.enumerate_addresses()), self._machine.board.clock.now()
         for function in (item for item in self._machine.board.iter_functions() if not item.spec.is_bridge):
             address, drivers = function.address, self._drivers
             if self._failed.get(address) is not function.spec:
                 self._failed.pop(address, None)
                 if address not in suspects and function.spec.parent not in suspects:
                     continue
-            runs = (
-                address in responding and address not in drivers.stopped_functions and not drivers.has_failed(address)
-            )
-            needs_bars = bool(function.spec.bars) and address in drivers.bound_drivers
+            responds = address in reachable and now >= function.ready_at
+            runs = responds and address not in drivers.stopped_functions and not drivers.has_failed(address)
+            needs_bars = bool(function.spec.bars) and function.spec.driver is not None
             is_configured = not needs_bars or any(function.get_register(bar) & ~_BAR_FLAGS for bar in BAR)
             self._failed[address] = function.spec
             if is_over(Sign.STOPPED, collect_proofs({Proof.BOUND: runs and is_configured})):

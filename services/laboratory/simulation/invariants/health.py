@@ -58,7 +58,8 @@ def _is_run_by_simulated_driver(machine: Machine, function: SimulatedFunction) -
     drivers = machine.board.drivers
     driver = drivers.bound_drivers.get(function.address)
     has_lost_bars = bool(function.spec.bars) and not function.get_register(BAR[0]) >> 4
-    return function.address not in drivers.stopped_functions and not (driver and (driver.dead or has_lost_bars))
+    is_stopped = function.address in drivers.stopped_functions or machine.board.clock.now() < function.ready_at
+    return not (is_stopped or (driver and (driver.dead or has_lost_bars)))
 
 
 def _is_undecided(device: KernelPciDevice) -> bool:

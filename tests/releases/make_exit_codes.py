@@ -100,6 +100,8 @@ async def start_host(state, directory, *, services=sys.executable, clients=sys.e
         if state in {"pulled", "dead"}:
             await bench.inject("remove" if state == "pulled" else "link_down", PORT)
             await bench.wait_event(EventType.DEVICE_REMOVED, PORT, since=since)
+            if state == "dead":  # hotplug tries to enable the slot again, and has no lease just before that
+                await bench.wait_event(EventType.SLOT_NOT_READY, PORT, since=since)
             await bench.eventually(is_idle, "hotplug has finished")
         holder = await host.start("hold ADDRESS -- cat") if state == "busy" else None
         try:

@@ -57,8 +57,11 @@ async def test_p3_card_whose_link_returns_after_the_tool_exits_is_kept(bench: Be
 
 
 async def test_history_shows_a_failed_command_without_its_secrets(bench: Bench, tmp_path: Path) -> None:
+    since = bench.mark()
     (script := tmp_path / "flash.sh").write_text("exit 3")
     assert (await Cli(bench).run("hold", PORT, "--", "sh", str(script), "--password", "hunter2"))[0] == 3
+    opened = await wait_for_single_lease(bench, since, PORT)
+    await bench.wait_event(EventType.RECOVERY_CLOSED, PORT, since=since, lease=opened.lease)
     history = " ".join((await Cli(bench).run("history", PORT))[1].split())
     assert "flash.sh ..." in history
     assert "command failed with exit code 3; device kept" in history

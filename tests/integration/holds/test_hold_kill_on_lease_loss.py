@@ -135,6 +135,7 @@ async def test_p2_hold_outlives_coordinator_and_ends_with_its_command(bench: Ben
             assert not bench.events(EventType.LEASE_TAKEN_OVER, PORT, since)
             hold.finish()
             assert await asyncio.wait_for(hold.process.wait(), COMMAND_TIMEOUT_S) == 5
+            await bench.wait_event(EventType.LEASE_CLOSED, PORT, since=since)
             (closed,) = bench.events(EventType.LEASE_CLOSED, PORT, since)
             assert closed.data["outcomes"][CARD] == ["recovered"]
         await bench.restart("coordinator")

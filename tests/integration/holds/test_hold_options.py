@@ -63,6 +63,7 @@ async def test_lease_show_accepts_partial_id_hides_token_and_shows_outcomes(benc
         assert (shown["id"], shown["token"], shown["reach"]) == (lease.id, 0, "reset")
         (tmp_path / "finish").touch()
         assert (await wait_for_command(process))[0] == 0
+    await bench.wait_event(EventType.RECOVERY_CLOSED, PORT, lease=lease.id)  # it has the verdicts
     code, out, err = await Cli(bench).run("lease", "show", part)
     assert (code, "is closed" in err) == (ExitCode.OK, True)
     assert CARD in out

@@ -29,15 +29,18 @@ print(outcome.next_action, *(step.step for step in outcome.steps if step.result 
 bench = stack_fixture(slot(1, slot={"number": 1, "power_controller": True}) + slot(2), unstable_outages=10**6)
 
 
+async def wait_for_doctor(bench, code, description):
+    async def has_code():
+        return (await run_doctor(bench))[0] == code or None
+
+    await bench.eventually(has_code, description)
+
+
 async def test_script_brings_a_lost_card_back(bench):
     since = bench.mark()
     assert (await Cli(bench).run("inject", "hang", "slot:2", "--reason", "link_down", "--until", "bus_reset"))[0] == 0
     await bench.wait_event(EventType.DEVICE_REMOVED, since=since)
-
-    async def is_failed():
-        return (await run_doctor(bench))[0] == ExitCode.FAILED or None
-
-    await bench.eventually(is_failed, "hotplug has given up on the card")
+    await wait_for_doctor(bench, ExitCode.FAILED, "hotplug has given up on the card")
     script = await asyncio.create_subprocess_exec(
         sys.executable, "-c", SCRIPT, env=Cli(bench).environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE
     )
@@ -80,4 +83,6 @@ async def test_p2_process_killed_while_the_power_is_off(bench, victim):
     if victim != "command":
         assert (code, json.loads(out)["next_action"]) == (ExitCode.OK, "nothing"), err
     assert await bench.slot_control(PORT) == before
+    if victim == "command":  # it has not waited for the card to settle
+        await wait_for_doctor(bench, ExitCode.OK, "the card works again")
     assert (await run_doctor(bench))[0] == ExitCode.OK

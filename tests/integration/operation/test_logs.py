@@ -68,6 +68,8 @@ async def test_p10_follow_shows_recovery_across_a_coordinator_crash(
         < event_types.index("lease.adopted")
         < event_types.index("recovery.closed")
     )
+    for last in (EventType.LEASE_CLOSED, EventType.RECOVERY_CLOSED):  # the command may have got them before the bench
+        await bench.wait_event(last, PORT, since=since, lease=lease)
     expected = [to_builtins(event) for event in bench.events(since=since) if event.lease == lease]
     printed_events = [event for event in strip_added_keys(printed) if event["lease"] == lease]
     # Every one of them, and each once.

@@ -38,6 +38,7 @@ async def test_p7_fabric_does_not_expire_leases_because_its_own_disk_hung(bench:
         await bench.inject("dpc", PORT, reason="uncorrectable")
         started = await bench.wait_event(EventType.RECOVERY_STARTED, PORT, since=since)
         assert verdicts(await bench.wait_closed(PORT, started.lease)) == {DRIVE: "kept"}
+    await bench.wait_event(EventType.LEASE_TAKEN_OVER, PORT, since=since)
     takeovers = bench.events(EventType.LEASE_TAKEN_OVER, PORT, since)
     assert takeovers, "it did not hang"
     assert all(event.data["holder"] != "fabric" for event in takeovers)

@@ -87,6 +87,7 @@ async def test_p2_reset_inside_hold_finishes_after_coordinator_crash(start_stack
         code, out, err = await wait_for_command(command)
         assert code == 0, err
         assert json.loads(out.splitlines()[0])["verdicts"]["0000:01:00.0"] == "kept"
+    await bench.wait_event(EventType.RECOVERY_CLOSED, PORT, since=since)  # it follows the votes
     steps = [event.data["step"] for event in bench.events(EventType.RECOVERY_VOTE, since=since)]
     assert steps.count("reset_done") == 1
 

@@ -38,7 +38,7 @@ from holdfast.services.laboratory.simulation.loop import SimulatedLoop
 from holdfast.shared.client import Session
 from holdfast.shared.pcie import Address, Function, Topology, timing
 from holdfast.shared.protocol import decode, fabric, subjects
-from holdfast.shared.protocol.events import Event
+from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.protocol.records import Device, RecoveryRecord
 from holdfast.shared.protocol.requests import Inject, Injection
 from holdfast.shared.runtime import MemoryBus, MemoryServer, Settings, observe_failpoints, wall_clock
@@ -335,6 +335,8 @@ class SimulationRun:
 
     def _on_failpoint(self, failpoint: str) -> None:
         """Kill or freeze the current service if the plan has a fault for this failpoint."""
+        if self._health is not None and failpoint == EventType.LEASE_CLOSED:
+            self._health.sample_truth()
         for entry in tuple(self._armed_faults):
             fault, remaining = entry
             if fault.failpoint != failpoint or self.loop.current_node is not self._host.processes[fault.service].node:

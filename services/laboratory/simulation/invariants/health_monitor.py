@@ -80,8 +80,12 @@ class HealthMonitor:
     async def _follow_truth(self) -> None:
         while True:
             await asyncio.sleep(_TRUTH_POLL_S)
-            if self._failed or self._accused:
-                self._update(self._read_truth())
+            self.sample_truth()
+
+    def sample_truth(self) -> None:
+        """Note which devices work now. Between two leases, one may do so for less than the interval of the polls."""
+        if self._failed or self._accused:
+            self._update(self._read_truth())
 
     def _update(self, works: Mapping[Address, bool]) -> None:
         self._failed = {

@@ -232,7 +232,7 @@ class PortObservation(msgspec.Struct, frozen=True):
 
         After a slot change, a card with no configured function was either removed or reset without being restored. A
         single configured function proves that the card is the same, so it stays registered (P3) even if its other
-        functions hang.
+        functions hang. The exception is a user's reset, which has interrupted all functions anyway.
         """
         checks = self.identity_checks.values()
         if self.replacement_unfinished or ((changed or self._is_card_requested) and self._is_removed_by_kernel):
@@ -249,9 +249,10 @@ class PortObservation(msgspec.Struct, frozen=True):
         return IdentityMatch.SAME if responding or not checks else IdentityMatch.NO_RESPONSE
 
     def _needs_enumeration(self, responding: list[IdentityCheckResult]) -> bool:
-        """Return whether the card is unconfigured, or was reseated while a user's reset was restarting its functions."""
+        """Return whether the card is unconfigured, or a user's reset has left a driver on a function that is."""
         follows_reset = self.is_protect_mode and Cause.USER_RESET in self.causes_since_comparison
-        unconfigured = (check.function for check in responding if check.is_unconfigured and follows_reset)
+        driven = {device.function for device in self.devices if device.driver and follows_reset}
+        unconfigured = (check.function for check in responding if check.is_unconfigured and check.function in driven)
         is_partly_failed = FunctionResult.FAILED in map(self._find_last_result, unconfigured)
         return is_partly_failed or not any(check.is_intact for check in responding)
 

@@ -111,7 +111,7 @@ class TestMirror:
                 disk = system.find_disk(SWITCHED)
         expected = (SWITCHED.port, "removed", SWITCHED.function, "is off", "is on", "(nvme", "added")
         assert all(words in output for words, output in zip(expected, outputs, strict=True)), outputs
-        run_doctor_until(system, r"health +healthy")
+        run_doctor_until(system, r"health +ok +healthy")
         system.guest.eventually(lambda: "[UUU]" in system.guest.run("cat /proc/mdstat"), "the resync")
 
     @pytest.mark.long_guest

@@ -87,7 +87,7 @@ class DeviceFacts(msgspec.Struct, frozen=True, kw_only=True):
     has_cleared_bars: bool = False  # the same by its header alone, which the evaluator reports from the registers
     driver: str | None = None
     exported: tuple[ExportedState, ...] = ()
-    has_interrupts: bool = False  # MSI or MSI-X is enabled; only read if `starts_on_open`
+    has_interrupts: bool = False  # MSI or MSI-X is enabled; only read if a program or a VM has to start it
 
     @property
     def is_started(self) -> bool:

@@ -133,6 +133,7 @@ class CardWatch:
             failed_probes=await self._probes.list_failed(functions),
             switched_off={*leases.switched_off, *vacant.dismissed},
             powered_off=vacant.powered_off,
+            command_line=self._kernel.command_line(),
             is_booting=self._kernel.is_booting(),
             uptime_s=self._kernel.uptime_s(),
             logged_names=await self._gpu_uuids.read(),

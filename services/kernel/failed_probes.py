@@ -80,7 +80,11 @@ class ProbeLog:
         return True
 
     async def _request_diagnosis(self) -> tuple[Address, ...] | None:
-        request = DiagnoseLog(lines=tuple(self._lines), episode=LogEpisode(), only_probes=True)
+        lines = tuple(self._lines)
+        # The ring buffer may have lost the command line, and a long one was cut above.
+        if options := [word for word in self._kernel.command_line().split() if "modeset" in word]:
+            lines += ((lines[-1][0], f"Kernel command line: {' '.join(options)}"),)
+        request = DiagnoseLog(lines=lines, episode=LogEpisode(), only_probes=True)
         try:
             subject = subjects.diagnose_log(self._context.host)
             reply = await self._context.bus.request(subject, request, DiagnoseLogReply, timeout_s=_TIMEOUT_S)

@@ -105,6 +105,9 @@ class HostKernel(Protocol):
     def binding_id(self, function: Address) -> int:
         """Return a number that changes whenever a driver is bound to a function; 0 if none is bound."""
 
+    def command_line(self) -> str:
+        """Return the kernel's command line."""
+
     def is_booting(self) -> bool:
         """Return whether drivers may still be starting the devices of this boot."""
 

@@ -125,11 +125,16 @@ class LinuxHost:
         except FileNotFoundError:
             return 0
 
+    def command_line(self) -> str:
+        return read_text(self._files.root / "proc/cmdline") or ""
+
     def is_booting(self) -> bool:
         return is_booting(self._files.root / "proc/uptime")
 
     async def read_card_functions(self, busy: AbstractSet[Address]) -> tuple[FunctionReading, ...]:
-        read = partial(read_card_functions, self._files.root / "sys/bus/pci/devices", busy)
+        def read() -> tuple[FunctionReading, ...]:
+            return read_card_functions(self._files.root / "sys/bus/pci/devices", busy, self._inventory.list_failed())
+
         return await self._calls.run("cards", read, timeout_s=_CARDS_TIMEOUT_S)
 
     async def update_inventory(

@@ -4,11 +4,12 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
+from holdfast.shared.device_state import is_passthrough_driver
 from holdfast.shared.kernel_log import PCI_CORE_PREFIXES, KernelLog, LogEvent, logged, strip_prefix
 from holdfast.shared.kernel_log.resets import ResetParser
 from holdfast.shared.pcie import Address
 
-from ._probes import PASSTHROUGH_DRIVERS, PROBE_KIND
+from ._probes import PROBE_KIND
 from ._tree import InferredHierarchy, driver_family
 from ._triggers import follows_closely
 from .kinds import ContextLineKind, reports_error
@@ -21,7 +22,6 @@ _MODESET_REGEX: Final = re.compile(
 _MODESETTING_DRIVERS: Final = frozenset({"amdgpu", "radeon", "i915", "xe", "nouveau", "ast", "mgag200"})
 _REFUSAL_REGEX: Final = re.compile(r"error -(?:19|22)\b")  # ENODEV and EINVAL
 _MAX_PROBE_S: Final = 15.0
-_NOT_STARTING: Final = frozenset({*PCI_CORE_PREFIXES, *PASSTHROUGH_DRIVERS})
 
 
 def drop_false_alarms(log: KernelLog, tree: InferredHierarchy, *, knows_drivers: bool) -> tuple[LogEvent, ...]:
@@ -68,7 +68,8 @@ def _has_successor(
     later = [
         line
         for line in lines
-        if line.line > probe.line and line.driver not in _NOT_STARTING and tree.has_logged(probe.function, line.driver)
+        if line.line > probe.line and tree.has_logged(probe.function, line.driver)
+        if line.driver not in PCI_CORE_PREFIXES and not is_passthrough_driver(line.driver)
     ]
     if not later or driver_family(later[0].driver) == driver_family(probe.driver):
         return False

@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.shared.device_state import starts_on_open
+from holdfast.shared.device_state import is_passthrough_driver, starts_on_open
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address
 
@@ -99,4 +99,6 @@ def _describe_unproven(function: FunctionReading | None) -> str:
         return "a reset, hold or recovery is running"
     if function.state.works and starts_on_open(function.facts.driver):
         return "its driver starts it only when a program opens it, as `nvidia-smi -pm 1` does"
+    if function.state.works and is_passthrough_driver(function.facts.driver):
+        return f"{function.facts.driver} has claimed it, but no VM or program has started it"
     return function.state.why or "its driver has registered no device"

@@ -74,6 +74,7 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
     switched_off: Collection[Address] = ()  # ports that Holdfast keeps off on request, also after a reboot
     powered_off: Collection[Address] = ()  # ports whose slot is off, and about which nothing is reported
     acknowledged: Collection[Address] = ()  # functions and ports whose logged failure an operator has acknowledged
+    command_line: str = ""  # of the kernel
     is_booting: bool = False
     uptime_s: float | None = None
     logged_names: Collection[tuple[str, Address]] = ()  # names that sysfs does not have

@@ -5,7 +5,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.shared.device_state import Condition, DeviceFacts, DeviceState, is_passthrough_driver
+from holdfast.shared.device_state import Condition, DeviceFacts, DeviceState
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address, Identity
 
@@ -50,11 +50,11 @@ class FunctionReading(msgspec.Struct, frozen=True):
 
     @property
     def proofs(self) -> Proof:
-        """Its evidence against an earlier failure. The host cannot see whether a VM has started a function."""
+        """Its evidence against an earlier failure. Only its interrupts show that a VM has started a function."""
         if self.state is None:
             return Proof.NONE
         responds = self.state.works or self.state.condition is Condition.NO_DRIVER
-        is_started = self.facts.is_started or is_passthrough_driver(self.facts.driver)
+        is_started = self.facts.is_started or self.facts.has_interrupts
         return collect_proofs({Proof.RESPONDS: responds, Proof.BOUND: self.state.works, Proof.STARTED: is_started})
 
 

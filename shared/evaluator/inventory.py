@@ -34,6 +34,7 @@ from .findings import AuditFinding, make_finding, make_unknown
 INVENTORY_CHECK: Final = "card_list"
 INVENTORY_CHECKS: Final = frozenset({CARD_MISSING_CHECK, NOT_STARTED_CHECK, STILL_FAILED_CHECK, INVENTORY_CHECK})
 WHOLE_INVENTORY: Final = "cards"  # stands for the function in a finding about the list itself
+_MODESETTING_DRIVERS_BY_VENDOR: Final = {0x1002: ("amdgpu", "radeon"), 0x8086: ("i915", "xe")}
 _MAX_FORMER_NAMES: Final = 64  # of one card; container runtimes give an interface random names
 
 
@@ -118,6 +119,9 @@ def _may_replace(new: Card, old: Card) -> bool:
     is_comparable = (
         is_same_model or _is_physical_card(new) or not (old.failed_by or old.unstarted or new.identity.is_virtual)
     )
+    is_same_kind = new.class_code >> 8 == old.class_code >> 8 or (new.identity.is_display and old.identity.is_display)
+    if (old.failed_by or old.unstarted) and not (is_same_model or is_same_kind or new.place == old.place):
+        return False  # such as an HBA in another slot than the dead drive
     return is_comparable and (new.identity.is_essential or not old.identity.is_essential)
 
 
@@ -148,7 +152,7 @@ def _update_starts(card: Card, previous: Card, functions: Sequence[FunctionReadi
     failed = (
         item.address.function for item in essential if not item.has_driver and item.address in evidence.failed_probes
     )
-    unstarted = idle & {*previous.unstarted, *failed}
+    unstarted = idle & {*(() if _is_declined(card, previous, evidence) else previous.unstarted), *failed}
     accepted = idle & {*previous.accepted} if _is_same_specimen(card, previous, functions[0]) else set()
     if any(item.address in evidence.acknowledged for item in functions):
         accepted |= unstarted
@@ -158,6 +162,14 @@ def _update_starts(card: Card, previous: Card, functions: Sequence[FunctionReadi
         accepted=tuple(sorted(accepted)),
         inode=functions[0].inode if unstarted or accepted else None,
     )
+
+
+def _is_declined(card: Card, previous: Card, evidence: Evidence) -> bool:
+    """Return whether the command line now forbids a GPU's driver. Release 0.6.0 recorded that as a failed probe."""
+    is_old_record = previous.boot_id != card.boot_id or previous.inode is None
+    drivers = _MODESETTING_DRIVERS_BY_VENDOR.get(card.vendor, ()) if card.identity.is_display else ()
+    options = evidence.command_line.split()
+    return is_old_record and any("nomodeset" in options or f"{driver}.modeset=0" in options for driver in drivers)
 
 
 def _is_same_specimen(card: Card, previous: Card, first: FunctionReading) -> bool:

@@ -3,12 +3,13 @@
 import contextlib
 import itertools
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from collections.abc import Set as AbstractSet
 from pathlib import Path
 from typing import Final
 
 from holdfast.shared.device_state import DeviceFacts, judge_device, starts_on_open
+from holdfast.shared.evaluator.cards import Card
 from holdfast.shared.evaluator.device_states import BOOT_S, FunctionReading
 from holdfast.shared.pcie import Address, Identity
 
@@ -24,11 +25,13 @@ _NAMED_CLASSES: Final = frozenset({"net", "block", "nvme", "infiniband"})
 _NVME_DISK_REGEX: Final = re.compile(r"(nvme\d+)(?:c\d+)?(n\d+)")  # nvme0c3n1 is one path of the disk nvme0n1
 
 
-def read_card_functions(tree: Path, busy: AbstractSet[Address] = frozenset()) -> tuple[FunctionReading, ...]:
+def read_card_functions(
+    tree: Path, busy: AbstractSet[Address] = frozenset(), failed: Collection[Card] = ()
+) -> tuple[FunctionReading, ...]:
     """Read a directory like /sys/bus/pci/devices. Raises HostUnreadableError. It may block, as `read_device_facts` does.
 
     Bridges, virtual functions, devices outside the chassis and the other parts of the chipset are left out. The state of a
-    function at or below one that is `busy` is not read.
+    function at or below one that is `busy` is not read. `failed`: the cards whose failure this reading may end.
     """
     functions = []
     for name in list_directory(tree):
@@ -38,7 +41,8 @@ def read_card_functions(tree: Path, busy: AbstractSet[Address] = frozenset()) ->
         above = map(parse_address_or_none, reversed(resolve_links(directory).parent.parts))
         path = (*reversed([bridge for bridge in itertools.takewhile(bool, above) if bridge]), address)
         if _is_card(directory, identity, path):
-            facts = read_device_facts(directory) if busy.isdisjoint(path) else None
+            has_failed = any(card.has_function(address) for card in failed)
+            facts = read_device_facts(directory, has_failed=has_failed) if busy.isdisjoint(path) else None
             state = None if facts is None else judge_device(facts)
             has_driver = link_target_name(directory / "driver") is not None
             is_registered, names = bool(facts and facts.exported), tuple(_list_names(directory))

@@ -1,4 +1,4 @@
-"""Read the kernel's state of a function for `device_state.judge_device`. Nothing here wakes a suspended device."""
+"""Read the kernel's state of a function for `device_state.judge_device`."""
 
 import os
 import re
@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from holdfast.shared.device_state import DeviceFacts, ExportedState, starts_on_open
+from holdfast.shared.device_state import DeviceFacts, ExportedState, is_passthrough_driver, starts_on_open
 
 from ._driver_queries import query_driver
 from ._sysfs import (
@@ -31,24 +31,29 @@ _INTERFACE_IS_UP: Final = 0x1  # IFF_UP
 _INTERMEDIATE_DEVICE: Final = re.compile(r"(ata|virtio|host)\d+")
 
 
-def read_device_facts(directory: Path) -> DeviceFacts:
+def read_device_facts(directory: Path, *, has_failed: bool = False) -> DeviceFacts:
     """Read the function with this sysfs directory. Raises HostUnreadableError.
 
-    The kernel blocks the call while it resets the function.
+    The kernel blocks the call while it resets the function. A suspended function, an interface that is down and a port
+    without a carrier are read only if the function `has_failed`: a read that was skipped must not end a failure.
     """
     if not (entries := list_directory(directory)):
         return DeviceFacts(is_present=False)
-    header = None if is_runtime_suspended(directory) else _read_header(directory / "config")
+    is_suspended = is_runtime_suspended(directory)
+    header = None if is_suspended and not has_failed else _read_header(directory / "config")
     responds = None if header is None else bool(header[_COMMAND_OFFSET:].strip(b"\xff"))
     driver = link_target_name(directory / "driver")
     is_endpoint = "pci_bus" not in entries
+    exported = _read_exported_states(
+        directory, entries, is_awake=bool(responds) and not is_suspended, insists=has_failed
+    )
     return DeviceFacts(
         responds=responds,
         has_unassigned_bar=is_endpoint and _has_unassigned_bar(directory, header if responds else None),
         has_cleared_bars=header is not None and is_endpoint and _has_cleared_bars(header),
         driver=driver,
-        exported=tuple(_read_exported_states(directory, entries, is_awake=bool(responds))) if driver else (),
-        has_interrupts=starts_on_open(driver) and has_interrupts(directory),
+        exported=tuple(exported) if driver else (),
+        has_interrupts=(starts_on_open(driver) or is_passthrough_driver(driver)) and has_interrupts(directory),
     )
 
 
@@ -95,7 +100,9 @@ def _has_unassigned_bar(directory: Path, header: bytes | None) -> bool:
     return False
 
 
-def _read_exported_states(directory: Path, entries: tuple[str, ...], *, is_awake: bool) -> Iterator[ExportedState]:
+def _read_exported_states(
+    directory: Path, entries: tuple[str, ...], *, is_awake: bool, insists: bool
+) -> Iterator[ExportedState]:
     for entry in entries:
         if entry in {"nvme", "scsi_host"}:
             states = (
@@ -103,26 +110,32 @@ def _read_exported_states(directory: Path, entries: tuple[str, ...], *, is_awake
             )
             yield from (ExportedState(entry, name, value) for name, value in states if value)
         elif entry in _QUERIES:
-            for name in list_directory(directory / entry):
+            # The kernel deletes this directory with its last entry, but hides those of other network namespaces.
+            if not (names := list_directory(directory / entry)):
+                yield ExportedState(entry, "a device in another namespace", "registered")
+            for name in names:
                 # Many drivers detach an interface while they suspend it.
-                state = _QUERIES[entry](directory / entry / name) if is_awake else ""
+                state = _QUERIES[entry](directory / entry / name, insists=insists) if is_awake else ""
                 yield ExportedState(entry, name, state or "registered")
         elif entry == "drm":
             yield from (ExportedState(entry, name, "registered") for name in list_directory(directory / entry)[:1])
         elif entry == "survivability_mode":
             yield ExportedState("drm", "the GPU", "in survivability mode")
         elif _INTERMEDIATE_DEVICE.fullmatch(entry):
-            yield from _read_exported_states(directory / entry, list_directory(directory / entry), is_awake=is_awake)
+            yield from _read_exported_states(
+                directory / entry, list_directory(directory / entry), is_awake=is_awake, insists=insists
+            )
 
 
-def _query_interface(directory: Path) -> str:
+def _query_interface(directory: Path, *, insists: bool) -> str:
     if not resolve_links(directory).is_relative_to("/sys"):  # a copy, perhaps of another host
         return ""
     flags, index = read_text(directory / "flags"), read_text(directory / "ifindex")
-    return query_driver("net", directory.name, index) if flags and int(flags, 16) & _INTERFACE_IS_UP and index else ""
+    is_up = flags and int(flags, 16) & _INTERFACE_IS_UP
+    return query_driver("net", directory.name, index) if (is_up or insists) and index else ""
 
 
-def _query_adapter(directory: Path) -> str:
+def _query_adapter(directory: Path, *, insists: bool) -> str:
     """Query the first port of an RDMA adapter. Each query is a command to the same firmware.
 
     An Ethernet port without a carrier has no speed, about which the kernel would log a warning (ib_get_eth_speed).
@@ -130,10 +143,11 @@ def _query_adapter(directory: Path) -> str:
     if not (ports := list_directory(directory / "ports")):
         return ""
     port, interfaces = directory.absolute() / "ports" / ports[0], directory.parent.with_name("net")
-    states = (read_text(interfaces / name / "operstate") for name in list_directory(interfaces))
+    own = read_text(port / "gid_attrs/ndevs/0")  # the function's other interfaces may be representors
+    states = (read_text(interfaces / name / "operstate") for name in ((own,) if own else list_directory(interfaces)))
     lacks_carrier = read_text(port / "link_layer") == "Ethernet" and {*states} != {"up"}
     is_mellanox = (link_target_name(interfaces.with_name("driver")) or "").startswith("mlx")  # it has its own way
-    return "" if lacks_carrier and not is_mellanox else query_driver("infiniband", str(port / "state"))
+    return "" if lacks_carrier and not (is_mellanox or insists) else query_driver("infiniband", str(port / "state"))
 
 
 _QUERIES: Final = {"net": _query_interface, "infiniband": _query_adapter}

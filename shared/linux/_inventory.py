@@ -93,6 +93,14 @@ class InventoryFile:
             *(make_note(WHOLE_INVENTORY, INVENTORY_CHECK, note) for note in notes),
         )
 
+    def list_failed(self) -> tuple[Card, ...]:
+        """Return the cards that are failed in this boot. Only before the first update does this read the file."""
+        cards = self.cards
+        with contextlib.suppress(OSError, ValueError):  # `update` reports it
+            if not cards and (stored := self._load()) is not None:
+                cards = stored.cards
+        return tuple(card for card in cards if card.failed_by and card.boot_id == self._boot_id)
+
     def accept(self, functions: Sequence[FunctionReading], address: Address | None) -> tuple[Card, ...]:
         """Forget that a card is missing or has failed; with None, all. Return their former records. Raises OSError.
 

@@ -17,8 +17,13 @@ _ESSENTIAL_SUBCLASSES: Final = frozenset({0x0C04, 0x0C06})
 _BMC_VENDORS: Final = frozenset({0x1A03, 0x102B, 0x19E5})  # the consoles of ASPEED, Matrox and Huawei
 _NVSWITCH: Final = (0x10DE, 0x0680)  # vendor and subclass
 _HYPERVISOR_VENDORS: Final = frozenset({0x1AF4, 0x15AD})  # virtio and VMware
-# EBS and ENA. The instance's own drives have the same vendor.
-_EC2_ATTACHMENTS: Final = frozenset({(0x1D0F, 0x0065), (0x1D0F, 0x8061), (0x1D0F, 0xEC20)})
+# Volumes and NICs by vendor: Amazon, Google, Microsoft and Alibaba. These vendors also make physical cards.
+_CLOUD_ATTACHMENTS: Final = {
+    0x1D0F: (0x0065, 0x8061, 0xEC20),
+    0x1AE0: (0x001F, 0x0042),
+    0x1414: (0x00A9,),
+    0x1DED: (0x5004,),
+}
 
 
 class IdentityField(StrEnum):
@@ -72,7 +77,7 @@ class Identity(msgspec.Struct, frozen=True):
     @property
     def is_virtual(self) -> bool:
         """Whether the function is a volume, a NIC or another device that a hypervisor attaches on request."""
-        return self.vendor in _HYPERVISOR_VENDORS or (self.vendor, self.device) in _EC2_ATTACHMENTS
+        return self.vendor in _HYPERVISOR_VENDORS or self.device in _CLOUD_ATTACHMENTS.get(self.vendor, ())
 
     def differences(self, other: Identity) -> frozenset[IdentityField]:
         """Return the fields in which the two identities differ; empty if they may be the same device."""

@@ -23,6 +23,7 @@ from holdfast.shared.linux import (
     is_booting,
     parse_address_or_none,
     read_card_functions,
+    read_text,
     read_uptime,
 )
 from holdfast.shared.pcie import Address
@@ -42,10 +43,15 @@ class CardReading(NamedTuple):
     faults: tuple[AuditFinding, ...]
 
 
-def read_cards(tree: Path, busy: AbstractSet[Address] = frozenset(), *, is_local_host: bool = False) -> CardReading:
-    """Read the kernel's state of the cards, except of those below the ports that are `busy`."""
+def read_cards(
+    tree: Path, busy: AbstractSet[Address] = frozenset(), *, is_local_host: bool = False, ledger: Path | None = None
+) -> CardReading:
+    """Read the kernel's state of the cards, except of those below the ports that are `busy`.
+
+    `ledger` is given if the reading will update the list of cards beside it.
+    """
     try:
-        functions = read_card_functions(tree, busy)
+        functions = read_card_functions(tree, busy, () if ledger is None else _open_inventory(ledger).list_failed())
     except HostUnreadableError as error:
         return CardReading(None, (make_unread_states(str(error)),))
     is_early = is_local_host and is_booting(lost_devices.UPTIME_FILE)
@@ -99,6 +105,7 @@ def _collect_evidence(
         lost=[path for address in failed_in_log - listed if len(path := _find_path(address, observation)) > 1],
         failed_probes=failed_in_log,  # it counts only for a function without a driver
         powered_off=_list_unused_slots(observation, troubled) if is_complete else (),
+        command_line=read_text(lost_devices.UPTIME_FILE.with_name("cmdline")) or "",
         is_booting=is_booting(lost_devices.UPTIME_FILE),
         uptime_s=read_uptime(lost_devices.UPTIME_FILE),
         acknowledged={address for address, health in logged if health is Health.HEALTHY},
@@ -125,7 +132,7 @@ def accept_change(name: str, ledger: Path, tree: Path) -> tuple[dict[str, str], 
         return {}, [name]
     inventory = _open_inventory(ledger)
     try:
-        cards = inventory.accept(read_card_functions(tree), address)
+        cards = inventory.accept(read_card_functions(tree, failed=inventory.list_failed()), address)
     except ValueError:  # the list is reported, and has nothing to accept
         return {}, [name]
     except (OSError, HostUnreadableError) as error:

@@ -191,7 +191,8 @@ def _doubt_failure(finding: AuditFinding) -> AuditFinding:
 def _read_cards(sources: ScanSources, leases: LeaseList | None) -> CardReading:
     assert sources.sysfs_tree is not None
     busy = set() if leases is None else {lease.port for lease in leases.leases}
-    return read_cards(sources.sysfs_tree, busy, is_local_host=sources.is_local_host)
+    ledger = sources.ledger if sources.has_acknowledgements else None
+    return read_cards(sources.sysfs_tree, busy, is_local_host=sources.is_local_host, ledger=ledger)
 
 
 def _merge(findings: tuple[AuditFinding, ...], services: ServiceScan, views: FunctionViews) -> tuple[AuditFinding, ...]:

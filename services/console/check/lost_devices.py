@@ -159,7 +159,8 @@ def _update_from_log(
             losses[function] = _merge(losses.get(function), logged, binding_of(function), is_whole=is_whole)
     for log in logs:
         on_log(log)
-        if latest and (position := log.boots[-1].last_timestamp) is not None:
+        # The beginning of a whole log may refute a later line, as the command line does.
+        if (latest or is_whole) and (position := log.boots[-1].last_timestamp) is not None:
             ends[WHOLE_LOG] = position
     return tuple(filter(None, losses.values()))
 

@@ -84,6 +84,15 @@ async def test_function_without_a_driver_is_failed_only_after_a_failed_probe(rig
     assert await list_problems(rig) == []
 
 
+@pytest.mark.parametrize(("option", "is_failed"), [("nomodeset", False), ("quiet", True)])
+@pytest.mark.usefixtures("drive")
+async def test_command_line_explains_a_probe_even_if_the_log_has_lost_it(rig, option, is_failed):
+    (rig.root / "proc/cmdline").write_text(f"ro {option}\n")
+    rig.messages.log(CARD, "probe with driver amdgpu failed with error -22", "amdgpu")
+    rig.unbind()
+    assert await list_problems(rig) == [(str(CARD), "not_started", Health.FAILED)] * is_failed
+
+
 @pytest.mark.parametrize("mode", [Mode.OBSERVE, Mode.GUARD])
 async def test_remedy_says_how_to_leave_mode_observe(rig, drive, mode, monkeypatch):
     host = msgspec.structs.replace(await rig.session.host_topology(), mode=mode)

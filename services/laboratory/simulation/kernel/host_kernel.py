@@ -82,6 +82,9 @@ class SimulatedHostKernel:
         device = self._devices.by_address.get(function)
         return 0 if device is None or device.driver is None else self._devices.bind_count_by_address[function] + 1
 
+    def command_line(self) -> str:
+        return ""
+
     def is_booting(self) -> bool:
         return False
 

@@ -117,3 +117,9 @@ CLEARED = """5e:00.0 Processing accelerators: Some card
 def test_decoded_text_shows_cleared_bars_only_for_a_running_physical_function(tmp_path, old, new):
     (tmp_path / "dump").write_text(CLEARED.replace(old, new))
     assert ('"unconfigured"' in check("--json", "--lspci", str(tmp_path / "dump"))[1]) is (not old)
+
+
+@pytest.mark.parametrize("driver", ["igb_uio", "uio_pci_generic", "mlx5_vfio_pci"])
+def test_a_driver_that_only_claims_a_function_does_not_refute_a_failed_probe(driver):
+    lines = stamp(f"ixgbe {SECOND}: Adapter removed", probe("ixgbe", 5))
+    assert diagnose_text(BOOT + lines + stamp(f"{driver} {SECOND}: mapping 1K dma=0x1", start_s=70)).incidents

@@ -24,7 +24,7 @@ from tests.unit.console.check.check_runner import check
 
 THIRD = "0000:44:00.0"
 NVSWITCH, NIC = (0x10DE, 0x22A3, 0x068000), (0x8086, 0x159B, 0x020000)
-VOLUMES = [(0x1D0F, 0x8061, 0x010802), (0x1AF4, 0x1042, 0x010000)]
+VOLUMES = [(0x1D0F, 0x8061, 0x010802), (0x1AF4, 0x1042, 0x010000), (0x1AE0, 0x001F, 0x010802)]
 FIELDS_OF_0_6 = {
     "path",
     "boot_id",
@@ -48,7 +48,7 @@ def update_as_service(server, busy=(), inventory=None, **evidence):
 
 def test_a_detached_interface_is_failed_only_once_it_has_outlasted_a_reset(server, monkeypatch):
     def status_at(uptime_s, state):
-        monkeypatch.setitem(_device_facts._QUERIES, "net", lambda _: state)
+        monkeypatch.setitem(_device_facts._QUERIES, "net", lambda *_, **__: state)
         (server.root / "uptime").write_text(f"{uptime_s} 0")
         return status()
 

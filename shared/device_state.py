@@ -87,12 +87,12 @@ class DeviceFacts(msgspec.Struct, frozen=True, kw_only=True):
     has_cleared_bars: bool = False  # the same by its header alone, which the evaluator reports from the registers
     driver: str | None = None
     exported: tuple[ExportedState, ...] = ()
-    has_interrupts: bool = False  # MSI or MSI-X is enabled; only read if a program or a VM has to start it
+    is_opened: bool = False  # its driver leaves its start to a program or a VM, and one has started it
 
     @property
     def is_started(self) -> bool:
         """Whether sysfs shows that its driver has set the hardware up. Many drivers never show that."""
-        return self.has_interrupts if starts_on_open(self.driver) else bool(self.exported)
+        return self.is_opened if starts_on_open(self.driver) else bool(self.exported)
 
     @property
     def detached_interface(self) -> str:

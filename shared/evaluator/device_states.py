@@ -50,11 +50,11 @@ class FunctionReading(msgspec.Struct, frozen=True):
 
     @property
     def proofs(self) -> Proof:
-        """Its evidence against an earlier failure. Only its interrupts show that a VM has started a function."""
+        """Its evidence against an earlier failure."""
         if self.state is None:
             return Proof.NONE
         responds = self.state.works or self.state.condition is Condition.NO_DRIVER
-        is_started = self.facts.is_started or self.facts.has_interrupts
+        is_started = self.facts.is_started or self.facts.is_opened
         return collect_proofs({Proof.RESPONDS: responds, Proof.BOUND: self.state.works, Proof.STARTED: is_started})
 
 

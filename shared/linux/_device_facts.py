@@ -21,6 +21,7 @@ from ._sysfs import (
 
 _COMMAND_OFFSET: Final = 0x04  # the Vendor ID of a virtual function always reads all ones
 _DECODING_OR_MASTERING: Final = 0x7
+_BUS_MASTER: Final = 0x4
 _BAR_TYPE_BITS: Final = 0xF
 _BAR_COUNT: Final = 6
 _FIRST_BAR_OFFSET: Final = 0x10
@@ -53,8 +54,14 @@ def read_device_facts(directory: Path, *, has_failed: bool = False) -> DeviceFac
         has_cleared_bars=header is not None and is_endpoint and _has_cleared_bars(header),
         driver=driver,
         exported=tuple(exported) if driver else (),
-        has_interrupts=(starts_on_open(driver) or is_passthrough_driver(driver)) and has_interrupts(directory),
+        is_opened=_is_opened(directory, driver, header if responds else None),
     )
+
+
+def _is_opened(directory: Path, driver: str | None, header: bytes | None) -> bool:
+    if is_passthrough_driver(driver):  # DPDK and SPDK poll
+        return bool(header and header[_COMMAND_OFFSET] & _BUS_MASTER) or has_interrupts(directory)
+    return starts_on_open(driver) and has_interrupts(directory)
 
 
 def has_interrupts(directory: Path) -> bool:

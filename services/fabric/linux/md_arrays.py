@@ -22,9 +22,29 @@ def read_members(disk: Path) -> tuple[frozenset[str], frozenset[str]]:
     states = {name.removeprefix("dev-"): read_text(array / name / "state") or "" for name in members}
     failed = frozenset(name for name, state in states.items() if "faulty" in state)
     in_sync = {name for name, state in states.items() if "in_sync" in state} - failed
-    level = read_text(array / "level") if states else None
-    is_redundant = len(in_sync) > 1 and level in _REDUNDANT_LEVELS and (level == "raid1" or not _is_degraded(array))
-    return failed, frozenset(states.keys() - failed - (set() if is_redundant else in_sync))
+    spares = {name for name, state in states.items() if "journal" not in state} - failed - in_sync
+    return failed, frozenset({*spares, *_list_redundant(array, in_sync)})
+
+
+def _list_redundant(array: Path, in_sync: set[str]) -> set[str]:
+    """Return the members whose data the others have. md learns of a dead drive only from its next I/O."""
+    level = read_text(array / "level") if len(in_sync) > 1 else None
+    if level not in _REDUNDANT_LEVELS:
+        return set()
+    stopped = {name for name in in_sync if _is_stopped(array / f"dev-{name}/block")}
+    if level == "raid1":
+        return {name for name in in_sync if in_sync - stopped - {name}}
+    if _is_degraded(array) or read_text(array / "sync_action") in {"resync", "reshape"}:
+        return set()
+    return {name for name in in_sync if stopped <= {name}}
+
+
+def _is_stopped(member: Path) -> bool:
+    """Return whether a disk or partition has a controller or SCSI device, or several, and none of them runs."""
+    device = member / ("../device" if (member / "partition").exists() else "device")
+    controllers = (device / name for name in list_directory(device) if name.startswith("nvme"))  # with multipath
+    states = {read_text(item / "state") for item in (device, *controllers)} - {None}
+    return bool(states) and states.isdisjoint({"live", "running"})
 
 
 def _is_degraded(array: Path) -> bool:

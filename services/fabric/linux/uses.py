@@ -6,7 +6,7 @@ A disk may be in use through many layers: a filesystem on a volume on a mirror o
 chain is reported, because the operator knows it by that name, and only once however often it is mounted.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -97,7 +97,7 @@ def _used_disks(host_uses: HostUses, functions: frozenset[Address]) -> Iterator[
         reported |= mount.disks
         if unreported:
             detail = f"{path} ({mount.fs_type} on {', '.join(disks[disk].name for disk in unreported)})"
-            yield make_use(UseKind.MOUNTED, path, unreported, detail, *(() if path == "/" else ("umount", path)))
+            yield make_use(UseKind.MOUNTED, path, unreported, detail, *_find_unmount(host_uses.mounts, mount))
     for swap in host_uses.swaps:
         name = disks[swap].name
         yield make_use(UseKind.SWAP, name, [swap], f"swap on {name}", "swapoff", f"/dev/{disks[swap].dev_node}")
@@ -105,6 +105,14 @@ def _used_disks(host_uses: HostUses, functions: frozenset[Address]) -> Iterator[
     for key in sorted(disks.keys() - reported - below_another):
         if disks[key].is_volume:
             yield make_use(UseKind.VOLUME_MEMBER, disks[key].name, [key], f"volume {disks[key].name}")
+
+
+def _find_unmount(mounts: Sequence[Mount], first: Mount) -> tuple[str, ...]:
+    """Return the command that unmounts a file system everywhere; none if another one is mounted over or inside it."""
+    paths = [mount.mount_point for mount in mounts if mount.disks == first.disks]
+    prefixes = tuple(f"{path}/" for path in paths)
+    is_covered = any(f"{mount.mount_point}/".startswith(prefixes) for mount in mounts if mount.disks != first.disks)
+    return () if is_covered or "/" in paths else ("umount", *reversed(paths))
 
 
 def _find_member_removal(

@@ -33,7 +33,8 @@ from holdfast.shared.protocol.fabric import (
 )
 from holdfast.shared.protocol.requests import Cause
 
-_NVME_CONTROLLER_REGEX: Final = re.compile(r"nvme\d+")  # its user may be formatting it, or loading firmware
+_NVME_CONTROLLER_REGEX: Final = re.compile(r"nvme\d+")
+_NVME_CLI_REGEX: Final = re.compile(r" nvme \(\d+\)")  # as a use names its processes
 _BLOCKS_UNBIND: Final = frozenset({UseKind.OPEN_IN_PROCESS, UseKind.EXCLUSIVELY_CLAIMED, UseKind.VFIO})
 
 
@@ -76,7 +77,12 @@ async def find_endangered_uses(state: FabricState, request: Open, port: Address)
     )
     uses = _drop_if_drivers_stay(uses, request)
     peers = _list_peer_uses(topology, port) if _are_peers_a_use(request) else ()
-    return *(use for use in uses if use.kind not in harmless or _NVME_CONTROLLER_REGEX.fullmatch(use.name)), *peers
+    return *(use for use in uses if use.kind not in harmless or _may_be_admin_command(use)), *peers
+
+
+def _may_be_admin_command(use: Use) -> bool:
+    """Return whether a program may be formatting a drive, or loading its firmware. nvme-cli also takes a namespace."""
+    return bool(_NVME_CONTROLLER_REGEX.fullmatch(use.name) or _NVME_CLI_REGEX.search(use.detail))
 
 
 def _drop_if_drivers_stay(uses: tuple[Use, ...], request: Open) -> tuple[Use, ...]:

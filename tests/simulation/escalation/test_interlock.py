@@ -67,8 +67,11 @@ async def test_power_off_names_the_mount_and_the_other_half_of_the_card():
             assert (code, "in use: /data" in err, "same serial number" in err) == (0, True, True), err
 
 
-@pytest.mark.parametrize(("node", "code"), [("nvme0", ExitCode.POLICY), ("nvme0n1", ExitCode.OK)])
-async def test_open_controller_does_not_survive_a_reset_by_the_kernel(node, code):
+@pytest.mark.parametrize(
+    ("node", "program", "code"),
+    [("nvme0", "sst", ExitCode.POLICY), ("nvme0n1", "nvme", ExitCode.POLICY), ("nvme0n1", "fio", ExitCode.OK)],
+)
+async def test_open_controller_does_not_survive_a_reset_by_the_kernel(node, program, code):
     async with start_rig("pins", Mode.GUARD) as rig:
-        rig.add_use(kind=UseKind.OPEN_IN_PROCESS, name=node)
+        rig.add_use(kind=UseKind.OPEN_IN_PROCESS, name=node, detail=f"{node} is open in {program} (312)")
         assert (await rig.stack.run_cli("reset", CARD, "--method", "kernel", "--yes"))[0] == code

@@ -55,6 +55,37 @@ async def test_redundant_member_is_to_be_removed_without_an_override(tree):
     )
 
 
+@pytest.mark.parametrize(
+    ("level", "files", "can_be_spared"),
+    [
+        ("raid1", {"dev-nvme1n1/block/device/state": "dead"}, False),
+        ("raid1", {"dev-nvme1n1/block/partition": "1", "dev-nvme1n1/device/state": "offline"}, False),
+        ("raid1", {"dev-nvme1n1/block/device/nvme1/state": "resetting"}, False),
+        ("raid1", {"dev-nvme0n1/block/device/state": "dead", "dev-nvme1n1/block/device/state": "live"}, True),
+        ("raid5", {"dev-nvme0n1/block/device/state": "dead", "sync_action": "check"}, True),
+        ("raid5", {"dev-nvme1n1/block/device/state": "dead"}, False),
+        ("raid5", {"sync_action": "resync"}, False),
+        ("raid5", {"dev-nvme0n1/state": "journal"}, False),
+    ],
+)
+async def test_member_is_to_be_failed_only_if_working_drives_have_its_data(tree, level, files, can_be_spared):
+    add_root_mirror(tree, "in_sync", "in_sync")
+    for name, text in (files | {"level": level}).items():
+        tree.file(f"{ARRAY}/md/{name}", text)
+    assert ("mdadm" in await refuse(tree)) is can_be_spared
+
+
+@pytest.mark.parametrize(
+    ("number", "path", "commands"),
+    [(0, "/srv", ["umount /srv /data"]), (1, "/data2", ["umount /data"]), (1, "/data", []), (1, "/data/sub", [])],
+)
+async def test_unmount_covers_every_mount_of_the_drive_and_no_other(tree, number, path, commands):
+    add_drive(tree)
+    add_drive(tree, OTHER_CARD, 1)
+    set_mounts(tree, "259:0 / /data rw - xfs /dev/nvme0n1 rw", f"259:{number} / {path} rw - xfs /dev/nvme{number}n1 rw")
+    assert (await refuse(tree)).split("`")[1::2] == commands
+
+
 @pytest.mark.parametrize("offset", [0, 4096, (1 << 16) - 8192])
 async def test_only_a_disk_with_the_superblock_of_the_degraded_array_is_to_be_added(tree, offset):
     add_root_mirror(tree, "faulty", "in_sync")

@@ -2,7 +2,7 @@
 
 import contextlib
 from collections.abc import Sequence
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Final
 
 from msgspec.structs import replace
@@ -16,7 +16,7 @@ from holdfast.shared.protocol import events
 from holdfast.shared.protocol.events import EventType
 from holdfast.shared.protocol.fabric import Use, join_stop_commands
 from holdfast.shared.protocol.records import Verdict
-from holdfast.shared.protocol.requests import ResetMethod
+from holdfast.shared.protocol.requests import Cause, ResetMethod
 from holdfast.shared.runtime import BusError, wall_clock
 
 from ._previews import preview_port
@@ -32,6 +32,7 @@ async def add_histories(
 ) -> HostObservation:
     """Return the observation with its `histories`. Finding the users takes a scan of the host's open files."""
     histories: dict[Address | str, CardHistory] = {}
+    booted_at = wall_clock() - timedelta(seconds=(observation.drivers and observation.drivers.uptime_s) or 0.0)
     for port in group_by_card(findings, observation):
         assert isinstance(port, Address)
         with contextlib.suppress(Failure, BusError):  # the fault must be reported in any case
@@ -39,7 +40,11 @@ async def add_histories(
             gpus = [
                 item.function for item in observation.devices.values() if item.port == port and item.identity.is_display
             ]
-            if gpus and await _has_demanded_reboot(session, (port, *gpus), observation):
+            if gpus:
+                history = histories[port] = replace(
+                    history, failed_hold=await _find_failed_hold(session, port, booted_at)
+                )
+            if gpus and await _has_demanded_reboot(session, (port, *gpus), booted_at):
                 histories[port] = replace(history, demands_reboot=True)
             elif with_users and not history.failed_escalation and (preview := await preview_port(session, port)):
                 users, stop_command = describe_users(preview.uses or ())
@@ -74,13 +79,26 @@ async def _read_attempts(session: Session, port: Address, boot_id: str) -> CardH
     return CardHistory()
 
 
+async def _find_failed_hold(session: Session, port: Address, since: datetime) -> str:
+    """Describe the card's last operation if that was a hold after which it did not work."""
+    kinds = (EventType.RECOVERY_CLOSED, EventType.DEVICE_ADDED)
+    async for _, event in session.read_events_newest_first(kinds, (port,), stored_after=since):
+        closed = event.read(events.RecoveryClosed)
+        has_failed = closed is not None and event.cause == Cause.HOLD and Verdict.FAILED in closed.verdicts.values()
+        return (
+            f"the tool that ran under a hold at {event.at:%Y-%m-%d %H:%M} UTC"
+            if has_failed and event.at >= since
+            else ""
+        )
+    return ""
+
+
 async def _was_bus_reset(session: Session, port: Address, lease: str | None) -> bool:
     record = await session.recovery(port)
     return record is not None and record.lease == lease and record.details.method is ResetMethod.BUS
 
 
-async def _has_demanded_reboot(session: Session, addresses: Sequence[Address], observation: HostObservation) -> bool:
-    since = wall_clock() - timedelta(seconds=(observation.drivers and observation.drivers.uptime_s) or 0.0)
+async def _has_demanded_reboot(session: Session, addresses: Sequence[Address], since: datetime) -> bool:
     async for _, event in session.read_events_newest_first((EventType.FINDING_MADE,), addresses, stored_after=since):
         if event.at >= since and (finding := event.read(events.FindingMade)) and finding.kind == _REBOOT_FINDING:
             return True

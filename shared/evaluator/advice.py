@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from holdfast.shared.device_state import is_passthrough_driver
+from holdfast.shared.device_state import is_passthrough_driver, starts_on_open
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address, AddressError, Function, Identity
 from holdfast.shared.pcie import registers as reg
@@ -131,9 +131,13 @@ def _find_identity(address: Address, observation: HostObservation) -> Identity |
     return None if known is None else known.identity
 
 
-def _add_device(fault: Fault, address: Address, observation: HostObservation) -> Fault:
+def _find_driver(address: Address, observation: HostObservation) -> str | None:
     record, view = observation.devices.get(address), observation.views.get(address)
-    driver = record.driver if record is not None else None if view is None else view.image.driver
+    return record.driver if record is not None else None if view is None else view.image.driver
+
+
+def _add_device(fault: Fault, address: Address, observation: HostObservation) -> Fault:
+    driver = _find_driver(address, observation)
     fault = replace(
         fault, identity=_find_identity(address, observation), is_passed_through=is_passthrough_driver(driver)
     )
@@ -197,7 +201,13 @@ def _find_past_cause(lead: AuditFinding, port: Function | None, observation: Hos
     if lead.health is not Health.FAILED:
         return FaultCause.DOUBTED
     responds = any(str(item) == lead.function and not view.function.is_port for item, view in observation.views.items())
-    return FaultCause.DRIVER if responds else FaultCause.SILENT
+    return _find_responding_cause(lead, observation) if responds else FaultCause.SILENT
+
+
+def _find_responding_cause(lead: AuditFinding, observation: HostObservation) -> FaultCause:
+    driver = _find_driver(Address.parse(lead.function), observation)
+    is_unopened = lead.check == "still_failed" and (starts_on_open(driver) or is_passthrough_driver(driver))
+    return FaultCause.UNOPENED if is_unopened else FaultCause.DRIVER
 
 
 def _is_slot_empty(port: Function, observation: HostObservation, *, has_failed: bool) -> bool:
@@ -218,7 +228,7 @@ def _add_history(fault: Fault, history: CardHistory) -> Fault:
     elif history.demands_reboot:
         fault = replace(fault, cause=FaultCause.DEMANDS_REBOOT)
     else:
-        fault = replace(fault, tried=history.failed_escalation)
+        fault = replace(fault, tried=history.failed_escalation or (history.failed_hold if fault.peer_link else ""))
     return replace(fault, users=history.users, stop_command=history.stop_command)
 
 

@@ -69,6 +69,7 @@ class CardHistory(msgspec.Struct, frozen=True):
     """What has been tried on a card since it last worked, and what stands in the way of a reset."""
 
     failed_escalation: str = ""  # its description
+    failed_hold: str = ""  # of a GPU, whose vendor's reset runs under one
     has_retrained: bool = False  # the link, in its last operation
     demands_reboot: bool = False
     users: str = ""

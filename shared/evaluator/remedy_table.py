@@ -24,6 +24,7 @@ class FaultCause(StrEnum):
     SILENT = "silent"  # or it has left the kernel
     DRIVER = "driver"  # it responds
     DOUBTED = "doubted"  # it may work
+    UNOPENED = "unopened"  # since its failure; its driver leaves its start to a program or a VM
     SLOW_LINK = "slow_link"
     EMPTY_SLOT = "empty_slot"
     NO_ADDRESS_SPACE = "no_address_space"
@@ -92,6 +93,14 @@ def _reset_with_peers(fault: Fault, host: RemedyTarget) -> str:
     )
 
 
+def _may_cost_redundancy(fault: Fault) -> bool:
+    """Return whether freeing the device would take a drive that may work out of its array.
+
+    Two such remedies together could break the array. The refusal of the reset names that command while it is safe.
+    """
+    return fault.cause in {FaultCause.SLOW_LINK, FaultCause.DOUBTED} and "mdadm " in fault.stop_command
+
+
 class _Row(NamedTuple):
     applies: Callable[[Fault], object]
     action: RemedyAction
@@ -103,6 +112,7 @@ class _Row(NamedTuple):
 _A, _C = RemedyAction, FaultCause
 _COLD_BOOT: Final = "drain the host, and switch it off and on; if that does not help, reseat or replace the card"
 _RESEAT_COLD: Final = "the next time that the host is off, reseat the card, and check its riser and cable"
+_UNOPENED: Final = "only a start shows whether it works again, or the host needs a reboot"
 _ROWS: Final = (
     _Row(lambda f: f.cause is _C.BLOCKED and f.stop_command, _A.STOP_USERS,
          "the kernel is waiting because {users}, whose exit would hang the host",
@@ -127,12 +137,17 @@ _ROWS: Final = (
     _Row(lambda f: f.tried and f.is_hot_swappable, _A.RESEAT,
          "{tried} has not helped", "reseat the card in {slot}{with_others}; if it fails again, replace it"),
     _Row(lambda f: f.tried and f.cause is _C.SLOW_LINK, _A.COLD_BOOT, "{tried} has not helped", _RESEAT_COLD),
-    _Row(lambda f: f.tried and f.cause is _C.DRIVER, _A.REBOOT,
+    _Row(lambda f: f.tried and f.cause in {_C.DRIVER, _C.UNOPENED}, _A.REBOOT,
          "{tried} has not helped, although the card responds", "drain the host and reboot it"),
     _Row(lambda f: f.tried, _A.COLD_BOOT, "{tried} has not helped", _COLD_BOOT),
+    # A reset would not show whether it works
+    _Row(lambda f: f.cause is _C.UNOPENED and f.is_passed_through, _A.INSPECT, _UNOPENED, "start its VM or program"),
+    _Row(lambda f: f.cause is _C.UNOPENED, _A.INSPECT, _UNOPENED, "{log_in}run", lambda *_: "nvidia-smi -pm 1"),
     # Obstacles to a reset
     _Row(lambda f: f.peer_link and f.cause is _C.SLOW_LINK, _A.COLD_BOOT, "{peers}", _RESEAT_COLD),
     _Row(lambda f: f.peer_link and f.cause is _C.SILENT, _A.COLD_BOOT, "{peers}", _COLD_BOOT),
+    _Row(lambda f: f.peer_link and f.is_passed_through, _A.RESET_IN_VM,
+         "it is passed through, so the host's GPU tools cannot reach it", "reset it from inside its VM, or restart that VM"),
     _Row(lambda f: f.is_read_only, _A.CHANGE_MODE,
          "mode observe refuses a reset",
          "{if_broken}set HOLDFAST_MODE=guard in /etc/holdfast/holdfast.conf, restart the services, and run",
@@ -140,7 +155,7 @@ _ROWS: Final = (
     _Row(lambda f: f.peer_link, _A.VENDOR_RESET,
          "{peers}", "{if_broken}{log_in}stop all GPU jobs and, for this step, daemons such as Fabric Manager; then run",
          _reset_with_peers),
-    _Row(lambda f: f.users and f.stop_command, _A.STOP_USERS,
+    _Row(lambda f: f.users and f.stop_command and not _may_cost_redundancy(f), _A.STOP_USERS,
          "it is in use ({users})", "{if_broken}{log_in}free it and reset it{with_others} with",
          lambda f, host: f"{f.stop_command} && {_reset(f, host)}"),
     _Row(lambda f: f.users, _A.STOP_USERS,

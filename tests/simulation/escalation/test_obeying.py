@@ -137,3 +137,25 @@ async def test_operator_who_obeys_ends_with_a_working_device_and_harms_nothing(s
                 assert await operator.find_slot_to_switch_off(other) in {None, other}, "the wrong slot is named"
         finally:
             print(case, *operator.transcript, sep="\n")  # noqa: T201 - shown if the test fails
+
+
+@pytest.mark.parametrize(("driver", "first"), [("nvidia", "nvidia-smi --gpu-reset"), ("vfio-pci", "inside its VM")])
+async def test_linked_gpu_that_a_tool_has_not_revived_gets_a_reboot(driver, first):
+    gpus = port(3) + port(4) + card(3, driver, **GPU) + card(4, driver, **GPU)
+    async with start_rig(Seat(gpus), Mode.GUARD) as rig:
+        operator = ObedientOperator(rig, [])
+        await rig.hang("driver", "never")
+        assert first in str(await operator.read_advice())
+        async with rig.connect().hold(CARD, drivers="keep", despite=["peers"]):
+            pass
+        await asyncio.sleep(SETTLE_S)
+        assert "reboot" in str(await operator.read_advice())
+
+
+async def test_remedy_for_a_slow_link_takes_no_drive_out_of_its_array():
+    case = generate_case(0)._replace(kind="drive", fault="slow")
+    async with start_rig(Seat(build_topology(case), case.port), Mode.GUARD) as rig:
+        operator = ObedientOperator(rig, rig.add_use(**USERS["member"]))
+        await break_card(rig, case)
+        advice = str(await operator.read_advice())
+        assert ("--method bus" in advice, "mdadm" in advice) == (True, False)

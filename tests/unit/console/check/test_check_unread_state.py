@@ -1,6 +1,7 @@
 """A state that `holdfast check` does not normally read, or cannot see, neither ends a failure nor prolongs one."""
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -8,6 +9,7 @@ import pytest
 
 from holdfast.shared.linux import _device_facts
 from tests.unit.console.check.card_server import CRITICAL, DRIVE, FIRST, GPU, OK, SECOND, WARNING, status
+from tests.unit.console.check.check_runner import check
 
 CARD = "0000:44:00.0"
 NIC, RADEON = (0x8086, 0x159B, 0x020000), (0x1002, 0x164E, 0x030000)
@@ -67,15 +69,32 @@ def test_a_dead_nic_stays_failed_while_it_is_down_but_not_in_another_namespace(s
     assert status() == OK
 
 
-def test_a_dead_drive_that_vfio_has_claimed_is_failed_until_it_is_started(server):
+@pytest.mark.parametrize("is_polled", [False, True])
+def test_a_dead_drive_that_vfio_has_claimed_is_failed_until_it_is_started(server, is_polled):
     server.add(CARD, 14, DRIVE, "nvme")
     server.set_controller(CARD, "dead")
     assert status() == CRITICAL
     server.remove(CARD)
     server.add(CARD, 14, DRIVE, "vfio-pci")
+    mastering = (config := server.directory(CARD) / "config").read_bytes()
+    config.write_bytes(mastering[:4] + bytes(2) + mastering[6:])
     assert status() == CRITICAL
-    write(server, {"msi_irqs/40": "msix"})
+    assert "start its VM or program" in check("--json")[1]
+    if is_polled:
+        config.write_bytes(mastering)
+    else:
+        write(server, {"msi_irqs/40": "msix"})
     assert status() == OK
+
+
+def test_a_revived_gpu_is_to_be_opened_and_not_reset_again(server):
+    server.add(CARD, 14, GPU, "nvidia")
+    write(server, {"msi_irqs/40": "msi"})
+    (server.directory(CARD) / "config").write_bytes(b"\xff" * 256)
+    assert status() == CRITICAL
+    server.remove(CARD)
+    server.add(CARD, 14, GPU, "nvidia")
+    assert re.findall(r'"command": ?"(.*?)"', check("--json")[1]) == ["nvidia-smi -pm 1"]
 
 
 @pytest.mark.parametrize(("model", "expected"), [((0x1000, 0xE6, 0x010700), CRITICAL), ((0x1E0F, 7, 0x010802), OK)])

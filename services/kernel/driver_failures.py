@@ -64,7 +64,10 @@ class DriverFailures:
             store_state(kernel, _FAILED_FILE, self._failed)
         if is_new_boot:
             self._update(cleared=(*self._failed, *self._unknown))
+        stored = {*self._failed, *self._unknown}
         self._reread_bindings(None)
+        # These were bound anew while the service was down. The unread log may show that they have failed again.
+        self._rebound_unseen = sorted(filter(self._seen_bindings.get, filterfalse(self.may_have_failed, stored)))
 
     def read_states(self) -> DriverStates:
         """Return the functions whose driver is not running."""
@@ -146,6 +149,9 @@ class DriverFailures:
 
     def confirm_bindings(self) -> bool:
         """Confirm the bindings that were seen before the log was read to its end. Return whether there were any."""
+        rebound, self._rebound_unseen = self._rebound_unseen, []
+        for function in filterfalse(self.may_have_failed, rebound):
+            self.on_proof(function, "resumed")
         seen, self._seen_bindings = self._seen_bindings, {}
         bindings = {function: binding for function, binding in (self.confirmed_bindings | seen).items() if binding}
         has_changed, self.confirmed_bindings = bindings != self.confirmed_bindings, bindings

@@ -342,8 +342,14 @@ def _end_with_result(state: ParserState, event: KernelEvent, subtree: Subtree) -
         failed = frozenset(function for function, verdict in ended.verdicts.items() if verdict is Verdict.FAILED)
         state = replace(state, failed_by_overlap={**state.failed_by_overlap, port: failed})
     else:
-        state = replace(_without_overlap(state, port), without_callback=state.without_callback.difference(functions))
+        state = replace(_without_overlap(state, port), without_callback=_list_others_without_callback(state, ended))
     return _with_end(replace(state, stopped_drivers=frozenset()), ended)
+
+
+def _list_others_without_callback(state: ParserState, ended: KernelRecovery) -> frozenset[Address]:
+    """Leave out the functions of an ended recovery. It lists none if its card had left before the log was read."""
+    is_another_running = any(item.is_running and item.sequence != ended.sequence for item in state.recoveries)
+    return state.without_callback.difference(ended.functions) if ended.functions or is_another_running else frozenset()
 
 
 def _with_verdicts(ended: KernelRecovery, port: Address, subtree: Subtree, state: ParserState) -> KernelRecovery:

@@ -32,8 +32,18 @@ def evaluate_occupancy(observation: HostObservation) -> Iterator[AuditFinding]:
         devices = below[port.function.address]
         if port.view is not None and is_vacant(port, devices):
             health, why = evaluate_vacant_port(port, port.view, devices, observation.boot_id)
-            if health is not Health.HEALTHY:
-                yield make_finding(port.function.address, NO_DEVICE_CHECK, health, why)
+        else:
+            health, why = evaluate_empty_slot(_list_awaited(port, devices, observation), observation.boot_id, "")
+        if health is not Health.HEALTHY:
+            yield make_finding(port.function.address, NO_DEVICE_CHECK, health, why)
+
+
+def _list_awaited(port: HostPort, devices: Sequence[Device], observation: HostObservation) -> list[Device]:
+    """Return the removed functions of a card that is partly back. Hotplug binds and registers them one at a time."""
+    if port.is_protected or not port.is_owned or is_vacant(port, devices):
+        return []
+    removed = ((device, observation.functions.get(device.function)) for device in devices if not device.present)
+    return [device for device, function in removed if function is not None and function.physical_function is None]
 
 
 def group_by_port(observation: HostObservation) -> dict[Address, list[Device]]:

@@ -81,6 +81,8 @@ class InferredHierarchy:
             if driver and driver not in PCI_CORE_PREFIXES:
                 self._functions_by_family.setdefault(driver_family(driver), []).append(function)
         self._infer_from_bus_ranges(tuple(select_events(log.events, logged.BusRange)))
+        # The position of these functions is known. That of all others is a guess.
+        self.placed_by_name = {str(function): function for function in (*self._parent_by_function, *self._bridges)}
         self._infer_from_hotplug(log)
         self._infer_from_events(log.events)
         self._infer_bridge_parents()

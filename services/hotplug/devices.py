@@ -33,6 +33,7 @@ class DeviceTrackingActor(PortActor):
     def __init__(self, port: Address, host: SharedHostState) -> None:
         super().__init__(f"hotplug {port}", port, host.actors)
         self.host = host
+        self._idle_functions: frozenset[Address] = frozenset()
 
     def on_event(self, event: Event, wake_reason: WakeReason) -> None:
         """Schedule a reconcile if the lease or recovery may affect this port, unless hotplug itself caused it."""
@@ -74,9 +75,15 @@ class DeviceTrackingActor(PortActor):
         while True:
             topology, known = self.host.topology, self.host.known_devices
             logic = observe_port(
-                topology.get(self.port), topology, known, self.host.compared_leases_by_function, own_lease
+                topology.get(self.port),
+                topology,
+                known,
+                self.host.compared_leases_by_function,
+                own_lease,
+                self._idle_functions,
             )
             observation = await run_with_effects(logic, self._read_port_state)
+            self._idle_functions = observation.idle_functions
             for device in observation.vfs_disabled_by_software:
                 await self.remove_device(device, "the VF was disabled by its physical function")
             if not (observation.vfs_disabled_by_software or await self._close_orphaned_leases(observation)):

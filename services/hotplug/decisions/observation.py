@@ -152,6 +152,7 @@ class PortObservation(msgspec.Struct, frozen=True):
     disabled_vfs: frozenset[Address] = frozenset()  # VF Enable is clear in their physical function
     legacy_switched_off: bool = False  # recorded by an earlier release, see RegistryView
     causes_since_comparison: frozenset[str] = frozenset()  # of the leases that closed since the card was last compared
+    idle_functions: frozenset[Address] = frozenset()  # whose driver had memory decoding off before any link change
 
     @property
     def is_protect_mode(self) -> bool:
@@ -383,11 +384,12 @@ async def observe_port(
     known_devices: RegistryView,
     compared_leases: Mapping[Address, frozenset[str]],
     own_lease: str | None,
+    idle_functions: frozenset[Address] = frozenset(),
 ) -> PortObservation:
     """Read the registers of a slot and its upstream bridges, and the identity of every managed function.
 
     `compared_leases` lists the closed leases after which each function was already compared. `own_lease` is the
-    lease of the current slot operation.
+    lease of the current slot operation. `idle_functions` are those of the previous observation.
     """
     devices = managed_devices(port, topology, known_devices)
     bridges = (port, *topology.ancestors(port.address)) if port.hotplug_capable else ()
@@ -400,7 +402,9 @@ async def observe_port(
     identities = [(*identity_read_ops(function), *_config_state_reads(function, topology)) for function in managed]
     values, lease_list = await ReadPortGroups(port.address, (*evidence, *identities))
     views = tuple(map(PortView.from_reads, bridges, registers, values))
-    observation = PortObservation(port, topology, views, lease_list, devices, {}, (), own_lease)
+    observation = PortObservation(
+        port, topology, views, lease_list, devices, {}, (), own_lease, idle_functions=idle_functions
+    )
     values_by_function = dict(zip((function.address for function in managed), values[len(bridges) :], strict=True))
     absent = tuple(function for function in managed if not known_devices.is_present(function.address))
     return msgspec.structs.replace(
@@ -430,6 +434,22 @@ async def observe_port(
         ),
         legacy_switched_off=port.address in known_devices.legacy_switched_off,
         causes_since_comparison=_find_causes_since_comparison(observation, compared_leases),
+        idle_functions=_find_idle_functions(observation, values_by_function),
+    )
+
+
+def _find_idle_functions(
+    observation: PortObservation, values: Mapping[Address, tuple[RegisterValue, ...]]
+) -> frozenset[Address]:
+    """Return the functions whose driver keeps memory decoding off. Only an undisturbed slot shows that."""
+    view = next(iter(observation.port_views), None)
+    if view is None or view.latched_changes or not view.link_up or observation.lease_list.leases:
+        return observation.idle_functions
+    bound = (device.function for device in observation.devices if device.driver and device.function in values)
+    return frozenset(
+        address
+        for address in bound
+        if is_answered(command := values[address][-1]) and not command & r.Command.MEMORY_SPACE
     )
 
 
@@ -505,6 +525,8 @@ def _must_decode_memory(
     Its BARs then prove nothing. If the kernel resets a function while its link is down, it cannot save its state, and
     may restore the one from before the driver's probe.
     """
+    if device.function in observation.idle_functions:
+        return False
     has_driver = device.driver is not None and not is_passthrough_driver(device.driver)
     is_awaited = has_driver and device.identity.class_code >> 16 not in _PROMPTLY_REMOVED_CLASSES
     has_changed = bool(observation.port_views and observation.slot_view.latched_changes)

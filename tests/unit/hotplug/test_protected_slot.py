@@ -487,6 +487,18 @@ async def test_p4_a_card_that_is_restored_without_decoding_is_replaced_if_it_nee
     assert await is_kept_for(slot, 20) is is_kept
 
 
+@pytest.mark.parametrize(
+    ("commands", "bar", "is_kept"), [([0], 0x9000_0000, True), ([0], 0, False), ([0, 6], 0x9000_0000, False)]
+)
+async def test_p3_a_card_needs_no_decoding_after_a_reset_if_it_had_none_before(accelerator, commands, bar, is_kept):
+    for command in commands:
+        restore_card(accelerator, 0x9000_0000, command)
+        assert await is_kept_for(accelerator, 20)
+    reset_card(accelerator, ACCELERATOR)
+    restore_card(accelerator, bar, 0)
+    assert await is_kept_for(accelerator, 20) is is_kept
+
+
 @pytest.mark.parametrize("in_band", [False, True])
 async def test_p3_a_card_that_its_driver_resets_and_restores_is_kept(accelerator, in_band):
     accelerator.bench.pull()

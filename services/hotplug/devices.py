@@ -5,6 +5,7 @@ Every registered function is compared with the hardware after each lease, whethe
 P4).
 """
 
+import asyncio
 from itertools import islice
 from typing import Final
 
@@ -25,6 +26,7 @@ _OWN_LEASE_EVENTS: Final = frozenset({EventType.LEASE_OPENED, EventType.LEASE_CL
 _PREEMPTING_EVENT_TYPES: Final = frozenset(
     {EventType.LEASE_OPENED, EventType.LEASE_PREEMPTED, EventType.LEASE_TAKEN_OVER}
 )
+_MIN_IDLE_S: Final = 5.0
 
 
 class DeviceTrackingActor(PortActor):
@@ -34,6 +36,7 @@ class DeviceTrackingActor(PortActor):
         super().__init__(f"hotplug {port}", port, host.actors)
         self.host = host
         self._idle_functions: frozenset[Address] = frozenset()
+        self._undecoded_since: dict[Address, float] = {}
 
     def on_event(self, event: Event, wake_reason: WakeReason) -> None:
         """Schedule a reconcile if the lease or recovery may affect this port, unless hotplug itself caused it."""
@@ -83,11 +86,20 @@ class DeviceTrackingActor(PortActor):
                 self._idle_functions,
             )
             observation = await run_with_effects(logic, self._read_port_state)
-            self._idle_functions = observation.idle_functions
+            self._update_idle_functions(observation.undecoded_functions)
             for device in observation.vfs_disabled_by_software:
                 await self.remove_device(device, "the VF was disabled by its physical function")
             if not (observation.vfs_disabled_by_software or await self._close_orphaned_leases(observation)):
                 return observation
+
+    def _update_idle_functions(self, undecoded: frozenset[Address] | None) -> None:
+        """One reading does not show that a driver keeps memory decoding off: the kernel disables it before a reset."""
+        if undecoded is not None:
+            now = asyncio.get_running_loop().time()
+            self._undecoded_since = {address: self._undecoded_since.get(address, now) for address in undecoded}
+            self._idle_functions = frozenset(
+                item for item, at in self._undecoded_since.items() if now - at > _MIN_IDLE_S
+            )
 
     async def _read_port_state(self, effect: ReadPortGroups) -> tuple[tuple[tuple[RegisterValue, ...], ...], LeaseList]:
         values, lease_list = await self.host.fabric.read_port_state(

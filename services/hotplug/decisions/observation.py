@@ -153,6 +153,7 @@ class PortObservation(msgspec.Struct, frozen=True):
     legacy_switched_off: bool = False  # recorded by an earlier release, see RegistryView
     causes_since_comparison: frozenset[str] = frozenset()  # of the leases that closed since the card was last compared
     idle_functions: frozenset[Address] = frozenset()  # whose driver had memory decoding off before any link change
+    undecoded_functions: frozenset[Address] | None = None  # bound, with it off now; None if the slot is disturbed
 
     @property
     def is_protect_mode(self) -> bool:
@@ -389,7 +390,7 @@ async def observe_port(
     """Read the registers of a slot and its upstream bridges, and the identity of every managed function.
 
     `compared_leases` lists the closed leases after which each function was already compared. `own_lease` is the
-    lease of the current slot operation. `idle_functions` are those of the previous observation.
+    lease of the current slot operation.
     """
     devices = managed_devices(port, topology, known_devices)
     bridges = (port, *topology.ancestors(port.address)) if port.hotplug_capable else ()
@@ -434,22 +435,23 @@ async def observe_port(
         ),
         legacy_switched_off=port.address in known_devices.legacy_switched_off,
         causes_since_comparison=_find_causes_since_comparison(observation, compared_leases),
-        idle_functions=_find_idle_functions(observation, values_by_function),
+        undecoded_functions=_find_undecoded_functions(observation, values_by_function),
     )
 
 
-def _find_idle_functions(
+def _find_undecoded_functions(
     observation: PortObservation, values: Mapping[Address, tuple[RegisterValue, ...]]
-) -> frozenset[Address]:
-    """Return the functions whose driver keeps memory decoding off. Only an undisturbed slot shows that."""
+) -> frozenset[Address] | None:
     view = next(iter(observation.port_views), None)
     if view is None or view.latched_changes or not view.link_up or observation.lease_list.leases:
-        return observation.idle_functions
-    bound = (device.function for device in observation.devices if device.driver and device.function in values)
+        return None
+    commands = {
+        item.function: values[item.function][-1]
+        for item in observation.devices
+        if item.driver and item.function in values
+    }
     return frozenset(
-        address
-        for address in bound
-        if is_answered(command := values[address][-1]) and not command & r.Command.MEMORY_SPACE
+        address for address, value in commands.items() if is_answered(value) and not value & r.Command.MEMORY_SPACE
     )
 
 

@@ -488,12 +488,13 @@ async def test_p4_a_card_that_is_restored_without_decoding_is_replaced_if_it_nee
 
 
 @pytest.mark.parametrize(
-    ("commands", "bar", "is_kept"), [([0], 0x9000_0000, True), ([0], 0, False), ([0, 6], 0x9000_0000, False)]
+    ("commands", "bar", "is_kept"),
+    [([0, 0], 0x9000_0000, True), ([0, 0], 0, False), ([0, 0, 6], 0x9000_0000, False), ([0x400], 0x9000_0000, False)],
 )
 async def test_p3_a_card_needs_no_decoding_after_a_reset_if_it_had_none_before(accelerator, commands, bar, is_kept):
     for command in commands:
         restore_card(accelerator, 0x9000_0000, command)
-        assert await is_kept_for(accelerator, 20)
+        assert await is_kept_for(accelerator, 1 if command == r.Command.INTX_DISABLE else 20)
     reset_card(accelerator, ACCELERATOR)
     restore_card(accelerator, bar, 0)
     assert await is_kept_for(accelerator, 20) is is_kept

@@ -78,7 +78,13 @@ def _make_unread(address: Address, error: str) -> AuditFinding:
 
 def _select_reported(observation: HostObservation) -> list[AuditFinding]:
     """Return the kernel service's findings, except those about a function that has been removed in this boot."""
-    removed = {str(address) for address, device in observation.devices.items() if not device.present}
+    # The kernel has enumerated these cards again, but hotplug registers them only once it has taken their slots over.
+    refilled = [port.function for port in observation.ports if port.awaits_takeover and port.device_responds]
+    removed = {
+        str(address)
+        for address, device in observation.devices.items()
+        if not (device.present or (address in observation.views and any(port.routes_to(address) for port in refilled)))
+    }
     findings = () if observation.drivers is None else evaluate_driver_states(observation.drivers)
     return [finding for finding in findings if finding.function not in removed or finding.check == CARD_MISSING_CHECK]
 

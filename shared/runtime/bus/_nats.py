@@ -129,7 +129,9 @@ class NatsBus:
         self._chunked_replies = ChunkedReplyCache()
         self._malformed_count = 0
         # The reason to report if waiting for the streams times out.
-        self._stream_problem = "JetStream does not respond (start nats-server with -js)"
+        self._stream_problem = (
+            "JetStream does not respond; check the load and the disk of its host, and that nats-server runs with -js"
+        )
 
     async def open(self, timeout_s: float | None = None, refused_timeout_s: float | None = None) -> None:
         """Connect and prepare the streams. Raises BusUnreachable or BusAuthError."""

@@ -54,7 +54,8 @@ class PciehpModel:
         self._devices.write_register(self._address, r.SLOT_STATUS, _SLOT_CHANGE_BITS | r.SlotStatus.COMMAND_COMPLETED)
         self._has_cut_power = not self.has_card and self.set_power(on=False)
         self._devices.modify_register(self._address, r.SLOT_CONTROL, _NOTIFICATION_ENABLES, _NOTIFICATION_ENABLES)
-        if self.has_card != self._is_enabled:
+        # A port that does not respond is neither occupied nor empty: its presence reads as -ENODEV.
+        if self.has_card != self._is_enabled and self._devices.function_responds(self._address):
             await self._run_thread(may_be_dpc=False)
 
     async def write_power(self, *, on: bool) -> None:

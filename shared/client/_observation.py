@@ -93,8 +93,12 @@ async def read_host(
     evaluation = reading.evaluation
     if needs_second_reading(evaluation, previous):
         await asyncio.sleep(_SECOND_READING_DELAY_S)
-        reading = await _read_with_retry(session, scope, evaluation)
-        evaluation = confirm(reading.evaluation, evaluation)
+        previous, reading = evaluation, await _read_with_retry(session, scope, evaluation)
+        evaluation = confirm(reading.evaluation, previous)
+    # Beside another failure, one reading confirms a new one. The simulator must remember that one too.
+    sent, found = (_list_suspects(item, reading.host.topology, reading.leases) for item in (previous, evaluation))
+    if {*found} - {*sent}:
+        await _read_driver_states(session, found)
     observation = await add_histories(session, reading.observation, evaluation.findings, with_users=with_users)
     return msgspec.structs.replace(reading, evaluation=evaluation).with_observation(observation)
 

@@ -133,6 +133,9 @@ def _delivered_callbacks(data: events.EventData | None) -> Iterator[tuple[Addres
         case events.RecoveryVote(function=function, step=step, driver=str(), vote=vote, duration_s=took_s):
             if vote != Vote.NO_HANDLER:
                 yield function, step, took_s
+        case events.RecoveryVote(function=function, step=DriverStep.RESET_DONE, answered=True, duration_s=took_s):
+            # There is no driver. The reply to `reset_prepare` that said so may have been lost.
+            yield function, DriverStep.RESET_DONE, took_s
         case events.RecoveryProgress(step=step, waiting=waiting, waited_s=float(waited_s)) if (
             step in _SEQUENCE_OPENED_BY
         ):

@@ -60,7 +60,7 @@ class HandOverModel:
             case HandOverStep.BIND:
                 if slot.is_bound or not self._devices.is_registered(slot.port):
                     raise HandOverError
-                slot.is_bound = True
+                slot.is_bound = slot.awaits_probe = True
                 self._spawn_thread(slot.probe())
             case HandOverStep.POWER_OFF | HandOverStep.POWER_ON:
                 await slot.write_power(on=step is HandOverStep.POWER_ON)

@@ -112,6 +112,7 @@ class SimulatedKernel:
             self.slots.pop(device.address, None)
         elif device.function.spec.slot is not None:
             self.slots[device.address] = slot = PciehpModel(device, self.devices, self.recovery)
+            slot.awaits_probe = True
             self.spawn_thread(slot.probe())
 
     # --- Interrupts ---

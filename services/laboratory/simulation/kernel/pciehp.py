@@ -32,6 +32,7 @@ class PciehpModel:
         self.is_bound = True
         self.was_unbound = False  # at any time; until then, whatever it does is what Linux alone does
         self.is_busy = False  # its thread is running
+        self.awaits_probe = False  # which requests its interrupt
         self._address = port.address
         self._devices = devices
         self._recovery = recovery
@@ -48,7 +49,7 @@ class PciehpModel:
 
     async def probe(self) -> None:
         """Bind: discard latched events, then compare presence with the device list (pciehp_check_presence)."""
-        self.is_bound = True
+        self.is_bound, self.awaits_probe = True, False
         self._devices.messages.send_service_uevent("bind", self._address)
         self._is_enabled = bool(self._devices.devices_below(self._address))
         self._devices.write_register(self._address, r.SLOT_STATUS, _SLOT_CHANGE_BITS | r.SlotStatus.COMMAND_COMPLETED)
@@ -97,7 +98,7 @@ class PciehpModel:
 
     async def on_interrupt(self) -> None:
         """Clear the latched events and handle them (pciehp_isr)."""
-        if not self.is_bound:
+        if self.awaits_probe or not self.is_bound:
             return
         latched = self._devices.read_register(self._address, r.SLOT_STATUS) & (
             _SLOT_CHANGE_BITS | r.SlotStatus.COMMAND_COMPLETED

@@ -175,8 +175,10 @@ def check_slot_owners(kernel: SimulatedKernel, topology: Topology, mode: Mode) -
         if not kernel.devices.function_responds(address):
             continue
         must_be_protected = mode is Mode.PROTECT and bool(kernel.devices.devices_below(address))
-        if slot.is_bound and not slot.has_card:  # a containment hides the card, so the fabric cannot take the slot
-            must_be_protected &= not kernel.devices.is_contained(address)
+        # The fabric takes no slot that looks empty. A containment can hide the card. And Linux alone misses a pull that
+        # has made it reset the switch, in a slot that Holdfast has never had.
+        if slot.is_bound and not slot.has_card:
+            must_be_protected &= slot.was_unbound and not kernel.devices.is_contained(address)
         if mode is Mode.PROTECT and not topology.control(address).is_protected:
             yield f"P2: {address} is not among the slots that mode protect has chosen"
         elif slot.is_bound is must_be_protected:

@@ -26,6 +26,10 @@ STARTED = Command(
 )
 # A restarted hotplug may log device.kept for the previous recovery, so look after the link has gone down.
 RECOVERED = "until {compose} logs hotplug | grep -A 99 link.down | grep device.kept; do sleep 1; done"
+# The restarted coordinator finishes the second recovery. If it is stopped first, the next tour's error joins that one.
+RESUMED = Command(
+    "until [ $(docker-compose logs coordinator | grep -c 'recovery.closed.*kept') -ge 2 ]; do sleep 1; done", ""
+)
 
 
 def docker_commands(page):
@@ -41,6 +45,8 @@ def as_typed(page, shell):
         commands.append(Command(typed.replace(":4222", f":{shell.environment['HOLDFAST_PORT']}"), shown))
         if typed.endswith(".yaml up -d"):
             commands.append(STARTED)
+        if typed == "docker-compose start coordinator":
+            commands.append(RESUMED)
     return commands
 
 

@@ -304,7 +304,7 @@ async def _bind_other_services(
 ) -> None:
     """Rebind the kernel's services other than hotplug, which closing the lease has already rebound."""
     taken = {record.port: PortService(record.services) for record in state.taken_ports}
-    for port in ports:
+    for port in (port for port in ports if port in taken):  # the others have left with their switch
         await RunOperations((Operation(verb=Verb.BIND, function=port, value=taken[port] & ~PortService.HOTPLUG),))
     for port, missing in (await _record_returned_ports(state, ports_to_own)).items():
         if port in ports:

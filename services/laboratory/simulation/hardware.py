@@ -1,7 +1,7 @@
 """The fabric's access to the simulator in a simulation: direct calls, without a socket."""
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Final
 
@@ -178,9 +178,9 @@ class HardwareWithKernel:
         writable = self.kernel.devices.by_address.keys() - self.kernel.blocked
         await self._raw.write(*(write for write in writes if write.address in writable))
 
-    async def _wait_for_access(self, accesses: Iterable[ConfigSpan | ConfigWrite]) -> None:
+    async def _wait_for_access(self, accesses: Sequence[ConfigSpan | ConfigWrite]) -> None:
         """Wait for a thread, and briefly for the functions that the kernel is resetting, as `ConfigAccessPool` does."""
-        await asyncio.sleep(_ACCESS_S)
+        await asyncio.sleep(_ACCESS_S + sum(self.kernel.devices.get_read_duration_s(item.address) for item in accesses))
         in_reset, blocked = self.kernel.driver_core.in_reset, self.kernel.blocked
         for address in sorted(in_reset & {access.address for access in accesses}) if in_reset else ():
             is_done = partial(in_reset.isdisjoint, (address,))

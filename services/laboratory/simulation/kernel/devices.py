@@ -89,6 +89,8 @@ class KernelDeviceList:
             for function in machine.board.iter_functions()
         }
         self.needless_removals: list[NeedlessRemoval] = []
+        self.link_timeout_s = timing.LINK_ACTIVE_MAX_S  # newer kernels then retrain the link, and wait again
+        self.completion_timeout_s = 0.0
         self._on_change = on_change
         self._rescan_remove_lock = asyncio.Lock()
         # A new card has the layout of the one before it, so it gets the resources that the firmware assigned at boot.
@@ -120,6 +122,13 @@ class KernelDeviceList:
     def function_responds(self, address: Address) -> bool:
         """Return whether config requests to a function complete."""
         return self.read_vendor_id(address) not in {r.NO_VENDOR, r.RRS_VENDOR_ID}
+
+    def get_read_duration_s(self, address: Address) -> float:
+        """Return how long a config read takes. One that a card does not answer over an active link times out."""
+        device = self.by_address.get(address) if self.completion_timeout_s else None
+        if device is None or device.function.parent is None or self.read_vendor_id(address) != r.NO_VENDOR:
+            return 0.0
+        return self.completion_timeout_s * self.is_link_active(device.function.parent.address)
 
     def read_register(self, address: Address, register: r.Register) -> int:
         """Read a register; zero if the function does not respond or does not have it."""
@@ -174,7 +183,7 @@ class KernelDeviceList:
 
     async def wait_for_link(self, port: Address) -> bool:
         """Wait for the link of a port, and for the delay before the first request; return whether it came up."""
-        if not await wait_until(lambda: self.is_link_active(port), timing.LINK_ACTIVE_MAX_S):
+        if not await wait_until(lambda: self.is_link_active(port), self.link_timeout_s):
             return False
         await asyncio.sleep(timing.LINK_TO_FIRST_CONFIG_S)
         return True

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+from collections import Counter
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar, cast
@@ -67,6 +68,7 @@ class SimulatedKernel:
         self.cards: tuple[Card, ...] = ()  # the stored list
         self.state_files: dict[str, bytes] = {}  # its other files there
         self.blocked: set[Address] = set()  # functions with a config access that waits for a reset
+        self.has_kprobes = False  # with which the fabric knows the port of each recovery
         self.crashes: list[str] = []  # exceptions in this model
         self._context = context
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -234,7 +236,11 @@ class SimulatedKernel:
         await asyncio.sleep(0)
         elsewhere = KernelActivity.POSSIBLY_RECOVERING if self.recovery.kworker_count else KernelActivity.IDLE
         threads = self.recovery.handlers_by_port
-        above_resets = {above for function in self.blocked for above in topology.path_to_root(function)}
+        busy = self.blocked
+        if self.has_kprobes:
+            elsewhere, threads = KernelActivity.IDLE, Counter(self.recovery.running)
+            busy = busy | threads.keys()
+        above_resets = {above for function in busy for above in topology.path_to_root(function)}
         return {
             port: KernelActivity.RECOVERING
             if port in above_resets or any(threads[above] for above in topology.path_to_root(port))

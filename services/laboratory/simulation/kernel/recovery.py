@@ -30,6 +30,7 @@ class ErrorRecoveryModel:
         self.failing_functions: set[Address] = set()  # their driver gives up in slot_reset, after the restore
         self.handlers_by_port: Counter[Address] = Counter()  # running or queued in the port's threads
         self.kworker_count = 0
+        self.running: list[Address] = []  # the ports that are in pcie_do_recovery
         self.in_dpc: set[Address] = set()  # containment is being handled, and the link has not been reset yet
         self.dpc_recovered: set[Address] = set()  # PCI_DPC_RECOVERED, which pciehp tests and clears
         self.failed_at_by_port: dict[Address, float] = {}
@@ -90,6 +91,7 @@ class ErrorRecoveryModel:
         """Run one recovery. The link is reset even if a driver has no handlers, but nothing is restored then."""
         frozen, messages = cause is not Cause.AER_NONFATAL, self._devices.messages
         affected = self._devices.devices_below(bridge.address)
+        self.running.append(bridge.address)
         for device in affected:
             device.was_recovered |= frozen
             device.is_stopped |= frozen
@@ -112,6 +114,7 @@ class ErrorRecoveryModel:
         for device in self._devices.devices_below(bridge.address):  # pciehp may have added it meanwhile
             device.was_recovered |= frozen
         messages.log(bridge.address, f"AER: device recovery {'successful' if succeeded else 'failed'}")
+        self.running.remove(bridge.address)
         self.finished.append(FinishedRecovery(bridge.address, cause, succeeded))
 
     async def _call_drivers_below(self, bridge: KernelPciDevice, step: DriverStep, *, frozen: bool = False) -> bool:

@@ -1,0 +1,222 @@
+"""Play a life on the simulated kernel. Any removal, power cycle or lost driver is a violation, without exemption.
+
+Two things are never played, because Linux alone would lose the card and Holdfast does not claim to keep it: two resets
+of one card at once, and an error in a slot that is not protected. A happening waits until neither applies.
+"""
+
+import asyncio
+import contextlib
+from functools import partial
+from itertools import count
+
+import msgspec
+
+from holdfast.services.laboratory.simulation.generator.kernel_run import KernelModeRun
+from holdfast.services.laboratory.simulation.generator.plan import OperatorRequest
+from holdfast.services.laboratory.simulation.kernel.devices import wait_until
+from holdfast.services.laboratory.simulation.simulate import run_in_virtual_time
+from holdfast.services.machine.functions.hang import Cure, Hang, Symptom
+from holdfast.services.machine.functions.link import LinkState
+from holdfast.shared.pcie import registers as r
+from holdfast.shared.protocol.events import DeviceRemoved, RecoveryClosed
+from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.requests import HoldDriverPolicy, Inject, Injection
+from holdfast.shared.runtime import timeouts
+
+from .life import ACCELERATOR, NIC, Happening, Kind
+
+_LINK_TIMEOUT_S = 2.0  # pcie_wait_for_link_delay() waits 1 s, and pcie_failed_link_retrain() another
+_MAX_WAIT_S = 100.0
+_ERRORS = frozenset({Kind.DPC, Kind.DPC_ABOVE, Kind.FATAL_ERROR})
+
+
+class HealthyRun(KernelModeRun):
+    def __init__(self, loop, life):
+        super().__init__(loop, life.plan)
+        self._devices = self._kernel.devices
+        self._kernel.has_kprobes = life.has_kprobes
+        self._devices.link_timeout_s, self._devices.completion_timeout_s = _LINK_TIMEOUT_S, life.completion_timeout_s
+        self._first_devices = dict(self._devices.by_address)
+        self._busy, self._rebound_on_request = set(), set()
+        self.played = []
+        for address in self._kernel.slots:
+            port = self._first_devices[address].function.port
+            port._is_card_detected = partial(_detects_card, port, str(address) not in life.ports_without_presence)
+            port._set_presence_state(latch=False)
+
+    async def run(self):
+        others = await super().run()
+        return [*self._list_losses(), *others]
+
+    def _list_losses(self):
+        for address, device in self._first_devices.items():
+            if device.removing:
+                yield f"{address} was removed"
+            elif self._host.machine.board.find_function(address) is not device.function:
+                yield f"{address} was power-cycled"
+            elif device.function.spec.driver and (
+                device.driver is None
+                or (self._devices.bind_count_by_address[address] and address not in self._rebound_on_request)
+            ):
+                yield f"{address} has lost its driver"
+        for event in self.iter_events():
+            if removal := event.read(DeviceRemoved):
+                yield f"{removal.function} was reported as removed: {removal.why}"
+            if (closed := event.read(RecoveryClosed)) and {Verdict.REPLACED, Verdict.REMOVED} & {
+                *closed.verdicts.values()
+            }:
+                yield f"a {event.cause} of {event.port} ended with {'/'.join(closed.verdicts.values())}"
+
+    async def _list_unsettled_conditions(self):
+        if any(self._list_losses()):
+            return []  # nothing can undo that
+        stale = [
+            f"the registry lacks the new firmware of {address}"
+            for address, record in (await self._read_host_state()).registry.items()
+            if not record.identity.is_bridge
+            if (record.identity.revision, record.identity.subsystem) != self._read_firmware(address)
+        ]
+        return stale or await super()._list_unsettled_conditions()
+
+    def _read_firmware(self, address):
+        function = self._first_devices[address].function
+        return function.get_register(r.REVISION_AND_CLASS) & 0xFF, function.get_register(r.SUBSYSTEM)
+
+    async def _perform_action(self, action):
+        if not isinstance(action, Happening):
+            await super()._perform_action(action)
+            return
+        await asyncio.sleep(action.at)
+        if action.kind is Kind.RESTART:
+            self.played.append((self.loop.now, action))
+            await self._restart_services(action.share)
+            return
+        card = self._first_devices[action.card]
+        port = self._find_affected_port(action.kind, card)
+        affected = {port, *(device.address for device in self._devices.devices_below(port))}
+        if await wait_until(partial(self._may_begin, action.kind, affected), _MAX_WAIT_S) and not card.removing:
+            self._busy |= affected
+            self.played.append((self.loop.now, action))
+            await self._play(action, card, port)
+            self._busy -= affected
+
+    def _find_affected_port(self, kind, card):
+        port, root = card.function.parent, card.function.topmost_function
+        is_contained_above = kind is Kind.FATAL_ERROR and not port.get_register(r.DPC_CONTROL)
+        return (root if kind is Kind.DPC_ABOVE or is_contained_above else port).address
+
+    def _may_begin(self, kind, affected):
+        slots = [slot for address, slot in self._kernel.slots.items() if address in affected]
+        is_free = affected.isdisjoint(self._busy | self._host.leased_ports())
+        return is_free and not (kind in _ERRORS and any(slot.is_bound for slot in slots))
+
+    async def _play(self, action, card, port):
+        functions = self._devices.devices_below(card.function.parent.address)
+        match action.kind:
+            case Kind.DPC | Kind.DPC_ABOVE:
+                await self._recover(port, Inject(what=Injection.DPC, target=port, reason="uncorrectable"))
+            case Kind.FATAL_ERROR:
+                await self._recover(port, Inject(what=Injection.ERROR, target=card.address, names=("MalfTLP",)))
+            case Kind.LIVE_FIRMWARE:
+                _activate_firmware(functions, action.share)
+            case Kind.STAGED_FIRMWARE:
+                self._kernel.spawn_thread(_activate_at_next_reset(functions, action.share))
+            case Kind.SYSFS_RESET:
+                await self._kernel.spawn_thread(self._kernel.driver_core.reset_function(card))
+                card.set_up()
+            case Kind.DRIVER_RESET:
+                await self._kernel.spawn_thread(self._reset_by_driver(card, action.share))
+            case Kind.HOLD:
+                await self._request(port, operation="hold", target=port, drivers=HoldDriverPolicy.KEEP)
+            case Kind.RESET:
+                self._rebound_on_request |= {function.address for function in functions}
+                await self._request(port, operation="reset", target=card.address)
+
+    async def _request(self, port, **fields):
+        await self._perform_request(OperatorRequest(at=0.0, **fields))
+        for _ in range(2):  # a service that is frozen executes the request later
+            await wait_until(lambda: all(map(self._is_running, ("fabric", "coordinator"))), _MAX_WAIT_S)
+            await asyncio.sleep(0.2)
+            await wait_until(lambda: port not in self._host.leased_ports(), _MAX_WAIT_S)
+
+    async def _recover(self, port, inject):
+        recovery = self._kernel.recovery
+        before = len(recovery.finished)
+        ports = {port, *(device.address for device in self._devices.devices_below(port))}
+        if await self._inject(inject):
+            await asyncio.sleep(0.1)
+            await wait_until(lambda: recovery.is_idle or any(item.port in ports for item in recovery.finished[before:]))
+
+    async def _reset_by_driver(self, card, share):
+        """None of these takes the kernel's lock, so config reads do not wait for them."""
+        devices, port = self._devices, card.function.parent
+        if card.driver == NIC:  # a firmware recovery, during which it reads all ones
+            port.port.hang = Hang(Symptom.ALL_ONES, Cure.NEVER)
+            await asyncio.sleep(5 * share)
+            port.port.hang = None
+            return
+        if card.driver == ACCELERATOR:  # XRT disables the hotplug interrupt, and resets the bus
+            async with self._kernel.slots[port.address].ignoring_link_changes():
+                await devices.reset_secondary_bus(port.address)
+                await asyncio.sleep(1 + 3 * share)
+                await wait_until(partial(devices.function_responds, card.address), _MAX_WAIT_S)
+        elif card.function.spec.flr:  # nvme's last resort; pci_dev_wait() doubles its pause
+            await self._kernel.driver_core._reset_by_flr(card)
+            for exponent in count():
+                if devices.function_responds(card.address) or card.removing:
+                    break
+                await asyncio.sleep(2**exponent / 1000)
+        devices.restore_config_space(card.address)
+        card.set_up()
+
+    async def _restart_services(self, share):
+        for service in reversed(self._host.services):
+            await self._host.processes[service].stop(timeouts.PROCESS_SHUTDOWN_S)
+        await asyncio.sleep(3 * share)
+        for service in self._host.services:
+            if self._host.processes[service].exit_code is not None:
+                self._host.launch_service(service)
+
+
+def _detects_card(port, has_presence):
+    """In-band presence returns only with the link."""
+    return has_presence and port.slot.detects_card(in_band=port.link.state is LinkState.ACTIVE, has_card=True)
+
+
+def _activate_firmware(devices, share):
+    registers = (*((r.REVISION_AND_CLASS,) if share < 0.8 else ()), *((r.SUBSYSTEM,) if share > 0.6 else ()))
+    for device in devices:
+        for register in registers:
+            device.function.set_register(register, device.function.get_register(register) + 1)
+
+
+async def _activate_at_next_reset(devices, share):
+    space = devices[0].function.config_space
+    before = space.reset_count
+    if await wait_until(lambda: space.reset_count != before, _MAX_WAIT_S):
+        _activate_firmware(devices, share)
+
+
+def live(life, on_end=lambda _: None):
+    """Return the violations. `on_end` is called with the run."""
+    lines = []
+
+    async def run(loop):
+        healthy = HealthyRun(loop, life)
+        with contextlib.ExitStack() as stack:
+            stack.callback(on_end, healthy)
+            return await healthy.run()
+
+    violations = run_in_virtual_time(run, seed=life.plan.seed, on_line=lambda _, line: lines.append(line))
+    return [*violations, *(line for line in lines if "crashed" in line)]
+
+
+def shrink(life):
+    """Return a life that has a violation without the actions that it does not need for one."""
+    for action in life.plan.actions[::-1]:
+        plan = msgspec.structs.replace(
+            life.plan, actions=tuple(item for item in life.plan.actions if item is not action)
+        )
+        if live(shorter := msgspec.structs.replace(life, plan=plan)):
+            life = shorter
+    return life

@@ -23,7 +23,7 @@ from holdfast.shared.pcie import Address, is_answered
 from holdfast.shared.pcie.registers import SLOT_CONTROL, SlotControl
 from holdfast.shared.protocol.fabric import LeaseList
 from holdfast.shared.protocol.requests import DriverStates
-from holdfast.shared.runtime import BusError
+from holdfast.shared.runtime import BusError, wait_for_first
 from holdfast.shared.runtime.ports import DeviceRegistry, FabricReader, RefusedError
 from holdfast.shared.runtime.service import ServiceContext
 
@@ -82,8 +82,7 @@ class CardWatch:
                 except (CallTimeoutError, HostUnreadableError) as error:
                     self.faults = (make_unread_states(str(error)),)
                 this_reading.set()
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._wanted.wait(), self._context.settings.reconcile_s)
+                await wait_for_first(self._wanted.wait(), timeout_s=self._context.settings.reconcile_s)
 
     def on_driver_changed(self) -> None:
         """Check at once whether a fault has ended. A healthy host is not read for each of a switch's many uevents."""
@@ -93,8 +92,7 @@ class CardWatch:
     async def refresh(self) -> None:
         """Wait for a reading that starts after this call, unless that takes too long."""
         self._wanted.set()
-        with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._next_reading.wait(), _REPLY_DELAY_S)
+        await wait_for_first(self._next_reading.wait(), timeout_s=_REPLY_DELAY_S)
 
     async def _read_faults(self) -> tuple[AuditFinding, ...]:
         leases, functions, of_states = await self._read_states()

@@ -7,7 +7,7 @@ import pytest
 
 from .links import load_modules, set_parameters
 from .packages import UnavailableError
-from .storage.bed import DATA, PLAIN, PORTS, SWITCHED, boot_storage_bed, build_image
+from .storage.bed import DATA, PLAIN, PORTS, SWITCH, SWITCHED, boot_storage_bed, build_image
 from .storage.faults import fail_member
 
 pytestmark = pytest.mark.timeout(1500)
@@ -40,6 +40,21 @@ def run_doctor_until(system, pattern):
 
 class TestMirror:
     OPTIONS = {}  # noqa: RUF012
+
+    def test_p3_a_member_with_new_firmware_survives_a_recovery(self, system):
+        system.links.act("swap", SWITCHED.port)
+        result = system.probe(SWITCH, ("edr",), "warm", min_s=4, awaits_removal=False)
+        assert (result["is_kept"], result["lost_writes"]) == (True, 0)
+        system.guest.eventually(lambda: "new firmware" in system.run("journalctl -u holdfast@hotplug"), "the record")
+        assert "[UUU]" in system.guest.run("cat /proc/mdstat")
+
+    @pytest.mark.long_guest
+    def test_p4_a_drive_that_is_swapped_during_its_recovery_loses_the_old_driver(self, system):
+        set_parameters(system.guest, "slow_nvme", detected_ms=2000)
+        result = system.probe(PLAIN, ("edr", "pull", "swap"), "warm")
+        set_parameters(system.guest, "slow_nvme", detected_ms=0)
+        assert not result["is_kept"]
+        system.rejoin(PLAIN)
 
     def test_p11_a_failed_drive_is_removed_while_the_root_device_is_suspended(self, system):
         result = system.probe(DATA, ("drop 100",), "dropped", suspended_s=0)

@@ -68,9 +68,9 @@ def set_root_suspended(is_suspended):
 class Writer(threading.Thread):
     """Writes different blocks past the page cache."""
 
-    def __init__(self):
+    def __init__(self, file="data"):
         super().__init__(daemon=True)
-        self._file, self._buffer = os.open(_SYSTEM / "data", os.O_RDWR | os.O_DIRECT), mmap.mmap(-1, _BLOCK_BYTES)
+        self._file, self._buffer = os.open(_SYSTEM / file, os.O_RDWR | os.O_DIRECT), mmap.mmap(-1, _BLOCK_BYTES)
         self._stamps, self._errors, self._is_done = {}, 0, False
         self.pause_s = 0.03
         self.stall_s, self.last_started_at = 0.0, 0.0  # of the writes that have returned

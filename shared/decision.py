@@ -1,6 +1,6 @@
 """Decision tables: the project's single notation for a decision that depends on several conditions.
 
-The conditions are a frozen struct with one field each (a bool or an enum). A table has one row per case:
+The conditions are a frozen struct or a named tuple with one field each (a bool or an enum). A table has one row per case:
 
     IN_SERVICE = when(quarantined=False, port_unregistered=False)
     DecisionRow("H2", IN_SERVICE | when(link_held_down=True), SlotAction.DEFER, "the link is held down")
@@ -8,18 +8,18 @@ The conditions are a frozen struct with one field each (a bool or an enum). A ta
 A row matches if all of its cells do, and `|` joins the cells of both sides. A condition without a cell may have any
 value. Exactly one row must match every input. `evaluate` asserts this for the input at hand, and a test checks it for
 `all_inputs` of every table. A gap or an overlap therefore cannot hide, as it can in nested ifs.
+
+The watchdog uses this module, so it imports only the standard library.
 """
 
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from collections.abc import Set as AbstractSet
 from enum import Enum
 from itertools import product
-from typing import Any, Generic, TypeAlias, TypeVar, get_type_hints
-
-import msgspec
+from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar, get_type_hints
 
 V = TypeVar("V")
-S = TypeVar("S", bound=msgspec.Struct)
+S = TypeVar("S", bound=Hashable)
 Cells: TypeAlias = dict[str, frozenset[bool | Enum]]  # the values that match, by the name of the condition
 
 
@@ -28,7 +28,7 @@ def when(**conditions: bool | Enum | AbstractSet[Enum]) -> Cells:
     return {name: frozenset(value if isinstance(value, AbstractSet) else {value}) for name, value in conditions.items()}
 
 
-class DecisionRow(msgspec.Struct, Generic[V], frozen=True):
+class DecisionRow(NamedTuple, Generic[V]):
     """One case of a decision table: its name, its cells, its result and the explanation."""
 
     name: str
@@ -44,8 +44,7 @@ class DecisionTable(Generic[S, V]):
         self.rows = rows
         self._conditions_type = conditions_type
         self._cache: dict[S, DecisionRow[V]] = {}  # few of the possible inputs ever occur
-        hints = get_type_hints(conditions_type)
-        self._columns = {field: _possible_values(hints[field]) for field in conditions_type.__struct_fields__}
+        self._columns = {field: _possible_values(hint) for field, hint in get_type_hints(conditions_type).items()}
         for row in rows:
             self._validate_row(row)
         if len({row.name for row in rows}) != len(rows):

@@ -5,15 +5,16 @@ and events are published after that. The caller holds one of `locks`.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, Final, TypeVar
 
 import msgspec
 
 from holdfast.shared.config_access import RunOperations
 from holdfast.shared.effects import Effect, EffectCoroutine, run_with_effects
-from holdfast.shared.pcie import Address, Function, Owner
-from holdfast.shared.protocol.fabric import LeaseList, Mode, Role
+from holdfast.shared.pcie import Address, Function, Owner, is_answered
+from holdfast.shared.pcie.registers import DPC_STATUS, DpcStatus
+from holdfast.shared.protocol.fabric import KernelActivity, LeaseList, Mode, Role
 from holdfast.shared.runtime import random_id, timeouts, wall_clock
 from holdfast.shared.runtime.logs import register_topology
 from holdfast.shared.runtime.service import ServiceContext
@@ -151,8 +152,19 @@ class EffectExecutor:
                 return self.kernel.inject_error(effect.error)
             case QueryKernelActivity():
                 ports = effect.ports if topology.kernel_recovers or effect.in_any_mode else ()
-                return await self.kernel.get_recovery_activity(ports, topology)
+                return await self.get_recovery_activity(ports)
         raise AssertionError(f"the fabric cannot execute {effect}")
+
+    async def get_recovery_activity(self, ports: Collection[Address]) -> dict[Address, KernelActivity]:
+        """Return the kernel's activity at each port. The recovery of a contained one may be queued behind any other."""
+        topology = self.state.topology
+        activity = dict(await self.kernel.get_recovery_activity(ports, topology))
+        for port in filter(None, map(topology.find, ports if self.kernel.has_running_recovery() else ())):
+            if activity[port.address] is KernelActivity.IDLE and port.capabilities.dpc:
+                status = await self.registers.read(port.address, port.register_offset(DPC_STATUS), DPC_STATUS.width)
+                if is_answered(status) and status & DpcStatus.TRIGGER:
+                    activity[port.address] = KernelActivity.POSSIBLY_RECOVERING
+        return activity
 
     async def clear_command_completed(self, port: Function) -> None:
         """Clear Command Completed without a lease, unless pciehp may be waiting for it."""

@@ -146,9 +146,7 @@ class ProcedureRunner:
                         self._executor.sync_and_publish()
                     return None
                 case QueryKernelActivity():
-                    return await self._executor.kernel.get_recovery_activity(
-                        effect.ports, self._executor.state.topology
-                    )
+                    return await self._executor.get_recovery_activity(effect.ports)
                 case ListKernelFunctions():
                     return await self._executor.list_kernel_functions(effect.behind)
                 case AnnounceRestore():

@@ -34,6 +34,7 @@ from holdfast.shared.protocol.fabric import (
     Operation,
     PortService,
     PortSupport,
+    Role,
     Use,
     UseKind,
     Verb,
@@ -43,7 +44,7 @@ from holdfast.shared.recovery import LOCKDOWN_REASON
 from holdfast.shared.runtime import Settings, timeouts, wait_for_first
 
 from .executor import EffectExecutor
-from .hardware.interface import SlotName
+from .hardware.interface import ServiceProgress, SlotName
 from .ledger.effects import PersistEntry, QueryDeviceUses
 from .ledger.entries import PortTakenFromKernel
 from .ledger.state import FabricState
@@ -51,6 +52,7 @@ from .stalls import StallBackoff
 from .takeovers import SlotTakeovers
 
 _WATCHDOG_RENEW_INTERVAL_S: Final = 1.0
+_LATE_PROGRESS_S: Final = 2.5  # hotplug reports at least every 1.7 s, and the age grows in steps of a renewal
 _TAKEOVER_POLL_S: Final = 0.2  # while a card is about to be protected
 _REASON_NO_HOTPLUG: Final = "the hotplug service is not running, or is making no progress"
 _REASON_OLD_HOTPLUG: Final = "the hotplug service is older than the fabric service; upgrade it"
@@ -321,13 +323,19 @@ class SlotProtection:
             self._watchdog_deadline = now + timeout_s if is_protecting else inf
         failure = ""
         try:
-            status = self._kernel.arm_pciehp_watchdog(slots, timeout_s, leased)
+            status = self._kernel.arm_pciehp_watchdog(slots, timeout_s, leased, self._describe_progress(slots))
             self._is_reconcile_requested |= status.defect != self.takeovers.watchdog.defect
             self.takeovers.watchdog = status
         except OSError as error:
             failure = f"the watchdog cannot be armed ({error.filename}: {error.strerror})"
         if state.mode is Mode.PROTECT and failure != self._watchdog_failure:
             self._watchdog_failure, self._is_reconcile_requested = failure, True
+
+    def _describe_progress(self, slots: Collection[Address]) -> ServiceProgress:
+        state = self._executor.state
+        covered = ((slot, lease) for slot in (slots if state.leases else ()) for lease in state.leases_covering(slot))
+        recovering = frozenset(slot for slot, lease in covered if lease.role is Role.KERNEL)
+        return ServiceProgress(self._progress_age_s > _LATE_PROGRESS_S, recovering)
 
     @contextlib.contextmanager
     def without_watchdog(self, slots: Collection[Address]) -> Iterator[None]:

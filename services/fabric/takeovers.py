@@ -17,6 +17,7 @@ import structlog
 
 from holdfast.shared.config_access import read_port_view, run_operation_groups
 from holdfast.shared.handover.plan import HandOverAction
+from holdfast.shared.handover.verdict import MAX_UNATTRIBUTED_WAIT_S
 from holdfast.shared.pcie import Address, Function, is_answered
 from holdfast.shared.protect_risks import Overrides, RiskKind
 from holdfast.shared.protocol import Reason, Refused, make_refusal
@@ -34,9 +35,6 @@ _MAX_BLINK_S: Final = 10.0  # pciehp blinks for 5 s; an indicator that does so f
 _MAX_RECORD_WAIT_S: Final = 10.0  # a hotplug service of 0.6.0 confirms no removal
 _USUAL_DELAY_S: Final = 3.0
 _OVERDUE_AFTER_S: Final = 60.0
-# A recovery that may be at another port, or threads that cannot be inspected, delay a return only this long.
-_MAX_UNATTRIBUTED_WAIT_S: Final = 120.0
-_MAX_CONTAINMENT_WAIT_S: Final = 3.0  # a containment precedes its recovery, but none may ever begin
 _TAKEOVER_ID_BYTES: Final = 4
 _REASON_SETTLING: Final = "its card has just changed, and is getting its drivers and names"
 _REASON_BLINKING: Final = "pciehp is powering it on or off"
@@ -78,7 +76,6 @@ class SlotTakeovers:
         self._started_at = asyncio.get_running_loop().time()
         self._changed_at: dict[Address, float] = {}  # by slot, in loop time
         self._return_delayed_since: dict[Address, float] = {}
-        self._contained_since: dict[Address, float] = {}  # slots to return, while the kernel is idle
 
     def is_protected(self, slot: Address) -> bool:
         """Return whether pciehp was unbound from one of `slots` when that was last checked."""
@@ -133,6 +130,9 @@ class SlotTakeovers:
             "takeover_id": await self.check_protection(port),
             "watchdog_removal": self._kernel.find_watchdog_removal(port),
             "failed_recovery_age_s": self._kernel.get_failed_recovery_age(port, self._executor.state.topology),
+            "is_card_kept": False
+            if port in self._kernel.pending_change_ages()
+            else self._kernel.has_kept_card(port) or None,
         }
         return {name: value for name, value in fields.items() if value is not None}
 
@@ -220,15 +220,15 @@ class SlotTakeovers:
             self._kernel.forget_watchdog_removal(slot)
         else:
             self.on_functions_changed((slot,))
-        await self._kernel.hand_over(slot, request.action, state.topology.children(slot), wait=False)
+        await self._kernel.hand_over(
+            slot, request.action, state.topology.children(slot), wait=False, symptom=request.symptom or None
+        )
         return HeartbeatAck()
 
     async def return_slots(self, slots: Collection[Address]) -> None:
         """Give slots back to pciehp for good, except those on which it would take a recovery for a removal."""
         topology, now = self._executor.state.topology, asyncio.get_running_loop().time()
         self._return_delayed_since = {slot: self._return_delayed_since.get(slot, now) for slot in slots}
-        self._contained_since = {slot: since for slot, since in self._contained_since.items() if slot in slots}
-
         names = self._kernel.read_slot_names() if slots else {}
 
         def order(slot: Address) -> tuple[int, int]:
@@ -252,16 +252,11 @@ class SlotTakeovers:
         if slot in self._kernel.ignored_ports() and not await self._executor.run_command(_is_card_switched_on(card)):
             return
         view = await self._executor.run_command(read_port_view(function))
-        activity = (await self._kernel.get_recovery_activity((slot,), state.topology))[slot]
-        now = asyncio.get_running_loop().time()
-        is_overdue = now - self._return_delayed_since[slot] > _MAX_UNATTRIBUTED_WAIT_S
-        contained_since = self._contained_since.pop(slot, now)
-        if view is not None and view.contained and activity is KernelActivity.IDLE:
-            self._contained_since[slot] = contained_since
-        may_be_recovered_soon = now - contained_since < _MAX_CONTAINMENT_WAIT_S
+        activity = (await self._executor.get_recovery_activity((slot,)))[slot]
+        is_overdue = asyncio.get_running_loop().time() - self._return_delayed_since[slot] > MAX_UNATTRIBUTED_WAIT_S
         if view is None or activity is KernelActivity.RECOVERING:
             return
-        if is_overdue or (activity is KernelActivity.IDLE and not (view.contained and may_be_recovered_soon)):
+        if is_overdue or activity is KernelActivity.IDLE:
             await self._kernel.hand_over(slot, HandOverAction.KEEP, card)
 
 

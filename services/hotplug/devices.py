@@ -5,7 +5,6 @@ Every registered function is compared with the hardware after each lease, whethe
 P4).
 """
 
-import asyncio
 from itertools import islice
 from typing import Final
 
@@ -26,7 +25,6 @@ _OWN_LEASE_EVENTS: Final = frozenset({EventType.LEASE_OPENED, EventType.LEASE_CL
 _PREEMPTING_EVENT_TYPES: Final = frozenset(
     {EventType.LEASE_OPENED, EventType.LEASE_PREEMPTED, EventType.LEASE_TAKEN_OVER}
 )
-_MIN_IDLE_S: Final = 5.0
 
 
 class DeviceTrackingActor(PortActor):
@@ -35,8 +33,7 @@ class DeviceTrackingActor(PortActor):
     def __init__(self, port: Address, host: SharedHostState) -> None:
         super().__init__(f"hotplug {port}", port, host.actors)
         self.host = host
-        self._idle_functions: frozenset[Address] = frozenset()
-        self._undecoded_since: dict[Address, float] = {}
+        self._decoding_functions: frozenset[Address] = frozenset()
 
     def on_event(self, event: Event, wake_reason: WakeReason) -> None:
         """Schedule a reconcile if the lease or recovery may affect this port, unless hotplug itself caused it."""
@@ -83,23 +80,14 @@ class DeviceTrackingActor(PortActor):
                 known,
                 self.host.compared_leases_by_function,
                 own_lease,
-                self._idle_functions,
+                self._decoding_functions,
             )
             observation = await run_with_effects(logic, self._read_port_state)
-            self._update_idle_functions(observation.undecoded_functions)
+            self._decoding_functions = observation.decoding_functions
             for device in observation.vfs_disabled_by_software:
                 await self.remove_device(device, "the VF was disabled by its physical function")
             if not (observation.vfs_disabled_by_software or await self._close_orphaned_leases(observation)):
                 return observation
-
-    def _update_idle_functions(self, undecoded: frozenset[Address] | None) -> None:
-        """One reading does not show that a driver keeps memory decoding off: the kernel disables it before a reset."""
-        if undecoded is not None:
-            now = asyncio.get_running_loop().time()
-            self._undecoded_since = {address: self._undecoded_since.get(address, now) for address in undecoded}
-            self._idle_functions = frozenset(
-                item for item, at in self._undecoded_since.items() if now - at > _MIN_IDLE_S
-            )
 
     async def _read_port_state(self, effect: ReadPortGroups) -> tuple[tuple[tuple[RegisterValue, ...], ...], LeaseList]:
         values, lease_list = await self.host.fabric.read_port_state(
@@ -170,10 +158,13 @@ class DeviceTrackingActor(PortActor):
                 for closed_lease in closed_leases
                 if closed_lease.id not in self.host.compared_leases_by_function.get(device.function, ())
             ]
+            if identity := observation.new_firmware.get(device.function):
+                await self.host.registry.record_firmware(device.function, identity)
             if finding.is_same_device and new_leases:
                 explanation = f"the same device responds after {new_leases[0].cause}"
                 if finding.accepted_changes:
                     explanation += f"; accepted identity changes: {', '.join(sorted(finding.accepted_changes))}"
+                if finding.accepted_changes and device.function not in observation.new_firmware:
                     # The fabric has stored the new identity.
                     function = (await self.host.refresh_topology()).get(device.function)
                     await self.host.registry.set_identity(device.function, function.identity)

@@ -3,6 +3,8 @@
 import asyncio
 from typing import Final
 
+import msgspec
+
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Reason
 from holdfast.shared.protocol.fabric import HandOver
@@ -18,6 +20,7 @@ from .slot_actor import SlotActor
 
 _OUTDATED_DECISION_REASONS: Final = frozenset({Reason.LEASE_CONFLICT, Reason.PRECONDITION_FAILED})
 _READ_AGAIN_AFTER_S: Final = 0.05
+_FIRMWARE_CHECK_S: Final = 90.0
 
 
 class ProtectedSlotActor(SlotActor):
@@ -40,8 +43,9 @@ class ProtectedSlotActor(SlotActor):
 
     @property
     def needs_periodic_read(self) -> bool:
-        """A protected card in service needs none: the fabric polls its slot, and repeats any latched event."""
-        return self._takeover_id is None or self.slot.state is not SlotState.ON
+        """The fabric polls a protected slot, so its card is read only rarely: new firmware latches no event."""
+        age_s = asyncio.get_running_loop().time() - self.slot.card.read_at
+        return age_s > _FIRMWARE_CHECK_S or self._takeover_id is None or self.slot.state is not SlotState.ON
 
     async def _run_round(self) -> float | None:
         if self._unfinished_since is None:
@@ -69,9 +73,15 @@ class ProtectedSlotActor(SlotActor):
             if observation.lease_list.watchdog_removal:
                 # After a long stall, the service that has unregistered the card may never have seen it work.
                 await self.host.registry.mark_lost(self.port, observation.topology.boot_id)
+            symptom = decision.slot.removal_symptom if decision.slot.state is SlotState.POWER_OFF else None
             try:
                 await self.host.fabric.hand_over(
-                    HandOver(port=self.port, action=decision.hand_over, takeover_id=takeover_id)
+                    HandOver(
+                        port=self.port,
+                        action=decision.hand_over,
+                        takeover_id=takeover_id,
+                        symptom=symptom or msgspec.UNSET,
+                    )
                 )
             except RefusedError as error:
                 if error.refused.reason not in _OUTDATED_DECISION_REASONS:

@@ -134,7 +134,9 @@ class DeviceReconciler:
             port = address if parent_port is None else parent_port.address
             await self._registry.register_device(function, port, driver, (), lease=None, why=why)
             return
-        if record.identity != function.identity:
+        if record.identity.has_other_firmware(function.identity):
+            await self._registry.record_firmware(address, function.identity)
+        elif record.identity != function.identity:
             await self._registry.set_identity(address, function.identity)
         rebound = driver is not None and address in self._unbound_functions
         if record.channel is not ChannelState.NORMAL and (rebound or record.outage_boot_id != topology.boot_id):

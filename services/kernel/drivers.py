@@ -22,7 +22,7 @@ from holdfast.shared.atomic_file import replace_file
 from holdfast.shared.device_state import DeviceFacts
 from holdfast.shared.file_format import read_stored
 from holdfast.shared.handover.execute import enumerate_again
-from holdfast.shared.handover.slot import SysfsSlot, is_unconfigured
+from holdfast.shared.handover.slot import SysfsFunction, SysfsSlot, is_unconfigured
 from holdfast.shared.linux import (
     BlockingCallRunner,
     CallTimeoutError,
@@ -143,7 +143,7 @@ class SysfsDriverBinder:
     def _has_lost_bars(self, function: Address) -> bool:
         """Return whether a reset has cleared a function's BARs. Those of a virtual function always read zero."""
         directory = self._files.function_directory(function)
-        return link_target_name(directory / "physfn") is None and is_unconfigured(directory)
+        return link_target_name(directory / "physfn") is None and is_unconfigured(SysfsFunction(directory))
 
     @retry_while_unreadable
     async def _run_in_thread(self, call: DriverCall) -> DriverResult:

@@ -1,10 +1,10 @@
 """Predicates for register values that are abnormal on an idle function, one for each rule of `register_rules.toml`."""
 
 from collections.abc import Callable, Mapping
-from itertools import pairwise
 from typing import Final, TypeAlias
 
 from holdfast.shared.device_state import is_passthrough_driver
+from holdfast.shared.lost_config import has_lost_config
 from holdfast.shared.pcie import CurrentAndBestRate, PortView, is_orphan_mask, removal_interrupt_enables
 from holdfast.shared.pcie import registers as reg
 
@@ -13,8 +13,6 @@ from .views import FunctionView
 Condition: TypeAlias = Callable[[FunctionView, int], object]
 
 _DECODING_OR_MASTERING: Final = reg.Command.IO_SPACE | reg.Command.MEMORY_SPACE | reg.Command.BUS_MASTER
-_BAR_TYPE_BITS: Final = 0xF  # read-only (§7.5.1.2.1)
-_BAR_64_BIT: Final = 0x4  # the next BAR is the upper half of its address
 
 # --- Slots ---
 
@@ -120,8 +118,7 @@ def _is_unconfigured(view: FunctionView, command: int) -> bool:
         return False
     bars = [view.read_register(bar) for bar in reg.BAR]
     needs_bars = any(bars) or (view.parent_port is not None and not is_passthrough_driver(view.image.driver))
-    has_upper_address = any(lower and lower & _BAR_64_BIT and upper for lower, upper in pairwise(bars))
-    return needs_bars and not has_upper_address and all(bar is not None and not bar & ~_BAR_TYPE_BITS for bar in bars)
+    return needs_bars and None not in bars and has_lost_config(command, [bar or 0 for bar in bars])
 
 
 def _has_payload_mismatch(view: FunctionView, control: int) -> bool:

@@ -11,9 +11,12 @@ from typing import Final
 from holdfast.shared.kernel_threads import Root
 
 from . import execute
+from .card import read_card
 from .plan import HandOverAction, HandOverStep
 from .slot import ConfigSpace, Identities, SysfsSlot, driver_name, read_attribute, walk_functions
+from .verdict import Symptom
 
+REMOVAL_START_S: Final = 2.0  # for how long the fabric leaves a failed disk to the watchdog
 _NETWORK_CLASSES: Final = ("0x02", "0x0c04", "0x0c06")  # also Fibre Channel and InfiniBand
 # Sysfs does not show through which NIC such a disk or file system is reached.
 _REMOTE_STORAGE_MODULES: Final = (
@@ -50,9 +53,12 @@ def may_use_remote_storage(root: Root) -> bool:
     return any(module.exists() and read_attribute(module / "refcnt") != "0" for module in modules)
 
 
-def is_drive(slot: SysfsSlot) -> bool:
-    """Return whether every function of the card has the driver nvme."""
-    return all(driver_name(function) == "nvme" for function in slot.list_functions())
+def may_have_failed(slot: SysfsSlot, identities: Identities) -> bool:
+    """Return whether a slot without pciehp has an event, and a card that does not work."""
+    if slot.has_pciehp or slot.is_undisturbed() or slot.is_empty():
+        return False
+    reading = read_card(slot, identities)
+    return reading is not None and reading.symptom is not Symptom.WORKING
 
 
 def _walk(slot: SysfsSlot) -> Iterator[Path]:

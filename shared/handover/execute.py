@@ -11,18 +11,20 @@ from typing import Final, TypeAlias
 
 from holdfast.shared.kernel_threads import KernelThreads
 
+from .card import read_card
 from .plan import KEEP_OFF_S, HandOverAction, HandOverStep
 from .progress import POLL_S, HandOverError, HandOverProgress
 from .slot import (
     PORT_DRIVER,
-    ConfigSpace,
     Identities,
+    SysfsFunction,
     SysfsSlot,
     driver_name,
     is_unconfigured,
     read_attribute,
     walk_functions,
 )
+from .verdict import Symptom
 
 SysfsWrite: TypeAlias = tuple[Path, str]  # a file, and the line to write to it
 Writer: TypeAlias = Callable[[SysfsSlot, Sequence[SysfsWrite]], None]
@@ -56,16 +58,18 @@ def hand_over(
     identities: Identities,
     is_being_removed: Callable[[], bool] = bool,
     write: Writer | None = None,
+    symptom: Symptom | None = None,
 ) -> tuple[HandOverStep, ...]:
     """Bind pciehp to a slot, have it act on the card, and return the steps that were taken. Raises OSError.
 
     `identities`: those that the card is expected to have. `is_being_removed`: whether a bridge above the port is; a step
-    would then deadlock with that removal. `write`: None stands for `write_in_order`.
+    would then deadlock with that removal. `write`: None stands for `write_in_order`. `symptom`: see `HandOverProgress`.
     """
-    progress = HandOverProgress(action, partial(_is_kernel_recovering, slot), time.monotonic())
+    progress = HandOverProgress(action, partial(_is_kernel_recovering, slot), time.monotonic(), symptom)
     while not progress.steps or slot.directory.exists():
         devices = _list_inodes(slot)
-        facts = slot.read_facts(identities)
+        progress.judge_card(partial(read_card, slot, identities), time.monotonic())
+        facts = slot.read_facts()
         steps = progress.advance(facts, devices, time.monotonic()) if _list_inodes(slot) == devices else ()
         if steps is None:
             break
@@ -87,7 +91,7 @@ def hand_over(
 def _is_kernel_recovering(slot: SysfsSlot) -> bool:
     with contextlib.suppress(OSError):
         return KernelThreads(slot.root).is_any_recovering(slot.list_interrupts())
-    return False
+    return not slot.follows_lease  # a lease must also end on a host that never shows its threads
 
 
 def enumerate_again(slot: SysfsSlot, functions: Collection[Path], *, may_bind_pciehp: bool = True) -> None:
@@ -95,7 +99,7 @@ def enumerate_again(slot: SysfsSlot, functions: Collection[Path], *, may_bind_pc
 
     pciehp does so if they are the whole card of its slot. Without `functions`, this completes an interrupted call.
     """
-    facts = slot.read_facts({}) if may_bind_pciehp and slot.service is not None else None
+    facts = slot.read_facts() if may_bind_pciehp and slot.service is not None else None
     is_whole_card = {function.name for function in slot.list_functions()} <= {function.name for function in functions}
     if facts is not None and is_whole_card and not (facts.has_pciehp or facts.has_power_controller):
         write_in_order(slot, [*_removal_writes(functions), *_bind_writes(slot)])
@@ -186,7 +190,7 @@ def _lost_command_writes(slot: SysfsSlot) -> Iterator[SysfsWrite]:
     during that reset can hang the driver, so this is only the fallback for `disks.remove_failed_disk`.
     """
     for function in (below for top in slot.list_functions() for below in walk_functions(top)):
-        if driver_name(function) == "nvme" and (not ConfigSpace(function).responds or is_unconfigured(function)):
+        if (drive := SysfsFunction(function)).driver == "nvme" and (not drive.responds or is_unconfigured(drive)):
             yield from ((file, "1") for file in function.glob("nvme/*/reset_controller"))
 
 

@@ -58,13 +58,10 @@ class SlotFacts(NamedTuple):
     has_card: bool  # presence is detected, or the link is active
     has_power_controller: bool = False
     is_powered: bool = True
-    is_stale: bool = (
-        False  # the kernel's devices do not describe the card: it was swapped or reset, or does not respond
-    )
+    is_stale: bool = False  # the verdict is that the card has left, has failed or was swapped
     is_button_pressed: bool = False  # while pciehp was unbound, and nothing else has happened
     can_rescan: bool = True  # a rescan would leave the card with the payload size of its port
     is_link_active: bool = False
-    is_held_down: bool = False  # by containment or a reset, and the slot is not known to be empty
     has_button: bool = False
     is_indicator_lit: bool = False  # the power indicator
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Hashable
 from typing import Final
 
 from .plan import HandOverAction, HandOverStep, SlotFacts, plan_hand_over
+from .verdict import CardHistory, CardReading, Recovery, Symptom, Verdict
 
 POLL_S: Final = 0.05
 QUIET_S: Final = 2.5  # pciehp waits 1 s after it has cut the power, and 1 s for the link
@@ -20,8 +21,6 @@ QUIET_S: Final = 2.5  # pciehp waits 1 s after it has cut the power, and 1 s for
 RESEAT_S: Final = 1.5
 GIVE_UP_S: Final = 30.0  # after the first steps have finished
 MAX_CORRECTIONS: Final = 3  # a dead card must not be power-cycled forever
-NOTIFY_S: Final = 1.0  # allowed for the firmware to notify the kernel of a containment
-MAX_RECOVERY_WAIT_S: Final = 120.0  # a recovery in a kworker may be at another port
 
 Steps = tuple[HandOverStep, ...]
 
@@ -31,17 +30,62 @@ class HandOverError(OSError):
 
 
 class HandOverProgress:
-    """One hand-over. `is_recovering` returns whether the kernel may be recovering the slot."""
+    """One hand-over. Each round calls `judge_card`, and then `advance` with a newer reading of the slot."""
 
-    def __init__(self, action: HandOverAction, is_recovering: Callable[[], bool], now: float) -> None:
+    def __init__(
+        self, action: HandOverAction, is_recovering: Callable[[], bool], now: float, symptom: Symptom | None = None
+    ) -> None:
+        """`is_recovering` returns whether the kernel may be recovering the slot.
+
+        `symptom`: the reason for replacing the card. If that has passed, the card is judged again.
+        """
         self.steps: Steps = ()  # all that `advance` has returned
-        self._action, self._is_recovering = action, is_recovering
-        self._created_at = self._changed_at = now
+        self._action, self._is_recovering, self._symptom = action, is_recovering, symptom
+        self._card = CardHistory() if action is HandOverAction.KEEP else None  # None while the caller's verdict stands
+        self._may_miss_event = False
+        self._changed_at = now
         self._give_up_at: float | None = None
         self._old_devices: frozenset[Hashable] = frozenset()
         self._last_reading: tuple[SlotFacts | None, frozenset[Hashable]] | None = None
         self._corrections = 0
-        self._has_awaited_recovery = False
+
+    def judge_card(self, read: Callable[[Callable[[], Recovery] | None], CardReading | None], now: float) -> None:
+        """Add a reading of the card, if the steps depend on one. `read` is `read_card` for the slot."""
+        may_be_outdated = not self.steps and (self._symptom or self._action is HandOverAction.REPLACE_POWERED)
+        if not (self._card or may_be_outdated) or (reading := read(None)) is None:
+            return
+        if not (self._card or self._is_outdated(reading.symptom)):
+            return
+        card = self._card or CardHistory()
+        if self.steps:
+            reading = reading._replace(has_event=self._may_miss_event)
+        else:  # the bind discards any event
+            self._may_miss_event = reading.has_event or reading.symptom is Symptom.WORKING
+        # The kernel's threads are inspected only if they matter, because that takes long.
+        judged = card.after(reading._replace(recovery=Recovery.NONE), now)
+        if judged.verdict is not Verdict.KEEP:
+            may_wait = not card.has_outwaited_recovery(now)
+            reading = (
+                read(lambda: Recovery.POSSIBLE if may_wait and self._is_recovering() else Recovery.NONE) or reading
+            )
+            judged = card.after(reading._replace(has_event=True), now)
+        self._card = judged
+
+    def _is_outdated(self, symptom: Symptom) -> bool:
+        """Return whether the card has changed since the caller's verdict, or a recovery may have begun."""
+        may_recover = symptom is Symptom.HELD_DOWN or (
+            self._action is HandOverAction.REPLACE_POWERED and symptom is not Symptom.WORKING
+        )
+        return self._symptom not in {None, symptom} or (may_recover and self._is_recovering())
+
+    def _plan(self, facts: SlotFacts) -> Steps | None:
+        """Return the steps; an empty tuple while the verdict is open, and None if there are none."""
+        card, action = self._card, self._action
+        if card is not None and facts.has_devices:
+            if not (card.is_final or (card.verdict is Verdict.KEEP and facts.has_card)):
+                return ()
+            facts, action = facts._replace(is_stale=card.is_final), action if card.is_final else HandOverAction.KEEP
+        return plan_hand_over(facts, action) or None
 
     def advance(self, facts: SlotFacts | None, devices: Collection[Hashable], now: float) -> Steps | None:
         """Return the next steps: an empty tuple to wait, and None at the end. Raises HandOverError.
@@ -50,33 +94,18 @@ class HandOverProgress:
         """
         if (reading := (facts, frozenset(devices))) != self._last_reading:
             self._last_reading, self._changed_at = reading, now
-        steps = self._follow_up(*reading, now) if self.steps else self._begin(*reading, now)
+        steps = self._follow_up(*reading, now) if self.steps else self._begin(*reading)
         if steps:
             self.steps, self._last_reading = self.steps + steps, None
         return steps
 
-    def _begin(self, facts: SlotFacts | None, devices: frozenset[Hashable], now: float) -> Steps | None:
+    def _begin(self, facts: SlotFacts | None, devices: frozenset[Hashable]) -> Steps | None:
         if facts is None:
             raise HandOverError("its port does not respond")
-        if facts.has_pciehp and self._action is HandOverAction.KEEP:
+        if facts.has_pciehp and self._card is not None:
             return None  # pciehp has seen every event, and a card that is silent may only be in a reset
-        if self._awaits_recovery(facts, now):
-            self._has_awaited_recovery = True
-            return ()
-        if self._has_awaited_recovery:
-            self._action = HandOverAction.KEEP  # the caller has judged the card in the middle of the recovery
         self._old_devices = devices
-        return plan_hand_over(facts, self._action) or None
-
-    def _awaits_recovery(self, facts: SlotFacts, now: float) -> bool:
-        """Return whether a card may look reset only because its recovery has not finished."""
-        is_held_down, age_s = facts.is_held_down and facts.has_devices and not facts.has_pciehp, now - self._created_at
-        return (
-            self._action in {HandOverAction.KEEP, HandOverAction.REPLACE_POWERED}
-            and (facts.is_stale or is_held_down)
-            and age_s < MAX_RECOVERY_WAIT_S
-            and (self._is_recovering() or (is_held_down and self._action is HandOverAction.KEEP and age_s < NOTIFY_S))
-        )
+        return self._plan(facts)
 
     def _follow_up(self, facts: SlotFacts | None, devices: frozenset[Hashable], now: float) -> Steps | None:
         self._give_up_at = self._give_up_at or now + GIVE_UP_S
@@ -100,9 +129,11 @@ class HandOverProgress:
 
     def _correct_old_card(self, facts: SlotFacts, now: float) -> Steps | None:
         """Return the steps for a slot that still has its old devices."""
-        if self._awaits_recovery(facts, now):
-            return ()
-        if not (steps := plan_hand_over(facts, self._action)) or self._action is HandOverAction.POWER_ON:
+        if not (facts.has_card and facts.is_powered) or (self._card and self._card.symptom is Symptom.HELD_DOWN):
+            steps = plan_hand_over(facts, HandOverAction.KEEP) or None  # pciehp decides about such a card
+        else:
+            steps = self._plan(facts)
+        if steps is None or self._action is HandOverAction.POWER_ON:
             return None
         # After anything but a bind, pciehp has refused a step because it was busy.
         is_due = not facts.is_powered or self.steps[-1] is HandOverStep.BIND or now - self._changed_at >= QUIET_S

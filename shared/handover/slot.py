@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
 from holdfast.shared.kernel_threads import Root
+from holdfast.shared.lost_config import has_address
 
-from .failure import CardFailure
-from .plan import DRIVERS_WHOSE_UNBIND_MAY_HANG, SlotFacts
+from .plan import SlotFacts
 
 # By function: the expected dwords of its config space, by offset.
 Identities: TypeAlias = Mapping[str, Mapping[int, int]]
@@ -20,15 +20,13 @@ PORT_DRIVER: Final = "pcieport"
 _FUNCTION_GLOB: Final = "????:??:??.?"
 _PROMPT_READ_S: Final = 0.002
 _MAX_RESET_READS: Final = 20
-_NO_RESPONSE: Final = 0xFFFF_FFFF
-_RRS_VENDOR_ID: Final = 0xFFFF_0001  # PCIe r6.2 §2.3.2: Request Retry Status
+NO_RESPONSE: Final = 0xFFFF_FFFF
+RRS_VENDOR_ID: Final = 0xFFFF_0001  # PCIe r6.2 §2.3.2: Request Retry Status
 # §7.5.1: the header
-_CHANGEABLE_IDS: Final = (0x08, 0x2C)  # revision, class and subsystem: a driver or firmware may change them in service
 _HEADER_TYPE: Final = 0x0E
 _HEADER_LAYOUT: Final = 0x7F  # zero for an endpoint
 _BAR0: Final = 0x10
 _BAR_COUNT: Final = 6
-_BAR_FLAG_BITS: Final = 0xF
 _SECONDARY_BUS: Final = 0x19
 _CAPABILITY_POINTER: Final = 0x34
 _BRIDGE_CONTROL: Final = 0x3E
@@ -108,7 +106,7 @@ class ConfigSpace:
     @property
     def responds(self) -> bool:
         """Whether the function is ready. A virtual function never appears so."""
-        return self.read(0, 4) not in {_NO_RESPONSE, _RRS_VENDOR_ID}
+        return self.read(0, 4) not in {NO_RESPONSE, RRS_VENDOR_ID}
 
     @property
     def express(self) -> int:
@@ -128,9 +126,39 @@ class ConfigSpace:
             header = self.read(offset, 4)
             if header & 0xFFFF == identifier:
                 return offset
-            if header == _NO_RESPONSE or (offset := header >> 20) < _EXTENDED_START:
+            if header == NO_RESPONSE or (offset := header >> 20) < _EXTENDED_START:
                 break
         return 0
+
+
+class SysfsFunction(ConfigSpace):
+    """A function with what the kernel knows about it."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self.name, self._directory = directory.name, directory
+
+    @property
+    def driver(self) -> str:
+        """The name of its driver; an empty string if it has none."""
+        return driver_name(self._directory)
+
+    @property
+    def class_code(self) -> int:
+        """The class that it had when it was enumerated."""
+        return int(read_attribute(self._directory / "class") or "0", 16)
+
+    @property
+    def is_bridge(self) -> bool:
+        """Whether the kernel has given it a secondary bus."""
+        return (self._directory / "pci_bus").is_dir()
+
+    def list_assigned_bars(self) -> Iterator[int]:
+        """Yield the numbers of the memory BARs to which the kernel has assigned an address, with their upper halves."""
+        for index, line in enumerate(read_attribute(self._directory / "resource").splitlines()[:_BAR_COUNT]):
+            start, _, flags = (int(field, 16) for field in line.split())
+            if start and flags & _IORESOURCE_MEM and not flags & (_IORESOURCE_UNSET | _IORESOURCE_PCI_FIXED):
+                yield from (index, index + 1) if flags & _IORESOURCE_MEM_64 else (index,)
 
 
 class OpenRegister:
@@ -155,27 +183,42 @@ class OpenRegister:
         return data if len(data) == self._width else None
 
 
-class _SlotRegisters(NamedTuple):
+class SlotRegisters(NamedTuple):
+    """One reading of a port."""
+
     status: int
     control: int
     capabilities: int
-    is_link_active: bool
+    is_link_up: bool
 
     @property
     def has_card(self) -> bool:
-        return bool(self.status & _PRESENCE) or self.is_link_active
+        """Whether presence is detected, or the link is up."""
+        return bool(self.status & _PRESENCE) or self.is_link_up
 
     @property
     def has_presence_pins(self) -> bool:
+        """Whether presence detect is known not to follow the link."""
         return bool(self.control & _IN_BAND_PRESENCE_DISABLE)
+
+    @property
+    def has_event(self) -> bool:
+        """Whether a change of link or presence is latched."""
+        return bool(self.status & (_PRESENCE_CHANGED | _LINK_CHANGED))
+
+    @property
+    def was_reseated(self) -> bool:
+        """Whether the slot has a card, and its pins have latched a change."""
+        return self.has_card and self.has_presence_pins and bool(self.status & _PRESENCE_CHANGED)
 
 
 class SysfsSlot:
     """A port and the card below it. Methods raise OSError only if this process lacks permission or resources."""
 
-    def __init__(self, root: Root, port: str, *, has_resumed: bool = False) -> None:
-        """`port` is an address. `has_resumed`: the host was suspended, which may have latched a presence change."""
-        self._has_resumed = has_resumed
+    def __init__(self, root: Root, port: str, *, has_resumed: bool | None = False, follows_lease: bool = False) -> None:
+        """`port` is an address. `has_resumed`: the host was suspended; None if the caller cannot know."""
+        self.has_resumed, self.follows_lease = bool(has_resumed), follows_lease
+        self.trusts_presence_event = has_resumed is False  # a suspend may latch one
         self.root = root
         self.directory = root / "sys/bus/pci/devices" / port
         self.config = ConfigSpace(self.directory)
@@ -201,6 +244,12 @@ class SysfsSlot:
         return service is not None and (service / "driver").is_symlink()
 
     @property
+    def lacks_pciehp(self) -> bool:
+        """Whether pciehp could be bound, and is not."""
+        service = self.service
+        return service is not None and not (service / "driver").is_symlink()
+
+    @property
     def bus(self) -> Path | None:
         """The directory of the port's secondary bus; None if the port is gone."""
         return next(self.directory.glob("pci_bus/*"), None)
@@ -216,6 +265,10 @@ class SysfsSlot:
         functions = _list_matching(self.directory, _FUNCTION_GLOB)
         return [function for function in functions if not (function / "physfn").is_symlink()]
 
+    def list_card(self) -> list[SysfsFunction]:
+        """Return the same functions, for reading them."""
+        return [*map(SysfsFunction, self.list_functions())]
+
     def list_interrupts(self) -> tuple[str, ...]:
         """Return the interrupts of the port and of the bridges above it, whose threads may recover the slot."""
         bridges = [self.directory.with_name(name) for name in fnmatch.filter(self.device_path.parts, _FUNCTION_GLOB)]
@@ -223,34 +276,27 @@ class SysfsSlot:
         return (*vectors, *(read_attribute(bridge / "irq") for bridge in bridges))
 
     def is_undisturbed(self) -> bool:
-        """Return whether card and link are there, and no change of them is latched. Normally that takes one read."""
+        """Return whether the link is up, and no change of link or presence is latched. Normally that takes one read."""
         express = self.config.express
         if not express:
             return True
-        span = express + _LINK_STATUS, _SLOT_STATUS + 2 - _LINK_STATUS
-        self._statuses = self._statuses or OpenRegister(self.directory / "config", *span)
-        data = self._statuses.read()
-        link_status = int.from_bytes(data, "little") if data else self.config.read(*span)
+        link_status = self._read_statuses(express + _LINK_STATUS, _SLOT_STATUS + 2 - _LINK_STATUS)
         slot_status = link_status >> 8 * (_SLOT_STATUS - _LINK_STATUS)
-        if slot_status == _NO_RESPONSE >> 16:  # only a slot above can act on that
+        if slot_status == NO_RESPONSE >> 16:  # only a slot above can act on that
             return True
-        return slot_status & (_PRESENCE | _PRESENCE_CHANGED | _LINK_CHANGED) == _PRESENCE and bool(
-            link_status & _LINK_ACTIVE or not self.config.read(express + _LINK_CAPABILITIES, 4) & _REPORTS_LINK_ACTIVE
+        return not slot_status & (_PRESENCE_CHANGED | _LINK_CHANGED) and self._is_link_up(link_status, slot_status)
+
+    def _read_statuses(self, offset: int, width: int) -> int:
+        self._statuses = self._statuses or OpenRegister(self.directory / "config", offset, width)
+        data = self._statuses.read()
+        return int.from_bytes(data, "little") if data else self.config.read(offset, width)
+
+    def _is_link_up(self, link_status: int, slot_status: int) -> bool:
+        """Presence stands in for the link at a port that cannot report it."""
+        return bool(link_status & _LINK_ACTIVE) or bool(
+            slot_status & _PRESENCE
+            and not self.config.read(self.config.express + _LINK_CAPABILITIES, 4) & _REPORTS_LINK_ACTIVE
         )
-
-    def read_failure(self, identities: Identities | None) -> CardFailure | None:
-        """Return why the slot's devices cannot work; None if they can, or if the port itself does not respond.
-
-        Without `identities` the card is not read, and is assumed not to respond.
-        """
-        registers, functions = self._read_registers(), self.list_functions()
-        if registers is None or not functions:
-            return None
-        if self._is_link_held_down():
-            return CardFailure.HELD_DOWN
-        if identities is None or not any(ConfigSpace(function).responds for function in functions):
-            return CardFailure.SILENT if registers.is_link_active else CardFailure.LINK_DOWN
-        return CardFailure.RESET if self._is_card_stale(functions, identities, registers.status) else None
 
     def is_link_active(self) -> bool:
         """Return Data Link Layer Link Active."""
@@ -265,50 +311,40 @@ class SysfsSlot:
 
     def is_empty(self) -> bool:
         """Return whether neither a card nor a link is detected, and no reset or containment accounts for that."""
-        registers = self._read_registers()
+        registers = self.read_registers()
         if registers is None or registers.has_card:
             return False
-        return registers.has_presence_pins or not self._is_link_held_down()
-
-    def has_presence_pins(self) -> bool:
-        """Return whether presence detect is known not to follow the link."""
-        registers = self._read_registers()
-        return registers is not None and registers.has_presence_pins
+        return registers.has_presence_pins or not self.is_link_held_down()
 
     def wait_for_resets(self) -> None:
         """Wait until the kernel is not resetting the card, and return right after the read that has shown that.
 
         A slow read is repeated, because this thread may have had to wait for the interpreter after its end.
+        That of a silent card is not: each would take a completion timeout.
         """
         card = [ConfigSpace(function) for function in self.list_functions()]
         for _ in range(_MAX_RESET_READS):
             deadline = time.monotonic() + _PROMPT_READ_S * len(card)
-            for function in card:
-                function.read(0)
-            if not card or time.monotonic() <= deadline:
+            if {function.read(0, 4) for function in card} <= {NO_RESPONSE} or time.monotonic() <= deadline:
                 return
 
-    def read_facts(self, identities: Identities) -> SlotFacts | None:
+    def read_facts(self) -> SlotFacts | None:
         """Return the inputs of a hand-over; None if the port does not respond, so that pciehp could not set it up."""
-        registers = self._read_registers()
+        registers = self.read_registers()
         if registers is None:
             return None
-        has_pciehp, functions = self.has_pciehp, self.list_functions()
+        has_pciehp, functions = self.has_pciehp, self.list_card()
         has_power_controller = bool(registers.capabilities & _POWER_CONTROLLER)
         events = 0 if has_pciehp else registers.status & (_BUTTON_PRESSED | _PRESENCE_CHANGED | _LINK_CHANGED)
-        was_reseated = registers.has_presence_pins and bool(events & _PRESENCE_CHANGED) and not self._has_resumed
-        is_stale = registers.has_card and (was_reseated or self._is_card_stale(functions, identities, events))
         return SlotFacts(
             has_pciehp=has_pciehp,
             has_devices=bool(functions),
             has_card=registers.has_card,
             has_power_controller=has_power_controller,
             is_powered=not (has_power_controller and registers.control & _POWER_OFF),
-            is_stale=is_stale,
             is_button_pressed=events == _BUTTON_PRESSED,
             can_rescan=not (registers.has_card and has_power_controller) or self.can_match_payload_size(),
-            is_link_active=registers.is_link_active,
-            is_held_down=(registers.has_card or not registers.has_presence_pins) and self._is_link_held_down(),
+            is_link_active=registers.is_link_up,
             has_button=bool(registers.capabilities & _BUTTON),
             is_indicator_lit=bool(
                 registers.capabilities & _HAS_POWER_INDICATOR and ~registers.control & _POWER_INDICATOR_OFF
@@ -317,51 +353,40 @@ class SysfsSlot:
 
     def cut_power(self) -> None:
         """Switch the power controller off, and the power indicator if there is one. Raises OSError."""
-        if (registers := self._read_registers()) is not None:
+        if (registers := self.read_registers()) is not None:
             off = _POWER_OFF | (_POWER_INDICATOR_OFF if registers.capabilities & _HAS_POWER_INDICATOR else 0)
             self.config.write(self.config.express + _SLOT_STATUS, _COMMAND_COMPLETED)
             self.config.write(self.config.express + _SLOT_CONTROL, registers.control | off)
 
     def is_command_pending(self) -> bool:
         """Return whether the port has yet to report Command Completed. It is False with pciehp, which clears the bit."""
-        registers = self._read_registers()
+        registers = self.read_registers()
         if registers is None or self.has_pciehp:
             return False
         return not (registers.capabilities & _NO_COMMAND_COMPLETED or registers.status & _COMMAND_COMPLETED)
 
-    def _read_registers(self) -> _SlotRegisters | None:
+    def read_registers(self) -> SlotRegisters | None:
+        """Read the port; None if it does not respond."""
         read, express = self.config.read, self.config.express
         if not express:
             return None
-        registers = _SlotRegisters(
-            status=read(express + _SLOT_STATUS),
+        link_status, slot_status = read(express + _LINK_STATUS), read(express + _SLOT_STATUS)
+        registers = SlotRegisters(
+            status=slot_status,
             control=read(express + _SLOT_CONTROL),
             capabilities=read(express + _SLOT_CAPABILITIES, 4),
-            is_link_active=self.is_link_active(),
+            is_link_up=self._is_link_up(link_status, slot_status),
         )
         return registers if self.config.responds else None
 
-    def _is_link_held_down(self) -> bool:
+    def is_link_held_down(self) -> bool:
+        """Return whether the port is contained, in a bus reset, or has its link disabled."""
         read, dpc = self.config.read, self.config.find_extended_capability(_DPC_ID)
         return bool(
             read(_BRIDGE_CONTROL) & _SECONDARY_BUS_RESET
             or read(self.config.express + _LINK_CONTROL) & _LINK_DISABLE
             or (dpc and read(dpc + _DPC_STATUS) & _DPC_TRIGGER)
         )
-
-    def _is_card_stale(self, functions: list[Path], identities: Identities, events: int) -> bool:
-        """Return whether the card was swapped or reset, or has stopped responding for no known reason."""
-        responding = [function for function in functions if ConfigSpace(function).responds]
-        if not responding:
-            return bool(functions) and not self._is_link_held_down()
-        # The old driver configures a card that was swapped during a recovery, so its BARs do not show the swap.
-        ignored = () if events & (_PRESENCE_CHANGED | _LINK_CHANGED) else _CHANGEABLE_IDS
-        if any(_has_other_identity(function, identities.get(function.name, {}), ignored) for function in responding):
-            return True
-        is_passed_through = any("vfio" in driver_name(function) for function in functions)  # the VM restores its BARs
-        # Without a link change, pciehp would leave it alone too.
-        is_spared = not events and not DRIVERS_WHOSE_UNBIND_MAY_HANG.isdisjoint(map(driver_name, functions))
-        return not (is_passed_through or is_spared) and is_unconfigured(*responding)
 
     # --- Max Payload Size ---
 
@@ -438,23 +463,8 @@ def walk_functions(function: Path) -> Iterator[Path]:
     yield function
 
 
-def is_unconfigured(*functions: Path) -> bool:
+def is_unconfigured(*functions: SysfsFunction) -> bool:
     """Return whether the functions have lost all memory addresses and bus numbers that the kernel assigned to them."""
-    values = [value for function in functions for value in _read_assigned_registers(function)]
-    return bool(values) and not any(values)
-
-
-def _read_assigned_registers(function: Path) -> Iterator[int]:
-    """Yield the Secondary Bus Number of a bridge, and each memory BAR to which the kernel has assigned an address."""
-    config = ConfigSpace(function)
-    if (function / "pci_bus").is_dir():
-        yield config.read(_SECONDARY_BUS, 1)
-    for index, line in enumerate(read_attribute(function / "resource").splitlines()[:_BAR_COUNT]):
-        start, _, flags = (int(field, 16) for field in line.split())
-        if start and flags & _IORESOURCE_MEM and not flags & (_IORESOURCE_UNSET | _IORESOURCE_PCI_FIXED):
-            yield config.read(_BAR0 + 4 * index, 8 if flags & _IORESOURCE_MEM_64 else 4) & ~_BAR_FLAG_BITS
-
-
-def _has_other_identity(function: Path, expected: Mapping[int, int], ignored: tuple[int, ...]) -> bool:
-    read, offsets = ConfigSpace(function).read, expected.keys() - ignored
-    return any(read(offset, 4) not in {expected[offset], _NO_RESPONSE, _RRS_VENDOR_ID} for offset in offsets)
+    buses = [function.read(_SECONDARY_BUS, 1) for function in functions if function.is_bridge]
+    bars = [function.read(_BAR0 + 4 * index, 4) for function in functions for index in function.list_assigned_bars()]
+    return bool(buses or bars) and not (any(buses) or has_address(bars))

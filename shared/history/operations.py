@@ -176,7 +176,7 @@ def _find_unreported_changes(own: Sequence[Event], related: Iterable[Event]) -> 
 
 
 def _is_always_shown(event: Event) -> bool:
-    return event.what is EventType.FINDING_MADE or "injected" in event.data
+    return event.what is EventType.FINDING_MADE or "injected" in event.data or bool(event.data.get("new_identity"))
 
 
 def _build_operation_row(
@@ -336,6 +336,8 @@ def _build_event_row(event: Event) -> HistoryRow | None:
             return msgspec.structs.replace(row, actor=role)
         case events.SlotIgnored(reason=IgnoreReason.SAME_DEVICE):
             return row
+        case events.DeviceKept(new_identity=identity, why=why) if identity:
+            return msgspec.structs.replace(row, what=why, outcome="device kept")
         case events.SlotChanged(to=SlotState.POWER_ON | SlotState.POWER_OFF) if is_power_request(data):
             what, requester = _describe_slot_change(data)  # mode protect takes no lease for it
             return msgspec.structs.replace(row, what=what, actor=requester)

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.shared.device_state import DeviceFacts, ExportedState, is_passthrough_driver, starts_on_open
+from holdfast.shared.lost_config import has_address
 
 from ._driver_queries import query_driver
 from ._sysfs import (
@@ -22,7 +23,6 @@ from ._sysfs import (
 _COMMAND_OFFSET: Final = 0x04  # the Vendor ID of a virtual function always reads all ones
 _DECODING_OR_MASTERING: Final = 0x7
 _BUS_MASTER: Final = 0x4
-_BAR_TYPE_BITS: Final = 0xF
 _BAR_COUNT: Final = 6
 _FIRST_BAR_OFFSET: Final = 0x10
 _BAR_IS_IO, _BAR_IS_64_BIT = 0x1, 0x4
@@ -83,7 +83,7 @@ def _read_header(file: Path) -> bytes | None:
 def _has_cleared_bars(header: bytes) -> bool:
     """Return whether decoding is off, and the BARs have only their type bits."""
     bars = struct.unpack_from(f"<{_BAR_COUNT}I", header, _FIRST_BAR_OFFSET)
-    return not header[_COMMAND_OFFSET] & _DECODING_OR_MASTERING and 0 < max(bars) <= _BAR_TYPE_BITS
+    return not header[_COMMAND_OFFSET] & _DECODING_OR_MASTERING and any(bars) and not has_address(bars)
 
 
 def _has_unassigned_bar(directory: Path, header: bytes | None) -> bool:

@@ -36,7 +36,7 @@ from ._cxl import (
     DVSEC_VENDOR_OFFSET,
     find_cxl_port_dvsec,
 )
-from ._identity import Identity, IdentityField
+from ._identity import FIRMWARE_FIELDS, Identity, IdentityField
 from ._port_view import (
     GT_PER_S_BY_SPEED_CODE,
     SLOT_CHANGE_BITS,

@@ -37,6 +37,9 @@ class IdentityField(StrEnum):
     SERIAL = "serial"
 
 
+FIRMWARE_FIELDS: Final = frozenset({IdentityField.REVISION, IdentityField.SUBSYSTEM})  # new firmware may change them
+
+
 class Identity(msgspec.Struct, frozen=True):
     """The identifying registers of a function.
 
@@ -83,6 +86,10 @@ class Identity(msgspec.Struct, frozen=True):
         """Return the fields in which the two identities differ; empty if they may be the same device."""
         pairs = zip(IdentityField, msgspec.structs.astuple(self), msgspec.structs.astuple(other), strict=True)
         return frozenset(name for name, value, other_value in pairs if value != other_value)
+
+    def has_other_firmware(self, other: Identity) -> bool:
+        """Return whether the two differ, but only as two versions of one card's firmware may."""
+        return self != other and self.differences(other) <= FIRMWARE_FIELDS
 
     def __str__(self) -> str:
         serial = "" if self.serial is None else f" serial {self.serial:016x}"

@@ -12,7 +12,7 @@ from ._identity import (
     command_register_read_op,
     compare_identity,
     configuration_read_ops,
-    has_memory_bar,
+    decode_identity,
     identity_read_ops,
     is_ready_response,
     is_unconfigured,

@@ -286,7 +286,7 @@ async def verify_and_unmask_slot(
     if slot.services and findings and not changed and is_button_pressed:
         # pciehp acts on the button press as soon as it is rebound.
         because = f"the attention button was pressed during the lease: slot {port.slot_number} will be powered off"
-        row = msgspec.structs.replace(row, explanation=because)
+        row = row._replace(explanation=because)
         latched |= _BUTTON_PRESSED
     await RunOperations(_unmask_operations(port, slot, topology, _select_for_hand_over(changed, view, rounds)))
     return msgspec.structs.replace(

@@ -12,7 +12,9 @@ from typing import Final, TypeGuard
 import msgspec
 
 from holdfast.shared.config_access import read_op, read_op_at, run_operation_groups
+from holdfast.shared.lost_config import has_lost_config
 from holdfast.shared.pcie import (
+    FIRMWARE_FIELDS,
     NO_ANSWER,
     Address,
     Function,
@@ -32,7 +34,6 @@ _REVISION_MASK: Final = 0xFF
 _EXTENDED_ID_MASK: Final = 0xFFFF  # §7.6.3: the id in an extended capability's header
 _DWORD_BYTES: Final = 4
 _BAR_IO: Final = 0x1
-_BAR_ADDRESS_MASK: Final = 0xFFFF_FFF0  # §7.5.1.2.1: the low bits are flags
 _BRIDGE_BAR_COUNT: Final = 2  # §7.5.1.3: a type 1 header has two
 _SERIAL_ONLY: Final = frozenset({IdentityField.SERIAL})
 
@@ -182,7 +183,7 @@ async def verify_functions(
             checks.append(IdentityCheckResult(function=expected.address, responds=False))
             continue
         count = len(identity_read_ops(function))
-        command = _command_if_bars_cleared(*values[count:])
+        command = values[-1] if values[count:] and is_unconfigured(values[count:]) else NO_ANSWER
         checks.append(
             compare_identity(
                 function,
@@ -203,7 +204,7 @@ def _propagate_serial_change(
         topology.get(sibling.function) for sibling in checks if IdentityField.SERIAL in sibling.changed_fields
     ]
     for check in checks:
-        looks_unchanged = check.is_same_device and not check.accepted_changes
+        looks_unchanged = check.is_same_device and check.accepted_changes <= FIRMWARE_FIELDS
         swapped = looks_unchanged and any(
             is_same_device(topology.get(check.function), other) for other in swapped_functions
         )
@@ -211,17 +212,16 @@ def _propagate_serial_change(
 
 
 def _verification_read_ops(function: Function, saved: SavedFunction) -> tuple[Operation, ...]:
-    """Return the reads that identify a function. If it decoded memory, add those of Command and its assigned BARs."""
+    """Return the reads that identify a function. If it decoded memory, add those of its BARs and Command."""
     saved_values = {register.offset: register.value for register in saved.registers}
     if not saved_values.get(reg.COMMAND.offset, 0) & reg.Command.MEMORY_SPACE:
         return identity_read_ops(function)
-    mapped = (
-        bar for bar in reg.BAR if saved_values.get(bar.offset, 0) & _BAR_ADDRESS_MASK and not function.kind.is_bridge
-    )
+    bars = () if function.kind.is_bridge else reg.BAR
+    mapped = (bar for bar in bars if saved_values.get(bar.offset, 0))
     return (
         *identity_read_ops(function),
-        command_register_read_op(saved.address),
         *(read_op(function, bar) for bar in mapped),
+        command_register_read_op(saved.address),
     )
 
 
@@ -231,25 +231,8 @@ def configuration_read_ops(function: Function) -> tuple[Operation, ...]:
     return (*(read_op(function, bar) for bar in bars), command_register_read_op(function.address))
 
 
-def is_unconfigured(values: Sequence[RegisterValue]) -> bool:
-    """Return whether a function responds as it does after a reset that no software has restored.
-
-    A driver may disable decoding, but only a reset also clears the BARs. A 64-bit BAR counts through either half.
-    """
-    *bars, command = values
-    if not is_answered(command) or command & reg.Command.MEMORY_SPACE:
-        return False
-    return not any(is_answered(bar) and bar & _BAR_ADDRESS_MASK for bar in bars)
-
-
-def has_memory_bar(values: Sequence[RegisterValue]) -> bool:
-    """Return whether the results of `configuration_read_ops` show a memory BAR, by its address or its flags."""
-    return any(is_answered(bar) and bar and not bar & _BAR_IO for bar in values[:-1])
-
-
-def _command_if_bars_cleared(command: RegisterValue = NO_ANSWER, *bars: RegisterValue) -> RegisterValue:
-    """Return the Command value if the BARs are cleared too, as after a reset. Otherwise return NO_ANSWER.
-
-    VFIO briefly disables memory decoding, without a reset, while a program closes the card.
-    """
-    return NO_ANSWER if any(is_answered(bar) and bar & _BAR_ADDRESS_MASK for bar in bars) else command
+def is_unconfigured(values: Sequence[RegisterValue], *, must_decode: bool = False) -> bool:
+    """Apply `has_lost_config` to the values of BARs, and then of Command. `must_decode` needs a memory BAR."""
+    bars, command = [bar for bar in values[:-1] if is_answered(bar)], values[-1]
+    must_decode &= any(bar and not bar & _BAR_IO for bar in bars)
+    return is_answered(command) and has_lost_config(command, bars, must_decode=must_decode)

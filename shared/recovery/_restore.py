@@ -25,6 +25,7 @@ from holdfast.shared.config_access import (
     run_operations,
     write_op_at,
 )
+from holdfast.shared.lost_config import has_address
 from holdfast.shared.pcie import Capabilities, Function, IdentityField, RegisterValue, all_ones, is_answered, timing
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.fabric import Operation, SavedFunction, SavedRegister, SavedReporting, SavedSlot
@@ -101,8 +102,7 @@ def _is_configured(target: RestoreTarget, command: RegisterValue, addresses: lis
         return False
     if target.function.kind.is_bridge:
         return any(is_answered(bus) and bus for bus in addresses)
-    had_bars = any(value & _BAR_ADDRESS_MASK for value in _saved_bars(target))
-    return not had_bars or any(is_answered(bar) and bar & _BAR_ADDRESS_MASK for bar in addresses)
+    return not has_address(_saved_bars(target)) or has_address([bar for bar in addresses if is_answered(bar)])
 
 
 def _have_bars_moved(target: RestoreTarget, bars: list[RegisterValue]) -> bool:

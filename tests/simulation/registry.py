@@ -82,6 +82,6 @@ def override_row(table: Any, name: str, result: Any) -> None:
 
     def evaluate_wrongly(inputs: Any) -> Any:
         row = evaluate(inputs)
-        return msgspec.structs.replace(row, result=result) if row.name == name else row
+        return row._replace(result=result) if row.name == name else row
 
     patch(table, "evaluate", evaluate_wrongly)

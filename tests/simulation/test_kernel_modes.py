@@ -11,6 +11,7 @@ import pytest
 
 from holdfast.services.fabric.hardware.interface import WatchdogStatus
 from holdfast.services.fabric.leases import procedures
+from holdfast.services.fabric.linux.protect.watch import SlotWatch
 from holdfast.services.fabric.procedure_runner import ProcedureRunner
 from holdfast.services.fabric.protection import SlotProtection
 from holdfast.services.fabric.rescan_retries import RescanRetries
@@ -27,10 +28,11 @@ from holdfast.services.laboratory.simulation.generator.plan import (
     generate_plan,
 )
 from holdfast.services.laboratory.simulation.invariants.history import find_reset_writes
-from holdfast.services.laboratory.simulation.kernel.hand_over import HandOverModel, WatchdogModel
+from holdfast.services.laboratory.simulation.kernel.hand_over import HandOverModel
 from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
 from holdfast.shared.handover import progress
 from holdfast.shared.handover.plan import HandOverStep
+from holdfast.shared.handover.verdict import CardHistory
 from holdfast.shared.pcie import Address, Topology
 from holdfast.shared.protocol import Reason, make_refusal
 from holdfast.shared.protocol.fabric import KernelActivity, Mode
@@ -92,6 +94,11 @@ def test_p3_slow_recovery_keeps_the_card(monkeypatch: pytest.MonkeyPatch, firmwa
     assert "P3" not in broken_guarantees(plan)
 
     monkeypatch.setattr(SimulatedKernel, "get_recovery_activity", always_idle)
+    outcome = run_plan(plan)
+    assert "the card has recovered" in {event.data.get("why") for event in outcome.events}
+    assert "device.removed" not in {event.what for event in outcome.events}
+
+    monkeypatch.setattr(progress.HandOverProgress, "_is_outdated", lambda *_: False)
     assert "P3" in broken_guarantees(plan)
 
 
@@ -106,7 +113,7 @@ def test_p4_swapped_card_is_replaced(monkeypatch):
 
 @pytest.mark.parametrize("actions", [(PULL,), (CONTAIN, PULL)], ids=["idle", "during a recovery"])
 def test_p8_hotplug_hands_over_a_pulled_card(monkeypatch, actions):
-    monkeypatch.setattr(WatchdogModel, "_confirm_failure", lambda *_: None)
+    monkeypatch.setattr(SlotWatch, "examine", lambda *_: None)
     plan = one_slot(*actions)
     assert not broken_guarantees(plan)
 
@@ -115,8 +122,8 @@ def test_p8_hotplug_hands_over_a_pulled_card(monkeypatch, actions):
 
 
 def test_p8_pull_is_recognized_during_the_recovery(monkeypatch):
-    monkeypatch.setattr(WatchdogModel, "_confirm_failure", lambda *_: None)
-    monkeypatch.setattr("holdfast.services.hotplug.decisions.kernel_recovery._is_card_pulled", lambda *_: False)
+    monkeypatch.setattr(SlotWatch, "examine", lambda *_: None)
+    monkeypatch.setattr(CardHistory, "find_symptom", lambda _, reading: reading._replace(is_present=True).symptom)
     assert "P8" in broken_guarantees(one_slot(CONTAIN, PULL))
 
 
@@ -134,7 +141,7 @@ def test_p8_watchdog_hands_over_a_pulled_card(monkeypatch, fault):
     plan = one_slot(fault, PULL)
     assert not broken_guarantees(plan)
 
-    monkeypatch.setattr(WatchdogModel, "_confirm_failure", lambda *_: None)
+    monkeypatch.setattr(SlotWatch, "examine", lambda *_: None)
     assert "P8" in broken_guarantees(plan)
 
 

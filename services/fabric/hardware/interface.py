@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 import msgspec
 
 from holdfast.shared.handover.plan import HandOverAction
+from holdfast.shared.handover.verdict import Symptom
 from holdfast.shared.injection import AerError
 from holdfast.shared.pcie import Address, Function, Identity, Topology
 from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, Mode, PortService, Use
@@ -155,6 +156,13 @@ class HostInfo(msgspec.Struct, frozen=True):
     acpiphp: tuple[Address, ...] = ()
 
 
+class ServiceProgress(NamedTuple):
+    """What the watchdog needs to know about the other services."""
+
+    is_hotplug_late: bool = False
+    recovering_slots: frozenset[Address] = frozenset()  # by the leases of the kernel service
+
+
 class Kernel(Protocol):
     """The kernel of a real host, which shares the ports with Holdfast.
 
@@ -174,12 +182,25 @@ class Kernel(Protocol):
         """Rebind the kernel's drivers to these port services. pciehp acts on a card that is gone, new or reset."""
 
     async def hand_over(
-        self, port: Address, action: HandOverAction, card: Collection[Function], *, wait: bool = True
+        self,
+        port: Address,
+        action: HandOverAction,
+        card: Collection[Function],
+        *,
+        wait: bool = True,
+        symptom: Symptom | None = None,
     ) -> None:
         """Bind pciehp to a slot, and have it act. `card`: the functions that are expected there.
 
         With `wait`, wait briefly for the result. Unless the card is to be kept, this waits for no disk.
+        `symptom`: the reason for replacing the card. If that has passed, the card is judged again.
         """
+
+    def has_kept_card(self, port: Address) -> bool:
+        """Return whether the slot's last hand-over with a `symptom` has ended, and has kept the card."""
+
+    def has_running_recovery(self) -> bool:
+        """Return whether the last `get_recovery_activity` has found a recovery at a known port, whichever that is."""
 
     async def remove_function(self, function: Address) -> bool:
         """Remove a function and its subtree from the kernel. Return False if a driver has not finished unbinding."""
@@ -232,7 +253,11 @@ class Kernel(Protocol):
         """Return whether the host has been suspended since pciehp was last unbound from a slot."""
 
     def arm_pciehp_watchdog(
-        self, slots: Mapping[Address, Collection[Function]], timeout_s: float, leased: Mapping[Address, bool]
+        self,
+        slots: Mapping[Address, Collection[Function]],
+        timeout_s: float,
+        leased: Mapping[Address, bool],
+        progress: ServiceProgress,
     ) -> WatchdogStatus:
         """Have pciehp bound to these slots unless this is called again within `timeout_s`, even if the caller dies.
 

@@ -5,11 +5,12 @@
 from collections.abc import Collection, Iterable, Mapping
 
 from holdfast.shared.handover.plan import HandOverAction
+from holdfast.shared.handover.verdict import Symptom
 from holdfast.shared.injection import AerError
 from holdfast.shared.pcie import Address, Function, Identity, Topology
 from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, PortService, Use
 
-from .interface import SlotName, WatchdogStatus
+from .interface import ServiceProgress, SlotName, WatchdogStatus
 
 
 class NoKernel:
@@ -28,9 +29,21 @@ class NoKernel:
         pass
 
     async def hand_over(
-        self, port: Address, action: HandOverAction, card: Collection[Function], *, wait: bool = True
+        self,
+        port: Address,
+        action: HandOverAction,
+        card: Collection[Function],
+        *,
+        wait: bool = True,
+        symptom: Symptom | None = None,
     ) -> None:
         pass
+
+    def has_kept_card(self, port: Address) -> bool:
+        return False
+
+    def has_running_recovery(self) -> bool:
+        return False
 
     async def remove_function(self, function: Address) -> bool:
         return True
@@ -83,7 +96,11 @@ class NoKernel:
         return False
 
     def arm_pciehp_watchdog(
-        self, slots: Mapping[Address, Collection[Function]], timeout_s: float, leased: Mapping[Address, bool]
+        self,
+        slots: Mapping[Address, Collection[Function]],
+        timeout_s: float,
+        leased: Mapping[Address, bool],
+        progress: ServiceProgress,
     ) -> WatchdogStatus:
         return WatchdogStatus()
 

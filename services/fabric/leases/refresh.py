@@ -14,7 +14,7 @@ from holdfast.services.fabric.ledger.entries import FunctionsEnumerated, Functio
 from holdfast.services.fabric.ledger.snapshot import FunctionSnapshot
 from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.shared.config_access import read_op, read_port_view, run_operations
-from holdfast.shared.pcie import SLOT_CHANGE_BITS, Address, Function, Owner, all_ones, is_answered
+from holdfast.shared.pcie import FIRMWARE_FIELDS, SLOT_CHANGE_BITS, Address, Function, Owner, all_ones, is_answered
 from holdfast.shared.pcie.registers import (
     BAR,
     COMMAND,
@@ -73,7 +73,17 @@ def merge_enumeration(
         address for address in hidden if state.leases_covering(address) or state.find_quarantine(address)
     )
     before = tuple(old for old in _snapshots_of(state, scanned) if not _is_obsolete(state, old.function.address))
+    if state.topology.has_kernel:
+        found = {new.function.address: new.function for new in discovered if new.function.address not in covered}
+        before = tuple(_with_new_firmware(old, found.get(old.function.address)) for old in before)
     return merge_snapshots(before, discovered, keep=covered, drop=frozenset(forgotten))
+
+
+def _with_new_firmware(old: FunctionSnapshot, new: Function | None) -> FunctionSnapshot:
+    """Keep the saved registers of a card that has only new firmware. A reset may just have cleared the real ones."""
+    if new is None or new.capabilities != old.function.capabilities:
+        return old
+    return msgspec.structs.replace(old, function=new) if old.function.identity.has_other_firmware(new.identity) else old
 
 
 def _is_obsolete(state: FabricState, function: Address) -> bool:
@@ -188,9 +198,10 @@ async def refresh_subtree_snapshots(state: FabricState, request: Open, port: Add
     subtree = {function.address: function for function in state.topology.subtree(port)}
     enumeration = await EnumerateFunctions(port)
     known_here = (snapshot for snapshot in enumeration.snapshots if snapshot.function.address in subtree)
-    same = (newer for newer in known_here if newer.function.identity == subtree[newer.function.address].identity)
     discovered = tuple(
-        msgspec.structs.replace(snapshot, function=subtree[snapshot.function.address]) for snapshot in same
+        msgspec.structs.replace(newer, function=msgspec.structs.replace(known, identity=newer.function.identity))
+        for newer in known_here
+        if (known := subtree[newer.function.address]).identity.differences(newer.function.identity) <= FIRMWARE_FIELDS
     )
     functions = tuple(subtree.values())
     return await _persist_snapshots(

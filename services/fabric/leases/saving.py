@@ -4,7 +4,7 @@ A lease inherits saved state from the leases that it preempts and the quarantine
 precedence over the registers, which show the changes made under those leases and not the original values (P2).
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import msgspec
@@ -28,7 +28,7 @@ from holdfast.shared.config_access import (
     run_operation_groups,
     run_operations,
 )
-from holdfast.shared.pcie import NO_ANSWER, Address, Function, IdentityField, is_answered
+from holdfast.shared.pcie import FIRMWARE_FIELDS, NO_ANSWER, Address, Function, IdentityField, is_answered
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.fabric import (
     Lease,
@@ -45,7 +45,7 @@ from holdfast.shared.protocol.fabric import (
 from holdfast.shared.recovery import error_reporting_registers, make_saved_reporting
 
 from .admission_checks import Candidate
-from .special_cases import choose_saving_rules
+from .special_cases import SavingRules, choose_saving_rules
 
 _ERROR_STATUS_REGISTERS: Final = (reg.UNCORRECTABLE_STATUS, reg.CORRECTABLE_STATUS)
 _FIELDS_KEPT_WHEN_WIDENED: Final = (
@@ -64,7 +64,7 @@ _FIELDS_KEPT_WHEN_WIDENED: Final = (
 async def build_lease(state: FabricState, candidate: Candidate) -> Lease:
     """Return the new lease, with the state that it saves and inherits. `state` has the refreshed snapshots."""
     topology, request, existing, port = state.topology, candidate.request, candidate.existing, candidate.port
-    rules = choose_saving_rules(request, topology)
+    rules = choose_saving_rules(request, candidate.role, topology)
     released = state.find_quarantine(port) if request.releases_quarantine else None
     quarantines = tuple(quarantine for quarantine in state.quarantines if quarantine != released)
     quarantined = quarantined_ports_in(topology, quarantines, port)
@@ -104,7 +104,7 @@ async def build_lease(state: FabricState, candidate: Candidate) -> Lease:
         slots=saved,
         functions=functions,
         links=links,
-        accepted_fields=_merge_accepted_fields(request, port, predecessors),
+        accepted_fields=_merge_accepted_fields(request, port, predecessors, rules),
         saved_reporting=await _save_error_reporting(state, unreported_ports, inherited_state.saved_reporting),
         quarantined=quarantined,
         firmware_owned=firmware_owned,
@@ -160,10 +160,14 @@ def _collect_inherited_state(
     )
 
 
-def _merge_accepted_fields(request: Open, port: Address, predecessors: Iterable[Lease]) -> tuple[IdentityField, ...]:
+def _merge_accepted_fields(
+    request: Open, port: Address, predecessors: Sequence[Lease], rules: SavingRules
+) -> tuple[IdentityField, ...]:
     """Return the identity fields that may change: those of the request, and of earlier leases on the same port."""
     inherited = (field for lease in predecessors if lease.port == port for field in lease.accepted_fields)
-    return tuple(sorted({*request.accepted_fields, *inherited}))
+    follows_hold = any(lease.priority is Priority.HOLD for lease in predecessors)
+    firmware = FIRMWARE_FIELDS if rules.accepts_new_firmware and not follows_hold else ()
+    return tuple(sorted({*request.accepted_fields, *inherited, *firmware}))
 
 
 def _unmaskable_reactions(reactions: Iterable[Reaction], preempted: Iterable[Lease]) -> tuple[Reaction, ...]:

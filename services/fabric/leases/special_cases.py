@@ -17,7 +17,7 @@ from holdfast.services.fabric.rules.masking import has_pciehp, is_unmasked
 from holdfast.shared.config_access import read_port_view
 from holdfast.shared.pcie import Function, Topology
 from holdfast.shared.protocol import Reason, Refused, make_refusal
-from holdfast.shared.protocol.fabric import Lease, Open, Priority
+from holdfast.shared.protocol.fabric import Lease, Open, Priority, Role
 from holdfast.shared.protocol.requests import Cause
 from holdfast.shared.recovery import find_unmaskable_reaction_refusal
 
@@ -29,9 +29,10 @@ class SavingRules(msgspec.Struct, frozen=True, kw_only=True):
     saves_registers: bool  # if not, it saves only the identity and the error status of each function
     saves_dpc_triggers: bool  # the mask disables the triggers that were saved
     inherits_link_disable: bool  # Link Disable may be set on the port, although no lease has recorded it
+    accepts_new_firmware: bool
 
 
-def choose_saving_rules(request: Open, topology: Topology) -> SavingRules:
+def choose_saving_rules(request: Open, role: Role, topology: Topology) -> SavingRules:
     """Return the rules for the kind of lease that is requested."""
     is_hold, is_second_stage = request.priority is Priority.HOLD, request.cause == Cause.SECOND_STAGE
     return SavingRules(
@@ -42,6 +43,8 @@ def choose_saving_rules(request: Open, topology: Topology) -> SavingRules:
         # The tool of a hold takes the link down by itself, which would trigger DPC.
         saves_dpc_triggers=is_hold,
         inherits_link_disable=request.repairs_orphan,
+        # Any reset may activate staged firmware, and Linux keeps such a card. The user of a hold says what may change.
+        accepts_new_firmware=topology.has_kernel and role is Role.COORDINATOR and not is_hold,
     )
 
 

@@ -10,11 +10,12 @@ from typing import Any, Final
 import msgspec
 import structlog
 
-from holdfast.services.fabric.hardware.interface import SlotName, WatchdogStatus
-from holdfast.shared.handover.disks import forget_removal, read_removal_reason
+from holdfast.services.fabric.hardware.interface import ServiceProgress, SlotName, WatchdogStatus
+from holdfast.shared.handover.disks import forget_removal, may_have_failed, read_removal_reason
 from holdfast.shared.handover.execute import hand_over
-from holdfast.shared.handover.plan import HandOverAction
+from holdfast.shared.handover.plan import HandOverAction, SlotFacts
 from holdfast.shared.handover.slot import Identities, SysfsSlot, read_attribute
+from holdfast.shared.handover.verdict import Symptom
 from holdfast.shared.injection import AerError
 from holdfast.shared.linux import (
     BlockingCallRunner,
@@ -112,6 +113,8 @@ class LinuxKernel:
         self._leased_slots: Mapping[Address, bool] = {}
         self._suspend_count_by_slot: dict[Address, str] = {}  # at the last unbind of pciehp
         self._watched_slots: Mapping[Address, Collection[Function]] = {}
+        self._progress = ServiceProgress()
+        self._slots_with_kept_card: set[Address] = set()
         self._have_names_changed = False
         self._run_dir = run_dir
         self._files = files
@@ -172,14 +175,30 @@ class LinuxKernel:
         if others := services & ~PortService.HOTPLUG:
             await self._run_sysfs_change(port, bind_services(self._files, port, others))
         if PortService.HOTPLUG in services:
-            change = self._hand_over(port, HandOverAction.KEEP, (), self._read_card_inodes(port), obeys_button=True)
+            change = self._hand_over(port, HandOverAction.KEEP, (), self._read_card_inodes(port), ends_lease=True)
             await self._run_sysfs_change(port, change)
 
     async def hand_over(
-        self, port: Address, action: HandOverAction, card: Collection[Function], *, wait: bool = True
+        self,
+        port: Address,
+        action: HandOverAction,
+        card: Collection[Function],
+        *,
+        wait: bool = True,
+        symptom: Symptom | None = None,
     ) -> None:
         """Bind pciehp to a slot, and have it act. `card`: the functions that are expected there."""
-        change = self._hand_over(port, action, card, self._read_card_inodes(port))
+        inodes = self._read_card_inodes(port)
+        if symptom is not None:
+            self._slots_with_kept_card.discard(port)
+
+        async def hand_over_and_compare() -> None:
+            await self._hand_over(port, action, card, inodes, symptom)
+            has_old_devices = symptom and inodes and inodes.intersection(self._read_card_inodes(port) or ())
+            if has_old_devices and not await run_in_own_thread(SysfsSlot(self._files.root, str(port)).is_empty):
+                self._slots_with_kept_card.add(port)
+
+        change = hand_over_and_compare()
         if wait:
             await self._run_sysfs_change(port, change)
         else:
@@ -211,6 +230,14 @@ class LinuxKernel:
         if not ports:
             return {}
         return await self.recoveries.sample(ports, topology, self._get_blocked())
+
+    def has_kept_card(self, port: Address) -> bool:
+        """Return whether the slot's last hand-over with a `symptom` has ended, and has kept the card."""
+        return port in self._slots_with_kept_card
+
+    def has_running_recovery(self) -> bool:
+        """Return whether the kprobe shows a recovery at any port."""
+        return self.recoveries.has_running_recovery
 
     def get_failed_recovery_age(self, port: Address, topology: Topology) -> float | None:
         """Return the seconds since a recovery of the port may last have failed; None if none is known to have."""
@@ -285,12 +312,18 @@ class LinuxKernel:
         return bool(count) and self._suspend_count_by_slot.setdefault(port, count) != count
 
     def arm_pciehp_watchdog(
-        self, slots: Mapping[Address, Collection[Function]], timeout_s: float, leased: Mapping[Address, bool]
+        self,
+        slots: Mapping[Address, Collection[Function]],
+        timeout_s: float,
+        leased: Mapping[Address, bool],
+        progress: ServiceProgress,
     ) -> WatchdogStatus:
         """Have pciehp bound to these slots unless this is called again within `timeout_s`. Raises OSError."""
         if self._watchdog is None:
             return WatchdogStatus()
-        if (slots, leased) == (self._watched_slots, self._leased_slots) and not self._have_names_changed:
+        is_unchanged = (slots, leased, progress) == (self._watched_slots, self._leased_slots, self._progress)
+        self._progress = progress
+        if is_unchanged and not self._have_names_changed:
             self._watchdog.renew(timeout_s)
         else:
             self._watched_slots, self._leased_slots, self._have_names_changed = dict(slots), dict(leased), False
@@ -301,7 +334,7 @@ class LinuxKernel:
                 for slot, is_second_stage in leased.items()
                 if is_second_stage or self._system_disks.may_be_below(slot)
             }
-            self._watchdog.arm(slots, timeout_s, identities, ranks, max_stalls)
+            self._watchdog.arm(slots, timeout_s, identities, ranks, max_stalls, progress)
         return self._watchdog.status
 
     def blocked_functions(self) -> frozenset[Address]:
@@ -475,37 +508,47 @@ class LinuxKernel:
         action: HandOverAction,
         card: Collection[Function],
         inodes: set[int | None] | None,
+        symptom: Symptom | None = None,
         *,
-        obeys_button: bool = False,
+        ends_lease: bool = False,
     ) -> None:
         """Hand a slot over. `inodes`: those of its card when this was queued behind the slot's other changes.
 
-        `obeys_button`: a press that nothing has answered powers the slot off, although it cannot be cancelled.
+        With `ends_lease`, a press that nothing has answered powers the slot off, although it cannot be cancelled.
         """
         if inodes is not None and (current := self._read_card_inodes(port)) and inodes.isdisjoint(current):
-            action, card = action.for_next_card(), ()
+            action, card, symptom = action.for_next_card(), (), None
         if has_parent := self._files.parent_bridge(port) is not None:
             await wait_for_parent_removal(self._files, port)
         if not has_hotplug_service(self._files, port):  # it may have gone with its parent
             return
         has_resumed = action is HandOverAction.KEEP and self.has_resumed_since_unbind(port)
-        slot = SysfsSlot(self._files.root, str(port), has_resumed=has_resumed)
+        follows_lease = ends_lease or action is HandOverAction.REPLACE_POWERED
+        slot = SysfsSlot(self._files.root, str(port), has_resumed=has_resumed, follows_lease=follows_lease)
         identities = {str(function.address): function.identity_dwords for function in card}
         if await self._leave_to_watchdog(port, action, slot, identities):
             _log.info("slot handed to pciehp", port=str(port), action=action, by="watchdog")
             return
-        facts = await run_in_own_thread(lambda: slot.read_facts(identities)) if action is HandOverAction.KEEP else None
+        facts = (
+            await run_in_own_thread(partial(_read_if_card_stays, slot, identities))
+            if action is HandOverAction.KEEP
+            else None
+        )
         async with contextlib.AsyncExitStack() as stack:
             # Only a card that stays must not be reset during the bind. Preventing that takes a write to the ledger.
-            if facts is not None and facts.has_card and not (facts.has_pciehp or facts.is_stale):
-                if obeys_button and facts.is_button_pressed and facts.has_devices:
+            if facts is not None:
+                if ends_lease and facts.is_button_pressed and facts.has_devices:
                     action = HandOverAction.POWER_OFF
                 await stack.enter_async_context(
                     inhibit_resets(self._files, port, self._disabled_resets, may_be_open=True, keeps_vfio=True)
                 )
             steps = await run_in_own_thread(
                 lambda: hand_over(
-                    slot, action, identities, lambda: has_parent and self._removals.is_being_removed(port)
+                    slot,
+                    action,
+                    identities,
+                    lambda: has_parent and self._removals.is_being_removed(port),
+                    symptom=symptom,
                 )
             )
         if steps:
@@ -528,6 +571,11 @@ class LinuxKernel:
             task.result()
         else:
             _log.warning("a kernel operation on the slot is slow; it continues in the background", port=str(slot))
+
+
+def _read_if_card_stays(slot: SysfsSlot, identities: Identities) -> SlotFacts | None:
+    facts = None if may_have_failed(slot, identities) else slot.read_facts()
+    return facts if facts is not None and facts.has_card and not facts.has_pciehp else None
 
 
 def _filter_overdue(ages: Mapping[Address, float]) -> dict[Address, float]:

@@ -42,7 +42,7 @@ from holdfast.shared.linux import (
     retry_while_unreadable,
 )
 from holdfast.shared.pcie import Address, timing
-from holdfast.shared.pcie.registers import CONFIG_SPACE_SIZE, RRS_VENDOR_ID, VENDOR_ID
+from holdfast.shared.pcie.registers import COMMAND, CONFIG_SPACE_SIZE, RRS_VENDOR_ID, VENDOR_ID
 from holdfast.shared.protect_risks import Overrides
 from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.runtime import cancel_and_wait, wait_for_first
@@ -164,7 +164,20 @@ class LinuxHardware:
     @retry_while_unreadable
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:
         """Read the spans: all ones if a function does not respond, and RRS if the kernel blocks the read."""
-        results = await self._accesses.run(*((span.address, partial(self._read, span)) for span in spans))
+        silent: set[Address] = set()
+
+        def read(span: ConfigSpan) -> bytes:
+            """Skip a function once it has proved silent, because each read of a hung one takes a completion timeout."""
+            if span.address in silent:
+                return _ALL_ONES * span.length
+            data = self._read(span)
+            is_vendor_missing = (span.offset, data) == (VENDOR_ID.offset, _ALL_ONES * VENDOR_ID.width)
+            # A virtual function has no Vendor ID either.
+            if is_vendor_missing and self._read(ConfigSpan(span.address, COMMAND.offset, COMMAND.width)) == data:
+                silent.add(span.address)
+            return data
+
+        results = await self._accesses.run(*((span.address, partial(read, span)) for span in spans))
         return tuple(
             make_rrs_response(span) if data is None else data for span, data in zip(spans, results, strict=True)
         )

@@ -14,10 +14,13 @@ from holdfast.shared.config_access import read_op
 from holdfast.shared.device_state import is_passthrough_driver
 from holdfast.shared.effects import Effect
 from holdfast.shared.handover.plan import DRIVERS_WHOSE_UNBIND_MAY_HANG
+from holdfast.shared.handover.verdict import CardKind, classify_card
 from holdfast.shared.pcie import (
+    FIRMWARE_FIELDS,
     NO_ANSWER,
     Address,
     Function,
+    Identity,
     IdentityField,
     Owner,
     PortView,
@@ -47,7 +50,7 @@ from holdfast.shared.recovery import (
     command_register_read_op,
     compare_identity,
     configuration_read_ops,
-    has_memory_bar,
+    decode_identity,
     identity_read_ops,
     is_unconfigured,
 )
@@ -55,8 +58,6 @@ from holdfast.shared.recovery import (
 from .slot_tables import IdentityMatch
 
 _COMMAND_RUNNING_BITS: Final = r.Command.MEMORY_SPACE | r.Command.BUS_MASTER
-_FIELDS_CHANGED_BY_FIRMWARE: Final = frozenset({IdentityField.REVISION, IdentityField.SUBSYSTEM})
-_PROMPTLY_REMOVED_CLASSES: Final = frozenset({0x01, 0x02, 0x06, 0x0C})  # storage, network, bridge, serial bus
 _NEVER_REGISTERED_TYPES: Final = frozenset({r.DeviceType.ROOT_PORT, r.DeviceType.ROOT_COMPLEX_EVENT_COLLECTOR})
 
 
@@ -152,8 +153,10 @@ class PortObservation(msgspec.Struct, frozen=True):
     disabled_vfs: frozenset[Address] = frozenset()  # VF Enable is clear in their physical function
     legacy_switched_off: bool = False  # recorded by an earlier release, see RegistryView
     causes_since_comparison: frozenset[str] = frozenset()  # of the leases that closed since the card was last compared
-    idle_functions: frozenset[Address] = frozenset()  # whose driver had memory decoding off before any link change
-    undecoded_functions: frozenset[Address] | None = None  # bound, with it off now; None if the slot is disturbed
+    decoding_functions: frozenset[Address] = frozenset()  # with memory decoding on when the slot was last undisturbed
+    is_card_retrying: bool = False  # a function returns Request Retry Status
+    is_card_blank: bool = False  # no function has an address or decodes memory
+    new_firmware: Mapping[Address, Identity] = {}  # mode protect: the identities that the registry has yet to store
 
     @property
     def is_protect_mode(self) -> bool:
@@ -171,20 +174,6 @@ class PortObservation(msgspec.Struct, frozen=True):
     def is_taken_from_pciehp(self) -> bool:
         """Whether mode protect has unbound pciehp from the slot."""
         return self.lease_list.takeover_id is not msgspec.UNSET
-
-    @property
-    def may_be_restored_by_driver(self) -> bool:
-        """Whether a driver may have taken the link down by itself, and may still restore the card's configuration.
-
-        Drivers of FPGAs and accelerators do that. They silence pciehp meanwhile, which leaves no trace while pciehp is
-        unbound. A drive or a NIC is not waited for, because its users wait for the removal.
-        """
-        return (
-            not self.causes_since_comparison
-            and not any(check.changed_fields for check in self.identity_checks.values())
-            and not self.lease_list.passthrough
-            and all(device.identity.class_code >> 16 not in _PROMPTLY_REMOVED_CLASSES for device in self.devices)
-        )
 
     # --- Leases ---
 
@@ -234,41 +223,27 @@ class PortObservation(msgspec.Struct, frozen=True):
 
         After a slot change, a card with no configured function was either removed or reset without being restored. A
         single configured function proves that the card is the same, so it stays registered (P3) even if its other
-        functions hang. The exception is a user's reset, which has interrupted all functions anyway.
+        functions hang.
         """
         checks = self.identity_checks.values()
-        if self.replacement_unfinished or ((changed or self._is_card_requested) and self._is_removed_by_kernel):
+        # A user's reset asks this service for the card, even if that reset has left the link alone.
+        is_requested = Cause.USER_RESET in self.causes_since_comparison
+        if self.replacement_unfinished or ((changed or is_requested) and self.is_removed_by_kernel):
             return IdentityMatch.DIFFERENT
         responding = [finding for finding in checks if finding.responds]
-        # New firmware that is activated without a link drop is no hotplug event, and pciehp would not react to it.
-        harmless = _FIELDS_CHANGED_BY_FIRMWARE if self.is_protect_mode and not changed else frozenset()
-        if checks and (reseated or not all(finding.changed_fields <= harmless for finding in responding)):
+        if checks and (reseated or any(finding.changed_fields for finding in responding)):
             return IdentityMatch.DIFFERENT
-        # The end of a second stage clears the event of a reset that has followed its enumeration.
-        may_be_reset = changed or Cause.SECOND_STAGE in self.causes_since_comparison
-        if may_be_reset and responding and self._needs_enumeration(responding):
+        if changed and responding and not any(finding.is_intact for finding in responding):
             return IdentityMatch.DIFFERENT
         return IdentityMatch.SAME if responding or not checks else IdentityMatch.NO_RESPONSE
 
-    def _needs_enumeration(self, responding: list[IdentityCheckResult]) -> bool:
-        """Return whether the card is unconfigured, or a user's reset has left a driver on a function that is."""
-        follows_reset = self.is_protect_mode and Cause.USER_RESET in self.causes_since_comparison
-        driven = {device.function for device in self.devices if device.driver and follows_reset}
-        unconfigured = (check.function for check in responding if check.is_unconfigured and check.function in driven)
-        is_partly_failed = FunctionResult.FAILED in map(self._find_last_result, unconfigured)
-        return is_partly_failed or not any(check.is_intact for check in responding)
-
-    def _find_last_result(self, function: Address) -> FunctionResult | None:
+    def find_last_result(self, function: Address) -> FunctionResult | None:
+        """Return the result of the last lease that has verified a function; None if none has."""
         outcomes = (outcome for retired in self.closed_leases(function) for outcome in retired.outcomes)
         return next((outcome.result for outcome in outcomes if outcome.function == function), None)
 
     @property
-    def _is_card_requested(self) -> bool:
-        """Whether a user's reset asks this service for the card, even if that reset has left the link alone."""
-        return Cause.USER_RESET in self.causes_since_comparison and not self.is_protect_mode
-
-    @property
-    def _is_removed_by_kernel(self) -> bool:
+    def is_removed_by_kernel(self) -> bool:
         """Whether the host's kernel has removed every registered function, as at the end of a slow replacement."""
         return (
             self.topology.has_kernel
@@ -296,7 +271,7 @@ class PortObservation(msgspec.Struct, frozen=True):
             return None
         if finding.responds:
             return f"a different device responds; changed: {', '.join(sorted(finding.changed_fields))}"
-        was_absent = self._find_last_result(device.function) is FunctionResult.REMOVED
+        was_absent = self.find_last_result(device.function) is FunctionResult.REMOVED
         return "the device was absent when its lease closed" if was_absent else None
 
     # --- The slot ---
@@ -385,7 +360,7 @@ async def observe_port(
     known_devices: RegistryView,
     compared_leases: Mapping[Address, frozenset[str]],
     own_lease: str | None,
-    idle_functions: frozenset[Address] = frozenset(),
+    decoding_functions: frozenset[Address] = frozenset(),
 ) -> PortObservation:
     """Read the registers of a slot and its upstream bridges, and the identity of every managed function.
 
@@ -404,11 +379,11 @@ async def observe_port(
     values, lease_list = await ReadPortGroups(port.address, (*evidence, *identities))
     views = tuple(map(PortView.from_reads, bridges, registers, values))
     observation = PortObservation(
-        port, topology, views, lease_list, devices, {}, (), own_lease, idle_functions=idle_functions
+        port, topology, views, lease_list, devices, {}, (), own_lease, decoding_functions=decoding_functions
     )
     values_by_function = dict(zip((function.address for function in managed), values[len(bridges) :], strict=True))
     absent = tuple(function for function in managed if not known_devices.is_present(function.address))
-    return msgspec.structs.replace(
+    observation = msgspec.structs.replace(
         observation,
         identity_checks={
             device.function: _compare_device_identity(
@@ -435,23 +410,35 @@ async def observe_port(
         ),
         legacy_switched_off=port.address in known_devices.legacy_switched_off,
         causes_since_comparison=_find_causes_since_comparison(observation, compared_leases),
-        undecoded_functions=_find_undecoded_functions(observation, values_by_function),
     )
+    return _add_card_state(observation, values_by_function) if topology.kernel_recovers else observation
 
 
-def _find_undecoded_functions(
+def _add_card_state(
     observation: PortObservation, values: Mapping[Address, tuple[RegisterValue, ...]]
-) -> frozenset[Address] | None:
+) -> PortObservation:
+    """Add the fields that only mode protect needs."""
     view = next(iter(observation.port_views), None)
-    if view is None or view.latched_changes or not view.link_up or observation.lease_list.leases:
-        return None
-    commands = {
-        item.function: values[item.function][-1]
-        for item in observation.devices
-        if item.driver and item.function in values
-    }
-    return frozenset(
-        address for address, value in commands.items() if is_answered(value) and not value & r.Command.MEMORY_SPACE
+    is_undisturbed = view is not None and view.link_up and not (view.latched_changes or observation.lease_list.leases)
+    decoding, new_firmware, is_blank = {*observation.decoding_functions}, {}, True
+    for address, check in observation.identity_checks.items():
+        if not check.responds:
+            continue
+        function, command = observation.topology.get(address), values[address][-1]
+        count = len(identity_read_ops(function))
+        is_blank &= is_unconfigured(values[address][count:])
+        # The kernel writes that value just before each reset (pci_dev_save_and_disable).
+        if is_undisturbed and is_answered(command) and command != r.Command.INTX_DISABLE:
+            (decoding.add if command & r.Command.MEMORY_SPACE else decoding.discard)(address)
+        is_updated = check.is_intact and check.accepted_changes and check.accepted_changes <= FIRMWARE_FIELDS
+        if is_updated and (identity := decode_identity(function, values[address][:count])):
+            new_firmware[address] = identity
+    return msgspec.structs.replace(
+        observation,
+        decoding_functions=frozenset(decoding),
+        is_card_retrying=any(read[0] == r.RRS_VENDOR_ID for read in values.values()),
+        is_card_blank=is_blank,
+        new_firmware=new_firmware,
     )
 
 
@@ -498,9 +485,7 @@ def _compare_device_identity(
     count = len(identity_read_ops(function))
     identity, setup = values[:count], values[count:]
     if observation.is_protect_mode:
-        may_be_reset = is_unconfigured(setup) or (
-            has_memory_bar(setup) and _must_decode_memory(device, observation, compared_leases)
-        )
+        may_be_reset = is_unconfigured(setup, must_decode=_must_decode_memory(device, observation, compared_leases))
         # vfio-pci does not restore config space after a recovery: it leaves that to the VM.
         skip_command_check = not may_be_reset or device.function in (observation.lease_list.passthrough or ())
         # After a failed recovery, only the second stage may unbind such a driver, because it checks for users first.
@@ -522,15 +507,10 @@ def _compare_device_identity(
 def _must_decode_memory(
     device: Device, observation: PortObservation, compared_leases: Mapping[Address, frozenset[str]]
 ) -> bool:
-    """Return whether a function whose driver is given time to restore it has had a link drop that no lease explains.
-
-    Its BARs then prove nothing. If the kernel resets a function while its link is down, it cannot save its state, and
-    may restore the one from before the driver's probe.
-    """
-    if device.function in observation.idle_functions:
-        return False
+    """Return whether a function whose driver is given time to restore it has had a link drop that no lease explains."""
     has_driver = device.driver is not None and not is_passthrough_driver(device.driver)
-    is_awaited = has_driver and device.identity.class_code >> 16 not in _PROMPTLY_REMOVED_CLASSES
+    kind = classify_card([device.identity.class_code], may_reset_bus=has_driver)
+    is_awaited = kind is CardKind.ACCELERATOR and device.function in observation.decoding_functions
     has_changed = bool(observation.port_views and observation.slot_view.latched_changes)
     return is_awaited and has_changed and not _find_causes_since_comparison(observation, compared_leases)
 
@@ -568,14 +548,19 @@ def _is_unconfigured_and_idle(
 def _accepted_identity_changes(
     device: Device, observation: PortObservation, compared_leases: Mapping[Address, frozenset[str]]
 ) -> frozenset[IdentityField]:
-    """Return the identity fields that may differ, because a lease accepted them since the last comparison."""
-    return frozenset(
-        field
+    """Return the identity fields that may differ, because a lease accepted them since the last comparison.
+
+    In mode protect new firmware is accepted too, unless a hold has just refused it, and has left its event latched.
+    """
+    compared = compared_leases.get(device.function, ())
+    results = [
+        (retired, next((item.result for item in retired.outcomes if item.function == device.function), None))
         for retired in observation.closed_leases(device.function)
-        if retired.lease.id not in compared_leases.get(device.function, ())
-        and any(
-            outcome.function == device.function and outcome.result is FunctionResult.RECOVERED
-            for outcome in retired.outcomes
-        )
-        for field in retired.accepted_fields
-    )
+        if retired.lease.id not in compared
+    ]
+    accepted = (retired.accepted_fields for retired, result in results if result is FunctionResult.RECOVERED)
+    is_refused = [(retired.lease.cause, result) for retired, result in results[:1]] == [
+        (Cause.HOLD, FunctionResult.REPLACED)
+    ]
+    is_refused &= bool(observation.port_views and observation.slot_view.latched_changes)
+    return (FIRMWARE_FIELDS if observation.is_protect_mode and not is_refused else frozenset()).union(*accepted)

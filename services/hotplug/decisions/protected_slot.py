@@ -3,8 +3,8 @@
 Theory of operation
 -------------------
 While pciehp has the slot, hotplug only follows the kernel. It registers a card once the fabric has taken the slot, which
-is when the card has its drivers. From then on, link and presence changes stay latched until hotplug has judged them with
-the same tables as in mode own. Where those call for a removal, the slot is handed to pciehp.
+is when the card has its drivers. From then on, link and presence changes stay latched until hotplug has judged the card
+(`card_verdict`). If that calls for a removal, the slot is handed to pciehp.
 
 A hand-over needs no lease, and nothing is stored before it. The card may be the disk on which the ledger and NATS wait.
 """
@@ -14,13 +14,15 @@ from typing import Final
 import msgspec
 
 from holdfast.shared.handover.plan import HandOverAction
+from holdfast.shared.handover.verdict import CardHistory, Symptom, Verdict
+from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as r
 from holdfast.shared.protocol import Reason, make_refusal
 from holdfast.shared.protocol.events import IgnoreReason, LinkUp, SlotDeferred, SlotNotReady
 from holdfast.shared.protocol.fabric import KernelActivity, Role
 from holdfast.shared.protocol.requests import Cause, SlotState
 
-from .kernel_recovery import apply_kernel_recovery_table, find_outdated_devices, next_sample_delay_s
+from .card_verdict import judge_card
 from .observation import PortObservation
 from .slot import RememberedSlotState, SlotDecision, SlotDecisionInputs, SlotDelays, SlotOperationKind
 from .slot_control import has_slot_capability
@@ -34,7 +36,6 @@ from .slot_events import (
 )
 from .slot_policy import (
     DEFERRED_RECONCILE_INTERVAL_S,
-    DEVICE_READY_WAIT_S,
     clear_latched_changes,
     decide_blocked_slot,
     evaluate_slot,
@@ -46,14 +47,9 @@ _PCIEHP_POLL_S: Final = 0.1  # at the start of a hand-over; no event marks its e
 _PCIEHP_POLL_GROWTH: Final = 0.5  # of its age, so that polling does not slow down the hand-overs of a busy host
 _ENUMERATION_TIMEOUT_S: Final = 10.0  # pciehp has added a working card long before this
 _MAX_WAIT_FOR_SLOT_ABOVE_S: Final = 2.0
-_MAX_DRIVER_RESET_S: Final = 6.0  # XRT waits 1 s for the link, and then up to 5 s for its card
+_SUSPECT_POLL_S: Final = 0.1
+_DEFERRED_POLL_S: Final = 0.2
 _MIN_RETURN_INTERVAL_S: Final = 1.0  # limits the rate of hand-overs that have no effect
-# In addition to the removal grace. Firmware may release a port a moment before it notifies the kernel.
-_EXTRA_GRACE_S_BY_ACTION: Final = {
-    SlotAction.REMOVE_AFTER_GRACE: 0.0,
-    SlotAction.WAIT_FOR_DEVICE: DEVICE_READY_WAIT_S,
-    SlotAction.REPLACE: 0.3,
-}
 _HAND_OVER_BY_OPERATION: Final = {
     SlotOperationKind.ENABLE: HandOverAction.POWER_ON,
     SlotOperationKind.DISABLE: HandOverAction.POWER_OFF,
@@ -72,7 +68,7 @@ def decide_protected_slot(
     delays: SlotDelays,
 ) -> SlotDecision:
     """Return the next action for a slot that mode protect has chosen."""
-    context = apply_kernel_recovery_table(evaluate_slot(slot, observation, requests, now, delays))
+    context = judge_card(evaluate_slot(slot, observation, requests, now, delays))
     decision = (
         _follow_removal(context)
         or _follow_watchdog(context)
@@ -86,7 +82,7 @@ def decide_protected_slot(
     ):
         return _replace(decision, operation=None)  # nothing is left to do, and pciehp would first enumerate the card
     if decision.operation in _HAND_OVER_BY_OPERATION:
-        slot = decision.slot.with_fields(handed_over_at=now, removal_reason=decision.reason)
+        slot = decision.slot.with_fields(handed_over_at=now, removal_reason=decision.reason, removal_symptom=None)
         return _replace(decision, slot=slot, operation=None, hand_over=_HAND_OVER_BY_OPERATION[decision.operation])
     if decision.writes and not observation.is_taken_from_pciehp:
         return _replace(decision, writes=(), preconditions=())  # the registers are pciehp's
@@ -103,8 +99,10 @@ def _decide_blocked_slot(context: SlotDecisionInputs) -> SlotDecision | None:
         return _replace(decision, events=tuple(e for e in decision.events if not isinstance(e, SlotDeferred)))
     if _is_vacant_and_held_down(context):
         return _return_to_pciehp(decision, context)
-    delay_s = next_sample_delay_s(context.slot, context.observation)
-    return decision if delay_s is None else _replace(decision, reconcile_at=context.now + delay_s)
+    card = context.slot.card
+    is_learning = card.symptom is Symptom.HELD_DOWN and not card.has_pins
+    is_timed = is_learning or card.verdict in {Verdict.LEFT, Verdict.FAILED}
+    return _replace(decision, reconcile_at=context.now + _DEFERRED_POLL_S) if is_timed else decision
 
 
 def _is_vacant_and_held_down(context: SlotDecisionInputs) -> bool:
@@ -140,6 +138,7 @@ def _decide_free_slot(context: SlotDecisionInputs) -> SlotDecision:
         or handle_button_timeout(context)
         or handle_queued_power_request(context)
         or _handle_link_and_presence(context)
+        or _store_new_firmware(context)
         or _clear_switched_off(context)
         or finish_reconcile(context)
     )
@@ -154,9 +153,13 @@ def _follow_removal(context: SlotDecisionInputs) -> SlotDecision | None:
     if slot.state is not SlotState.POWER_OFF:
         return None
     is_pending = any(delay.port == observation.port.address for delay in observation.lease_list.delays or ())
+    if slot.removal_symptom and observation.lease_list.is_card_kept:
+        return SlotDecision(slot.after_event(SlotStateEvent.DEVICES_FOUND), "the card has recovered")
+    is_pending |= observation.lease_list.is_card_kept is False
     is_in_kernel = any(observation.topology.find(device.function) for device in observation.devices)
     # A process may keep a device in the kernel for long. A card that is gone cannot be used all the same.
-    if observation.devices and not (is_pending and is_in_kernel and observation.has_card):
+    may_have_card = observation.has_card or slot.removal_symptom not in {None, Symptom.ABSENT}
+    if observation.devices and not (is_pending and is_in_kernel and may_have_card):
         return SlotDecision(slot, slot.removal_reason, unregister_card=True, is_card_lost=slot.disable_reason is None)
     if is_pending:
         return _wait_for_pciehp(context)
@@ -171,7 +174,7 @@ def _follow_watchdog(context: SlotDecisionInputs) -> SlotDecision | None:
     why = context.observation.lease_list.watchdog_removal
     if why is msgspec.UNSET or not (context.slot.is_occupied and context.observation.devices):
         return None
-    return SlotDecision(_hand_over_for_removal(context).slot.with_fields(removal_reason=why), why)
+    return SlotDecision(_begin_removal(context).with_fields(removal_reason=why), why)
 
 
 def _confirm_watchdog_removal(context: SlotDecisionInputs) -> SlotDecision | None:
@@ -210,7 +213,7 @@ def _follow_kernel(context: SlotDecisionInputs) -> SlotDecision | None:
     is_taken = observation.is_taken_from_pciehp
     if is_taken and (observation.slot_view.latched_changes or not observation.is_link_up):
         return None  # the kernel does not know about this change yet
-    if outdated := find_outdated_devices(observation):
+    if outdated := _find_outdated_devices(observation):
         if not (is_taken and observation.causes_since_comparison):  # or a lease has interrupted pciehp
             slot = slot.with_fields(off_reason="the kernel removed the slot's devices")
         return SlotDecision(
@@ -221,6 +224,22 @@ def _follow_kernel(context: SlotDecisionInputs) -> SlotDecision | None:
     is_new_card = slot.state is SlotState.POWER_ON and not observation.devices
     events = (LinkUp(why="pciehp has brought the card up"),) if is_new_card else ()
     return SlotDecision(slot, _REASON_ADDED, events=events, register_enabled_functions=True)
+
+
+def _find_outdated_devices(observation: PortObservation) -> tuple[Address, ...]:
+    """Return the registered functions that the kernel has removed, or has replaced by another that it configured."""
+    return tuple(
+        device.function
+        for device in observation.devices
+        if (check := observation.identity_checks.get(device.function)) is not None
+        if (function := observation.topology.find(device.function)) is None
+        or (check.changed_fields and function.identity != device.identity)
+    )
+
+
+def _store_new_firmware(context: SlotDecisionInputs) -> SlotDecision | None:
+    is_due = context.observation.new_firmware and context.observation.is_taken_from_pciehp
+    return SlotDecision(context.slot, compare_identities=True, stores_firmware=True) if is_due else None
 
 
 def _follow_enumeration(context: SlotDecisionInputs) -> SlotDecision | None:
@@ -278,20 +297,30 @@ def _remove_pulled_card(context: SlotDecisionInputs) -> SlotDecision | None:
         return _hand_over_for_removal(context)
     if context.observation.has_card or not context.slot.is_occupied:
         return None
-    return _replace(_hand_over_for_removal(context), hand_over=None, repeat_after_s=0.0)  # the watchdog was faster
+    return SlotDecision(_begin_removal(context), context.explanation)  # the watchdog was faster
 
 
-def _hand_over_for_removal(context: SlotDecisionInputs) -> SlotDecision:
+def _begin_removal(context: SlotDecisionInputs) -> RememberedSlotState:
     slot = context.slot if context.slot.is_occupied else context.slot.after_event(SlotStateEvent.NO_DEVICES)
-    slot = slot.after_event(
+    return slot.after_event(
         SlotStateEvent.DISABLE,
         removal_reason=context.explanation,
         handed_over_at=context.now,
         is_change_unconfirmed=False,
         suspected_removal=None,
+        removal_symptom=None,
+        card=CardHistory(has_pins=slot.card.has_pins),
         disable_reason=None,
         button_deadline=None,
     )
+
+
+def _hand_over_for_removal(context: SlotDecisionInputs) -> SlotDecision:
+    symptom = context.slot.card.symptom
+    # No later reading undoes a swap or a pull, and the hand-over cannot see that a card is only partly configured.
+    is_partial = symptom is Symptom.UNCONFIGURED and not context.observation.is_card_blank
+    is_certain = is_partial or symptom in {Symptom.OTHER_CARD, Symptom.PULLED}
+    slot = _begin_removal(context).with_fields(removal_symptom=None if is_certain else symptom)
     # A power cycle would erase what a tool has just loaded into the card.
     follows_hold = Cause.HOLD in context.observation.causes_since_comparison
     action = HandOverAction.REPLACE_POWERED if follows_hold else HandOverAction.REPLACE
@@ -321,33 +350,17 @@ def _handle_link_and_presence(context: SlotDecisionInputs) -> SlotDecision | Non
         return _return_to_pciehp(SlotDecision(slot.with_fields(off_reason=None)), context) if has_changed else None
     if context.row.result is SlotAction.KEEP_DEVICE:
         return clear_latched_changes(context, slot.with_fields(is_change_unconfirmed=True), IgnoreReason.SAME_DEVICE)
-    return _remove_after_grace(context) if context.row.result in _EXTRA_GRACE_S_BY_ACTION else None
-
-
-def _remove_after_grace(context: SlotDecisionInputs) -> SlotDecision:
-    """Wait before a removal: a recovery or its second stage may be starting, or the device may yet respond."""
-    slot, grace_s = context.slot, context.delays.removal_grace_s
-    if slot.suspected_removal is None:
-        confirm_at = context.now + grace_s + _EXTRA_GRACE_S_BY_ACTION[context.row.result]
-        slot = slot.with_fields(suspected_removal=context.row.result, confirm_removal_at=confirm_at)
-    elif context.now >= slot.confirm_removal_at and not (
-        _may_get_second_stage(context) or _waits_for_slot_above(context) or _waits_for_driver(context)
-    ):
+    if context.row.result is SlotAction.NOTHING:
+        return None
+    if slot.card.is_final and not (_may_get_second_stage(context) or _waits_for_slot_above(context)):
         return _hand_over_for_removal(context)
-    return SlotDecision(slot, repeat_after_s=grace_s)
-
-
-def _waits_for_driver(context: SlotDecisionInputs) -> bool:
-    """Return whether the card's driver may still be in the middle of a reset of its own."""
-    is_early = context.now < context.slot.confirm_removal_at + _MAX_DRIVER_RESET_S
-    was_reseated = context.slot.presence.was_reseated(context.observation.slot_view)
-    return is_early and not was_reseated and context.observation.may_be_restored_by_driver
+    return SlotDecision(slot.with_fields(suspected_removal=context.row.result), repeat_after_s=_SUSPECT_POLL_S)
 
 
 def _waits_for_slot_above(context: SlotDecisionInputs) -> bool:
     """Return whether a slot above has yet to be judged. If its switch was swapped, this card is replaced with it."""
     above = (view for view in context.observation.port_views[1:] if view is not None and view.port.hotplug_capable)
-    is_early = context.now < context.slot.confirm_removal_at + _MAX_WAIT_FOR_SLOT_ABOVE_S
+    is_early = context.slot.card.overdue_s < _MAX_WAIT_FOR_SLOT_ABOVE_S
     return is_early and any(view.latched_changes for view in above)
 
 

@@ -10,6 +10,7 @@ import msgspec
 
 from holdfast.shared.decision import DecisionRow
 from holdfast.shared.handover.plan import HandOverAction
+from holdfast.shared.handover.verdict import CardHistory, Symptom
 from holdfast.shared.pcie import Address, PortView, timing
 from holdfast.shared.pcie.registers import SLOT_STATUS, SlotStatus
 from holdfast.shared.protocol import LeaseRef, Refused
@@ -60,19 +61,6 @@ class OutOfBandPresence(msgspec.Struct, frozen=True):
         return view.in_band_presence_disabled and changed and not (self.was_absent and view.presence_detected)
 
 
-class LinkDownTimers(msgspec.Struct, frozen=True, kw_only=True):
-    """The loop times since which conditions have held at a protected slot whose link is down.
-
-    A time is None while its condition does not hold.
-    """
-
-    sampled_at: float = 0.0
-    absent_since: float | None = None  # no card is detected, and nothing holds the link down
-    present_since: float | None = None  # a card is detected while the link is held down
-    abandoned_since: float | None = None  # the link is held down, and the kernel runs no recovery
-    has_presence_pins: bool = False  # presence was seen not to follow the link
-
-
 class RememberedSlotState(msgspec.Struct, frozen=True, kw_only=True):
     """The state kept for a slot; everything else is read at each reconcile (P9). Times are loop times."""
 
@@ -101,7 +89,8 @@ class RememberedSlotState(msgspec.Struct, frozen=True, kw_only=True):
     power_fault_retry_at: float = 0.0  # when to clear a persistent fault again
 
     # Mode protect
-    link_down_timers: LinkDownTimers = LinkDownTimers()
+    card: CardHistory = CardHistory()
+    removal_symptom: Symptom | None = None  # of the last hand-over, which keeps the card if it has recovered from that
     handed_over_at: float = -inf  # when pciehp last began to remove or enumerate the card
     has_been_empty: bool = False  # so a card without power is a new one, and not one that was switched off earlier
     removal_reason: str = ""  # of the last hand-over
@@ -248,6 +237,7 @@ class SlotDecision(msgspec.Struct, frozen=True):
     is_card_lost: bool = False  # nobody asked for these removals
     register_enabled_functions: bool = False  # the functions that are already running
     compare_identities: bool = False  # publish unchanged devices: after a lease, or all after a change
+    stores_firmware: bool = False  # the fabric reads the new identities too, when the lease closes
     operation: SlotOperationKind | None = None
     request_quarantine_release: bool = False
     repeat_after_s: float | None = 0.0  # delay before the next round of this reconcile; None if done
@@ -267,4 +257,8 @@ class SlotDecision(msgspec.Struct, frozen=True):
     @property
     def needs_lease(self) -> bool:
         """Whether the decision must be executed under the lease of a slot operation."""
-        return bool(self.writes) or self.operation is not None or self.record_switched_off is not None
+        return (
+            bool(self.writes or self.stores_firmware)
+            or self.operation is not None
+            or self.record_switched_off is not None
+        )

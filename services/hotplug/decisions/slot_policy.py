@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from holdfast.shared.handover.verdict import RESPONSE_S
 from holdfast.shared.pcie import SLOT_CHANGE_BITS, timing
 from holdfast.shared.pcie import registers as r
 from holdfast.shared.protocol import Reason, make_refusal
@@ -43,7 +44,6 @@ from .slot_tables import (
 )
 
 DEFERRED_RECONCILE_INTERVAL_S: Final = timing.VENDOR_ID_MAX_S  # while under a lease, in case its closing event is lost
-DEVICE_READY_WAIT_S: Final = timing.LINK_TO_FIRST_CONFIG_S + timing.VENDOR_ID_MAX_S  # once the link is back
 _EVENTS_CLEARED_AT_STARTUP: Final = SLOT_CHANGE_BITS | r.SlotStatus.ATTENTION_BUTTON_PRESSED  # as in pciehp
 _DEFERRING_ACTIONS: Final = frozenset({SlotAction.READ_AGAIN, SlotAction.DEFER})
 
@@ -355,7 +355,7 @@ def _begin_removal_grace(context: SlotDecisionInputs) -> SlotDecision:
             if context.now >= slot.confirm_removal_at
             else SlotDecision(slot, repeat_after_s=grace_s)
         )
-    wait_s = DEVICE_READY_WAIT_S if context.row.result is SlotAction.WAIT_FOR_DEVICE else 0.0
+    wait_s = RESPONSE_S if context.row.result is SlotAction.WAIT_FOR_DEVICE else 0.0
     slot = context.slot.with_fields(
         suspected_removal=context.row.result, confirm_removal_at=context.now + grace_s + wait_s
     )

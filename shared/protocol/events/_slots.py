@@ -119,9 +119,10 @@ class DeviceRemoved(DeviceData, frozen=True):
 
 
 class DeviceKept(DeviceData, frozen=True):
-    """After a lease or a link flap, the same device still responds."""
+    """After a lease or a link flap, the same device still responds. `new_identity` is set for new firmware."""
 
     why: str
+    new_identity: Identity | None = None
 
 
 class DeviceRebound(DeviceData, frozen=True):

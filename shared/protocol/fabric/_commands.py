@@ -12,6 +12,7 @@ from typing import Annotated
 import msgspec
 
 from holdfast.shared.handover.plan import HandOverAction
+from holdfast.shared.handover.verdict import Symptom
 from holdfast.shared.pcie import Address, IdentityField, timing
 from holdfast.shared.protocol._base import LeaseRef, Message, Refused
 
@@ -113,11 +114,14 @@ class HandOver(Message, frozen=True):
 
     `takeover_id`: as in the port state on which the decision rests. A request that is late or repeated is refused,
     because pciehp has had the slot since, and the card may be a new one.
+
+    `symptom`: the reason for replacing the card. The fabric reads the card again, and keeps it if it has recovered.
     """
 
     port: Address
     action: HandOverAction
     takeover_id: str | None = None
+    symptom: Symptom | msgspec.UnsetType = msgspec.UNSET
 
 
 class RevokeClient(Message, frozen=True):

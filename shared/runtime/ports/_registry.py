@@ -210,6 +210,18 @@ class DeviceRegistry:
         """Record the new identity of a device that is still the same, as after a firmware update."""
         await self._update(self._devices[function], identity=identity)
 
+    async def record_firmware(self, function: Address, identity: Identity) -> None:
+        """Record and publish a new revision or subsystem of a device."""
+        device = self._devices[function]
+        old = device.identity
+        changes = (
+            f"{name} {getattr(old, name):#04x} to {getattr(identity, name):#04x}"
+            for name in sorted(old.differences(identity))
+        )
+        why = f"new firmware ({', '.join(changes)})"
+        event = DeviceKept(function=function, generation=device.generation, why=why, new_identity=identity)
+        await self._update(device, event, identity=identity)
+
     async def set_channel(
         self, function: Address, channel: ChannelState, *, boot_id: str | None, lease: str | None, why: str
     ) -> None:

@@ -113,10 +113,10 @@ class KernelHost(HardwareWithKernel):
                 self.handed_over.append((port, action))
             await hand_over(port, action, card, **options)
 
-        def record_watchdog(slots, timeout_s, leased):
+        def record_watchdog(slots, timeout_s, leased, progress):
             self.watchdog = frozenset(slots), timeout_s
-            self.leased = leased
-            return arm(slots, timeout_s, leased)
+            self.leased, self.progress = leased, progress
+            return arm(slots, timeout_s, leased, progress)
 
         kernel.unbind_services, kernel.remove_function = record_unbind, record_removal
         kernel.hand_over, kernel.arm_pciehp_watchdog = record_hand_over, record_watchdog

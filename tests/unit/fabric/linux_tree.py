@@ -122,6 +122,8 @@ class LinuxTree:
         """Clear presence and link. The kernel keeps the card's devices."""
         self.set_register(port, SLOT_STATUS, 0)
         self.set_register(port, LINK_STATUS, 0)
+        for function in self.directory(port).glob("????:??:??.?"):
+            self.set_register(function.name, 0, 0xFFFF_FFFF, 4)
 
     def add_thread(self, pid: int, name: str, stack: str = IDLE_STACK, state: str = "S") -> None:
         """Add a kernel thread, or change one."""

@@ -273,6 +273,7 @@ async def test_hand_over_for_a_removal_stores_nothing(tree: LinuxTree) -> None:
     """The store of disabled resets is the ledger, which may be on the card."""
     populate_slot(tree)
     tree.file(f"sys/bus/pci/devices/{UP}/reset_method", "bus\n")
+    tree.file(f"sys/bus/pci/devices/{UP}/class", "0x010802")
     tree.pull_card(ROOT)
     read_only: Any = MappingProxyType({})
     kernel = LinuxKernel(PciSysfs(tree.root), read_only)

@@ -18,16 +18,18 @@ from .fake_hardware import (
     OTHER,
     ROOT,
     SLOT_CONTROL,
+    SLOT_STATUS,
     UP,
     make_config_space,
 )
 from .linux_tree import PCIEHP, PCIEHP_BIND, POWER, LinuxTree, populate_slot
-from .watchdog_rig import BIND, FAR_S, PRESENCE_PINS, SteppedWatchdog, set_recovering
+from .watchdog_rig import BIND, FAR_S, PRESENCE_PINS, SteppedWatchdog, add_disk, set_recovering
 
 
 @pytest.fixture
 def stepped(tree: LinuxTree, monkeypatch: pytest.MonkeyPatch) -> SteppedWatchdog:
     populate_slot(tree)
+    add_disk(tree)
     stepped = SteppedWatchdog(tree, monkeypatch)
     stepped.arm((ROOT,), FAR_S, {})
     return stepped
@@ -51,7 +53,9 @@ def test_a_recovery_that_never_ends_delays_the_return_for_a_limited_time(tree, s
     assert tree.written == [BIND]
 
 
-@pytest.mark.parametrize(("is_recovering", "control", "polls"), [(False, 0, 4), (True, PRESENCE_PINS, 4), (True, 0, 7)])
+@pytest.mark.parametrize(
+    ("is_recovering", "control", "polls"), [(False, 0, 4), (True, PRESENCE_PINS, 4), (True, 0, 22)]
+)
 def test_p8_a_pulled_card_is_handed_over_before_the_deadline(tree, stepped, is_recovering, control, polls) -> None:
     set_recovering(tree, running=is_recovering)
     tree.set_register(ROOT, SLOT_CONTROL, control)
@@ -65,7 +69,8 @@ def test_p8_a_pulled_card_is_handed_over_before_the_deadline(tree, stepped, is_r
 def test_p3_a_contained_card_is_not_taken_for_a_pulled_one(tree, stepped) -> None:
     tree.pull_card(ROOT)
     tree.set_register(ROOT, DPC_STATUS, reg.DpcStatus.TRIGGER)
-    stepped.poll(20)
+    set_recovering(tree)
+    stepped.poll(40)
     assert tree.written == []
 
 
@@ -75,6 +80,7 @@ def test_p3_the_reason_is_checked_again_after_a_reset_has_ended(tree, stepped, m
         ended.append(change)
         if change == "the link returns":
             tree.set_register(ROOT, LINK_STATUS, ACTIVE)
+            tree.set_register(UP, 0, 0x1000_8086, 4)
         else:
             stepped.arm(() if change == "a lease takes the slot" else (ROOT,), FAR_S, {})
 
@@ -150,6 +156,7 @@ def test_only_a_change_ends_an_idle_poll(stepped) -> None:
 def test_p4_the_process_has_a_swapped_card_replaced_and_then_exits(tree, controller) -> None:
     identities = {UP: tree.read_topology().get(UP).identity_dwords}
     tree.set_register(UP, DSN + 4, 0x99, 4)
+    tree.set_register(ROOT, SLOT_STATUS, 0x140)
     controller.arm((ROOT,), 0.0, identities)
     wait_for_write(controller, tree.root / POWER)
     tree.bind(SysfsSlot(tree.root, str(ROOT)).service, "pciehp")
@@ -181,7 +188,7 @@ def test_slots_that_share_a_number_return_in_the_order_of_their_names(tree, step
 
 def test_orders_of_a_later_format_are_left_to_the_watchdog_of_that_release(tree, stepped) -> None:
     stepped.poll(1)
-    (tree.root / "watchdog.json").write_text(f'{{"format": 3, "deadline": 0, "slots": ["{ROOT}"], "identities": {{}}}}')
+    (tree.root / "watchdog.json").write_text(f'{{"format": 4, "deadline": 0, "slots": ["{ROOT}"], "identities": {{}}}}')
     stepped.poll(20)
     assert tree.written == []
     assert not stepped._watchdog._poll(0.0, lambda _: True)  # so the process exits, and frees the lock

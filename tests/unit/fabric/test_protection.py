@@ -347,7 +347,7 @@ async def test_p1_a_held_slot_and_one_in_a_long_recovery_return_only_afterwards(
     await host.run(2)
     lease = await acquire_lease(host.rig, ROOT, Priority.HOLD)
     async with host.bench.recovering(OTHER_CARD):
-        await host.run(150, hotplug=False)
+        await host.run(135, hotplug=False)  # the watchdog, which does not know the port, would act after 140 s
         assert not host.slots_with_pciehp()
         await host.rig.send(Close(token=lease.token))
     await host.run(2, hotplug=False)

@@ -57,6 +57,7 @@ async def host(tmp_path):
 async def pull_second_card(host):
     """Pull the card of slot 5-1. Its slot gets the name of the protected slot 5."""
     host.bench.inject(Injection.REMOVE, OTHER)
+    await host.hand_over(OTHER, await host.read_takeover_id(OTHER))
     await host.run(2)
     assert host.names == {OTHER: "5"}
 

@@ -71,7 +71,9 @@ def test_p3_a_disk_is_kept_for_as_long_as_its_recovery_runs(tree, stepped, failu
     stepped.poll(40)
     assert tree.written == []
     set_recovering(tree, running=False)
-    stepped.poll(4)
+    stepped.poll(POLLS_BY_FAILURE[failure] - 2)
+    assert tree.written == [], "the delay counts from the end of the recovery"
+    stepped.poll(2)
     assert list_writes(tree) == REPLACED
 
 
@@ -85,16 +87,6 @@ def test_a_stalled_disk_costs_a_working_card_neither_its_device_nor_its_protecti
     stepped._now += 120
     stepped.poll(10)
     assert tree.written == [BIND]
-
-
-def test_a_disk_that_is_silent_without_any_event_is_found_once_the_fabric_stalls(tree, stepped):
-    tree.set_register(UP, 0, 0xFFFF_FFFF, 4)
-    stepped.poll(15)
-    assert tree.written == []
-    set_fabric_state(tree, "D")
-    stepped.arm((ROOT,), 2.0, {})
-    stepped.poll(20)
-    assert list_writes(tree) == REPLACED
 
 
 @pytest.mark.parametrize(("references", "writes"), [("0", []), ("2", REPLACED)])
@@ -172,13 +164,13 @@ def test_losing_the_race_for_the_bind_is_no_error(tree):
     assert execute.hand_over(SysfsSlot(tree.root, str(ROOT)), HandOverAction.REPLACE, {}, write=lose) == ()
 
 
-async def test_the_fabric_leaves_a_failed_disk_to_the_watchdog(tree, stepped):
+async def test_the_fabric_leaves_a_failed_disk_to_the_watchdog(tree, stepped, monkeypatch):
     controller, slot = stepped.controller, SysfsSlot(tree.root, str(ROOT))
     controller.status = controller.status._replace(is_running=True)
     assert not await controller.wait_for_removal(slot, {})
     fail_card(tree, "link down")
-    has_read, read_failure, loop = asyncio.Event(), slot.read_failure, asyncio.get_running_loop()
-    slot.read_failure = lambda identities: (read_failure(identities), loop.call_soon_threadsafe(has_read.set))[0]
+    has_read, loop = asyncio.Event(), asyncio.get_running_loop()
+    monkeypatch.setattr(watchdog_control, "may_carry_disk", lambda _: bool(loop.call_soon_threadsafe(has_read.set)))
     waiting = asyncio.create_task(controller.wait_for_removal(slot, {}))
     await has_read.wait()
     stepped.poll(4)

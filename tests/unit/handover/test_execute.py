@@ -67,10 +67,10 @@ def test_the_power_and_the_indicator_of_a_pulled_card_are_switched_off(tree, slo
     features = reg.SlotCapabilities.POWER_CONTROLLER | reg.SlotCapabilities.POWER_INDICATOR
     tree.set_register(ROOT, SLOT_CAPABILITIES, HOTPLUG | features, 4)
     tree.pull_card(ROOT)
-    assert slot.read_facts({}).is_indicator_lit
+    assert slot.read_facts().is_indicator_lit
     hand_over(slot, HandOverAction.REPLACE, {})
-    assert not slot.read_facts({}).is_indicator_lit
-    assert not slot.read_facts({}).is_powered
+    assert not slot.read_facts().is_indicator_lit
+    assert not slot.read_facts().is_powered
 
 
 def test_no_step_is_taken_while_a_bridge_above_is_being_removed(slot, list_writes) -> None:

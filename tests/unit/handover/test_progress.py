@@ -3,7 +3,8 @@
 import pytest
 
 from holdfast.shared.handover.plan import HandOverAction, SlotFacts
-from holdfast.shared.handover.progress import GIVE_UP_S, NOTIFY_S, QUIET_S, RESEAT_S, HandOverError, HandOverProgress
+from holdfast.shared.handover.progress import GIVE_UP_S, QUIET_S, RESEAT_S, HandOverError, HandOverProgress
+from holdfast.shared.handover.verdict import CardReading, Recovery, Symptom
 
 PULLED = {"has_pciehp": False, "has_card": False}
 VACANT = {"has_devices": False}
@@ -13,14 +14,21 @@ OFF = {"is_powered": False}
 class Slot:
     """A slot with a power controller. Each reading describes how it differs from a running card under pciehp."""
 
-    def __init__(self, action, **features):
+    def __init__(self, action, symptom=None, **features):
         self.is_recovering, self._now = False, 1000.0
         self._running = SlotFacts(True, True, True, has_power_controller=True, is_link_active=True)._replace(**features)
-        self._progress = HandOverProgress(HandOverAction(action), lambda: self.is_recovering, self._now)
+        self._progress = HandOverProgress(HandOverAction(action), lambda: self.is_recovering, self._now, symptom)
 
-    def read(self, after_s=0.0, card="old", **changes):
+    def read(self, after_s=0.0, card="old", response=Symptom.WORKING, has_event=True, is_held_down=False, **changes):
         self._now += after_s
         facts = self._running._replace(**changes)
+        is_up = facts.has_card and facts.is_link_active and not is_held_down
+        reading = CardReading(
+            response if is_up else Symptom.SILENT, is_up, is_held_down, facts.has_card, has_event=has_event
+        )
+        self._progress.judge_card(
+            lambda find: reading._replace(recovery=find() if find else Recovery.POSSIBLE), self._now
+        )
         steps = self._progress.advance(facts if card else None, [card] * facts.has_devices, self._now)
         return "done" if steps is None else " ".join(steps) or "wait"
 
@@ -80,18 +88,38 @@ def test_a_pulled_switch_ends_the_hand_over_of_its_slot():
 
 
 @pytest.mark.parametrize("action", ["keep", "replace_powered"])
-@pytest.mark.parametrize(("is_stale", "steps"), [(False, "bind"), (True, "bind remove rescan")])
-def test_a_card_is_judged_after_its_recovery(action, is_stale, steps):
+@pytest.mark.parametrize(
+    ("response", "steps"), [(Symptom.WORKING, ["bind"]), (Symptom.UNCONFIGURED, ["wait", "bind remove rescan"])]
+)
+def test_a_card_is_judged_after_its_recovery(action, response, steps):
     slot = Slot(action, has_pciehp=False)
     slot.is_recovering = True
-    assert slot.read(is_held_down=True) == slot.read(10, is_stale=True) == "wait"
+    assert slot.read(is_held_down=True) == slot.read(10, response=Symptom.UNCONFIGURED) == "wait"
     slot.is_recovering = False
-    assert slot.read(is_stale=is_stale) == steps
+    assert [slot.read(0.5, response=response) for _ in steps] == steps
 
 
 def test_a_containment_gets_time_for_its_recovery_to_begin():
-    slot = Slot("keep", has_pciehp=False, is_held_down=True)
-    assert (slot.read(), slot.read(NOTIFY_S)) == ("wait", "bind")
+    slot = Slot("keep", has_pciehp=False, has_power_controller=False)
+    assert [slot.read(1, is_held_down=True) for _ in range(5)] == [*["wait"] * 4, "bind power_off power_on"]
+
+
+@pytest.mark.parametrize("response", [Symptom.SILENT, Symptom.NOT_READY, Symptom.UNCONFIGURED, Symptom.OTHER_CARD])
+def test_p3_without_an_event_the_card_is_left_to_its_driver(response):
+    slot = Slot("keep")
+    assert slot.read(has_pciehp=False, response=response, has_event=False) == "bind"
+    assert slot.read(1, response=response, has_event=False) == "done"
+
+
+@pytest.mark.parametrize(
+    ("is_held_down", "is_recovering", "steps"),
+    [(True, False, "bind power_off power_on"), (True, True, "wait"), (False, False, "bind")],
+    ids=["still contained", "recovering", "recovered"],
+)
+def test_p3_a_delayed_removal_reads_the_card_again(is_held_down, is_recovering, steps):
+    slot = Slot("replace", Symptom.HELD_DOWN, has_pciehp=False)
+    slot.is_recovering = is_recovering
+    assert slot.read(is_held_down=is_held_down) == steps
 
 
 def test_a_dead_card_is_given_up():

@@ -2,8 +2,10 @@
 
 import pytest
 
+from holdfast.shared.handover.card import read_card
 from holdfast.shared.handover.plan import SlotFacts
-from holdfast.shared.handover.slot import ConfigSpace, is_locked_down
+from holdfast.shared.handover.slot import ConfigSpace, SysfsSlot, is_locked_down
+from holdfast.shared.handover.verdict import Symptom
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as reg
 from tests.unit.fabric.fake_hardware import (
@@ -42,15 +44,19 @@ LINK_HELD_DOWN = pytest.mark.parametrize(
 )
 
 
+def is_found_stale(slot, identities=()):
+    return read_card(slot, dict(identities)).symptom in {Symptom.OTHER_CARD, Symptom.UNCONFIGURED, Symptom.SILENT}
+
+
 def test_a_working_card(slot) -> None:
-    assert slot.read_facts({}) == SlotFacts(has_pciehp=False, has_devices=True, has_card=True, is_link_active=True)
+    assert slot.read_facts() == SlotFacts(has_pciehp=False, has_devices=True, has_card=True, is_link_active=True)
 
 
 def test_the_power_bit_counts_only_with_a_power_controller(tree, slot) -> None:
     tree.set_register(ROOT, SLOT_CONTROL, POWER_OFF)
-    assert slot.read_facts({}).is_powered
+    assert slot.read_facts().is_powered
     add_power_controller(tree)
-    assert not slot.read_facts({}).is_powered
+    assert not slot.read_facts().is_powered
 
 
 @pytest.mark.parametrize("cleared", [SLOT_STATUS, LINK_STATUS])
@@ -73,17 +79,17 @@ def test_a_slot_whose_link_is_held_down_is_empty_only_by_its_presence_pins(tree,
 @LINK_HELD_DOWN
 def test_a_silent_card_is_stale_unless_its_link_is_held_down(tree, slot, offset, bit) -> None:
     tree.set_register(UP, 0, ALL_ONES, 4)
-    assert slot.read_facts({}).is_stale
+    assert is_found_stale(slot)
     tree.set_register(ROOT, offset, bit)
-    assert not slot.read_facts({}).is_stale
+    assert not is_found_stale(slot)
 
 
 def test_a_port_that_has_stopped_responding_has_no_state_and_is_not_empty(tree, slot) -> None:
     assert slot.config.express
     (tree.directory(ROOT) / "config").write_bytes(b"\xff" * 4096)
-    assert (slot.read_facts({}), slot.is_empty(), slot.is_undisturbed()) == (None, False, True)
+    assert (slot.read_facts(), slot.is_empty(), slot.is_undisturbed()) == (None, False, True)
     tree.remove(ROOT)
-    assert (slot.read_facts({}), slot.service, slot.bus) == (None, None, None)
+    assert (slot.read_facts(), slot.service, slot.bus) == (None, None, None)
 
 
 @pytest.mark.parametrize(
@@ -94,37 +100,32 @@ def test_a_port_that_has_stopped_responding_has_no_state_and_is_not_empty(tree, 
 def test_p4_a_swapped_card_is_stale(tree, slot, offset, value, is_stale) -> None:
     identities = {str(UP): tree.read_topology().get(UP).identity_dwords}
     tree.set_register(UP, offset, value, 4)
-    assert slot.read_facts(identities).is_stale is is_stale
+    assert is_found_stale(slot, identities) is is_stale
 
 
 @pytest.mark.parametrize("register", [reg.REVISION_AND_CLASS, reg.SUBSYSTEM], ids=lambda register: register.name)
-def test_p4_another_revision_or_subsystem_shows_a_swap_only_after_a_link_change(tree, slot, register) -> None:
-    tree.set_register(UP, 0x0E, 0, 1)
-    tree.set_register(UP, 0x42, 0x0002)  # an endpoint
+def test_another_revision_or_subsystem_shows_a_swap_only_after_a_suspend(tree, slot, register) -> None:
     identities = {str(UP): tree.read_topology().get(UP).identity_dwords}
-    stale = []
-    for changed_bits in (0, 0x80):
-        tree.set_register(UP, register.offset, identities[str(UP)][register.offset] ^ changed_bits, 4)
-        for events in (0, reg.SlotStatus.LINK_STATE_CHANGED):
-            tree.set_register(ROOT, SLOT_STATUS, PRESENT | events)
-            stale.append(slot.read_facts(identities).is_stale)
-    assert stale == [False, False, False, True]
+    tree.set_register(UP, register.offset, identities[str(UP)][register.offset] ^ 0x80, 4)
+    tree.set_register(ROOT, SLOT_STATUS, PRESENT | reg.SlotStatus.LINK_STATE_CHANGED)
+    assert not is_found_stale(slot, identities)
+    assert is_found_stale(SysfsSlot(tree.root, str(ROOT), has_resumed=True), identities)
 
 
 @pytest.mark.parametrize(("control", "is_stale"), [(0, False), (PRESENCE_PINS, True)])
 def test_p4_a_presence_change_proves_a_reseat_only_with_presence_pins(tree, slot, control, is_stale) -> None:
     tree.set_register(ROOT, SLOT_CONTROL, control)
     tree.set_register(ROOT, SLOT_STATUS, PRESENT | reg.SlotStatus.PRESENCE_CHANGED)
-    assert slot.read_facts({}).is_stale is is_stale
+    assert is_found_stale(slot) is is_stale
 
 
-@pytest.mark.parametrize(("bar", "is_stale"), [(0x4, True), (0xFE00_0004, False), (0x38_0000_0004, False)])
+@pytest.mark.parametrize(("bar", "is_stale"), [(0x4, True), (0xFE00_0004, False), (0x8_0000_0004, False)])
 def test_a_card_that_has_lost_its_bars_is_stale_unless_a_vm_restores_them(tree, slot, bar, is_stale) -> None:
     assign_bar(tree, bar)
-    assert slot.read_facts({}).is_stale is is_stale
+    assert is_found_stale(slot) is is_stale
     (tree.directory(UP) / "driver").unlink()
     tree.bind(tree.directory(UP), "vfio-pci")
-    assert not slot.read_facts({}).is_stale
+    assert not is_found_stale(slot)
 
 
 def test_functions_are_listed_last_one_first_and_without_virtual_ones(tree, slot) -> None:
@@ -166,11 +167,11 @@ def test_the_card_gets_the_payload_size_that_pciehp_would_set(tree, slot, parame
 def test_a_card_whose_payload_size_cannot_be_matched_is_not_rescanned(tree, slot, change) -> None:
     add_power_controller(tree)
     tune_payload_size(tree)
-    assert slot.read_facts({}).can_rescan
+    assert slot.read_facts().can_rescan
     change(tree)
-    assert not slot.read_facts({}).can_rescan
+    assert not slot.read_facts().can_rescan
     tree.file("proc/cmdline", "ro\n")
-    assert slot.read_facts({}).can_rescan
+    assert slot.read_facts().can_rescan
 
 
 def test_lockdown_is_assumed_only_if_the_kernel_reports_it(tree) -> None:

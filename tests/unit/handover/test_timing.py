@@ -20,7 +20,7 @@ def calls(monkeypatch):
     def pread(*_):
         calls.now += 0.1 * (calls.made.count("read") < calls.slow_reads)
         calls.made.append("read")
-        return b""
+        return bytes(4)
 
     monkeypatch.setattr(slot_module, "os", SimpleNamespace(**vars(os) | {"pread": pread}))
     monkeypatch.setattr(slot_module, "time", SimpleNamespace(monotonic=lambda: calls.now))
@@ -43,7 +43,7 @@ def test_a_slot_stays_off_between_the_removal_and_the_bind(tree, slot, monkeypat
     pauses = []
 
     def sleep(seconds):
-        facts = slot.read_facts({})
+        facts = slot.read_facts()
         pauses.append((seconds, facts.is_powered, facts.has_devices, facts.has_pciehp))
         if is_watchdog_faster:
             tree.bind(slot.service, "pciehp")

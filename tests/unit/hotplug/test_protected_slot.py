@@ -120,7 +120,8 @@ async def test_p8_a_card_pulled_during_containment_is_removed_at_once(slot, acti
 async def test_p8_in_band_card_is_removed_once_its_link_stays_down(slot):
     contain(slot, KernelActivity.RECOVERING, presence_follows_link=True)
     slot.bench.set_dpc(triggered=False)
-    await slot.run_for(1.2)
+    assert await is_kept_for(slot, 3), "the kernel retrains a slow link"
+    await slot.run_for(1.5)
     assert slot.bench.hand_overs == [HandOverAction.REPLACE]
 
 
@@ -511,7 +512,7 @@ async def test_p3_a_card_that_its_driver_resets_and_restores_is_kept(accelerator
     assert accelerator.published(EventType.DEVICE_KEPT)
 
 
-@pytest.mark.parametrize(("event", "within_s"), [("reset", 8), ("swapped", 1), ("pulled", 2)])
+@pytest.mark.parametrize(("event", "within_s"), [("reset", 8), ("swapped", 1), ("pulled", 5)])
 async def test_p4_an_accelerator_that_is_not_restored_is_handed_over(accelerator, event, within_s):
     if event == "pulled":
         accelerator.bench.pull()

@@ -109,6 +109,11 @@ class RecoveryMonitor:
         ports = self._inode_by_ignored_port.items()
         return frozenset(port for port, inode in ports if self._files.device_inode(port) == inode)
 
+    @property
+    def has_running_recovery(self) -> bool:
+        """Whether the probes showed a recovery, at any port, when they were last read."""
+        return not self.probe_obstacle and bool(self._running_by_thread)
+
     def failure_age(self, port: Address, topology: Topology) -> float | None:
         """Return the seconds since a recovery of the port may last have failed; None if none is known to have."""
         failures = self._failed_at_by_device.items()

@@ -3,20 +3,22 @@
 import json
 import os
 import threading
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from math import inf
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from holdfast.shared.handover.slot import Identities
 
-# Format 2 only adds members. Its number makes a watchdog of 0.6.0, which needs the disk, give way to a new one.
+# Formats 2 and 3 only add members. Their numbers make an earlier watchdog give way to a new one: that of 0.6.0 needs
+# the disk, and that of 0.7.0 takes new firmware for a swap.
 # A watchdog of 0.5.0 or earlier ignores the number, so never change or remove a member.
-ORDERS_FORMAT: Final = 2
+ORDERS_FORMAT: Final = 3
 ORDERS_FILE_NAME: Final = "watchdog.json"
 STATUS_FILE_NAME: Final = "watchdog.status"  # its process id, and why its memory is not locked if it is not
 PROCESS_NAME: Final = "pciehp-watchdog"  # at most 15 characters
 _MAX_READ_WAIT_S: Final = 0.1
+_LATE_RENEWAL_S: Final = 1.5
 
 
 class Orders(NamedTuple):
@@ -30,6 +32,12 @@ class Orders(NamedTuple):
     renewed_at: float = inf
     fabric_pid: int = 0
     grace_s: float = 0.1
+    is_hotplug_late: bool = False
+    recovering: Collection[str] = ()  # the slots under the lease of a kernel recovery
+
+    def is_fabric_late(self, now: float) -> bool:
+        """Return whether the fabric has missed a renewal, or its deadline has passed."""
+        return now - self.renewed_at > _LATE_RENEWAL_S or now >= self.deadline
 
     @property
     def identities(self) -> Identities:

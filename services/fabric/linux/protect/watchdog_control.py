@@ -12,10 +12,16 @@ from math import inf
 from pathlib import Path
 from typing import Any, Final
 
-from holdfast.services.fabric.hardware.interface import WatchdogStatus
+from holdfast.services.fabric.hardware.interface import ServiceProgress, WatchdogStatus
 from holdfast.services.fabric.linux.sysfs_changes import run_in_own_thread
 from holdfast.shared.atomic_file import replace_file
-from holdfast.shared.handover.disks import clean_up_removals, is_being_removed, may_carry_disk
+from holdfast.shared.handover.disks import (
+    REMOVAL_START_S,
+    clean_up_removals,
+    is_being_removed,
+    may_carry_disk,
+    may_have_failed,
+)
 from holdfast.shared.handover.slot import Identities, SysfsSlot, read_attribute
 from holdfast.shared.pcie import timing
 from holdfast.shared.proc_stat import parse_proc_stat
@@ -26,7 +32,6 @@ _LOCK_FILE_NAME: Final = "watchdog.lock"
 _PROGRAM: Final = f"import sys; sys.path.append(sys.argv[1]); from {__package__}.watchdog import main; main()"
 # All that the process maps is locked: a locale archive can have 200 MB, and each further arena of malloc reserves 64 MB.
 _ENVIRONMENT: Final = {"LC_ALL": "C", "MALLOC_ARENA_MAX": "1"}
-_REMOVAL_START_S: Final = 2.0
 _REMOVAL_POLL_S: Final = 0.1
 _MAX_FOREIGN_START_S: Final = 10.0
 _RETRY_WITHOUT_SLOTS_S: Final = 60.0
@@ -54,8 +59,10 @@ class WatchdogController:
         identities: Mapping[Any, Mapping[int, int]],
         ranks: Mapping[Any, int] | None = None,
         leased: Mapping[Any, float] | None = None,
+        progress: ServiceProgress | None = None,
     ) -> None:
         """Write new `Orders`, and start the process if none is running. Raises OSError."""
+        progress = progress or ServiceProgress()
         content = {
             "format": ORDERS_FORMAT,
             "slots": sorted(map(str, slots)),
@@ -64,6 +71,8 @@ class WatchdogController:
             "leased": {str(slot): seconds for slot, seconds in (leased or {}).items()},
             "fabric_pid": os.getpid(),
             "grace_s": self._grace_s,
+            "is_hotplug_late": progress.is_hotplug_late,
+            "recovering": sorted(map(str, progress.recovering_slots)),
         }
         self._encoded_slots = json.dumps(content)[1:-1] if slots or leased else ""
         self.renew(timeout_s)
@@ -100,13 +109,11 @@ class WatchdogController:
         """
 
         def has_failed_disk() -> bool:
-            if not self.status.is_running or slot.has_pciehp or slot.is_undisturbed() or slot.is_empty():
-                return False
-            return may_carry_disk(slot) and slot.read_failure(identities) is not None
+            return self.status.is_running and may_have_failed(slot, identities) and may_carry_disk(slot)
 
         if not (await run_in_own_thread(has_failed_disk) or self.is_removing(slot.directory.name)):
             return False
-        deadline = time.monotonic() + _REMOVAL_START_S
+        deadline = time.monotonic() + REMOVAL_START_S
         while self.is_removing(slot.directory.name) or not (slot.has_pciehp or time.monotonic() > deadline):  # noqa: ASYNC110
             await asyncio.sleep(_REMOVAL_POLL_S)
         return self.status.is_running and slot.has_pciehp

@@ -56,7 +56,7 @@ class KernelModeRun(SimulationRun):
         self._has_faults = not all(
             isinstance(action, HardwareInjection | OperatorRequest | ClockRateFault) for action in plan.actions
         )
-        self._monitor = SlotMonitor(self._kernel)
+        self._monitor = SlotMonitor(self._kernel, faults=self._has_faults)
         self._hold_violations: list[str] = []
 
     @property

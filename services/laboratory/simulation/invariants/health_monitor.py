@@ -122,7 +122,8 @@ class HealthMonitor:
         drivers = reading.observation.drivers
         for function in self._unwitnessed & self._failed.keys():
             is_leased = _is_leased(self._paths[function], reading)
-            is_hidden = is_leased and self._failed[function] == "driver_failed"
+            device = None if self._kernel is None else self._kernel.devices.by_address.get(function)
+            is_hidden = is_leased and (self._failed[function] == "driver_failed" or bool(device and device.is_dead))
             if is_hidden or self._machine.board.find_function(function) is None:
                 del self._failed[function]
         for function in self._ambiguous:

@@ -7,6 +7,8 @@ from typing import Final
 from holdfast.services.laboratory.simulation.kernel.devices import KernelPciDevice
 from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
 from holdfast.services.machine.functions.function import SimulatedFunction
+from holdfast.shared.handover.card import read_card
+from holdfast.shared.handover.verdict import LINK_RECOVERY_S, CardKind
 from holdfast.shared.pcie import Address, Topology, timing
 from holdfast.shared.pcie import registers as r
 from holdfast.shared.protocol.events import Event, RecoveryClosed, RecoveryVote
@@ -14,8 +16,8 @@ from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.protocol.records import Device, Verdict
 from holdfast.shared.protocol.requests import Cause, Vote
 
-# One second in which the link may still train, and one for the watchdog and this monitor to take their samples.
 _REMOVAL_DEADLINE_S: Final = 2.0
+_LATE_SERVICES_S: Final = 3.0  # until the watchdog knows of that, and acts on a card without a disk too
 # The heartbeat timeout, and a margin.
 _UNATTENDED_SLOT_DEADLINE_S: Final = timing.LEASE_HEARTBEAT_TIMEOUT_S + timing.LEASE_EXPIRY_GRACE_S + 5.0
 
@@ -23,10 +25,12 @@ _UNATTENDED_SLOT_DEADLINE_S: Final = timing.LEASE_HEARTBEAT_TIMEOUT_S + timing.L
 class SlotMonitor:
     """Samples the slots that pciehp does not drive, and records the deadlines that were missed."""
 
-    def __init__(self, kernel: SimulatedKernel) -> None:
+    def __init__(self, kernel: SimulatedKernel, *, faults: bool) -> None:
+        self._has_faults = faults
         self.violations: dict[tuple[str, Address], str] = {}
         self._kernel = kernel
         self._pulled_since: dict[Address, float] = {}
+        self._deadlines: dict[Address, float] = {}
         self._reset_count = 0
         self._unattended_since: dict[Address, float] = {}
 
@@ -54,15 +58,26 @@ class SlotMonitor:
         self._pulled_since = {slot: self._pulled_since.get(slot, now) for slot in pulled}
         self._unattended_since = {slot: self._unattended_since.get(slot, now) for slot in unattended}
         for slot, since in self._pulled_since.items():
-            if now - since > _REMOVAL_DEADLINE_S:
+            self._deadlines[slot] = deadline_s = max(self._find_deadline_s(slot), self._deadlines.get(slot, 0.0))
+            if now - since > deadline_s:
                 self.violations["P8", slot] = (
-                    f"P8: the card in {slot} was not removed within {_REMOVAL_DEADLINE_S:g} s of being pulled"
+                    f"P8: the card in {slot} was not removed within {deadline_s:g} s of being pulled"
                 )
+        self._deadlines = {slot: self._deadlines[slot] for slot in pulled}
         for slot, since in self._unattended_since.items():
             if now - since > _UNATTENDED_SLOT_DEADLINE_S:
                 self.violations["P2", slot] = (
                     f"P2: {slot} had neither pciehp nor hotplug for {_UNATTENDED_SLOT_DEADLINE_S:g} s"
                 )
+
+    def _find_deadline_s(self, port: Address) -> float:
+        """Without pins, an empty slot looks like a slow link during a recovery, or if a driver may reset the bus."""
+        files = self._kernel.hand_overs.open_slot(str(port))
+        reading = read_card(files, {})
+        assert reading is not None
+        may_be_training = reading.kind is CardKind.ACCELERATOR or not self._kernel.recovery.is_idle
+        deadline_s = LINK_RECOVERY_S + 1 if may_be_training and not reading.has_pins else _REMOVAL_DEADLINE_S
+        return deadline_s + _LATE_SERVICES_S * (self._has_faults and not files.has_disk)
 
     def _is_card_provably_removed(self, port: KernelPciDevice) -> bool:
         """Return whether the registers prove that a slot is empty, and the removal of its devices has not begun."""

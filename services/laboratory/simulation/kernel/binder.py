@@ -173,7 +173,9 @@ class DriverBinderModel:
         for device in stale:
             await devices.remove_device(device, by_holdfast=True)
         if slot is not None and not (devices.devices_below(bridge) or slot.is_bound or slot.has_power_controller):
-            await self._kernel.hand_overs.run(slot, HandOverAction.KEEP, ())
+            await self._kernel.hand_overs.run(
+                self._kernel.hand_overs.open_slot(str(slot.port.address)), HandOverAction.KEEP, {}
+            )
             await slot.wait_until_idle()
         elif (port := devices.by_address.get(bridge)) is not None:
             await devices.scan_bus(port)

@@ -62,6 +62,11 @@ class KernelPciDevice:
         self.is_dead |= self.driver is not None and self.function.defeats_driver
 
     @property
+    def class_code(self) -> int:
+        """The class of the function."""
+        return self.function.get_register(r.REVISION_AND_CLASS) >> 8
+
+    @property
     def address(self) -> Address:
         """The address of the function."""
         return self.function.address

@@ -1,56 +1,80 @@
-"""Hand-overs and the watchdog above the simulated kernel. The steps and the delays are those of a real host."""
+"""Hand-overs and the watchdog above the simulated kernel. Only their I/O is modelled, and none of their decisions."""
 
 import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Coroutine, Mapping
-from math import inf
-from typing import Any, Final, TypeAlias
+from functools import partial
+from typing import Any, Final, TypeAlias, cast
 
-from holdfast.services.fabric.linux.protect import watchdog
-from holdfast.shared.handover.failure import CardFailure, FailureSample, FailureTimer
-from holdfast.shared.handover.plan import KEEP_OFF_S, HandOverAction, HandOverStep, SlotFacts
+from holdfast.services.fabric.hardware.interface import ServiceProgress
+from holdfast.services.fabric.linux.protect.orders import Orders
+from holdfast.services.fabric.linux.protect.watch import POLL_INTERVAL_S, SlotWatch, shows_change
+from holdfast.shared.handover.card import read_card
+from holdfast.shared.handover.plan import KEEP_OFF_S, HandOverAction, HandOverStep
 from holdfast.shared.handover.progress import POLL_S, HandOverError, HandOverProgress
-from holdfast.shared.pcie import Address, Function, timing
+from holdfast.shared.handover.slot import Identities
+from holdfast.shared.handover.verdict import Symptom, Verdict
+from holdfast.shared.pcie import Address, Function
 from holdfast.shared.pcie import registers as r
 
-from .devices import KernelDeviceList, KernelPciDevice
+from .devices import KernelDeviceList, wait_until
+from .drivers import DriverCoreModel
 from .pciehp import PciehpModel
 from .recovery import ErrorRecoveryModel
+from .sysfs import SimulatedSysfsSlot
 
 SpawnThread: TypeAlias = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
 
 # Anything can happen to the slot between a reading and a step, and between two steps.
 _STEP_S: Final = 0.01
 _UNBIND_S: Final = 0.5
-_DISK_DRIVER: Final = "nvme"
-_CHANGES: Final = int(r.SlotStatus.PRESENCE_CHANGED | r.SlotStatus.LINK_STATE_CHANGED)
 
 
 class HandOverModel:
-    """Stands in for `handover.slot` and `handover.execute`."""
+    """Stands in for `handover.execute`."""
 
-    def __init__(self, devices: KernelDeviceList, recovery: ErrorRecoveryModel, spawn_thread: SpawnThread) -> None:
+    def __init__(
+        self,
+        devices: KernelDeviceList,
+        slots: Mapping[Address, PciehpModel],
+        recovery: ErrorRecoveryModel,
+        driver_core: DriverCoreModel,
+        spawn_thread: SpawnThread,
+    ) -> None:
+        self.open_slot = partial(SimulatedSysfsSlot, devices, slots)
         self.resumed_ports: set[Address] = set()  # the host has been suspended since they lost pciehp
-        self._devices = devices
-        self._recovery = recovery
+        self._devices, self._slots = devices, slots
+        self._recovery, self._driver_core = recovery, driver_core
         self._spawn_thread = spawn_thread
+
+    async def wait_for_reads(self, files: SimulatedSysfsSlot) -> None:
+        """Wait for as long as the last reads would have taken, and until the next would not block in a reset."""
+        if duration_s := sum(files.read_times):
+            files.read_times.clear()
+            await asyncio.sleep(duration_s)
+        await wait_until(lambda: self._driver_core.in_reset.isdisjoint(item.address for item in files.list_devices()))
 
     async def run(
         self,
-        slot: PciehpModel,
+        files: SimulatedSysfsSlot,
         action: HandOverAction,
-        expected: Collection[Function],
+        identities: Identities,
+        symptom: Symptom | None = None,
         is_abandoned: Callable[[], bool] = lambda: False,
     ) -> None:
         """Hand a slot over. Steps that have begun are completed even if the process `is_abandoned`."""
-        clock = asyncio.get_running_loop().time
-        progress = HandOverProgress(action, lambda: self._recovery.may_be_recovering(slot.port), clock())
+        clock, slot = asyncio.get_running_loop().time, self._slots[files.address]
+        is_recovering = partial(self._recovery.is_any_recovering, files.list_interrupts())
+        progress = HandOverProgress(action, is_recovering, clock(), symptom)
         with contextlib.suppress(HandOverError):
             while self._devices.is_registered(slot.port) and not is_abandoned():
-                facts = self._read_facts(slot, expected) if self.responds(slot) else None
-                if (steps := progress.advance(facts, self._list_functions(slot), clock())) is None:
+                await self.wait_for_reads(files)
+                progress.judge_card(partial(read_card, files, identities), clock())
+                if (steps := progress.advance(files.read_facts(), files.list_devices(), clock())) is None:
                     return
                 await asyncio.sleep(_STEP_S if steps else POLL_S)
+                if HandOverStep.BIND in steps:
+                    await self.wait_for_reads(files)
                 for step in steps:
                     await self._perform_step(slot, step)
                     await asyncio.sleep(_STEP_S)
@@ -70,152 +94,75 @@ class HandOverModel:
             case HandOverStep.KEEP_OFF:
                 await asyncio.sleep(KEEP_OFF_S)
             case HandOverStep.REMOVE:
-                card = self._list_functions(slot)
+                card = self.open_slot(str(slot.port.address)).list_devices()
                 await asyncio.sleep(_UNBIND_S if any(device.driver for device in card) else 0.0)
                 for device in reversed(card):
                     await self._devices.remove_device(device, by_holdfast=True)
             case HandOverStep.RESCAN:
                 await self._devices.scan_bus(slot.port)
 
-    def responds(self, slot: PciehpModel) -> bool:
-        """Return whether the slot's port can be read."""
-        return self._devices.is_registered(slot.port) and self._devices.function_responds(slot.port.address)
-
-    def is_empty(self, slot: PciehpModel) -> bool:
-        """Return whether neither a card nor a link is detected, and no reset or containment accounts for that."""
-        return self.responds(slot) and not slot.has_card and (self.has_pins(slot) or not self._is_held_down(slot))
-
-    def has_pins(self, slot: PciehpModel) -> bool:
-        """Return whether presence detect is known not to follow the link."""
-        control = self._devices.read_register(slot.port.address, r.SLOT_CONTROL)
-        return bool(control & r.SlotControl.IN_BAND_PRESENCE_DISABLE)
-
-    def is_drive(self, slot: PciehpModel) -> bool:
-        """Return whether every function of the card has the driver nvme."""
-        return all(device.driver == _DISK_DRIVER for device in self._list_functions(slot))
-
-    def read_failure(self, slot: PciehpModel, expected: Collection[Function]) -> CardFailure | None:
-        """Return the failure of a pulled card, or that of a disk whose slot shows a change."""
-        port = slot.port.address
-        if self.is_empty(slot):
-            return CardFailure.PULLED
-        is_link_active = self._devices.is_link_active(port)
-        if is_link_active and not self._devices.read_register(port, r.SLOT_STATUS) & _CHANGES:
-            return None
-        if not self.responds(slot) or all(
-            device.driver != _DISK_DRIVER for device in self._devices.devices_below(port)
-        ):
-            return None
-        if self._is_held_down(slot):
-            return CardFailure.HELD_DOWN
-        if not any(self._devices.function_responds(device.address) for device in self._list_functions(slot)):
-            return CardFailure.SILENT if is_link_active else CardFailure.LINK_DOWN
-        return CardFailure.RESET if self._is_card_stale(slot, expected) else None
-
-    def _is_held_down(self, slot: PciehpModel) -> bool:
-        control = self._devices.read_register(slot.port.address, r.BRIDGE_CONTROL)
-        return self._devices.is_contained(slot.port.address) or bool(control & r.BridgeControl.SECONDARY_BUS_RESET)
-
-    def _list_functions(self, slot: PciehpModel) -> list[KernelPciDevice]:
-        below = self._devices.devices_below(slot.port.address)
-        return [device for device in below if self._devices.path_to_root(device)[1] is slot.port]
-
-    def _read_facts(self, slot: PciehpModel, expected: Collection[Function]) -> SlotFacts:
-        status = self._devices.read_register(slot.port.address, r.SLOT_STATUS)
-        was_reseated = not slot.is_bound and self.has_pins(slot) and bool(status & r.SlotStatus.PRESENCE_CHANGED)
-        was_reseated &= slot.port.address not in self.resumed_ports
-        return SlotFacts(
-            has_pciehp=slot.is_bound,
-            has_devices=bool(self._list_functions(slot)),
-            has_card=slot.has_card,
-            has_power_controller=slot.has_power_controller,
-            is_powered=slot.is_powered,
-            is_stale=slot.has_card and (was_reseated or self._is_card_stale(slot, expected)),
-            is_link_active=self._devices.is_link_active(slot.port.address),
-            is_held_down=not self.is_empty(slot) and self._is_held_down(slot),
-            is_indicator_lit=slot.is_indicator_lit,
-        )
-
-    def _is_card_stale(self, slot: PciehpModel, expected: Collection[Function]) -> bool:
-        card = self._list_functions(slot)
-        responding = [device for device in card if self._devices.function_responds(device.address)]
-        if not responding:
-            return bool(card) and not self._is_held_down(slot)
-        assigned = [device for device in responding if device.function.spec.bars or device.function.spec.is_bridge]
-        return any(map(self._is_replaced, expected)) or (bool(assigned) and all(map(self._is_unconfigured, assigned)))
-
-    def _is_unconfigured(self, device: KernelPciDevice) -> bool:
-        if device.function.spec.is_bridge:
-            return not self._devices.read_register(device.address, r.SECONDARY_BUS)
-        return self._devices.has_lost_bars(device)
-
-    def _is_replaced(self, function: Function) -> bool:
-        """Return whether another device responds at the address of a function."""
-        address, read = function.address, self._devices.machine.read
-        return self._devices.function_responds(address) and any(
-            read(address, offset, 4) != value.to_bytes(4, "little")
-            for offset, value in function.identity_dwords.items()
-        )
-
 
 class WatchdogModel:
-    """Stands in for the watchdog process."""
+    """Stands in for the threads of the watchdog process. No simulated service waits for a simulated drive."""
 
-    def __init__(
-        self,
-        slots: Mapping[Address, PciehpModel],
-        recovery: ErrorRecoveryModel,
-        hand_overs: HandOverModel,
-        spawn_thread: SpawnThread,
-    ) -> None:
-        self._slots = slots
-        self._recovery = recovery
+    def __init__(self, recovery: ErrorRecoveryModel, hand_overs: HandOverModel, spawn_thread: SpawnThread) -> None:
+        self.orders = Orders()
+        self.removals: dict[Address, str] = {}  # of failed disks
+        self.threads: dict[Address, asyncio.Task[None]] = {}  # those that hand a slot over
         self._hand_overs = hand_overs
         self._spawn_thread = spawn_thread
-        self._card_by_slot: dict[Address, Collection[Function]] = {}
-        self._renewed_at = self._deadline = inf
-        self.removals: dict[Address, str] = {}  # of failed disks
-        self._watched_since: dict[Address, float] = {}
-        self._timers: dict[Address, FailureTimer] = {}
-        self.threads: dict[Address, asyncio.Task[None]] = {}
+        self._examinations: dict[str, asyncio.Task[None]] = {}
+        self._watch = SlotWatch(
+            partial(hand_overs.open_slot, has_resumed=None),
+            lambda files: cast("SimulatedSysfsSlot", files).has_disk,
+            recovery.is_any_recovering,
+            asyncio.get_running_loop().time,
+        )
 
     @property
     def is_busy(self) -> bool:
         """Whether a hand-over is running."""
         return not all(thread.done() for thread in self.threads.values())
 
-    def arm(self, slots: Mapping[Address, Collection[Function]], now: float, timeout_s: float) -> None:
-        """Set the slots with their cards, and the deadline. `now` is the kernel's time."""
-        self._card_by_slot = dict(sorted(slots.items(), reverse=True))
-        self._watched_since = {port: self._watched_since.get(port, now) for port in slots}
-        self._renewed_at, self._deadline = now, now + timeout_s
+    def arm(
+        self, slots: Mapping[Address, Collection[Function]], now: float, timeout_s: float, progress: ServiceProgress
+    ) -> None:
+        """Set the orders. `now` is the kernel's time."""
+        self.orders = Orders(
+            deadline=now + timeout_s,
+            slots=tuple(sorted(map(str, slots))),
+            encoded_identities={
+                str(function.address): {str(offset): value for offset, value in function.identity_dwords.items()}
+                for card in slots.values()
+                for function in card
+            },
+            renewed_at=now,
+            is_hotplug_late=progress.is_hotplug_late,
+            recovering={*map(str, progress.recovering_slots)},
+        )
 
     async def run(self) -> None:
-        """Hand over each slot whose card was pulled or whose disk has failed, and all slots after the deadline."""
-        idle_since = inf
+        """Poll the slots until cancelled."""
+        watch = self._watch
         while True:
-            await asyncio.sleep(watchdog.POLL_INTERVAL_S)
-            now = asyncio.get_running_loop().time()
-            taken = {port: slot for port in self._card_by_slot if (slot := self._slots.get(port)) and not slot.is_bound}
-            self._timers = {port: timer for port, timer in self._timers.items() if port in taken}
-            idle_since = min(idle_since, now) if now >= self._deadline and self._recovery.is_idle else inf
-            for port, slot in taken.items():
-                failure = self._confirm_failure(slot, now)
-                is_due = failure or (now - idle_since >= watchdog.OVERDUE_IDLE_S and port not in self._timers)
-                if is_due and (port not in self.threads or self.threads[port].done()):
-                    action = HandOverAction.KEEP if failure in {None, CardFailure.PULLED} else HandOverAction.REPLACE
-                    if action is HandOverAction.REPLACE:
-                        self.removals[port] = str(failure)
-                    hand_over = self._hand_overs.run(slot, action, self._card_by_slot[port])
-                    self.threads[port] = self._spawn_thread(hand_over)
+            await asyncio.sleep(POLL_INTERVAL_S)
+            watch.follow_orders(self.orders, is_stalled=False)
+            changes = {port: shows_change(files) for port, files in watch.slots.items()}
+            overdue = [*watch.list_overdue(self.orders, changes, is_stalled=False)]
+            for port in (*overdue, *watch.list_suspects(changes)):
+                if port not in self._examinations or self._examinations[port].done():
+                    files = cast("SimulatedSysfsSlot", watch.slots[port])
+                    self._examinations[port] = self._spawn_thread(
+                        self._examine(port, files, is_overdue=port in overdue)
+                    )
 
-    def _confirm_failure(self, slot: PciehpModel, now: float) -> CardFailure | None:
-        port, model = slot.port.address, self._hand_overs
-        if (failure := model.read_failure(slot, self._card_by_slot[port])) is None:
-            self._timers.pop(port, None)
-            return None
-        is_late = now - self._renewed_at > watchdog.LATE_RENEWAL_S
-        is_recovering = self._recovery.may_be_recovering(slot.port)
-        sample = FailureSample(failure, is_recovering, model.has_pins(slot), model.is_drive(slot), is_late)
-        timer = self._timers.setdefault(port, FailureTimer(now, self._watched_since[port]))
-        return failure if timer.is_due(sample, now, timing.REMOVAL_GRACE_S) else None
+    async def _examine(self, port: str, files: SimulatedSysfsSlot, *, is_overdue: bool) -> None:
+        await self._hand_overs.wait_for_reads(files)
+        history = None if is_overdue else self._watch.examine(port, files, self.orders)
+        await self._hand_overs.wait_for_reads(files)
+        if (is_overdue or history) and self._watch.is_still_due(port, files, self.orders, history):
+            if history and history.verdict is not Verdict.LEFT:
+                self.removals[files.address] = history.row.explanation
+            action = HandOverAction.REPLACE if history else HandOverAction.KEEP
+            self.threads[files.address] = self._examinations[port]
+            await self._hand_overs.run(self._hand_overs.open_slot(port), action, self.orders.identities)

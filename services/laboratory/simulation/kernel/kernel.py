@@ -7,11 +7,13 @@ from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
-from holdfast.services.fabric.hardware.interface import SlotName, WatchdogStatus
+from holdfast.services.fabric.hardware.interface import ServiceProgress, SlotName, WatchdogStatus
 from holdfast.services.laboratory.simulation.loop import SimulatedLoop
 from holdfast.services.machine.machine import Machine
 from holdfast.shared.evaluator.cards import Card
+from holdfast.shared.handover.disks import REMOVAL_START_S, may_have_failed
 from holdfast.shared.handover.plan import HandOverAction
+from holdfast.shared.handover.verdict import Symptom
 from holdfast.shared.injection import AerError
 from holdfast.shared.pcie import Address, Function, Topology
 from holdfast.shared.pcie import registers as r
@@ -74,9 +76,10 @@ class SimulatedKernel:
         self._tasks: set[asyncio.Task[Any]] = set()
         self._unbound_error_services: dict[Address, PortService] = {}
         self._slot_changes: dict[Address, tuple[float, asyncio.Task[None]]] = {}  # start time and last task
+        self._slots_with_kept_card: set[Address] = set()
         self._rescans: dict[Address, asyncio.Task[None]] = {}
-        self.hand_overs = HandOverModel(self.devices, self.recovery, self.spawn_thread)
-        self._watchdog = WatchdogModel(self.slots, self.recovery, self.hand_overs, self.spawn_thread)
+        self.hand_overs = HandOverModel(self.devices, self.slots, self.recovery, self.driver_core, self.spawn_thread)
+        self._watchdog = WatchdogModel(self.recovery, self.hand_overs, self.spawn_thread)
         machine.add_interrupt_listener(self._queue_interrupt)
         if machine.firmware is not None:
             machine.firmware.add_edr_listener(lambda port: self.spawn_thread(self._on_edr(port)))
@@ -185,13 +188,21 @@ class SimulatedKernel:
             await self.hand_over(port, HandOverAction.KEEP, ())
 
     async def hand_over(
-        self, port: Address, action: HandOverAction, card: Collection[Function], *, wait: bool = True
+        self,
+        port: Address,
+        action: HandOverAction,
+        card: Collection[Function],
+        *,
+        wait: bool = True,
+        symptom: Symptom | None = None,
     ) -> None:
         """Bind pciehp to a slot, and have it act."""
+        if symptom is not None:
+            self._slots_with_kept_card.discard(port)
         if port in self.slots:
             process = cast("SimulatedLoop", asyncio.get_running_loop()).current_node
             before = {*self.devices.devices_below(port)}
-            change = partial(self._hand_over, self.slots[port], action, card, before, lambda: process.killed)
+            change = partial(self._hand_over, self.slots[port], action, card, symptom, before, lambda: process.killed)
             if wait:
                 await self._run_change(port, change)
             else:
@@ -202,13 +213,27 @@ class SimulatedKernel:
         slot: PciehpModel,
         action: HandOverAction,
         card: Collection[Function],
+        symptom: Symptom | None,
         before: set[KernelPciDevice],
         is_killed: Callable[[], bool],
     ) -> None:
-        current = self.devices.devices_below(slot.port.address)
-        if current and before.isdisjoint(current):
-            action, card = action.for_next_card(), ()
-        await self.hand_overs.run(slot, action, card, is_killed)
+        port = slot.port.address
+        follows_lease = not card or action is HandOverAction.REPLACE_POWERED
+        if (current := self.devices.devices_below(port)) and before.isdisjoint(current):
+            action, card, symptom = action.for_next_card(), (), None
+        has_resumed = action is HandOverAction.KEEP and self.has_resumed_since_unbind(port)
+        files = self.hand_overs.open_slot(str(port), has_resumed=has_resumed, follows_lease=follows_lease)
+        identities = {str(function.address): function.identity_dwords for function in card}
+        is_watched = (
+            action in {HandOverAction.KEEP, HandOverAction.REPLACE} and str(port) in self._watchdog.orders.slots
+        )
+        is_left_to_watchdog = is_watched and files.has_disk and may_have_failed(files, identities)
+        if is_left_to_watchdog and await wait_until(lambda: slot.is_bound, REMOVAL_START_S):
+            await wait_until(lambda: not self._watchdog.is_busy)
+        elif self.devices.is_registered(slot.port):
+            await self.hand_overs.run(files, action, identities, symptom, is_killed)
+        if symptom and before & {*self.devices.devices_below(port)} and not files.is_empty():
+            self._slots_with_kept_card.add(port)
 
     async def remove_function(self, function: Address) -> bool:
         """Remove a function and all below it. False: a driver's callback is still running."""
@@ -247,6 +272,14 @@ class SimulatedKernel:
             else elsewhere
             for port in ports
         }
+
+    def has_kept_card(self, port: Address) -> bool:
+        """Return whether the slot's last hand-over with a `symptom` has ended, and has kept the card."""
+        return port in self._slots_with_kept_card
+
+    def has_running_recovery(self) -> bool:
+        """Return whether the kprobe shows a recovery at any port."""
+        return self.has_kprobes and bool(self.recovery.running)
 
     def get_failed_recovery_age(self, port: Address, topology: Topology) -> float | None:  # noqa: ARG002
         """Return the seconds since a recovery of the port last failed; None if none has."""
@@ -313,11 +346,15 @@ class SimulatedKernel:
         return port in self.hand_overs.resumed_ports
 
     def arm_pciehp_watchdog(
-        self, slots: Mapping[Address, Collection[Function]], timeout_s: float, leased: Mapping[Address, bool]
+        self,
+        slots: Mapping[Address, Collection[Function]],
+        timeout_s: float,
+        leased: Mapping[Address, bool],
+        progress: ServiceProgress,
     ) -> WatchdogStatus:
         """Have pciehp bound to these slots unless this is called again within `timeout_s`."""
         del leased  # no simulated service waits for a simulated drive
-        self._watchdog.arm(slots, self._kernel_time(), timeout_s)
+        self._watchdog.arm(slots, self._kernel_time(), timeout_s, progress)
         return WatchdogStatus()
 
     def blocked_functions(self) -> frozenset[Address]:

@@ -44,10 +44,9 @@ class ErrorRecoveryModel:
         """Whether no recovery is running or queued."""
         return not self.kworker_count and not self.handlers_by_port.total()
 
-    def may_be_recovering(self, port: KernelPciDevice) -> bool:
-        """Return whether a kworker is busy, or a thread of the port or of a bridge above it."""
-        path = self._devices.path_to_root(port)
-        return bool(self.kworker_count) or any(self.handlers_by_port[bridge.address] for bridge in path)
+    def is_any_recovering(self, ports: tuple[str, ...] | None) -> bool:
+        """Return whether a kworker is busy, or a thread of one of these ports; with None, of any."""
+        return bool(self.kworker_count) or any(ports is None or str(port) in ports for port in +self.handlers_by_port)
 
     async def handle_dpc(self, port: KernelPciDevice) -> None:
         """Recover a contained port in its DPC thread (dpc_handler)."""

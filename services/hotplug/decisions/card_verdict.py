@@ -1,0 +1,105 @@
+"""Mode protect: describe an observation for the table that keeps or removes a card, and turn its verdict into an action."""
+
+from typing import Final
+
+import msgspec
+
+from holdfast.shared.decision import DecisionRow
+from holdfast.shared.handover.verdict import CardHistory, CardReading, Recovery, Symptom, Verdict, classify_card
+from holdfast.shared.protocol.fabric import FunctionResult, KernelActivity, Role
+from holdfast.shared.protocol.requests import Cause
+
+from .observation import PortObservation
+from .slot import RememberedSlotState, SlotDecisionInputs
+from .slot_tables import TRANSITIONAL_STATES, SlotAction
+
+_RECOVERY_BY_ACTIVITY: Final[dict[object, Recovery]] = {
+    KernelActivity.IDLE: Recovery.NONE,
+    KernelActivity.RECOVERING: Recovery.RUNNING,
+}
+
+
+def judge_card(context: SlotDecisionInputs) -> SlotDecisionInputs:
+    """Return the context with one more reading of the card, and with a row in place of that of SLOT_ACTION_TABLE."""
+    context = context.with_slot_fields(suspected_removal=None)
+    slot, observation = context.slot, context.observation
+    lease = observation.covering_lease(observation.port.address)
+    unjudged = context.with_slot_fields(card=CardHistory(has_pins=slot.card.has_pins))
+    # A hold or a reset takes the link down on purpose.
+    if context.row.result in {SlotAction.LEAVE_ALONE, SlotAction.READ_AGAIN} or (
+        lease and lease.role is not Role.KERNEL
+    ):
+        return unjudged
+    activity = KernelActivity.RECOVERING if lease else observation.lease_list.kernel_activity
+    recovery = _RECOVERY_BY_ACTIVITY.get(activity, Recovery.POSSIBLE)
+    # The table's own reason for waiting, whatever the card shows.
+    waiting = CardHistory().after(CardReading(Symptom.NOT_READ, recovery=recovery), context.now)
+    if not _has_devices(slot, observation):  # a recovery elsewhere must not delay a new card
+        return _with_action(unjudged, waiting, SlotAction.DEFER) if recovery is Recovery.RUNNING else unjudged
+    card = slot.card.after(_describe_card(slot, observation, recovery), context.now, context.delays.removal_grace_s)
+    context = context.with_slot_fields(card=card)
+    if card.is_final:
+        is_urgent = card.verdict is Verdict.LEFT or card.symptom is Symptom.HELD_DOWN
+        return _with_action(context, card, SlotAction.REMOVE_NOW if is_urgent else SlotAction.REPLACE)
+    if recovery is not Recovery.NONE:
+        return _with_action(context, waiting, SlotAction.DEFER)
+    if context.row.result is SlotAction.DEFER:
+        return context
+    if card.verdict is not Verdict.KEEP:
+        return _with_action(context, card, SlotAction.WAIT_FOR_DEVICE)
+    return _with_action(
+        context, card, SlotAction.KEEP_DEVICE if observation.slot_view.latched_changes else SlotAction.NOTHING
+    )
+
+
+def _with_action(context: SlotDecisionInputs, card: CardHistory, action: SlotAction) -> SlotDecisionInputs:
+    return msgspec.structs.replace(
+        context, row=DecisionRow(card.row.name, card.row.cells, action, card.row.explanation)
+    )
+
+
+def _has_devices(slot: RememberedSlotState, observation: PortObservation) -> bool:
+    """Return whether the slot has devices. The registry lacks them if NATS has lost its data."""
+    is_in_kernel = bool(observation.topology.children(observation.port.address))
+    return slot.is_occupied or (
+        is_in_kernel and observation.is_taken_from_pciehp and slot.state not in TRANSITIONAL_STATES
+    )
+
+
+def _describe_card(slot: RememberedSlotState, observation: PortObservation, recovery: Recovery) -> CardReading:
+    view, causes = observation.slot_view, observation.causes_since_comparison
+    response = _find_response(slot, observation)
+    # Clearing an event may have hidden the next one. The end of a second stage clears it without reading the BARs.
+    may_have_missed_reset = slot.is_change_unconfirmed or Cause.SECOND_STAGE in causes
+    may_have_missed_event = (may_have_missed_reset and response is not Symptom.SILENT) or (
+        causes and response is Symptom.OTHER_CARD
+    )
+    results = {observation.find_last_result(device.function) for device in observation.devices if causes}
+    may_reset_bus = not observation.lease_list.passthrough and results <= {None, FunctionResult.RECOVERED}
+    return CardReading(
+        response,
+        is_link_up=view.link_up,
+        is_held_down=bool(observation.held_down_reasons),
+        is_present=observation.has_card,
+        has_pins=view.in_band_presence_disabled,
+        has_event=bool(view.latched_changes or may_have_missed_event),
+        recovery=recovery,
+        kind=classify_card([device.identity.class_code for device in observation.devices], may_reset_bus=may_reset_bus),
+    )
+
+
+def _find_response(slot: RememberedSlotState, observation: PortObservation) -> Symptom:
+    """One configured function shows that the card is the same (P3), except after a user's reset of all of them."""
+    view, checks = observation.slot_view, observation.identity_checks.values()
+    if not checks:
+        return Symptom.NOT_READ
+    is_new = slot.presence.was_reseated(view) or (view.latched_changes and observation.is_removed_by_kernel)
+    if (is_new and view.link_up) or any(check.changed_fields for check in checks):
+        return Symptom.OTHER_CARD
+    if not any(check.responds for check in checks):
+        return Symptom.NOT_READY if observation.is_card_retrying else Symptom.SILENT
+    follows_reset = Cause.USER_RESET in observation.causes_since_comparison
+    driven = {device.function for device in observation.devices if device.driver and follows_reset}
+    unconfigured = (check.function for check in checks if check.is_unconfigured and check.function in driven)
+    is_partly_failed = FunctionResult.FAILED in map(observation.find_last_result, unconfigured)
+    return Symptom.UNCONFIGURED if is_partly_failed or not any(check.is_intact for check in checks) else Symptom.WORKING

@@ -1,0 +1,59 @@
+"""Read the card of a slot from sysfs, for `verdict`. A read of a hung card costs a completion timeout, so few are made."""
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from .plan import DRIVERS_WHOSE_UNBIND_MAY_HANG
+from .slot import NO_RESPONSE, RRS_VENDOR_ID, Identities, SysfsFunction, SysfsSlot, is_unconfigured
+from .verdict import CardReading, Recovery, Symptom, classify_card
+
+_FIRMWARE_BITS: Final = {0x08: 0xFF, 0x2C: 0xFFFF_FFFF}  # by offset: the revision and the subsystem
+
+
+def read_card(
+    slot: SysfsSlot, identities: Identities, find_recovery: Callable[[], Recovery] | None = None
+) -> CardReading | None:
+    """Read a slot and its card; None if the port does not respond, or the kernel has no devices there.
+
+    The card is not read if `find_recovery` finds one: it must get no request right after a reset (PCIe r6.2 §6.6.1).
+    """
+    registers, card = slot.read_registers(), slot.list_card()
+    if registers is None or not card:
+        return None
+    is_held_down = slot.is_link_held_down()
+    recovery = Recovery.POSSIBLE if find_recovery is None else find_recovery()
+    drivers = {function.driver for function in card}
+    is_passed_through = any("vfio" in driver for driver in drivers)
+    response = Symptom.NOT_READ
+    if find_recovery is None or recovery is Recovery.NONE:
+        response = _read_response(card, identities, {} if slot.has_resumed else _FIRMWARE_BITS)
+    # A VM restores its BARs itself. Without a link change, pciehp would leave a GPU alone too.
+    is_spared = is_passed_through or (not registers.has_event and drivers & DRIVERS_WHOSE_UNBIND_MAY_HANG)
+    if registers.was_reseated and slot.trusts_presence_event:
+        response = Symptom.OTHER_CARD
+    return CardReading(
+        Symptom.WORKING if response is Symptom.UNCONFIGURED and is_spared else response,
+        is_link_up=registers.is_link_up,
+        is_held_down=is_held_down,
+        is_present=registers.has_card,
+        has_pins=registers.has_presence_pins,
+        has_event=registers.has_event or slot.has_resumed or slot.follows_lease,
+        recovery=recovery,
+        kind=classify_card(
+            [item.class_code for item in card], may_reset_bus=not (is_passed_through or slot.follows_lease)
+        ),
+    )
+
+
+def _read_response(card: list[SysfsFunction], identities: Identities, ignored: Mapping[int, int]) -> Symptom:
+    ids = {function: function.read(0, 4) for function in card}
+    responding = [function for function in card if ids[function] not in {NO_RESPONSE, RRS_VENDOR_ID}]
+    # The old driver configures a card that was swapped during a recovery, so its BARs do not show the swap.
+    for function in responding:
+        for offset, expected in identities.get(function.name, {}).items():
+            value = function.read(offset, 4)
+            if value not in {NO_RESPONSE, RRS_VENDOR_ID} and (value ^ expected) & ~ignored.get(offset, 0):
+                return Symptom.OTHER_CARD
+    if not responding:
+        return Symptom.NOT_READY if RRS_VENDOR_ID in ids.values() else Symptom.SILENT
+    return Symptom.UNCONFIGURED if is_unconfigured(*responding) else Symptom.WORKING

@@ -46,6 +46,7 @@ class LinkAndReadyTimeouts(msgspec.Struct, frozen=True):
 
     link_timeout_s: float = timing.LINK_ACTIVE_MAX_S
     ready_timeout_s: float = timing.DEVICE_READY_MAX_S
+    absent_timeout_s: float = 0.0  # at least, for a slot that may only look empty because its presence follows the link
 
 
 class PollTimer:
@@ -180,6 +181,8 @@ async def await_link(port: Function, limits: LinkAndReadyTimeouts) -> PortResult
             await timer.sleep()
         return PortResult.UP
     state = await _await_link_active(port, limits)
+    if state is PortResult.CARD_GONE and (rest_s := limits.absent_timeout_s - limits.link_timeout_s) > 0:
+        state = await _await_link_active(port, LinkAndReadyTimeouts(link_timeout_s=rest_s))
     if state is not PortResult.NO_LINK:
         return state
     view = await read_port_view(port)

@@ -21,6 +21,7 @@ from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.services.fabric.rules import cleanup
 from holdfast.shared.config_access import RunOperations, run_operations
 from holdfast.shared.effects import EffectCoroutine
+from holdfast.shared.handover.verdict import LINK_RECOVERY_S
 from holdfast.shared.pcie import NO_ANSWER, Address, RegisterValue, Topology
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.fabric import Lease, PendingCallbacks, Priority, Role
@@ -205,7 +206,11 @@ async def _roll_forward(lease: Lease, topology: Topology, procedure: RollForward
         port = topology.find(address)
         if port is not None and await hold_link_down(port, **firmware):
             held_down.append(address)
-    limits = LinkAndReadyTimeouts(link_timeout_s=procedure.link_timeout_s, ready_timeout_s=procedure.ready_timeout_s)
+    limits = LinkAndReadyTimeouts(
+        link_timeout_s=procedure.link_timeout_s,
+        ready_timeout_s=procedure.ready_timeout_s,
+        absent_timeout_s=LINK_RECOVERY_S if topology.has_kernel else 0.0,
+    )
     remaining = await drop_removed_functions(lease, topology)
     result = await roll_forward(remaining, topology, limits, skip_ports=tuple(held_down))
     result = msgspec.structs.replace(result, outcomes=add_removed_functions(result.outcomes, lease, remaining))

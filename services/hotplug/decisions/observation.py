@@ -411,13 +411,15 @@ async def observe_port(
         legacy_switched_off=port.address in known_devices.legacy_switched_off,
         causes_since_comparison=_find_causes_since_comparison(observation, compared_leases),
     )
-    return _add_card_state(observation, values_by_function) if topology.kernel_recovers else observation
+    return _add_card_state(observation, values_by_function)
 
 
 def _add_card_state(
     observation: PortObservation, values: Mapping[Address, tuple[RegisterValue, ...]]
 ) -> PortObservation:
     """Add the fields that only mode protect needs."""
+    if not observation.is_protect_mode:
+        return observation
     view = next(iter(observation.port_views), None)
     is_undisturbed = view is not None and view.link_up and not (view.latched_changes or observation.lease_list.leases)
     decoding, new_firmware, is_blank = {*observation.decoding_functions}, {}, True

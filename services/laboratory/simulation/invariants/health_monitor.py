@@ -122,8 +122,9 @@ class HealthMonitor:
         drivers = reading.observation.drivers
         for function in self._unwitnessed & self._failed.keys():
             is_leased = _is_leased(self._paths[function], reading)
-            device = None if self._kernel is None else self._kernel.devices.by_address.get(function)
-            is_hidden = is_leased and (self._failed[function] == "driver_failed" or bool(device and device.is_dead))
+            # A card that hotplug has yet to register is reported as missing, whatever its driver does.
+            is_in_kernel = self._kernel is not None and function in self._kernel.devices.by_address
+            is_hidden = is_leased and self._failed[function] in {"driver_failed", *(("no_device",) * is_in_kernel)}
             if is_hidden or self._machine.board.find_function(function) is None:
                 del self._failed[function]
         for function in self._ambiguous:

@@ -62,9 +62,14 @@ soak: setup
 chaos: setup
 	$(BIN)/pytest -n 4 --dist worksteal -m '' tests/chaos
 
-# A million simulation runs. If interrupted, it prints how to resume: EXPLORE="--first-seed 50000"
+# A million simulation runs, in four parts. To resume after an interruption: NIGHTLY="guard own" EXPLORE="--first-seed 50000"
+NIGHTLY ?= healthy protect guard own
 nightly: setup
-	$(BIN)/holdfast explore --seeds 1000000 $(EXPLORE)
+	@status=0; for part in $(NIGHTLY); do \
+		echo "$$part:"; \
+		if [ $$part = healthy ]; then run="python -m tests.simulation.healthy"; else run="holdfast explore --mode $$part"; fi; \
+		$(BIN)/$$run --seeds 250000 $(EXPLORE) || status=1; \
+	done; exit $$status
 
 # Simulates each mutant until it violates an invariant, and writes the table in tests/simulation/mutants.md.
 mutants: setup

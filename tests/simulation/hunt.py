@@ -8,7 +8,7 @@ import argparse
 import multiprocessing
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from functools import cache
 from multiprocessing.connection import Connection
@@ -21,7 +21,9 @@ import msgspec
 from holdfast.services.laboratory.simulation.generator.execute import run_plan
 from holdfast.services.laboratory.simulation.generator.plan import generate_plan
 from holdfast.shared.protocol.fabric import Mode
-from tests.simulation import closing_mutants, kernel_mutants, mutants  # noqa: F401 - imported for their registrations
+from tests.simulation import closing_mutants, kernel_mutants, mutants, protect_mutants  # noqa: F401 - imported for their registrations
+from tests.simulation.healthy.life import generate_life
+from tests.simulation.healthy.run import live
 from tests.simulation.registry import MUTANTS, SURVIVORS
 
 MAX_RUNS: Final = 200
@@ -44,6 +46,7 @@ class Kill(msgspec.Struct, frozen=True):
 
 def hunt(name: str, *, runs: int = MAX_RUNS) -> Kill | None:
     """Return the run that kills the mutant, or None if it survives `runs` runs."""
+    mutant = MUTANTS[name]
     context = multiprocessing.get_context("spawn")
     receiver, sender = context.Pipe()
     process = context.Process(target=_run_mutant, args=(name, runs, sender), daemon=True)
@@ -52,7 +55,7 @@ def hunt(name: str, *, runs: int = MAX_RUNS) -> Kill | None:
     try:
         while (candidate := receiver.recv()) is not None:
             with _SIMULATION_LOCK:
-                passes = _passes_unmutated(candidate.seed, faults=MUTANTS[name].faults, mode=MUTANTS[name].mode)
+                passes = not _simulate(candidate.seed, mutant.faults, mutant.mode, mutant.is_healthy)
             if passes:
                 return Kill(candidate.seed, candidate.violation)
     finally:
@@ -66,15 +69,18 @@ def _run_mutant(name: str, runs: int, pipe: Connection) -> None:
     mutant = MUTANTS[name]
     mutant.sabotage()
     for seed in range(runs):
-        violations = run_plan(generate_plan(seed, faults=mutant.faults, mode=mutant.mode)).violations
+        violations = _simulate(seed, mutant.faults, mutant.mode, mutant.is_healthy)
         if violations and not any(_CRASHED in line for line in violations):
             pipe.send(Kill(seed, violations[0]))
     pipe.send(None)
 
 
 @cache
-def _passes_unmutated(seed: int, *, faults: bool, mode: Mode) -> bool:
-    return not run_plan(generate_plan(seed, faults=faults, mode=mode)).violations
+def _simulate(seed: int, faults: bool, mode: Mode, is_healthy: bool) -> Sequence[str]:
+    """Return the violations of one run."""
+    return (
+        live(generate_life(seed)) if is_healthy else run_plan(generate_plan(seed, faults=faults, mode=mode)).violations
+    )
 
 
 def table(kills: dict[str, Kill | None]) -> Iterator[str]:
@@ -84,7 +90,7 @@ def table(kills: dict[str, Kill | None]) -> Iterator[str]:
     yield "\n| Mutant, and the safeguard that it removes | Mode | Faults | Seed | Violation |\n|---|---|---|---|---|\n"
     for name, kill in sorted(kills.items(), key=lambda item: (item[1] is None, item[0])):
         faults = "yes" if MUTANTS[name].faults else "no"
-        row_start = f"| `{name}`: {MUTANTS[name].description} | {MUTANTS[name].mode} | {faults} "
+        row_start = f"| `{name}`: {MUTANTS[name].description} | {MUTANTS[name].mode}{', healthy' * MUTANTS[name].is_healthy} | {faults} "
         if kill is None:
             yield f"{row_start}| none | survives: {SURVIVORS.get(name, 'not explained')} |\n"
         else:

@@ -22,6 +22,7 @@ class Mutant(msgspec.Struct, frozen=True):
     sabotage: Sabotage
     faults: bool
     mode: Mode = Mode.OWN
+    is_healthy: bool = False  # it is sought in the lives of healthy hosts
 
     @property
     def description(self) -> str:
@@ -66,11 +67,11 @@ SURVIVORS: Final[dict[str, str]] = {
 }
 
 
-def mutant(*, faults: bool = False, mode: Mode = Mode.OWN) -> Callable[[Sabotage], Sabotage]:
+def mutant(*, faults: bool = False, mode: Mode = Mode.OWN, is_healthy: bool = False) -> Callable[[Sabotage], Sabotage]:
     """Register a sabotage under the name of its function, whose docstring describes the correct behaviour."""
 
     def register(sabotage: Sabotage) -> Sabotage:
-        MUTANTS[sabotage.__name__] = Mutant(sabotage, faults, mode)
+        MUTANTS[sabotage.__name__] = Mutant(sabotage, faults, mode, is_healthy)
         return sabotage
 
     return register

@@ -4,6 +4,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from tests.guest.guest import EARLY_TRACING
 from tests.guest.kernels import Kernel
 from tests.guest.packages import UnavailableError
 from tests.guest.recovery.command import argument_parser, report
@@ -43,7 +44,7 @@ def main():
         image = options.image or build_image(directory)
         while seeds:
             (boot := directory / f"from-seed-{seeds[0]}").mkdir()
-            with boot_storage_bed(Kernel(options.kernel), boot, image, MEMBERS) as bed:
+            with boot_storage_bed(Kernel(options.kernel), boot, image, MEMBERS, EARLY_TRACING) as bed:
                 failures += _play_until_failure(bed, seeds, directory)
     except UnavailableError as missing:
         sys.exit(str(missing))

@@ -4,6 +4,7 @@ import time
 
 import pytest
 
+from holdfast.services.fabric.hardware.interface import ServiceProgress
 from holdfast.services.fabric.linux.protect.watchdog_control import WatchdogController
 from holdfast.shared.handover.slot import SysfsSlot
 from holdfast.shared.pcie import registers as reg
@@ -126,6 +127,7 @@ def wait_for_write(controller: WatchdogController, file) -> str:
 
 
 def test_the_process_hands_over_a_pulled_card(tree, controller) -> None:
+    add_disk(tree)
     controller.arm((ROOT,), FAR_S, {})
     tree.pull_card(ROOT)
     assert wait_for_write(controller, tree.root / PCIEHP_BIND) == BIND[1]
@@ -138,6 +140,7 @@ def test_p5_a_blocked_port_does_not_keep_the_process_from_other_slots(tree, cont
     with tree.blocked_config(OTHER):
         controller.arm((ROOT, OTHER), timeout_s, {})
         if timeout_s:
+            add_disk(tree)
             tree.pull_card(ROOT)
         assert wait_for_write(controller, tree.root / PCIEHP_BIND) == BIND[1]
 
@@ -192,3 +195,17 @@ def test_orders_of_a_later_format_are_left_to_the_watchdog_of_that_release(tree,
     stepped.poll(20)
     assert tree.written == []
     assert not stepped._watchdog._poll(0.0, lambda _: True)  # so the process exits, and frees the lock
+
+
+# --- Cards without a disk ---
+
+
+@pytest.mark.parametrize("late", ["fabric", "hotplug"])
+def test_p8_a_card_without_a_disk_is_left_to_the_services_while_they_run(tree, stepped, late) -> None:
+    (tree.root / "sys/class/block/nvme0n1").unlink()
+    tree.pull_card(ROOT)
+    stepped.poll_while_renewed(50)
+    assert tree.written == []
+    stepped.arm((ROOT,), FAR_S, {}, progress=ServiceProgress(is_hotplug_late=late == "hotplug"))
+    (stepped.poll if late == "fabric" else stepped.poll_while_renewed)(35)
+    assert tree.written == [BIND]

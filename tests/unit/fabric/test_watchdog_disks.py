@@ -9,16 +9,18 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.services.fabric.linux.protect import watchdog_control
+from holdfast.services.fabric.hardware.interface import ServiceProgress
+from holdfast.services.fabric.linux.protect import watchdog, watchdog_control
 from holdfast.services.fabric.linux.protect.diskless import SystemLog
 from holdfast.services.fabric.linux.protect.watchdog_control import WatchdogController
 from holdfast.shared.handover import execute
+from holdfast.shared.handover import slot as slot_module
 from holdfast.shared.handover.disks import read_removal_reason
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.handover.slot import ConfigSpace, SysfsSlot
 
-from .fake_hardware import LINK_STATUS, ROOT, UP
-from .linux_tree import PCIEHP_BIND, POWER, populate_slot
+from .fake_hardware import ACTIVE, LINK_STATUS, ROOT, SLOT_STATUS, UP
+from .linux_tree import PCIEHP_BIND, POWER, RECOVERY_STACK, populate_slot
 from .watchdog_rig import BIND, FAR_S, SteppedWatchdog, add_disk, fail_card, set_fabric_state, set_recovering
 
 POLLS_BY_FAILURE = {"link down": 4, "reset": 4, "silent": 8, "contained": 22}
@@ -87,6 +89,77 @@ def test_a_stalled_disk_costs_a_working_card_neither_its_device_nor_its_protecti
     stepped._now += 120
     stepped.poll(10)
     assert tree.written == [BIND]
+
+
+@pytest.mark.parametrize("slot_status", [0x40, 0], ids=["present", "no presence detect"])
+@pytest.mark.parametrize("ids", [0xFFFF_FFFF, 0xFFFF_0001], ids=["silent", "not ready"])
+def test_p3_a_disk_without_any_event_is_left_to_its_driver_even_if_the_fabric_stalls(tree, stepped, ids, slot_status):
+    tree.set_register(ROOT, SLOT_STATUS, slot_status)
+    tree.set_register(UP, 0, ids, 4)
+    set_fabric_state(tree, "D")
+    stepped.arm((ROOT,), 2.0, {})
+    stepped.poll(50)
+    assert tree.written == []
+
+
+def test_p3_a_disk_is_kept_during_a_native_recovery(tree, stepped):
+    tree.file(f"sys/bus/pci/devices/{ROOT}/msi_irqs/24")
+    tree.add_thread(24, "irq/24-pcie-dpc", RECOVERY_STACK, "D")
+    fail_card(tree, "link down")
+    stepped.poll_while_renewed(30)
+    assert tree.written == []
+
+
+def test_p3_separate_glitches_do_not_add_up(tree, stepped):
+    for _ in range(10):
+        fail_card(tree, "link down")
+        stepped.poll_while_renewed(2)
+        tree.set_register(ROOT, SLOT_STATUS, 0x40)
+        tree.set_register(ROOT, LINK_STATUS, ACTIVE)
+        stepped.poll_while_renewed(1)
+    assert tree.written == []
+
+
+@pytest.mark.parametrize("failure", POLLS_BY_FAILURE)
+@pytest.mark.parametrize(("recovering", "writes"), [((), REPLACED), ((ROOT,), [])], ids=["elsewhere", "here"])
+def test_only_its_own_recovery_keeps_a_failed_disk_for_over_two_minutes(tree, stepped, failure, recovering, writes):
+    stepped.arm((ROOT,), FAR_S, {}, progress=ServiceProgress(recovering_slots=frozenset(recovering)))
+    set_recovering(tree)
+    fail_card(tree, failure)
+    stepped.poll_while_renewed(1)
+    stepped._now += 120
+    stepped.poll_while_renewed(25)
+    assert list_writes(tree) == writes
+
+
+def slow_down_reads(monkeypatch, stepped, function, seconds):
+    """Return a list that grows with each read of a function until the first write of a hand-over."""
+    read, reads = ConfigSpace.read, []
+
+    def read_slowly(space, *span):
+        if space._file.endswith(f"{function}/config") and not stepped.tree.written:
+            reads.append(span)
+            stepped._now += seconds
+        return read(space, *span)
+
+    monkeypatch.setattr(ConfigSpace, "read", read_slowly)
+    monkeypatch.setattr(slot_module, "time", watchdog.time)
+    return reads
+
+
+def test_a_hung_drive_is_unbound_after_few_completion_timeouts(tree, stepped, monkeypatch):
+    reads = slow_down_reads(monkeypatch, stepped, UP, 0.21)
+    fail_card(tree, "silent")
+    stepped.poll(4)
+    assert (list_writes(tree), len(reads)) == (REPLACED, 7)
+
+
+def test_p3_slow_reads_do_not_hide_a_recovery(tree, stepped, monkeypatch):
+    slow_down_reads(monkeypatch, stepped, ROOT, 0.01)
+    set_recovering(tree)
+    tree.pull_card(ROOT)
+    stepped.poll(5)
+    assert tree.written == []
 
 
 @pytest.mark.parametrize(("references", "writes"), [("0", []), ("2", REPLACED)])

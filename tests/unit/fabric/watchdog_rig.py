@@ -26,7 +26,7 @@ class SteppedWatchdog:
 
     def __init__(self, tree: LinuxTree, monkeypatch: pytest.MonkeyPatch) -> None:
         self._now = 1000.0
-        self.logged = []
+        self.tree, self.logged = tree, []
         for module in (watchdog, watchdog_control):
             monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: self._now))
         monkeypatch.setattr(execute, "write_in_this_thread", tree.write_hand_over)
@@ -43,6 +43,11 @@ class SteppedWatchdog:
             self._watchdog._poll(0.0, lambda _: True)
             while self._watchdog._threads:
                 self._watchdog._threads.popitem()[1].join()
+
+    def poll_while_renewed(self, times: int) -> None:
+        for _ in range(times):
+            self.controller.renew(FAR_S)
+            self.poll(1)
 
 
 def set_recovering(tree: LinuxTree, *, running: bool = True) -> None:

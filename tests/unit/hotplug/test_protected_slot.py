@@ -26,7 +26,7 @@ from tests.unit.hotplug.hotplug_bench import (
 )
 
 pytestmark = pytest.mark.virtual_time
-BUSY = [KernelActivity.RECOVERING, KernelActivity.POSSIBLY_RECOVERING]
+BUSY = [KernelActivity.RECOVERING, KernelActivity.POSSIBLY_RECOVERING, msgspec.UNSET]
 OTHER_IDENTITY = msgspec.structs.replace(CARD_IDENTITY, device=0x1234)
 BUTTON, POWER_FAULT = int(r.SlotStatus.ATTENTION_BUTTON_PRESSED), int(r.SlotStatus.POWER_FAULT_DETECTED)
 MANAGED_PORT = msgspec.structs.replace(
@@ -138,9 +138,20 @@ async def test_p3_unconfigured_vfio_card_is_kept_after_recovery(slot):
     assert await is_kept_for(slot, 3)
 
 
-async def test_a_new_revision_without_a_link_drop_is_no_hotplug_event(slot):
+@pytest.mark.parametrize("latched", [0, LINK_CHANGED], ids=["live", "by a reset"])
+async def test_p3_new_firmware_is_stored_and_published_once(slot, latched):
     slot.bench.registers[CARD, r.REVISION_AND_CLASS.offset] += 1
+    slot.bench.status |= latched
     assert await is_kept_for(slot, 3)
+    assert slot.device().identity.revision == CARD_IDENTITY.revision + 1
+    assert sum("new firmware" in event["why"] for event in slot.published(EventType.DEVICE_KEPT)) == 1
+
+
+async def test_p4_another_device_id_is_a_swap_at_the_next_event(slot):
+    slot.bench.registers[CARD, r.DEVICE_ID.offset] += 1
+    assert await is_kept_for(slot, 3)
+    slot.bench.status |= LINK_CHANGED
+    assert not await is_kept_for(slot, 1)
 
 
 async def test_card_of_a_failed_recovery_waits_for_the_second_stage_but_not_forever(slot):

@@ -1,0 +1,23 @@
+"""A sample of what `python -m tests.simulation.healthy` runs."""
+
+import pytest
+
+from .life import generate_life
+from .run import live
+
+SEEDS_BY_FAULT_OF_0_7_0 = {
+    "live firmware": 25,
+    "staged firmware": 1,
+    "queued recovery": 81,
+    "slow link": 2,
+    "stop during a driver's reset": 3,
+    "accelerator's bus reset": 51,
+    "hold after new firmware": 135,
+    "reset that activates firmware": 166,
+}
+
+
+@pytest.mark.smoke
+def test_p3_no_card_of_a_healthy_host_is_lost():
+    violations = {fault: live(generate_life(seed)) for fault, seed in SEEDS_BY_FAULT_OF_0_7_0.items()}
+    assert not any(violations.values()), violations

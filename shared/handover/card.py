@@ -7,6 +7,8 @@ from .plan import DRIVERS_WHOSE_UNBIND_MAY_HANG
 from .slot import NO_RESPONSE, RRS_VENDOR_ID, Identities, SysfsFunction, SysfsSlot, is_unconfigured
 from .verdict import CardReading, Recovery, Symptom, classify_card
 
+_HEADER_BYTES: Final = 0x40
+_SERIAL_NUMBER_ID: Final = 0x3
 _FIRMWARE_BITS: Final = {0x08: 0xFF, 0x2C: 0xFFFF_FFFF}  # by offset: the revision and the subsystem
 
 
@@ -45,15 +47,24 @@ def read_card(
     )
 
 
+def _is_other_function(function: SysfsFunction, expected: Mapping[int, int], ignored: Mapping[int, int]) -> bool:
+    dwords = {offset: value for offset, value in expected.items() if offset < _HEADER_BYTES}
+    serial = [value for offset, value in sorted(expected.items()) if offset not in dwords]
+    if serial and (base := function.find_extended_capability(_SERIAL_NUMBER_ID)):  # new firmware may have moved it
+        dwords |= zip((base + 4, base + 8), serial, strict=False)
+    return any(
+        (found := function.read(offset, 4)) not in {NO_RESPONSE, RRS_VENDOR_ID}
+        and (found ^ value) & ~ignored.get(offset, 0)
+        for offset, value in dwords.items()
+    )
+
+
 def _read_response(card: list[SysfsFunction], identities: Identities, ignored: Mapping[int, int]) -> Symptom:
     ids = {function: function.read(0, 4) for function in card}
     responding = [function for function in card if ids[function] not in {NO_RESPONSE, RRS_VENDOR_ID}]
     # The old driver configures a card that was swapped during a recovery, so its BARs do not show the swap.
-    for function in responding:
-        for offset, expected in identities.get(function.name, {}).items():
-            value = function.read(offset, 4)
-            if value not in {NO_RESPONSE, RRS_VENDOR_ID} and (value ^ expected) & ~ignored.get(offset, 0):
-                return Symptom.OTHER_CARD
+    if any(_is_other_function(function, identities.get(function.name, {}), ignored) for function in responding):
+        return Symptom.OTHER_CARD
     if not responding:
         return Symptom.NOT_READY if RRS_VENDOR_ID in ids.values() else Symptom.SILENT
     return Symptom.UNCONFIGURED if is_unconfigured(*responding) else Symptom.WORKING

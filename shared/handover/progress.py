@@ -73,18 +73,20 @@ class HandOverProgress:
 
     def _is_outdated(self, symptom: Symptom) -> bool:
         """Return whether the card has changed since the caller's verdict, or a recovery may have begun."""
-        may_recover = symptom is Symptom.HELD_DOWN or (
-            self._action is HandOverAction.REPLACE_POWERED and symptom is not Symptom.WORKING
-        )
+        may_recover = symptom not in {Symptom.WORKING, Symptom.PULLED, Symptom.ABSENT}
         return self._symptom not in {None, symptom} or (may_recover and self._is_recovering())
 
-    def _plan(self, facts: SlotFacts) -> Steps | None:
+    def _plan(self, facts: SlotFacts, now: float) -> Steps | None:
         """Return the steps; an empty tuple while the verdict is open, and None if there are none."""
         card, action = self._card, self._action
         if card is not None and facts.has_devices:
-            if not (card.is_final or (card.verdict is Verdict.KEEP and facts.has_card)):
+            # A slot that looks empty although its card has just responded may have entered a reset.
+            is_settled = facts.has_card or now - self._changed_at >= QUIET_S
+            if not (card.is_final or (card.verdict is Verdict.KEEP and is_settled)):
                 return ()
-            facts, action = facts._replace(is_stale=card.is_final), action if card.is_final else HandOverAction.KEEP
+            # Unless the caller wants the card replaced, a link that is held down is left to its owner.
+            facts = facts._replace(is_stale=card.is_final and card.symptom is not Symptom.HELD_DOWN)
+            action = action if card.is_final else HandOverAction.KEEP
         return plan_hand_over(facts, action) or None
 
     def advance(self, facts: SlotFacts | None, devices: Collection[Hashable], now: float) -> Steps | None:
@@ -94,18 +96,18 @@ class HandOverProgress:
         """
         if (reading := (facts, frozenset(devices))) != self._last_reading:
             self._last_reading, self._changed_at = reading, now
-        steps = self._follow_up(*reading, now) if self.steps else self._begin(*reading)
+        steps = self._follow_up(*reading, now) if self.steps else self._begin(*reading, now)
         if steps:
             self.steps, self._last_reading = self.steps + steps, None
         return steps
 
-    def _begin(self, facts: SlotFacts | None, devices: frozenset[Hashable]) -> Steps | None:
+    def _begin(self, facts: SlotFacts | None, devices: frozenset[Hashable], now: float) -> Steps | None:
         if facts is None:
             raise HandOverError("its port does not respond")
         if facts.has_pciehp and self._card is not None:
             return None  # pciehp has seen every event, and a card that is silent may only be in a reset
         self._old_devices = devices
-        return self._plan(facts)
+        return self._plan(facts, now)
 
     def _follow_up(self, facts: SlotFacts | None, devices: frozenset[Hashable], now: float) -> Steps | None:
         self._give_up_at = self._give_up_at or now + GIVE_UP_S
@@ -132,7 +134,7 @@ class HandOverProgress:
         if not (facts.has_card and facts.is_powered) or (self._card and self._card.symptom is Symptom.HELD_DOWN):
             steps = plan_hand_over(facts, HandOverAction.KEEP) or None  # pciehp decides about such a card
         else:
-            steps = self._plan(facts)
+            steps = self._plan(facts, now)
         if steps is None or self._action is HandOverAction.POWER_ON:
             return None
         # After anything but a bind, pciehp has refused a step because it was busy.

@@ -159,8 +159,9 @@ class CardHistory(NamedTuple):
     symptom: Symptom = Symptom.NOT_READ
     has_pins: bool = False  # presence was seen not to follow the link
     is_event_old: bool = False  # the card has worked since the latched event
+    has_lost_link: bool = False  # while the kernel was idle, so nothing is going to restore a disk
     read_at: float = inf  # so that the first reading adds no time
-    changed_at: float = inf  # when the symptom appeared
+    failed_at: float = inf  # when it stopped working, or its own recovery ended
     recovering_at: float = -inf
     present_s: float = 0.0  # while the link is held down
     symptom_s: float = 0.0
@@ -194,36 +195,40 @@ class CardHistory(NamedTuple):
 
     def has_outwaited_recovery(self, now: float) -> bool:
         """Return whether a recovery that may be at another port no longer explains the symptom."""
-        return self.symptom is not Symptom.WORKING and now - self.changed_at >= MAX_UNATTRIBUTED_WAIT_S
+        return now - self.failed_at >= MAX_UNATTRIBUTED_WAIT_S
 
     def after(self, reading: CardReading, now: float, grace_s: float = 0.0) -> "CardHistory":
         """Return the history with one more reading."""
         symptom, recovery = self.find_symptom(reading), reading.recovery
-        is_same = symptom is self.symptom or {symptom, self.symptom} in _UNREAD_OR_FAILED
-        new = self if is_same else self._replace(changed_at=now, symptom_s=0.0, present_s=0.0)
-        if recovery is Recovery.POSSIBLE and new.has_outwaited_recovery(now):
+        if recovery is Recovery.POSSIBLE and self.has_outwaited_recovery(now):
             recovery = Recovery.NONE
         is_event_old = reading.has_event and (symptom is Symptom.WORKING or (self.is_event_old and reading.is_link_up))
-        # An old event may hide a new one, but it is more likely that a driver is at work.
-        kind = CardKind.ADAPTER if is_event_old and reading.kind is CardKind.DISK else reading.kind
-        row = CARD_TABLE.evaluate(CardConditions(symptom, reading.has_event, recovery, kind))
-        new = new._replace(row=row, grace_s=grace_s, symptom=symptom, is_event_old=is_event_old, read_at=now)
-        if new.verdict is Verdict.KEEP or (recovery is Recovery.RUNNING and symptom not in _GONE):
-            new = new._replace(changed_at=now, symptom_s=0.0, failing_s=0.0, unready_s=0.0)
-        if recovery is not Recovery.NONE:
-            new = new._replace(recovering_at=now)
-        return self._add_time_until(new, reading, is_same=is_same)
+        conditions = CardConditions(symptom, reading.has_event, recovery, reading.kind)
+        if reading.kind is CardKind.DISK and is_event_old:  # it may hide a new one, but a driver is more likely at work
+            conditions = conditions._replace(kind=CardKind.ADAPTER)
+        elif reading.kind is CardKind.DISK and self.has_lost_link and symptom is Symptom.NOT_READY:
+            conditions = conditions._replace(symptom=Symptom.SILENT)
+        row = CARD_TABLE.evaluate(conditions)
+        is_excused = symptom is Symptom.WORKING or (recovery is Recovery.RUNNING and symptom not in _GONE)
+        new = self._add_time(reading._replace(recovery=recovery), row.result[0], now)
+        if is_excused or row.result[0] is Verdict.KEEP:
+            new = new._replace(has_lost_link=False, failed_at=inf, symptom_s=0.0, failing_s=0.0, unready_s=0.0)
+        return new._replace(row=row, grace_s=grace_s, symptom=symptom, is_event_old=is_event_old, read_at=now)
 
-    def _add_time_until(self, new: "CardHistory", reading: CardReading, *, is_same: bool) -> "CardHistory":
-        gap_s = min(max(new.read_at - self.read_at, 0.0), _MAX_GAP_S)
-        present_s = new.present_s + gap_s * (is_same and new.symptom is Symptom.HELD_DOWN and reading.is_present)
-        suspect_s = gap_s * {self.verdict, new.verdict}.isdisjoint({Verdict.KEEP, Verdict.RECOVERING})
+    def _add_time(self, reading: CardReading, verdict: Verdict, now: float) -> "CardHistory":
+        symptom, is_idle = self.find_symptom(reading), reading.recovery is Recovery.NONE
+        is_same = symptom is self.symptom or {symptom, self.symptom} in _UNREAD_OR_FAILED
+        gap_s = min(max(now - self.read_at, 0.0), _MAX_GAP_S)
+        suspect_s = gap_s * {self.verdict, verdict}.isdisjoint({Verdict.KEEP, Verdict.RECOVERING})
+        present_s = self.present_s + gap_s if is_same and symptom is Symptom.HELD_DOWN and reading.is_present else 0.0
         was_unready = self.symptom in {Symptom.NOT_READY, Symptom.SILENT}
-        return new._replace(
+        return self._replace(
             has_pins=self.has_pins or present_s >= _PINS_AFTER_S,
-            changed_at=min(new.changed_at, new.read_at),
+            has_lost_link=is_idle and (self.has_lost_link or symptom is Symptom.LINK_DOWN),
+            failed_at=min(self.failed_at, now),
+            recovering_at=self.recovering_at if is_idle else now,
             present_s=present_s,
-            symptom_s=new.symptom_s + suspect_s * is_same,
-            failing_s=new.failing_s + suspect_s * (new.symptom not in {Symptom.NOT_READY, *_GONE}),
-            unready_s=new.unready_s + suspect_s * was_unready if reading.is_link_up else 0.0,
+            symptom_s=self.symptom_s + suspect_s if is_same else 0.0,
+            failing_s=self.failing_s + suspect_s * (is_idle and symptom is not Symptom.NOT_READY),
+            unready_s=self.unready_s + suspect_s * was_unready if reading.is_link_up else 0.0,
         )

@@ -46,7 +46,7 @@ def judge_card(context: SlotDecisionInputs) -> SlotDecisionInputs:
     if context.row.result is SlotAction.DEFER:
         return context
     if card.verdict is not Verdict.KEEP:
-        return _with_action(context, card, SlotAction.WAIT_FOR_DEVICE)
+        return _with_action(context, card, SlotAction.REMOVE_AFTER_GRACE)
     return _with_action(
         context, card, SlotAction.KEEP_DEVICE if observation.slot_view.latched_changes else SlotAction.NOTHING
     )

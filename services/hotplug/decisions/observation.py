@@ -156,6 +156,7 @@ class PortObservation(msgspec.Struct, frozen=True):
     decoding_functions: frozenset[Address] = frozenset()  # with memory decoding on when the slot was last undisturbed
     is_card_retrying: bool = False  # a function returns Request Retry Status
     is_card_blank: bool = False  # no function has an address or decodes memory
+    is_serial_missing: bool = False  # at the offset at which the fabric last found it
     new_firmware: Mapping[Address, Identity] = {}  # mode protect: the identities that the registry has yet to store
 
     @property
@@ -422,7 +423,7 @@ def _add_card_state(
         return observation
     view = next(iter(observation.port_views), None)
     is_undisturbed = view is not None and view.link_up and not (view.latched_changes or observation.lease_list.leases)
-    decoding, new_firmware, is_blank = {*observation.decoding_functions}, {}, True
+    decoding, new_firmware, is_blank, is_serial_missing = {*observation.decoding_functions}, {}, True, False
     for address, check in observation.identity_checks.items():
         if not check.responds:
             continue
@@ -432,14 +433,17 @@ def _add_card_state(
         # The kernel writes that value just before each reset (pci_dev_save_and_disable).
         if is_undisturbed and is_answered(command) and command != r.Command.INTX_DISABLE:
             (decoding.add if command & r.Command.MEMORY_SPACE else decoding.discard)(address)
-        is_updated = check.is_intact and check.accepted_changes and check.accepted_changes <= FIRMWARE_FIELDS
-        if is_updated and (identity := decode_identity(function, values[address][:count])):
+        identity = decode_identity(function, values[address][:count])
+        assert identity is not None, "it has responded"
+        is_serial_missing |= identity.serial is None and check.changed_fields == {IdentityField.SERIAL}
+        if check.is_intact and check.accepted_changes and check.accepted_changes <= FIRMWARE_FIELDS:
             new_firmware[address] = identity
     return msgspec.structs.replace(
         observation,
         decoding_functions=frozenset(decoding),
         is_card_retrying=any(read[0] == r.RRS_VENDOR_ID for read in values.values()),
         is_card_blank=is_blank,
+        is_serial_missing=is_serial_missing,
         new_firmware=new_firmware,
     )
 

@@ -319,7 +319,8 @@ def _hand_over_for_removal(context: SlotDecisionInputs) -> SlotDecision:
     symptom = context.slot.card.symptom
     # No later reading undoes a swap or a pull, and the hand-over cannot see that a card is only partly configured.
     is_partial = symptom is Symptom.UNCONFIGURED and not context.observation.is_card_blank
-    is_certain = is_partial or symptom in {Symptom.OTHER_CARD, Symptom.PULLED}
+    is_swapped = symptom is Symptom.OTHER_CARD and not context.observation.is_serial_missing
+    is_certain = is_partial or is_swapped or symptom is Symptom.PULLED
     slot = _begin_removal(context).with_fields(removal_symptom=None if is_certain else symptom)
     # A power cycle would erase what a tool has just loaded into the card.
     follows_hold = Cause.HOLD in context.observation.causes_since_comparison

@@ -38,6 +38,7 @@ class HealthyRun(KernelModeRun):
         self._devices.link_timeout_s, self._devices.completion_timeout_s = _LINK_TIMEOUT_S, life.completion_timeout_s
         self._first_devices = dict(self._devices.by_address)
         self._busy, self._rebound_on_request = set(), set()
+        self._restart_lock = asyncio.Lock()
         self.played = []
         for address in self._kernel.slots:
             port = self._first_devices[address].function.port
@@ -88,8 +89,9 @@ class HealthyRun(KernelModeRun):
             return
         await asyncio.sleep(action.at)
         if action.kind is Kind.RESTART:
-            self.played.append((self.loop.now, action))
-            await self._restart_services(action.share)
+            async with self._restart_lock:  # a second SIGTERM would end this very process
+                self.played.append((self.loop.now, action))
+                await self._restart_services(action.share)
             return
         card = self._first_devices[action.card]
         port = self._find_affected_port(action.kind, card)

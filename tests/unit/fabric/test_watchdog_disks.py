@@ -132,6 +132,14 @@ def test_only_its_own_recovery_keeps_a_failed_disk_for_over_two_minutes(tree, st
     assert list_writes(tree) == writes
 
 
+def test_a_dead_disk_whose_presence_bounces_is_removed(tree, stepped):
+    fail_card(tree, "link down")
+    for number in range(32):
+        tree.set_register(ROOT, SLOT_STATUS, 0x108 | 0x40 * (number % 2))
+        stepped.poll(1)
+    assert list_writes(tree) == REPLACED
+
+
 def slow_down_reads(monkeypatch, stepped, function, seconds):
     """Return a list that grows with each read of a function until the first write of a hand-over."""
     read, reads = ConfigSpace.read, []

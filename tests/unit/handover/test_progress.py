@@ -101,7 +101,7 @@ def test_a_card_is_judged_after_its_recovery(action, response, steps):
 
 def test_a_containment_gets_time_for_its_recovery_to_begin():
     slot = Slot("keep", has_pciehp=False, has_power_controller=False)
-    assert [slot.read(1, is_held_down=True) for _ in range(5)] == [*["wait"] * 4, "bind power_off power_on"]
+    assert [slot.read(1, is_held_down=True) for _ in range(5)] == [*["wait"] * 4, "bind"]
 
 
 @pytest.mark.parametrize("response", [Symptom.SILENT, Symptom.NOT_READY, Symptom.UNCONFIGURED, Symptom.OTHER_CARD])
@@ -120,6 +120,13 @@ def test_p3_a_delayed_removal_reads_the_card_again(is_held_down, is_recovering, 
     slot = Slot("replace", Symptom.HELD_DOWN, has_pciehp=False)
     slot.is_recovering = is_recovering
     assert slot.read(is_held_down=is_held_down) == steps
+
+
+@pytest.mark.parametrize("symptom", [Symptom.SILENT, Symptom.UNCONFIGURED])
+def test_p3_a_delayed_removal_waits_for_a_recovery_that_has_begun_meanwhile(symptom):
+    slot = Slot("replace", symptom, has_pciehp=False)
+    slot.is_recovering = True
+    assert (slot.read(response=symptom), slot.read(1)) == ("wait", "bind")
 
 
 def test_a_dead_card_is_given_up():

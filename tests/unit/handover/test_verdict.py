@@ -105,3 +105,14 @@ def test_p3_a_disk_that_has_worked_since_the_event_gets_the_time_of_a_driver(obs
 
 def test_a_link_that_flaps_does_not_keep_a_dead_card(observer):
     assert any(observer.watch(reading, 0.25) is not None for reading in [LINK_DOWN, SILENT] * 12)
+
+
+def test_a_change_of_the_symptom_does_not_extend_the_wait_for_other_recoveries(observer):
+    assert observer.watch(SILENT, 100, recovery=Recovery.POSSIBLE) is None
+    assert observer.watch(LINK_DOWN, recovery=Recovery.POSSIBLE) == 20.5
+
+
+@pytest.mark.parametrize(("recovery", "seconds"), [(Recovery.NONE, 1.25), (Recovery.POSSIBLE, 60)])
+def test_a_disk_that_has_lost_its_link_outside_a_recovery_need_not_become_ready(observer, recovery, seconds):
+    observer.watch(LINK_DOWN, 0.25, recovery=recovery)
+    assert observer.watch(NOT_READY) == seconds

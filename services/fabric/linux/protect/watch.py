@@ -84,8 +84,8 @@ class SlotWatch:
         reading, now = reading._replace(kind=CardKind.DISK if has_disk else reading.kind), self._clock()
         history = self._histories[port] = history.after(reading, now, orders.grace_s)
         # The services get the first chance at a pulled card, and a lease gets the time that the fabric has set.
-        is_early = history.verdict is Verdict.LEFT and now - history.changed_at < SETTLE_S
-        is_early |= now - history.changed_at < orders.leased.get(port, 0.0)
+        is_early = history.verdict is Verdict.LEFT and history.symptom_s < SETTLE_S
+        is_early |= now - history.failed_at < orders.leased.get(port, 0.0)
         if not is_late and history.symptom in {Symptom.UNCONFIGURED, Symptom.OTHER_CARD}:
             # They may also run a second stage, or enumerate a card after its hold without a power cycle.
             has_handlers = all(function.driver == "nvme" for function in slot.list_card())
@@ -96,7 +96,7 @@ class SlotWatch:
     def _find_recovery(self, slot: SysfsSlot, history: CardHistory, *, is_known: bool) -> Recovery:
         now = self._clock()
         # At first the fabric is about to hand an empty slot over, and a scan of the threads would compete with that.
-        if now - history.changed_at < SETTLE_S and slot.is_empty():
+        if now - history.failed_at < SETTLE_S and slot.is_empty():
             return Recovery.POSSIBLE
         if (history.has_outwaited_recovery(now) and not is_known) or not self._is_any_recovering(
             slot.list_interrupts()

@@ -147,11 +147,12 @@ class Watchdog:
                 self._running_hand_overs.remove(path)
 
     def _perform_hand_over(self, port: str, history: CardHistory | None) -> None:
+        # Unlike an examination, this trusts a latched presence change: the bind is about to discard it (P4).
         slot, identities = SysfsSlot(self._root, port), self._file.orders.identities
         why = _REASON_OVERDUE if history is None else history.row.explanation
         if history is None or history.verdict is Verdict.LEFT:
-            action = HandOverAction.KEEP if history is None else HandOverAction.REPLACE
-            steps = execute.hand_over(slot, action, identities, write=execute.write_in_this_thread)
+            action, symptom = (HandOverAction.REPLACE, history.symptom) if history else (HandOverAction.KEEP, None)
+            steps = execute.hand_over(slot, action, identities, write=execute.write_in_this_thread, symptom=symptom)
         else:
             steps = remove_failed_disk(slot, why, identities, self._run_dir)
         if steps:

@@ -128,7 +128,7 @@ class WatchdogModel:
         self, slots: Mapping[Address, Collection[Function]], now: float, timeout_s: float, progress: ServiceProgress
     ) -> None:
         """Set the orders. `now` is the kernel's time."""
-        self.orders = Orders(
+        self.orders = self.orders._replace(
             deadline=now + timeout_s,
             slots=tuple(sorted(map(str, slots))),
             encoded_identities={
@@ -164,5 +164,6 @@ class WatchdogModel:
             if history and history.verdict is not Verdict.LEFT:
                 self.removals[files.address] = history.row.explanation
             action = HandOverAction.REPLACE if history else HandOverAction.KEEP
+            symptom = history.symptom if history and history.verdict is Verdict.LEFT else None
             self.threads[files.address] = self._examinations[port]
-            await self._hand_overs.run(self._hand_overs.open_slot(port), action, self.orders.identities)
+            await self._hand_overs.run(self._hand_overs.open_slot(port), action, self.orders.identities, symptom)

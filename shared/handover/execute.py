@@ -77,7 +77,7 @@ def hand_over(
             time.sleep(POLL_S)
         elif is_being_removed():
             raise HandOverError("a bridge above it is being removed")
-        else:
+        elif progress.confirm_steps(slot.is_link_up):
             try:
                 _perform_steps(slot, steps, write or write_in_order)
             except OSError:

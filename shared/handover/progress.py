@@ -42,7 +42,7 @@ class HandOverProgress:
         self.steps: Steps = ()  # all that `advance` has returned
         self._action, self._is_recovering, self._symptom = action, is_recovering, symptom
         self._card = CardHistory() if action is HandOverAction.KEEP else None  # None while the caller's verdict stands
-        self._may_miss_event = False
+        self._may_miss_event = self._needs_link = False
         self._changed_at = now
         self._give_up_at: float | None = None
         self._old_devices: frozenset[Hashable] = frozenset()
@@ -80,8 +80,8 @@ class HandOverProgress:
         """Return the steps; an empty tuple while the verdict is open, and None if there are none."""
         card, action = self._card, self._action
         if card is not None and facts.has_devices:
-            # A slot that looks empty although its card has just responded may have entered a reset.
-            is_settled = facts.has_card or now - self._changed_at >= QUIET_S
+            # A card that has just responded, but has no link now, has probably entered a reset.
+            is_settled = facts.is_link_active or now - self._changed_at >= QUIET_S
             if not (card.is_final or (card.verdict is Verdict.KEEP and is_settled)):
                 return ()
             # Unless the caller wants the card replaced, a link that is held down is left to its owner.
@@ -98,8 +98,16 @@ class HandOverProgress:
             self._last_reading, self._changed_at = reading, now
         steps = self._follow_up(*reading, now) if self.steps else self._begin(*reading, now)
         if steps:
+            is_plain_bind = not self.steps and steps == (HandOverStep.BIND,) and self._card is not None
+            self._needs_link = is_plain_bind and facts is not None and facts.is_link_active
             self.steps, self._last_reading = self.steps + steps, None
         return steps
+
+    def confirm_steps(self, is_link_up: Callable[[], bool]) -> bool:
+        """Return whether to take the steps now. A bind is withdrawn if the link has dropped: pciehp would remove the card."""
+        if self._needs_link and not is_link_up():
+            self.steps = ()
+        return bool(self.steps)
 
     def _begin(self, facts: SlotFacts | None, devices: frozenset[Hashable], now: float) -> Steps | None:
         if facts is None:

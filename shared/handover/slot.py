@@ -284,14 +284,14 @@ class SysfsSlot:
         slot_status = link_status >> 8 * (_SLOT_STATUS - _LINK_STATUS)
         if slot_status == NO_RESPONSE >> 16:  # only a slot above can act on that
             return True
-        return not slot_status & (_PRESENCE_CHANGED | _LINK_CHANGED) and self._is_link_up(link_status, slot_status)
+        return not slot_status & (_PRESENCE_CHANGED | _LINK_CHANGED) and self._shows_link(link_status, slot_status)
 
     def _read_statuses(self, offset: int, width: int) -> int:
         self._statuses = self._statuses or OpenRegister(self.directory / "config", offset, width)
         data = self._statuses.read()
         return int.from_bytes(data, "little") if data else self.config.read(offset, width)
 
-    def _is_link_up(self, link_status: int, slot_status: int) -> bool:
+    def _shows_link(self, link_status: int, slot_status: int) -> bool:
         """Presence stands in for the link at a port that cannot report it."""
         return bool(link_status & _LINK_ACTIVE) or bool(
             slot_status & _PRESENCE
@@ -301,6 +301,10 @@ class SysfsSlot:
     def is_link_active(self) -> bool:
         """Return Data Link Layer Link Active."""
         return bool(self.config.read(self.config.express + _LINK_STATUS) & _LINK_ACTIVE)
+
+    def is_link_up(self) -> bool:
+        """Return whether the port responds, and its link is up."""
+        return (registers := self.read_registers()) is not None and registers.is_link_up
 
     def set_link_disabled(self, is_disabled: bool) -> None:
         """Write Link Disable, if the port responds. Raises OSError, also under kernel lockdown."""
@@ -375,7 +379,7 @@ class SysfsSlot:
             status=slot_status,
             control=read(express + _SLOT_CONTROL),
             capabilities=read(express + _SLOT_CAPABILITIES, 4),
-            is_link_up=self._is_link_up(link_status, slot_status),
+            is_link_up=self._shows_link(link_status, slot_status),
         )
         return registers if self.config.responds else None
 

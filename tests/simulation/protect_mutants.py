@@ -5,7 +5,7 @@ from math import inf
 from holdfast.services.fabric.linux.protect.watch import SlotWatch
 from holdfast.shared.handover.progress import HandOverProgress
 from holdfast.shared.handover.verdict import CARD_TABLE, RESPONSE_S, SETTLE_S, CardHistory, Recovery, Verdict
-from holdfast.shared.protocol.fabric import KernelActivity, Mode
+from holdfast.shared.protocol.fabric import Mode
 from tests.patching import load, patch
 from tests.simulation.registry import mutant, override_row
 
@@ -108,9 +108,13 @@ def delays_run_during_a_recovery():
 @on_healthy_host
 def unknown_activity_is_idle():
     """A recovery that may be at the port counts like one that is (P3)."""
-    load("services.hotplug.decisions.card_verdict")._RECOVERY_BY_ACTIVITY[KernelActivity.POSSIBLY_RECOVERING] = (
-        Recovery.NONE
-    )
+    evaluate = CARD_TABLE.evaluate
+
+    def take_for_idle(conditions):
+        is_unknown = conditions.recovery is Recovery.POSSIBLE
+        return evaluate(conditions._replace(recovery=Recovery.NONE) if is_unknown else conditions)
+
+    patch(CARD_TABLE, "evaluate", take_for_idle)
 
 
 @with_real_changes

@@ -74,7 +74,9 @@ def merge_enumeration(
     )
     before = tuple(old for old in _snapshots_of(state, scanned) if not _is_obsolete(state, old.function.address))
     if state.topology.has_kernel:
-        found = {new.function.address: new.function for new in discovered if new.function.address not in covered}
+        found = {
+            new.function.address: new.function for new in discovered if not _is_masked(state, new.function.address)
+        }
         before = tuple(_with_new_firmware(old, found.get(old.function.address)) for old in before)
     return merge_snapshots(before, discovered, keep=covered, drop=frozenset(forgotten))
 

@@ -26,6 +26,7 @@ from holdfast.shared.runtime import timeouts
 from .life import ACCELERATOR, NIC, Happening, Kind
 
 _LINK_TIMEOUT_S = 2.0  # pcie_wait_for_link_delay() waits 1 s, and pcie_failed_link_retrain() another
+_INITIALIZATION_S = 0.3  # of a card by its driver, as in the kernel model
 _MAX_WAIT_S = 100.0
 _ERRORS = frozenset({Kind.DPC, Kind.DPC_ABOVE, Kind.FATAL_ERROR})
 
@@ -128,6 +129,7 @@ class HealthyRun(KernelModeRun):
                 card.set_up()
             case Kind.DRIVER_RESET:
                 await self._kernel.spawn_thread(self._reset_by_driver(card, action.share))
+                await asyncio.sleep(_INITIALIZATION_S)
             case Kind.HOLD:
                 await self._request(port, operation="hold", target=port, drivers=HoldDriverPolicy.KEEP)
             case Kind.RESET:

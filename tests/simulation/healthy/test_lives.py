@@ -5,7 +5,7 @@ import pytest
 from .life import generate_life
 from .run import live
 
-SEEDS_BY_FAULT_OF_0_7_0 = {
+SEEDS_BY_FAULT = {
     "live firmware": 25,
     "staged firmware": 1,
     "queued recovery": 81,
@@ -14,10 +14,12 @@ SEEDS_BY_FAULT_OF_0_7_0 = {
     "accelerator's bus reset": 51,
     "hold after new firmware": 135,
     "reset that activates firmware": 166,
+    "error just before the bind": 969,
+    "hold that preempts a slot operation": 2340,
 }
 
 
 @pytest.mark.smoke
 def test_p3_no_card_of_a_healthy_host_is_lost():
-    violations = {fault: live(generate_life(seed)) for fault, seed in SEEDS_BY_FAULT_OF_0_7_0.items()}
+    violations = {fault: live(generate_life(seed)) for fault, seed in SEEDS_BY_FAULT.items()}
     assert not any(violations.values()), violations

@@ -75,7 +75,7 @@ class HandOverModel:
                 await asyncio.sleep(_STEP_S if steps else POLL_S)
                 if HandOverStep.BIND in steps:
                     await self.wait_for_reads(files)
-                for step in steps:
+                for step in steps if steps and progress.confirm_steps(files.is_link_up) else ():
                     await self._perform_step(slot, step)
                     await asyncio.sleep(_STEP_S)
 

@@ -1,9 +1,12 @@
 """Durations from the specification or the kernel, in seconds, each with its source.
 
-No other module may hard-code one. Those marked "ours" were chosen for Holdfast.
+Those before a removal are in `handover.verdict`, which the watchdog can import. No other module may hard-code one.
+Those marked "ours" were chosen for Holdfast.
 """
 
 from typing import Final
+
+from holdfast.shared.handover.verdict import READY_S
 
 # --- Resets (PCIe Base r6.2 §6.6, §7.5.1.3.13; Linux drivers/pci/pci.c) ---
 SECONDARY_BUS_RESET_HOLD_S: Final = 0.002  # §7.5.1.3.13: Trst at least 1 ms; Linux holds 2 ms
@@ -23,7 +26,7 @@ LINK_TO_FIRST_CONFIG_S: Final = 0.1  # §6.6.1: 100 ms after the link is active
 
 # --- Readiness ---
 VENDOR_ID_MAX_S: Final = 1.0  # §6.6.1: a new card must answer a request within 1 s
-DEVICE_READY_MAX_S: Final = 60.0  # Linux PCIE_RESET_READY_POLL_MS; here a default that progress extends
+DEVICE_READY_MAX_S: Final = READY_S  # here a default that progress extends
 READY_POLL_FIRST_S: Final = 0.001  # Linux pci_dev_wait: 1, 2, 4 ... ms
 READY_POLL_MAX_S: Final = 0.25  # chosen by Holdfast: the upper limit of the doubling poll interval
 

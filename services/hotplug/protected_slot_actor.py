@@ -5,6 +5,7 @@ from typing import Final
 
 import msgspec
 
+from holdfast.shared.handover.verdict import Symptom
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Reason
 from holdfast.shared.protocol.fabric import HandOver
@@ -21,6 +22,8 @@ from .slot_actor import SlotActor
 _OUTDATED_DECISION_REASONS: Final = frozenset({Reason.LEASE_CONFLICT, Reason.PRECONDITION_FAILED})
 _READ_AGAIN_AFTER_S: Final = 0.05
 _FIRMWARE_CHECK_S: Final = 90.0
+_PAUSE_TO_READ_RATIO: Final = 4
+_MAX_PAUSE_S: Final = 2.0
 
 
 class ProtectedSlotActor(SlotActor):
@@ -51,7 +54,10 @@ class ProtectedSlotActor(SlotActor):
         if self._unfinished_since is None:
             self._unfinished_since = asyncio.get_running_loop().time()
         delay_s = await super()._run_round()
-        self._unfinished_since = None
+        took_s, self._unfinished_since = asyncio.get_running_loop().time() - self._unfinished_since, None
+        if delay_s and self.slot.card.symptom is Symptom.SILENT:
+            # A read of a hung card holds the kernel's lock for all config space, which the watchdog needs too.
+            return min(max(delay_s, took_s * _PAUSE_TO_READ_RATIO), _MAX_PAUSE_S)
         return delay_s
 
     def _sync_with_registry(self, why: str, *, registered: bool) -> None:

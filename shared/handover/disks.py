@@ -104,12 +104,13 @@ def _fail_pending_io(slot: SysfsSlot, run_dir: Path) -> None:
     """Unbind the drivers of a failed card in such a way that they fail its I/O at once. Raises OSError.
 
     A driver does that only if its device is absent (pci_device_is_present). Otherwise it waits for commands that the card
-    has lost, which takes nvme 30 s. So the link of a card that responds is disabled meanwhile. Under kernel lockdown
-    that is impossible, and such a card is left to the hand-over.
+    has lost, which takes nvme 30 s. So an active link is disabled meanwhile, which also spares the driver of a hung
+    card its completion timeouts. Under kernel lockdown that is impossible, and a card that responds is left to the
+    hand-over.
     """
     # The unbind of a GPU or of VFIO below the same switch may wait for a process, which may be waiting for the disk.
     functions = [function for function in _walk(slot) if _is_storage_or_network(function)]
-    if not any(ConfigSpace(function).responds for function in functions):
+    if not slot.is_link_up():
         _unbind_absent(slot, functions)
         return
     marker = run_dir / f"{_LINK_PREFIX}{slot.directory.name}"
@@ -119,6 +120,8 @@ def _fail_pending_io(slot: SysfsSlot, run_dir: Path) -> None:
     except OSError:
         with contextlib.suppress(OSError):
             marker.unlink()
+        if not any(ConfigSpace(function).responds for function in functions):
+            _unbind_absent(slot, functions)
         return
     try:
         _wait_for_link(slot, is_active=False)

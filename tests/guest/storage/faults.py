@@ -4,6 +4,8 @@ from typing import Final, NamedTuple
 
 from .bed import HBA, PLAIN, SWITCH, SWITCHED, Bay
 
+_SERVICE_TIMEOUT_S: Final = 10.0
+
 
 class Fault(NamedTuple):
     bay: Bay
@@ -31,4 +33,6 @@ def fail_member(bed, name, memory):
     result = bed.probe(fault.bay, fault.actions, memory, awaits_removal=fault.is_removed)
     assert (result["lost_writes"], result["watchdog_faults"]) == (0, 0), result
     (bed.rejoin if fault.returns else bed.replace)(fault.bay)
+    if bed.is_protected and result["stall_s"] > _SERVICE_TIMEOUT_S:  # protection pauses after the third such stall
+        bed.run("systemctl restart holdfast@fabric")
     return result

@@ -85,3 +85,12 @@ async def test_failed_use_check_counts_as_a_use(hardware: LinuxHardware, monkeyp
     (use,) = await hardware.kernel.find_device_uses((UP,))
     assert (use.function, use.kind) == (UP, UseKind.EXCLUSIVELY_CLAIMED)
     assert "cannot determine" in use.detail
+
+
+@pytest.mark.parametrize(("width", "reads"), [(8, 2), (4, 8)], ids=["hung", "virtual function"])
+async def test_a_silent_function_is_not_read_further(tree, hardware, monkeypatch, width, reads) -> None:
+    tree.set_register(UP, 0, (1 << 8 * width) - 1, width)
+    read, made = hardware._read, []
+    monkeypatch.setattr(hardware, "_read", lambda span: made.append(span) or read(span))
+    await hardware.read(ConfigSpan(UP, 0, 2), *(ConfigSpan(UP, bar.offset, 4) for bar in reg.BAR))
+    assert len(made) == reads

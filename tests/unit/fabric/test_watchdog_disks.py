@@ -159,7 +159,7 @@ def test_a_hung_drive_is_unbound_after_few_completion_timeouts(tree, stepped, mo
     reads = slow_down_reads(monkeypatch, stepped, UP, 0.21)
     fail_card(tree, "silent")
     stepped.poll(4)
-    assert (list_writes(tree), len(reads)) == (REPLACED, 7)
+    assert (list_writes(tree), len(reads)) == (REPLACED, 5)
 
 
 def test_p3_slow_reads_do_not_hide_a_recovery(tree, stepped, monkeypatch):

@@ -31,7 +31,7 @@ from holdfast.shared.handover import execute
 from holdfast.shared.handover.disks import may_carry_disk, remove_failed_disk
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.handover.slot import SysfsSlot, read_attribute
-from holdfast.shared.handover.verdict import CardHistory, Verdict
+from holdfast.shared.handover.verdict import CardHistory, Symptom, Verdict
 from holdfast.shared.kernel_threads import KernelThreads, Root
 from holdfast.shared.proc_stat import parse_proc_stat
 
@@ -138,7 +138,8 @@ class Watchdog:
             self._running_hand_overs.add(path)
         try:
             # During a reset the card may come back, or the fabric may, or a lease may take the slot.
-            slot.wait_for_resets()
+            if history is None or history.symptom is not Symptom.SILENT:  # each read of that takes a completion timeout
+                slot.wait_for_resets()
             self._file.refresh()
             if self._watch.is_still_due(port, slot, self._file.orders, history):
                 self._perform_hand_over(port, history)

@@ -73,6 +73,8 @@ class HandOverProgress:
 
     def _is_outdated(self, symptom: Symptom) -> bool:
         """Return whether the card has changed since the caller's verdict, or a recovery may have begun."""
+        if self._symptom is None and symptom is Symptom.HELD_DOWN:
+            return True  # a lease decides from one reading, and a containment precedes its recovery
         may_recover = symptom not in {Symptom.WORKING, Symptom.PULLED, Symptom.ABSENT}
         return self._symptom not in {None, symptom} or (may_recover and self._is_recovering())
 

@@ -34,6 +34,14 @@ class Failure(Exception):
         super().__init__(message)
         self.code = code
 
+    def __reduce__(self) -> tuple[object, ...]:
+        # The default calls the constructor with `args`, which breaks a process pool. Each subclass has its own.
+        return _restore_failure, (type(self), self.args), vars(self)
+
+
+def _restore_failure(kind: type[Failure], arguments: tuple[object, ...]) -> Failure:
+    return kind.__new__(kind, *arguments)
+
 
 class UsageError(Failure):
     """An invalid argument or input file."""

@@ -5,14 +5,16 @@ from typing import Final, TypeAlias
 
 from holdfast.shared.device_state import is_passthrough_driver
 from holdfast.shared.lost_config import has_lost_config
-from holdfast.shared.pcie import CurrentAndBestRate, PortView, is_orphan_mask, removal_interrupt_enables
+from holdfast.shared.pcie import CurrentAndBestRate, PortView, all_ones, is_orphan_mask, removal_interrupt_enables
 from holdfast.shared.pcie import registers as reg
+from holdfast.shared.pcie.bars import MEMORY_WINDOW_REGISTERS, decode_bars, decode_memory_window
 
 from .views import FunctionView
 
 Condition: TypeAlias = Callable[[FunctionView, int], object]
 
 _DECODING_OR_MASTERING: Final = reg.Command.IO_SPACE | reg.Command.MEMORY_SPACE | reg.Command.BUS_MASTER
+_SUBTRACTIVE_BRIDGE: Final = 0x060401
 
 # --- Slots ---
 
@@ -121,6 +123,26 @@ def _is_unconfigured(view: FunctionView, command: int) -> bool:
     return needs_bars and None not in bars and has_lost_config(command, [bar or 0 for bar in bars])
 
 
+def _has_bar_outside_windows(view: FunctionView, command: int) -> bool:
+    """Return whether a function decodes a memory address that its port does not forward (§7.5.1.3.8).
+
+    The BARs of a virtual function, and those that Enhanced Allocation replaces, read zero.
+    """
+    port = view.parent_port
+    if port is None or view.function.kind.is_bridge or not command & reg.Command.MEMORY_SPACE:
+        return False
+    is_subtractive = port.function.identity.class_code == _SUBTRACTIVE_BRIDGE
+    if is_subtractive or not (port.read_register(reg.COMMAND) or 0) & reg.Command.MEMORY_SPACE:
+        return False
+    read = [*map(port.read_register, MEMORY_WINDOW_REGISTERS), *map(view.read_register, reg.BAR)]
+    values = [value for value in read if value is not None and value != all_ones(4)]
+    if len(values) < len(read):
+        return False
+    windows, bars = (decode_memory_window(*values[:2]), decode_memory_window(*values[2:6])), decode_bars(values[6:])
+    addresses = (bar.address for bar in bars.values() if bar.address and not bar.is_io)
+    return any(all(address not in window for window in windows) for address in addresses)
+
+
 def _has_payload_mismatch(view: FunctionView, control: int) -> bool:
     """Return whether the Max Payload Size of the port above exceeds that of the device."""
     port_control = None if view.parent_port is None else view.parent_port.read_register(reg.DEVICE_CONTROL)
@@ -180,6 +202,7 @@ CONDITIONS: Final[Mapping[str, Condition]] = {
     "no_link_suspended": lambda view, _: _is_link_unexpectedly_down(view) and _may_be_powered_down(view),
     "not_enumerated": lambda view, _: _is_card_not_enumerated(view),
     "unconfigured": _is_unconfigured,
+    "bar_outside_window": _has_bar_outside_windows,
     "no_bus_number": lambda view, _: (
         view.function.kind.is_bridge and view.parent_port is not None and view.read_register(reg.SECONDARY_BUS) == 0
     ),

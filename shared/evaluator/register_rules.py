@@ -12,6 +12,7 @@ import msgspec
 
 from holdfast.shared.pcie import Function, all_ones, port_view_registers
 from holdfast.shared.pcie import registers as reg
+from holdfast.shared.pcie.bars import MEMORY_WINDOW_REGISTERS
 from holdfast.shared.pcie.errors import correctable_error_names, uncorrectable_error_names
 from holdfast.shared.pcie.register_names import REGISTERS_BY_NAME
 
@@ -58,7 +59,7 @@ def list_needed_registers(function: Function) -> tuple[reg.Register, ...]:
     """Return the registers that a reader must supply for a function, if it does not supply all of its config space."""
     registers = (*(REGISTERS_BY_NAME[rule.register] for rule in RULES), *_SUPPORTING_REGISTERS)
     if function.kind.is_bridge:
-        registers += port_view_registers(function)
+        registers += (*port_view_registers(function), *MEMORY_WINDOW_REGISTERS * function.is_port)
     else:
         registers = (*(register for register in registers if register not in _BRIDGE_REGISTERS), *reg.BAR)
     return tuple(filter(function.has_register, dict.fromkeys(registers)))

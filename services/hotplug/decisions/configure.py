@@ -31,6 +31,7 @@ from holdfast.shared.config_access import (
 from holdfast.shared.effects import Effect
 from holdfast.shared.pcie import SLOT_CHANGE_BITS, Address, Function, Topology, is_answered, timing
 from holdfast.shared.pcie import registers as r
+from holdfast.shared.pcie.bars import decode_bars, decode_memory_window
 from holdfast.shared.protocol.events import LinkUp
 from holdfast.shared.protocol.fabric import Operation
 from holdfast.shared.recovery import command_register_read_op
@@ -38,10 +39,6 @@ from holdfast.shared.recovery import command_register_read_op
 from .slot_control import clear_slot_events, clear_surprise_down, enumerate_below_op, has_slot_capability, set_power_op
 
 BRIDGE_WINDOW_ALIGNMENT: Final = 0x10_0000  # §7.5.1.3.8: bridge windows have a granularity of 1 MiB
-_BAR_IO_SPACE_FLAG: Final = 0x1
-_BAR_TYPE_MASK: Final = 0x6
-_BAR_TYPE_64_BIT: Final = 0x4
-_BAR_FLAGS_MASK: Final = 0xF
 _DWORD_ALL_ONES: Final = 0xFFFF_FFFF
 _BRIDGE_BAR_COUNT: Final = 2  # a type 1 header has two
 _MAX_SWITCH_DEPTH: Final = 8  # nested switches on one card; each level needs another enumeration
@@ -118,11 +115,6 @@ async def enumerate_until_ready(port: Function, *, empty_timeout_s: float = 0.0)
         pause_s = backoff.next_delay_s()
         await Pause(pause_s)
         waited_s += pause_s
-
-
-def decode_memory_window(base: int, limit: int) -> range:
-    """Return the addresses that Memory Base and Memory Limit describe (§7.5.1.3.8)."""
-    return range((base & 0xFFF0) << 16, ((limit & 0xFFF0) << 16) + BRIDGE_WINDOW_ALIGNMENT)
 
 
 def allocate_bars_and_windows(
@@ -247,16 +239,7 @@ async def size_bars(functions: Iterable[Function]) -> RegisterValuesByFunction:
 
 def decode_bar_sizes(masks: tuple[int, ...]) -> dict[r.Register, int]:
     """Decode BAR sizes from the values read back after writing all ones."""
-    sizes = {}
-    index = 0
-    while index < len(masks):
-        mask = masks[index]
-        is_64_bit = not mask & _BAR_IO_SPACE_FLAG and mask & _BAR_TYPE_MASK == _BAR_TYPE_64_BIT
-        if mask and not mask & _BAR_IO_SPACE_FLAG:
-            upper = masks[index + 1] if is_64_bit and index + 1 < len(masks) else _DWORD_ALL_ONES
-            sizes[r.BAR[index]] = ((~(upper << 32 | mask & ~_BAR_FLAGS_MASK)) & (1 << 64) - 1) + 1
-        index += 2 if is_64_bit else 1
-    return sizes
+    return {r.BAR[index]: bar.size for index, bar in decode_bars(masks).items() if bar.size and not bar.is_io}
 
 
 async def enable_functions(

@@ -10,6 +10,7 @@ from holdfast.shared.evaluator.findings import AuditFinding, FindingSeverity
 from holdfast.shared.evaluator.image import ConfigImage, HostDump
 from holdfast.shared.evaluator.register_rules import RULES
 from holdfast.shared.pcie import registers as reg
+from holdfast.shared.pcie.bars import MEMORY_WINDOW_REGISTERS
 from tests.unit.console.audit.audit_images import (
     AER,
     DPC,
@@ -203,6 +204,26 @@ def test_bridge_below_a_port_that_has_lost_its_bus_numbers_is_a_warning() -> Non
     switch = replace(port({(reg.SECONDARY_BUS, 0): 0, (reg.SUBORDINATE_BUS, 0): 0}), address=DRIVE)
     assert [(item.function, item.check) for item in audit_images([port(), switch])] == [(str(DRIVE), "no_bus_number")]
     assert audit(port({(reg.SECONDARY_BUS, 0): 0})) == (), "the firmware gives an unused root port none"
+
+
+@pytest.mark.parametrize(
+    ("bar", "upper", "command", "class_code", "is_outside"),
+    [
+        (0xEC00_000C, 0, 6, 0x060400, True),
+        (0xEE80_000C, 0, 6, 0x060400, False),
+        (0x1000_000C, 0x20, 6, 0x060400, False),
+        (0x1000_000C, 0x21, 6, 0x060400, True),
+        (0xEC00_000C, 0, 4, 0x060400, False),
+        (0xEC00_000C, 0, 6, 0x060401, False),
+        (0xC001, 0, 7, 0x060400, False),
+    ],
+)
+def test_a_decoding_bar_outside_the_windows_of_its_port_is_an_error(bar, upper, command, class_code, is_outside):
+    above = dict(zip(MEMORY_WINDOW_REGISTERS, (0xEE80, 0xEE80, 0x1001, 0x1FF1, 0x20, 0x20), strict=True))
+    above |= {reg.COMMAND: 6, reg.REVISION_AND_CLASS: class_code << 8}
+    card = drive({(reg.BAR[0], 0): bar, (reg.BAR[1], 0): upper, (reg.COMMAND, 0): command})
+    findings = audit_images([port({(row, 0): value for row, value in above.items()}), card])
+    assert any(item.check == "bar_outside_window" for item in findings) is is_outside
 
 
 def test_virtual_function_with_vendor_ffff_is_not_unresponsive() -> None:

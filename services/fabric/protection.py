@@ -297,6 +297,20 @@ class SlotProtection:
         self._progress_age_s += 0.0 if self._wake.is_set() else interval_s
         self._wake.clear()
 
+    def _split_by_lease(self, ports: Collection[Address]) -> tuple[dict[Address, Collection[Function]], list[Address]]:
+        """Return the slots without a lease, each with its card, and those under a second stage."""
+        state, leased = self._executor.state, []
+        closing = {lease_state.lease.id for lease_state in state.leases if lease_state.closing}
+        slots: dict[Address, Collection[Function]] = {}
+        for port in ports:
+            leases = state.leases_covering(port) if state.leases else ()
+            causes = {lease.cause for lease in leases if not (lease.is_passive or lease.id in closing)}
+            if causes == {Cause.SECOND_STAGE}:
+                leased.append(port)
+            elif not causes:
+                slots[port] = state.topology.children(port)
+        return slots, leased
+
     def renew_watchdog(self, *, is_last: bool = False) -> None:
         """Renew the watchdog for all taken slots, except those whose link a lease or a driver may take down.
 
@@ -306,14 +320,7 @@ class SlotProtection:
         if now > self._watchdog_deadline:  # the watchdog has returned the slots
             self._record_stall()
         taken = {record.port for record in state.taken_ports if state.mode is Mode.PROTECT} - {*self._unwatched_slots}
-        closing = {lease_state.lease.id for lease_state in state.leases if lease_state.closing}
-        slots, leased = {}, {}
-        for port in taken - self._kernel.ignored_ports():
-            leases = state.leases_covering(port) if state.leases else ()
-            if causes := {lease.cause for lease in leases if not (lease.is_passive or lease.id in closing)}:
-                leased[port] = causes == {Cause.SECOND_STAGE}
-            else:
-                slots[port] = state.topology.children(port)
+        slots, leased = self._split_by_lease(taken - self._kernel.ignored_ports())
         # The fabric gets one more timeout in which to return the slots of a failed hotplug service by itself.
         timeout_s = min(self._timeout_s, 2 * self._timeout_s - self._progress_age_s)
         if self._stopped:

@@ -12,7 +12,7 @@ from ._connection import connect_to_host, connect_to_nats, open_client
 from ._escalation import Escalator
 from ._escalation_rules import CardState, Escalation, NextAction, SlotEmpty, StepReport, StepResult
 from ._heartbeats import LeaseLost
-from ._hold_terms import HoldOptions, HoldTerms, check_lease_loss_terms, parse_identity_fields
+from ._hold_terms import HoldOptions, HoldTerms, check_lease_loss_terms, flatten_device_names, parse_identity_fields
 from ._holds import HoldClient, ports_to_hold
 from ._hosts import HostRow, describe_unknown_host, list_host_names, list_hosts, summarize_host
 from ._hub_link import HubLinkState, read_hub_link

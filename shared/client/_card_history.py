@@ -55,7 +55,7 @@ async def add_histories(
 def describe_users(uses: Sequence[Use]) -> tuple[str, str]:
     """Return a list of the uses, and the command that ends them all; that is empty unless each has one."""
     users = "; ".join(dict.fromkeys(use.detail or use.name for use in uses))
-    return users, join_stop_commands(uses) if all(use.stop_command for use in uses) else ""
+    return users, join_stop_commands(uses)
 
 
 async def _read_attempts(session: Session, port: Address, boot_id: str) -> CardHistory:

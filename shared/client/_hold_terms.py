@@ -78,7 +78,8 @@ def flatten_device_names(*values: DeviceNames) -> tuple[str, ...]:
         for name in value if isinstance(value, Iterable) and not isinstance(value, str | Address) else (value,):
             if not isinstance(name, str | Address):
                 raise UsageError(f"expected a string or a list of strings, got {value!r}")
-            names.append(str(name))
+            # A mount point need not be UTF-8. The fabric replaces the same bytes.
+            names.append(str(name).encode(errors="surrogateescape").decode(errors="replace"))
     return tuple(names)
 
 

@@ -15,6 +15,7 @@ from holdfast.shared.client import (
     SlotEmpty,
     find_array_remedy,
     find_lost_card,
+    flatten_device_names,
 )
 from holdfast.shared.command.connection import add_connection_options, call_with_client
 from holdfast.shared.failures import ExitCode, UsageError
@@ -87,13 +88,20 @@ def reset(
     async def run(session: HostClient) -> ExitCode:
         if escalate:
             escalator = await make_escalator(
-                session, function, despite or (), wait, subtree=domain, verbose=verbose and not as_json
+                session,
+                function,
+                flatten_device_names(despite or ()),
+                wait,
+                subtree=domain,
+                verbose=verbose and not as_json,
             )
             return await run_escalation(session, escalator, dry_run=dry_run, as_json=as_json)
         if dry_run:
             from .dry_run import dry_run_reset  # noqa: PLC0415 - it imports rich
 
-            return await dry_run_reset(session, function, method, despite or (), subtree=domain, as_json=as_json)
+            return await dry_run_reset(
+                session, function, method, flatten_device_names(despite or ()), subtree=domain, as_json=as_json
+            )
         steps = make_step_printer(session, quiet=as_json, verbose=verbose)
         try:
             outcome = await session.reset(

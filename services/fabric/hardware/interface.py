@@ -92,6 +92,16 @@ class ConfigWrite(NamedTuple):
     data: bytes
 
 
+class Resources(NamedTuple):
+    """What was assigned to a function when it was enumerated."""
+
+    # The start and size of each BAR, numbered as in sysfs. Zeros: absent or unassigned. No entry: unknown.
+    ranges: Mapping[int, tuple[int, int]] = {}
+    inode: int = 0  # changes with each enumeration; 0 without a kernel
+    is_driverless: bool = False
+    may_be_padded: bool = False  # pci=resource_alignment enlarges BARs
+
+
 class ResetMechanisms(msgspec.Struct, frozen=True):
     """The ways in which the kernel can reset a function. Both are disabled while its slot changes owner."""
 
@@ -256,13 +266,13 @@ class Kernel(Protocol):
         self,
         slots: Mapping[Address, Collection[Function]],
         timeout_s: float,
-        leased: Mapping[Address, bool],
+        leased: Collection[Address],
         progress: ServiceProgress,
     ) -> WatchdogStatus:
         """Have pciehp bound to these slots unless this is called again within `timeout_s`, even if the caller dies.
 
         pciehp is also bound to a slot that stays empty, or whose disk has failed. Each slot maps to the functions of its
-        card. `leased`: the other slots without pciehp, each with whether its lease is a second stage. Raises OSError.
+        card. `leased`: the slots under a second stage, from which it may only remove a failed disk. Raises OSError.
         """
 
     def blocked_functions(self) -> frozenset[Address]:
@@ -299,6 +309,9 @@ class Hardware(Protocol):
 
     async def enumerate(self, below: Address | None = None) -> tuple[Address, ...]:
         """Return the host's functions in address order. With `below`, those outside that subtree may be left out."""
+
+    async def read_resources(self, function: Address) -> Resources:
+        """Return what was assigned to a function. This does not access it."""
 
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:
         """Read the spans in order, as one step. A read that is not completed returns all ones."""

@@ -99,7 +99,7 @@ class NoKernel:
         self,
         slots: Mapping[Address, Collection[Function]],
         timeout_s: float,
-        leased: Mapping[Address, bool],
+        leased: Collection[Address],
         progress: ServiceProgress,
     ) -> WatchdogStatus:
         return WatchdogStatus()

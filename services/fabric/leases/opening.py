@@ -48,7 +48,7 @@ async def open_lease(state: FabricState, request: Open, role: Role) -> OpenReply
         return lease
     if lease != opened.lease:
         await PersistEntry(LeaseGranted(lease=lease))
-    risks = list_risks(state.topology, request, lease.port) or msgspec.UNSET
+    risks = list_risks(state.topology, request, lease.port, candidate.uses) or msgspec.UNSET
     return Opened(lease=with_pending_callbacks(state, lease), preempted=opened.preempted, risks=risks)
 
 

@@ -60,7 +60,7 @@ async def preview_lease(state: FabricState, query: PreviewLease) -> PreviewReply
         refused=refusal,
         used_overrides=candidate.used_overrides,
         uses=tuple(use for use in candidate.uses if use.kind is not UseKind.DRIVER_BOUND) or msgspec.UNSET,
-        risks=list_risks(state.topology, request, candidate.port) or msgspec.UNSET,
+        risks=list_risks(state.topology, request, candidate.port, candidate.uses) or msgspec.UNSET,
         resetting_drivers=await find_colliding_drivers(state, request, candidate.port) or msgspec.UNSET,
     )
 

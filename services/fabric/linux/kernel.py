@@ -72,7 +72,6 @@ from .uses import DeviceInUse, list_uses
 _PCIEPORT_DRIVER: Final = "pcieport"  # bound to the ports themselves; its unbind never blocks
 _PROGRAM_SEARCH_WAIT_S: Final = timeouts.FABRIC_ATTEMPT_TIMEOUT_S / 2
 _RESCAN_WAIT_S: Final = 0.1  # the caller polls until the rescan has finished
-_MAX_LEASED_STALL_S: Final = 30.0  # a tool may yet bring the disk back, until the I/O timeout of nvme and SCSI
 _SUSPEND_COUNT_FILE: Final = "sys/power/suspend_stats/success"
 _IDENTITY_FILES: Final = ("vendor", "device", "class", "revision", "subsystem_vendor", "subsystem_device")
 
@@ -110,7 +109,7 @@ class LinuxKernel:
         self._slot_names = SlotNameRecords(files, run_dir)
         self._watchdog = None if run_dir is None else WatchdogController(run_dir, files.root, removal_grace_s)
         self._system_disks = SystemDisks(files, files.root / ledger.absolute().relative_to("/"))
-        self._leased_slots: Mapping[Address, bool] = {}
+        self._leased_slots: frozenset[Address] = frozenset()
         self._suspend_count_by_slot: dict[Address, str] = {}  # at the last unbind of pciehp
         self._watched_slots: Mapping[Address, Collection[Function]] = {}
         self._progress = ServiceProgress()
@@ -315,26 +314,21 @@ class LinuxKernel:
         self,
         slots: Mapping[Address, Collection[Function]],
         timeout_s: float,
-        leased: Mapping[Address, bool],
+        leased: Collection[Address],
         progress: ServiceProgress,
     ) -> WatchdogStatus:
         """Have pciehp bound to these slots unless this is called again within `timeout_s`. Raises OSError."""
         if self._watchdog is None:
             return WatchdogStatus()
-        is_unchanged = (slots, leased, progress) == (self._watched_slots, self._leased_slots, self._progress)
+        is_unchanged = (slots, frozenset(leased), progress) == (self._watched_slots, self._leased_slots, self._progress)
         self._progress = progress
         if is_unchanged and not self._have_names_changed:
             self._watchdog.renew(timeout_s)
         else:
-            self._watched_slots, self._leased_slots, self._have_names_changed = dict(slots), dict(leased), False
+            self._watched_slots, self._leased_slots, self._have_names_changed = dict(slots), frozenset(leased), False
             identities = {function.address: function.identity_dwords for card in slots.values() for function in card}
             ranks = {slot: name.rank for slot, name in self.read_slot_names().items()}
-            max_stalls = {
-                slot: 0.0 if is_second_stage else _MAX_LEASED_STALL_S
-                for slot, is_second_stage in leased.items()
-                if is_second_stage or self._system_disks.may_be_below(slot)
-            }
-            self._watchdog.arm(slots, timeout_s, identities, ranks, max_stalls, progress)
+            self._watchdog.arm(slots, timeout_s, identities, ranks, leased, progress)
         return self._watchdog.status
 
     def blocked_functions(self) -> frozenset[Address]:
@@ -403,20 +397,22 @@ class LinuxKernel:
     async def find_device_uses(self, functions: Iterable[Address]) -> tuple[Use, ...]:
         """Return how these functions are in use. This can take many seconds: do not hold a lock."""
         selected = frozenset(functions)
-        await self.find_resetting_drivers(selected)  # reads their modules now, and not later with a lock held
-        opened = await self._find_process_uses(selected)  # first, so that the rest is current when the scan ends
         try:
+            await self.find_resetting_drivers(selected)  # reads their modules now, and not later with a lock held
+            opened = await self._find_process_uses(selected)  # first, so that the rest is current when the scan ends
             host_uses = await asyncio.to_thread(read_host_uses, self._files, selected)
-            vital = await asyncio.to_thread(self._system_disks.find_lost_mounts, host_uses, selected)
-        except HostUnreadableError as error:
+            host_uses = msgspec.structs.replace(host_uses, devices=(*host_uses.devices, *opened))
+            uses = list_uses(host_uses, await self._claims.find_claims(host_uses.disks, selected), selected)
+            return await asyncio.to_thread(self._system_disks.mark_uses, uses, host_uses, selected)
+        except Exception as error:  # noqa: BLE001 - the requester must get a refusal, whatever the host's files contain
+            _log.warning(
+                "the use check has failed", exc_info=not isinstance(error, HostUnreadableError), why=str(error)
+            )
             detail = f"cannot determine whether it is in use ({error})"
             return tuple(
                 Use(function=address, kind=UseKind.EXCLUSIVELY_CLAIMED, name=str(address), detail=detail)
                 for address in sorted(selected)
             )
-        host_uses = msgspec.structs.replace(host_uses, devices=(*host_uses.devices, *opened))
-        uses = list_uses(host_uses, await self._claims.find_claims(host_uses.disks, selected), selected)
-        return tuple(msgspec.structs.replace(use, is_vital=use.name in vital) for use in uses)
 
     async def _find_process_uses(self, functions: frozenset[Address]) -> tuple[DeviceInUse, ...]:
         """Return the device nodes and BARs of these functions that processes have open or mapped."""

@@ -9,6 +9,7 @@ from typing import Final
 from holdfast.shared.linux import list_directory, read_text
 
 _REDUNDANT_LEVELS: Final = frozenset({"raid1", "raid4", "raid5", "raid6", "raid10"})
+_CONTAINERS: Final = frozenset({"external:imsm", "external:ddf"})  # only the arrays in them have data
 # include/uapi/linux/raid/md_p.h, struct mdp_superblock_1
 _MAGIC_AND_VERSION: Final = bytes.fromhex("fc4e2ba901000000")
 _UUID_FIELD: Final = slice(16, 32)
@@ -20,6 +21,8 @@ def read_members(disk: Path) -> tuple[frozenset[str], frozenset[str]]:
     array = disk / "md"
     members = (name for name in list_directory(array) if name.startswith("dev-"))
     states = {name.removeprefix("dev-"): read_text(array / name / "state") or "" for name in members}
+    if read_text(array / "metadata_version") in _CONTAINERS:
+        return frozenset(states), frozenset()
     failed = frozenset(name for name, state in states.items() if "faulty" in state)
     in_sync = {name for name, state in states.items() if "in_sync" in state} - failed
     spares = {name for name, state in states.items() if "journal" not in state} - failed - in_sync

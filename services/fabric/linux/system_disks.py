@@ -3,63 +3,77 @@
 import contextlib
 import os
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Final
+
+import msgspec
 
 from holdfast.shared.handover.disks import may_carry_disk
 from holdfast.shared.handover.slot import SysfsSlot
 from holdfast.shared.linux import HostUnreadableError, PciSysfs, read_text
 from holdfast.shared.pcie import Address
+from holdfast.shared.protocol.fabric import Use, UseKind
 
 from .use_readers import read_host_uses
 from .uses import HostUses, Mount, functions_of_disks
 
 _SYSTEM_DIRECTORIES: Final = ("/usr/lib", "/var/lib/private/holdfast-nats", "/var/log/journal", sys.prefix)
+_REMOTE_TYPES: Final = ("nfs", "ceph", "cifs", "smb", "lustre")
+_DEVICELESS_TYPES: Final = frozenset({"rootfs", "tmpfs", "devtmpfs", "ramfs", "autofs", "9p", "virtiofs"})
 _STRIPED_LEVELS: Final = {"linear": 0, "raid0": 0, "raid4": 1, "raid5": 1, "raid6": 2}  # with the members they may lose
 
 
 class SystemDisks:
-    """The system's own disks on one host. All methods but `may_be_below` block, and belong in a thread."""
+    """The system's own disks on one host. All methods block, and belong in a thread."""
 
     def __init__(self, files: PciSysfs, ledger: Path) -> None:
         self._files, self._ledger = files, ledger
-        self._ports: set[str] | None = None  # above those disks at the last reading; None if unknown
-
-    def may_be_below(self, slot: Address) -> bool:
-        """Return whether one of the disks may have been below a slot at the last reading."""
-        return self._ports is None or str(slot) in self._ports
 
     def select_slots(self, slots: Collection[Address]) -> list[Address]:
         """Return those of the slots that one of the disks may be below."""
-        try:
-            self._record_ports(read_host_uses(self._files, ()))
-        except HostUnreadableError:
-            self._ports = None
-        candidates = filter(self.may_be_below, slots)
-        return [slot for slot in candidates if may_carry_disk(SysfsSlot(self._files.root, str(slot)))]
+        with contextlib.suppress(HostUnreadableError):
+            functions, hidden = _find_system_functions(read_host_uses(self._files, ()), self._ledger)
+            ports = {name for item in functions for name in self._files.function_directory(item).resolve().parts}
+            slots = [slot for slot in slots if hidden or str(slot) in ports]
+        return [slot for slot in slots if may_carry_disk(SysfsSlot(self._files.root, str(slot)))]
 
-    def find_lost_mounts(self, uses: HostUses, functions: frozenset[Address]) -> set[str]:
-        """Return the mount points of `/` and the ledger that would be lost with these functions. It is a reading too."""
-        self._record_ports(uses)
-        return _find_lost_vital_mounts(self._files.root, uses, self._ledger, functions)
+    def mark_uses(self, uses: Iterable[Use], host: HostUses, functions: frozenset[Address]) -> tuple[Use, ...]:
+        """Return the uses of these functions with `is_vital` and `is_system`."""
+        vital = _find_lost_vital_mounts(self._files.root, host, self._ledger, functions)
+        system, hidden = _find_system_functions(host, self._ledger)
+        suspects = {kind for mount in hidden for kind in _list_possible_uses(mount)}
+        disks = functions_of_disks(host.disks, host.disks)
 
-    def _record_ports(self, uses: HostUses) -> None:
-        functions = _find_system_functions(self._files.root, uses, self._ledger)
-        paths = (self._files.function_directory(function).resolve() for function in functions or ())
-        self._ports = None if functions is None else {name for path in paths for name in path.parts}
+        def mark(use: Use) -> Use:
+            is_suspect = use.kind in suspects and (use.kind is UseKind.NETWORK_INTERFACE or use.function in disks)
+            is_system = use.function in system and use.kind is not UseKind.DRIVER_BOUND
+            return msgspec.structs.replace(
+                use, is_vital=use.name in vital, is_system=is_system or (None if is_suspect else msgspec.UNSET)
+            )
+
+        return tuple(map(mark, uses))
 
 
-def _find_system_functions(root: Path, uses: HostUses, ledger: Path) -> frozenset[Address] | None:
-    """Return the functions below those disks. None: any may be, because sysfs does not show it, as for ZFS or iSCSI."""
-    swap_files = (line.split()[0] for line in (read_text(root / "proc/swaps") or "").splitlines()[1:])
-    mounts = (
-        *_find_vital_mounts(uses, ledger),
-        *(_find_mount(uses, Path(path)) for path in (*_SYSTEM_DIRECTORIES, *swap_files)),
-    )
-    by_mount = [frozenset() if mount is None else functions_of_disks(uses.disks, mount.disks) for mount in mounts]
-    return functions_of_disks(uses.disks, uses.swaps).union(*by_mount) if all(by_mount) else None
+def _list_possible_uses(mount: Mount) -> tuple[UseKind, ...]:
+    """Return the kinds of use behind which a file system may hide, if sysfs does not lead to its functions."""
+    if mount.disks or mount.fs_type.startswith(_REMOTE_TYPES):
+        return (UseKind.NETWORK_INTERFACE,)
+    if mount.fs_type in _DEVICELESS_TYPES:
+        return ()
+    return UseKind.EXCLUSIVELY_CLAIMED, UseKind.VOLUME_MEMBER, *[UseKind.MOUNTED] * bool(mount.layers)
+
+
+def _find_system_functions(uses: HostUses, ledger: Path) -> tuple[frozenset[Address], list[Mount]]:
+    """Return the functions below those disks, and the mounts whose functions sysfs does not show, as for ZFS or iSCSI."""
+    others = (mount for mount in uses.other_mounts if mount.fs_type not in _DEVICELESS_TYPES)
+    uses = msgspec.structs.replace(uses, mounts=(*others, *uses.mounts))
+    paths = (*_SYSTEM_DIRECTORIES, *uses.swap_paths)
+    found = (*_find_vital_mounts(uses, ledger), *(_find_mount(uses, Path(path)) for path in paths))
+    mounts = [mount or Mount("/", "rootfs", frozenset()) for mount in found]
+    functions = functions_of_disks(uses.disks, {*uses.swaps}.union(*(mount.disks for mount in mounts)))
+    return functions, [mount for mount in mounts if not functions_of_disks(uses.disks, mount.disks)]
 
 
 def _find_lost_vital_mounts(root: Path, uses: HostUses, ledger: Path, functions: frozenset[Address]) -> set[str]:

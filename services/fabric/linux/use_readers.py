@@ -4,6 +4,7 @@ import os
 import re
 import time
 from collections.abc import Iterable, Iterator, Mapping
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -24,6 +25,7 @@ from .md_arrays import list_degraded_arrays, read_array_uuid, read_members
 from .uses import BlockDevice, DeviceInUse, HostUses, Mount, functions_of_disks
 
 _OCTAL_ESCAPE_REGEX: Final = re.compile(r"\\([0-7]{3})")  # proc(5): a space in a path is \040
+_LAYER_REGEX: Final = re.compile(r"[=:](/[^,:]*)")
 _IFF_UP: Final = 0x1  # IFF_UP, netdevice(7)
 # The sysfs classes whose entries name a device. `nvme` and `infiniband` have the names that their vendors' tools use.
 _NAMED_DEVICE_CLASSES: Final = ("net", "block", "nvme", "infiniband")
@@ -38,11 +40,14 @@ def read_host_uses(files: PciSysfs, functions: Iterable[Address]) -> HostUses:
     """Read everything about disks, and the other uses of these functions that do not depend on a process."""
     selected = tuple(sorted(functions))
     disks = dict(read_disks(files.root))
+    mounts, swaps = tuple(_read_mounts(files.root, disks)), _read_swap_paths(files.root)
     return HostUses(
         drivers=_read_drivers(files, selected),
         disks=disks,
-        mounts=tuple(_read_mounts(files.root, disks)),
-        swaps=tuple(_read_swap_devices(files.root, disks)),
+        mounts=tuple(mount for mount in mounts if mount.disks),
+        other_mounts=tuple(mount for mount in mounts if not mount.disks),
+        swaps=tuple(name for path in swaps if (name := Path(path).name) in disks),
+        swap_paths=swaps,
         devices=(
             *_read_active_interfaces(files.root, selected),
             *_read_foreign_interfaces(files, selected),
@@ -66,34 +71,55 @@ def _read_drivers(files: PciSysfs, functions: Iterable[Address]) -> dict[Address
 def read_device_names(files: PciSysfs) -> dict[str, tuple[Address, ...]]:
     """Return the functions of each interface and disk name."""
     by_name: dict[str, tuple[Address, ...]] = {}
+    parents = _ParentFinder()
     for kind in _NAMED_DEVICE_CLASSES:
         for name in list_directory(files.root / "sys/class" / kind):
-            if functions := find_parent_functions(resolve_links(files.root / "sys/class" / kind / name)):
+            if functions := parents.find(resolve_links(files.root / "sys/class" / kind / name)):
                 by_name[name] = tuple(sorted({*functions, *by_name.get(name, ())}))
     return by_name
 
 
 def find_parent_functions(path: Path) -> frozenset[Address]:
     """Return the function that a sysfs device belongs to, or all controllers of a multipath NVMe namespace."""
-    for directory in (path, *path.parents):
-        if (function := parse_address_or_none(directory.name)) is not None:
+    return _ParentFinder().find(path)
+
+
+class _ParentFinder:
+    """For one pass over many devices: reads each NVMe controller and subsystem, and the list of FC ports, only once."""
+
+    def __init__(self) -> None:
+        self._by_directory: dict[Path, frozenset[Address]] = {}
+        self._list_fc_ports = cache(_list_fc_ports)
+
+    def find(self, path: Path) -> frozenset[Address]:
+        """See `find_parent_functions`."""
+        if path not in self._by_directory:
+            self._by_directory[path] = self._read(path)
+        return self._by_directory[path]
+
+    def _read(self, path: Path) -> frozenset[Address]:
+        if (function := parse_address_or_none(path.name)) is not None:
             return frozenset({function})
-        if directory.parts[-3:-1] == ("nvme-fabrics", "ctl"):
-            return _find_fc_adapter(directory)
-        if _NVME_SUBSYSTEM_REGEX.fullmatch(directory.name):
-            controllers = (name for name in list_directory(directory) if _NVME_CONTROLLER_REGEX.fullmatch(name))
-            return frozenset().union(*(find_parent_functions(resolve_links(directory / name)) for name in controllers))
-    return frozenset()
+        if path.parts[-3:-1] == ("nvme-fabrics", "ctl"):  # only the port name links a controller to its HBA
+            match = _FC_HOST_PORT_REGEX.search(read_text(path / "address") or "")
+            ports = self._list_fc_ports(path.parents[4] / "bus/pci/devices") if match else ()
+            return frozenset(adapter for name, adapter in ports if match and name == int(match[1], 16))
+        if _NVME_SUBSYSTEM_REGEX.fullmatch(path.name):
+            controllers = filter(_NVME_CONTROLLER_REGEX.fullmatch, list_directory(path))
+            return frozenset().union(*(self.find(resolve_links(path / name)) for name in controllers))
+        return self.find(path.parent) if path.name else frozenset()
 
 
-def _find_fc_adapter(controller: Path) -> frozenset[Address]:
-    """Return the HBA of an NVMe over Fibre Channel controller. Only the port name links the two."""
-    if (match := _FC_HOST_PORT_REGEX.search(read_text(controller / "address") or "")) is None:
-        return frozenset()
-    devices = controller.parents[4] / "bus/pci/devices"
-    ports = (*devices.glob("*/host*/fc_host/*/port_name"), *devices.glob("*/host*/vport-*/host*/fc_host/*/port_name"))
-    own = (port for port in ports if int(read_text(port) or "0", 16) == int(match[1], 16))
-    return frozenset().union(*map(find_parent_functions, own))
+def _list_fc_ports(devices: Path) -> list[tuple[int, Address]]:
+    """Return the name of each Fibre Channel port, with its HBA."""
+    return [
+        (int(read_text(file) or "0", 16), Address.parse(function))
+        for function in list_directory(devices)
+        for host in list_directory(devices / function)
+        if host.startswith("host")
+        for pattern in ("fc_host/*/port_name", "vport-*/host*/fc_host/*/port_name")
+        for file in (devices / function / host).glob(pattern)
+    ]
 
 
 def _read_nvmet_exports(root: Path, disks: Mapping[str, BlockDevice]) -> Iterator[DeviceInUse]:
@@ -125,12 +151,13 @@ def find_former_members(root: Path, functions: frozenset[Address]) -> dict[str, 
 
 def read_disks(root: Path) -> Iterator[tuple[str, BlockDevice]]:
     """Yield every block device with its kernel name."""
-    blocks = root / "sys/class/block"
+    blocks, parents = root / "sys/class/block", _ParentFinder()
     for name in list_directory(blocks):
         path = resolve_links(blocks / name)
         if read_text(path / "hidden") == "1":
             continue  # one path of a multipath NVMe namespace
-        below = (*list_directory(path / "slaves"), *_loop_backing_device(path))
+        file = read_text(path / "loop/backing_file") or ""  # the kernel has it open without claiming it
+        below = (*list_directory(path / "slaves"), *[Path(file).name] * file.startswith("/dev/"))
         whole = (path.parent.name,) if (path / "partition").exists() else ()
         failed, redundant = read_members(path) if below else (frozenset[str](), frozenset[str]())
         yield (
@@ -139,43 +166,41 @@ def read_disks(root: Path) -> Iterator[tuple[str, BlockDevice]]:
                 name=read_text(path / "dm/name") or name,
                 dev_node=name.replace("!", "/"),  # cciss/c0d0 is cciss!c0d0 in sysfs
                 major_minor=read_text(path / "dev") or "",
-                functions=find_parent_functions(path),
+                functions=parents.find(path),
                 backing_devices=frozenset((*below, *whole)) - failed,
                 failed_members=failed,
                 redundant_members=redundant,
                 is_volume=bool(below),
+                backing_file=file,
             ),
         )
 
 
-def _loop_backing_device(disk: Path) -> tuple[str, ...]:
-    """Return the block device that backs a loop device. The kernel has it open without claiming it."""
-    file = read_text(disk / "loop/backing_file") or ""
-    return (Path(file).name,) if file.startswith("/dev/") else ()
+def _read_lines(file: Path) -> list[str]:
+    """`splitlines` would also split at a carriage return or a form feed in a path, which the kernel does not escape."""
+    return [line for line in (read_text(file) or "").split("\n") if line]
 
 
 def _read_mounts(root: Path, disks: Mapping[str, BlockDevice]) -> Iterator[Mount]:
-    """Yield the host's mounts of its block devices, whichever mount namespace this process is in."""
+    """Yield the host's mounts, whichever mount namespace this process is in."""
     numbers = {disk.major_minor: name for name, disk in disks.items()}
     names = {disk.name: name for name, disk in disks.items()}
     btrfs_volumes = [frozenset(list_directory(volume / "devices")) for volume in (root / "sys/fs/btrfs").glob("*-*")]
-    for line in (read_text(root / "proc/1/mountinfo") or "").splitlines():
+    for line in _read_lines(root / "proc/1/mountinfo"):
         before, _, after = line.partition(" - ")
         _, _, number, _, mount_point, *_ = before.split(" ")
-        kind, source, *_ = after.split(" ")
+        kind, source, *options = after.split(" ")
         # btrfs reports no real device number.
         name = numbers.get(number) or names.get(Path(_unescape_mount_path(source)).name)
-        if name is not None:
-            volumes = (members for members in btrfs_volumes if name in members)
-            yield Mount(_unescape_mount_path(mount_point), kind, frozenset({name}).union(*volumes) & disks.keys())
+        own = frozenset({name or ""}).union(*(members for members in btrfs_volumes if name in members))
+        layers = _LAYER_REGEX.findall("".join(options)) if kind == "overlay" else ()
+        yield Mount(
+            _unescape_mount_path(mount_point), kind, own.intersection(disks), tuple(map(_unescape_mount_path, layers))
+        )
 
 
-def _read_swap_devices(root: Path, disks: Mapping[str, BlockDevice]) -> Iterator[str]:
-    """Yield the block devices that are used as swap. A swap file is covered by the mount of its filesystem."""
-    for line in (read_text(root / "proc/swaps") or "").splitlines()[1:]:
-        name = Path(_unescape_mount_path(line.split()[0])).name
-        if name in disks:
-            yield name
+def _read_swap_paths(root: Path) -> tuple[str, ...]:
+    return tuple(_unescape_mount_path(re.split(r"[ \t]", line)[0]) for line in _read_lines(root / "proc/swaps")[1:])
 
 
 def _class_entries_below(directory: Path, functions: Iterable[Address]) -> Iterator[str]:

@@ -6,13 +6,13 @@ A disk may be in use through many layers: a filesystem on a volume on a mirror o
 chain is reported, because the operator knows it by that name, and only once however often it is mounted.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 import msgspec
 
 from holdfast.shared.pcie import Address
-from holdfast.shared.protocol.fabric import Use, UseKind
+from holdfast.shared.protocol.fabric import Use, UseKind, is_printable
 
 _PCIEPORT_DRIVER: Final = "pcieport"  # bound to the ports themselves; the mask covers it
 
@@ -28,6 +28,7 @@ class BlockDevice(msgspec.Struct, frozen=True, kw_only=True):
     is_volume: bool = False  # of device mapper, md, bcache …
     failed_members: frozenset[str] = frozenset()  # an md array claims them, but they are no `backing_devices`
     redundant_members: frozenset[str] = frozenset()  # an md array can lose any one of them
+    backing_file: str = ""  # of a loop device
 
 
 class Mount(msgspec.Struct, frozen=True):
@@ -36,6 +37,7 @@ class Mount(msgspec.Struct, frozen=True):
     mount_point: str
     fs_type: str  # ext4 …
     disks: frozenset[str]  # the block devices that it is on
+    layers: tuple[str, ...] = ()  # the directories of an overlay
 
 
 class DeviceInUse(msgspec.Struct, frozen=True):
@@ -54,7 +56,9 @@ class HostUses(msgspec.Struct, frozen=True, kw_only=True):
     drivers: Mapping[Address, str] = {}
     disks: Mapping[str, BlockDevice] = {}
     mounts: tuple[Mount, ...] = ()
+    other_mounts: tuple[Mount, ...] = ()  # on no known block device
     swaps: tuple[str, ...] = ()
+    swap_paths: tuple[str, ...] = ()  # of devices and files
     devices: tuple[DeviceInUse, ...] = ()
 
 
@@ -89,15 +93,17 @@ def _used_disks(host_uses: HostUses, functions: frozenset[Address]) -> Iterator[
     disks, reported = host_uses.disks, set(host_uses.swaps)
 
     def make_use(kind: UseKind, name: str, keys: list[str], detail: str, *stop_command: str) -> DeviceInUse:
-        command = _find_member_removal(disks, keys, functions) or stop_command
+        # A volume stays in use without its file system, and one with another path or copy may still work.
+        is_whole_use = all(disks[key].functions and disks[key].functions <= functions for key in keys)
+        command = _find_member_removal(disks, keys, functions) or (stop_command if is_whole_use else ())
         return DeviceInUse(kind, name, functions_of_disks(disks, keys), detail, command)
 
     for mount in host_uses.mounts:
         unreported, path = sorted(mount.disks - reported), mount.mount_point
         reported |= mount.disks
         if unreported:
-            detail = f"{path} ({mount.fs_type} on {', '.join(disks[disk].name for disk in unreported)})"
-            yield make_use(UseKind.MOUNTED, path, unreported, detail, *_find_unmount(host_uses.mounts, mount))
+            detail = f"{path if is_printable(path) else ascii(path)} ({mount.fs_type} on {', '.join(disks[disk].name for disk in unreported)})"
+            yield make_use(UseKind.MOUNTED, path, unreported, detail, *_find_unmount(host_uses, mount))
     for swap in host_uses.swaps:
         name = disks[swap].name
         yield make_use(UseKind.SWAP, name, [swap], f"swap on {name}", "swapoff", f"/dev/{disks[swap].dev_node}")
@@ -107,12 +113,22 @@ def _used_disks(host_uses: HostUses, functions: frozenset[Address]) -> Iterator[
             yield make_use(UseKind.VOLUME_MEMBER, disks[key].name, [key], f"volume {disks[key].name}")
 
 
-def _find_unmount(mounts: Sequence[Mount], first: Mount) -> tuple[str, ...]:
-    """Return the command that unmounts a file system everywhere; none if another one is mounted over or inside it."""
-    paths = [mount.mount_point for mount in mounts if mount.disks == first.disks]
+def _find_unmount(host_uses: HostUses, first: Mount) -> tuple[str, ...]:
+    """Return the command that unmounts a file system everywhere; none if the kernel itself uses a path in it."""
+    paths = [mount.mount_point for mount in host_uses.mounts if mount.disks == first.disks]
+    others = (mount for mount in (*host_uses.mounts, *host_uses.other_mounts) if mount.disks != first.disks)
+    used = (
+        *(path for mount in others for path in (mount.mount_point, *mount.layers)),
+        *(disk.backing_file for disk in host_uses.disks.values()),
+        *host_uses.swap_paths,
+    )
     prefixes = tuple(f"{path}/" for path in paths)
-    is_covered = any(f"{mount.mount_point}/".startswith(prefixes) for mount in mounts if mount.disks != first.disks)
-    return () if is_covered or "/" in paths else ("umount", *reversed(paths))
+    if "/" in paths or any(f"{path}/".startswith(prefixes) for path in used):
+        return ()
+    if all(map(is_printable, paths)):
+        return "umount", *reversed(paths)
+    disk, *more = first.disks
+    return () if more else ("umount", "--all-targets", f"/dev/{host_uses.disks[disk].dev_node}")
 
 
 def _find_member_removal(
@@ -125,8 +141,8 @@ def _find_member_removal(
     top = disks[affected[0]]
     members = [key for key in top.backing_devices if functions_of_disks(disks, [key]) & functions]
     if len(members) == 1 and members[0] in top.redundant_members:
-        node = f"/dev/{disks[members[0]].dev_node}"
-        return "mdadm", f"/dev/{top.dev_node}", "--fail", node, "--remove", node
+        # `--remove` would fail while the member has pending I/O, and in an array with external metadata.
+        return "mdadm", f"/dev/{top.dev_node}", "--fail", f"/dev/{disks[members[0]].dev_node}"
     return _find_member_removal(disks, members, functions)
 
 

@@ -28,6 +28,7 @@ from holdfast.shared.protocol.fabric import (
     Scope,
     Use,
     UseKind,
+    is_printable,
     join_stop_commands,
     kernel_reset_override,
 )
@@ -126,8 +127,8 @@ def _list_peer_uses(topology: Topology, port: Address) -> Iterator[Use]:
             )
 
 
-def list_risks(topology: Topology, request: Open, port: Address) -> tuple[str, ...]:
-    """Return the dangers of a reset or hold that do not refuse it."""
+def list_risks(topology: Topology, request: Open, port: Address, uses: Sequence[Use] = ()) -> tuple[str, ...]:
+    """Return the dangers of a reset or hold that do not refuse it. `uses`: those that it endangers."""
     if not _is_requested(request) or topology.find(port) is None:
         return ()
     risks = (
@@ -135,6 +136,8 @@ def list_risks(topology: Topology, request: Open, port: Address) -> tuple[str, .
         if _are_peers_a_use(request)
         else [f"{use.function}: {use.detail}" for use in _list_peer_uses(topology, port)]
     )
+    if system := _describe_system_use([use for use in uses if find_matching_overrides((use,), request.overrides)]):
+        risks.append(f"{system}. If it is reset, the host can freeze, and lose that drive or its root file system")
     if CUTS_POWER_OVERRIDE in request.overrides:
         own, others = _split_at(topology, port)
         halves = dict.fromkeys(filter(None, (find_other_half(item.identity, others) for item in own)))
@@ -145,6 +148,17 @@ def list_risks(topology: Topology, request: Open, port: Address) -> tuple[str, .
     return tuple(risks)
 
 
+def _describe_system_use(uses: Sequence[Use]) -> str:
+    """Return a clause about the functions from which the system runs, or may run; an empty string if there are none."""
+    for is_known, text in (
+        (True, "the system runs from {}"),
+        (None, "`/` may depend on {} (the kernel does not show that)"),
+    ):
+        if functions := dict.fromkeys(str(use.function) for use in uses if use.is_system is is_known):
+            return text.format(", ".join(functions))
+    return ""
+
+
 def find_in_use_refusal(uses: Sequence[Use], overrides: Sequence[str], port: Address) -> Refused | None:
     """Refuse a lease unless each of the uses that it endangers is overridden."""
     if UNBINDS_DRIVERS_OVERRIDE in overrides and (vital := next((use for use in uses if use.is_vital), None)):
@@ -152,7 +166,8 @@ def find_in_use_refusal(uses: Sequence[Use], overrides: Sequence[str], port: Add
             Reason.IN_USE,
             f"in use below {port}: {vital.function}: {vital.detail}. Holdfast runs from that file system, which has no "
             "other copy, so it could not bind the driver again or unmask the slot. No override allows that. An NVMe "
-            "drive can keep its driver in `reset --method kernel`. For anything else, boot from another disk first",
+            "drive can keep its driver in `reset --method kernel`. Activate new firmware with a reboot. For anything "
+            "else, boot from another disk first",
         )
     blocking = [use for use in uses if not find_matching_overrides((use,), overrides)]
     return _make_in_use_refusal(port, blocking) if blocking else None
@@ -176,12 +191,20 @@ def _surviving_use_kinds(function: Address | None, uses: Sequence[Use]) -> froze
 
 def _make_in_use_refusal(port: Address, uses: Sequence[Use]) -> Refused:
     named = "; ".join(f"{use.function}: {use.detail or use.name}" for use in uses)
-    options = ["--drivers unbind|keep"] if any(use.kind is UseKind.DRIVER_BOUND for use in uses) else []
-    # An override of the array's mount would also unlock its last good member.
-    unavoidable = (use for use in uses if use.kind is not UseKind.DRIVER_BOUND and use.stop_command[:1] != ("mdadm",))
-    overrides = dict.fromkeys(f"--override {shlex.quote(use.name)}" for use in unavoidable)
-    risk = "A reset can cause I/O errors or data loss there. " if overrides else ""
-    advice = "Stop using it first" + (f" with `{command}`" if (command := join_stop_commands(uses)) else "")
-    advice += " (afterwards, add the member again)" * ("mdadm " in command)
-    advice += f", or override with {' '.join((*options, *overrides))}" if options or overrides else ""
-    return make_refusal(Reason.IN_USE, f"in use below {port}: {named}. {risk}{advice}")
+    users = [use for use in uses if use.kind is not UseKind.DRIVER_BOUND]
+    command = join_stop_commands(users)
+    stop = "Take it out of its array first" if command.startswith("mdadm ") else "Stop using it first"
+    stop += (f" with `{command}`" if command else "") + " (afterwards, add the member again)" * ("mdadm " in command)
+    if system := _describe_system_use(users):
+        stop = stop if command else "Take it out of its array or bond first, if that can spare it"
+        advice = f"A reset can stop the host, because {system}. {stop}, or activate new firmware with a reboot"
+    else:
+        # An override of the array's mount would also unlock its last good member.
+        names = (
+            use.name if is_printable(use.name) else use.kind for use in users if use.stop_command[:1] != ("mdadm",)
+        )
+        overrides = dict.fromkeys(f"--override {shlex.quote(name)}" for name in names)
+        options = (*["--drivers unbind|keep"] * (len(users) < len(uses)), *overrides)
+        advice = "A reset can cause I/O errors or data loss there. " * bool(overrides) + stop
+        advice += f", or override with {' '.join(options)}" if options else ""
+    return make_refusal(Reason.IN_USE, f"in use below {port}: {named}. {advice}")

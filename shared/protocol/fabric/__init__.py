@@ -41,11 +41,13 @@ from ._host import (
     ResettingDriver,
     Use,
     UseKind,
+    is_printable,
     join_stop_commands,
 )
 from ._leases import (
     FunctionOutcome,
     FunctionResult,
+    LayoutChange,
     Lease,
     PendingCallbacks,
     PendingCleanup,

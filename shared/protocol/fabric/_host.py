@@ -112,11 +112,19 @@ class Use(msgspec.Struct, frozen=True, kw_only=True):
     # The root file system or the ledger, which has no copy on the functions that were not queried.
     is_vital: bool = False
     stop_command: tuple[str, ...] = ()  # that ends this use in order, if one is known
+    # The system runs from this function, perhaps beside a mirror. None: it may, and sysfs does not show it.
+    is_system: bool | msgspec.UnsetType | None = msgspec.UNSET
+
+
+def is_printable(path: str) -> bool:
+    """Return whether a path can be copied from a command in a message. U+FFFD stands for bytes that are not UTF-8."""
+    return path.isprintable() and {"`", "\ufffd"}.isdisjoint(path) and "  " not in path
 
 
 def join_stop_commands(uses: Iterable[Use]) -> str:
-    """Return one shell command for the `stop_command` of all these uses. A later mount may be on top of an earlier one."""
-    return " && ".join(reversed(dict.fromkeys(shlex.join(use.stop_command) for use in uses if use.stop_command)))
+    """Return one shell command that ends all these uses; an empty string if one of them has no `stop_command`."""
+    commands = dict.fromkeys(shlex.join(use.stop_command) for use in uses)
+    return " && ".join(reversed(commands)) if all(commands) else ""  # a later mount may be on top of an earlier one
 
 
 class HostSupport(msgspec.Struct, frozen=True, kw_only=True):

@@ -93,6 +93,17 @@ class SavedRegister(msgspec.Struct, frozen=True, array_like=True):
     value: int
 
 
+class LayoutChange(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A card has changed in something that Linux reads only at enumeration. `text` is empty for its other functions."""
+
+    text: str = ""
+    is_stale: bool = False  # the kernel's view is unusable, so nothing is restored
+    is_added: bool = False  # the card did not have this function
+    is_enumerated: bool = False  # since the change
+    bar_sizes: tuple[int, ...] = ()  # of its memory BARs by number, 0 if unknown; empty if it has not responded
+    unassigned: tuple[str, ...] = ()  # the BARs for which that enumeration has found no room
+
+
 class SavedFunction(msgspec.Struct, frozen=True, kw_only=True):
     """The identity and register values of a function when the lease was opened."""
 
@@ -104,6 +115,11 @@ class SavedFunction(msgspec.Struct, frozen=True, kw_only=True):
     correctable_status: int | None = msgspec.field(default=None, name="correctable")
     # Like `Lease.accepted_fields`, for this function only. Inherited from a preempted lease on a port below.
     accepted_fields: tuple[IdentityField, ...] = msgspec.field(default=(), name="accept")
+    # Holds and resets: the read-only fields that the kernel caches, and a number that each enumeration changes.
+    fixed_fields: tuple[tuple[str, int], ...] | msgspec.UnsetType = msgspec.UNSET
+    inode: int | msgspec.UnsetType = msgspec.UNSET
+    is_being_sized: bool | msgspec.UnsetType = msgspec.UNSET  # its BARs may hold all ones
+    layout_change: LayoutChange | msgspec.UnsetType = msgspec.UNSET
 
 
 class SavedReporting(msgspec.Struct, frozen=True, kw_only=True):
@@ -271,6 +287,7 @@ class FunctionOutcome(msgspec.Struct, frozen=True, kw_only=True):
     result: FunctionResult
     changed_fields: tuple[str, ...] = msgspec.field(default=(), name="differs")
     degraded: bool = False
+    layout_change: LayoutChange | msgspec.UnsetType = msgspec.UNSET
 
 
 class RetiredLease(msgspec.Struct, frozen=True, kw_only=True):

@@ -203,13 +203,11 @@ def test_running_services_get_the_time_for_a_second_stage(tree, stepped):
 
 
 @pytest.mark.parametrize(("state", "writes"), [("D", REPLACED), ("T", []), ("S", [])])
-def test_p1_a_lease_keeps_its_mask_unless_the_fabric_waits_for_a_disk(tree, stepped, state, writes):
+def test_p1_a_second_stage_keeps_its_mask_unless_the_fabric_waits_for_a_disk(tree, stepped, state, writes):
     fail_card(tree, "link down")
     set_fabric_state(tree, state)
-    stepped.arm((), FAR_S, {}, leased={ROOT: 3.0})
-    stepped.poll(20)
-    assert tree.written == []
-    stepped.poll(10)
+    stepped.arm((), FAR_S, {}, leased=(ROOT,))
+    stepped.poll(30)
     assert list_writes(tree) == writes
 
 

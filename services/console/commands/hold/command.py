@@ -18,6 +18,7 @@ from holdfast.shared.client import (
     HoldOptions,
     Session,
     check_lease_loss_terms,
+    flatten_device_names,
     is_os_device_name,
     parse_identity_fields,
 )
@@ -141,7 +142,7 @@ def hold(
         accept=parse_accepted_fields(accept or ()),
         disable_error_reporting=quiet_errors,
         drivers=drivers,
-        overrides=tuple(despite or ()),
+        overrides=flatten_device_names(despite or ()),
     )
     if dry_run:
         device_names = (port, *(command[:extra_device_count] if context.meta[WORDS_AFTER_DASHES_KEY] else command))

@@ -28,7 +28,9 @@ class Orders(NamedTuple):
     slots: tuple[str, ...] = ()
     encoded_identities: Mapping[str, Mapping[str, int]] = {}
     ranks: Mapping[str, int] = {}  # for slots that share a number: the order in which they must get pciehp
-    leased: Mapping[str, float] = {}  # further slots: for how many seconds a lease may let their card stall the fabric
+    leased: Mapping[
+        str, float
+    ] = {}  # 0 for each slot under a second stage. Release 0.7.0 also lists held ones, with 30.
     renewed_at: float = inf
     fabric_pid: int = 0
     grace_s: float = 0.1

@@ -60,8 +60,9 @@ class SlotWatch:
         return True
 
     def _list_ports(self, orders: Orders) -> tuple[str, ...]:
-        """Include the leased slots after a stall: a fabric that waits for such a card cannot end its lease."""
-        return (*orders.slots, *(orders.leased if orders is self._stalled_orders else ()))
+        """Include second stages after a stall, because they wait for their card. A held card may be writing its flash."""
+        leased = orders.leased if orders is self._stalled_orders else {}
+        return (*orders.slots, *(port for port, is_held in leased.items() if not is_held))
 
     # --- Cards ---
 
@@ -83,9 +84,8 @@ class SlotWatch:
             return None
         reading, now = reading._replace(kind=CardKind.DISK if has_disk else reading.kind), self._clock()
         history = self._histories[port] = history.after(reading, now, orders.grace_s)
-        # The services get the first chance at a pulled card, and a lease gets the time that the fabric has set.
+        # The services get the first chance at a pulled card.
         is_early = history.verdict is Verdict.LEFT and history.symptom_s < SETTLE_S
-        is_early |= now - history.failed_at < orders.leased.get(port, 0.0)
         if not is_late and history.symptom in {Symptom.UNCONFIGURED, Symptom.OTHER_CARD}:
             # They may also run a second stage, or enumerate a card after its hold without a power cycle.
             has_handlers = all(function.driver == "nvme" for function in slot.list_card())

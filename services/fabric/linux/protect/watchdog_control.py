@@ -58,7 +58,7 @@ class WatchdogController:
         timeout_s: float,
         identities: Mapping[Any, Mapping[int, int]],
         ranks: Mapping[Any, int] | None = None,
-        leased: Mapping[Any, float] | None = None,
+        leased: Collection[Any] = (),
         progress: ServiceProgress | None = None,
     ) -> None:
         """Write new `Orders`, and start the process if none is running. Raises OSError."""
@@ -68,7 +68,7 @@ class WatchdogController:
             "slots": sorted(map(str, slots)),
             "identities": {str(function): dwords for function, dwords in identities.items()},
             "ranks": {str(slot): rank for slot, rank in (ranks or {}).items()},
-            "leased": {str(slot): seconds for slot, seconds in (leased or {}).items()},
+            "leased": dict.fromkeys(map(str, leased), 0.0),
             "fabric_pid": os.getpid(),
             "grace_s": self._grace_s,
             "is_hotplug_late": progress.is_hotplug_late,

@@ -349,7 +349,7 @@ class SimulatedKernel:
         self,
         slots: Mapping[Address, Collection[Function]],
         timeout_s: float,
-        leased: Mapping[Address, bool],
+        leased: Collection[Address],
         progress: ServiceProgress,
     ) -> WatchdogStatus:
         """Have pciehp bound to these slots unless this is called again within `timeout_s`."""

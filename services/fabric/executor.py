@@ -37,6 +37,7 @@ from .ledger.effects import (
     QueryKernelActivity,
     QueryPendingChanges,
     QueryResettingDrivers,
+    QueryResources,
     QueryVfioFunctions,
     RecordEvent,
     SyncLedger,
@@ -119,12 +120,18 @@ class EffectExecutor:
                 return self.state
             case SyncLedger():
                 return self.ledger.sync()
-            case EnumerateFunctions():
-                return await self.enumerate_functions(effect.behind)
             case AllocateFencingToken():
                 return self.state.last_token + 1
             case GetMonotonicTime() | GetWallTime():
                 return wall_clock() if isinstance(effect, GetWallTime) else asyncio.get_running_loop().time()
+        return await self._execute_hardware_effect(effect)
+
+    async def _execute_hardware_effect(self, effect: Effect[Any]) -> Any:
+        match effect:
+            case EnumerateFunctions():
+                return await self.enumerate_functions(effect.behind)
+            case QueryResources():
+                return await self._hardware.read_resources(effect.function)
             case AnswerEdr():
                 return await self._hardware.answer_edr(effect.port, effect.status)
             case RunOperations():

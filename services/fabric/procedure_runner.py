@@ -29,7 +29,9 @@ from .leases.procedures import (
     Procedure,
     ProcedureAborted,
     ProcedureResult,
+    RunLeaseCommand,
     check_procedure_may_run,
+    get_open_lease,
     make_procedure_logic,
     record_missed_resets,
     record_procedure_result,
@@ -127,7 +129,13 @@ class ProcedureRunner:
 
     async def _execute(self, lease: Lease, procedure: Procedure) -> ProcedureResult:
         async def execute_effect(
-            effect: RunOperations | Pause | EmitEvent | AnnounceRestore | QueryKernelActivity | ListKernelFunctions,
+            effect: RunOperations
+            | Pause
+            | EmitEvent
+            | AnnounceRestore
+            | QueryKernelActivity
+            | ListKernelFunctions
+            | RunLeaseCommand,
         ) -> Any:
             match effect:
                 case RunOperations():
@@ -149,10 +157,8 @@ class ProcedureRunner:
                     return await self._executor.get_recovery_activity(effect.ports)
                 case ListKernelFunctions():
                     return await self._executor.list_kernel_functions(effect.behind)
-                case AnnounceRestore():
-                    async with self._executor.locks.lock_subtree_of(lease.port):
-                        command = record_missed_resets(self._executor.state, procedure, effect.functions)
-                        return await self._executor.run_command(command)
+                case AnnounceRestore() | RunLeaseCommand():
+                    return await self._run_command_step(lease, procedure, effect)
 
         result: ProcedureResult | None = self._skip_outdated_reset(lease, procedure)
         if result is None:
@@ -182,6 +188,15 @@ class ProcedureRunner:
         ):
             return ResetApplied(skipped=dict.fromkeys(targets, SKIPPED_UNDER_DRIVER))
         return None
+
+    async def _run_command_step(
+        self, lease: Lease, procedure: Procedure, effect: AnnounceRestore | RunLeaseCommand
+    ) -> Any:
+        async with self._executor.locks.lock_subtree_of(lease.port):
+            state = self._executor.state
+            if isinstance(effect, AnnounceRestore):
+                return await self._executor.run_command(record_missed_resets(state, procedure, effect.functions))
+            return await self._executor.run_command(effect.command(state, get_open_lease(state, procedure)))
 
     async def _run_write_step(
         self, lease: Lease, procedure: Procedure, effect: RunOperations

@@ -34,6 +34,7 @@ class DeviceTrackingActor(PortActor):
         super().__init__(f"hotplug {port}", port, host.actors)
         self.host = host
         self._decoding_functions: frozenset[Address] = frozenset()
+        self._layout_leases: set[str] = set()  # closed leases with a new layout, after which the topology was read
 
     def on_event(self, event: Event, wake_reason: WakeReason) -> None:
         """Schedule a reconcile if the lease or recovery may affect this port, unless hotplug itself caused it."""
@@ -83,11 +84,31 @@ class DeviceTrackingActor(PortActor):
                 self._decoding_functions,
             )
             observation = await run_with_effects(logic, self._read_port_state)
+            if await self._follow_new_layout(observation):
+                continue
             self._decoding_functions = observation.decoding_functions
             for device in observation.vfs_disabled_by_software:
                 await self.remove_device(device, "the VF was disabled by its physical function")
             if not (observation.vfs_disabled_by_software or await self._close_orphaned_leases(observation)):
                 return observation
+
+    async def _follow_new_layout(self, observation: PortObservation) -> bool:
+        """Return whether a lease has changed a card's layout since the last read, which then used old offsets."""
+        leases = {
+            retired.lease.id: {outcome.function for outcome in retired.outcomes}
+            for retired in observation.lease_list.retired
+            if any(outcome.layout_change for outcome in retired.outcomes)
+        }
+        new = leases.keys() - self._layout_leases
+        if not new:
+            return False
+        topology = await self.host.refresh_topology()
+        for device in observation.devices:
+            latest = next((retired.lease.id for retired in observation.closed_leases(device.function)), "")
+            if latest in new and device.function not in leases[latest] and topology.find(device.function) is None:
+                await self.remove_device(device, "the card's new layout lacks the function")
+        self._layout_leases = {*leases}
+        return topology.find(self.port) is not None
 
     async def _read_port_state(self, effect: ReadPortGroups) -> tuple[tuple[tuple[RegisterValue, ...], ...], LeaseList]:
         values, lease_list = await self.host.fabric.read_port_state(

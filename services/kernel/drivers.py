@@ -71,6 +71,7 @@ class UnboundDriver(msgspec.Struct, frozen=True, omit_defaults=True):
     driver_override: str = msgspec.field(default="", name="override")  # saved because it does not survive the removal
     # Unbound only for a reset by the kernel, and not for a whole hold.
     only_for_reset: bool = msgspec.field(default=False, name="for_reset")
+    ids: str = ""  # of an offline function. With others, the kernel chooses its driver.
 
 
 class SysfsDriverBinder:
@@ -231,7 +232,12 @@ class SysfsDriverBinder:
         previous = self._unbound.get(function)
         if previous is None or not previous.offline or previous.device_inode != self._files.device_inode(function):
             vf_drivers = tuple(map(self._current_or_unbound_driver, self._enabled_vfs(function)))
-            self._record_as_offline(function, UnboundDriver(driver or "", vf_drivers, device_dir.stat().st_ino))
+            inode = device_dir.stat().st_ino
+            record = UnboundDriver(driver or "", vf_drivers, inode)
+            # A hold has unbound it already, or its enumeration is being repeated.
+            if previous is not None and (previous.removing or (previous.device_inode == inode and driver is None)):
+                record = msgspec.structs.replace(previous, device_inode=inode, removing=False)
+            self._record_as_offline(function, record)
         if driver not in {None, _PCIEPORT_DRIVER}:
             self._unbinding.add(function)
             try:
@@ -247,9 +253,14 @@ class SysfsDriverBinder:
             record,
             offline=True,
             bus_dir=self._bus_directory(function),
-            driver_override="" if override is None or override in _NO_DRIVER_OVERRIDE else override,
+            driver_override=record.driver_override if override is None or override in _NO_DRIVER_OVERRIDE else override,
+            ids=record.ids or self._read_ids(function),
         )
         self._store_unbound_record(function, record)
+
+    def _read_ids(self, function: Address) -> str:
+        directory = self._files.function_directory(function)
+        return "".join(read_text(directory / name) or "" for name in ("vendor", "device", "class"))
 
     def _record_if_unconfigured(self, function: Address) -> None:
         """Have a function that never had a driver enumerated again too, if it has lost its BARs."""
@@ -306,6 +317,8 @@ class SysfsDriverBinder:
             raise SysfsError(f"{function} was not enumerated again")
         if record.driver_override:
             write_text(device_dir / "driver_override", record.driver_override)
+        elif record.ids not in {"", self._read_ids(function)}:
+            record = msgspec.structs.replace(record, driver=self._files.driver_name(function) or "")
         if (probed := self._files.driver_name(function)) not in {None, record.driver}:
             write_text(self._files.root / _DRIVERS_DIR / str(probed) / "unbind", str(function))
         assert inode is not None
@@ -384,7 +397,9 @@ class SysfsDriverBinder:
 
     def _restore_vfs(self, function: Address, drivers: tuple[str, ...]) -> None:
         """Enable virtual functions, and replace the drivers that the kernel binds with the recorded ones."""
-        write_text(self._files.function_directory(function) / _NUMVFS_FILE, str(len(drivers)))
+        directory = self._files.function_directory(function)
+        total = int(read_text(directory / "sriov_totalvfs") or len(drivers))  # new firmware may have fewer
+        write_text(directory / _NUMVFS_FILE, str(min(len(drivers), total)))
         for address, driver in zip(self._enabled_vfs(function), drivers, strict=False):
             bound = self._files.driver_name(address) or ""
             if bound and bound != driver:

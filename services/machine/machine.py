@@ -9,9 +9,10 @@ import msgspec
 
 from holdfast.shared.pcie import Address, parse_slot_number
 from holdfast.shared.pcie import registers as r
-from holdfast.shared.protocol.requests import DriverCall, DriverResult, Inject, InjectRequest
+from holdfast.shared.protocol.requests import ChannelState, DriverCall, DriverResult, DriverStep, Inject, InjectRequest
 
 from .board.board import SimulatedBoard
+from .board.firmware import configure_new_functions, list_resources
 from .board.writes import apply_write_effects, store_write
 from .functions.function import SimulatedFunction
 from .functions.routing import ConfigRouter, iter_reachable_addresses
@@ -39,6 +40,12 @@ class Machine:
         self.firmware = self.board.firmware  # None unless the host is firmware first
         self.acpiphp_ports = topology.acpiphp_ports
         self._injector = FaultInjector(self.board, frozenset(spec.address for spec in topology.functions))
+        self._resources = {function.address: list_resources(function) for function in self.board.iter_functions()}
+        self._offline: set[Address] = set()  # unbound for an enumeration
+
+    def list_resources(self, address: Address) -> tuple[tuple[int, int], ...]:
+        """Return the start and size of each BAR as of the function's last configuration, as a kernel would."""
+        return self._resources.get(address, ())
 
     def enumerate_addresses(self) -> tuple[Address, ...]:
         """Return the addresses at which a scan finds functions now."""
@@ -67,6 +74,8 @@ class Machine:
         if function is None or now < function.ready_at:
             return
         before = store_write(function, offset, data)
+        if offset == r.COMMAND.offset and data[0] & r.Command.MEMORY_SPACE:
+            self._resources[address] = list_resources(function)
         if function.parent is None and any(
             function.value_written_to(register, offset, data) is not None for register in _BUS_NUMBER_REGISTERS
         ):
@@ -111,7 +120,22 @@ class Machine:
 
     async def call_driver(self, call: DriverCall) -> DriverResult:
         """Run one callback of the function's driver. Takes as long as the driver does."""
+        if call.step is DriverStep.UNBIND and call.channel is ChannelState.FROZEN:
+            self._offline.add(call.function)
+        elif call.step is DriverStep.ENUMERATE and (port := self.board.find_function(call.function)) is not None:
+            self._enumerate_card(port)
         return await self.board.drivers.run_callback(call)
+
+    def _enumerate_card(self, port: SimulatedFunction) -> None:
+        """Stand in for the kernel's rescan of a card that is known. A new card is left to the hotplug service."""
+        card = [item for item in port.children if item.physical_function is None and not item.spec.is_bridge]
+        blank = [item for item in card if not item.get_register(r.COMMAND) & r.Command.MEMORY_SPACE]
+        offline = [item for item in card if item.address in self._offline]
+        self._offline -= {item.address for item in card}
+        if blank and (offline or blank != card):
+            new = [item for item in card if item in blank or item in offline]
+            configure_new_functions(port, new)
+            self._resources |= {item.address: list_resources(item) for item in new}
 
     def _deliver_interrupt(self, port: Address, vector: int) -> None:
         for listener in tuple(self._listeners):

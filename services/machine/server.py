@@ -120,6 +120,8 @@ def _execute_request(machine: Machine, request: Any) -> Any:
     match request:
         case [int(), "enumerate"]:
             return [str(address) for address in machine.enumerate_addresses()]
+        case [int(), "resources", str(address)]:
+            return machine.list_resources(Address.parse(address))
         case [int(), "host"]:
             slots = {"acpiphp": [str(port) for port in machine.acpiphp_ports]} if machine.acpiphp_ports else {}
             return {"firmware_first": machine.firmware is not None, "boot": machine.boot_id, **slots}

@@ -242,7 +242,7 @@ def _format_progress(data: events.RecoveryProgress, _: Event) -> str:
         return f"no heartbeat from the holder for {data.heartbeat_age_s:.1f} s"
     else:
         text = f"in step {data.step}"
-    return _with_reason(text, data.why)
+    return str(data.why) if data.has_new_layout else _with_reason(text, data.why)
 
 
 def _format_escalation(data: events.RecoveryEscalated, _: Event) -> str:

@@ -48,7 +48,8 @@ class RollForward(Message, frozen=True):
     """Bring the lease's subtree from any state to restored and verified. Idempotent.
 
     The timeouts apply to each link and to each function. `hold_down`: ports whose link must stay down. `errors_only`:
-    nothing was reset, so only clear error status and compare identities.
+    nothing was reset, so only clear error status and compare identities. `scanned`: ports whose bus has just been
+    scanned, each with the functions that were removed for that. The lease first saves those and any new ones.
     """
 
     token: int
@@ -57,6 +58,7 @@ class RollForward(Message, frozen=True):
     ready_timeout_s: float = msgspec.field(default=timing.DEVICE_READY_MAX_S, name="ready_s")
     hold_down: tuple[Address, ...] = ()
     errors_only: bool = False
+    scanned: dict[Address, tuple[Address, ...]] | msgspec.UnsetType = msgspec.UNSET
 
 
 class PortResult(StrEnum):
@@ -85,13 +87,14 @@ class RollForwardResult(Message, frozen=True, tag="verified"):
     """The result of rolling forward: one outcome for each function of the lease, and one for each port.
 
     Only after a hold on a real host: `restored` lists the functions that had lost their configuration, and
-    `link_dropped` those below a slot whose link went down.
+    `link_dropped` those below a slot whose link went down. `unscanned_ports`: their card may have new functions.
     """
 
     outcomes: tuple[FunctionOutcome, ...]
     ports: tuple[PortOutcome, ...] = ()
     restored: tuple[Address, ...] | msgspec.UnsetType = msgspec.UNSET
     link_dropped: tuple[Address, ...] | msgspec.UnsetType = msgspec.UNSET
+    unscanned_ports: tuple[Address, ...] | msgspec.UnsetType = msgspec.UNSET
 
     def result_for(self, function: Address) -> FunctionResult:
         """Return the result for one function, or FAILED if the lease does not cover it."""

@@ -88,6 +88,7 @@ class SessionDetails(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     # Second stage: the functions to reset and rebind.
     failed_functions: tuple[Address, ...] = msgspec.field(default=(), name="failed")
     driven_functions: tuple[Address, ...] = msgspec.field(default=(), name="driven")  # must have a driver at the end
+    replaced: tuple[Address, ...] = ()  # enumerated again, although a driver had stayed bound
     not_working: dict[Address, str] = {}  # according to the kernel's state at the end, each with the reason
     duration_s: float = msgspec.field(default=0.0, name="took_s")  # from open to close of the lease
 

@@ -39,4 +39,4 @@ from ._restore import (
     is_error_register,
     make_saved_reporting,
 )
-from ._roll_forward import clear_errors_and_verify, roll_forward
+from ._roll_forward import CheckedCard, clear_errors_and_verify, roll_forward

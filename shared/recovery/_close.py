@@ -350,7 +350,7 @@ def _hand_over_operations(slot: SavedSlot, findings: tuple[IdentityCheckResult, 
     pciehp assumes that a card that it knows is still the same, so it has to be told about a new one. It can only remove
     the whole card, so a single function that has stopped responding is removed separately.
     """
-    is_replaced = any(finding.changed_fields for finding in findings)
+    is_replaced = any(finding.is_replaced for finding in findings)
     silent = [finding.function for finding in findings if not finding.responds]
     if is_replaced or (silent and len(silent) == len(findings)):
         return (Operation(verb=Verb.BIND_AND_REPLACE, function=slot.port, value=slot.services),)
@@ -380,7 +380,10 @@ def _unmask_operations(
 
 async def _decide_outcome(finding: IdentityCheckResult, topology: Topology, *, reseated: bool) -> FunctionOutcome:
     """Return the outcome for one function. A reseated card counts as replaced: it may be an identical one (P4)."""
-    outcome = finding.to_outcome(removed=not finding.responds and await _is_card_gone(finding.function, topology))
+    outcome = finding.to_outcome(
+        removed=not finding.responds and await _is_card_gone(finding.function, topology),
+        given_up=bool(finding.layout_change and finding.layout_change.unassigned),
+    )
     if reseated and outcome.result is FunctionResult.RECOVERED:
         return FunctionOutcome(function=outcome.function, result=FunctionResult.REPLACED)
     return outcome

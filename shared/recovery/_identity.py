@@ -26,7 +26,7 @@ from holdfast.shared.pcie import (
     is_same_device,
 )
 from holdfast.shared.pcie import registers as reg
-from holdfast.shared.protocol.fabric import FunctionOutcome, FunctionResult, Operation, SavedFunction
+from holdfast.shared.protocol.fabric import FunctionOutcome, FunctionResult, LayoutChange, Operation, SavedFunction
 
 _VENDOR_ID_MASK: Final = 0xFFFF  # §7.5.1.1.1: below the Device ID
 _CLASS_CODE_SHIFT: Final = 8  # §7.5.1.1.6: the class code is above the revision
@@ -46,11 +46,17 @@ class IdentityCheckResult(msgspec.Struct, frozen=True):
     changed_fields: frozenset[IdentityField] = frozenset()  # empty if it does not respond
     is_unconfigured: bool = False  # the same device, but reset and no longer decoding memory
     accepted_changes: frozenset[IdentityField] = frozenset()  # changed too, but the lease allows that
+    layout_change: LayoutChange | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether it has another identity, or a layout with which the kernel cannot use it."""
+        return bool(self.changed_fields or (self.responds and self.layout_change and self.layout_change.is_stale))
 
     @property
     def is_same_device(self) -> bool:
         """Whether the function responds with its saved identity."""
-        return self.responds and not self.changed_fields
+        return self.responds and not self.is_replaced
 
     @property
     def is_intact(self) -> bool:
@@ -64,18 +70,16 @@ class IdentityCheckResult(msgspec.Struct, frozen=True):
         unconfigured: it was reset again after the restore, and hotplug will find the latched change and configure it.
         """
         if not self.responds:
-            return FunctionOutcome(
-                function=self.function, result=FunctionResult.REMOVED if removed else FunctionResult.FAILED
-            )
-        if self.changed_fields:
-            return FunctionOutcome(
-                function=self.function,
-                result=FunctionResult.REPLACED,
-                changed_fields=tuple(sorted(self.changed_fields)),
-            )
-        result = FunctionResult.RECOVERED if self.is_intact and not given_up else FunctionResult.FAILED
+            result = FunctionResult.REMOVED if removed else FunctionResult.FAILED
+        elif self.is_replaced:
+            result = FunctionResult.REPLACED
+        else:
+            result = FunctionResult.RECOVERED if self.is_intact and not given_up else FunctionResult.FAILED
         return FunctionOutcome(
-            function=self.function, result=result, changed_fields=tuple(sorted(self.accepted_changes))
+            function=self.function,
+            result=result,
+            changed_fields=tuple(sorted(self.changed_fields or self.accepted_changes)),
+            layout_change=msgspec.UNSET if self.changed_fields or removed else self.layout_change,
         )
 
 
@@ -184,15 +188,9 @@ async def verify_functions(
             continue
         count = len(identity_read_ops(function))
         command = values[-1] if values[count:] and is_unconfigured(values[count:]) else NO_ANSWER
-        checks.append(
-            compare_identity(
-                function,
-                expected.identity,
-                values[:count],
-                command,
-                accepted_fields=(*accepted_fields, *expected.accepted_fields),
-            )
-        )
+        accepted = (*accepted_fields, *expected.accepted_fields)
+        check = compare_identity(function, expected.identity, values[:count], command, accepted_fields=accepted)
+        checks.append(msgspec.structs.replace(check, layout_change=expected.layout_change))
     return tuple(_propagate_serial_change(checks, topology))
 
 

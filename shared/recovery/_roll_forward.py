@@ -11,7 +11,7 @@ never undoes anything, and does not depend on how far the holder got. It reads, 
     LINK      wait for the link. No card and no link at the timeout: gone. A card but no link: retrain once.
               Slower or narrower than before: retrain once more, and report it if it stays so
     READY     wait 100 ms, then poll vendor IDs until the functions respond
-    RESTORE   check the identity of every function, then write its config space; top-down, with the mask still set
+    RESTORE   check the identity and layout of every function, then write its config space; top-down, still masked
     ERRORS    read the status that was unreadable, record it, and clear the original errors and those of the reset
     VERIFY    check every function's identity again, and that it is configured: no driver may resume on another
               device, or on one that was reset again after the restore
@@ -40,8 +40,8 @@ This module never unmasks or clears Slot Status, which closing does. It never wr
 identified.
 """
 
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -87,16 +87,33 @@ from ._restore import (
 MAX_RELEASE_ATTEMPTS: Final = 3  # for a link that drops again while its functions are awaited
 
 
+class CheckedCard(NamedTuple):
+    """The lease and the topology after the layout of a card was checked."""
+
+    lease: Lease
+    topology: Topology
+    blank: frozenset[Address] = frozenset()  # must be restored: sizing them may have undone a write of their driver
+    unscanned_port: Address | None = None  # if the card may have new functions
+
+
+LayoutCheck: TypeAlias = Callable[[Collection[Address]], Awaitable[CheckedCard]]
+
+
 async def roll_forward(
-    lease: Lease, topology: Topology, limits: LinkAndReadyTimeouts, *, skip_ports: tuple[Address, ...] = ()
+    lease: Lease,
+    topology: Topology,
+    limits: LinkAndReadyTimeouts,
+    *,
+    skip_ports: tuple[Address, ...] = (),
+    check_layout: LayoutCheck | None = None,
 ) -> RollForwardResult:
     """Bring the lease's subtree from any state to restored and verified. Idempotent.
 
     A lease that masks nothing (FLR) has taken no link down: its endpoints are awaited and restored, and no port is
     touched. A slot operation has no cleanup, so its functions are only verified. `skip_ports`: ports that stay as they
-    are, with their subtrees.
+    are, with their subtrees. `check_layout` is called with the functions of each bus before they are restored.
     """
-    walk = _RollForwardWalk(_lease_without_ports(lease, skip_ports, topology), topology, limits)
+    walk = _RollForwardWalk(_lease_without_ports(lease, skip_ports, topology), topology, limits, check_layout)
     if lease.priority is not Priority.SLOT_OPERATION:
         port = topology.find(lease.port)
         if lease.scope is Scope.NO_MASK or (port is not None and not port.kind.is_bridge):
@@ -149,7 +166,12 @@ def _build_restore_targets(lease: Lease, topology: Topology) -> dict[Address, Re
 class _RollForwardWalk:
     """One top-down walk over a lease's subtree. A function that is not in `_lost_functions` has been restored."""
 
-    def __init__(self, lease: Lease, topology: Topology, limits: LinkAndReadyTimeouts) -> None:
+    def __init__(
+        self, lease: Lease, topology: Topology, limits: LinkAndReadyTimeouts, check_layout: LayoutCheck | None = None
+    ) -> None:
+        self._check_layout = check_layout
+        self._blank: set[Address] = set()
+        self._unscanned_ports: set[Address] = set()
         self._topology = topology
         self._limits = limits
         self._lease = lease
@@ -279,9 +301,24 @@ class _RollForwardWalk:
         for target in awaited.missing:
             self._mark_lost(target.function, FunctionResult.FAILED)
         await self._record_step(Step.RESTORE, bus)
+        addresses = [target.saved.address for target in targets]
+        if self._check_layout is not None:
+            self._apply_layout_check(await self._check_layout(addresses), addresses)
         return PortResult.UP, await self._identify_and_restore(
-            tuple(target for target in targets if target not in awaited.missing)
+            tuple(self._targets[target.saved.address] for target in targets if target not in awaited.missing)
         )
+
+    def _apply_layout_check(self, card: CheckedCard, addresses: Collection[Address]) -> None:
+        self._blank |= card.blank
+        changed = {
+            saved.address: saved for saved in card.lease.functions if saved.layout_change and saved.address in addresses
+        }
+        if changed:
+            functions = tuple(changed.get(saved.address, saved) for saved in self._lease.functions)
+            self._lease, self._topology = msgspec.structs.replace(self._lease, functions=functions), card.topology
+            self._targets |= _build_restore_targets(self._lease, self._topology)
+        if card.unscanned_port is not None:
+            self._unscanned_ports.add(card.unscanned_port)
 
     async def _identify_and_restore(self, targets: tuple[RestoreTarget, ...]) -> tuple[RestoreTarget, ...]:
         """Identify all targets, restore those that are still the same device, and return these."""
@@ -298,7 +335,7 @@ class _RollForwardWalk:
         is_hold = self._lease.priority is Priority.HOLD
         if not is_hold:  # an interrupted reset by power management leaves the registers intact
             await wake_from_d3hot(identified)
-        configured = await find_still_configured(identified, may_have_moved=is_hold) if self._drivers_may_run else ()
+        configured = await self._find_configured(identified)
         cleared = [(target, finding) for target, finding in matching if target not in configured]
         self._untouched.update(target.saved.address for target in configured)
         await self._note_resets(target for target, _ in cleared)
@@ -311,9 +348,16 @@ class _RollForwardWalk:
         ]
         to_restore = []
         for target, finding in (*cleared, *masks):
-            to_restore.append(await drop_moved_capabilities(target) if finding.accepted_changes else target)
+            may_have_moved = finding.accepted_changes or is_hold
+            to_restore.append(await drop_moved_capabilities(target) if may_have_moved else target)
         await restore_config(tuple(to_restore))
         return identified
+
+    async def _find_configured(self, targets: tuple[RestoreTarget, ...]) -> tuple[RestoreTarget, ...]:
+        if not self._drivers_may_run:
+            return ()
+        candidates = tuple(target for target in targets if target.saved.address not in self._blank)
+        return await find_still_configured(candidates, may_have_moved=self._lease.priority is Priority.HOLD)
 
     async def _note_resets(self, cleared: Iterable[RestoreTarget]) -> None:
         """Record the functions that are about to be restored. After a hold, a driver may still be bound to them."""
@@ -398,8 +442,13 @@ class _RollForwardWalk:
             for finding in findings
         )
         ports = tuple(PortOutcome(port=port, state=state) for port, state in self._port_results.items())
+        lost = {
+            self._targets[address].function.parent for address in self._lost_functions.keys() & self._targets.keys()
+        }
         verified = RollForwardResult(
-            outcomes=await mark_degraded_links(outcomes, lease.links, self._topology), ports=ports
+            outcomes=await mark_degraded_links(outcomes, lease.links, self._topology),
+            ports=ports,
+            unscanned_ports=tuple(sorted(self._unscanned_ports - lost)) or msgspec.UNSET,
         )
         return self._add_tool_resets(verified, views)
 

@@ -108,17 +108,21 @@ VERDICT_TABLE: Final = DecisionTable(
 
 def decide_verdicts(outcomes: Iterable[FunctionOutcome], record: RecoveryRecord) -> dict[str, Verdict]:
     """Return every function's verdict, from the hardware outcome first and then its driver's votes."""
+    verdicts = {item.function: VERDICT_TABLE.evaluate(_verdict_conditions(item, record)).result for item in outcomes}
     return {
-        str(outcome.function): VERDICT_TABLE.evaluate(_verdict_conditions(outcome, record)).result
-        for outcome in outcomes
+        str(function): Verdict.REPLACED
+        if verdict is Verdict.REBOUND and function in record.details.replaced
+        else verdict
+        for function, verdict in verdicts.items()
     }
 
 
 def list_surviving_functions(outcomes: Iterable[FunctionOutcome], record: RecoveryRecord) -> tuple[Address, ...]:
     """Return the functions that are kept or rebound, unless the kernel's state shows that they do not work."""
-    verdicts = decide_verdicts(outcomes, with_device_states(record, {}))
     return tuple(
-        Address.parse(name) for name, verdict in verdicts.items() if verdict in {Verdict.KEPT, Verdict.REBOUND}
+        outcome.function
+        for outcome in outcomes
+        if VERDICT_TABLE.evaluate(_verdict_conditions(outcome, record)).result in {Verdict.KEPT, Verdict.REBOUND}
     )
 
 

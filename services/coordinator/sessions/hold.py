@@ -28,6 +28,7 @@ from holdfast.shared.runtime import BusError, Requester, declare_failpoints, wai
 from holdfast.shared.runtime.ports import FencedError, LeaseHandle, RefusedError
 
 from .devices import read_driver_name
+from .layouts import follow_new_layouts, replace_lost_drives
 from .session import HostAccess, LeaseSession
 
 HELD_STEP: Final = "held"  # the journal step during which the tool runs
@@ -96,13 +97,17 @@ class HoldSession(LeaseSession):
             self.tool_may_be_running = False
         async with self.inner_reset_lock:  # let a reset inside the hold finish its own roll forward first
             verified = await self.roll_forward(link_timeout_s=timing.LINK_UP_AFTER_TOOL_EXIT_MAX_S)
+        verified = await follow_new_layouts(self, verified)
         recovered = [
             function
             for function in self.non_bridge_functions
             if verified.result_for(function) is FunctionResult.RECOVERED
         ]
+        drives = {*self.journal.record.details.driven_functions} - self.notified_functions(DriverStep.UNBIND)
+        drives &= {*recovered} & {*(verified.restored or ()), *(verified.link_dropped or ())}
         await self.restart_drivers(verified, recovered)
         await self.finish_all_callbacks(recovered)
+        await replace_lost_drives(self, verified, sorted(drives))
 
     async def _note_self_unbinding_drivers(self) -> None:
         """Expect the drivers that unbind themselves if they fail. The tool is free to unload any other."""
@@ -211,6 +216,10 @@ class ResetSession(LeaseSession):
                 for function in affected:  # it fails, like a reset whose driver could not be unbound
                     self.journal.record_vote(DriverStep.RESET_PREPARE, function, Vote.DISCONNECT)
         verified = await self.roll_forward(link_timeout_s=timing.DEAD_CARD_LINK_S if record.details.reset_step else 0.0)
+        kept_unbound = self.handle.pending_callbacks.unbind
+        verified = await follow_new_layouts(self, verified)
+        if self.enclosing_hold_id is not None:
+            await self._return_drivers_to_hold(kept_unbound)
         self._roll_forward_outcomes = verified.outcomes
         recovered = [
             function
@@ -227,6 +236,15 @@ class ResetSession(LeaseSession):
         await self.notify_perm_failure(
             function for function in self.non_bridge_functions if function in notified and function not in recovered
         )
+
+    async def _return_drivers_to_hold(self, kept_unbound: Collection[Address]) -> None:
+        """After an enumeration, which probes all drivers, leave each of them as the hold had it."""
+        card = [*self.votes_in_step(DriverStep.UNBIND)] if self.votes_in_step(DriverStep.ENUMERATE) else []
+        if card:
+            await self.call_drivers(DriverStep.BIND, card)
+            self.journal.forget_votes(card, DriverStep.UNBIND)
+            await self.set_pending_callbacks(unbind=kept_unbound)
+            await self.call_drivers(DriverStep.UNBIND, (function for function in card if function in kept_unbound))
 
     async def _finish_inside_hold(
         self, verified: RollForwardResult, affected: Collection[Address], recovered: Collection[Address]

@@ -6,6 +6,7 @@ new fencing token.
 """
 
 import asyncio
+from collections.abc import Collection
 from typing import Any, Final
 
 import msgspec
@@ -41,6 +42,14 @@ class Journal:
         )
         if not answered:
             self.update_record_details(timed_out_drivers=(*self.record.details.timed_out_drivers, function))
+
+    def forget_votes(self, functions: Collection[Address], *steps: str) -> None:
+        """Delete votes in memory, so that these drivers are called again."""
+        votes_by_step = {
+            step: {function: vote for function, vote in votes.items() if step not in steps or function not in functions}
+            for step, votes in self.record.votes_by_step.items()
+        }
+        self.update_record(votes_by_step=votes_by_step)
 
     def update_record_details(self, **details: Any) -> None:
         """Replace fields of the record's details in memory; `save` makes them durable."""

@@ -293,6 +293,27 @@ class LeaseSession(ABC):
         self._hardware_outcomes = verified.outcomes
         return verified
 
+    async def save_scanned_card(self, port: Address, enumerated: Iterable[Address]) -> RollForwardResult:
+        """Have the fabric save the new functions below a port and those `enumerated` again, and verify the subtree."""
+        settings = self.context.settings
+        verified = await self.fabric.roll_forward(
+            self.handle,
+            link_timeout_s=settings.link_s,
+            ready_timeout_s=settings.ready_s,
+            errors_only=True,
+            scanned={port: tuple(enumerated)},
+        )
+        self._hardware_outcomes = verified.outcomes
+        return verified
+
+    async def refresh_lease(self) -> None:
+        """Read the lease's functions and the topology again, after a change of a card's layout."""
+        for lease in (await self.fabric.list_leases(self.port)).leases:
+            if lease.id == self.handle.id:
+                self.handle.lease = msgspec.structs.replace(self.handle.lease, functions=lease.functions)
+        await self.host.refresh_topology()
+        self.topology = self.host.topology
+
     async def request_reset(
         self, targets: Sequence[Address], method: ResetMethod, *, after_s: float = 0.0, is_card_lost: bool = False
     ) -> Collection[str]:

@@ -28,6 +28,7 @@ from .interface import (
     HardwareLost,
     HostInfo,
     InterruptRaised,
+    Resources,
 )
 from .no_kernel import NoKernel
 from .simple_poll import poll_by_reading
@@ -64,6 +65,11 @@ class SimulatorClient:
         """Return the functions that respond; none while disconnected."""
         addresses = await self._request("enumerate")
         return () if addresses is None else tuple(Address.parse(text) for text in addresses)
+
+    async def read_resources(self, function: Address) -> Resources:
+        """Return what was assigned to a function."""
+        ranges = await self._request("resources", str(function)) or ()
+        return Resources({index: (start, size) for index, (start, size) in enumerate(ranges)})
 
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:
         """Read the spans; all ones while disconnected."""

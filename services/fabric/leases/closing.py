@@ -57,6 +57,7 @@ from holdfast.shared.protocol.fabric import (
 from holdfast.shared.recovery import LeaseCloseOutcome, read_current_links, verify_and_unmask
 
 from .commands import find_closed_by_holder, validate_fencing_token
+from .layouts import undo_interrupted_sizing
 from .opening import apply_masks
 from .refresh import rescan_functions
 from .tool_removals import add_removed_functions, drop_removed_functions
@@ -262,3 +263,4 @@ async def resume_interrupted_work(state: FabricState, selects_port: Callable[[Ad
     for lease_state in state.leases:
         if not lease_state.closing and selects_port(lease_state.lease.port):
             await apply_masks(lease_state.lease, state.topology)
+            await undo_interrupted_sizing(lease_state.lease, state.topology)

@@ -6,7 +6,9 @@ the same reply. Only a fabric that crashed in between runs it again, which is sa
 idempotent.
 """
 
-from typing import TypeAlias
+from collections.abc import Callable, Collection
+from functools import partial
+from typing import Any, TypeAlias
 
 import msgspec
 
@@ -20,7 +22,7 @@ from holdfast.services.fabric.ledger.entries import (
 from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.services.fabric.rules import cleanup
 from holdfast.shared.config_access import RunOperations, run_operations
-from holdfast.shared.effects import EffectCoroutine
+from holdfast.shared.effects import Effect, EffectCoroutine
 from holdfast.shared.handover.verdict import LINK_RECOVERY_S
 from holdfast.shared.pcie import NO_ANSWER, Address, RegisterValue, Topology
 from holdfast.shared.protocol import Reason, Refused, make_refusal
@@ -47,10 +49,17 @@ from holdfast.shared.recovery import (
 from .access import check_and_mask, find_unmet_precondition, perform_operations, record_executed_event
 from .commands import validate_fencing_token
 from .kernel_recoveries import wait_for_kernel_recoveries
+from .layouts import check_card, needs_layout_check, save_scanned_card
 from .tool_removals import add_removed_functions, drop_removed_functions
 
 Procedure: TypeAlias = ApplyReset | RollForward
 ProcedureResult: TypeAlias = ResetApplied | RollForwardResult
+
+
+class RunLeaseCommand(msgspec.Struct, Effect[Any], frozen=True):
+    """Run a command as one step of a procedure. It gets the current state and lease."""
+
+    command: Callable[[FabricState, Lease], EffectCoroutine[Any]]
 
 
 class ProcedureAborted(Exception):
@@ -94,6 +103,16 @@ async def record_procedure_start(state: FabricState, procedure: Procedure) -> No
         await PersistEntry(ProcedureStarted(id=lease_state.lease.id, sequence=procedure.sequence), sync=False)
 
 
+def get_open_lease(state: FabricState, procedure: Procedure) -> Lease:
+    """Return the lease for the next step of a procedure. Raises ProcedureAborted if it is lost."""
+    lease_state = state.lease_by_token(procedure.token)
+    if lease_state is None or lease_state.closing:
+        raise ProcedureAborted(
+            make_refusal(Reason.FENCED, "the lease was taken over, preempted or closed during the operation")
+        )
+    return lease_state.lease
+
+
 async def run_procedure_step(
     state: FabricState, procedure: Procedure, effect: RunOperations
 ) -> tuple[RegisterValue, ...]:
@@ -101,12 +120,7 @@ async def run_procedure_step(
 
     The worst-case pending cleanup is durable before a reset bit is set.
     """
-    lease_state = state.lease_by_token(procedure.token)
-    if lease_state is None or lease_state.closing:
-        raise ProcedureAborted(
-            make_refusal(Reason.FENCED, "the lease was taken over, preempted or closed during the operation")
-        )
-    lease, operations = lease_state.lease, effect.operations
+    lease, operations = get_open_lease(state, procedure), effect.operations
     if effect.is_read_only:
         return await run_operations(operations)
     masked = await check_and_mask(state, lease, operations)
@@ -195,8 +209,15 @@ async def _apply_reset(topology: Topology, procedure: ApplyReset) -> ResetApplie
     return ResetApplied(skipped=skipped)
 
 
+def _check_layout(addresses: Collection[Address]) -> RunLeaseCommand:
+    return RunLeaseCommand(partial(check_card, addresses=addresses))
+
+
 async def _roll_forward(lease: Lease, topology: Topology, procedure: RollForward) -> RollForwardResult:
     """Hold down the requested ports, and roll forward the rest, including any port that cannot be held down."""
+    for bus, enumerated in (procedure.scanned or {}).items():
+        if lease.has_function(bus) or any(map(lease.has_function, enumerated)):
+            lease, topology = await RunLeaseCommand(partial(save_scanned_card, port=bus, enumerated=enumerated))
     if procedure.errors_only:
         return await clear_errors_and_verify(lease, topology)
     await wait_for_kernel_recoveries(lease, topology, procedure.ready_timeout_s)
@@ -212,7 +233,10 @@ async def _roll_forward(lease: Lease, topology: Topology, procedure: RollForward
         absent_timeout_s=LINK_RECOVERY_S if topology.has_kernel else 0.0,
     )
     remaining = await drop_removed_functions(lease, topology)
-    result = await roll_forward(remaining, topology, limits, skip_ports=tuple(held_down))
+    check = _check_layout if needs_layout_check(lease, topology) else None
+    result = await roll_forward(remaining, topology, limits, skip_ports=tuple(held_down), check_layout=check)
+    if any(saved not in remaining.functions for saved in lease.functions if saved.fixed_fields):
+        result = msgspec.structs.replace(result, unscanned_ports=msgspec.UNSET)  # a scan would undo the tool's removal
     result = msgspec.structs.replace(result, outcomes=add_removed_functions(result.outcomes, lease, remaining))
     ports = tuple(PortOutcome(port=port, state=PortResult.HELD_DOWN) for port in held_down)
     return msgspec.structs.replace(result, ports=(*result.ports, *ports))

@@ -239,7 +239,7 @@ def _snapshot_after_unbind(
     state is the right one.
     """
     function, current = state.topology.find(saved.address), snapshots.get(saved.address)
-    if function is None or function.kind.is_bridge:
+    if function is None or function.kind.is_bridge or (saved.layout_change and saved.layout_change.is_stale):
         return saved
     if current is None:
         return None if function.physical_function is not None else _with_vfs_disabled(function, saved)

@@ -45,6 +45,7 @@ from holdfast.shared.protocol.fabric import (
 from holdfast.shared.recovery import error_reporting_registers, make_saved_reporting
 
 from .admission_checks import Candidate
+from .layouts import save_layouts
 from .special_cases import SavingRules, choose_saving_rules
 
 _ERROR_STATUS_REGISTERS: Final = (reg.UNCORRECTABLE_STATUS, reg.CORRECTABLE_STATUS)
@@ -89,6 +90,7 @@ async def build_lease(state: FabricState, candidate: Candidate) -> Lease:
         _save_function_states(state, subtree, inherited_state, interrupted, masked=masked),
         _save_link_rates(state, subtree, inherited_state.links),
     )
+    functions = await save_layouts(functions, topology, request.cause, predecessors)
     if not rules.saves_registers:
         functions = tuple(msgspec.structs.replace(saved, registers=()) for saved in functions)
     lease = Lease(

@@ -9,6 +9,7 @@ from datetime import datetime
 
 import msgspec
 
+from holdfast.services.fabric.hardware.interface import Resources
 from holdfast.shared.effects import Effect
 from holdfast.shared.injection import AerError
 from holdfast.shared.pcie import Address
@@ -61,6 +62,12 @@ class ListKernelFunctions(msgspec.Struct, Effect[tuple[Address, ...]], frozen=Tr
     """List the functions that the host's kernel knows, or at least the port `behind` and its subtree. Reads none."""
 
     behind: Address | None = None
+
+
+class QueryResources(msgspec.Struct, Effect[Resources], frozen=True):
+    """Query what was assigned to a function when it was enumerated."""
+
+    function: Address
 
 
 class QueryDeviceUses(msgspec.Struct, Effect[tuple[Use, ...]], frozen=True):

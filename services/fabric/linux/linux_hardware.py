@@ -29,6 +29,7 @@ from holdfast.services.fabric.hardware.interface import (
     HostInfo,
     HotplugIgnored,
     PortServiceBound,
+    Resources,
 )
 from holdfast.shared.handover.slot import OpenRegister, is_locked_down
 from holdfast.shared.linux import (
@@ -55,6 +56,7 @@ from .kernel import LinuxKernel
 from .native_control import detect_firmware_first, find_acpiphp_bridges, find_blocking_parameter, find_own_mode_obstacle
 from .poll_threads import PolledRead, PollThreads
 from .reset_inhibit import DisabledResetMap
+from .resources import read_resources
 
 _SpanData: TypeAlias = Sequence[tuple[ConfigSpan, bytes]]
 
@@ -160,6 +162,11 @@ class LinuxHardware:
             return () if self._files.device_inode(below) is None else tuple(sorted(self._files.list_subtree(below)))
         functions = self._files.list_functions()
         return tuple(function for function in functions if self._mode is Mode.OBSERVE or not function.is_behind_vmd)
+
+    @retry_while_unreadable
+    async def read_resources(self, function: Address) -> Resources:
+        """Return what was assigned to a function."""
+        return read_resources(self._files, function)
 
     @retry_while_unreadable
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:

@@ -17,6 +17,7 @@ from holdfast.services.fabric.hardware.interface import (
     HostInfo,
     InterruptRaised,
     PortServiceBound,
+    Resources,
 )
 from holdfast.services.fabric.hardware.no_kernel import NoKernel
 from holdfast.services.fabric.hardware.simple_poll import poll_by_reading
@@ -74,6 +75,10 @@ class SimulatedHardware:
         """Return the addresses of the functions that respond."""
         await asyncio.sleep(0)
         return self._machine.enumerate_addresses()
+
+    async def read_resources(self, function: Address) -> Resources:
+        """Return what was assigned to a function."""
+        return Resources(dict(enumerate(self._machine.list_resources(function))))
 
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:
         """Read spans of config space in one round trip."""
@@ -148,6 +153,12 @@ class HardwareWithKernel:
         """Return the functions that the simulated kernel has enumerated."""
         await asyncio.sleep(0)
         return tuple(sorted(self.kernel.devices.by_address))
+
+    async def read_resources(self, function: Address) -> Resources:
+        """Return what was assigned to a function."""
+        if (device := self.kernel.devices.by_address.get(function)) is None:
+            return Resources()
+        return Resources(dict(enumerate(device.resources)), device.inode, is_driverless=device.driver is None)
 
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:
         """Read config space: all ones for a function that the kernel does not know, and RRS while it resets one."""

@@ -83,6 +83,11 @@ def _build_card(card: CardFunctionSpecs, above: SimulatedFunction, clock: Hardwa
     for spec in below[above.address]:
         function = _build_function(spec, above, below, clock)
         functions += [function, *_build_virtual_functions(function)]
+    physical = [function for function in functions if function.physical_function is None]
+    for function in physical if above.spec.is_port and len(physical) > 1 else ():
+        function.config_space.add_register(
+            r.HEADER_TYPE, function.get_register(r.HEADER_TYPE) | r.HeaderType.MULTI_FUNCTION
+        )
     _link_ari_functions(functions)
     return functions
 

@@ -1,6 +1,6 @@
 """Firmware setup at power-on: bus numbers, memory and enables, all set through ordinary config writes."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from holdfast.services.machine.functions.function import SimulatedFunction
@@ -43,6 +43,32 @@ def configure_functions(roots: Iterable[SimulatedFunction]) -> None:
         raise InvalidHardwareError(
             f"the BARs need {cursor - _MMIO_START:#x} bytes; the memory window has {_MMIO_END - _MMIO_START:#x}"
         )
+
+
+def list_resources(function: SimulatedFunction) -> tuple[tuple[int, int], ...]:
+    """Return the start and size of all six BARs; none for a captured function, whose sizes are unknown."""
+    sizes = () if function.spec.config_hex_dump else (*function.spec.bars, *(0,) * len(r.BAR))
+    return tuple((size and function.get_register(bar), size) for bar, size in zip(r.BAR, sizes, strict=False))
+
+
+def configure_new_functions(port: SimulatedFunction, new: Sequence[SimulatedFunction]) -> None:
+    """Configure endpoints in the free part of their port's window. One with a BAR that does not fit stays disabled."""
+    base, limit = (port.get_register(row) << _WINDOW_SHIFT for row in (r.MEMORY_BASE, r.MEMORY_LIMIT))
+    taken = [item for child in port.children if child not in new for item in list_resources(child) if item[0]]
+    needs = [(size, bar, item) for item in new for bar, size in zip(r.BAR, item.spec.bars, strict=False)]
+    for size, bar, function in sorted(needs, key=lambda need: -need[0]):
+        start = _align_up(base, size)
+        for other, other_size in sorted(taken):
+            if other < start + size and start < other + other_size:
+                start = _align_up(other + other_size, size)
+        fits = start + size <= limit + _BRIDGE_WINDOW_GRANULARITY
+        function.write_as_software(bar, start * fits)
+        taken += [(start, size)] * fits
+    for function in new:
+        if function.spec.config_hex_dump:
+            _configure_from_capture(function)
+        elif all(start for start, size in list_resources(function) if size):
+            _configure_defaults(function)
 
 
 def _assign_memory(function: SimulatedFunction, cursor: int) -> int:

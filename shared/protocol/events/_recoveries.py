@@ -83,6 +83,7 @@ class RecoveryProgress(EventData, frozen=True):
     heartbeat_age_s: float | None = msgspec.field(default=None, name="silent_s")
     exit_code: int | msgspec.UnsetType = msgspec.UNSET  # of a hold's command, or of a failed --before or --after
     is_state_unknown: bool = False  # step verify could not determine whether the function works
+    has_new_layout: bool = False  # `why` says what has changed
     conclusion: Conclusion | None = None  # of an escalation, after the end of its last lease
 
 

@@ -184,6 +184,7 @@ class FabricClient(FabricReader):
         ready_timeout_s: float,
         hold_down: Sequence[Address] = (),
         errors_only: bool = False,
+        scanned: dict[Address, tuple[Address, ...]] | None = None,
     ) -> RollForwardResult:
         """Roll the lease's subtree forward, and return the result. Raises FencedError, RefusedError."""
         handle.sequence += 1
@@ -194,6 +195,7 @@ class FabricClient(FabricReader):
             ready_timeout_s=ready_timeout_s,
             hold_down=tuple(hold_down),
             errors_only=errors_only,
+            scanned=scanned or msgspec.UNSET,
         )
         verified: RollForwardResult = await self._run_procedure(handle, "roll", command, RollForwardReply)
         return verified

@@ -10,7 +10,7 @@ import structlog
 from holdfast.services.coordinator.sessions.journal import new_journal_record
 from holdfast.services.coordinator.sessions.recovery import RecoverySession
 from holdfast.services.coordinator.sessions.session import HostAccess
-from holdfast.services.fabric.leases.procedures import make_procedure_logic
+from holdfast.services.fabric.leases.procedures import RunLeaseCommand, make_procedure_logic
 from holdfast.services.fabric.ledger.effects import ListKernelFunctions, QueryKernelActivity
 from holdfast.shared.config_access import AnnounceRestore, EmitEvent, Pause, RunOperations
 from holdfast.shared.effects import run_with_effects
@@ -43,6 +43,7 @@ from holdfast.shared.protocol.requests import (
     ResetMethod,
     Vote,
 )
+from holdfast.shared.recovery import CheckedCard
 from holdfast.shared.runtime import NoReply, Settings, WrongRevision
 from holdfast.shared.runtime.ports import FencedError, LeaseHandle
 from holdfast.shared.runtime.service import EventPublisher
@@ -197,8 +198,8 @@ class SessionBench:
                     return {}
                 case ListKernelFunctions():
                     return tuple(function.address for function in self.bench.topology)
-                case AnnounceRestore():
-                    return None
+                case AnnounceRestore() | RunLeaseCommand():  # no card here changes its layout
+                    return CheckedCard(handle.lease, self.bench.topology)
                 case RunOperations():
                     return await self.execute(handle, effect.operations, effect.preconditions)
                 case Pause():

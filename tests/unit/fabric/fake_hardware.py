@@ -9,7 +9,7 @@ from typing import Any
 
 import structlog
 
-from holdfast.services.fabric.hardware.interface import ConfigSpan, ConfigWrite, HostInfo
+from holdfast.services.fabric.hardware.interface import ConfigSpan, ConfigWrite, HostInfo, Resources
 from holdfast.services.fabric.hardware.no_kernel import NoKernel
 from holdfast.services.fabric.hardware.simple_poll import poll_by_reading
 from holdfast.services.fabric.leases.procedures import ProcedureAborted, run_procedure_step
@@ -129,6 +129,9 @@ class FakeHardware:
 
     async def enumerate(self, _below=None) -> tuple[Address, ...]:
         return tuple(sorted(set(self.spaces) - self.unresponsive))
+
+    async def read_resources(self, _function):
+        return Resources()
 
     poll = poll_by_reading
 

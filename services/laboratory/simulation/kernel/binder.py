@@ -104,7 +104,9 @@ class DriverBinderModel:
     async def _unbind_offline_function(self, device: KernelPciDevice) -> None:
         previous = self._unbound.get(device.address)
         if previous is None or not previous.offline or previous.device is not device:
-            self._unbound[device.address] = UnboundDriver(device.driver, device, offline=True)
+            is_same = previous is not None and (previous.device is device or previous.removing)
+            driver = previous.driver if previous and is_same else None
+            self._unbound[device.address] = UnboundDriver(driver or device.driver, device, offline=True)
         await self._write(self._kernel.driver_core.unbind(device))
 
     async def _reset_function(self, device: KernelPciDevice) -> DriverResult:

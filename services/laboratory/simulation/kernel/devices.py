@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final, NamedTuple
 
+from holdfast.services.machine.board.firmware import configure_new_functions, list_resources
 from holdfast.services.machine.functions.function import SimulatedFunction
 from holdfast.services.machine.functions.hang import Cure
 from holdfast.services.machine.machine import Machine
@@ -31,6 +32,8 @@ class KernelPciDevice:
 
     function: SimulatedFunction  # the hardware that was enumerated
     hot_added: bool
+    inode: int = 1
+    resources: tuple[tuple[int, int], ...] = ()  # the start and size of each BAR
     driver: str | None = None  # a bridge has none here, because the port driver is never unbound
     device_lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # held during a driver callback
     removing: bool = False
@@ -90,7 +93,7 @@ class KernelDeviceList:
         self.messages = KernelMessages(clock)
         self.bind_count_by_address: Counter[Address] = Counter()
         self.by_address = {
-            function.address: _probe(KernelPciDevice(function, hot_added=False))
+            function.address: _probe(KernelPciDevice(function, hot_added=False, resources=list_resources(function)))
             for function in machine.board.iter_functions()
         }
         self.needless_removals: list[NeedlessRemoval] = []
@@ -98,7 +101,8 @@ class KernelDeviceList:
         self.completion_timeout_s = 0.0
         self._on_change = on_change
         self._rescan_remove_lock = asyncio.Lock()
-        # A new card has the layout of the one before it, so it gets the resources that the firmware assigned at boot.
+        # A new card with the layout of the one before it gets the same resources.
+        self._bar_sizes = {address: device.function.spec.bars for address, device in self.by_address.items()}
         self._saved_config = {
             function.address: read_saved_config(function) for function in machine.board.iter_functions()
         }
@@ -170,7 +174,12 @@ class KernelDeviceList:
         if (device := self.by_address.get(address)) is None:
             return DeviceFacts(is_present=False)
         exported = (ExportedState("nvme", "its controller", "dead"),) if device.is_dead else ()
-        return DeviceFacts(responds=self.function_responds(address), driver=device.driver, exported=exported)
+        return DeviceFacts(
+            responds=self.function_responds(address),
+            has_unassigned_bar=any(size and not start for start, size in device.resources),
+            driver=device.driver,
+            exported=exported,
+        )
 
     def save_register(self, address: Address, register: r.Register, value: int) -> None:
         """Set the value that `restore_config_space` writes."""
@@ -217,17 +226,30 @@ class KernelDeviceList:
         for address in [child.address for child in hardware.children] if hardware is not None else []:
             is_new = address not in self.by_address and await self.wait_device_ready(address)
             if is_new and (function := board.find_function(address)) is not None:
+                self._assign_resources(function)
                 self.restore_config_space(address)
                 if (port := function.port_above()) is not None:
                     port.apply_cure(Cure.ENUMERATION, address)
                 self.bind_count_by_address[address] += address not in self.by_address
-                added.append(self.by_address.setdefault(address, KernelPciDevice(function, hot_added=True)))
+                inode, resources = 1 + self.bind_count_by_address[address], list_resources(function)
+                new = KernelPciDevice(function, hot_added=True, inode=inode, resources=resources)
+                added.append(self.by_address.setdefault(address, new))
                 self.messages.log(address, "[8086:0001] type 00 class 0x020000", None)
                 self.messages.send_uevent("add", address)
             if (device := self.by_address.get(address)) is not None and device.function.spec.is_bridge:
                 if device.function.spec.is_port and not self.is_link_active(address):
                     await self.wait_for_link(address)
                 await self._scan_below(device, added)
+
+    def _assign_resources(self, function: SimulatedFunction) -> None:
+        """Assign addresses to the unknown functions of a card, if one of them has a new layout."""
+        assert function.parent is not None
+        card = (item for item in function.parent.children if item.physical_function is None and not item.spec.is_bridge)
+        new = [item for item in card if item.address not in self.by_address]
+        if any(self._bar_sizes.get(item.address) != item.spec.bars for item in new):
+            configure_new_functions(function.parent, new)
+            self._bar_sizes |= {item.address: item.spec.bars for item in new}
+            self._saved_config |= {item.address: read_saved_config(item) for item in new}
 
     async def remove_device(self, top: KernelPciDevice, *, by_holdfast: bool) -> None:
         """Remove a device and all below it, children first. Each waits for its driver's running callback."""

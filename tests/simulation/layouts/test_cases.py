@@ -1,0 +1,39 @@
+"""A sample of what `python -m tests.simulation.layouts` runs, and the results that an operator sees."""
+
+import pytest
+
+from holdfast.shared.failures import ExitCode
+from holdfast.shared.protocol.fabric import Mode
+
+from .cases import Case, generate_case
+from .run import check_update, play, run_in_virtual_time
+
+IMAGE = {"class": 0x120000, "bars": [0x10000, 0x4000]}
+
+
+@pytest.mark.smoke
+def test_a_card_is_as_usable_as_after_a_fresh_enumeration():
+    for seed in range(9):
+        play(generate_case(seed))
+
+
+@pytest.mark.parametrize(
+    ("operation", "bar", "verdict"),
+    [
+        ("unbind", 0x8000, "rebound"),
+        ("keep", 0x8000, "kept"),
+        ("keep", 0x20000, "replaced"),
+        ("reset", 0x20000, "rebound"),
+    ],
+)
+def test_one_line_says_what_has_changed(operation, bar, verdict):
+    outcome, lines = play(Case(Mode.PROTECT, [IMAGE], [IMAGE | {"bars": [bar, 0x4000]}], operation))
+    assert outcome.verdicts["0000:03:00.0"] == verdict
+    assert lines == [f"the card's layout has changed: 0000:03:00.0: BAR 0 from 64 KiB to {bar >> 10} KiB"]
+
+
+def test_a_fabric_that_is_killed_while_it_sizes_leaves_no_wrong_address():
+    for point in range(8, 44, 2):
+        case = Case(Mode.GUARD, [IMAGE], [IMAGE], "keep", victim="fabric", kill_at=point)
+        outcome, _ = run_in_virtual_time(lambda _, case=case: check_update(case, fits=True))
+        assert outcome.exit_code is ExitCode.OK

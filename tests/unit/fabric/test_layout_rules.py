@@ -1,0 +1,54 @@
+"""The parts of a layout that the simulator lacks: the ROM, VF BARs, resizable BARs, and the kernel's own quirks."""
+
+import pytest
+
+from holdfast.services.fabric.hardware.interface import Resources
+from holdfast.services.fabric.rules.layout import FIRST_VF_BAR, ROM, EnumeratedLayout, Impact
+from holdfast.shared.pcie import Capabilities, Function, Identity
+from holdfast.shared.pcie import registers as r
+from holdfast.shared.pcie.bars import Bar, decode_bars
+from holdfast.shared.protocol.fabric import SavedFunction, SavedRegister
+
+from .fake_hardware import CARD
+
+FUNCTION = Function(
+    CARD, r.DeviceType.ENDPOINT, Identity(1, 2, 3, 4, 5), Capabilities(sriov=0x200, resizable_bar=0x300)
+)
+KIB = 1024
+
+
+def make_layout(registers, ranges):
+    values = tuple(SavedRegister(FUNCTION.register_offset(row), row.width, value) for row, value in registers.items())
+    saved = SavedFunction(address=CARD, identity=FUNCTION.identity, registers=values, fixed_fields=(("TotalVFs", 4),))
+    return EnumeratedLayout(FUNCTION, saved, Resources(ranges))
+
+
+@pytest.mark.parametrize(
+    ("index", "known", "size", "registers", "impact"),
+    [
+        (ROM, 64 * KIB, 128 * KIB, {}, Impact.USABLE),
+        (ROM, 0, 128 * KIB, {}, Impact.DOUBTFUL),  # or the kernel had no room for it
+        (0, 0, 32, {r.BAR[0]: 0x1}, None),  # no I/O space
+        (0, 4 * KIB, 256, {}, Impact.DOUBTFUL),  # quirk_extend_bar_to_page()
+        (2, 1 << 34, 1 << 28, {r.RESIZABLE_BAR_CONTROL[0]: 0xE22}, None),
+        (0, 1 << 20, 1 << 28, {r.RESIZABLE_BAR_CONTROL[0]: 0xE22}, Impact.STALE),
+        (FIRST_VF_BAR, 64 * KIB, 16 * KIB, {}, None),
+        (FIRST_VF_BAR, 256 * KIB, 16 * KIB, {r.SYSTEM_PAGE_SIZE: 0x10}, None),
+        (FIRST_VF_BAR, 64 * KIB, 32 * KIB, {}, Impact.USABLE),
+        (FIRST_VF_BAR, 64 * KIB, 8 * KIB, {r.SRIOV_CONTROL: 0x9}, Impact.STALE),
+    ],
+)
+def test_impact_of_a_size(index, known, size, registers, impact):
+    differences = make_layout(registers, {index: (0, known)}).compare_sizes({index: Bar((1 << 64) - size)})
+    assert [item.impact for item in differences] == [impact] * (impact is not None)
+
+
+def test_another_number_of_vfs_is_a_change():
+    differences = make_layout({}, {}).compare_registers(FUNCTION, {"TotalVFs": 8}, {})
+    assert [*differences] == [("TotalVFs from 4 to 8", Impact.USABLE)]
+
+
+@pytest.mark.parametrize(("address", "is_stale"), [(0xEC00_0000, True), (0xEE80_0000, False), (0, False)])
+def test_a_decoding_bar_that_has_dropped_address_bits_is_stale(address, is_stale):
+    layout = make_layout({r.BAR[0]: 0xEE80_000C}, {0: (0xEE80_0000, 1 << 20)})
+    assert any(layout.compare_addresses(decode_bars([address | 0xC, 0]))) is is_stale

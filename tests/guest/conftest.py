@@ -14,6 +14,7 @@ from .holdfast import Holdfast, run_holdfast
 from .kernels import Kernel
 from .packages import UnavailableError
 from .recovery.bed import RecoveryBed, boot_recovery_bed
+from .storage.bed import boot_storage_bed, build_image
 
 # Two slots, the first with a card. A module defines its own DEVICES to get others.
 SLOTS: Final = (
@@ -66,3 +67,18 @@ def holdfast(
     settings: dict[str, str] = getattr(request.module, "SETTINGS", {})
     with run_holdfast(guest, nats_server, mode, name, tmp_path_factory.mktemp("holdfast"), own, settings) as holdfast:
         yield holdfast
+
+
+@pytest.fixture(scope="module")
+def image(tmp_path_factory):
+    try:
+        return build_image(tmp_path_factory.mktemp("image"))
+    except UnavailableError as missing:
+        pytest.skip(str(missing))
+
+
+@pytest.fixture(scope="class")
+def system(request, kernel, image, tmp_path_factory):
+    with boot_storage_bed(kernel, tmp_path_factory.mktemp("guest"), image, **request.cls.OPTIONS) as bed:
+        bed.protect("holdfast@fabric holdfast@hotplug")
+        yield bed

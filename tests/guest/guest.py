@@ -173,6 +173,11 @@ class Guest:
         self._qemu.monitor.execute("blockdev-add", **{"driver": "file", "node-name": disk.stem, "filename": str(disk)})
         self.plug(port, "nvme", drive=disk.stem, serial=disk.stem)
 
+    def add_memory(self, name: str, file: Path) -> None:
+        """Make a file outside the guest available as the `memdev` of a card."""
+        properties = {"qom-type": "memory-backend-file", "mem-path": str(file), "size": file.stat().st_size}
+        self._qemu.monitor.execute("object-add", id=name, share=True, **properties)
+
     def press_button(self, port: str) -> None:
         """Press the attention button of an occupied slot to request the card's removal."""
         self._qemu.monitor.execute("device_del", id=self.cards_in(port)[0])

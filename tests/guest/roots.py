@@ -17,7 +17,7 @@ _SYSTEMS: Final = {
     "debian-13": (("trixie",), ("systemd",)),
     "storage": (
         ("bookworm",),
-        ("systemd", "udev", "dbus", "kmod", "mdadm", "lvm2", "btrfs-progs", "xfsprogs", "nvme-cli"),
+        ("systemd", "udev", "dbus", "kmod", "mdadm", "lvm2", "cryptsetup-bin", "btrfs-progs", "xfsprogs", "nvme-cli"),
     ),
     "systemd-247": (("bookworm", "bullseye"), ("systemd/bullseye", "libsystemd0/bullseye", "rpm")),
 }

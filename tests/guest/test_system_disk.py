@@ -6,36 +6,11 @@ from pathlib import Path
 import pytest
 
 from .links import load_modules, set_parameters
-from .packages import UnavailableError
-from .storage.bed import DATA, PLAIN, PORTS, SWITCH, SWITCHED, boot_storage_bed, build_image
+from .storage.bed import DATA, PLAIN, PORTS, SWITCH, SWITCHED, run_doctor_until
 from .storage.faults import fail_member
 
 pytestmark = pytest.mark.timeout(1500)
 WATCHDOG = "$(cut -d ' ' -f 1 /run/holdfast/watchdog.status)"
-
-
-@pytest.fixture(scope="module")
-def image(tmp_path_factory):
-    try:
-        return build_image(tmp_path_factory.mktemp("image"))
-    except UnavailableError as missing:
-        pytest.skip(str(missing))
-
-
-@pytest.fixture(scope="class")
-def system(request, kernel, image, tmp_path_factory):
-    with boot_storage_bed(kernel, tmp_path_factory.mktemp("guest"), image, **request.cls.OPTIONS) as bed:
-        bed.protect("holdfast@fabric holdfast@hotplug")
-        yield bed
-
-
-def run_doctor_until(system, pattern):
-    """On the emulated processor, a request can time out while the services are busy with a card."""
-    for _ in range(5):
-        if re.search(pattern, output := system.attempt("holdfast doctor")[1]):
-            return output
-        print(output)  # noqa: T201
-    raise AssertionError(output)
 
 
 class TestMirror:

@@ -5,6 +5,7 @@ guest agent stays on the 9p root, so that it can observe a system whose disk is 
 """
 
 import json
+import re
 import shlex
 import subprocess
 import sys
@@ -171,12 +172,21 @@ class StorageBed:
         guest.eventually(is_whole, "the disk, and the resync")
 
 
+def run_doctor_until(system, pattern):
+    """On the emulated processor, a request can time out while the services are busy with a card."""
+    for _ in range(5):
+        if re.search(pattern, output := system.attempt("holdfast doctor")[1]):
+            return output
+        print(output)  # noqa: T201
+    raise AssertionError(output)
+
+
 @retry_set_up
 @contextmanager
-def boot_storage_bed(kernel, directory, image, members=MIRROR, parameters=""):
+def boot_storage_bed(kernel, directory, image, members=MIRROR, parameters="", modules=()):
     """Boot the guest from an image of `build_image`. Holdfast is not started. Raises UnavailableError."""
     parameters = f"boot=drives loglevel=2 pci=hpiosize=0 log_buf_len=8M {parameters}"
-    devices, modules = tuple(_list_devices(directory, image)), ("autofs4", "ahci", "sd_mod")
+    devices, modules = tuple(_list_devices(directory, image)), ("autofs4", "ahci", "sd_mod", *modules)
     try:
         with boot_guest(kernel, directory, devices, parameters, force_native=False, modules=modules) as guest:
             yield StorageBed(guest, kernel, members)

@@ -352,7 +352,8 @@ class DriverCall(Message, frozen=True):
     """Run one callback of a function's driver, in the recovery that `lease` and `token` identify.
 
     Calls with the same lease, step and channel are duplicates: they run once, and each gets the reply. `nonce`
-    distinguishes calls without a lease. A token below the highest one seen for the lease is refused.
+    distinguishes calls without a lease, and repetitions.
+    A token below the highest one seen for the lease is refused.
     """
 
     function: Address

@@ -242,7 +242,7 @@ class ResetSession(LeaseSession):
         card = [*self.votes_in_step(DriverStep.UNBIND)] if self.votes_in_step(DriverStep.ENUMERATE) else []
         if card:
             await self.call_drivers(DriverStep.BIND, card)
-            self.journal.forget_votes(card, DriverStep.UNBIND)
+            self.allow_repeated_calls(card, DriverStep.UNBIND)
             await self.set_pending_callbacks(unbind=kept_unbound)
             await self.call_drivers(DriverStep.UNBIND, (function for function in card if function in kept_unbound))
 

@@ -34,12 +34,7 @@ async def follow_new_layouts(session: LeaseSession, verified: RollForwardResult)
     for port in sorted({function.parent for function in pending if function and function.parent}):
         verified = await _renew_card(session, verified, port)
     changes |= _list_changes(verified)
-    if text := ". ".join(f"{function}: {change.text}" for function, change in sorted(changes.items()) if change.text):
-        why = f"the card's layout has changed: {text}"
-        session.publish_event(RecoveryProgress(step=DriverStep.ENUMERATE, why=why, has_new_layout=True))
-    for function, change in changes.items():
-        if change.unassigned:
-            _report_misfit(session, function, change)
+    _report_changes(session, changes)
     await session.call_drivers(DriverStep.BIND, (function for function, change in changes.items() if change.is_added))
     return verified
 
@@ -81,7 +76,7 @@ async def _unbind_for_removal(session: LeaseSession, card: Collection[Address], 
     journal = session.journal
     if was_kept:
         journal.update_record_details(replaced=(*journal.record.details.replaced, *card))
-    journal.forget_votes(card, DriverStep.UNBIND, DriverStep.BIND)
+    session.allow_repeated_calls(card, DriverStep.UNBIND, DriverStep.BIND)
     await journal.save()
     await session.call_drivers(DriverStep.UNBIND, card, ChannelState.FROZEN, is_restart=True)
     votes = session.votes_in_step(DriverStep.UNBIND)
@@ -101,7 +96,7 @@ async def _enumerate(
     session: LeaseSession, verified: RollForwardResult, port: Address, card: Collection[Address]
 ) -> RollForwardResult:
     """Have the functions of `card` removed, and the port's bus scanned."""
-    session.journal.forget_votes((port,), DriverStep.ENUMERATE)
+    session.allow_repeated_calls((port,), DriverStep.ENUMERATE)
     await session.call_drivers(DriverStep.ENUMERATE, (port,), is_restart=bool(card))
     if session.votes_in_step(DriverStep.ENUMERATE).get(port) is not Vote.NONE:
         return verified
@@ -112,6 +107,17 @@ async def _enumerate(
     unchanged = {outcome.function: outcome for outcome in verified.outcomes}
     outcomes = (item if item.layout_change else unchanged.get(item.function, item) for item in scanned.outcomes)
     return msgspec.structs.replace(verified, outcomes=tuple(outcomes))
+
+
+def _report_changes(session: LeaseSession, changes: dict[Address, LayoutChange]) -> None:
+    if text := ". ".join(f"{function}: {change.text}" for function, change in sorted(changes.items()) if change.text):
+        why = f"the card's layout has changed: {text}"
+        if any(not (change.is_enumerated or change.is_stale or change.is_added) for change in changes.values()):
+            why += ". Linux keeps the old one until the card is removed and rescanned"
+        session.publish_event(RecoveryProgress(step=DriverStep.ENUMERATE, why=why, has_new_layout=True))
+    for function, change in changes.items():
+        if change.unassigned:
+            _report_misfit(session, function, change)
 
 
 def _report_misfit(session: LeaseSession, function: Address, change: LayoutChange) -> None:

@@ -29,7 +29,7 @@ from holdfast.shared.protocol.fabric import Closed, FunctionOutcome, Open, Opene
 from holdfast.shared.protocol.procedures import PortResult, RollForwardResult
 from holdfast.shared.protocol.records import RecoveryRecord, Step, Verdict
 from holdfast.shared.protocol.requests import ChannelState, DriverCall, DriverStep, ResetMethod, ResetStep, Vote
-from holdfast.shared.runtime import BusError, WrongRevision, cancel_and_wait, wait_for_first
+from holdfast.shared.runtime import BusError, WrongRevision, cancel_and_wait, random_id, wait_for_first
 from holdfast.shared.runtime.ports import FabricClient, FencedError, LeaseHandle, RefusedError, keep_alive
 from holdfast.shared.runtime.service import ServiceContext
 
@@ -38,6 +38,7 @@ from .drivers import DriverCaller
 from .journal import Journal
 
 _NO_RESPONSE_EXPLANATION: Final = "the port does not respond; waiting for a possible recovery of a parent port"
+_NONCE_BYTES: Final = 4
 _UPSTREAM_RECOVERY_WAIT_S: Final = 1.0  # ample for an interrupt and two messages, which take milliseconds
 SLOW_CALLBACK_THRESHOLD_S: Final = 0.5  # a slower vote is journaled at once, others with the next step
 BROKEN_LEASE_CALLBACK_TIMEOUT_S: Final = 5.0  # per callback; enough for a working driver
@@ -134,6 +135,7 @@ class LeaseSession(ABC):
         self.refusal_message = ""  # set if a refusal by the fabric aborted the session
         self._drivers = DriverCaller(host.context, partial(host.fabric.confirm_lease, handle))
         self._hardware_outcomes: tuple[FunctionOutcome, ...] = ()  # of the last roll forward
+        self._nonces: dict[Address, str] = {}
         self._current_callback = ""  # as the journal names it
         self._start_time = asyncio.get_running_loop().time() - handle.lease.age_s
 
@@ -351,7 +353,14 @@ class LeaseSession(ABC):
         key = channel if channel is ChannelState.PERM_FAILURE else step  # the callback's name in the journal
         skip = {*record.get_votes(key), *record.details.timed_out_drivers}
         calls = [
-            DriverCall(function=function, step=step, channel=channel, lease=self.id, token=self.handle.token)
+            DriverCall(
+                function=function,
+                step=step,
+                channel=channel,
+                lease=self.id,
+                token=self.handle.token,
+                nonce=self._nonces.get(function, ""),
+            )
             for function in functions
             if function not in skip
         ]
@@ -383,6 +392,11 @@ class LeaseSession(ABC):
         )
         if calls and step in _UNBINDING_STEPS and self.topology.has_kernel:
             await self._refresh_snapshots()
+
+    def allow_repeated_calls(self, functions: Collection[Address], *steps: DriverStep) -> None:
+        """Let these steps run again. The journal and the drivers' service would both take them for duplicates."""
+        self.journal.forget_votes(functions, *steps)
+        self._nonces |= dict.fromkeys(functions, random_id(_NONCE_BYTES))
 
     def _vote_without_service(self, step: DriverStep, *, is_restart: bool) -> Vote | None:
         """Return the vote of a driver for which no service answers; None to wait for one."""

@@ -24,9 +24,9 @@ from holdfast.services.fabric.rules.layout import (
     EnumeratedLayout,
     Impact,
     decode_all_bars,
-    format_size,
     list_addresses,
     list_bar_registers,
+    list_unassigned,
 )
 from holdfast.shared.config_access import (
     read_op,
@@ -57,6 +57,7 @@ class _Reading(NamedTuple):
     bar_sizes: tuple[int, ...] = ()
     was_blank: bool = False
     is_multi_function: bool = False
+    is_enumerated: bool = False
 
 
 _GONE: Final = _Reading((Difference("the function is gone", Impact.STALE),))
@@ -128,9 +129,14 @@ async def check_card(state: FabricState, lease: Lease, addresses: Collection[Add
         return CheckedCard(lease, topology)
     view = await read_port_view(port)
     is_disturbed = has_changed or bool(view and view.latched_changes)
+    # A tool or the kernel may have restored these. After our own restore, an earlier holder may be binding the driver.
+    pending = state.pending_callbacks
+    suspects = {*pending.unbind, *[*addresses] * is_disturbed} - {*pending.error_detected, *pending.reset_prepare}
     readings, blank, is_multi_function = {}, set(), False
     for saved in present:
-        reading = await _read_function(state, lease, saved, found[saved.address], is_disturbed=is_disturbed)
+        reading = await _read_function(
+            state, lease, saved, found[saved.address], may_be_restored=saved.address in suspects
+        )
         readings[saved.address] = reading
         blank.update([saved.address] * reading.was_blank)
         has_changed |= any(item.impact for item in reading.differences)
@@ -166,7 +172,7 @@ def _has_accepted_new_ids(
 
 
 async def _read_function(
-    state: FabricState, lease: Lease, saved: SavedFunction, now: FunctionSnapshot, *, is_disturbed: bool
+    state: FabricState, lease: Lease, saved: SavedFunction, now: FunctionSnapshot, *, may_be_restored: bool
 ) -> _Reading:
     resources: Resources = await QueryResources(saved.address)
     function, known = now.function, state.topology.get(saved.address)
@@ -174,25 +180,26 @@ async def _read_function(
     bars = decode_all_bars(function, {register.offset: register.value for register in now.registers})
     addresses = list_addresses(bars)
     has_moved = not addresses <= list_addresses(old.bars)
-    if addresses and (resources.inode != saved.inode if saved.inode else has_moved):
-        return _Reading()  # the tool has had the kernel enumerate it
     fields = await _read_fixed_fields(function)
-    differences = [*old.compare_registers(function, fields, bars), *old.compare_addresses(bars)]
+    differences = [*old.compare_registers(function, fields, bars)]
+    if resources.inode != saved.inode if saved.inode else has_moved:  # the tool has had the kernel enumerate it
+        if addresses:
+            return _Reading(tuple(item._replace(impact=Impact.USABLE) for item in differences), is_enumerated=True)
+        differences += old.compare_assignments()
+    differences += old.compare_addresses(bars)
     new_ids = known.identity.differences(function.identity) - FIRMWARE_FIELDS - {IdentityField.SERIAL}
     if new_ids and state.topology.has_kernel:  # by which the kernel chooses the driver
         differences.append(Difference(f"its {' and '.join(sorted(new_ids))} ID", Impact.USABLE))
     is_blank = not (addresses or (now.saved_value_of(reg.COMMAND) or 0) & _DECODING)
-    # A tool or the kernel may have restored it. If an earlier holder did, that holder may be binding its driver.
-    pending = state.pending_callbacks
-    is_idle = resources.is_driverless and saved.address not in {*pending.error_detected, *pending.reset_prepare}
     masks: Mapping[int, Bar] = {}
-    if resources.ranges and (is_blank or (is_disturbed and is_idle and not has_moved)):
+    if resources.ranges and (is_blank or (may_be_restored and resources.is_driverless and not has_moved)):
         masks = await _size_bars(lease, saved, now)
         if any(old.compare_sizes(masks)):  # a function may drop a write just after it has become ready
             masks = await _size_bars(lease, saved, now)
         differences += old.compare_sizes(masks)
-    sizes = (0 if (bar := masks.get(index, Bar(0))).is_io else bar.size for index in range(ROM))
-    return _Reading(tuple(differences), tuple(sizes), is_blank and bool(masks), bool(fields.get(MULTI_FUNCTION)))
+    return _Reading(
+        tuple(differences), old.list_needed_sizes(masks), is_blank and bool(masks), bool(fields.get(MULTI_FUNCTION))
+    )
 
 
 async def _size_bars(lease: Lease, saved: SavedFunction, now: FunctionSnapshot) -> dict[int, Bar]:
@@ -241,8 +248,14 @@ async def _record_change(
     for saved in (saved for saved in lease.functions if saved.address in readings):
         reading, known = readings[saved.address], state.topology.get(saved.address)
         text = "; ".join(item.text for item in reading.differences)
-        change = LayoutChange(text=text, is_stale=is_stale, bar_sizes=reading.bar_sizes)
-        changed.append(replace(saved, layout_change=change, registers=() if is_stale else saved.registers))
+        change = LayoutChange(
+            text=text,
+            is_stale=is_stale,
+            bar_sizes=reading.bar_sizes,
+            is_enumerated=reading.is_enumerated and not is_stale,
+        )
+        registers = found[saved.address].registers if reading.is_enumerated else saved.registers
+        changed.append(replace(saved, layout_change=change, registers=() if is_stale else registers))
         function = found[saved.address].function if saved.address in found else known
         snapshots.append(FunctionSnapshot(replace(function, identity=known.identity), changed[-1].registers))
     lease = await _store(lease, changed, sync=False)
@@ -283,10 +296,7 @@ async def _save_anew(saved: SavedFunction | None, now: FunctionSnapshot, *, is_e
     added = LayoutChange(text="the function is new", is_added=True)
     saved = saved or SavedFunction(address=now.function.address, identity=now.function.identity, layout_change=added)
     change, ranges = saved.layout_change or LayoutChange(), (await QueryResources(saved.address)).ranges
-    unassigned = tuple(
-        f"BAR {index} ({format_size(size)})"
-        for index, size in enumerate(change.bar_sizes)
-        if size and index in ranges and not ranges[index][0]
-    )
+    bars = decode_all_bars(now.function, {register.offset: register.value for register in now.registers})
+    unassigned = tuple(list_unassigned(bars, change.bar_sizes, ranges))
     change = replace(change, is_stale=False, is_enumerated=is_enumerated, unassigned=unassigned)
     return replace(saved, registers=now.registers, layout_change=change)

@@ -117,6 +117,7 @@ def _find_unmount(host_uses: HostUses, first: Mount) -> tuple[str, ...]:
     """Return the command that unmounts a file system everywhere; none if the kernel itself uses a path in it."""
     paths = [mount.mount_point for mount in host_uses.mounts if mount.disks == first.disks]
     others = (mount for mount in (*host_uses.mounts, *host_uses.other_mounts) if mount.disks != first.disks)
+    others = (mount for mount in others if mount.fs_type != "autofs" or mount.mount_point not in paths)
     used = (
         *(path for mount in others for path in (mount.mount_point, *mount.layers)),
         *(disk.backing_file for disk in host_uses.disks.values()),

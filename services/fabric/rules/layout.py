@@ -4,7 +4,7 @@ A firmware or FPGA image may change that layout under the same IDs. The kernel s
 because a function that is decoding cannot be sized. The lease supplies the rest.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from enum import IntEnum
 from typing import Final, NamedTuple
 
@@ -69,7 +69,18 @@ def list_addresses(bars: Mapping[int, Bar]) -> set[tuple[int, int]]:
     return {(index, bar.address) for index, bar in bars.items() if index < ROM and bar.address}
 
 
-def format_size(size: int) -> str:
+def list_unassigned(
+    bars: Mapping[int, Bar], sizes: Sequence[int], ranges: Mapping[int, tuple[int, int]]
+) -> Iterator[str]:
+    """Yield the needed BARs that have no address. A new function has no `sizes`, but type bits may show its BARs."""
+    for index in sorted(bars.keys() & ranges.keys()):
+        is_ordinary, (start, known_size) = index < ROM and not bars[index].is_io, ranges[index]
+        size = sum(sizes[index : index + 1]) or known_size * is_ordinary
+        if not start and (size or (is_ordinary and bars[index].type_bits)):
+            yield _name_bar(index) + f" ({_format_size(size)})" * bool(size)
+
+
+def _format_size(size: int) -> str:
     """Return a size in the largest unit that divides it."""
     power = max((size & -size).bit_length() - 1, 0) // 10
     return f"{size >> 10 * power} {_UNITS[power]}" if size else "none"
@@ -116,6 +127,19 @@ class EnumeratedLayout:
                 if 0 < start - address < (address & -address):
                     yield Difference(f"{_name_bar(index)} has become too large for its address", Impact.STALE)
 
+    def compare_assignments(self) -> Iterator[Difference]:
+        """Yield a difference if the kernel has assigned other addresses than the saved ones."""
+        assigned = {index: Bar(start) for index, (start, _) in self._resources.ranges.items()}
+        if list_addresses(assigned) != list_addresses(self.bars):
+            yield Difference("the addresses of its BARs, in an enumeration before its last reset", Impact.STALE)
+
+    def list_needed_sizes(self, masks: Mapping[int, Bar]) -> tuple[int, ...]:
+        """Return by number the sizes of the memory BARs, and of those VF BARs for which the kernel had room."""
+        ranges = self._resources.ranges
+        needed = {*range(ROM), *(index for index in ranges if index >= FIRST_VF_BAR and ranges[index][0])}
+        sizes = {index: bar.size for index, bar in masks.items() if index in needed and not bar.is_io}
+        return tuple(sizes.get(index, 0) for index in range(FIRST_VF_BAR + len(reg.VF_BAR)))
+
     def compare_sizes(self, masks: Mapping[int, Bar]) -> Iterator[Difference]:
         """Yield the BARs that have another size. `masks`: as read after all ones were written."""
         resizable = {  # a reset returns these to their default size, and the restore undoes that
@@ -125,21 +149,23 @@ class EnumeratedLayout:
             if control is not None
         }
         for index in sorted(masks.keys() & self._resources.ranges.keys() - resizable):
-            old, new, impact = self._resources.ranges[index][1], masks[index].size, self._find_impact(index)
+            old, new = self._resources.ranges[index][1], masks[index].size
             if index >= FIRST_VF_BAR:
                 if not (total := self._fields.get(_TOTAL_VFS)):
                     continue
                 old, new = old // total, new and max(new, (self._find_saved(reg.SYSTEM_PAGE_SIZE) or 1) * _PAGE)
-            # The kernel forgets the size of a BAR for which it has found no room, and may pad a small one.
-            was_unassigned = not old and any(self.bars.get(index, ()))
-            is_smaller = 0 < new < old
-            if new == old or was_unassigned:
-                continue
-            if (is_smaller and (old <= _PAGE or self._resources.may_be_padded)) or (not old and index >= ROM):
-                impact = Impact.DOUBTFUL
-            elif is_smaller and index < ROM:
-                impact = Impact.USABLE
-            yield Difference(f"{_name_bar(index)} from {format_size(old)} to {format_size(new)}", impact)
+            if new != old and (impact := self._rate_size(index, old, new)) is not None:
+                yield Difference(f"{_name_bar(index)} from {_format_size(old)} to {_format_size(new)}", impact)
+
+    def _rate_size(self, index: int, old: int, new: int) -> Impact | None:
+        """Return the impact of another size. The kernel forgets a BAR that does not fit, and may pad a small one."""
+        bar, is_smaller = self.bars.get(index, Bar(0)), 0 < new < old
+        if not old and any(bar):
+            has_worked = (self._find_saved(reg.COMMAND) or 0) & reg.Command.BUS_MASTER
+            return None if has_worked or bar.is_io or index >= ROM else Impact.USABLE  # it may fit now
+        if (is_smaller and (old <= _PAGE or self._resources.may_be_padded)) or (not old and index >= ROM):
+            return Impact.DOUBTFUL
+        return Impact.USABLE if is_smaller and index < ROM else self._find_impact(index)
 
     def _find_impact(self, index: int) -> Impact:
         return Impact.STALE if index < ROM else Impact.USABLE if index == ROM else self._vf_impact

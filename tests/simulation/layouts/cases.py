@@ -8,7 +8,7 @@ from tests.simulation.escalation.rig import MODES, POWERED, Seat
 from tests.topologies import card, port
 
 SLOTS = ({}, {"slot": {"number": 3}}, {"slot": POWERED}, {"slot": {"number": 3, "out_of_band_presence": True}})
-OPERATIONS = ("unbind", "unbind", "keep", "reset", "reset_in_hold")
+OPERATIONS = ("unbind", "unbind", "restore", "rescan", "rescan_and_reset", "keep", "reset", "reset_in_hold")
 SIZES = (0x2000, 0x4000, 0x10000, 0x40000)
 TOO_LARGE = 0x400_0000
 CAPABILITIES = {"aer": (True, False), "acs": (False, True), "ltr": (False, True), "msi_x": (0, 8)}
@@ -39,6 +39,11 @@ def generate_case(seed):
     # Otherwise nothing distinguishes a missing function from a hung one, or gives a reset a reason to scan the bus.
     if len(old) != len(new) and min(len(old), len(new)) > 1 and (len(new) < len(old) or operation == "reset"):
         new[0]["flr"] = not old[0]["flr"]
+    is_comparable = (
+        len(old) == len(new) and TOO_LARGE not in new[0]["bars"] and MODES[seed % len(MODES)] is not Mode.OWN
+    )
+    if operation in {"restore", "rescan", "rescan_and_reset"} and not is_comparable:  # these tools need a kernel
+        operation = "unbind"
     victim = rng.choice(("", "", "fabric", "coordinator"))
     return Case(MODES[seed % len(MODES)], old, new, operation, rng.choice(SLOTS), victim, rng.randrange(1, 90))
 

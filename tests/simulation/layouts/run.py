@@ -103,6 +103,27 @@ class Update:
         with observe_failpoints(self._on_point):
             return await self._run()
 
+    async def _reload(self):
+        self.rig.inject("link_flap", self.rig.seat.port, for_s=0.5)
+        self._load_image()
+        self._points = None
+        await asyncio.sleep(1)
+
+    async def _run_tool(self, operation):
+        await self._reload()
+        devices, port = self.rig.kernel and self.rig.kernel.devices, self.rig.port.function.address
+        if operation == "restore":
+            for device in devices.devices_below(port):
+                devices.restore_config_space(device.address)
+        if operation.startswith("rescan"):
+            for device in devices.devices_below(port):
+                await devices.remove_device(device, by_holdfast=False)
+            await devices.scan_bus(devices.by_address[port])
+            await asyncio.sleep(1)
+        if operation == "rescan_and_reset":
+            await self._reload()
+        self._points = count()
+
     async def _run(self):
         port, operation = self.rig.port.function.address, self.case.operation
         reset = {"function": Address.parse(CARD), "method": ResetMethod.BUS, "whole_subtree": True}
@@ -119,9 +140,7 @@ class Update:
                 await self._request("reset", Reset(**reset, lease=lease, key="key"))
                 await asyncio.sleep(100)
             else:
-                self.rig.inject("link_flap", self.rig.seat.port, for_s=0.5)
-                self._load_image()
-                await asyncio.sleep(1)
+                await self._run_tool(operation)
             self._points = None if operation == "reset_in_hold" else self._points
             await self._request("release", ReleaseHold(lease=lease, key="key"))
         self.client.timeout_s = 300
@@ -147,6 +166,8 @@ async def check_update(case, *, fits):
         assert not (faults := [*list_faults(rig)]), (faults, outcome)
         assert "slot_power" not in rig.steps, "the slot was power-cycled"
         assert outcome.exit_code in {ExitCode.OK, *[ExitCode.REPLACED] * (case.operation == "keep")}, outcome
+        if case.operation.startswith("rescan"):  # the tool has enumerated it
+            return outcome, lines
         assert any("layout has changed" in line for line in lines) == (case.old != case.new), lines
         kept = [address for address in before if address.bus == 3 and devices.get(address) is before[address]]
         if case.old == case.new:

@@ -29,7 +29,9 @@ def test_a_card_is_as_usable_as_after_a_fresh_enumeration():
 def test_one_line_says_what_has_changed(operation, bar, verdict):
     outcome, lines = play(Case(Mode.PROTECT, [IMAGE], [IMAGE | {"bars": [bar, 0x4000]}], operation))
     assert outcome.verdicts["0000:03:00.0"] == verdict
-    assert lines == [f"the card's layout has changed: 0000:03:00.0: BAR 0 from 64 KiB to {bar >> 10} KiB"]
+    assert [line.partition(". ")[0] for line in lines] == [
+        f"the card's layout has changed: 0000:03:00.0: BAR 0 from 64 KiB to {bar >> 10} KiB"
+    ]
 
 
 def test_a_fabric_that_is_killed_while_it_sizes_leaves_no_wrong_address():

@@ -29,6 +29,7 @@ def make_layout(registers, ranges):
         (ROM, 64 * KIB, 128 * KIB, {}, Impact.USABLE),
         (ROM, 0, 128 * KIB, {}, Impact.DOUBTFUL),  # or the kernel had no room for it
         (0, 0, 32, {r.BAR[0]: 0x1}, None),  # no I/O space
+        (0, 0, 1 << 20, {r.BAR[0]: 0xC}, Impact.USABLE),  # the previous image did not fit
         (0, 4 * KIB, 256, {}, Impact.DOUBTFUL),  # quirk_extend_bar_to_page()
         (2, 1 << 34, 1 << 28, {r.RESIZABLE_BAR_CONTROL[0]: 0xE22}, None),
         (0, 1 << 20, 1 << 28, {r.RESIZABLE_BAR_CONTROL[0]: 0xE22}, Impact.STALE),

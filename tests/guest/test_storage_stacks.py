@@ -43,6 +43,11 @@ STACKS = {
 class TestStacks:
     OPTIONS = {"members": (PLAIN, SWITCHED), "modules": ("dm_crypt", "xts", "ecb", "raid0", "loop", "algif_skcipher")}  # noqa: RUF012
 
+    @pytest.fixture(scope="class", autouse=True)
+    @classmethod
+    def without_monitor(cls, system):
+        system.run("systemctl mask --runtime holdfast-monitor")  # it only costs emulated CPU time
+
     def test_the_recipe_updates_each_member_of_the_root_mirror(self, system):
         system.protect()
         writer = system.guest.start(f"exec nsenter -t 1 -m sh -ec 'until [ -e /dev/stop ]; do {WRITE}; sleep 1; done'")
@@ -72,10 +77,12 @@ class TestStacks:
     def test_the_command_for_a_dead_drive_runs_to_its_end(self, system, stack):
         system.protect()
         build, stop = STACKS[stack]
-        system.run(f"D={system.find_disk(DATA)}; wipefs -aq $D; {build} && sync")
-        system.links.act("stuck 1", DATA.port)
-        output = run_doctor_until(system, "devices of")
-        command = re.search("devices of[^`]*`([^`]*)`", output)[1]
+        system.run(
+            f"D={system.find_disk(DATA)}; wipefs -aq $D; echo 4000 > /sys/block/${{D##*/}}/queue/io_timeout; {build} && sync && udevadm settle"
+        )
+        system.links.act("silent 1", DATA.port)
+        output = run_doctor_until(system, "it is in use")
+        command = re.search("it is in use[^`]*`([^`]*)`", output)[1]
         print(stack, command)  # noqa: T201
         assert ("&&" in command) == (stop is None), output
         system.run(f"{stop or ':'}; {command}")

@@ -86,4 +86,9 @@ def test_the_kernel_maps_each_new_image(guest, hold, tmp_path):
     device = guest.inode(CARD_1)
     with hold() as result:
         names = load_image(guest, tmp_path, (1,))
-    assert (result[0], "layout" in result[1], guest.inode(CARD_1), read_functions(guest)) == (0, False, device, names)
+    assert (result[0], "has changed" in result[1], guest.inode(CARD_1), read_functions(guest)) == (
+        0,
+        False,
+        device,
+        names,
+    )

@@ -254,6 +254,8 @@ async def _record_change(
             bar_sizes=reading.bar_sizes,
             is_enumerated=reading.is_enumerated and not is_stale,
         )
+        if saved.layout_change and saved.layout_change.is_added and not saved.layout_change.is_enumerated:
+            change = replace(change, text=saved.layout_change.text, is_added=True)  # a successor repeats the check
         registers = found[saved.address].registers if reading.is_enumerated else saved.registers
         changed.append(replace(saved, layout_change=change, registers=() if is_stale else registers))
         function = found[saved.address].function if saved.address in found else known

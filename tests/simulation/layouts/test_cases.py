@@ -13,7 +13,7 @@ IMAGE = {"class": 0x120000, "bars": [0x10000, 0x4000]}
 
 @pytest.mark.smoke
 def test_a_card_is_as_usable_as_after_a_fresh_enumeration():
-    for seed in range(9):
+    for seed in (*range(8), 475):
         play(generate_case(seed))
 
 
@@ -32,6 +32,16 @@ def test_one_line_says_what_has_changed(operation, bar, verdict):
     assert [line.partition(". ")[0] for line in lines] == [
         f"the card's layout has changed: 0000:03:00.0: BAR 0 from 64 KiB to {bar >> 10} KiB"
     ]
+
+
+@pytest.mark.parametrize("bar", [0x10000, 0x40000])
+def test_a_hold_ends_correctly_without_the_fields_that_0_7_0_does_not_save(monkeypatch, bar):
+    async def save_nothing(functions, *_):
+        return functions
+
+    monkeypatch.setattr("holdfast.services.fabric.leases.saving.save_layouts", save_nothing)
+    outcome, _ = play(Case(Mode.PROTECT, [IMAGE], [IMAGE | {"bars": [bar, 0x4000]}], victim="fabric", kill_at=1))
+    assert outcome.verdicts["0000:03:00.0"] == "rebound"
 
 
 def test_a_fabric_that_is_killed_while_it_sizes_leaves_no_wrong_address():

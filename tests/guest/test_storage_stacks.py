@@ -18,7 +18,7 @@ STACKS = {
     "plain": (MOUNT.format("$D"), None),
     "odd path": ('P=$(printf \'/srv/a\\r\\377\'); mkfs.ext4 -qF $D && mkdir "$P" && mount $D "$P"', None),
     "lvm": (
-        f"vgcreate -y vg $D && lvcreate -y -L 32M -n data vg && {MOUNT.format('/dev/mapper/vg-data')}",
+        f"vgcreate -y --setautoactivation n vg $D && lvcreate -y -L 32M -n data vg && {MOUNT.format('/dev/mapper/vg-data')}",
         "umount /srv/data; dmsetup remove --retry vg-data",
     ),
     "luks": (

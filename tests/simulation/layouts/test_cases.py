@@ -21,7 +21,7 @@ def test_a_card_is_as_usable_as_after_a_fresh_enumeration():
     ("operation", "bar", "verdict"),
     [
         ("unbind", 0x8000, "rebound"),
-        ("keep", 0x8000, "kept"),
+        ("keep", 0x8000, "rebound"),  # igb has no reset callbacks
         ("keep", 0x20000, "replaced"),
         ("reset", 0x20000, "rebound"),
     ],
@@ -29,6 +29,7 @@ def test_a_card_is_as_usable_as_after_a_fresh_enumeration():
 def test_one_line_says_what_has_changed(operation, bar, verdict):
     outcome, lines = play(Case(Mode.PROTECT, [IMAGE], [IMAGE | {"bars": [bar, 0x4000]}], operation))
     assert outcome.verdicts["0000:03:00.0"] == verdict
+    assert ("Linux keeps the old one" in lines[0]) == ((operation, verdict) == ("keep", "rebound"))
     assert [line.partition(". ")[0] for line in lines] == [
         f"the card's layout has changed: 0000:03:00.0: BAR 0 from 64 KiB to {bar >> 10} KiB"
     ]

@@ -20,6 +20,7 @@ from .use_readers import read_host_uses
 from .uses import HostUses, Mount, functions_of_disks
 
 _SYSTEM_DIRECTORIES: Final = ("/usr/lib", "/var/lib/private/holdfast-nats", "/var/log/journal", sys.prefix)
+_LOCAL_DISKS: Final = ("loop", "ram", "zram", "pmem", "mmcblk", "vd", "xvd")
 _REMOTE_TYPES: Final = ("nfs", "ceph", "cifs", "smb", "lustre")
 _DEVICELESS_TYPES: Final = frozenset({"rootfs", "tmpfs", "devtmpfs", "ramfs", "autofs", "9p", "virtiofs"})
 _STRIPED_LEVELS: Final = {"linear": 0, "raid0": 0, "raid4": 1, "raid5": 1, "raid6": 2}  # with the members they may lose
@@ -58,11 +59,10 @@ class SystemDisks:
 
 def _list_possible_uses(mount: Mount) -> tuple[UseKind, ...]:
     """Return the kinds of use behind which a file system may hide, if sysfs does not lead to its functions."""
-    if mount.disks or mount.fs_type.startswith(_REMOTE_TYPES):
+    if mount.fs_type.startswith(_REMOTE_TYPES) or not all(disk.startswith(_LOCAL_DISKS) for disk in mount.disks):
         return (UseKind.NETWORK_INTERFACE,)
-    if mount.fs_type in _DEVICELESS_TYPES:
-        return ()
-    return UseKind.EXCLUSIVELY_CLAIMED, UseKind.VOLUME_MEMBER, *[UseKind.MOUNTED] * bool(mount.layers)
+    is_explained = mount.disks or mount.layers or mount.fs_type in _DEVICELESS_TYPES
+    return () if is_explained else (UseKind.EXCLUSIVELY_CLAIMED, UseKind.VOLUME_MEMBER)
 
 
 def _find_system_functions(uses: HostUses, ledger: Path) -> tuple[frozenset[Address], list[Mount]]:
@@ -72,6 +72,7 @@ def _find_system_functions(uses: HostUses, ledger: Path) -> tuple[frozenset[Addr
     paths = (*_SYSTEM_DIRECTORIES, *uses.swap_paths)
     found = (*_find_vital_mounts(uses, ledger), *(_find_mount(uses, Path(path)) for path in paths))
     mounts = [mount or Mount("/", "rootfs", frozenset()) for mount in found]
+    mounts += filter(None, [_find_mount(uses, Path(layer)) for mount in mounts for layer in mount.layers])
     functions = functions_of_disks(uses.disks, {*uses.swaps}.union(*(mount.disks for mount in mounts)))
     return functions, [mount for mount in mounts if not functions_of_disks(uses.disks, mount.disks)]
 

@@ -77,6 +77,12 @@ async def test_no_override_is_offered_for_the_system_but_one_works(tree, root):
     assert find_in_use_refusal(uses, [use.name for use in uses], ROOT) is None
 
 
+@pytest.mark.parametrize(("layer", "is_offered"), [("/lower", True), ("/data/root", False)])
+async def test_under_an_overlay_root_only_the_drive_of_a_layer_is_a_system_drive(tree, layer, is_offered):
+    set_mounts(tree, f"0:7 / / rw - overlay none rw,lowerdir={layer},upperdir=/upper", DATA)
+    assert ("--override /data" in find_in_use_refusal(await find_uses(tree), (), ROOT).message) is is_offered
+
+
 @pytest.mark.parametrize("path", [b"/a\rb", b"/a\x0c\x1c", b"/\xff", "/a\u2028".encode(), b"/`a`"])
 async def test_any_bytes_in_a_mount_point(tree, path):
     tree.file("proc/1/mountinfo").write_bytes(b"1 1 " + DATA.encode().replace(b"/data", path))

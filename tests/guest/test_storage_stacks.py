@@ -33,7 +33,8 @@ STACKS = {
     "raid1": (
         (
             "truncate -s 64M /run/half && mdadm --create /dev/md2 --run --assume-clean -l 1 -n 2 $D "
-            f"$(losetup -f --show /run/half) && {MOUNT.format('/dev/md2')}"
+            f"$(losetup -f --show /run/half) && {MOUNT.format('/dev/md2')} && "
+            "echo 60000 > /sys/block/${D##*/}/queue/io_timeout"  # or md fails the member before `doctor` has run
         ),
         None,
     ),

@@ -191,7 +191,10 @@ class HardwareWithKernel:
 
     async def _wait_for_access(self, accesses: Sequence[ConfigSpan | ConfigWrite]) -> None:
         """Wait for a thread, and briefly for the functions that the kernel is resetting, as `ConfigAccessPool` does."""
-        await asyncio.sleep(_ACCESS_S + sum(self.kernel.devices.get_read_duration_s(item.address) for item in accesses))
+        await asyncio.sleep(_ACCESS_S)
+        for access in accesses:
+            if duration_s := self.kernel.devices.get_read_duration_s(access.address):
+                await asyncio.sleep(duration_s)
         in_reset, blocked = self.kernel.driver_core.in_reset, self.kernel.blocked
         for address in sorted(in_reset & {access.address for access in accesses}) if in_reset else ():
             is_done = partial(in_reset.isdisjoint, (address,))

@@ -16,6 +16,7 @@ SEEDS_BY_FAULT = {
     "reset that activates firmware": 166,
     "error just before the bind": 969,
     "hold that preempts a slot operation": 2340,
+    "card that wakes during a batch of slow reads": 2533,
 }
 
 

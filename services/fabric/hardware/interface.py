@@ -93,7 +93,7 @@ class ConfigWrite(NamedTuple):
 
 
 class Resources(NamedTuple):
-    """What was assigned to a function when it was enumerated."""
+    """The resources of a function, as assigned at its enumeration."""
 
     # The start and size of each BAR, numbered as in sysfs. Zeros: absent or unassigned. No entry: unknown.
     ranges: Mapping[int, tuple[int, int]] = {}
@@ -311,7 +311,7 @@ class Hardware(Protocol):
         """Return the host's functions in address order. With `below`, those outside that subtree may be left out."""
 
     async def read_resources(self, function: Address) -> Resources:
-        """Return what was assigned to a function. This does not access it."""
+        """Return the resources of a function. This does not access it."""
 
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:
         """Read the spans in order, as one step. A read that is not completed returns all ones."""

@@ -67,7 +67,7 @@ class SimulatorClient:
         return () if addresses is None else tuple(Address.parse(text) for text in addresses)
 
     async def read_resources(self, function: Address) -> Resources:
-        """Return what was assigned to a function."""
+        """Return the resources of a function."""
         ranges = await self._request("resources", str(function)) or ()
         return Resources({index: (start, size) for index, (start, size) in enumerate(ranges)})
 

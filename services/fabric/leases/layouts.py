@@ -51,7 +51,7 @@ _CAUSES: Final = frozenset({Cause.HOLD, Cause.USER_RESET})
 
 
 class _Reading(NamedTuple):
-    """What was found in one function."""
+    """The result of the layout check for one function."""
 
     differences: tuple[Difference, ...] = ()
     bar_sizes: tuple[int, ...] = ()

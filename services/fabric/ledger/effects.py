@@ -65,7 +65,7 @@ class ListKernelFunctions(msgspec.Struct, Effect[tuple[Address, ...]], frozen=Tr
 
 
 class QueryResources(msgspec.Struct, Effect[Resources], frozen=True):
-    """Query what was assigned to a function when it was enumerated."""
+    """Query the resources of a function."""
 
     function: Address
 

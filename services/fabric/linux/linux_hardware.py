@@ -165,7 +165,7 @@ class LinuxHardware:
 
     @retry_while_unreadable
     async def read_resources(self, function: Address) -> Resources:
-        """Return what was assigned to a function."""
+        """Return the resources of a function."""
         return read_resources(self._files, function)
 
     @retry_while_unreadable

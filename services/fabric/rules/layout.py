@@ -36,7 +36,7 @@ FIXED_FIELDS: Final[Mapping[str, tuple[reg.Register, int]]] = {
 
 
 class Impact(IntEnum):
-    """What a difference means for the kernel's view of a card."""
+    """The effect of a difference on the kernel's view of a card."""
 
     DOUBTFUL = 0  # an unchanged card can show it too, so it counts only beside another change
     USABLE = 1  # a bound driver can continue

@@ -77,7 +77,7 @@ class SimulatedHardware:
         return self._machine.enumerate_addresses()
 
     async def read_resources(self, function: Address) -> Resources:
-        """Return what was assigned to a function."""
+        """Return the resources of a function."""
         return Resources(dict(enumerate(self._machine.list_resources(function))))
 
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:
@@ -155,7 +155,7 @@ class HardwareWithKernel:
         return tuple(sorted(self.kernel.devices.by_address))
 
     async def read_resources(self, function: Address) -> Resources:
-        """Return what was assigned to a function."""
+        """Return the resources of a function."""
         if (device := self.kernel.devices.by_address.get(function)) is None:
             return Resources()
         return Resources(dict(enumerate(device.resources)), device.inode, is_driverless=device.driver is None)

@@ -1,4 +1,4 @@
-"""What a refusal and a remedy advise for the storage stacks of real hosts."""
+"""Refusals and remedies for the storage stacks of real hosts."""
 
 import pytest
 

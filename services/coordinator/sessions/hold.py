@@ -20,7 +20,7 @@ from holdfast.services.coordinator.decisions.plan import ChosenReset, choose_res
 from holdfast.shared.device_state import SELF_UNBINDING_DRIVERS
 from holdfast.shared.pcie import Address, timing
 from holdfast.shared.protocol.events import EventType, RecoveryProgress
-from holdfast.shared.protocol.fabric import FunctionOutcome, FunctionResult
+from holdfast.shared.protocol.fabric import FunctionOutcome, FunctionResult, driver_handles_reset
 from holdfast.shared.protocol.procedures import SKIPPED_UNDER_DRIVER, RollForwardResult
 from holdfast.shared.protocol.records import RecoveryRecord, Step
 from holdfast.shared.protocol.requests import DriverStep, ResetKind, ResetMethod, Vote, list_reset_methods
@@ -259,6 +259,12 @@ class ResetSession(LeaseSession):
 
     async def _reset_by_kernel(self, function: Address) -> None:
         """Have the kernel reset a function. Its driver may be unbound for that, so it expects reset_done meanwhile."""
+        if self.enclosing_hold_id is None and not self.topology.locked_down:
+            driver = await read_driver_name(self.context, function)
+            if driver and not driver_handles_reset(driver):  # it stays unbound until the BARs have been sized
+                await self.call_drivers(DriverStep.UNBIND, (function,))
+            if self.votes_in_step(DriverStep.UNBIND).get(function) is Vote.DISCONNECT:
+                self.journal.record_vote(DriverStep.RESET, function, Vote.DISCONNECT)  # which skips the reset
         others = self.handle.pending_callbacks.reset_prepare
         await self.set_pending_callbacks(reset_prepare={*others, function})
         await self.call_drivers(DriverStep.RESET, (function,))

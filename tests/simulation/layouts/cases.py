@@ -44,6 +44,8 @@ def generate_case(seed):
     )
     if operation in {"restore", "rescan", "rescan_and_reset"} and not is_comparable:  # these tools need a kernel
         operation = "unbind"
+    if operation == "reset" and is_comparable and len(old) == 1 and seed % 2:
+        operation = "kernel_reset"
     victim = rng.choice(("", "", "fabric", "coordinator"))
     return Case(MODES[seed % len(MODES)], old, new, operation, rng.choice(SLOTS), victim, rng.randrange(1, 90))
 

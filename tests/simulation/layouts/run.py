@@ -81,6 +81,16 @@ class Update:
         port.link.attach_far_end((child, child.link_spec) for child in port.function.children)
         self._points = count()
 
+    def _load_before_kernel_restores(self):
+        devices = self.rig.kernel.devices
+
+        async def load(address):
+            del devices.wait_device_ready
+            self._load_image()
+            return await devices.wait_device_ready(address)
+
+        devices.wait_device_ready = load
+
     def _on_write(self, address, offset, data):
         function = self.rig.find(str(address))
         if self._points is None and self.rig.port.function.is_secondary_bus_in_reset:
@@ -127,7 +137,10 @@ class Update:
     async def _run(self):
         port, operation = self.rig.port.function.address, self.case.operation
         reset = {"function": Address.parse(CARD), "method": ResetMethod.BUS, "whole_subtree": True}
-        if operation == "reset":
+        if operation == "kernel_reset":
+            self._load_before_kernel_restores()
+            reset["method"] = ResetMethod.KERNEL
+        if operation in {"reset", "kernel_reset"}:
             lease = (await self._request("reset", Reset(**reset))).lease
         else:
             drivers = HoldDriverPolicy.KEEP if operation == "keep" else HoldDriverPolicy.UNBIND

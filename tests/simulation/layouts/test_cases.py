@@ -24,6 +24,7 @@ def test_a_card_is_as_usable_as_after_a_fresh_enumeration():
         ("keep", 0x8000, "rebound"),  # igb has no reset callbacks
         ("keep", 0x20000, "replaced"),
         ("reset", 0x20000, "rebound"),
+        ("kernel_reset", 0x20000, "rebound"),  # the old address is still aligned
     ],
 )
 def test_one_line_says_what_has_changed(operation, bar, verdict):

@@ -11,7 +11,7 @@ import msgspec
 
 from holdfast.shared.pcie import Address, ErrorRegisters, Function
 from holdfast.shared.pcie.errors import ErrorReport, Severity
-from holdfast.shared.pcie.registers import Correctable
+from holdfast.shared.pcie.registers import Correctable, DeviceStatus
 
 from .scan import UNCORRECTABLE_SEVERITIES, ErrorScan, functions_reporting_to
 
@@ -147,7 +147,8 @@ def _logged_error_source(scan: ErrorScan) -> ErrorSource | None:
     """Return the source named by Error Source Identification, unless it responds and has no error status.
 
     A bridge to conventional PCI counts even without status: it forwards SERR# from devices that have no error
-    registers.
+    registers. As in Linux, ERR_FATAL is fatal whatever the sender's severity register says. Unlike Linux, it needs some
+    status in the sender, because a message without any may be left from an error that has been recovered.
     """
     severity = scan.latch.first_severity
     address = scan.latch.first_sender(scan.root.address, severity)
@@ -162,6 +163,10 @@ def _logged_error_source(scan: ErrorScan) -> ErrorSource | None:
     nearest = _find_function_or_bridge(scan, address)
     if with_status is not None or nearest is None:
         return with_status
+    errors = scan.errors_by_function.get(address) if severity is Severity.FATAL else None
+    if errors and (errors.uncorrectable_reports or errors.device_status & DeviceStatus.FATAL_DETECTED):
+        port = recovery_port(scan, address)
+        return None if port is None else ErrorSource(address, port, severity, errors.uncorrectable_reports)
     is_readable = nearest.address == address and nearest.capabilities.aer and address in scan.responding
     port = None if is_readable and not nearest.is_conventional_bridge else recovery_port(scan, nearest.address)
     return None if port is None else ErrorSource(function=address, port=port, severity=severity)

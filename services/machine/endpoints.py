@@ -3,6 +3,7 @@
 import asyncio
 from typing import Any, Final, cast
 
+import msgspec
 import structlog
 
 from holdfast.shared.device_state import DeviceFacts
@@ -79,12 +80,13 @@ class MachineEndpoints:
         reply: Message
         try:
             injection = self._machine.resolve_injection(message)
-            self._machine.inject(injection)
+            note = self._machine.inject(injection)
         except AddressError as error:
             reply = make_refusal(Reason.MALFORMED, f"`target`: {error}, or name a slot, for example slot:41")
         except InvalidHardwareError as error:
             reply = make_refusal(Reason.UNSUPPORTED, str(error))
         else:
-            reply = Injected(what=injection.what, target=injection.target)
-            _log.info("event injected", what=str(reply.what), target=str(reply.target), after_s=injection.after_s)
+            reply = Injected(what=injection.what, target=injection.target, note=note or msgspec.UNSET)
+            log = _log.bind(note=note) if note else _log
+            log.info("event injected", what=str(reply.what), target=str(reply.target), after_s=injection.after_s)
         await request.respond(reply)

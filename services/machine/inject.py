@@ -21,6 +21,7 @@ from .functions.function import SimulatedFunction
 from .functions.hang import Cure, Hang, Symptom, list_possible_cures
 from .functions.port import CardFunctionSpecs, SimulatedPort
 from .functions.slot import SimulatedSlot
+from .injection_notes import explain_missing_effect
 from .topology.loader import make_driver_spec, make_function_spec, replace_spec_fields
 from .topology.specs import InvalidHardwareError, LinkSpec, parse_error_names
 
@@ -45,7 +46,7 @@ class FaultInjector:
     def __init__(self, board: SimulatedBoard, topology_addresses: frozenset[Address]) -> None:
         self._board = board
         self._topology_addresses = topology_addresses
-        self._actions: dict[Injection, Callable[[SimulatedFunction, Inject], None]] = {
+        self._actions: dict[Injection, Callable[[SimulatedFunction, Inject], str | None]] = {
             Injection.REMOVE: lambda target, _: _get_port(target).remove_card(),
             Injection.INSERT: self._insert_card,
             Injection.SWAP: self._swap_card,
@@ -68,8 +69,11 @@ class FaultInjector:
             Injection.INTERRUPT_LOST: self._inject_interrupt,
         }
 
-    def validate_and_schedule(self, request: Inject) -> None:
-        """Validate the request, then apply it now or after its delay. Raises InvalidHardwareError."""
+    def validate_and_schedule(self, request: Inject) -> str:
+        """Validate the request, then apply it now or after its delay. Raises InvalidHardwareError.
+
+        Return why it has no visible effect, if it has none. For a delayed injection that is logged.
+        """
         target = self._resolve_target(request)
         if target is None and request.target not in self._topology_addresses:
             raise InvalidHardwareError(
@@ -82,12 +86,13 @@ class FaultInjector:
         _validate_fields(request)
         if request.after_s > 0:
             self._board.clock.call_later(request.after_s, lambda: self._apply_delayed(request))
-            return
-        self._apply_injection(request, target)
+            return ""
+        note = self._apply_injection(request, target)
         # Errors reported to an event collector raise an interrupt there, in another tree.
         self._board.settle_and_raise_interrupts(
             None if target is None or target.event_collector is not None else target.topmost_function
         )
+        return note
 
     def _apply_delayed(self, request: Inject) -> None:
         """Apply a scheduled injection, unless the hardware has changed so that it is no longer valid."""
@@ -95,17 +100,19 @@ class FaultInjector:
             target = self._resolve_target(request)
             if target is not None:
                 _validate_target(request, target)
-            self._apply_injection(request, target)
+            if note := self._apply_injection(request, target):
+                _log.info("delayed injection applied", what=request.what, target=str(request.target), note=note)
         except InvalidHardwareError as error:
             _log.warning("injection skipped", what=request.what, target=str(request.target), why=str(error))
 
-    def _apply_injection(self, request: Inject, target: SimulatedFunction | None) -> None:
+    def _apply_injection(self, request: Inject, target: SimulatedFunction | None) -> str:
         if request.what is Injection.DRIVER:  # a driver is software, and stays when the card is removed
             self._replace_driver(request)
-        elif target is None:
+            return ""
+        if target is None:
             raise InvalidHardwareError(f"{request.target} is not present: its card has been removed")
-        else:
-            self._actions[request.what](target, request)
+        note = explain_missing_effect(request, target)
+        return self._actions[request.what](target, request) or note
 
     def _resolve_target(self, request: Inject) -> SimulatedFunction | None:
         """Return the target function. For an injection that needs a port, a device stands for the port above it."""
@@ -177,24 +184,27 @@ class FaultInjector:
 
     # --- Errors ---
 
-    def _inject_error(self, target: SimulatedFunction, request: Inject) -> None:
-        """Inject the error `count` times: at once, or spread evenly over `for_s`."""
+    def _inject_error(self, target: SimulatedFunction, request: Inject) -> str:
+        """Inject the error `count` times: at once, or spread evenly over `for_s`. Return why it is not reported."""
         error, for_s = _parse_error(request), request.for_s or 0.0
         bursts = min(request.count, max(1, int(for_s / _ERROR_BURST_INTERVAL_S)))
-        for index in range(bursts):
+        obstacle = self._detect_repeatedly(target, error, request.count // bursts)
+        for index in range(1, bursts):
             share = (request.count + index) // bursts  # sums up to the count
-            if index:
-                self._board.clock.call_later(
-                    for_s * index / bursts, partial(self._detect_repeatedly, target, error, share)
-                )
-            else:
-                self._detect_repeatedly(target, error, share)
+            self._board.clock.call_later(for_s * index / bursts, partial(self._detect_repeatedly, target, error, share))
+        if obstacle:
+            return f"the error is not reported, because {obstacle}"
+        if self._board.firmware is not None and not _is_contained(target):
+            return "the firmware owns AER, and the simulated one passes on only errors that trigger DPC"
+        if not (target.caps.aer or error.uncorrectable_bits):
+            return f"{target.address} has no AER capability, so it does not record which error it has corrected"
+        return "a correctable error has no other severity" if request.severity and not error.uncorrectable_bits else ""
 
-    def _detect_repeatedly(self, target: SimulatedFunction, error: DetectedError, times: int) -> None:
+    def _detect_repeatedly(self, target: SimulatedFunction, error: DetectedError, times: int) -> str:
         """Have the target detect the error `times` times, unless its card has been removed in the meantime."""
-        if self._board.find_function(target.address) is target:
-            for _ in range(times):
-                detect_and_report_error(target, error)
+        if self._board.find_function(target.address) is not target:
+            return ""
+        return max(detect_and_report_error(target, error) for _ in range(times))
 
     def _trigger_dpc(self, target: SimulatedFunction, request: Inject) -> None:
         """Trigger DPC for the requested reason.
@@ -304,6 +314,12 @@ def _parse_error(request: Inject) -> DetectedError:
     return DetectedError(
         uncorrectable_bits=uncorrectable, correctable_bits=correctable, header=request.header, fatal=fatal
     )
+
+
+def _is_contained(function: SimulatedFunction) -> bool:
+    """Return whether DPC has triggered at the function or above it."""
+    is_triggered = bool(function.get_register(r.DPC_STATUS) & r.DpcStatus.TRIGGER)
+    return is_triggered or (function.parent is not None and _is_contained(function.parent))
 
 
 def _get_port(target: SimulatedFunction) -> SimulatedPort:

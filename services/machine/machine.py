@@ -1,5 +1,6 @@
 """One host's simulated hardware as the CPU sees it: config access and interrupts. No NATS or socket code."""
 
+import hashlib
 from collections.abc import Callable, Iterable
 from itertools import groupby
 from operator import itemgetter
@@ -9,7 +10,9 @@ import msgspec
 
 from holdfast.shared.pcie import Address, parse_slot_number
 from holdfast.shared.pcie import registers as r
+from holdfast.shared.protocol import to_builtins
 from holdfast.shared.protocol.requests import ChannelState, DriverCall, DriverResult, DriverStep, Inject, InjectRequest
+from holdfast.shared.runtime import random_id
 
 from .board.board import SimulatedBoard
 from .board.firmware import configure_new_functions, list_resources
@@ -20,8 +23,15 @@ from .inject import FaultInjector
 from .topology.specs import InvalidHardwareError, TopologyFile
 
 InterruptHandler = Callable[[Address, int], None]
+_ID_BYTES: Final = 8
 _ALL_ONES: Final = b"\xff"
 _BUS_NUMBER_REGISTERS: Final = (r.SECONDARY_BUS, r.SUBORDINATE_BUS)
+
+
+def make_boot_id(topology: TopologyFile) -> str:
+    """Return the id of a new power-on, which ends with `Topology.machine_id`."""
+    digest = hashlib.sha256(msgspec.json.encode(to_builtins(topology))).digest()
+    return f"{random_id(_ID_BYTES)}@{digest[:_ID_BYTES].hex()}"
 
 
 class Machine:
@@ -114,9 +124,9 @@ class Machine:
             raise InvalidHardwareError(f"{problem}; slots: {slot_list}")
         return ports[0]
 
-    def inject(self, request: Inject) -> None:
-        """Apply the injection now or after its delay. Raises InvalidHardwareError if it is invalid."""
-        self._injector.validate_and_schedule(request)
+    def inject(self, request: Inject) -> str:
+        """Apply the injection now or after its delay. Return `Injected.note`. Raises InvalidHardwareError."""
+        return self._injector.validate_and_schedule(request)
 
     async def call_driver(self, call: DriverCall) -> DriverResult:
         """Run one callback of the function's driver. Takes as long as the driver does."""

@@ -165,7 +165,7 @@ class Conclusion(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ClaimCard(Message, frozen=True):
-    """Reserve the card below a port for one escalation until `CLAIM_TTL_S` from now, or end that reservation.
+    """Reserve the card below a port for one escalation for the next 8 s, or end that reservation.
 
     It shares the subject of `Reset`, so that existing keys permit it. Releases up to 0.6 refuse it as malformed.
     """
@@ -573,10 +573,11 @@ class InjectRequest(Inject, frozen=True):
 
 
 class Injected(Message, frozen=True, tag="injected"):
-    """The event has been injected, or scheduled if it has a delay."""
+    """The event has been injected, or scheduled if it has a delay. `note` says why it has no visible effect."""
 
     what: Injection
     target: Address
+    note: str | msgspec.UnsetType = msgspec.UNSET
 
 
 InjectReply = Injected | Refused

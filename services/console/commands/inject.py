@@ -126,6 +126,7 @@ def inject(
                 print_status(
                     f"injected {reply.what} at {reply.target}{session.remedy_target.on_host}"
                     + (f", due in {injection.after_s:g} s" if injection.after_s else "")
+                    + (f"; {reply.note}" if reply.note else "")
                 )
 
     run_and_exit(target, run)

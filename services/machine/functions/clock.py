@@ -21,10 +21,10 @@ class HardwareScheduler:
         """Return the time of the event loop, in seconds."""
         return self._loop.time()
 
-    def call_later(self, delay_s: float, action: Callable[[], None]) -> Timer:
+    def call_later(self, delay_s: float, action: Callable[[], object]) -> Timer:
         """Run an action after a delay, and then let the machine settle."""
         return self._loop.call_later(delay_s, self._run_and_settle, action)
 
-    def _run_and_settle(self, action: Callable[[], None]) -> None:
+    def _run_and_settle(self, action: Callable[[], object]) -> None:
         action()
         self._settle()

@@ -29,7 +29,7 @@ _SOURCE_ID_MASK = 0xFFFF
 class DetectedError:
     """The errors that a function detects at one instant: AER status bits, and the header of the offending TLP.
 
-    `fatal` overrides the severity register. ADVISORY_NONFATAL among the correctable bits makes the non-fatal errors
+    `fatal` is written to the severity register. ADVISORY_NONFATAL among the correctable bits makes the non-fatal errors
     advisory: they are logged, and at most reported as correctable (§6.2.3.2.4).
     """
 
@@ -39,15 +39,22 @@ class DetectedError:
     fatal: bool | None = None
 
 
-def detect_and_report_error(function: SimulatedFunction, error: DetectedError) -> None:
-    """Log the error, and report it unless it is masked."""
-    for severity, bits in latch_error_status(function, error).items():
+def detect_and_report_error(function: SimulatedFunction, error: DetectedError) -> str:
+    """Log the error and report it. Return why a part of it reaches neither DPC nor a receiver; empty if all do."""
+    unmasked = latch_error_status(function, error)
+    is_masked = error.uncorrectable_bits & function.get_register(r.UNCORRECTABLE_MASK)
+    is_masked |= error.correctable_bits & function.get_register(r.CORRECTABLE_MASK)
+    obstacle = f"{function.address} masks it" if is_masked else ""
+    for severity, bits in unmasked.items():
         if triggers_dpc(function.get_register(r.DPC_CONTROL), severity, received=False):
             trigger_dpc(function, r.DpcReason.UNCORRECTABLE)
             if not _forwards_contained_errors(function):
                 continue
         if _is_reporting_enabled(function, severity, bits):
-            _send_error_message(function, severity)
+            obstacle = _send_error_message(function, severity) or obstacle
+        else:
+            obstacle = f"{function.address} does not have the reporting of {severity} errors enabled"
+    return obstacle
 
 
 def trigger_dpc(
@@ -64,6 +71,7 @@ def trigger_dpc(
 
 def latch_error_status(function: SimulatedFunction, error: DetectedError) -> dict[Severity, int]:
     """Latch the status without reporting. Return the unmasked bits by severity, most severe first."""
+    _program_severity(function, error)
     severities = _split_by_severity(function, error)
     for severity, bits in severities.items():
         function.set_bits(r.DEVICE_STATUS, _DETECTED_BIT_BY_SEVERITY[severity] if bits else 0)
@@ -74,6 +82,17 @@ def latch_error_status(function: SimulatedFunction, error: DetectedError) -> dic
     masks = {severity: function.get_register(r.UNCORRECTABLE_MASK) for severity in severities}
     masks[Severity.CORRECTABLE] = function.get_register(r.CORRECTABLE_MASK)
     return {severity: bits & ~masks[severity] for severity, bits in severities.items() if bits & ~masks[severity]}
+
+
+def _program_severity(function: SimulatedFunction, error: DetectedError) -> None:
+    """Make the register agree with a requested severity. The next such error without one undoes that."""
+    current, bits = function.get_register(r.UNCORRECTABLE_SEVERITY), int(error.uncorrectable_bits)
+    if function.usual_severities is None:
+        if error.fatal is None:
+            return
+        function.usual_severities = current
+    wanted = function.usual_severities if error.fatal is None else bits * error.fatal
+    function.set_register(r.UNCORRECTABLE_SEVERITY, current & ~bits | wanted & bits)
 
 
 def _split_by_severity(function: SimulatedFunction, error: DetectedError) -> dict[Severity, int]:
@@ -114,10 +133,10 @@ def _is_reporting_enabled(function: SimulatedFunction, severity: Severity, bits:
     return bool(control & _REPORTING_ENABLE_BY_SEVERITY[severity])
 
 
-def _send_error_message(function: SimulatedFunction, severity: Severity) -> None:
+def _send_error_message(function: SimulatedFunction, severity: Severity) -> str:
     """Pass the message upstream, bridge by bridge, until DPC intercepts it or it is dropped or received.
 
-    An integrated endpoint sends it to its event collector, if it has one (§6.2.4.1).
+    An integrated endpoint sends it to its event collector, if it has one (§6.2.4.1). Return why it was dropped.
     """
     source = function.requester_id
     current = function
@@ -125,18 +144,20 @@ def _send_error_message(function: SimulatedFunction, severity: Severity) -> None
         above = current.parent
         if above.port is not None:
             if above.port.link.state is not LinkState.ACTIVE:
-                return
+                return f"the link of {above.address} is down"
             if triggers_dpc(above.get_register(r.DPC_CONTROL), severity, received=True):
                 fatal = severity is Severity.FATAL
                 trigger_dpc(above, r.DpcReason.ERR_FATAL if fatal else r.DpcReason.ERR_NONFATAL, source)
                 if not _forwards_contained_errors(above):
-                    return
+                    return ""
         if severity is not Severity.CORRECTABLE and not _forward_uncorrectable(above):
-            return
+            return f"{above.address} does not forward errors: SERR# is disabled"
         current = above
     receiver = current if current.spec.receives_errors else current.event_collector
-    if receiver is not None:
-        _receive_error_message(receiver, severity, source)
+    if receiver is None or not receiver.caps.aer:
+        return f"no root port or event collector with AER receives the errors of {function.address}"
+    _receive_error_message(receiver, severity, source)
+    return ""
 
 
 def _forwards_contained_errors(port: SimulatedFunction) -> bool:

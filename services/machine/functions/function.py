@@ -66,6 +66,7 @@ class SimulatedFunction(RegisterFile):
         self.event_collector: SimulatedFunction | None = None  # integrated endpoints: receives their errors
         self.physical_function: SimulatedFunction | None = None  # virtual functions: their physical function ...
         self.vf_index = 0  # ... and their index, from 0
+        self.usual_severities: int | None = None  # the AER register, before an injection first changed it
 
     @property
     def address(self) -> Address:

@@ -72,7 +72,7 @@ class SimulatedPort:
 
     def update_link_and_slot(self) -> bool:
         """Update link and presence. Return whether anything changed, so that the other ports must be updated again."""
-        held_down, powered = self._is_link_held_down(), self._is_powered()
+        held_down, powered = self.is_link_held_down(), self._is_powered()
         # A hung link reports no Surprise Down: the recovery from that error would be the bus reset that cures it.
         held_down = held_down or self.is_hung(Symptom.LINK_DOWN)
         may_be_up = self.has_card and not self._is_link_cut and not held_down
@@ -104,7 +104,7 @@ class SimulatedPort:
     def _is_powered(self) -> bool:
         return self.slot is None or self.slot.is_powered
 
-    def _is_link_held_down(self) -> bool:
+    def is_link_held_down(self) -> bool:
         """Return whether software or DPC keeps the link down, in which case there is no Surprise Down (§3.2.1)."""
         return (
             not self._is_powered()
@@ -174,7 +174,7 @@ class SimulatedPort:
 
     def _is_card_detected(self) -> bool:
         assert self.slot is not None
-        return self.slot.detects_card(in_band=self.has_card and not self._is_link_held_down(), has_card=self.has_card)
+        return self.slot.detects_card(in_band=self.has_card and not self.is_link_held_down(), has_card=self.has_card)
 
     # --- Injections ---
 
@@ -211,7 +211,7 @@ class SimulatedPort:
 
     def _drop_unstable_link(self) -> None:
         self._drops_left = None if self._drops_left is None else self._drops_left - 1
-        self._handle_link_loss(held_down=self._is_link_held_down())
+        self._handle_link_loss(held_down=self.is_link_held_down())
 
     def set_ready_delay(self, seconds: float | None) -> None:
         """Make the card respond this many seconds after link up. If that time has passed, it responds at once."""

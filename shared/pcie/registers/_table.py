@@ -147,8 +147,9 @@ EXPRESS_REGISTERS: Final = (
     DEVICE_CAPABILITIES_2, DEVICE_CONTROL_2, LINK_CAPABILITIES_2, LINK_CONTROL_2, LINK_STATUS_2, SLOT_CAPABILITIES_2,
 )  # fmt: skip
 
+# Bit 0 is undefined. It was Training Error, and Linux still reports and clears it.
 UNCORRECTABLE_STATUS: Final = Register(
-    "Uncorrectable Error Status", 0x04, 4, "7.8.4.2", "aer", rw1c=_UNCORRECTABLE_BITS, sticky=_DWORD_MASK
+    "Uncorrectable Error Status", 0x04, 4, "7.8.4.2", "aer", rw1c=_UNCORRECTABLE_BITS | 1, sticky=_DWORD_MASK
 )
 UNCORRECTABLE_MASK: Final = Register(
     "Uncorrectable Error Mask", 0x08, 4, "7.8.4.3", "aer", rw=_UNCORRECTABLE_BITS, sticky=_DWORD_MASK

@@ -197,6 +197,7 @@ class HostCoordinator(Actor[Request]):
 
     async def _port_for_request(self, request: Message) -> Address | Refused:
         """Return the port whose actor handles the request."""
+        await self._follow_simulator(request)
         match request:
             case Recover() | SecondStage():
                 return await self._resolve_lease_port(request.port, allow_portless=True)
@@ -219,6 +220,15 @@ class HostCoordinator(Actor[Request]):
                 return await self._resolve_port_of_lease(lease) if session is None else session.port
             case _:
                 raise AssertionError(f"{type(request).__name__} is not served here")
+
+    async def _follow_simulator(self, request: Message) -> None:
+        """Read the topology of a simulator again, which may have restarted with other functions at the same addresses."""
+        topology = self._sessions.topology
+        port = topology.find(request.port) if isinstance(request, Recover) else None
+        needs_no_lookup = isinstance(request, ReleaseHold | BreakLease) or (port and port.is_port)
+        if topology.machine_id and not needs_no_lookup:
+            with contextlib.suppress(BusError, RefusedError, TimeoutError):
+                await asyncio.wait_for(self._sessions.refresh_topology(), _TOPOLOGY_REQUEST_TIMEOUT_S)
 
     async def _resolve_port_of_lease(self, lease_id: str) -> Address | Refused:
         """Return the port of a lease that has no session in this coordinator. The fabric may be the one that is down."""

@@ -47,7 +47,9 @@ class HardwareChangeHandler:
 
     async def on_hardware_available(self) -> None:
         """Enumerate, refresh the snapshots that no lease covers, then finish interrupted closes and masks."""
+        machine_id = self._executor.state.topology.machine_id
         await self._executor.refresh_host_info()
+        is_other_machine = machine_id != self._executor.state.topology.machine_id
         if await self._rescan(None, frozenset()):
             for slot in (port for port in self._executor.state.topology if port.slot_capabilities is not None):
                 await self._executor.clear_command_completed(slot)
@@ -59,6 +61,8 @@ class HardwareChangeHandler:
         for function in self._executor.state.topology:
             if services := services_on_vector(function):  # an interrupt is not raised again after a restart
                 await self._interrupts.publish_notification(function, services)
+        for function in self._executor.state.topology.functions[:1] if is_other_machine else ():
+            await self._interrupts.publish_notification(function, (), topology_changed=True)
 
     async def on_functions_changed(self, functions: frozenset[Address]) -> None:
         """Enumerate the subtrees of these functions again, and continue the work that may have waited for them."""

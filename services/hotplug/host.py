@@ -50,7 +50,7 @@ class HotplugHost:
         self._context = context
         fabric = FabricClient(context.bus, context.host, Role.HOTPLUG, context.settings.instance)
         self._actors = PortActorSupervisor(
-            context, fabric, select_managed_ports, self._make_actor, _LEASE_START_EVENTS, self._reload_new_slots
+            context, fabric, select_managed_ports, self._make_actor, _LEASE_START_EVENTS, self._prepare_records
         )
         self._fabric = fabric
         self._resources = SharedHostState(context, fabric, self._actors)
@@ -103,20 +103,23 @@ class HotplugHost:
         actor = self._by_port[port]
         return isinstance(actor, ProtectedSlotActor) and self._actors.has_actor(port) and actor.is_late
 
-    async def _reload_new_slots(self) -> None:
-        """Read the device records of slots that were just taken over from the kernel service."""
-        if self._actors.topology.kernel_recovers:
-            await self._resources.registry.reload(
-                lambda device: not self._actors.has_actor(self._managing_port(device))
-            )
+    async def _prepare_records(self) -> None:
+        """Read the records of slots that come from the kernel service, or end those that no actor would end."""
+        topology, registry = self._actors.topology, self._resources.registry
+        if topology.kernel_recovers and topology.owned_ports:
+            await registry.reload(lambda device: not self._actors.has_actor(self._managing_port(device)))
+        elif topology.functions and not topology.kernel_recovers:
+            await registry.follow_machine(topology.machine_id)
+            for device in registry.present_devices():
+                if _is_gone_without_slot(device.function, topology):
+                    await registry.mark_removed(device.function, lease=None, why="it was not found at the start")
 
     def _managing_port(self, device: Device) -> Address:
         return managing_port(device.function, self._actors.topology) or device.port
 
     def _make_actor(self, port: Address, actors: PortActorSupervisor) -> PortActor:
-        is_native = actors.topology.get(port).hotplug_capable and port not in actors.topology.acpiphp
         slot_class = ProtectedSlotActor if actors.topology.kernel_recovers else SlotActor
-        actor_class = slot_class if is_native else NonHotplugPortActor
+        actor_class = slot_class if _is_native_slot(port, actors.topology) else NonHotplugPortActor
         self._by_port[port] = actor_class(port, self._resources)
         return self._by_port[port]
 
@@ -150,6 +153,19 @@ class HotplugHost:
 
     def _send_reply(self, request: Request, reply: Refused | SlotReport | SlotReports) -> None:
         start_tracked_task(self._reply_tasks, request.respond(reply))
+
+
+def _is_gone_without_slot(function: Address, topology: Topology) -> bool:
+    """Return whether a function is missing that neither the actor of a slot nor the kernel service would remove."""
+    if topology.find(function) is not None:
+        return False
+    if (port := managing_port(function, topology)) is None:
+        return not topology.has_kernel
+    return topology.control(port).hotplug is Owner.HOLDFAST and not _is_native_slot(port, topology)
+
+
+def _is_native_slot(port: Address, topology: Topology) -> bool:
+    return topology.get(port).hotplug_capable and port not in topology.acpiphp
 
 
 def _port_from_subject(subject: str) -> Address | None:

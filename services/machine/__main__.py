@@ -4,13 +4,13 @@ Like real hardware, the simulator does not depend on NATS: it serves its socket 
 is available. So it has its own main function instead of a runner for each host.
 """
 
-import secrets
-from typing import Final
+import contextlib
+from pathlib import Path
 
 import structlog
 
 from holdfast.services.machine.endpoints import SERVICE_NAME, MachineEndpoints
-from holdfast.services.machine.machine import Machine
+from holdfast.services.machine.machine import Machine, make_boot_id
 from holdfast.services.machine.server import MachineServer
 from holdfast.services.machine.topology.loader import load_topology
 from holdfast.services.machine.topology.specs import InvalidHardwareError, TopologyFile
@@ -30,7 +30,6 @@ from holdfast.shared.runtime import (
 )
 from holdfast.shared.runtime.service import ServedHost, ServiceContext, ServiceProcess, launch_process
 
-_BOOT_ID_BYTES: Final = 8
 _log = structlog.get_logger()
 
 
@@ -41,13 +40,25 @@ def load_configured_topology(settings: Settings) -> TopologyFile:
     try:
         return load_topology(settings.topology)
     except InvalidHardwareError as error:
-        raise FatalError(str(error), EXIT_USAGE) from error
+        text = str(error).replace(str(settings.topology), _name_file(settings.topology), 1)
+        raise FatalError(text, EXIT_USAGE) from error
+
+
+def _name_file(path: Path) -> str:
+    """Add the source of a bind mount, because that is the name by which a container's user knows the file."""
+    with contextlib.suppress(OSError):
+        for line in Path("/proc/self/mountinfo").read_bytes().split(b"\n")[:-1]:
+            source, target = line.decode(errors="replace").split(" ")[3:5]
+            if target == str(path):
+                return f"{source} (mounted at {path})".replace(r"\040", " ")
+    return str(path)
 
 
 async def run_simulator(program: ServiceProcess) -> int:
     """Run the simulator until the process is asked to stop."""
     settings = program.settings
-    machine = Machine(load_configured_topology(settings), boot_id=secrets.token_hex(_BOOT_ID_BYTES))
+    topology = load_configured_topology(settings)
+    machine = Machine(topology, make_boot_id(topology))
     program.health.hosts = {settings.hosts[0]: ServedHost(needs_ownership=False)}
     socket = MachineServer(machine, settings.machine_socket)
     try:

@@ -297,7 +297,7 @@ class Session:
     async def devices(self) -> dict[Address, Device]:
         """Return the host's device registry."""
         entries = await self.bus.keys(f"device.{self.host}.")
-        return {device.function: device for device in self._decode_records(entries, Device)}
+        return {device.function: device for device in self._decode_records(entries, Device) if not device.is_obsolete}
 
     async def devices_at(self, functions: Iterable[Address]) -> dict[Address, Device]:
         """Return the records of these functions. Each record takes a request, and a host can have thousands."""

@@ -138,6 +138,6 @@ class _EventReader:
         """Record a card, and return whether it is the one that was there before; None if no serial number shows it."""
         previous = self._identities.get(added.function)
         self._identities[added.function] = added.identity
-        if previous is not None and previous.differences(added.identity) - {IdentityField.REVISION}:
+        if added.is_other_machine or (previous and previous.differences(added.identity) - {IdentityField.REVISION}):
             return False
         return True if previous is not None and previous.serial is not None else None

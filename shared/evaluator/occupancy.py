@@ -27,7 +27,8 @@ def evaluate_occupancy(observation: HostObservation) -> Iterator[AuditFinding]:
         return
     for device in observation.devices.values():
         if device.present and device.function not in observation.functions:
-            yield make_unknown(device.function, "unread", "it is registered, but the fabric has not found it")
+            why = "it is registered, but the fabric has not found it"
+            yield make_unknown(device.function, "unread", why, "if that lasts, restart the services")
     for port in observation.ports:
         devices = below[port.function.address]
         if port.view is not None and is_vacant(port, devices):

@@ -179,7 +179,7 @@ def _may_span_device_numbers(function: Function) -> bool:
 class Topology(msgspec.Struct, frozen=True, dict=True):
     """All functions of a host, in address order. Immutable: a hardware change produces a new Topology.
 
-    Lookups take constant time. Their indexes are built on first use and cached in `__dict__`.
+    Lookups take constant time. Their indexes are built on first use.
     """
 
     functions: tuple[Function, ...] = ()
@@ -203,6 +203,11 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
     def has_kernel(self) -> bool:
         """Whether this is a real host, whose kernel enumerates and drives the ports that Holdfast does not."""
         return self.owned_ports is not None
+
+    @property
+    def machine_id(self) -> str:
+        """The digest of the simulator's topology file, with which its boot id ends. Empty if there is none."""
+        return self.boot_id.partition("@")[2]
 
     def control(self, address: Address) -> Control:
         """Return who controls a port, or the port above a function."""

@@ -148,6 +148,8 @@ class Device(Message, frozen=True):
     was_pulled: bool | msgspec.UnsetType = msgspec.UNSET
     # An operator has asked to switch its slot off. That ends its failure, whereas a removal through sysfs does not.
     is_dismissed: bool | msgspec.UnsetType = msgspec.UNSET
+    machine_id: str | msgspec.UnsetType = msgspec.UNSET  # on the simulator; see Topology
+    is_obsolete: bool | msgspec.UnsetType = msgspec.UNSET  # of another simulated machine; only its generation counts
 
     @property
     def is_frozen(self) -> bool:

@@ -10,7 +10,7 @@ from typing import Any, Final, Self, TypeAlias
 import msgspec
 
 from holdfast.services.fabric.hardware.interface import HostInfo, ResetMechanisms
-from holdfast.shared.pcie import Address
+from holdfast.shared.pcie import Address, Topology
 from holdfast.shared.protocol import Message
 from holdfast.shared.protocol.fabric import (
     FunctionOutcome,
@@ -111,7 +111,11 @@ class HostInfoUpdated(Message, frozen=True, tag="host_seen"):
         if self.boot_id != state.boot_id:
             leases = tuple(map(_without_link_disable, leases))
             ended = tuple(msgspec.structs.replace(closed, ended_at=None) for closed in state.ended_leases)
-            if self.owned_ports is not None and self.boot_id and state.boot_id:  # a real host; an empty id is unknown
+            is_other_machine = state.topology.machine_id not in {"", Topology(boot_id=self.boot_id).machine_id}
+            if is_other_machine:
+                state = state.with_changes(quarantines=(), switched_off_ports=(), open_edr_ports=())
+            is_real_host = self.owned_ports is not None and self.boot_id and state.boot_id  # an empty id is unknown
+            if is_real_host or is_other_machine:
                 leases, ended = tuple(map(_closing_after_reboot, leases)), tuple(map(_ended_before_reboot, ended))
                 state = state.with_changes(snapshots_predate_boot=True)
             # After a boot the kernel drives all ports, and no driver is waiting for a callback.

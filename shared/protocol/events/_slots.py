@@ -110,6 +110,7 @@ class DeviceAdded(DeviceData, frozen=True):
     identity: Identity
     driver: str | None
     at_startup: bool | None = None  # it was already there when the service started; None up to release 0.5.0
+    is_other_machine: bool = False  # the simulator has started with another topology
 
 
 class DeviceRemoved(DeviceData, frozen=True):

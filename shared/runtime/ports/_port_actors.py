@@ -175,7 +175,7 @@ class PortActorSupervisor:
     ) -> None:
         """Create a supervisor. `wake_events` wake the actors, in addition to the ends of leases and recoveries.
 
-        `on_new_ports` is awaited before actors start for ports that were taken over from the host's kernel.
+        `on_new_ports` is awaited before the first actors start, and those for ports taken over from the host's kernel.
         """
         self._on_new_ports = on_new_ports
         self.context = context
@@ -270,9 +270,11 @@ class PortActorSupervisor:
         """Read the topology, start and stop actors to match it, and wake those that a change may affect."""
         try:
             self.topology = await self.fabric.read_topology(timeout_s=timeouts.TOPOLOGY_REPLY_TIMEOUT_S)
-            if self._on_new_ports is not None and not {*(self.topology.owned_ports or ())} <= {
-                *(self._previous_topology.owned_ports or ())
-            }:
+            if self.topology.machine_id != self._previous_topology.machine_id:  # the addresses mean other ports now
+                await self._stop_actors(tuple(self._actor_and_task_by_port))
+                self._unread_ports = None
+            taken = {*(self.topology.owned_ports or ())} - {*(self._previous_topology.owned_ports or ())}
+            if self._on_new_ports is not None and (taken or self._unread_ports is None):
                 await self._on_new_ports()
         except (BusError, RefusedError) as error:
             why = str(error) or repr(error)

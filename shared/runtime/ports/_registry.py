@@ -41,6 +41,7 @@ class DeviceRegistry:
         self._context = context
         self._devices: dict[Address, Device] = {}
         self._sorted_addresses: list[Address] = []
+        self._machine_id, self._has_machine_changed = "", False
         self._legacy_switched_off: set[Address] = set()
         self._being_added: set[Address] = set()  # while the record is being stored
         self._being_removed: set[Address] = set()
@@ -71,6 +72,17 @@ class DeviceRegistry:
         stored = self._context.decode_and_replay(tuple(filter(None, entries)), Device)
         self._devices = self._devices | {device.function: device for device in stored}
 
+    async def follow_machine(self, machine_id: str) -> None:
+        """End the records of another simulated machine. Those of an earlier release count as this one's."""
+        self._machine_id = machine_id
+        for device in tuple(self._devices.values()) if machine_id else ():
+            if not device.machine_id:
+                await self._update(device, machine_id=machine_id)
+            elif device.machine_id != machine_id and not device.is_obsolete:
+                self._has_machine_changed = True
+                await self.mark_removed(device.function, lease=None, why="the simulator has another topology")
+                await self._update(self._devices[device.function], is_obsolete=True, outage_boot_id=msgspec.UNSET)
+
     async def repeat_unconfirmed_writes(self, is_ours: Callable[[Device], bool]) -> None:
         """Repeat the writes that got no reply, so that the cache and the stored records agree again."""
         for device, event, lease in tuple(self._unconfirmed_writes.values()):
@@ -81,7 +93,8 @@ class DeviceRegistry:
 
     def read_loss_gauges(self, topology: Topology, owner: Owner) -> Iterator[GaugeSample]:
         """Yield a health sample for each port that has lost its card, among those whose records `owner` maintains."""
-        devices = (device for device in self._devices.values() if topology.control(device.port).hotplug is owner)
+        current = (device for device in self._devices.values() if not device.is_obsolete)
+        devices = (device for device in current if topology.control(device.port).hotplug is owner)
         return sample_findings(self._context.host, evaluate_losses(devices, topology.boot_id))
 
     def present_devices(self) -> tuple[Device, ...]:
@@ -114,7 +127,7 @@ class DeviceRegistry:
 
     def records_of_port(self, port: Address) -> tuple[Device, ...]:
         """Return the records of the functions directly below a port, present or not."""
-        return tuple(device for device in self._devices.values() if device.port == port)
+        return tuple(device for device in self._devices.values() if device.port == port and not device.is_obsolete)
 
     async def register_device(
         self,
@@ -144,6 +157,7 @@ class DeviceRegistry:
                 port=port,
                 present=True,
                 rebound=tuple(rebind_leases),
+                machine_id=self._machine_id or msgspec.UNSET,
             )
             added = DeviceAdded(
                 function=function.address,
@@ -152,6 +166,7 @@ class DeviceRegistry:
                 driver=driver,
                 why=why,
                 at_startup=why == FOUND_AT_STARTUP,
+                is_other_machine=self._has_machine_changed and (previous is None or bool(previous.is_obsolete)),
             )
             await self._store(device, added, lease)
         finally:

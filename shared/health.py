@@ -21,6 +21,7 @@ class Health(StrEnum):
     UNKNOWN = "unknown"  # it could not be read
 
 
+UNIQUE_NAME_METADATA_KEY: Final = "process"  # in the reply to a ping
 # The components besides services and ports.
 NATS_COMPONENT: Final = "NATS"
 LEDGER_COMPONENT: Final = "ledger"

@@ -1,9 +1,9 @@
 """Assess the health of a service from the reports of its instances. No I/O."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from holdfast.shared.health import NOT_RESPONDING, Health, InstanceHealth, worst_assessment
+from holdfast.shared.health import NOT_RESPONDING, Health, InstanceHealth, health_rank, worst_assessment
 
 
 class PingedInstance(NamedTuple):
@@ -11,6 +11,22 @@ class PingedInstance(NamedTuple):
 
     version: str
     health: InstanceHealth | None
+    unique_name: str = ""
+    is_namesake: bool = False  # another process has the same instance name, and is the more likely one to be active
+
+
+def name_instances(service: str, replies: Iterable[tuple[str, PingedInstance]]) -> dict[str, PingedInstance]:
+    """Return the processes by name. Of those that share one, the active one keeps it, and the others get their own."""
+
+    def rank(reply: tuple[str, PingedInstance]) -> tuple[bool, int, str]:
+        health, _ = evaluate_service(service, None, dict([reply]))
+        return bool(reply[1].health and reply[1].health.is_standby), health_rank(health), reply[1].unique_name
+
+    instances: dict[str, PingedInstance] = {}
+    for name, instance in sorted(replies, key=rank):  # a process replies once for each group of its endpoints
+        if instance.unique_name not in {instances.setdefault(name, instance).unique_name, ""}:
+            instances[instance.unique_name] = instance._replace(is_namesake=True)
+    return {name: instances[name] for name in sorted(instances)}
 
 
 def evaluate_service(service: str, owner: str | None, instances: Mapping[str, PingedInstance]) -> tuple[Health, str]:
@@ -20,7 +36,7 @@ def evaluate_service(service: str, owner: str | None, instances: Mapping[str, Pi
     active = [
         instance
         for name, instance in instances.items()
-        if name == owner or owner not in instances
+        if name == owner or not (owner in instances or instance.is_namesake)
         if instance.health is None or not instance.health.is_standby
     ]
     if not active:

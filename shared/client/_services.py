@@ -11,6 +11,7 @@ from holdfast.shared.failures import Failure
 from holdfast.shared.health import (
     LEDGER_COMPONENT,
     NATS_COMPONENT,
+    UNIQUE_NAME_METADATA_KEY,
     Assessment,
     Health,
     InstanceHealth,
@@ -29,7 +30,7 @@ from holdfast.shared.protocol.routes import (
 )
 from holdfast.shared.runtime import BusError, BusUnreachable, NoReply
 
-from ._service_health import PingedInstance, evaluate_service
+from ._service_health import PingedInstance, evaluate_service, name_instances
 from ._session import Session
 
 # A frozen process stays subscribed, so only a timeout reveals it. A running one replies in milliseconds.
@@ -158,7 +159,9 @@ async def _query_host_kind(session: Session) -> HostTopology | None:
 
 async def list_instances(session: Session, service: str) -> dict[str, str]:
     """Return the name and version of each instance of a service that serves the session's host."""
-    return {name: instance.version for name, instance in (await _ping(session, service)).items()}
+    instances = await _ping(session, service)
+    is_ambiguous = any(item.is_namesake for item in instances.values())  # a shared name reaches only one of them
+    return {(is_ambiguous and item.unique_name) or name: item.version for name, item in instances.items()}
 
 
 async def _ping(session: Session, service: str) -> dict[str, PingedInstance]:
@@ -175,16 +178,17 @@ async def _ping(session: Session, service: str) -> dict[str, PingedInstance]:
         matching = [pong for pong in pongs if session.host in str(pong.metadata.get("hosts", "")).split(",")]
         if matching or not pongs:
             break
-    instances = {str(pong.metadata.get("instance")): _decode_instance(pong, session.host) for pong in matching}
-    return {name: instances[name] for name in sorted(instances)}
+    replies = ((str(pong.metadata.get("instance")), _decode_instance(pong, session.host)) for pong in matching)
+    return name_instances(service, replies)
 
 
 def _decode_instance(pong: _Pong, host: str) -> PingedInstance:
+    unique_name = str(pong.metadata.get(UNIQUE_NAME_METADATA_KEY, ""))
     try:
         report = str(pong.metadata.get(health_metadata_key(host)))
-        return PingedInstance(pong.version, msgspec.json.decode(report, type=InstanceHealth))
+        return PingedInstance(pong.version, msgspec.json.decode(report, type=InstanceHealth), unique_name)
     except msgspec.MsgspecError:
-        return PingedInstance(pong.version, None)
+        return PingedInstance(pong.version, None, unique_name)
 
 
 async def _query_service(session: Session, service: str) -> tuple[str | None, dict[str, PingedInstance]]:

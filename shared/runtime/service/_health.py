@@ -7,13 +7,24 @@ Both are computed for each request and never cached. An expired ownership or a c
 cannot be reported as healthy.
 """
 
+import os
+import re
+import socket
 from collections.abc import Mapping
 from enum import StrEnum
 from typing import Final
 
 import msgspec
 
-from holdfast.shared.health import NATS_COMPONENT, Assessment, Health, InstanceHealth, health_metadata_key, worst_health
+from holdfast.shared.health import (
+    NATS_COMPONENT,
+    UNIQUE_NAME_METADATA_KEY,
+    Assessment,
+    Health,
+    InstanceHealth,
+    health_metadata_key,
+    worst_health,
+)
 from holdfast.shared.runtime.bus import Bus, BusStatistics
 
 from ._context import ServiceContext
@@ -147,6 +158,8 @@ class ProcessHealth:
         self.stopping = False
         self._service = service
         self._instance = instance
+        # Replicas of a container share their instance name and their process id, but not their host name.
+        self.unique_name = re.sub(r"[^\w-]", "-", f"{instance}-{socket.gethostname()}-{os.getpid()}", flags=re.ASCII)
 
     def readiness(self) -> ReadinessReport:
         """Compute the current readiness."""
@@ -182,4 +195,5 @@ class ProcessHealth:
 
     def ping_metadata(self) -> dict[str, str]:
         """Return the health for each host, in the form that a reply to a ping carries."""
-        return {health_metadata_key(host): msgspec.json.encode(self.assess(host)).decode() for host in self.hosts}
+        health = {health_metadata_key(host): msgspec.json.encode(self.assess(host)).decode() for host in self.hosts}
+        return health | {UNIQUE_NAME_METADATA_KEY: self.unique_name}

@@ -13,7 +13,7 @@ from holdfast.shared.runtime.logs import set_log_level
 _log = structlog.get_logger()
 
 
-async def serve_log_level(bus: Bus, service: str, instance: str) -> Subscription:
+async def serve_log_level(bus: Bus, service: str, *names: str) -> Subscription:
     """Serve log level requests until closed. This also makes the service discoverable by its name."""
     reply_tasks: set[asyncio.Task[None]] = set()
 
@@ -21,7 +21,7 @@ async def serve_log_level(bus: Bus, service: str, instance: str) -> Subscription
         assert isinstance(request.message, SetLogLevel)
         start_tracked_task(reply_tasks, request.respond(_apply_log_level(request.message)))
 
-    return await bus.serve(service, {subjects.log_level(service, instance): (SetLogLevel, on_request)})
+    return await bus.serve(service, {subjects.log_level(service, name): (SetLogLevel, on_request) for name in names})
 
 
 def _apply_log_level(request: SetLogLevel) -> LogLevel:

@@ -118,7 +118,7 @@ class ServiceProcess:
         backoff = Backoff()
         while not self.stopping.is_set():
             try:
-                await serve_log_level(bus, self.service, self.settings.instance)
+                await serve_log_level(bus, self.service, self.settings.instance, self.health.unique_name)
             except NotPermitted as denied:
                 raise self.wrong_credential_error(denied) from denied
             except BusError as error:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from holdfast.shared.client._service_health import PingedInstance, evaluate_service
+from holdfast.shared.client._service_health import PingedInstance, evaluate_service, name_instances
 from holdfast.shared.client._services import _needed_services
 from holdfast.shared.health import Assessment, Health, InstanceHealth
 from holdfast.shared.pcie import Topology
@@ -36,3 +36,14 @@ def test_service_has_the_health_of_its_active_instance(instances, health):
 def test_mode_determines_the_needed_services(mode, needed):
     host = HostTopology(topology=Topology(owned_ports=()), mode=mode, kernel_release="6.1.0")
     assert _needed_services(host, has_kernel_service=False) == REAL_HOST_SERVICES | needed
+
+
+@pytest.mark.parametrize("other", [instance(is_standby=True), instance(Health.FAILED)], ids=["standby", "starting"])
+@pytest.mark.parametrize("owner", ["aer", None])
+@pytest.mark.parametrize("names", ["ab", "ba"])
+def test_a_second_process_with_the_same_name_does_not_fail_its_service(other, owner, names):
+    replies = [("aer", item._replace(unique_name=name)) for item, name in zip((instance(), other), names, strict=True)]
+    for order in (replies * 2, replies[::-1]):
+        instances = name_instances("aer", order)
+        assert {*instances} == {"aer", names[1]}
+        assert evaluate_service("aer", owner, instances)[0] is Health.HEALTHY

@@ -77,6 +77,7 @@ def build_error_row(event: Event) -> EventRow:
 def build_lease_row(lease: str, port: Address, related_events: Sequence[Event], *, has_failed: bool) -> EventRow:
     """Return the row of a lease. Its error is the most severe uncorrectable one among its events."""
     errors = [event for event in related_events if is_error(event) and event.what is not EventType.ERROR_CORRECTABLE]
+    errors.sort(key=lambda event: _reporting_function(event) == port)  # its Surprise Down follows a device's error
     worst = max(errors, key=lambda event: _rank(_ERROR_DISPLAY_BY_EVENT_TYPE[event.what][0]), default=None)
     severities = [
         RowSeverity.ERROR if has_failed else RowSeverity.INFO,
@@ -108,18 +109,24 @@ def _reporting_function(event: Event) -> Address | None:
     return None if containment is None else containment.source
 
 
-def _describe_error(event: Event, related_events: Iterable[Event] = ()) -> str:
-    """Return an error's label and names. The sender of a contained error can be read only after the release."""
-    names: Iterable[str] = ()
-    if (aer := _read_aer_error(event)) is not None:
-        names = aer.names
-    elif (containment := event.read(events.ContainmentEntered)) is not None:
-        names = [name for error in containment.errors for name in error.names] or [
-            name
-            for later in related_events
-            if later.port == containment.source and (status := later.read(events.RecoveryErrors)) is not None
-            for report in status.reports
-            for name in report.names
-        ]
+def list_error_names(event: Event, related_events: Iterable[Event]) -> Sequence[str]:
+    """Return the names of an error. Those of a sender whose link was down are read later, by the recovery."""
+    aer, containment = _read_aer_error(event), event.read(events.ContainmentEntered)
+    names = (
+        aer.names if aer else [name for error in (containment.errors if containment else ()) for name in error.names]
+    )
+    return names or [
+        name
+        for later in related_events
+        if later.port == _reporting_function(event) and (status := later.read(events.RecoveryErrors)) is not None
+        for report in status.reports
+        for name in report.names
+    ]
+
+
+def _describe_error(event: Event, related_events: Sequence[Event] = ()) -> str:
+    """Return an error's label and names; without any, the names of the others of its severity."""
+    peers = (name for other in related_events if other.what is event.what for name in list_error_names(other, ()))
+    names = dict.fromkeys(list_error_names(event, related_events) or peers)
     label = _ERROR_DISPLAY_BY_EVENT_TYPE[event.what][1]
     return f"{label}: {', '.join(names)}" if names else label

@@ -54,6 +54,7 @@ _MILESTONE_RULES: Final[Mapping[str, MilestoneRule]] = {
     WriteEffect.FLR: MilestoneRule("Function Level Reset"),
     Step.READY: MilestoneRule("Link up", link_down=False),
     EventType.LINK_UP: MilestoneRule("Link up", link_down=False),
+    EventType.LEASE_TAKEN_OVER: MilestoneRule("Lease taken over"),
     EventType.LEASE_UNMASKED: MilestoneRule("Hotplug unmasked", masked=False),
     EventType.LEASE_CLOSED: MilestoneRule(masked=False, link_down=False),
 }
@@ -124,7 +125,10 @@ class RecentActivity:
         if is_error(event):
             self._errors.append(event)
         if (finding := event.read(events.FindingMade)) is not None and finding.kind != events.PLANNED_RESET_FINDING:
-            self.findings.append({"port": event.port, "at": event.at, **msgspec.structs.asdict(finding)})
+            # The device may work again. If not, the health of its port has the remedy for its present state.
+            advice = tuple(item for item in finding.advice if item not in finding.remedies)
+            fields = msgspec.structs.asdict(finding) | {"advice": advice}
+            self.findings.append({"port": event.port, "at": event.at, **fields})
         self._add_context(event)
         if event.lease is None:
             latest = (

@@ -18,6 +18,7 @@ from holdfast.shared.protocol.events import (
     Event,
     EventType,
     LeaseMasked,
+    LeaseTakenOver,
     LeaseUnmasked,
     RecoveryProgress,
     RecoveryStep,
@@ -25,8 +26,10 @@ from holdfast.shared.protocol.events import (
 )
 from holdfast.shared.protocol.records import Step, Verdict
 from holdfast.shared.protocol.requests import DriverStep
+from holdfast.shared.protocol.routes import User
 from holdfast.shared.protocol.write_effects import WriteEffect, get_write_effects
 
+from .event_table import is_error, list_error_names
 from .lease_log import add_related_events
 from .outage import find_final_verdicts, find_successor
 from .text import EVENT_FORMATS, VOTING_CALLBACKS
@@ -171,8 +174,12 @@ def _callback_bars(timed: _TimedEvents) -> Iterator[tuple[str, TimeBar]]:
 
 
 def _step_bars(lease_events: _TimedEvents, length: float) -> Iterator[tuple[str, TimeBar]]:
-    """Yield a bar for every step in which something was done: it lasts until the next one begins."""
-    effective_steps = {step for _, event in lease_events for step in _steps_with_effect(event)}
+    """Yield a bar for every step in which something was done, and for each time in which no holder was running.
+
+    A step lasts until the next one begins, or until the last event of a holder that has stopped.
+    """
+    effective = _find_effective_steps(lease_events)
+    gaps = [*_find_gaps(lease_events)]
     boundaries = [
         (at, event) for at, event in lease_events if event.what in {EventType.RECOVERY_STEP, EventType.RECOVERY_CLOSED}
     ]
@@ -180,11 +187,35 @@ def _step_bars(lease_events: _TimedEvents, length: float) -> Iterator[tuple[str,
         step_event = event.read(RecoveryStep)
         if step_event is None or step_event.step == _FINAL_STEP:
             continue
-        if following is None or step_event.step in effective_steps or step_event.step not in _POSSIBLY_EMPTY_STEPS:
-            yield (
-                f"step {step_event.step}",
-                TimeBar(at, length if following is None else following[0], is_open=following is None),
-            )
+        ends = [*(gap.start for _, gap in gaps if gap.start >= at), *([following[0]] if following else ())]
+        if not ends or (step_event.step, at) in effective or step_event.step not in _POSSIBLY_EMPTY_STEPS:
+            yield f"step {step_event.step}", TimeBar(at, min(ends, default=length), is_open=not ends)
+    yield from gaps
+
+
+def _find_effective_steps(lease_events: _TimedEvents) -> set[tuple[str, float | None]]:
+    """Return each step that had an effect, with its start. A new holder repeats steps that have nothing left to do."""
+    starts = {step.step: at for at, event in reversed(lease_events) if (step := event.read(RecoveryStep))}
+    effective = set()
+    for at, event in lease_events:
+        if step := event.read(RecoveryStep):
+            starts[step.step] = at
+        effective |= {(name, starts.get(name)) for name in _steps_with_effect(event)}
+    return effective
+
+
+def _find_gaps(lease_events: _TimedEvents) -> Iterator[tuple[str, TimeBar]]:
+    """Yield the time before each takeover, and that from a close by the fabric until a coordinator continues."""
+    active_at, holder = 0.0, ""
+    for at, event in lease_events:
+        if takeover := event.read(LeaseTakenOver):
+            start, holder = max(active_at, at - takeover.heartbeat_age_s), takeover.holder
+            yield "no heartbeat", TimeBar(start, at, f"from {takeover.previous_holder}")
+        elif event.what is EventType.LEASE_CLOSED and holder == User.FABRIC:
+            later = (then for then, other in lease_events if then >= at and other.service == User.COORDINATOR)
+            yield "no coordinator", TimeBar(at, next(later, at))
+        if takeover or event.what.startswith("recovery."):
+            active_at = at
 
 
 def _steps_with_effect(event: Event) -> Iterator[str]:
@@ -208,7 +239,9 @@ def _instant_bars(timed: _TimedEvents, lease_events: Sequence[Event]) -> Iterato
             function = str(getattr(data, "function", event.port))
             may_not_work = is_unfinished or verdicts.get(function) in _OUT_OF_ORDER_VERDICTS
             if not (event.what is EventType.DEVICE_KEPT and may_not_work):
-                yield f"{mark} {function}", TimeBar(at, at, ", ".join(getattr(data, "names", ())))
+                names = list_error_names(event, lease_events) if is_error(event) else getattr(data, "names", ())
+                text = f"by {data.holder}" if isinstance(data, LeaseTakenOver) else ", ".join(names)
+                yield f"{mark} {function}", TimeBar(at, at, text)
     end_s = max((at for at, event in timed if event.what is EventType.RECOVERY_CLOSED), default=timed[-1][0])
     for function, verdict in sorted(verdicts.items()):
         if verdict is Verdict.FAILED:

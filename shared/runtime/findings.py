@@ -11,7 +11,7 @@ from typing import Final
 from holdfast.shared.diagnosis.live import DIAGNOSED_EVENT_TYPES, MAX_CPU_SHARE, LiveDiagnosis, to_kernel_messages
 from holdfast.shared.pcie import Address, error_wording
 from holdfast.shared.protocol import subjects
-from holdfast.shared.protocol.events import ContainmentEntered, Event, RecoveryErrors
+from holdfast.shared.protocol.events import ContainmentEntered, ErrorFatal, ErrorNonfatal, Event, RecoveryErrors
 
 from . import timeouts
 from ._nondeterminism import cpu_time_s
@@ -53,25 +53,31 @@ class _EventFeed:
     """Passes events to the diagnosis as kernel messages.
 
     If an error message triggered DPC, the error is in the sender's registers, which the recovery reads after the
-    release. The containment waits for that, so that both are diagnosed together.
+    release. The containment waits for that, so that both are diagnosed together. So does the report of a sender that
+    could not be read, which its status then replaces.
     """
 
     def __init__(self, publisher: FindingPublisher) -> None:
         self._publisher = publisher
         self._timer_by_sender: dict[Address, asyncio.TimerHandle] = {}  # until its status has been read
-        self._waiting_lines_by_sender: dict[Address, tuple[str, ...]] = {}
+        self._waiting_event_by_sender: dict[Address, Event] = {}
 
     def add_event(self, event: Event) -> None:
         """Pass an event on, unless it is from the kernel log, which is diagnosed separately."""
         if event.service == "kernel":
             return
         containment, status = event.read(ContainmentEntered), event.read(RecoveryErrors)
-        if containment is not None and (sender := containment.source) is not None and sender != event.port:
+        error = event.read(ErrorFatal) or event.read(ErrorNonfatal)
+        sender = containment.source if containment else error.function if error and not error.names else None
+        if sender is not None and sender != event.port:
             self._stop_waiting(sender)
-            self._waiting_lines_by_sender[sender] = to_kernel_messages(event)
+            self._waiting_event_by_sender[sender] = event
             loop = asyncio.get_running_loop()
-            self._timer_by_sender[sender] = loop.call_later(_SENDER_STATUS_WAIT_S, self._pass_containment, sender)
+            self._timer_by_sender[sender] = loop.call_later(_SENDER_STATUS_WAIT_S, self._pass_waiting_event, sender)
         elif status is not None and event.port in self._timer_by_sender:
+            waiting = self._waiting_event_by_sender.get(event.port)
+            if waiting and status.reports and not waiting.read(ContainmentEntered):
+                del self._waiting_event_by_sender[event.port]
             self._stop_waiting(event.port)
             lines = (line for report in status.reports for line in error_wording.format_error_report(report))
             self._publisher.add_lines(f"pci {event.port}: {line}" for line in lines)
@@ -86,10 +92,11 @@ class _EventFeed:
     def _stop_waiting(self, sender: Address) -> None:
         if (timer := self._timer_by_sender.pop(sender, None)) is not None:
             timer.cancel()
-        self._pass_containment(sender)
+        self._pass_waiting_event(sender)
 
-    def _pass_containment(self, sender: Address) -> None:
-        self._publisher.add_lines(self._waiting_lines_by_sender.pop(sender, ()))
+    def _pass_waiting_event(self, sender: Address) -> None:
+        if (event := self._waiting_event_by_sender.pop(sender, None)) is not None:
+            self._publisher.add_lines(to_kernel_messages(event))
 
 
 @contextlib.asynccontextmanager

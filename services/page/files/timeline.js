@@ -9,7 +9,7 @@ const MIN_FETCH_INTERVAL_MS = 250;
 const AXIS_STEPS = 4;
 const LANE_STYLES = [
   [/^mask/, "mask"],
-  [/^(containment|link down|error|failed)/, "down"],
+  [/^(containment|link down|error|failed|no heartbeat|no coordinator)/, "down"],
   [/^kept/, "kept"],
 ];
 
@@ -18,9 +18,10 @@ const LANE_LABELS = [
   [/^mask\b/, "hotplug masked"],
   [/^containment\b/, "DPC triggered"],
   [/^kept\b/, "device kept"],
+  [/^taken over\b/, "lease taken over"],
   [/^failed\b/, "device failed"],
   [/^hotplug (?=deferred|ignored)/, "hotplug event "],
-  [/^step release$/, "step: release DPC"],
+  [/^step release$/, "step: release the link"],
   [/^step link$/, "step: wait for the link"],
   [/^step ready$/, "step: wait for the device"],
   [/^step restore$/, "step: restore config space"],

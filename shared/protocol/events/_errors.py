@@ -143,3 +143,4 @@ class FindingMade(EventData, frozen=True):
     advice: tuple[str, ...]
     details: tuple[str, ...] = ()
     evidence: tuple[str, ...] = ()
+    remedies: tuple[str, ...] = ()  # the items of `advice` that apply only while the device is down

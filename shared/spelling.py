@@ -8,10 +8,10 @@ _MIN_SIMILARITY: Final = 0.6
 _MIN_TYPO_SIMILARITY: Final = 0.8
 
 
-def unknown_name_message(kind: str, name: str, valid: Collection[str]) -> str:
-    """Return an error message that gives the nearest valid name, if any is close, and then all of them."""
+def unknown_name_message(kind: str, name: str, valid: Collection[str], meant: str | None = None) -> str:
+    """Return an error message that gives the name `meant` or the nearest valid one, and then all of them."""
     by_lowercase = {choice.lower().lstrip("-"): choice for choice in valid}
-    nearest = difflib.get_close_matches(name.lower().lstrip("-"), by_lowercase, n=1, cutoff=_MIN_SIMILARITY)
+    nearest = difflib.get_close_matches((meant or name).lower().lstrip("-"), by_lowercase, n=1, cutoff=_MIN_SIMILARITY)
     hint = f"did you mean `{by_lowercase[nearest[0]]}`? Valid" if nearest else "valid"
     return f"unknown {kind} `{name}`; {hint} names: {', '.join(valid)}"
 

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from importlib.resources import files
 from pathlib import Path
-from typing import Annotated, Any, Final, get_args
+from typing import Annotated, Any, Final, TypeVar, get_args
 
 import msgspec
 
@@ -27,6 +27,7 @@ from holdfast.shared.terminal.output import write_output_file
 from holdfast.shared.terminal.parameters import Option
 
 JsonObject = dict[str, Any]
+T = TypeVar("T")
 
 MSGPACK_MEDIA_TYPE: Final = "application/msgpack"
 JSON_MEDIA_TYPE: Final = "application/json"
@@ -170,6 +171,10 @@ def _event_type_of(route: Route) -> EventType:
 # --- Schemas ---
 
 _SCHEMA_REF_PREFIX: Final = "#/components/schemas/"
+# A field in backticks, or a class in backticks or in camel case, with its module or one of its fields.
+_PYTHON_NAME_REGEX: Final = re.compile(
+    r"(?<=`)(?P<own>[a-z_]+)(?=`)|(?:(?<=`)(?:fabric\.)?|\b(?=[A-Z][a-z]+[A-Z]))(?P<kind>[A-Z]\w+)(?:\.(?P<field>\w+))?"
+)
 
 
 def _build_schemas(routes: Sequence[Route]) -> JsonObject:
@@ -179,6 +184,10 @@ def _build_schemas(routes: Sequence[Route]) -> JsonObject:
     _, components = msgspec.json.schema_components(
         types, schema_hook=_custom_type_schema, ref_template=_SCHEMA_REF_PREFIX + "{name}"
     )
+    wire_names = _list_wire_names()
+    for name, schema in components.items():
+        if "description" in schema:
+            schema["description"] = _use_wire_names(schema["description"], name, wire_names)
     components = {RELEASED_NAMES.get(name, name): _use_released_names(schema) for name, schema in components.items()}
     schemas = {name: _convert_to_draft_7(components[name]) for name in sorted(components)}
     for kind in types:
@@ -200,6 +209,28 @@ def _build_schemas(routes: Sequence[Route]) -> JsonObject:
     return schemas
 
 
+def _list_wire_names() -> dict[str, str]:
+    """Return the name on the wire for each `Class.field` of the protocol."""
+    return {
+        f"{kind.__name__}.{name}": wire_name
+        for kind in _all_subclasses(msgspec.Struct)
+        if kind.__module__.startswith(("holdfast.shared.protocol", "holdfast.shared.pcie"))
+        for name, wire_name in zip(kind.__struct_fields__, kind.__struct_encode_fields__, strict=True)
+    }
+
+
+def _use_wire_names(docstring: str, owner: str, wire_names: dict[str, str]) -> str:
+    """Replace the Python names of fields and messages in the docstring of the class `owner`."""
+
+    def rename(match: re.Match[str]) -> str:
+        if match["own"]:
+            return wire_names.get(f"{owner}.{match[0]}", match[0])
+        field = match["field"] and wire_names.get(f"{match['kind']}.{match['field']}", match["field"])
+        return ".".join(filter(None, (RELEASED_NAMES.get(match["kind"], match["kind"]), field)))
+
+    return _PYTHON_NAME_REGEX.sub(rename, docstring)
+
+
 def _use_released_names(schema: Any, key: str = "") -> Any:
     """Replace the class names in a schema's titles and references with the released names."""
     if isinstance(schema, list):
@@ -212,7 +243,7 @@ def _use_released_names(schema: Any, key: str = "") -> Any:
     return schema
 
 
-def _all_subclasses(base: type[enum.ReprEnum]) -> Iterator[type[enum.ReprEnum]]:
+def _all_subclasses(base: type[T]) -> Iterator[type[T]]:
     for kind in base.__subclasses__():
         yield from (kind, *_all_subclasses(kind))
 

@@ -16,6 +16,7 @@ from ._validation_text import reword_validation_error
 
 _JSON_OPENING_BRACE: Final = b"{"
 _JSON_WHITESPACE: Final = b" \t\r\n"
+_DEVICE_FIELDS: Final = frozenset({"target", "function", "port", "card", "device", "slot"})  # requests differ in this
 
 M = TypeVar("M")
 
@@ -91,11 +92,21 @@ def _validate_fields(
     for name, value in raw_fields.items():
         is_unknown = name not in fields and name != message_type.__struct_config__.tag_field
         if is_unknown and (not allows_extra or is_likely_typo(name, (*fields, *message_type.__struct_fields__))):
-            raise ProtocolError(unknown_name_message("field", name, fields))
+            meant = _find_meant_field(name, raw_fields, message_type)
+            raise ProtocolError(unknown_name_message("field", name, fields, meant))
         for enum in _find_enum_types(fields.get(name)):
             for item in value if isinstance(value, list | tuple) else (value,):
                 _check_enum_value(name, item, enum)
     return raw_fields
+
+
+def _find_meant_field(name: str, raw_fields: dict[str, Any], message_type: type[Message]) -> str | None:
+    """Return the field that an unknown name stands for: by its name in Python, or because its value names a device."""
+    fields, value = msgspec.structs.fields(message_type), raw_fields[name]
+    meant = [field.encode_name for field in fields if field.name == name]
+    if name in _DEVICE_FIELDS or (isinstance(value, str) and ":" in value):
+        meant += (field.encode_name for field in fields if field.encode_name in _DEVICE_FIELDS - raw_fields.keys())
+    return next(iter(meant), None)
 
 
 @cache

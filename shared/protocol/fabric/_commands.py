@@ -87,7 +87,7 @@ class HeartbeatAck(Message, frozen=True, tag="alive"):
 class ClientHeartbeat(Message, frozen=True):
     """Heartbeat of the client of hold `lease`, which keeps the lease open. It grants nothing else.
 
-    `timeout_s`: the hold may go this long without a heartbeat, if that exceeds the lease's `heartbeat_timeout_s`. If
+    `timeout_s`: the hold may go this long without a heartbeat, if that exceeds `Lease.heartbeat_timeout_s`. If
     the client has a liveness socket on the fabric's host, the hold instead lasts while a process has that socket open.
     """
 

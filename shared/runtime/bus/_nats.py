@@ -21,6 +21,7 @@ from holdfast.shared.protocol import (
     REQUEST_TIMEOUT_HEADER,
     Message,
     ProtocolError,
+    Refused,
     decode,
     encode,
     is_json,
@@ -400,9 +401,10 @@ class NatsBus:
                 )
             except ProtocolError as error:
                 self._count_malformed(arrived.subject, error)
-                await request.respond(malformed_request_refusal(error))
+                if request.has_reply_subject:
+                    await request.respond(malformed_request_refusal(error))
                 return
-            if not arrived._msg.reply:  # noqa: SLF001 - nats-py's micro request does not expose it
+            if not request.has_reply_subject:
                 library_log.warning("request has no reply subject; running it without a reply", subject=arrived.subject)
             handler(request)
             if is_read_only:
@@ -431,6 +433,7 @@ class _NatsRequest:
         self._deadline = asyncio.get_running_loop().time() + _requester_timeout_s(arrived.headers)
         self._answered = asyncio.Event()
         self.subject = arrived.subject
+        self.has_reply_subject = bool(arrived._msg.reply)  # noqa: SLF001 - nats-py's micro request does not expose it
 
     @property
     def is_expired(self) -> bool:
@@ -438,7 +441,12 @@ class _NatsRequest:
         return asyncio.get_running_loop().time() > self._deadline
 
     async def respond(self, reply: Message) -> None:
-        """Reply in the request's encoding."""
+        """Reply in the request's encoding. Without a reply subject, only the log can show a refusal."""
+        if not self.has_reply_subject:
+            if isinstance(reply, Refused):
+                library_log.warning("request refused", subject=self.subject, reason=reply.reason, why=reply.message)
+            self._answered.set()
+            return
         as_json = is_json(self._micro_request.data)
         accepts_chunks = self._requested_chunk is not None
         await self._send(

@@ -110,3 +110,15 @@ async def test_injection_without_a_reply_subject_is_logged(stack, client):
     async with asyncio.timeout(WAIT_S):
         while "no reply subject" not in "".join(running.stack.processes["machine"].last_lines):  # noqa: ASYNC110
             await asyncio.sleep(0.1)
+
+
+async def test_refusals_without_a_reply_subject_are_logged_but_do_not_flood_the_log(stack, client):
+    lines = stack[0].stack.processes["machine"].last_lines
+    for slot in range(100, 600):
+        await client.publish(INJECT, msgpack.packb({"what": "dpc", "target": f"slot:{slot}"}))
+    await send(client, msgpack.packb(HARMLESS_INJECTION | {"after_s": 0.125}))
+    async with asyncio.timeout(WAIT_S):
+        while "0.125" not in "".join(lines):  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+    assert "there is no slot 119" in "".join(lines)
+    assert "there is no slot 120" not in "".join(lines)

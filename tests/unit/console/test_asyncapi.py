@@ -252,3 +252,11 @@ def test_renamed_types_appear_only_under_their_released_names() -> None:
     released = set(RELEASED_NAMES.values())
     assert {schemas[name]["title"] for name in released} == released
     assert not (RELEASED_NAMES.keys() - released) & {*schemas, *DOCUMENT["components"]["messages"]}
+
+
+def test_descriptions_use_only_names_on_the_wire():
+    schemas = asyncapi.build_document()["components"]["schemas"]
+    names = {name for item in schemas.values() for name in (*item.get("properties", ()), *item.get("enum", ()))}
+    text = " ".join(item.get("description", "") for item in schemas.values())
+    used = {part for name in re.findall(r"`([\w.]+)`", text) for part in name.split(".")}
+    assert used - names - {*schemas} == {"_OST", "cards", "link_disable"}  # values of plain strings

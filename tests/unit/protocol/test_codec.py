@@ -132,3 +132,19 @@ def test_msgpack_request_with_a_typo_and_an_injection_with_any_extra_field_are_r
 def test_invalid_table_is_described_with_the_valid_choices(fields, message):
     with pytest.raises(ProtocolError, match=f"^{message}"):
         from_builtins(fields, DriverSpec)
+
+
+@pytest.mark.parametrize("wrong", ["device", "bdf", "address", "slot", "card"])
+@pytest.mark.parametrize(
+    ("kind", "right"), [(requests.InjectRequest, "target"), (requests.Reset, "function"), (requests.Hold, "port")]
+)
+def test_a_wrong_name_for_the_device_gets_the_right_one(kind, wrong, right):
+    with pytest.raises(ProtocolError, match=f"did you mean `{right}`"):
+        decode(json.dumps({wrong: "03:00.0"}).encode(), kind)
+    with pytest.raises(ProtocolError, match=f"`{right}`"):
+        decode(msgpack.packb({wrong: "03:00.0"}), kind, strict=True)
+
+
+def test_the_python_name_of_a_field_gets_its_name_on_the_wire():
+    with pytest.raises(ProtocolError, match="did you mean `domain`"):
+        decode(b'{"function": "03:00.0", "whole_subtree": true}', requests.Reset)

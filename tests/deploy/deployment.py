@@ -84,8 +84,12 @@ class Deployment:
 
     def container(self, service: str) -> str:
         """Return the id of a service's container, running or not."""
-        (container_id,) = self._containers("{{.ID}}", f"com.docker.compose.service={service}")
+        (container_id,) = self.replicas(service)
         return container_id
+
+    def replicas(self, service: str) -> list[str]:
+        """Return the ids of all containers of a service."""
+        return self._containers("{{.ID}}", f"com.docker.compose.service={service}")
 
     def _containers(self, template: str, *labels: str) -> list[str]:
         project = (f"com.docker.compose.project={self.project}", "com.docker.compose.oneoff=False")

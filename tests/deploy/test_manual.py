@@ -11,7 +11,8 @@ import pytest
 
 from tests.deploy.checkout import copy_checkout
 from tests.deploy.conftest import _free_port, free_ports
-from tests.docs.blocks import PAGES, ROOT, Command, read_blocks
+from tests.deploy.reader import as_typed, docker_commands
+from tests.docs.blocks import PAGES, ROOT, Command
 from tests.docs.shell import DocShell
 
 pytestmark = [pytest.mark.deploy, pytest.mark.timeout(900)]
@@ -19,35 +20,6 @@ pytestmark = [pytest.mark.deploy, pytest.mark.timeout(900)]
 README = ROOT / "README.md"
 HOST_TOOLS = ("bash", "docker", "docker-compose", "grep", "sleep", "sort")
 OTHER_USER = 4242
-# A person takes longer to type the next command than the services of a cluster take to start, or to recover a device.
-# The simulator's own `up` needs no such pause.
-STARTED = Command(
-    'while docker ps -f "name=$COMPOSE_PROJECT_NAME" | grep -E "starting|unhealthy"; do sleep 1; done', ""
-)
-# A restarted hotplug may log device.kept for the previous recovery, so look after the link has gone down.
-RECOVERED = "until {compose} logs hotplug | grep -A 99 link.down | grep device.kept; do sleep 1; done"
-# The restarted coordinator finishes the second recovery. If it is stopped first, the next tour's error joins that one.
-RESUMED = Command(
-    "until [ $(docker-compose logs coordinator | grep -c 'recovery.closed.*kept') -ge 2 ]; do sleep 1; done", ""
-)
-
-
-def docker_commands(page):
-    return [command for block in read_blocks(page) if block.needs == "Docker" for command in block.commands]
-
-
-def as_typed(page, shell):
-    """Return the page's commands, with the shell's port and a reader's pauses."""
-    commands = []
-    for typed, shown in docker_commands(page):
-        if typed.endswith("holdfast logs"):
-            commands.append(Command(RECOVERED.format(compose=typed.split()[0]), ""))
-        commands.append(Command(typed.replace(":4222", f":{shell.environment['HOLDFAST_PORT']}"), shown))
-        if typed.endswith(".yaml up -d"):
-            commands.append(STARTED)
-        if typed == "docker-compose start coordinator":
-            commands.append(RESUMED)
-    return commands
 
 
 @pytest.fixture
@@ -81,7 +53,7 @@ def test_readme_needs_only_docker_and_works_twice_and_after_down_with_volumes(sh
         os.chown(file, owner, -1)
     commands = [
         Command(re.sub("^python ", f"{sys.executable} ", typed), shown) for typed, shown in as_typed(README, shell)
-    ]
+    ] + [Command("docker-compose down", "")]
     try:
         first_up = shell.run_script("\n".join(command.line for command in commands[:2]) + "\ndocker-compose logs")
         assert "ready" in first_up

@@ -81,7 +81,7 @@ class VerdictConditions(msgspec.Struct, frozen=True):
     got_perm_failure: bool  # its driver was notified of a permanent failure, so the device came back too late
     binding: DriverBindingOutcome
     driver_gave_up: bool
-    works: bool = True  # the kernel's state at the end shows nothing else
+    works: bool = True  # neither the kernel's reset nor its state at the end shows otherwise
 
 
 _RECOVERED_IN_TIME: Final = when(hardware_result=FunctionResult.RECOVERED, got_perm_failure=False, works=True)
@@ -146,12 +146,13 @@ def rebound_functions(record: RecoveryRecord) -> tuple[Address, ...]:
 
 def _verdict_conditions(outcome: FunctionOutcome, record: RecoveryRecord) -> VerdictConditions:
     function = outcome.function
+    has_reset_failed = record.get_votes(DriverStep.RESET).get(function) is Vote.DISCONNECT  # even if it was rebound
     return VerdictConditions(
         hardware_result=outcome.result,
         got_perm_failure=function in record.get_votes(ChannelState.PERM_FAILURE),
         binding=_driver_binding(function, record),
         driver_gave_up=has_driver_given_up(function, record),
-        works=function not in record.details.not_working,
+        works=function not in record.details.not_working and not has_reset_failed,
     )
 
 

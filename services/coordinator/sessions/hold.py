@@ -265,11 +265,15 @@ class ResetSession(LeaseSession):
                 await self.call_drivers(DriverStep.UNBIND, (function,))
             if self.votes_in_step(DriverStep.UNBIND).get(function) is Vote.DISCONNECT:
                 self.journal.record_vote(DriverStep.RESET, function, Vote.DISCONNECT)  # which skips the reset
-        others = self.handle.pending_callbacks.reset_prepare
+        unbound = () if self.enclosing_hold_id else self.notified_functions(DriverStep.UNBIND)
+        # A predecessor may have listed the function, which would keep its BARs from being sized.
+        others = {*self.handle.pending_callbacks.reset_prepare} - ({function} & {*unbound})
         await self.set_pending_callbacks(reset_prepare={*others, function})
         await self.call_drivers(DriverStep.RESET, (function,))
         if self.votes_in_step(DriverStep.RESET).get(function) is not Vote.DISCONNECT:
             await self.set_pending_callbacks(reset_prepare=others)
+        if function in unbound:
+            await self.journal.save()  # so that a successor only binds the driver
 
     def _functions_still_bound(self, functions: tuple[Address, ...]) -> list[Address]:
         """Return the functions whose Linux driver failed to unbind. It would not survive the reset."""

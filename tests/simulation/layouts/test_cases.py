@@ -4,6 +4,7 @@ import pytest
 
 from holdfast.shared.failures import ExitCode
 from holdfast.shared.protocol.fabric import Mode
+from tests.simulation.escalation.rig import CARD, start_rig
 
 from .cases import Case, generate_case
 from .run import check_update, play, run_in_virtual_time
@@ -51,3 +52,19 @@ def test_a_fabric_that_is_killed_while_it_sizes_leaves_no_wrong_address():
         case = Case(Mode.GUARD, [IMAGE], [IMAGE], "keep", victim="fabric", kill_at=point)
         outcome, _ = run_in_virtual_time(lambda _, case=case: check_update(case, fits=True))
         assert outcome.exit_code is ExitCode.OK
+
+
+def test_a_successor_sizes_the_bars_after_a_reset_by_the_kernel():
+    new = [IMAGE | {"bars": [0x20000, 0x4000]}]
+    outcome, _ = play(Case(Mode.PROTECT, [IMAGE], new, "kernel_reset", victim="coordinator"))
+    assert outcome.verdicts["0000:03:00.0"] == "rebound"
+
+
+def test_a_reset_that_the_kernel_has_refused_fails_although_the_driver_is_bound_again():
+    async def reset(_):
+        case = Case(Mode.PROTECT, [IMAGE], [IMAGE])
+        async with start_rig(case.make_seat(case.old), case.mode) as rig:
+            rig.kernel.driver_core.can_reset = lambda _: False
+            return (await rig.stack.run_cli("reset", CARD, "--method", "kernel", "--yes"))[0], rig.card_works
+
+    assert run_in_virtual_time(reset) == (ExitCode.FAILED, True)

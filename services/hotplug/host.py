@@ -109,7 +109,8 @@ class HotplugHost:
         if topology.kernel_recovers and topology.owned_ports:
             await registry.reload(lambda device: not self._actors.has_actor(self._managing_port(device)))
         elif topology.functions and not topology.kernel_recovers:
-            await registry.follow_machine(topology.machine_id)
+            records_fit = all(managing_port(device.function, topology) for device in registry.present_devices())
+            await registry.follow_machine(topology.machine_id, records_fit=records_fit)
             for device in registry.present_devices():
                 if _is_gone_without_slot(device.function, topology):
                     await registry.mark_removed(device.function, lease=None, why="it was not found at the start")

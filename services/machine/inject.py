@@ -232,6 +232,8 @@ class FaultInjector:
 
     def _replace_driver(self, request: Inject) -> None:
         drivers = self._board.drivers
+        if request.driver and "name" not in request.driver and drivers.bound_drivers.get(request.target) is None:
+            raise InvalidHardwareError(f"{request.target} has no driver; to give it one, add the field `name`")
         new = make_driver_spec(drivers.bound_drivers.get(request.target), request.driver) if request.driver else None
         drivers.replace_driver(request.target, new)
 

@@ -398,6 +398,8 @@ class Session:
         above = sorted(port.address for port in topology if port.is_port and port.routes_to(address))
         if not up_to_root:
             above = [] if function is not None and function.is_port else above[-1:]
+        if function is None and not above:  # its port has gone too
+            above = [record.port for record in (await self.devices_at((address,))).values() if record.port != address]
         below = (lower.address for lower in topology.descendants(address))
         return (*above, address, *below)
 

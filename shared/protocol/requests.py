@@ -573,7 +573,7 @@ class InjectRequest(Inject, frozen=True):
 
 
 class Injected(Message, frozen=True, tag="injected"):
-    """The event has been injected, or scheduled if it has a delay. `note` says why it has no visible effect."""
+    """The event has been injected, or scheduled if it has a delay. `note` says why an effect is missing."""
 
     what: Injection
     target: Address

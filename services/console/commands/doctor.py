@@ -25,7 +25,7 @@ from holdfast.shared.evaluator.ports import DEGRADED_LINK_CHECKS, AssessedHost, 
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.health import Assessment, Health, describe_dead_service, worst_health
 from holdfast.shared.pcie import Address
-from holdfast.shared.protocol.events import DRIVER_RESET_FINDING, PLANNED_RESET_FINDING, EventType, FindingMade
+from holdfast.shared.protocol.events import DRIVER_RESET_FINDING, PLANNED_RESET_FINDING, DeviceAdded, EventType, FindingMade
 from holdfast.shared.protocol.fabric import HostTopology, LeaseList, Mode, PortService, PortSupport
 from holdfast.shared.protocol.requests import DriverStates
 from holdfast.shared.protocol.routes import User
@@ -148,7 +148,7 @@ async def doctor(session: Session, *, as_json: JsonOption = False) -> ExitCode:
             *_check_devices(assessed),
         ]
         checks += await _check_unreported_containments(session, assessed.ports, reading.observation.drivers)
-        checks += _report_recent_findings(await _read_recent_findings(session))
+        checks += _report_recent_findings(await _read_recent_findings(session, host))
     except Failure as failure:
         checks.append(CheckResult("slots and leases", CheckStatus.UNKNOWN, str(failure), failure.code))
         assessments.append(Assessment("ports", Health.UNKNOWN, str(failure)))
@@ -382,12 +382,14 @@ async def _is_logged(session: Session, port: Address) -> bool:
     return False
 
 
-async def _read_recent_findings(session: Session) -> dict[tuple[str, str], FindingMade]:
+async def _read_recent_findings(session: Session, host: HostTopology) -> dict[tuple[str, str], FindingMade]:
     """Return the findings of the last 24 hours: the newest of each kind for each device."""
     since = wall_clock() - _FINDINGS_MAX_AGE
+    kinds = (FindingMade.event_type, *[DeviceAdded.event_type] * bool(host.topology.machine_id))
     findings: dict[tuple[str, str], FindingMade] = {}
-    async for _, event in session.read_events_newest_first((FindingMade.event_type,), stored_after=since):
-        if event.at < since:
+    async for _, event in session.read_events_newest_first(kinds, stored_after=since):
+        added = event.read(DeviceAdded)
+        if event.at < since or (added and added.is_other_machine and added.at_startup):
             break
         if (finding := event.read(FindingMade)) is not None and finding.kind not in _COUNTED_FINDINGS:
             findings.setdefault((finding.kind, str(event.port)), finding)

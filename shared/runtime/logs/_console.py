@@ -16,7 +16,7 @@ _UNQUOTED_VALUE_REGEX: Final = re.compile(r'[^\s"]+')
 _TRAILING_KEYS: Final = ("cause", "lease", "lease_port", "endpoints", "host")  # these repeat on many lines
 _INTERNAL_KEYS: Final = frozenset({"row", "reach", "rank"})  # these refer to tables in the source code
 _HIDDEN_KEYS_BY_EVENT: Final[dict[Any, tuple[str, ...]]] = {
-    EventType.FINDING_MADE: ("why", "advice", "details", "evidence"),  # `holdfast history --explain` prints them
+    EventType.FINDING_MADE: ("why", "advice", "remedies", "details", "evidence"),  # see `holdfast history --explain`
     EventType.LEASE_UNMASKED: ("verdict",),  # `because` says it in words
 }
 _EVENTS_WITH_KERNEL_TEXT: Final = frozenset({*EventType, RECOVERY_REQUESTED_LOG_EVENT})

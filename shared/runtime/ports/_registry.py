@@ -72,11 +72,11 @@ class DeviceRegistry:
         stored = self._context.decode_and_replay(tuple(filter(None, entries)), Device)
         self._devices = self._devices | {device.function: device for device in stored}
 
-    async def follow_machine(self, machine_id: str) -> None:
-        """End the records of another simulated machine. Those of an earlier release count as this one's."""
+    async def follow_machine(self, machine_id: str, *, records_fit: bool) -> None:
+        """End the records of another simulated machine. Those of an earlier release are this one's if they fit it."""
         self._machine_id = machine_id
         for device in tuple(self._devices.values()) if machine_id else ():
-            if not device.machine_id:
+            if not device.machine_id and records_fit:
                 await self._update(device, machine_id=machine_id)
             elif device.machine_id != machine_id and not device.is_obsolete:
                 self._has_machine_changed = True

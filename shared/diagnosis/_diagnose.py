@@ -84,6 +84,7 @@ def _diagnose_in_scope(log: KernelLog, scope: ReportingScope, *, needs_silence: 
             ages[item.boot],
             _OUTCOMES_WORST_FIRST.index(item.outcome),
             _STATES_WORST_FIRST.index(item.state),
+            item.state is FunctionState.RECOVERED and not item.has_removal,
             all(finding.kind in UNRECOGNISED_KINDS for finding in item.findings),
             not item.devices and _find_crash([item]) is not None,
         )

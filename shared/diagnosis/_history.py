@@ -91,6 +91,11 @@ class Outage(msgspec.Struct, eq=False):
         )
 
     @property
+    def has_unwanted_removal(self) -> bool:
+        """Whether hotplug removed the function without a request. That costs its users, even if it returns."""
+        return not self.is_removal_requested and self.find_last(Signal.REMOVAL) is not None
+
+    @property
     def ends_with_removal(self) -> bool:
         """Whether hotplug removed the function, and no later line shows a fault of it."""
         return self.state is FunctionState.REMOVED or (

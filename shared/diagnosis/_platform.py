@@ -16,7 +16,7 @@ _HOST_BRIDGE_REGEX: Final = re.compile(
     r"\(domain (?P<domain>[0-9a-f]+) \[bus (?P<first>[0-9a-f]+)(?:-(?P<last>[0-9a-f]+))?\]"
 )
 _FEATURES_REGEX: Final = re.compile(r"OS (?P<verb>now controls|supports) \[(?P<features>[^]]*)\]")
-_MAX_PCI_DOMAIN: Final = 0xFFFF  # Linux invents higher ones for devices behind Intel VMD
+
 _MAX_BUS_NUMBER: Final = 0xFF
 
 
@@ -55,7 +55,7 @@ def find_host_bridge(bridges: list[HostBridgeControl], function: Address) -> Hos
 def advise_mode(outage: Outage, port: Address, bridge: HostBridgeControl) -> str:
     """Return the mode or command that would have prevented a removal during a reset or recovery, or why none would."""
     failure = outage.find_first(Signal.FAILURE)
-    if port.domain > _MAX_PCI_DOMAIN:
+    if port.is_behind_vmd:
         return "No Holdfast mode would have helped: Holdfast cannot control slots behind Intel VMD."
     removal = outage.find_last(Signal.REMOVAL)
     died_in_reset = failure and removal and outage.recovery is None and failure.event.line < removal.event.line

@@ -15,12 +15,13 @@ from holdfast.shared.kernel_log import PCI_CORE_PREFIXES, KernelLog, LogEvent, l
 from holdfast.shared.pcie import Address, Identity
 
 from ._log_view import Certainty
-from ._tree import TEARDOWN_REGEX, InferredHierarchy
+from ._tree import TEARDOWN_REGEX, DeviceRef, InferredHierarchy
 from ._triggers import follows_closely
 from .kinds import FINDING_KINDS, ContextLineKind, is_about_peripheral, is_debug_output, reports_error, reports_refusal
 
 PASSTHROUGH_DRIVERS: Final = frozenset({"vfio-pci", "vfio_pci", "pci-stub", "pciback"})  # they do not start a function
 PROBE_KIND: Final = "driver_did_not_start"
+GIVING_UP_KINDS: Final = frozenset({PROBE_KIND, "nvme_given_up"})  # their lines have only an error code
 MAX_BIND_DELAY_S: Final = 120.0  # from an enumeration until udev has loaded the driver
 START_WORDS_REGEX: Final = re.compile(r"probe|(?<![a-z])init(?:iali[sz]\w+)?(?![a-z])", re.IGNORECASE)
 _USUAL_PROBE_S: Final = 15.0
@@ -90,6 +91,20 @@ def list_failed_probes(log: KernelLog, tree: InferredHierarchy) -> Iterator[Fail
     for probe in probes.values():
         if probe.failure is not None and _was_attempt_to_start(probe.failure):
             yield probe.failure
+
+
+def find_last_messages(log: KernelLog, tree: InferredHierarchy) -> dict[int, LogEvent]:
+    """Return, by the line in which a driver gave up, its unrecognised message just before. That is often the reason."""
+    previous: dict[DeviceRef, logged.ClassifiedLine] = {}
+    messages: dict[int, LogEvent] = {}
+    for event in logged.select_events(log.events, logged.ClassifiedLine):
+        device = tree.device_of(event)
+        last, previous[device] = previous.get(device), event
+        if device and last and not GIVING_UP_KINDS.isdisjoint(event.kinds) and not last.has_specific_match:
+            is_context = any(name in tuple(ContextLineKind) for name in last.kinds)
+            if not is_context and follows_closely(last, event, _MAX_UNWIND_S):
+                messages[event.line] = last
+    return messages
 
 
 def _was_attempt_to_start(probe: FailedProbe) -> bool:

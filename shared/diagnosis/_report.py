@@ -103,6 +103,7 @@ class Incident(msgspec.Struct, frozen=True):
     is_problem: Annotated[bool, _described_as("False for a message that is listed without a verdict.")] = msgspec.field(
         default=True, name="problem"
     )
+    has_removal: Annotated[bool, _described_as("Hotplug removed the device without a request; it may be back.")] = False
 
 
 class FunctionStatus(msgspec.Struct, frozen=True):

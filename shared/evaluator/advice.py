@@ -78,6 +78,18 @@ def group_by_card(
     return groups
 
 
+def find_failed_switches(findings: Iterable[AuditFinding], observation: HostObservation) -> dict[Address, str]:
+    """Return for each function that has failed with a switch the address of that switch, or of the port that lost it."""
+    switches: dict[Address, str] = {}
+    for place, group in group_by_card(findings, observation).items():
+        port = observation.functions.get(place) if isinstance(place, Address) else None
+        if port and port.is_port and group[0].health is Health.FAILED:
+            fault = _describe_fault(group, port, observation)
+            below = filter(port.routes_to, (*observation.functions, *observation.devices))
+            switches |= dict.fromkeys((port.address, *below) if fault.is_switch else (), fault.device)
+    return switches
+
+
 def _has_remedy(finding: AuditFinding) -> bool:
     is_one_register = (finding.check, finding.health) == ("unanswered", Health.UNKNOWN)
     is_problem = finding.health is not Health.HEALTHY and finding.function != WHOLE_LOG

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from holdfast.shared.pcie import Address, Function, Identity
+from holdfast.shared.pcie import Address, AddressError, Function, Identity
 from holdfast.shared.pcie.peers import PEERS_OVERRIDE, PeerLink
 from holdfast.shared.pcie.registers import SlotCapabilities
 from holdfast.shared.remedies import Remedy, RemedyAction, RemedyTarget
@@ -49,6 +49,14 @@ class Fault(msgspec.Struct, frozen=True):
     stop_command: str = ""
     is_read_only: bool = False
     tried: str = ""  # the resets that have not helped
+
+    @property
+    def is_behind_vmd(self) -> bool:
+        """Whether the device is one that no hold or reset can see."""
+        try:
+            return Address.parse(self.device).is_behind_vmd
+        except AddressError:  # a log may have only the driver's name for it
+            return False
 
     @property
     def is_hot_swappable(self) -> bool:
@@ -113,6 +121,7 @@ _A, _C = RemedyAction, FaultCause
 _COLD_BOOT: Final = "drain the host, and switch it off and on; if that does not help, reseat or replace the card"
 _RESEAT_COLD: Final = "the next time that the host is off, reseat the card, and check its riser and cable"
 _UNOPENED: Final = "only a start shows whether it works again, or the host needs a reboot"
+_VMD: Final = "Holdfast cannot reset a device behind Intel VMD"
 _ROWS: Final = (
     _Row(lambda f: f.cause is _C.BLOCKED and f.stop_command, _A.STOP_USERS,
          "the kernel is waiting because {users}, whose exit would hang the host",
@@ -144,6 +153,9 @@ _ROWS: Final = (
     _Row(lambda f: f.cause is _C.UNOPENED and f.is_passed_through, _A.INSPECT, _UNOPENED, "start its VM or program"),
     _Row(lambda f: f.cause is _C.UNOPENED, _A.INSPECT, _UNOPENED, "{log_in}run", lambda *_: "nvidia-smi -pm 1"),
     # Obstacles to a reset
+    _Row(lambda f: f.is_behind_vmd and f.cause is _C.SLOW_LINK, _A.COLD_BOOT, _VMD, _RESEAT_COLD),
+    _Row(lambda f: f.is_behind_vmd, _A.COLD_BOOT, _VMD,
+         "{if_broken}stop its users, remove it through sysfs and rescan; if that fails, switch the host off and on"),
     _Row(lambda f: f.peer_link and f.cause is _C.SLOW_LINK, _A.COLD_BOOT, "{peers}", _RESEAT_COLD),
     _Row(lambda f: f.peer_link and f.cause is _C.SILENT, _A.COLD_BOOT, "{peers}", _COLD_BOOT),
     _Row(lambda f: f.peer_link and f.is_passed_through, _A.RESET_IN_VM,

@@ -88,6 +88,7 @@ class UnstableCard(msgspec.Struct, frozen=True):
     def to_finding(self) -> AuditFinding:
         """Return its finding."""
         may_be_reload = not self.counts.keys().isdisjoint({ErrorKind.CONTAINMENT, ErrorKind.LINK_DROP})
+        may_be_reload &= not (isinstance(self.function, Address) and self.function.is_behind_vmd)  # no hold sees it
         advice = (_ADVICE + _RELOAD_ADVICE * may_be_reload).format(self.function)
         return make_finding(self.function, UNSTABLE_CHECK, Health.DEGRADED, self.description, advice)
 

@@ -1,14 +1,11 @@
 """Classify the result for each device under the kernel that wrote the log, from its own messages. No I/O."""
 
 from collections.abc import Iterator
-from enum import StrEnum
 from typing import Final
 
-import msgspec
-
 from holdfast.services.laboratory.stack.device_results import DeviceResult
-from holdfast.shared.decision import DecisionRow, DecisionTable, when
-from holdfast.shared.diagnosis import FINDING_KINDS, FunctionState, diagnose
+from holdfast.shared.diagnosis import FINDING_KINDS, Diagnosis, FunctionState, FunctionStatus, diagnose
+from holdfast.shared.evaluator.failures import Sign
 from holdfast.shared.kernel_log import (
     KernelDecision,
     KernelLog,
@@ -34,31 +31,31 @@ _MARKER_LABELS: Final = {
 }
 
 
-class LoggedRecoveryResult(StrEnum):
-    """The result of the kernel's recovery, as it logged it."""
-
-    FAILED = "failed"
-    SUCCESSFUL = "successful"
-    NOT_LOGGED = "nothing"
+_RESULT_BY_STATE: Final = {
+    **dict.fromkeys((FunctionState.HUNG, *_DEAD_STATES), DeviceResult.FAILED),
+    **dict.fromkeys((FunctionState.RECOVERED, FunctionState.DEGRADED), DeviceResult.KEPT),
+}
 
 
-class KernelResultInputs(msgspec.Struct, frozen=True):
-    """The inputs of the decision table KERNEL_RESULT_TABLE. `no_link`: the kernel logged that the link did not return."""
+def _find_status(plan: ReplayPlan, function: Address, diagnosis: Diagnosis) -> FunctionStatus | None:
+    """Return the final state that `explain` gives a function, or else its nearest port.
 
-    was_removed: bool
-    no_link: bool
-    recovery: LoggedRecoveryResult
+    A log may have only a driver's name for it, such as nvme2, which then appears in an incident of its port.
+    """
+    ports = [*map(str, plan.ports_by_endpoint[function])]
+    related = {name for item in diagnosis.incidents if not {*ports}.isdisjoint(item.devices) for name in item.devices}
+    own = {str(function), *(name for name in related if ":" not in name)}
+    choices = (own, *({port} for port in ports))
+    statuses = (status for names in choices for status in diagnosis.functions if status.name in names)
+    # `explain` may not know the port whose recovery the function has taken part in.
+    return next((item for item in statuses if (item.state, item.sign) != (FunctionState.UNKNOWN, Sign.RECOVERY)), None)
 
 
-KERNEL_RESULT_TABLE: Final = DecisionTable[KernelResultInputs, DeviceResult](
-    KernelResultInputs,
-    DecisionRow("removed", when(was_removed=True, no_link=True), DeviceResult.REMOVED),
-    DecisionRow("lost", when(was_removed=True, no_link=False), DeviceResult.LOST),
-    DecisionRow("failed", when(was_removed=False, recovery=LoggedRecoveryResult.FAILED), DeviceResult.FAILED),
-    DecisionRow("kept", when(was_removed=False, recovery=LoggedRecoveryResult.SUCCESSFUL), DeviceResult.KEPT),
-    DecisionRow("unknown", when(was_removed=False, recovery=LoggedRecoveryResult.NOT_LOGGED),
-        DeviceResult.UNKNOWN, "the log does not show the outcome"),
-)  # fmt: skip
+def _may_be_of_a_neighbour(plan: ReplayPlan, function: Address, status: FunctionStatus) -> bool:
+    """Return whether a failure has only a driver's name, which another card of the same tree may have."""
+    root = plan.ports_by_endpoint[function][-1:]
+    buses = {other.bus for other, ports in plan.ports_by_endpoint.items() if ports[-1:] == root}
+    return ":" not in status.name and status.state in _DEAD_STATES and len(buses) > 1
 
 
 def classify_kernel_result(plan: ReplayPlan, function: Address) -> tuple[DeviceResult, str]:
@@ -82,16 +79,16 @@ def classify_kernel_result(plan: ReplayPlan, function: Address) -> tuple[DeviceR
     removals = select_events(log.events, KernelDecision, after=trigger.line, what=KernelOutcome.REMOVED)
     removed = next((removal for removal in removals if _concerns_function(removal, function)), None)
     removal_start = removed or gave_up
-    # The port may report success although the device does not work.
-    later_failure = None if removal_start or recovered is None else find_failure_after_reset(plan, function)
-    recovery = (
-        LoggedRecoveryResult.FAILED
-        if failed or later_failure
-        else LoggedRecoveryResult.SUCCESSFUL
-        if recovered
-        else LoggedRecoveryResult.NOT_LOGGED
-    )
-    row = KERNEL_RESULT_TABLE.evaluate(KernelResultInputs(removal_start is not None, no_link is not None, recovery))
+    status, state_text = _find_status(plan, function, diagnose(log)), None
+    if removal_start is not None:
+        result = DeviceResult.REMOVED if no_link else DeviceResult.LOST
+    elif status is None or status.state not in _RESULT_BY_STATE or _may_be_of_a_neighbour(plan, function, status):
+        result = DeviceResult.FAILED if failed else DeviceResult.UNKNOWN
+        state_text = None if failed else "the log does not show the outcome"
+    else:
+        result = _RESULT_BY_STATE[status.state]
+        if (failed if result is DeviceResult.FAILED else recovered) is None:  # the port's message does not show it
+            state_text = find_failure_after_reset(plan, function) or status.summary
     evidence = (
         (gave_up, f"pciehp began removal ({gave_up.what}){_format_delay(trigger, gave_up)}" if gave_up else ""),
         (removed, "removed"),
@@ -100,9 +97,7 @@ def classify_kernel_result(plan: ReplayPlan, function: Address) -> tuple[DeviceR
         (failed, "device recovery failed"),
     )
     quotes = (f"{text} (line {event.line})" for event, text in evidence if event is not None)
-    return row.result, "; ".join(
-        filter(None, (*quotes, later_failure, _describe_readdition(log, function, removal_start), row.explanation))
-    )
+    return result, "; ".join(filter(None, (*quotes, state_text, _describe_readdition(log, function, removal_start))))
 
 
 def read_logged_outcome(plan: ReplayPlan, function: Address, result: DeviceResult) -> LoggedOutcome:
@@ -137,8 +132,10 @@ def find_failure_after_reset(plan: ReplayPlan, function: Address) -> str | None:
     log, ports = plan.log, plan.ports_by_endpoint[function]
     reset = find_event(log.events, KernelDecision, what=_AFTER_RESET_OUTCOMES, function=ports)
     diagnosis = diagnose(log)
-    failed = {status.name for status in diagnosis.functions if status.is_resetting or status.state in _DEAD_STATES}
-    if reset is None or str(function) not in failed:
+    status = _find_status(plan, function, diagnosis)
+    if reset is None or status is None or status.name in map(str, ports):
+        return None
+    if not (status.is_resetting or status.state in _DEAD_STATES):
         return None
     if no_link := find_event(log.events, KernelDecision, what=KernelOutcome.NO_LINK, function=ports):
         return f"{no_link.what} (line {no_link.line})"
@@ -147,7 +144,7 @@ def find_failure_after_reset(plan: ReplayPlan, function: Address) -> str | None:
     quotes = (
         quote
         for finding in diagnosis.findings
-        if str(function) in finding.devices and FINDING_KINDS[finding.kind].reports_dead_device
+        if status.name in finding.devices and FINDING_KINDS[finding.kind].reports_dead_device
         for quote in finding.evidence
         if finding.kind == "not_ready_after_reset" or (log.file_line_number(quote.line) > reset.line and not removed)
     )

@@ -22,7 +22,6 @@ from .steps import InjectionPlanner, LinkOutcome, TimedInjection, possible_link_
 from .topology import LINK_TRAINING_S, InferredTopology, TopologyConflictError
 
 _BASIS_DISPLAY_ORDER: Final = tuple(PremiseSource)
-_MAX_PCI_DOMAIN: Final = 0xFFFF  # Linux invents higher ones for devices behind Intel VMD
 _COMMON_PREMISES: Final = (
     ReplayPremise(f"a link trains within {LINK_TRAINING_S:g} s once it is released", PremiseSource.ASSUMED),
     ReplayPremise("a device responds as soon as its link is up", PremiseSource.ASSUMED),
@@ -51,9 +50,7 @@ def make_replay_plans(log: KernelLog) -> tuple[ReplayPlan, ...]:
     """
     view = LogView(log)
     hardware_events = tuple(
-        hardware_event
-        for hardware_event in extract_hardware_events(view)
-        if hardware_event.function.domain <= _MAX_PCI_DOMAIN
+        hardware_event for hardware_event in extract_hardware_events(view) if not hardware_event.function.is_behind_vmd
     )
     return (
         tuple(_make_plan(view, hardware_events, ending) for ending in possible_link_outcomes(view, hardware_events))

@@ -91,10 +91,12 @@ def _classify_survivor(device: _SurvivorConditions) -> tuple[tuple[Mode, ...], s
         (not device.was_recovered and logged.result in _REMOVED_RESULTS, (Mode.OWN,),
             ("only mode own gives this result. The kernel ran no recovery, so in mode protect the card has lost its "
             "configuration, and pciehp removes it and adds it again.")),
+        (not device.was_recovered and logged.result is DeviceResult.FAILED, (),
+            f"{_SIMULATOR_ONLY_TEXT}: the simulated device needed no recovery, but the real one has failed."),
         (not device.was_recovered, tuple(Mode),
-            "any mode gives this result: the log shows no recovery and no removal of this device."),
+            "any mode gives this result: the device needed no recovery, and the log shows no removal."),
         (logged.result is DeviceResult.KEPT, _KERNEL_MODES,
-            "Linux alone gives this result too: the log shows that its recovery succeeded."),
+            "Linux alone gives this result too: the log shows that the device survived."),
         (device.is_contained_surprise_down, (),
             (f"{_SIMULATOR_ONLY_TEXT}: since Linux 6.9 the kernel runs no recovery if Surprise Down has triggered DPC "
             "in a hotplug slot, so in mode protect the card is removed and added again.")),

@@ -14,13 +14,17 @@ from tests.unit.diagnosis.log_lines import (
     LINK_DOWN,
     NIC_LOST,
     NO_BAR,
+    NOT_RECOVERED,
+    NVME_GAVE_UP,
+    NVME_NAME,
     PORT,
     PRESENT,
+    RECOVERED,
     RESETTING,
     advice_for,
     explain,
 )
-from tests.unit.diagnosis.logged_cases import diagnose_text
+from tests.unit.diagnosis.logged_cases import CASES, diagnose_text
 
 
 @pytest.mark.parametrize("name", FINDING_KINDS)
@@ -118,3 +122,50 @@ def test_needless_removal_leads_rather_than_the_symptom_of_the_driver(trigger, s
     findings = explain(BANNER, FOUND, trigger, LINK_DOWN, symptom).findings
     assert FINDING_KINDS[findings[0].kind].is_needless_removal
     assert not any("aspm" in str(finding.advice) or "no release" in str(finding.fixed_in) for finding in findings)
+
+
+def test_no_advice_for_a_device_behind_vmd_names_a_hold_or_a_reset():
+    for name, case in CASES.items():
+        for finding in diagnose_text(re.sub(r"\b0000(?=:\w\w:\w\w)", "10001", case.log)).findings:
+            if any(device.startswith("10001:") for device in finding.devices):
+                texts = (*finding.advice, finding.holdfast_behaviour, finding.remedy)
+                assert not re.search("holdfast (?:hold|reset)", str(texts)), name
+
+
+@pytest.mark.parametrize("down_s", [0.5, 3, 25, 200])
+def test_a_hold_is_advised_however_long_the_link_was_down(down_s):
+    findings = diagnose_text(
+        f"[100.0] {LINK_DOWN}\n[{100.0 + down_s}] {PRESENT}\n[{100.2 + down_s}] {FOUND}\n"
+    ).findings
+    assert "holdfast hold" in str([finding.advice for finding in findings])
+
+
+def test_a_rescan_is_advised_before_a_cold_boot_except_for_a_gpu():
+    assert re.search("rescan.*switch the host off", advice_for(NVME_NAME, NVME_GAVE_UP))
+    assert "rescan" not in advice_for(f"NVRM: GPU {CARD}: GPU has fallen off the bus.")
+
+
+@pytest.mark.parametrize(
+    ("message", "errno", "may_be_power"),
+    [
+        ("Duplicate cntlid 5 with nvme3, rejecting", -22, False),
+        ("Minimum device page size 8192 too large for host (4096)", -19, False),
+        ("Identify Controller failed (-4)", -5, True),
+    ],
+)
+def test_the_last_message_of_a_driver_that_gives_up_is_quoted(message, errno, may_be_power):
+    lines = NVME_NAME, f"nvme nvme0: {message}"
+    old, new = (
+        f"nvme nvme0: Removing after probe failure status: {errno}",
+        f"nvme {CARD}: probe with driver nvme failed with error {errno}",
+    )
+    assert all(message in str(explain(*lines, last).findings) for last in (old, new))
+    assert may_be_power or "default_ps_max_latency_us" not in advice_for(*lines, old)
+
+
+@pytest.mark.parametrize("gap_s", [20, 5000])
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_removal_leads_the_summary_before_a_recovery_that_succeeded(gap_s, order):
+    episodes = ((CONTAINED, RECOVERED), (CONTAINED, LINK_DOWN, NOT_RECOVERED, PRESENT, FOUND))[::order]
+    lines = (f"[{100 + gap_s * i + j / 4}] {line}\n" for i, part in enumerate(episodes) for j, line in enumerate(part))
+    assert "removed by hotplug" in diagnose_text("".join(lines)).summary

@@ -19,7 +19,7 @@ FUNCTION = Address.parse("0000:01:00.0")
 
 
 def kernel_results(path: Path) -> dict[str, tuple[DeviceResult, str]]:
-    replay = make_replay_plans(load(path))[0]
+    replay = make_replay_plans(kernel_log.parse_log(path.read_text(), path.name, classify_line))[0]
     return {str(function): classify_kernel_result(replay, function) for function in replay.ports_by_endpoint}
 
 
@@ -61,11 +61,10 @@ def test_log_07_nested_slots_were_lost_and_the_missing_device_failed() -> None:
     assert list(results.values()) == [DeviceResult.LOST] * 4
 
 
-def test_result_is_unknown_if_the_log_ends_early() -> None:
-    assert kernel_results(DMESG / "18.txt")["0000:02:00.0"] == (
-        DeviceResult.UNKNOWN,
-        "the log does not show the outcome",
-    )
+def test_result_is_unknown_only_if_the_log_ends_before_any_outcome(tmp_path) -> None:
+    assert kernel_results(DMESG / "18.txt")["0000:02:00.0"][0] is DeviceResult.FAILED  # it has fallen off the bus
+    (tmp_path / "cut").write_text((DMESG / "18.txt").read_text().partition("[74889.644138]")[0])
+    assert [*kernel_results(tmp_path / "cut").values()] == [(DeviceResult.UNKNOWN, "the log does not show the outcome")]
 
 
 def test_recovery_without_removal_is_kept_or_failed_as_logged() -> None:
@@ -96,3 +95,16 @@ def test_kernel_marks_start_at_the_failure_of_the_last_recovery() -> None:
     """Log 15: the second link down was at 140.167, the failed recovery that follows it ended at 141.651."""
     assert list(kernel_timeline_markers(make_replay_plans(load(DMESG / "15.txt"))[0])) == [(1.484, "recovery failed")]
     assert next(kernel_timeline_markers(make_replay_plans(load(DATA / "03.txt"))[0])) == (4.189, "Link Down")
+
+
+def test_a_drive_that_the_log_knows_only_by_name_has_the_state_that_explain_gives_it(tmp_path):
+    (tmp_path / "log").write_text(
+        "[ 3.0] nvme 0000:01:00.0: enabling device (0140 -> 0142)\n"
+        "[ 3.1] nvme 0000:77:00.0: enabling device (0140 -> 0142)\n"
+        "[90.0] pcieport 0000:00:01.0: AER: Uncorrected (Fatal) error received: 0000:00:01.0\n"
+        "[90.1] nvme nvme5: frozen state error detected, reset controller\n"
+        "[91.1] pcieport 0000:00:01.0: AER: device recovery successful\n"
+        "[91.3] nvme nvme5: Disabling device after reset failure: -19\n"
+    )
+    ((result, why),) = kernel_results(tmp_path / "log").values()
+    assert (result, "Disabling device" in why) == (DeviceResult.FAILED, True)

@@ -31,7 +31,7 @@ echo "$code $line" >> results; echo "$line"; exit $code
 END
 cat > scontrol <<'END'
 #!/bin/sh
-case $1 in update) echo "$3" >> updates; echo "$4" > reason ;; *) echo "NodeName=$4 $(cat reason)" ;; esac
+case $1 in update) echo "$3" >> updates; echo "$3 $4" > reason ;; *) echo "NodeName=$4 $(cat reason)" ;; esac
 END
 chmod +x check scontrol
 """

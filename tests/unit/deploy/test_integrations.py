@@ -118,11 +118,13 @@ def test_check_that_cannot_run_reports_unknown(tmp_path: Path) -> None:
     ("code", "reason", "update"),
     [
         (1, "", "State=DRAIN Reason=[HC] PCIe x"),
-        (1, " Reason=fan broken", ""),
-        (1, " Reason=[HC] PCIe x [root@now]", ""),
-        (0, " Reason=[HC] PCIe x [root@now]", "State=RESUME"),
-        (0, " Reason=fan broken", ""),
-        (3, " Reason=[HC] PCIe x [root@now]", ""),
+        (1, "+DRAIN Reason=fan broken", ""),
+        (1, "+REBOOT_REQUESTED Reason=kernel [root@now]", "State=DRAIN Reason=[HC] PCIe x; earlier reason: kernel"),
+        (1, "+DRAIN Reason=[HC] PCIe x [root@now]", ""),
+        (0, "+DRAIN Reason=[HC] PCIe x [root@now]", "State=UNDRAIN"),
+        (0, "+DRAIN+POWER_DOWN Reason=[HC] PCIe x [root@now]", ""),
+        (0, "+DRAIN Reason=fan broken", ""),
+        (3, "+DRAIN Reason=[HC] PCIe x [root@now]", ""),
     ],
 )
 def test_slurm_drains_for_a_device_and_resumes_only_what_it_has_drained(
@@ -193,10 +195,11 @@ def test_slurm_finds_scontrol_beside_slurmd(tmp_path: Path) -> None:
     script = install_script(tmp_path, "slurm/health-check", holdfast_check="echo x; exit 1")
     for directory in ("bin", "sbin"):
         (tmp_path / "slurm" / directory).mkdir(parents=True)
-    (scontrol := tmp_path / "slurm/bin/scontrol").write_text('#!/bin/sh\necho "$3"\n')
+    (scontrol := tmp_path / "slurm/bin/scontrol").write_text('#!/bin/sh\necho "$3" > "$0.asked"\n')
     scontrol.chmod(0o755)
     slurmd = shutil.copy("/bin/sh", tmp_path / "slurm/sbin/slurmd")
-    assert run("env", "-i", str(slurmd), "-c", f"{script}; exit $?") == (0, "State=DRAIN")
+    assert run("env", "-i", str(slurmd), "-c", f"{script}; exit $?") == (0, "")
+    assert scontrol.with_suffix(".asked").read_text() == "State=DRAIN\n"
 
 
 @pytest.mark.parametrize(

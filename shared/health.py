@@ -37,6 +37,7 @@ class Assessment(msgspec.Struct, frozen=True):
     health: Health
     reason: str = ""  # the observation; required unless the component is healthy
     remedy: Remedy | msgspec.UnsetType = msgspec.UNSET  # `reason` has its text too
+    part_of: str | msgspec.UnsetType = msgspec.UNSET  # the function whose problem has the remedy; only JSON lists these
 
 
 class ErrorLimits(msgspec.Struct, frozen=True):

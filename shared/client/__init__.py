@@ -27,7 +27,14 @@ from ._names import (
     resolve_lease_id,
 )
 from ._next_step import find_array_remedy, find_nearby_remedy
-from ._observation import HostReading, RegisterScope, read_device_problems, read_host, read_unstable_cards
+from ._observation import (
+    HostReading,
+    RegisterScope,
+    read_device_problems,
+    read_failed_switches,
+    read_host,
+    read_unstable_cards,
+)
 from ._outcome import (
     Outcome,
     RecoveryEventBuffer,

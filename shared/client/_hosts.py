@@ -60,18 +60,24 @@ async def summarize_host(session: Session, *, reads_registers: bool = True) -> H
             leases = len((await session.leases()).leases)
             findings = await read_device_problems(session, reads_registers=reads_registers)
             of_devices += (
-                Assessment(item.function, item.health, item.description) for item in findings if not item.part_of
+                Assessment(item.function, item.health, item.description, part_of=item.part_of) for item in findings
             )
     except (Failure, BusError, ProtocolError) as error:
         assessments.append(Assessment("devices", Health.UNKNOWN, str(error)))
     return HostSummary(
         at=wall_clock(),
         health=worst_health(item.health for item in (*of_devices, *assessments)),
-        problems=order_problems(of_devices, assessments)[:_MAX_PROBLEMS],
+        problems=_select_worst(order_problems(of_devices, assessments)),
         mode=mode,
         version=next((state.version for state in (fabric, *report.services) if state and state.version), None),
         open_leases=leases,
     )
+
+
+def _select_worst(problems: Sequence[Assessment]) -> tuple[Assessment, ...]:
+    """Return the first few problems. The parts of one fault displace no other fault, and never come first."""
+    distinct = [item for item in problems if not item.part_of][:_MAX_PROBLEMS]
+    return order_problems(distinct, (item for item in problems[:_MAX_PROBLEMS] if item.part_of))
 
 
 async def list_host_names(bus: Bus) -> tuple[str, ...]:

@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from holdfast.shared.config_access import read_op
-from holdfast.shared.evaluator.advice import advise
+from holdfast.shared.evaluator.advice import advise, find_failed_switches
 from holdfast.shared.evaluator.devices import (
     DRIVER_UNREAD_CHECK,
     NO_DEVICE_CHECK,
@@ -108,6 +108,12 @@ async def read_device_problems(session: Session, *, reads_registers: bool = True
     return (
         await read_host(session, scope=RegisterScope.AWAKE if reads_registers else RegisterScope.NONE)
     ).list_problems()
+
+
+async def read_failed_switches(session: Session) -> dict[Address, str]:
+    """Return the result of `find_failed_switches`, but wake no suspended device. Raises Failure."""
+    reading = await read_host(session, scope=RegisterScope.AWAKE)
+    return find_failed_switches(reading.evaluation.findings, reading.observation)
 
 
 async def read_unstable_cards(session: Session) -> tuple[UnstableCard, ...]:

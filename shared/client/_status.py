@@ -71,7 +71,7 @@ async def read_host_status(session: Session) -> HostStatus:
     rows = tuple(_make_port_row(entry, slots.get(entry.port.function.address)) for entry in assessed.ports)
     assessments = (*report.assessments, *assessed.problems)
     rows = tuple(msgspec.structs.replace(row, reason=qualify(row.reason)) for row in rows)
-    unhealthy = order_problems(assessed.problems, report.assessments)
+    unhealthy = order_problems((*assessed.problems, *assessed.consequences), report.assessments)
     problems = tuple(msgspec.structs.replace(item, reason=qualify(item.reason)) for item in unhealthy)
     health = worst_health(item.health for item in assessments)
     return HostStatus(session.host, report.services, rows, health=health, problems=problems)

@@ -60,6 +60,13 @@ class AssessedHost(msgspec.Struct, frozen=True):
         """The ports and other functions that have a fault of their own, the worst first."""
         return tuple(assess_finding(owner, items[0]) for owner, items in self.problems_by_owner.items())
 
+    @property
+    def consequences(self) -> tuple[Assessment, ...]:
+        """The ports and other functions whose problems are all part of a fault elsewhere, as below a hung switch."""
+        of_ports = ((entry.port.function.address, entry.problems) for entry in self.ports if entry.problems)
+        owners, own = (*of_ports, *self.other_problems.items()), self.problems_by_owner
+        return tuple(assess_finding(owner, items[0]) for owner, items in owners if owner not in own)
+
 
 def assess_host(observation: HostObservation, evaluation: Evaluation) -> AssessedHost:
     """Return the health of each port."""
@@ -83,7 +90,11 @@ def assess_finding(component: Address | str, finding: AuditFinding) -> Assessmen
     # The advice for a register is too long for a status line.
     advice = "run `holdfast audit`" if finding.register and not (finding.remedy or finding.part_of) else finding.advice
     return Assessment(
-        str(component), finding.health, "; ".join(filter(None, (subject + finding.description, advice))), finding.remedy
+        str(component),
+        finding.health,
+        "; ".join(filter(None, (subject + finding.description, advice))),
+        finding.remedy,
+        finding.part_of,
     )
 
 

@@ -1,8 +1,10 @@
 """State directories of earlier releases, captured mid-operation. `make_state` writes one for the next release."""
 
+import json
+import lzma
 import tarfile
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 STATES: Final = {file.name.partition(".")[0]: file for file in sorted((Path(__file__).parent / "states").iterdir())}
 
@@ -18,3 +20,9 @@ def unpack(release: str, directory: Path) -> Path:
     """Unpack a release's state into a directory, and return the path of its ledger."""
     extract(STATES[release], directory)
     return directory / "fabric.ledger"
+
+
+def read_recordings(directory: str) -> dict[str, Any]:
+    """Return the compressed JSON files of a directory, by release."""
+    files = sorted((Path(__file__).parent / directory).iterdir())
+    return {file.name.partition(".")[0]: json.loads(lzma.decompress(file.read_bytes())) for file in files}

@@ -68,6 +68,16 @@ async def test_unbound_drivers_restarts_and_orders_open_whole(run):
     assert (orders.slots, orders.identities) == ((str(PORT), str(OTHER_PORT)), {str(CARD): {0: 0xA808144D}})
 
 
+@pytest.mark.parametrize("run", [Path(__file__).parent / "run/7a81651d.tar.xz"], indirect=True)
+async def test_the_files_that_are_new_in_0_7_0_open_whole(run):
+    old = read(file := run / "holdfast-check/ended.json")
+    state_files.save_list(*lost_devices._ENDS_FILE, state_files.load_list(*lost_devices._ENDS_FILE, lost_devices._End))
+    assert (bool(old["ends"]), read(file)) == (True, old)
+    old = read(file := run / "holdfast/watchdog.json")
+    orders = json.loads(json.dumps(parse_orders(file.read_bytes())._asdict()))
+    assert contains(orders | {"format": 2, "identities": orders["encoded_identities"]}, old)
+
+
 @pytest.mark.parametrize(
     ("name", "key", "kind"),
     [

@@ -24,7 +24,7 @@ _LIST_KEY: Final = "acknowledgements"
 
 
 class Occurrence(NamedTuple):
-    """A finding that can be acknowledged. `marker` is opaque, and identifies its latest occurrence."""
+    """A finding that can be acknowledged. `marker` is the time of its latest occurrence, or else its text."""
 
     finding: AuditFinding
     marker: str
@@ -46,8 +46,15 @@ class _Acknowledgement(msgspec.Struct, frozen=True):
     def covers(self, occurrence: Occurrence) -> bool:
         """Return whether this is the occurrence that was acknowledged, and has not become worse."""
         finding = occurrence.finding
-        is_same = (finding.function, finding.check, occurrence.marker) == (self.function, self.check, self.marker)
-        return is_same and health_rank(finding.health) <= health_rank(self.health)
+        is_same = (finding.function, finding.check) == (self.function, self.check)
+        return is_same and not self._precedes(occurrence) and health_rank(finding.health) <= health_rank(self.health)
+
+    def _precedes(self, occurrence: Occurrence) -> bool:
+        """Compare times by their order, because another release may date one failure by another of its lines."""
+        try:
+            return float(self.marker) < float(occurrence.marker)
+        except ValueError:
+            return self.marker != occurrence.marker
 
 
 def select_acknowledged(occurrences: Sequence[Occurrence]) -> frozenset[AuditFinding]:

@@ -25,7 +25,13 @@ from holdfast.shared.evaluator.ports import DEGRADED_LINK_CHECKS, AssessedHost, 
 from holdfast.shared.failures import ExitCode, Failure
 from holdfast.shared.health import Assessment, Health, describe_dead_service, worst_health
 from holdfast.shared.pcie import Address
-from holdfast.shared.protocol.events import DRIVER_RESET_FINDING, PLANNED_RESET_FINDING, DeviceAdded, EventType, FindingMade
+from holdfast.shared.protocol.events import (
+    DRIVER_RESET_FINDING,
+    PLANNED_RESET_FINDING,
+    DeviceAdded,
+    EventType,
+    FindingMade,
+)
 from holdfast.shared.protocol.fabric import HostTopology, LeaseList, Mode, PortService, PortSupport
 from holdfast.shared.protocol.requests import DriverStates
 from holdfast.shared.protocol.routes import User
@@ -54,6 +60,7 @@ class CheckResult(msgspec.Struct, frozen=True):
     details: str = msgspec.field(name="says")
     exit_code: ExitCode = msgspec.field(default=ExitCode.OK, name="code")
     remedy: Remedy | msgspec.UnsetType = msgspec.UNSET
+    part_of: str | msgspec.UnsetType = msgspec.UNSET  # as in Assessment
 
 
 _LOCKDOWN_NOTE: Final = (
@@ -164,6 +171,7 @@ async def doctor(session: Session, *, as_json: JsonOption = False) -> ExitCode:
                 check.details,
             )
             for check in checks
+            if not check.part_of
         ]
         print_table(("CHECK", "RESULT", "DETAILS"), rows)
         # The table wraps on a terminal, and the first half of a command is another command.
@@ -224,6 +232,9 @@ def _check_devices(assessed: AssessedHost) -> Iterator[CheckResult]:
             code = ExitCode.FAILED if finding.health is Health.FAILED else ExitCode.OK
             reason = assess_finding(address, finding).reason
             yield CheckResult(f"devices of {address}", _STATUS_BY_HEALTH[finding.health], reason, code, finding.remedy)
+    for item in assessed.consequences:
+        code, status = ExitCode.FAILED if item.health is Health.FAILED else ExitCode.OK, _STATUS_BY_HEALTH[item.health]
+        yield CheckResult(f"devices of {item.component}", status, item.reason, code, part_of=item.part_of)
     if not reported and all(item.health is not Health.FAILED for item in assessed.problems):
         yield CheckResult("devices", CheckStatus.OK, "none is lost or contained")
 

@@ -8,6 +8,7 @@ from typing import Final
 from holdfast.services.console.outcome import make_step_printer
 from holdfast.services.console.questions import add_risks
 from holdfast.shared.client import (
+    CardState,
     Escalation,
     Escalator,
     HostClient,
@@ -61,8 +62,8 @@ async def run_escalation(session: HostClient, escalator: Escalator, *, dry_run: 
             print_step(report)
         if result.refused is not None:
             raise Failure(result.exit_code, f"reset {card}: {result.refused}; nothing was changed")
-        if first.absence is not None:
-            raise Failure(ExitCode.ABSENT, f"reset {card}: {first.absence}; nothing was changed")
+        if first.state is CardState.PULLED:
+            raise Failure(ExitCode.ABSENT, f"reset {card}: {first.why}; nothing was changed")
     elif not as_json:
         await print_escalation(session, result)
     return result.exit_code

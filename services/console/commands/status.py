@@ -69,7 +69,7 @@ async def status(
         print_table(("SERVICE", "STATE", "ACTIVE INSTANCE", "STANDBY"), cells)
     get_console().print()
     print_line((f"host {host.host}: {host.health}", _HEALTH_STYLES[host.health]))
-    for problem in host.problems:
+    for problem in (item for item in host.problems if not item.part_of):
         print_line((f"  {problem.component} {problem.health}: {problem.reason}", _HEALTH_STYLES[problem.health]))
 
 

@@ -52,7 +52,7 @@ function matches({ host, health, mode, version, problems }, words) {
 
 function buildModel({ host, health, mode, version, open_leases: leases, problems }) {
   const problem = problems.length ? describeProblem(problems[0]) : "";
-  return { host, health, mode, version, leases, problem, more: problems.length - 1 };
+  return { host, health, mode, version, leases, problem, more: problems.filter((item) => !item.part_of).length - 1 };
 }
 
 function buildRow({ host, health, mode, version, leases, problem, more }) {

@@ -10,6 +10,7 @@
 # Each runbook_url leads to docs/alerts.md where the package installs it. If you serve that page, replace the prefix.
 groups:
   - name: holdfast
+    interval: 5s  # Prometheus's default of 1 m would delay every short `for`
     rules:
       # --- The hosts of each target ---
 
@@ -362,12 +363,24 @@ groups:
             the slot. Power the slot off before you reseat or replace the card.
           runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastquarantine
 
+      # The failed devices below a failed switch. The monitor reports none while it restarts.
+      - record: holdfast:failed_with_switch
+        expr: |
+          group by (host, component, switch) (max_over_time(holdfast_failed_with_switch[1m]))
+          and on (host, component) holdfast_health{state="failed"} == 1
+
       # Longer than the second stage usually needs to restart a driver. A quarantine has its own alert, also while the
       # fabric is down, and function 0 stands for the other functions of a card. Its device number is 0, unlike
       # that of a group of root ports.
       - alert: HoldfastDeviceFailed
         expr: |
-          max by (host, component) (holdfast_health{component=~".*:.*", state="failed"}) == 1
+          (
+            max by (host, component) (holdfast_health{component=~".*:.*", state="failed"}) == 1
+            unless on (host, component) holdfast:failed_with_switch
+            or group by (host, component) (
+              label_join(group by (host, switch) (holdfast:failed_with_switch), "component", "", "switch")
+            )
+          )
           unless on (host, component) label_join(holdfast_quarantined, "component", "", "port")
           unless on (host, component) label_join(
             holdfast_quarantined_function
@@ -403,7 +416,7 @@ groups:
         labels: {severity: critical, source: monitor}
         annotations: *device_failed
 
-      # A card that may only have been pulled, whose state is unknown, or whose quarantine has paged.
+      # A card that may only have been pulled, whose state is unknown, or whose quarantine or switch has paged.
       - alert: HoldfastDeviceFailed
         expr: |
           (
@@ -412,6 +425,7 @@ groups:
           )
           or max by (host, component) (holdfast_health{component=~".*:.*"}) == 1 and on (host, component) (
             label_join(holdfast_quarantined, "component", "", "port")
+            or holdfast:failed_with_switch unless on (host, component) ALERTS{alertname="HoldfastDeviceFailed", severity="critical"}
             or label_join(
               holdfast_quarantined_function
               or last_over_time(holdfast_quarantined_function[1h]) unless on (host) holdfast_orphan_masks,
@@ -530,6 +544,7 @@ groups:
 
   # These use the metrics of `holdfast check --textfile`, which node_exporter serves. They need no running services.
   - name: holdfast-check
+    interval: 5s
     rules:
       # The errors that have their own alert in the group above. The check runs once a minute, so it reports them for
       # longer.
@@ -547,6 +562,8 @@ groups:
                 label_join(max_over_time(holdfast_health{component=~".*:.*", state="failed"}[3m]), "function", "", "component")
                 or label_join(max_over_time(holdfast_quarantined[3m]), "function", "", "port")
                 or max_over_time(holdfast_quarantined_function[3m])
+                or label_join(max_over_time(holdfast_failed_with_switch[3m]), "function", "", "component")
+                  and on (host, switch) max_over_time(holdfast:failed_with_switch[3m])
               )
               * on (host) group_left (instance) topk by (host) (1, holdfast:target_host and on (instance) holdfast_pcie_health)
             )

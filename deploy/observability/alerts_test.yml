@@ -830,3 +830,21 @@ tests:
                 The host still protects itself, and keeps its events. On the host, run `holdfast doctor --host a` for the
                 reason.
               runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfasthubdisconnected
+
+  - name: a dead switch pages once, and hides no other card
+    interval: 5s
+    input_series:
+      - {series: 'holdfast_health{instance="a:9468",host="a",component="0000:03:00.0",state="failed"}', values: "1x30"}
+      - {series: 'holdfast_health{instance="a:9468",host="a",component="0000:04:00.0",state="failed"}', values: "1x30"}
+      - {series: 'holdfast_health{instance="a:9468",host="a",component="0000:3b:00.0",state="failed"}', values: "1x30"}
+      - {series: 'holdfast_failed_with_switch{host="a",component="0000:01:00.0",switch="0000:01:00.0"}', values: "_ 1x29"}
+      - {series: 'holdfast_failed_with_switch{host="a",component="0000:03:00.0",switch="0000:01:00.0"}', values: "_ 1x29"}
+      - {series: 'holdfast_failed_with_switch{host="a",component="0000:04:00.0",switch="0000:01:00.0"}', values: "_ 1x29"}
+    promql_expr_test:
+      - expr: group by (severity, component) (max_over_time(ALERTS{alertstate="firing"}[5m]))
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{severity="critical",component="0000:01:00.0"}', value: 1}
+          - {labels: '{severity="critical",component="0000:3b:00.0"}', value: 1}
+          - {labels: '{severity="warning",component="0000:03:00.0"}', value: 1}
+          - {labels: '{severity="warning",component="0000:04:00.0"}', value: 1}

@@ -1,5 +1,5 @@
 # Prometheus configuration for a rehearsal on `holdfast up`: see docs/alerts.md.
-global: {scrape_interval: 2s, scrape_timeout: 2s, evaluation_interval: 1s}
+global: {scrape_interval: 2s, scrape_timeout: 2s}
 
 rule_files: [alerts.yml]
 

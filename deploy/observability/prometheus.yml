@@ -4,7 +4,6 @@ global:
   # With these intervals, a stopped or frozen service raises an alert within 15 s.
   scrape_interval: 2s
   scrape_timeout: 2s
-  evaluation_interval: 1s
 
 rule_files: [alerts.yml]
 

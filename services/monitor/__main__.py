@@ -49,7 +49,12 @@ async def main(program: ServiceProcess) -> int:
     bus = NatsBus(settings, SERVICE, create_streams=False, may_send_urgent=False)
     reporter = HostReporter(Session(bus, BusTarget(settings.nats_url, settings.hosts[0])), read_installation(settings))
     exporter = Exporter(
-        settings, program.metrics, lambda: reporter.latest, lambda: reporter.unstable_cards, lambda: reporter.hub_link
+        settings,
+        program.metrics,
+        lambda: reporter.latest,
+        lambda: reporter.unstable_cards,
+        lambda: reporter.hub_link,
+        read_failed_switches=lambda: reporter.failed_switches,
     )
     program.merged_metrics = exporter.render
     try:

@@ -11,6 +11,7 @@ import structlog
 from holdfast.shared.client import HubLinkState
 from holdfast.shared.evaluator.stability import UnstableCard
 from holdfast.shared.health import Assessment, Health
+from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.protocol.hosts import HostSummary
 from holdfast.shared.runtime import HardwareKind, Settings
@@ -19,6 +20,7 @@ from holdfast.shared.runtime.metrics import Metrics
 from .merge import (
     Families,
     Source,
+    make_failed_switches,
     make_host_health,
     make_hub_connected,
     make_unstable_errors,
@@ -47,6 +49,8 @@ class Exporter:
         read_summary: Callable[[], HostSummary | None],
         read_unstable_cards: Callable[[], Iterable[UnstableCard]] = tuple,
         read_hub_link: Callable[[], HubLinkState | None] = lambda: None,
+        *,
+        read_failed_switches: Callable[[], dict[Address, str]] = dict,
     ) -> None:
         self._settings = settings
         self._host = settings.hosts[0]
@@ -54,6 +58,7 @@ class Exporter:
         self._read_summary = read_summary
         self._read_unstable_cards = read_unstable_cards
         self._read_hub_link = read_hub_link
+        self._read_failed_switches = read_failed_switches
         self._lock = asyncio.Lock()
         self._response = (b"", "")
         self._reuse_until = 0.0
@@ -71,8 +76,9 @@ class Exporter:
                 health = make_host_health(self._host, SERVICE, self._settings.metrics, self._find_worst_problem())
                 unstable = make_unstable_errors(self._host, self._read_unstable_cards())
                 hub = make_hub_connected(self._host, self._read_hub_link())
+                switches = make_failed_switches(self._host, self._read_failed_switches())
                 self._response = (
-                    merge_metrics(self._host, {**own, **health, **unstable, **hub}, by_source).encode(),
+                    merge_metrics(self._host, {**own, **health, **unstable, **hub, **switches}, by_source).encode(),
                     content_type,
                 )
                 self._reuse_until = loop.time() + _REUSE_S

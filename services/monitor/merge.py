@@ -15,6 +15,7 @@ import msgspec
 from holdfast.shared.client import HubLinkState
 from holdfast.shared.evaluator.stability import ErrorKind, UnstableCard
 from holdfast.shared.health import Assessment
+from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.protocol.routes import REAL_HOST_SERVICES, SIMULATOR_SERVICES, port_drivers_for_mode
 
@@ -24,6 +25,8 @@ HUB_METRIC: Final = "holdfast_hub_connected"
 _HUB_HELP: Final = "1 if the link to the hub works, 0 if not. A host that has not joined a hub has no sample."
 UNSTABLE_METRIC: Final = "holdfast_unstable_errors"
 _UNSTABLE_HELP: Final = "For each card that keeps failing, its outages or its correctable errors in the period."
+SWITCH_METRIC: Final = "holdfast_failed_with_switch"
+_SWITCH_HELP: Final = "1 for the port above a failed switch, and for each function below that port."
 HOST_HEALTH_METRIC: Final = "holdfast_host_health"
 _HOST_HEALTH_HELP: Final = (
     "1, with the current state of the whole host and, unless that is healthy, its worst component and the reason."
@@ -123,6 +126,15 @@ def make_unstable_errors(host: str, cards: Iterable[UnstableCard]) -> Families:
         labels |= {"kind": "correctable" if ErrorKind.CORRECTABLE in card.counts else "outage", "period": card.period}
         family.samples.append(_format_sample(UNSTABLE_METRIC, labels, f"{card.total}.0"))
     return {UNSTABLE_METRIC: family}
+
+
+def make_failed_switches(host: str, switches: Mapping[Address, str]) -> Families:
+    """Return the metric by which the alerts page once for a switch, and not for each device below it."""
+    family = _make_gauge(SWITCH_METRIC, _SWITCH_HELP)
+    for function, switch in switches.items():
+        labels = {"host": host, "component": str(function), "switch": switch}
+        family.samples.append(_format_sample(SWITCH_METRIC, labels, "1.0"))
+    return {SWITCH_METRIC: family}
 
 
 def make_hub_connected(host: str, link: HubLinkState | None) -> Families:

@@ -6,10 +6,18 @@ import contextlib
 import msgspec
 import structlog
 
-from holdfast.shared.client import HubLinkState, Session, read_hub_link, read_unstable_cards, summarize_host
+from holdfast.shared.client import (
+    HubLinkState,
+    Session,
+    read_failed_switches,
+    read_hub_link,
+    read_unstable_cards,
+    summarize_host,
+)
 from holdfast.shared.evaluator.stability import UnstableCard
 from holdfast.shared.failures import Failure
 from holdfast.shared.health import Health
+from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import ProtocolError, subjects
 from holdfast.shared.protocol.hosts import SUMMARY_INTERVAL_S, HostSummary
 from holdfast.shared.runtime import BusError, Subscription, wait_for_first
@@ -25,6 +33,7 @@ class HostReporter:
     def __init__(self, session: Session, installation: str) -> None:
         self.latest: HostSummary | None = None
         self.unstable_cards: tuple[UnstableCard, ...] = ()  # as last read
+        self.failed_switches: dict[Address, str] = {}  # as last read
         self.hub_link: HubLinkState | None = None  # None without a hub, or if the server does not report it
         self._session = session
         self._installation = installation
@@ -76,4 +85,7 @@ class HostReporter:
             _log.debug("summary not published", host=self._session.host, error=str(error))
         with contextlib.suppress(Failure, BusError, ProtocolError):  # the summary reports that
             self.unstable_cards = await self._read_unstable_cards(summary)
+            if summary.mode is not None:
+                has_failure = any(item.health is Health.FAILED and ":" in item.component for item in summary.problems)
+                self.failed_switches = await read_failed_switches(self._session) if has_failure else {}
         return summary

@@ -267,7 +267,7 @@ class PortActorSupervisor:
             self.request_topology_refresh()
 
     async def _refresh_topology(self) -> None:
-        """Read the topology, start and stop actors to match it, and wake those that a change may affect."""
+        """Read the topology and apply it, or schedule another attempt."""
         try:
             self.topology = await self.fabric.read_topology(timeout_s=timeouts.TOPOLOGY_REPLY_TIMEOUT_S)
             if self.topology.machine_id != self._previous_topology.machine_id:  # the addresses mean other ports now
@@ -290,6 +290,10 @@ class PortActorSupervisor:
             self._refresh_later()
             return
         self._backoff.reset()
+        await self._update_actors()
+
+    async def _update_actors(self) -> None:
+        """Start and stop actors to match the topology, and wake those that its change may affect."""
         selected = frozenset(self._select_ports(self.topology))
         await self._stop_actors(tuple(port for port in self._actor_and_task_by_port if port not in selected))
         changed = _changed_root_ports(self._previous_topology, self.topology)

@@ -62,7 +62,8 @@ def real_hold_bench():
 @pytest.mark.parametrize("method", [ResetMethod.KERNEL, ResetMethod.BUS])
 async def test_reset_ends_as_the_device_does(replies, verdict, method):
     rig = real_host_bench()
-    script_card(rig, *replies)
+    before_reset = [LIVE] if method is ResetMethod.KERNEL else []
+    script_card(rig, *before_reset, *replies)
     verdicts = await run_to_end(rig, reset_session(rig, method=method))
     assert (verdicts[str(CARD)], verdicts[str(NESTED)]) == (verdict, "kept")
 

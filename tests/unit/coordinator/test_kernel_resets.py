@@ -3,7 +3,7 @@
 import pytest
 
 from holdfast.shared.protocol.records import Verdict
-from holdfast.shared.protocol.requests import DriverStep, ResetMethod, Vote
+from holdfast.shared.protocol.requests import DeviceReport, DriverStep, ResetMethod, Vote
 from tests.unit.fabric.fake_hardware import CARD
 
 from .host_bench import real_host_bench, reset_session, wrote_bus_reset
@@ -17,6 +17,7 @@ pytestmark = pytest.mark.virtual_time
 )
 async def test_kernel_reset_runs_under_the_lease_without_writing_reset_bit(vote: Vote, verdict: Verdict) -> None:
     rig = real_host_bench()
+    rig.read_device = lambda _: DeviceReport(condition="working", driver="nvme")
     rig.votes[CARD, DriverStep.RESET] = vote
     rig.sessions.start_session_task(reset_session(rig, method=ResetMethod.KERNEL))
     await rig.wait_for_sessions()

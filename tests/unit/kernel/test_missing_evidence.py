@@ -75,7 +75,9 @@ async def test_record_with_an_empty_status_is_a_finding(switch_rig, kind):
     for line in forwarded(DRIVE_PORT, 0, kind=kind):
         switch_rig.messages.printk(line)
     await asyncio.sleep(60)
-    assert list(await _read_recent_findings(switch_rig.session)) == [("firmware_false_alarm", str(DRIVE_PORT))]
+    assert list(await _read_recent_findings(switch_rig.session, await switch_rig.session.host_topology())) == [
+        ("firmware_false_alarm", str(DRIVE_PORT))
+    ]
     assert await switch_rig.read_health() == "healthy"
 
 

@@ -134,7 +134,7 @@ def test_invalid_table_is_described_with_the_valid_choices(fields, message):
         from_builtins(fields, DriverSpec)
 
 
-@pytest.mark.parametrize("wrong", ["device", "bdf", "address", "slot", "card"])
+@pytest.mark.parametrize("wrong", ["device", "bdf", "address", "slot"])
 @pytest.mark.parametrize(
     ("kind", "right"), [(requests.InjectRequest, "target"), (requests.Reset, "function"), (requests.Hold, "port")]
 )

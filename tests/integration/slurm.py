@@ -87,9 +87,10 @@ class Cluster:
         reason = re.search(r"(?m)^ +Reason=(.*) \[\w+@", text)
         return {*re.search(r" State=(\S+)", text)[1].split("+")}, reason[1] if reason else ""
 
-    def report(self, code, summary):
-        """Change the node's health, and wait until slurmd has run a check with it."""
-        (self.root / "next").write_text(f"cat <<'END'\n{summary}\nEND\nexit {code}\n")
+    def report(self, code, summary, *, once=False):
+        """Change the node's health, and wait until slurmd has run a check with it. `once`: later ones get unknown."""
+        guard = f"mkdir {self.root}/once || exit 3\n" * once
+        (self.root / "next").write_text(f"{guard}cat <<'END'\n{summary}\nEND\nexit {code}\n")
         (self.root / "next").replace(self.root / "result")
         (self.root / "checks").write_text("")
         wait_for(lambda: "slurmd" not in self.daemons or summary in (self.root / "checks").read_text())

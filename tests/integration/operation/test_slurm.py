@@ -33,8 +33,8 @@ def reboot(cluster, code, summary):
     cluster.run("scancel", "--user", "root")
     wait_for(lambda: "REBOOT_ISSUED" in cluster.read_node()[0])
     cluster.stop("slurmd")
-    cluster.report(code, summary)
     time.sleep(3)  # Slurm compares the times of the request and of the boot in whole seconds
+    cluster.report(code, summary, once=bool(code))  # a later check would hide a gap
     cluster.start("slurmd", "-D", "-N", "node", "-b", "-f", f"{cluster.root}/slurm.conf", SLURM_CONF="/none")
     return wait_for(lambda: "REBOOT_ISSUED" not in (state := cluster.read_node()[0]) and state)
 
@@ -76,11 +76,12 @@ def test_a_requested_reboot_survives_the_repair(cluster, option, is_first):
     wait_for(cluster.starts_jobs)
 
 
-@pytest.mark.parametrize("option", ["reason=kernel", "ASAP"])
-def test_a_node_that_returns_from_its_reboot_with_a_failure_is_drained_at_once(cluster, option):
+@pytest.mark.parametrize("options", ["reason=kernel", "ASAP", "nextstate=RESUME reason=kernel"])
+def test_a_node_that_returns_from_its_reboot_with_a_failure_starts_no_job(cluster, options):
     occupy(cluster)
-    cluster.run("scontrol", "reboot", option, "node")
-    assert "DRAIN" in reboot(cluster, 1, FAILURE)
+    cluster.run("scontrol", "reboot", *options.split(), "node")
+    assert reboot(cluster, 1, FAILURE) & {"DRAIN", "FAIL"}
+    assert not cluster.starts_jobs()
     cluster.report(0, HEALTHY)
     wait_for(cluster.starts_jobs)
 

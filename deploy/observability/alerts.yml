@@ -363,10 +363,11 @@ groups:
             the slot. Power the slot off before you reseat or replace the card.
           runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastquarantine
 
-      # The failed devices below a failed switch. The monitor reports none while it restarts.
+      # The failed devices below a failed switch. The monitor reports none while it restarts. The window is shorter
+      # than the alert's delay, so that one sample cannot page.
       - record: holdfast:failed_with_switch
         expr: |
-          group by (host, component, switch) (max_over_time(holdfast_failed_with_switch[1m]))
+          group by (host, component, switch) (holdfast_failed_with_switch or max_over_time(holdfast_failed_with_switch[20s]))
           and on (host, component) holdfast_health{state="failed"} == 1
 
       # Longer than the second stage usually needs to restart a driver. A quarantine has its own alert, also while the

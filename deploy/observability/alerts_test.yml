@@ -840,6 +840,7 @@ tests:
       - {series: 'holdfast_failed_with_switch{host="a",component="0000:01:00.0",switch="0000:01:00.0"}', values: "_ 1x29"}
       - {series: 'holdfast_failed_with_switch{host="a",component="0000:03:00.0",switch="0000:01:00.0"}', values: "_ 1x29"}
       - {series: 'holdfast_failed_with_switch{host="a",component="0000:04:00.0",switch="0000:01:00.0"}', values: "_ 1x29"}
+      - {series: 'holdfast_failed_with_switch{host="a",component="0000:04:00.0",switch="0000:00:01.0"}', values: "1 stale"}
     promql_expr_test:
       - expr: group by (severity, component) (max_over_time(ALERTS{alertstate="firing"}[5m]))
         eval_time: 2m

@@ -84,7 +84,7 @@ def _diagnose_in_scope(log: KernelLog, scope: ReportingScope, *, needs_silence: 
             ages[item.boot],
             _OUTCOMES_WORST_FIRST.index(item.outcome),
             _STATES_WORST_FIRST.index(item.state),
-            item.state is FunctionState.RECOVERED and not item.has_removal,
+            _rank_past_cost(item),
             all(finding.kind in UNRECOGNISED_KINDS for finding in item.findings),
             not item.devices and _find_crash([item]) is not None,
         )
@@ -120,6 +120,14 @@ def _count_later_boots(boots: tuple[Boot, ...]) -> dict[int, int]:
         ages[boot.index] = counts[boot.host]
         counts[boot.host] += 1
     return ages
+
+
+def _rank_past_cost(incident: Incident) -> int:
+    """Order the incidents whose device works again: a needless removal, any other removal, and then the rest."""
+    is_needless = any(FINDING_KINDS[finding.kind].is_needless_removal for finding in incident.findings)
+    if incident.state is not FunctionState.RECOVERED or (incident.has_removal and is_needless):
+        return 0
+    return 1 if incident.has_removal else 2
 
 
 def _find_copies(incidents: list[Incident]) -> dict[int, Incident]:

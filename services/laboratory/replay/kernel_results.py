@@ -3,6 +3,8 @@
 from collections.abc import Iterator
 from typing import Final
 
+import msgspec
+
 from holdfast.services.laboratory.stack.device_results import DeviceResult
 from holdfast.shared.diagnosis import FINDING_KINDS, Diagnosis, FunctionState, FunctionStatus, diagnose
 from holdfast.shared.evaluator.failures import Sign
@@ -37,14 +39,32 @@ _RESULT_BY_STATE: Final = {
 }
 
 
-def _find_status(plan: ReplayPlan, function: Address, diagnosis: Diagnosis) -> FunctionStatus | None:
-    """Return the final state that `explain` gives a function, or else its nearest port.
+def _diagnose_until_rescan(plan: ReplayPlan, function: Address) -> Diagnosis:
+    """Diagnose the log up to a rescan that follows the last recovery, because that repair is not the kernel's."""
+    events, ports = plan.log.events, plan.ports_by_endpoint[function]
+    end = find_event(events[::-1], KernelDecision, what=logged.RECOVERY_END_OUTCOMES, function=ports)
+    rescan = end and find_event(events, logged.FunctionFound, after=end.line, function=function)
+    if rescan and not find_event(events, KernelDecision, what=logged.CARD_LOST_OUTCOMES, function=ports):
+        events = tuple(event for event in events if event.line < rescan.line)
+    return diagnose(msgspec.structs.replace(plan.log, events=events))
 
-    A log may have only a driver's name for it, such as nvme2, which then appears in an incident of its port.
-    """
-    ports = [*map(str, plan.ports_by_endpoint[function])]
-    related = {name for item in diagnosis.incidents if not {*ports}.isdisjoint(item.devices) for name in item.devices}
-    own = {str(function), *(name for name in related if ":" not in name)}
+
+def _list_possible_names(plan: ReplayPlan, function: Address, diagnosis: Diagnosis) -> set[str]:
+    """Return the names, such as nvme2, in the incidents of a function's ports, if the log gives it no name."""
+    events, ports = plan.log.events, {*map(str, plan.ports_by_endpoint[function])}
+    if find_event(events, logged.DriverInstance, function=function):
+        return set()
+    names = {
+        name for item in diagnosis.incidents if ports & {*item.devices} for name in item.devices if ":" not in name
+    }
+    notified = {event.instance for event in select_events(events, logged.CallbackEvent) if event.instance}
+    return names & notified if notified else names
+
+
+def _find_status(plan: ReplayPlan, function: Address, diagnosis: Diagnosis) -> FunctionStatus | None:
+    """Return the final state that `explain` gives a function, or else its nearest port."""
+    ports = map(str, plan.ports_by_endpoint[function])
+    own = {str(function), *_list_possible_names(plan, function, diagnosis)}
     choices = (own, *({port} for port in ports))
     statuses = (status for names in choices for status in diagnosis.functions if status.name in names)
     # `explain` may not know the port whose recovery the function has taken part in.
@@ -79,7 +99,7 @@ def classify_kernel_result(plan: ReplayPlan, function: Address) -> tuple[DeviceR
     removals = select_events(log.events, KernelDecision, after=trigger.line, what=KernelOutcome.REMOVED)
     removed = next((removal for removal in removals if _concerns_function(removal, function)), None)
     removal_start = removed or gave_up
-    status, state_text = _find_status(plan, function, diagnose(log)), None
+    status, state_text = _find_status(plan, function, _diagnose_until_rescan(plan, function)), None
     if removal_start is not None:
         result = DeviceResult.REMOVED if no_link else DeviceResult.LOST
     elif status is None or status.state not in _RESULT_BY_STATE or _may_be_of_a_neighbour(plan, function, status):
@@ -131,7 +151,7 @@ def find_failure_after_reset(plan: ReplayPlan, function: Address) -> str | None:
     """
     log, ports = plan.log, plan.ports_by_endpoint[function]
     reset = find_event(log.events, KernelDecision, what=_AFTER_RESET_OUTCOMES, function=ports)
-    diagnosis = diagnose(log)
+    diagnosis = _diagnose_until_rescan(plan, function)
     status = _find_status(plan, function, diagnosis)
     if reset is None or status is None or status.name in map(str, ports):
         return None

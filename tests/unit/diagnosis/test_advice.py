@@ -169,3 +169,19 @@ def test_a_removal_leads_the_summary_before_a_recovery_that_succeeded(gap_s, ord
     episodes = ((CONTAINED, RECOVERED), (CONTAINED, LINK_DOWN, NOT_RECOVERED, PRESENT, FOUND))[::order]
     lines = (f"[{100 + gap_s * i + j / 4}] {line}\n" for i, part in enumerate(episodes) for j, line in enumerate(part))
     assert "removed by hotplug" in diagnose_text("".join(lines)).summary
+
+
+def test_a_needless_removal_leads_the_summary_before_an_earlier_swap():
+    episodes = (LINK_DOWN, PRESENT, FOUND), (CONTAINED, LINK_DOWN, NOT_RECOVERED, PRESENT, FOUND)
+    lines = (f"[{100 + 5000 * i + j / 4}] {line}\n" for i, part in enumerate(episodes) for j, line in enumerate(part))
+    assert "DPC" in diagnose_text("".join(lines)).summary
+
+
+def test_a_drive_without_an_address_is_behind_vmd_if_its_port_is():
+    lines = (
+        CONTAINED.replace("0000:", "10000:"),
+        "nvme nvme0: frozen state error detected, reset controller",
+        NVME_GAVE_UP,
+    )
+    advice = advice_for(*lines)
+    assert ("VMD" in advice, "holdfast reset" in advice) == (True, False)

@@ -3,6 +3,8 @@
 import io
 from pathlib import Path
 
+import pytest
+
 from holdfast.services.laboratory.replay.kernel_results import (
     classify_kernel_result,
     kernel_timeline_markers,
@@ -108,3 +110,27 @@ def test_a_drive_that_the_log_knows_only_by_name_has_the_state_that_explain_give
     )
     ((result, why),) = kernel_results(tmp_path / "log").values()
     assert (result, "Disabling device" in why) == (DeviceResult.FAILED, True)
+
+
+@pytest.mark.parametrize(
+    ("end", "dead_drive", "result"),
+    [
+        ("failed", "nvme9", DeviceResult.FAILED),
+        ("successful", "nvme5", DeviceResult.FAILED),
+        ("successful", "nvme9", DeviceResult.KEPT),
+    ],
+)
+def test_neither_a_rescan_nor_another_drive_changes_the_result(tmp_path, end, dead_drive, result):
+    (tmp_path / "log").write_text(
+        "[ 1.0] pci 0000:00:01.0: PCI bridge to [bus 01]\n"
+        "[ 3.0] nvme nvme5: pci function 0000:01:00.0\n"
+        "[90.0] pcieport 0000:00:01.0: AER: Uncorrected (Fatal) error received: 0000:00:01.0\n"
+        "[90.1] nvme nvme5: frozen state error detected, reset controller\n"
+        "[91.0] nvme nvme5: restart after slot reset\n"
+        f"[91.1] pcieport 0000:00:01.0: AER: device recovery {end}\n"
+        f"[91.3] nvme {dead_drive}: Disabling device after reset failure: -19\n"
+        "[400.0] pci 0000:01:00.0: [144d:a826] type 00 class 0x010802\n"
+        "[400.1] nvme nvme6: pci function 0000:01:00.0\n"
+        "[400.3] nvme nvme6: 32/0/0 default/read/poll queues\n"
+    )
+    assert kernel_results(tmp_path / "log")[str(FUNCTION)][0] is result

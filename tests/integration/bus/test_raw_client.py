@@ -111,7 +111,9 @@ async def test_json_injection_is_answered_in_json(bench: Bench) -> None:
         request = {"what": "interrupt", "target": str(PORT), "service": "hotplug"}
         answer = await client.request(f"pcie.{bench.host}.inject", request)
         assert answer is not None
-        assert json.loads(answer) == {"type": "injected", "v": 1, "what": "interrupt", "target": str(PORT)}
+        reply = json.loads(answer)
+        assert reply.pop("note")  # the port has no event to report
+        assert reply == {"type": "injected", "v": 1, "what": "interrupt", "target": str(PORT)}
         since = bench.mark()
         async with assert_kept(bench, str(PORT), resets=True):
             request = {"what": "dpc", "target": "00:01.0", "reason": "uncorrectable"}

@@ -146,6 +146,7 @@ class Machine:
             new = [item for item in card if item in blank or item in offline]
             configure_new_functions(port, new)
             self._resources |= {item.address: list_resources(item) for item in new}
+            self.board.drivers.record_enumeration(new)
 
     def _deliver_interrupt(self, port: Address, vector: int) -> None:
         for listener in tuple(self._listeners):

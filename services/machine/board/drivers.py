@@ -21,6 +21,8 @@ from holdfast.shared.protocol.requests import (
     Vote,
 )
 
+from .firmware import list_resources
+
 _NO_DRIVER_REPLY = DriverResult(vote=Vote.NONE)
 _HUNG_AFTER_S = 60.0  # the coordinator's default timeout for a callback
 _STOPPING_STEPS = frozenset({DriverStep.ERROR_DETECTED, DriverStep.RESET_PREPARE, DriverStep.UNBIND})
@@ -36,6 +38,7 @@ class SimulatedDrivers:
         self.bound_drivers = {spec.address: spec.driver for spec in specs}
         self.stopped_functions: set[Address] = set()  # their driver does no I/O
         self._failed_functions: set[Address] = set()  # and will not without a restart
+        self._unassigned_functions: set[Address] = set()  # their last enumeration found no room for a BAR
         self._unbound_for_reset: set[Address] = set()  # until RESET_DONE
         self._replaced_events: dict[Address, asyncio.Event] = {}  # set if the driver is replaced during a callback
 
@@ -53,6 +56,13 @@ class SimulatedDrivers:
         """Have the function's driver give up, if it has one."""
         driver = self.bound_drivers.get(function)
         self.bound_drivers[function] = driver and msgspec.structs.replace(driver, dead=True)
+
+    def record_enumeration(self, functions: Iterable[SimulatedFunction]) -> None:
+        """Remember the functions that have a BAR without an address, which no driver can start."""
+        for function in functions:
+            self._unassigned_functions.discard(function.address)
+            if any(size and not start for start, size in list_resources(function)):
+                self._unassigned_functions.add(function.address)
 
     async def run_callback(self, call: DriverCall) -> DriverResult:
         """Run one callback. A driver that hangs never returns."""
@@ -104,6 +114,7 @@ class SimulatedDrivers:
         above = None if device is None else device.port_above()
         if above is not None and is_added:  # hotplug has added the function
             above.apply_cure(Cure.ENUMERATION, function)
+            self._unassigned_functions.discard(function)
         stays_dead = (is_query and self._is_dead(function)) or (device is not None and device.defeats_driver)
         self.bound_drivers[function] = probed and msgspec.structs.replace(probed, dead=stays_dead)
 
@@ -112,7 +123,9 @@ class SimulatedDrivers:
         states = {function: judge_device(self.read_device(function)) for function in self.bound_drivers}
         dead = {function: state.why for function, state in sorted(states.items()) if state.has_failed}
         faults = (
-            DeviceFault(str(at), "driver_failed", Health.FAILED, why, f"run `holdfast reset {at} --escalate`")
+            DeviceFault(str(at), "bar_unassigned", Health.FAILED, why, "")
+            if at in self._unassigned_functions
+            else DeviceFault(str(at), "driver_failed", Health.FAILED, why, f"run `holdfast reset {at} --escalate`")
             for at, why in dead.items()
         )
         return DriverStates(
@@ -123,7 +136,10 @@ class SimulatedDrivers:
 
     def read_device(self, function: Address) -> DeviceFacts:
         """Return the state of a function's driver. Whether the function responds is left to the fabric."""
-        if (driver := self.bound_drivers.get(function)) is None:
+        driver = self.bound_drivers.get(function)
+        if function in self._unassigned_functions:
+            return DeviceFacts(driver=driver.name if driver else None, has_unassigned_bar=True)
+        if driver is None:
             return DeviceFacts()
         state = ExportedState("nvme", driver.name, "dead" if driver.dead else "live")
         return DeviceFacts(driver=driver.name, exported=(state,))

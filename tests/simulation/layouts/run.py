@@ -175,6 +175,7 @@ async def check_update(case, *, fits):
         if not fits:
             assert outcome.exit_code is ExitCode.FAILED, outcome
             assert any("no address space" in line for line in lines), lines
+            assert "BAR" in str(problems := await rig.list_problems()), problems
             return outcome, lines
         assert not (faults := [*list_faults(rig)]), (faults, outcome)
         assert "slot_power" not in rig.steps, "the slot was power-cycled"

@@ -68,3 +68,9 @@ def test_a_reset_that_the_kernel_has_refused_fails_although_the_driver_is_bound_
             return (await rig.stack.run_cli("reset", CARD, "--method", "kernel", "--yes"))[0], rig.card_works
 
     assert run_in_virtual_time(reset) == (ExitCode.FAILED, True)
+
+
+@pytest.mark.parametrize("mode", [Mode.OWN, Mode.GUARD, Mode.PROTECT])
+def test_a_card_whose_bar_does_not_fit_is_reported_with_that_cause(mode):
+    outcome, _ = play(Case(mode, [IMAGE], [IMAGE | {"bars": [0x400_0000]}]))
+    assert outcome.verdicts["0000:03:00.0"] == "failed"

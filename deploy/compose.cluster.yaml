@@ -54,6 +54,7 @@ services:
         type: bind
         source: ${HOLDFAST_TOPOLOGY:-../shared/examples/lab.toml}
         target: /etc/holdfast/topology.toml
+        bind: {propagation: rprivate}  # the default; without it, Compose 2 creates a missing source as a directory
         read_only: true
     secrets: [ca, {source: machine-host-a, target: credential}]
     depends_on: &the-bus

@@ -40,7 +40,8 @@ x-host: &host
     start_period: 120s
 x-script: &script {type: bind, source: ./simulated-host, target: /etc/holdfast/simulated-host, read_only: true}
 x-topology: &topology
-  {type: bind, source: "${HOLDFAST_TOPOLOGY:-../shared/examples/lab.toml}", target: /etc/holdfast/topology.toml, read_only: true}
+  {type: bind, source: "${HOLDFAST_TOPOLOGY:-../shared/examples/lab.toml}", target: /etc/holdfast/topology.toml, read_only: true,
+   bind: {propagation: rprivate}}
 
 services:
   hub-init:

@@ -50,6 +50,7 @@ services:
       - type: bind
         source: ${HOLDFAST_TOPOLOGY:-../shared/examples/lab.toml}
         target: /etc/holdfast/topology.toml
+        bind: {propagation: rprivate}  # the default; without it, Compose 2 creates a missing source as a directory
         read_only: true
       - *ca
       - ${HOLDFAST_KEYS:-./keys}/machine-lab.nk:/run/secrets/credential:ro

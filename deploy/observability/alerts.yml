@@ -10,7 +10,7 @@
 # Each runbook_url leads to docs/alerts.md where the package installs it. If you serve that page, replace the prefix.
 groups:
   - name: holdfast
-    interval: 5s  # Prometheus's default of 1 m would delay every short `for`
+    interval: 5s  # Prometheus's default of 1 m would delay every alert
     rules:
       # --- The hosts of each target ---
 

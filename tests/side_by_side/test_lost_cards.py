@@ -67,7 +67,10 @@ async def test_dry_run_for_a_pulled_card_exits_like_the_reset(seat):
         await pull(rig)
         for options in ((), ("--escalate",), ("--method", "bus"), ("--method", "flr")):
             for run in (("--dry-run",), ("--dry-run", "--json"), ("--yes",)):
-                assert (await rig.stack.run_cli("reset", CARD, *options, *run))[0] == ExitCode.ABSENT, (options, run)
+                # Without presence pins, the slot may hold a dead card that an escalation would revive.
+                has_plan = (seat, options, run[0]) == ("in_band", ("--escalate",), "--dry-run")
+                code = ExitCode.OK if has_plan else ExitCode.ABSENT
+                assert (await rig.stack.run_cli("reset", CARD, *options, *run))[0] == code, (options, run)
 
 
 @pytest.mark.parametrize("mode", [Mode.OWN, pytest.param(Mode.PROTECT, marks=pytest.mark.system)])

@@ -32,7 +32,8 @@ class ObedientOperator:
     async def read_advice(self):
         """Return the lines of `doctor` about devices and links."""
         checks = map(json.loads, (await self.run("doctor", "--json"))[1].splitlines())
-        advice = [check["says"] for check in checks if check["name"].startswith(("devices of", "link of"))]
+        printed = (check for check in checks if "part_of" not in check)
+        advice = [check["says"] for check in printed if check["name"].startswith(("devices of", "link of"))]
         self.transcript += advice
         return advice
 

@@ -12,7 +12,13 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from holdfast.services.console.check.textfile import write_metrics
-from holdfast.services.monitor.merge import HOST_HEALTH_METRIC, HUB_METRIC, SERVICE_UP_METRIC, UNSTABLE_METRIC
+from holdfast.services.monitor.merge import (
+    HOST_HEALTH_METRIC,
+    HUB_METRIC,
+    SERVICE_UP_METRIC,
+    SWITCH_METRIC,
+    UNSTABLE_METRIC,
+)
 from holdfast.shared.protocol.routes import SERVICE_USERS, SIMULATOR_SERVICES
 from holdfast.shared.runtime.metrics import Metrics
 from holdfast.shared.runtime.metrics import _gauges as gauges
@@ -39,7 +45,7 @@ _COLUMNS: Final = 24  # of Grafana's grid
 
 def known_metrics() -> frozenset[str]:
     """Return the name of every sample that a service can export."""
-    names = {"up", SERVICE_UP_METRIC, HOST_HEALTH_METRIC, HUB_METRIC, UNSTABLE_METRIC}
+    names = {"up", SERVICE_UP_METRIC, HOST_HEALTH_METRIC, HUB_METRIC, SWITCH_METRIC, UNSTABLE_METRIC}
     for service in SERVICE_USERS:
         body, _ = Metrics(service).render()
         for family in text_string_to_metric_families(body.decode()):
@@ -52,7 +58,7 @@ def known_labels() -> frozenset[str]:
     event_metrics = (*EVENT_COUNTER_SPECS, EVENTS_METRIC, RECOVERY_DURATION_HISTOGRAM, ERRORS_METRIC)
     labels = {name for measure in event_metrics for name in measure.label_names}
     labels |= {label for gauge in gauges.ALL_GAUGES for label in gauge.labels}
-    labels |= {"slot", "kind", "period"}  # of the monitor's count for an unstable card
+    labels |= {"slot", "kind", "period", "switch"}  # of the monitor, for an unstable card and a failed switch
     return frozenset(
         {*labels, *_PROMETHEUS_LABELS, *_RULE_LABELS, "service", "host", "state", "endpoint", "check", "source"}
     )

@@ -22,6 +22,8 @@ services:
     environment:
       HOLDFAST_LOG_LEVEL: ${HOLDFAST_LOG_LEVEL:-info}
       HOLDFAST_LOG_FORMAT: ${HOLDFAST_LOG_FORMAT:-json}
+    # Another topology recreates every service. Compose would give up on one that a broken file had left unhealthy.
+    labels: {holdfast.topology: "${HOLDFAST_TOPOLOGY:-}"}
     healthcheck:
       test: [CMD, probe]
       interval: 3s

@@ -110,7 +110,7 @@ def test_a_broken_or_missing_topology_is_named_and_changes_nothing(stack, folder
     code, output = stack.try_compose("run", "--rm", "--no-deps", "-T", "machine")
     assert (bool(code), f"does not exist: {file}" in output, file.exists()) == (True, True, False), output
     file.write_text("[[function]]\nadress = 1\n")
-    stack.try_compose("up", "-d", "machine")
+    stack.try_compose("up", "-d")
     line = r"broken\.toml.*unknown field `adress`"
     stack.eventually(lambda: re.search(line, stack.compose("logs", "--tail", "1", "machine")), "the fault")
     del stack.environment["HOLDFAST_TOPOLOGY"]

@@ -12,7 +12,7 @@ class PingedInstance(NamedTuple):
     version: str
     health: InstanceHealth | None
     unique_name: str = ""
-    is_namesake: bool = False  # another process has the same instance name, and is the more likely one to be active
+    has_duplicate_name: bool = False  # another process has this instance name, and is more likely to be active
 
 
 def name_instances(service: str, replies: Iterable[tuple[str, PingedInstance]]) -> dict[str, PingedInstance]:
@@ -25,7 +25,7 @@ def name_instances(service: str, replies: Iterable[tuple[str, PingedInstance]]) 
     instances: dict[str, PingedInstance] = {}
     for name, instance in sorted(replies, key=rank):  # a process replies once for each group of its endpoints
         if instance.unique_name not in {instances.setdefault(name, instance).unique_name, ""}:
-            instances[instance.unique_name] = instance._replace(is_namesake=True)
+            instances[instance.unique_name] = instance._replace(has_duplicate_name=True)
     return {name: instances[name] for name in sorted(instances)}
 
 
@@ -36,7 +36,7 @@ def evaluate_service(service: str, owner: str | None, instances: Mapping[str, Pi
     active = [
         instance
         for name, instance in instances.items()
-        if name == owner or not (owner in instances or instance.is_namesake)
+        if name == owner or not (owner in instances or instance.has_duplicate_name)
         if instance.health is None or not instance.health.is_standby
     ]
     if not active:

@@ -160,7 +160,7 @@ async def _query_host_kind(session: Session) -> HostTopology | None:
 async def list_instances(session: Session, service: str) -> dict[str, str]:
     """Return the name and version of each instance of a service that serves the session's host."""
     instances = await _ping(session, service)
-    is_ambiguous = any(item.is_namesake for item in instances.values())  # a shared name reaches only one of them
+    is_ambiguous = any(item.has_duplicate_name for item in instances.values())  # a shared name reaches only one of them
     return {(is_ambiguous and item.unique_name) or name: item.version for name, item in instances.items()}
 
 

@@ -16,6 +16,9 @@ from holdfast.shared.pcie.registers import SlotCapabilities
 from holdfast.shared.remedies import Remedy, RemedyAction, RemedyTarget
 
 _STORAGE_CLASS, _ACCELERATOR_CLASS = 0x01, 0x12
+RESCAN_INSTRUCTION: Final = (
+    "stop its users, remove it through sysfs and rescan; if that fails, switch the host off and on"
+)
 
 
 class FaultCause(StrEnum):
@@ -154,8 +157,7 @@ _ROWS: Final = (
     _Row(lambda f: f.cause is _C.UNOPENED, _A.INSPECT, _UNOPENED, "{log_in}run", lambda *_: "nvidia-smi -pm 1"),
     # Obstacles to a reset
     _Row(lambda f: f.is_behind_vmd and f.cause is _C.SLOW_LINK, _A.COLD_BOOT, _VMD, _RESEAT_COLD),
-    _Row(lambda f: f.is_behind_vmd, _A.COLD_BOOT, _VMD,
-         "{if_broken}stop its users, remove it through sysfs and rescan; if that fails, switch the host off and on"),
+    _Row(lambda f: f.is_behind_vmd, _A.COLD_BOOT, _VMD, "{if_broken}" + RESCAN_INSTRUCTION),
     _Row(lambda f: f.peer_link and f.cause is _C.SLOW_LINK, _A.COLD_BOOT, "{peers}", _RESEAT_COLD),
     _Row(lambda f: f.peer_link and f.cause is _C.SILENT, _A.COLD_BOOT, "{peers}", _COLD_BOOT),
     _Row(lambda f: f.peer_link and f.is_passed_through, _A.RESET_IN_VM,

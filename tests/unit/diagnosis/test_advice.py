@@ -34,6 +34,10 @@ def test_no_text_has_an_example_name_or_size(name):
     assert not re.search(r"\b(?:nvme|wlan|eth)\d|size=\d", text)
 
 
+def test_no_finding_has_a_reset_command_beside_the_remedy_table():
+    assert not [item for kind in FINDING_KINDS.values() for item in kind.advice if "holdfast reset" in item]
+
+
 def test_commands_name_the_device_of_the_log():
     assert "nvme smart-log /dev/nvme12" in explain("nvme nvme12: I/O 7 QID 3 timeout, aborting").suggested_commands
     assert "ethtool -K enp3s0 " in advice_for(f"e1000e {CARD} enp3s0: Detected Hardware Unit Hang:")

@@ -7,6 +7,7 @@ by side on each. To add a release:
 """
 
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -125,7 +126,10 @@ def run_promtool(directory, cases, list_queries):
     ]
     document = {"rule_files": files, "evaluation_interval": "5s", "tests": tests}
     (file := directory / "test.yml").write_text(json.dumps(document))  # JSON is YAML
-    result = subprocess.run(["promtool", "test", "rules", file], capture_output=True, text=True, check=False)
+    environment = os.environ | {"GOGC": "400"}  # by default, garbage collection takes much of promtool's time
+    result = subprocess.run(
+        ["promtool", "test", "rules", file], env=environment, capture_output=True, text=True, check=False
+    )
     assert result.returncode == 0, result.stdout + result.stderr
 
 

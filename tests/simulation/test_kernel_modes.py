@@ -72,6 +72,7 @@ def broken_guarantees(plan: SimulationPlan) -> set[str]:
     return {line.partition(":")[0] for line in run_plan(plan).violations}
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("mode", [Mode.GUARD, Mode.PROTECT])
 def test_guarantees_hold_without_faults(mode):
     resets = 0

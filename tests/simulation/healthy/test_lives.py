@@ -20,7 +20,9 @@ SEEDS_BY_FAULT = {
 }
 
 
-@pytest.mark.smoke
-def test_p3_no_card_of_a_healthy_host_is_lost():
-    violations = {fault: live(generate_life(seed)) for fault, seed in SEEDS_BY_FAULT.items()}
+@pytest.mark.parametrize(
+    "part", [slice(4), pytest.param(slice(4, None), marks=pytest.mark.system)], ids=["common", "rare"]
+)
+def test_p3_no_card_of_a_healthy_host_is_lost(part):
+    violations = {fault: live(generate_life(seed)) for fault, seed in [*SEEDS_BY_FAULT.items()][part]}
     assert not any(violations.values()), violations

@@ -47,6 +47,7 @@ def test_a_hold_ends_correctly_without_the_fields_that_0_7_0_does_not_save(monke
     assert outcome.verdicts["0000:03:00.0"] == "rebound"
 
 
+@pytest.mark.system
 def test_a_fabric_that_is_killed_while_it_sizes_leaves_no_wrong_address():
     for point in range(8, 44, 2):
         case = Case(Mode.GUARD, [IMAGE], [IMAGE], "keep", victim="fabric", kill_at=point)

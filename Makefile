@@ -22,12 +22,12 @@ run: $(VENV)/.run
 test: check
 	$(BIN)/pytest --tier fast -n auto --maxprocesses 8 --dist worksteal
 
-# Three workers, because these tests mostly wait for real processes. The tests of a file share its stacks, so they run on one
-# worker. Files with stacks run first, so that no worker starts a long file at the end.
+# Four workers, because these tests mostly wait for real processes. The tests of a file share its stacks, so they run on one
+# worker. Files with stacks run early, so that no worker starts a long file at the end.
 test-system: setup
 	@tests/require chromium,chromium-browser,google-chrome=chromium lspci=pciutils promtool=prometheus \
 		docker-compose,docker=docker-compose rpmbuild=rpm rpmlint=rpmlint lintian=lintian
-	$(BIN)/pytest --tier system -n 3 --dist loadfile --no-loadscope-reorder
+	$(BIN)/pytest --tier system -n 4 --dist loadfile --no-loadscope-reorder
 
 LONE_GUESTS := tests/guest/test_server.py tests/guest/test_differential.py tests/guest/test_system_disk.py
 

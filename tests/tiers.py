@@ -25,6 +25,8 @@ _TIER_BY_DIRECTORY: Final = {
     **dict.fromkeys(("chaos", "deploy", "large_host", "releases", "soak"), "system"),
 }
 _SAMPLED_DIRECTORIES: Final = frozenset({"scenarios", "simulation"})
+# It runs first. In the order of collection, it would end minutes after the other workers.
+_LONGEST_FILE: Final = _TESTS / "simulation/test_seeded_runs.py"
 _ONE_CASE_IN: Final = 12
 _ONE_TEST_IN: Final = 3
 _NATS_FIXTURES: Final = frozenset({"nats_server", "own_nats_server"})
@@ -88,6 +90,7 @@ def pytest_collection_modifyitems(config, items):
         tiers = _assign_tiers(items)
         config.hook.pytest_deselected(items=[test for test in items if tiers[test] != tier])
         items[:] = [test for test in items if tiers[test] == tier]
+        items.sort(key=lambda test: test.path != _LONGEST_FILE)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -86,7 +86,9 @@ class MachineEndpoints:
         except InvalidHardwareError as error:
             reply = make_refusal(Reason.UNSUPPORTED, str(error))
         else:
-            reply = Injected(what=injection.what, target=injection.target, note=note or msgspec.UNSET)
-            log = _log.bind(note=note) if note else _log
-            log.info("event injected", what=str(reply.what), target=str(reply.target), after_s=injection.after_s)
+            what = injection.what
+            reply = Injected(what=what, target=injection.target, note=note or msgspec.UNSET, dry_run=injection.dry_run)
+            if not injection.dry_run:
+                log = _log.bind(note=note) if note else _log
+                log.info("event injected", what=str(what), target=str(injection.target), after_s=injection.after_s)
         await request.respond(reply)

@@ -21,9 +21,9 @@ from .functions.function import SimulatedFunction
 from .functions.hang import Cure, Hang, HangSymptom, list_possible_cures
 from .functions.port import CardFunctionSpecs, SimulatedPort
 from .functions.slot import SimulatedSlot
-from .injection_notes import explain_missing_effect
+from .injection_notes import describe_cancellation, explain_missing_effect
 from .topology.loader import make_driver_spec, make_function_spec, replace_spec_fields
-from .topology.specs import InvalidHardwareError, LinkSpec, parse_error_names
+from .topology.specs import DriverSpec, InvalidHardwareError, LinkSpec, parse_error_names
 
 _RP_PIO_BITS: Final = {bit.name.lower(): bit for bit in reg.RpPio if bit.name is not None}
 _DEFAULT_DPC_REASON: Final = "uncorrectable"
@@ -58,7 +58,7 @@ class FaultInjector:
             Injection.DEGRADED_LINK: self._degrade_link,
             Injection.UNSTABLE_LINK: _make_link_unstable,
             Injection.SLOW_READY: lambda target, request: _get_port(target).set_ready_delay(request.for_s),
-            Injection.BUTTON: _press_button,
+            Injection.BUTTON: lambda target, _: _get_slot(target).press_button(),
             Injection.POWER_FAULT: lambda target, request: _get_slot(target).raise_power_fault(request.for_s),
             Injection.MRL: lambda target, request: _get_slot(target).set_mrl_open(bool(request.state)),
             Injection.ERROR: self._inject_error,
@@ -72,7 +72,7 @@ class FaultInjector:
     def validate_and_schedule(self, request: Inject) -> str:
         """Validate the request, then apply it now or after its delay. Raises InvalidHardwareError.
 
-        Return why it has no visible effect, if it has none. For a delayed injection that is logged.
+        Return `Injected.note`. If a delayed injection has no visible effect, that is logged when it is due.
         """
         target = self._resolve_target(request)
         if target is None and request.target not in self._topology_addresses:
@@ -81,12 +81,18 @@ class FaultInjector:
             )
         if request.what is Injection.EDR and self._board.firmware is None:
             raise InvalidHardwareError("edr needs a host with firmware_first = true in its topology file")
+        _validate_fields(request)
+        _validate_names(request)
         if target is not None:
             _validate_target(request, target)
-        _validate_fields(request)
+        if request.dry_run:
+            if target is not None and request.card and request.what in {Injection.INSERT, Injection.SWAP}:
+                _build_next_card(_get_port(target), request.card)
+            return ""
         if request.after_s > 0:
             self._board.clock.call_later(request.after_s, lambda: self._apply_delayed(request))
-            return ""
+            cancellation = "" if target is None else describe_cancellation(request, target, self._board.interrupts)
+            return cancellation and f"when it is due, {cancellation}"
         note = self._apply_injection(request, target)
         # Errors reported to an event collector raise an interrupt there, in another tree.
         self._board.settle_and_raise_interrupts(
@@ -111,8 +117,10 @@ class FaultInjector:
             return ""
         if target is None:
             raise InvalidHardwareError(f"{request.target} is not present: its card has been removed")
-        note = explain_missing_effect(request, target)
-        return self._actions[request.what](target, request) or note
+        missing_effect = explain_missing_effect(request, target)
+        cancellation = describe_cancellation(request, target, self._board.interrupts)
+        missing_effect = self._actions[request.what](target, request) or missing_effect
+        return "; ".join(filter(None, (missing_effect, cancellation)))
 
     def _resolve_target(self, request: Inject) -> SimulatedFunction | None:
         """Return the target function. For an injection that needs a port, a device stands for the port above it."""
@@ -257,6 +265,8 @@ def _validate_target(request: Inject, target: SimulatedFunction) -> None:
         raise InvalidHardwareError(f"{kind} needs a port, and there is none above {target.address}")
     if kind in _SLOT_INJECTIONS and _get_port(target).slot is None:
         raise InvalidHardwareError(f"{kind} needs a slot; {target.address} has none")
+    if kind is Injection.BUTTON and not _get_slot(target).spec.button:
+        raise InvalidHardwareError(f"the slot of {target.address} has no attention button")
     if kind in _INTERRUPT_INJECTIONS and target.port is None and not target.spec.receives_errors:
         raise InvalidHardwareError(
             f"{kind} needs a port or an event collector; {target.address} raises no interrupts here"
@@ -278,12 +288,19 @@ def _validate_fields(request: Inject) -> None:
         raise InvalidHardwareError("mrl needs a state: true (open) or false (closed)")
     if kind in _INTERRUPT_INJECTIONS and request.service not in PORT_SERVICE_NAMES:
         raise InvalidHardwareError(f"{kind} needs a service: {', '.join(PORT_SERVICE_NAMES)}")
+
+
+def _validate_names(request: Inject) -> None:
+    """Check the names of errors, reasons and driver fields."""
+    kind = request.what
     if kind is Injection.DPC:
         _validate_dpc_reason(request)
     elif kind is Injection.ERROR:
         _parse_error(request)
     elif kind is Injection.HANG:
         _parse_hang(request)
+    elif kind is Injection.DRIVER:
+        make_driver_spec(DriverSpec(name=""), request.driver)
 
 
 def _parse_hang(request: Inject) -> Hang:
@@ -339,12 +356,6 @@ def _get_slot(target: SimulatedFunction) -> SimulatedSlot:
     slot = _get_port(target).slot
     assert slot is not None
     return slot
-
-
-def _press_button(target: SimulatedFunction, _: Inject) -> None:
-    if not _get_slot(target).spec.button:
-        raise InvalidHardwareError(f"the slot of {target.address} has no attention button")
-    _get_slot(target).press_button()
 
 
 def _make_link_unstable(target: SimulatedFunction, request: Inject) -> None:

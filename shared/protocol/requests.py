@@ -552,6 +552,7 @@ class Inject(Message, frozen=True):
     overrides: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET  # on a real host: "firmware-first"
     # HANG: the mildest cure: "function_reset", "bus_reset" (the default), "enumeration", "slot_power", "never".
     until: str | msgspec.UnsetType = msgspec.UNSET
+    dry_run: bool | msgspec.UnsetType = msgspec.UNSET  # only check the request
 
     @classmethod
     def canonical_fields(cls, fields: dict[str, Any]) -> dict[str, Any]:
@@ -575,11 +576,15 @@ class InjectRequest(Inject, frozen=True):
 
 
 class Injected(Message, frozen=True, tag="injected"):
-    """The event has been injected, or scheduled if it has a delay. `note` says why an effect is missing."""
+    """The event has been injected, or scheduled if it has a delay. With `dry_run`, it has only been checked.
+
+    `note` says why an effect is missing, and which earlier injections this one cancels.
+    """
 
     what: Injection
     target: Address
     note: str | msgspec.UnsetType = msgspec.UNSET
+    dry_run: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 InjectReply = Injected | Refused

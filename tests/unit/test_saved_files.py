@@ -2,7 +2,7 @@
 
 import pytest
 
-from holdfast.services.console.commands.inject import read_injection_toml
+from holdfast.services.console.commands.injection_file import read_injection_file
 from holdfast.services.laboratory.scenario.loader import load_scenario
 from holdfast.services.laboratory.simulation.generator.plan import decode_plan
 from holdfast.services.machine.topology.loader import load_topology
@@ -16,7 +16,7 @@ SEED = f"{new_seed().decode()}\n"
 READERS = {
     "topology": (load_topology, (DATA_DIRECTORY / "lab.toml").read_text()),
     "scenario": (load_scenario, (ROOT / "tests/scenarios/01-shared-interrupt-during-bus-reset.toml").read_text()),
-    "injections": (read_injection_toml, '# für\n[[inject]]\nwhat = "remove"\ntarget = "0000:00:01.0"\n'),
+    "injections": (read_injection_file, '# für\n[[inject]]\nwhat = "remove"\ntarget = "0000:00:01.0"\n'),
     "saved run": (
         lambda file: decode_plan(file.read_bytes()),
         (ROOT / "tests/simulation/failed/bound-again-and-not-told.json").read_text(),

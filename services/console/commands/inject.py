@@ -7,17 +7,21 @@ from pathlib import Path
 from string import Formatter
 from typing import Annotated, Any, Final
 
+from msgspec import UNSET, structs
+
 from holdfast.services.console.usage_errors import describe_swapped_values
 from holdfast.shared.base.errors import UsageError
 from holdfast.shared.client import HostClient, build_injection
 from holdfast.shared.command.connection import add_connection_options, run_and_exit
-from holdfast.shared.files.limits import LimitError, decode_text, parse_toml
-from holdfast.shared.protocol.requests import INJECTION_HELP, Inject, Injection
+from holdfast.shared.files.limits import LimitError, parse_toml
+from holdfast.shared.protocol.requests import INJECTION_HELP, Inject, Injected, Injection
 from holdfast.shared.settings.target import BusTarget
 from holdfast.shared.terminal.duration import duration_option
 from holdfast.shared.terminal.options import JsonOption
-from holdfast.shared.terminal.output import print_error, print_json, print_status, read_input_file
+from holdfast.shared.terminal.output import print_error, print_json, print_status
 from holdfast.shared.terminal.parameters import Argument, Option
+
+from .injection_file import InjectionFile, list_races, read_injection_file, send_injection_file
 
 _TLP_HEADER_DWORDS: Final = 4
 _REASON_HELP: Final = (
@@ -59,6 +63,11 @@ Fields of --driver; without the option, the driver is unbound:
   dead=true        the driver has given up, until it is bound again
 
 The fields of --card are those of a [[function]] in a topology file, such as 0.device=0x1234.
+
+\b
+--file reads [[inject]] tables, with the keys `what`, `target` and these options.
+It also accepts the name of one of these races for the default simulator:
+{races}
 """
 
 
@@ -73,7 +82,7 @@ def inject(
     what: Annotated[str | None, Argument(metavar="EVENT", help="One of the events above.")] = None,
     where: Annotated[str | None, Argument(metavar="TARGET", help="A port, device or slot.")] = None,
     file: Annotated[
-        Path | None, Option(metavar="FILE", help="TOML file with `inject` tables, instead of EVENT and TARGET.")
+        Path | None, Option(metavar="FILE", help="A TOML file or a race, instead of EVENT and TARGET.")
     ] = None,
     after: Annotated[float, duration_option("--after", help="Delay before the event.")] = 0.0,
     for_s: Annotated[float | None, duration_option("--for", help="Duration of the event.")] = None,
@@ -115,24 +124,35 @@ def inject(
         "card": parse_card_fields(card or []), "driver": parse_driver_fields(driver or []), "count": count,
     } | ({"overrides": override} if override else {}) | ({"until": until} if until else {})  # fmt: skip
     _check_options_apply(what, fields)
-    injections = () if file is None else read_injection_toml(file)
+    injection_file = None if file is None else read_injection_file(file)
+    if injection_file is not None:
+        _warn_of_ignored_fields(injection_file)
 
     async def run(session: HostClient) -> None:
-        for injection in injections or (await session.resolve_injection(str(what), str(where), **fields),):
-            reply = await session.send_injection(injection)
-            if as_json:
-                print_json(reply)
-            else:
-                print_status(
-                    f"injected {reply.what} at {reply.target}{session.remedy_target.on_host}"
-                    + (f", due in {injection.after_s:g} s" if injection.after_s else "")
-                    + (f"; {reply.note}" if reply.note else "")
-                )
+        if injection_file is None:
+            injection = await session.resolve_injection(str(what), str(where), **fields)
+            _print_reply(session, injection, await session.send_injection(injection), as_json=as_json)
+            return
+        async for injection, reply in send_injection_file(session, injection_file):
+            _print_reply(session, injection, reply, as_json=as_json)
 
     run_and_exit(target, run)
 
 
-inject.__doc__ = _HELP_TEMPLATE.format(events=_format_event_list())
+inject.__doc__ = _HELP_TEMPLATE.format(
+    events=_format_event_list(), races=textwrap.indent("\n".join(list_races()), "  ")
+)
+
+
+def _print_reply(session: HostClient, injection: Inject, reply: Injected, *, as_json: bool) -> None:
+    if as_json:
+        print_json(reply)
+        return
+    print_status(
+        f"injected {reply.what} at {reply.target}{session.remedy_target.on_host}"
+        + (f", due in {injection.after_s:g} s" if injection.after_s else "")
+        + (f"; {reply.note}" if reply.note else "")
+    )
 
 
 def _is_event(word: str) -> bool:
@@ -143,32 +163,39 @@ def _is_event(word: str) -> bool:
     return True
 
 
+def _list_event_fields(event: Injection) -> list[str]:
+    """Return the fields that an event uses. Its help names them."""
+    fields = [field for _, field, _, _ in Formatter().parse(INJECTION_HELP[event]) if field]
+    return [*fields, "after_s", "overrides"] if event in {Injection.ERROR, Injection.DPC} else [*fields, "after_s"]
+
+
+def _list_given_fields(values: dict[str, Any]) -> list[str]:
+    unset: tuple[object, ...] = (None, UNSET, [], (), {})
+    return [field for field, value in values.items() if value not in (*unset, *_DEFAULTS.get(field, ()))]
+
+
 def _check_options_apply(what: str | None, values: dict[str, Any]) -> None:
-    """Raise UsageError for a mistyped event, and warn about each field that it ignores. Its help names its fields."""
-    given = [field for field, value in values.items() if value not in (None, [], (), {}, *_DEFAULTS.get(field, ()))]
+    """Raise UsageError for a mistyped event, and warn about each option that it ignores."""
+    given = _list_given_fields(values)
     if what is None:
         for field in given:
             print_error(f"warning: {_OPTION_BY_FIELD[field]} does not apply to --file; put it into the file's tables")
         return
     event = build_injection({"what": what, "target": "00:00.0"}, "inject").what
-    fields = [field for _, field, _, _ in Formatter().parse(INJECTION_HELP[event]) if field]
-    fields += ("after_s", "overrides") if event in {Injection.ERROR, Injection.DPC} else ("after_s",)
+    fields = _list_event_fields(event)
     options = ", ".join(_OPTION_BY_FIELD[field] for field in fields)
     for unused in (field for field in given if field not in fields):
         print_error(f"warning: {_OPTION_BY_FIELD[unused]} does not apply to `inject {event}`, which takes {options}")
 
 
-def read_injection_toml(path: Path) -> tuple[Inject, ...]:
-    """Read the `[[inject]]` tables of a TOML file. Raises Failure, naming the invalid table and field."""
-    name, content = read_input_file(path)
-    try:
-        document = parse_toml(decode_text(content))
-    except (UnicodeDecodeError, LimitError, tomllib.TOMLDecodeError) as error:
-        raise UsageError(f"{name}: {error}") from error
-    tables = document.get("inject")
-    if not isinstance(tables, list) or not tables or set(document) != {"inject"}:
-        raise UsageError(f"{name} must contain only [[inject]] tables")
-    return tuple(build_injection(table, f"{name}, table {number}") for number, table in enumerate(tables, start=1))
+def _warn_of_ignored_fields(file: InjectionFile) -> None:
+    for entry in file:
+        event = entry.injection.what
+        fields = _list_event_fields(event)
+        for field in _list_given_fields(structs.asdict(entry.injection)):
+            if field not in {"what", "target", "v", *fields}:
+                names = ", ".join(fields)
+                print_error(f"warning: {entry.label}: `{field}` does not apply to {event}, which takes {names}")
 
 
 def parse_tlp_header(text: str | None) -> tuple[int, ...]:

@@ -32,8 +32,8 @@ from holdfast.shared.recovery.injection import (
 from .admission_checks import Candidate, check_config_accessible, check_kernel_idle, check_quarantine, check_request
 
 _FIELDS_BY_INJECTION: Final = {
-    Injection.DPC: {"what", "target", "overrides", "reason"},
-    Injection.ERROR: {"what", "target", "overrides", "names", "header", "severity"},
+    Injection.DPC: {"what", "target", "overrides", "dry_run", "reason"},
+    Injection.ERROR: {"what", "target", "overrides", "dry_run", "names", "header", "severity"},
 }
 _TLP_HEADER_DWORDS: Final = 4
 _DWORD_MAX: Final = 0xFFFF_FFFF
@@ -70,6 +70,8 @@ async def inject(state: FabricState, request: InjectRequest, allowed: Collection
     refusal = await _find_port_refusal(state, request, port, error) or await _find_use_refusal(state, port)
     if refusal is not None:
         return refusal
+    if request.dry_run:
+        return Injected(what=request.what, target=target.address, dry_run=True)
     what = (
         "DPC Software Trigger" if request.what is Injection.DPC else f"{', '.join(request.names)} at {target.address}"
     )

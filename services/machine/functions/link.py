@@ -33,6 +33,16 @@ class SimulatedLink:
         self._far_end: tuple[tuple[RegisterFile, LinkSpec], ...] = ()
         self._timer: Timer | None = None
 
+    @property
+    def has_training_fault(self) -> bool:
+        """Whether an injection makes the next training slow or endless."""
+        return self.is_training_stuck or self._next_training_s is not None
+
+    @property
+    def is_degraded(self) -> bool:
+        """Whether an injection limits the speed or width."""
+        return bool(self._rate_limits)
+
     def attach_far_end(self, far_end: Iterable[tuple[RegisterFile, LinkSpec]]) -> None:
         """Attach these functions to the far end, so that their Link Status follows the link."""
         self._far_end = tuple(far_end)

@@ -41,7 +41,7 @@ class SimulatedPort:
         self._has_bounced = False  # since the link last went down for another reason
         # Set by injections:
         self.hang: Hang | None = None
-        self._is_link_cut = False
+        self.is_link_cut = False
         self._injected_ready_delay_s: float | None = None  # from link up until the card responds
         self._drop_after_s = 0.0  # the link drops this long after it comes up ...
         self._drops_left: int | None = 0  # ... this many times; None: always
@@ -79,7 +79,7 @@ class SimulatedPort:
         powered = self._is_powered()
         # A hung link reports no Surprise Down: the recovery from that error would be the bus reset that cures it.
         held_down = held_down or self.is_hung(HangSymptom.LINK_DOWN)
-        may_be_up = self.has_card and not self._is_link_cut and not held_down
+        may_be_up = self.has_card and not self.is_link_cut and not held_down
         changed = False
         if self.link.state is LinkState.DOWN and may_be_up:
             self.link.start_training()
@@ -202,15 +202,25 @@ class SimulatedPort:
             is_held_down=self.is_link_held_down(),
             is_port_running=self._is_powered() and self._is_out_of_reset(),
             has_card=self.has_card,
-            is_cut=self._is_link_cut,
+            is_cut=self.is_link_cut,
         )
         self.slot.in_band.update(conditions, at_once=at_once)
 
     # --- Injections ---
 
+    @property
+    def is_link_unstable(self) -> bool:
+        """Whether an injection drops the link after its next training."""
+        return self._drops_left != 0
+
+    @property
+    def is_slow_to_respond(self) -> bool:
+        """Whether an injection sets the time from link up until the card responds."""
+        return self._injected_ready_delay_s is not None
+
     def set_link_cut(self, is_cut: bool = True) -> None:
         """Cut the link, or repair it, without changing the card's presence."""
-        self._is_link_cut = is_cut
+        self.is_link_cut = is_cut
 
     def is_hung(self, symptom: HangSymptom) -> bool:
         """Return whether the card has hung in this way."""

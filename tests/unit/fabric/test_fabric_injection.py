@@ -58,6 +58,13 @@ async def test_an_injection_is_on_disk_with_the_operators_name_before_the_port_i
     assert (event.port, event.data["by"], event.data["injected"]) == (OTHER, "alice", "DPC Software Trigger")
 
 
+async def test_a_dry_run_changes_nothing(tmp_path):
+    rig = await start(tmp_path)
+    writes = len(rig.hardware.writes)
+    reply = await rig.send(from_builtins(DPC | {"dry_run": True}, InjectRequest), None)
+    assert (reply.dry_run, rig.hardware.writes[writes:], rig.events("lease.executed")) == (True, [], [])
+
+
 async def test_an_error_goes_to_the_kernel(tmp_path):
     rig = await start(tmp_path)
     assert isinstance(await rig.send(from_builtins(ERROR | {"severity": "fatal"}, InjectRequest), None), Injected)

@@ -6,8 +6,8 @@ from holdfast.services.console.commands.inject import (
     parse_card_fields,
     parse_driver_fields,
     parse_tlp_header,
-    read_injection_toml,
 )
+from holdfast.services.console.commands.injection_file import read_injection_file
 from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.client import build_injection
 from holdfast.shared.pcie import Address
@@ -50,7 +50,7 @@ def test_a_file_of_injections_is_read_in_order(tmp_path: Path) -> None:
         '[[inject]]\nwhat = "error"\ntarget = "0000:3b:00.0"\nnames = ["MalfTLP"]\n'
         '[[inject]]\nwhat = "remove"\ntarget = "0000:00:02.0"\nafter_s = 0.5\n'
     )
-    first, second = read_injection_toml(file)
+    first, second = (entry.injection for entry in read_injection_file(file))
     assert (first.what, first.target, first.names) == (Injection.ERROR, Address.parse("3b:00.0"), ("MalfTLP",))
     assert (second.what, second.after_s) == (Injection.REMOVE, 0.5)
 
@@ -69,7 +69,7 @@ def test_malformed_file_is_a_usage_error_with_its_location(tmp_path: Path, conte
     file = tmp_path / "story.toml"
     file.write_text(content)
     with pytest.raises(Failure, match=named) as raised:
-        read_injection_toml(file)
+        read_injection_file(file)
     assert raised.value.code is ExitCode.USAGE
 
 

@@ -1,0 +1,105 @@
+"""`holdfast inject --file` injects all of a file's tables, or none."""
+
+import msgspec
+import pytest
+
+from holdfast.services.machine.machine import Machine
+from holdfast.shared.base.errors import ExitCode
+from holdfast.shared.client import HostClient
+from holdfast.shared.client._refusals import refusal_to_failure
+from holdfast.shared.protocol import Reason, make_refusal
+from tests.integration.bench import simulated_stack_fixture
+from tests.integration.cli import Cli
+from tests.simulated import simulated
+from tests.topologies import slot
+
+pytestmark = simulated("module")
+
+bench = simulated_stack_fixture(slot(1) + slot(2) + slot(3))
+HARMLESS = 'what = "interrupt"\ntarget = "slot:1"\nservice = "aer"'
+
+
+@pytest.fixture
+def injected(monkeypatch):
+    """The events that the simulator has applied or scheduled."""
+    events, inject = [], Machine.inject
+
+    def record(machine, request):
+        note = inject(machine, request)
+        if not request.dry_run:
+            events.append(str(request.what))
+        return note
+
+    monkeypatch.setattr(Machine, "inject", record)
+    return events
+
+
+async def run_file(bench, file, *tables):
+    file.write_text("".join(f"[[inject]]\n{table}\n" for table in tables))
+    return await Cli(bench).run("inject", "--file", str(file))
+
+
+@pytest.mark.parametrize(
+    ("table", "named"),
+    [
+        ('what = "remove"\ntarget = "99:00.0"', "99:00.0"),
+        ('what = "remove"\ntarget = "slot:99"', "slot 99"),
+        ('what = "remove"\ntarget = "nowhere"', "nowhere"),
+        ('what = "remove"\ntarget = "slot:2"\nwhen = 1', "when"),
+        ('what = "remove"\ntarget = "slot:2"\nafter_s = -1', "after_s"),
+        ('what = "remove"\ntarget = "slot:2"\ndry_run = true', "dry_run"),
+        ('what = "error"\ntarget = "02:00.0"\nnames = ["MalfTPL"]', "MalfTPL"),
+        ('what = "error"\ntarget = "02:00.0"', "names"),
+        ('what = "dpc"\ntarget = "slot:2"\nreason = "fun"', "fun"),
+        ('what = "hang"\ntarget = "slot:2"\nuntil = "noon"', "noon"),
+        ('what = "interrupt_delay"\ntarget = "slot:2"\nservice = "pme"', "service"),
+        ('what = "interrupt"\ntarget = "02:00.0"\nservice = "aer"', "02:00.0"),
+        ('what = "driver"\ntarget = "02:00.0"\nafter_s = 1\ndriver = {dealy_s = 1}', "dealy_s"),
+        ('what = "swap"\ntarget = "slot:2"\nafter_s = 1\ncard = {0 = {devise = 1}}', "devise"),
+        ('what = "button"\ntarget = "slot:2"\nafter_s = 1', "button"),
+    ],
+)
+async def test_a_wrong_table_is_named_before_anything_is_injected(bench, tmp_path, injected, table, named):
+    code, out, err = await run_file(bench, tmp_path / "mine.toml", HARMLESS, table)
+    (line,) = err.splitlines()
+    assert (bool(code), out, injected) == (True, "", [])
+    assert "mine.toml, table 2: " in line
+    assert named in line
+
+
+async def test_a_table_may_name_a_function_that_an_earlier_one_adds(bench, tmp_path, injected):
+    swap = 'what = "swap"\ntarget = "slot:3"\ncard = {1 = {vendor = 1, device = 2}}'
+    error = 'what = "error"\ntarget = "{}"\nnames = ["RxErr"]'
+    code, _, err = await run_file(bench, tmp_path / "mine.toml", swap, error.format("02:00.1"))
+    assert (bool(code), "table 2" in err, injected) == (True, True, [])
+    code, _, err = await run_file(bench, tmp_path / "mine.toml", swap, error.format("03:00.1"))
+    assert (code, injected) == (0, ["swap", "error"]), err
+
+
+async def test_a_field_of_another_event_is_a_warning(bench, tmp_path, injected):
+    code, _, err = await run_file(bench, tmp_path / "mine.toml", HARMLESS, f"{HARMLESS}\nspeed = 1")
+    assert (code, len(injected), err.count("warning")) == (0, 2, 1)
+    assert "mine.toml, table 2: `speed` does not apply" in err
+
+
+@pytest.mark.parametrize("refuses", [True, False], ids=["0.8.0", "0.2.0"])
+async def test_a_simulator_without_dry_runs_gets_each_injection_once(bench, tmp_path, injected, monkeypatch, refuses):
+    send = HostClient.send_injection
+
+    async def send_to_old_release(client, injection):
+        if injection.dry_run and refuses:
+            raise refusal_to_failure(make_refusal(Reason.MALFORMED, "unknown field"), "inject")
+        return await send(client, msgspec.structs.replace(injection, dry_run=msgspec.UNSET))
+
+    monkeypatch.setattr(HostClient, "send_injection", send_to_old_release)
+    code, _, err = await run_file(bench, tmp_path / "mine.toml", HARMLESS, 'what = "link_up"\ntarget = "slot:1"')
+    assert (code, injected, err.count("injected")) == (0, ["interrupt", "link_up"], 2)
+
+
+async def test_a_file_is_preferred_to_the_race_of_its_name(bench, tmp_path, injected, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    code, _, err = await Cli(bench).run("inject", "--file", "slot-rest.toml")
+    assert (code, "neither a file nor one of the races" in err) == (ExitCode.USAGE, True)
+    (tmp_path / "slot-reset.toml").write_text(f"[[inject]]\n{HARMLESS}")
+    await Cli(bench).run("inject", "--file", "slot-reset.toml")
+    assert injected == ["interrupt"]

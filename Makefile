@@ -47,6 +47,7 @@ endif
 campaign: setup
 	$(BIN)/pytest -n 2 --dist loadfile --no-loadscope-reorder -m campaign
 	FLEETS=processes $(BIN)/pytest -n 2 --dist loadfile --no-loadscope-reorder -m 'not chaos and not deploy' tests/integration
+	ROUNDS=20 BUSY_LOOPS=2 $(BIN)/pytest tests/docs/test_races.py
 	HUB_OUTAGE_S=600 $(BIN)/pytest tests/integration/fleet/test_hub.py -k works_without
 	ROUNDS=50 $(BIN)/pytest -m long_guest tests/guest/test_rounds.py
 	GUEST_KERNEL=5.10 ROUNDS=30 $(BIN)/pytest -m long_guest tests/guest/test_late_service.py

@@ -26,12 +26,16 @@ InterruptHandler = Callable[[Address, int], None]
 _ID_BYTES: Final = 8
 _ALL_ONES: Final = b"\xff"
 _BUS_NUMBER_REGISTERS: Final = (reg.SECONDARY_BUS, reg.SUBORDINATE_BUS)
+# Before 0.9.0, the ports of lab.toml had one interrupt vector each. It is still the same machine: under another id, an
+# upgrade would drop its devices and quarantines.
+_RELEASED_MACHINE_IDS: Final = {"66a4ce68f19688ac": "048b0155669b0f33"}
 
 
 def make_boot_id(topology: TopologyFile) -> str:
     """Return the id of a new power-on, which ends with `Topology.machine_id`."""
     digest = hashlib.sha256(msgspec.json.encode(to_builtins(topology))).digest()
-    return f"{random_id(_ID_BYTES)}@{digest[:_ID_BYTES].hex()}"
+    machine_id = digest[:_ID_BYTES].hex()
+    return f"{random_id(_ID_BYTES)}@{_RELEASED_MACHINE_IDS.get(machine_id, machine_id)}"
 
 
 class Machine:

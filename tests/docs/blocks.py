@@ -21,6 +21,7 @@ PAGES: Final = (
     *sorted((ROOT / "docs").rglob("*.md")),
     *sorted((ROOT / "contributing").glob("*.md")),
 )
+RACES_PAGE: Final = ROOT / "docs/races.md"
 TASK_PAGES: Final = tuple(page for page in PAGES if page.parent == ROOT / "docs")
 _BLOCK: Final = re.compile(
     r"(?:<!-- needs: ([^>]+) -->\n)?^ *```(console|python)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL

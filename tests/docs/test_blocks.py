@@ -13,6 +13,7 @@ from _pytest.mark import ParameterSet
 from holdfast.services.console.app import app
 from tests.docs.blocks import (
     PAGES,
+    RACES_PAGE,
     ROOT,
     TASK_PAGES,
     Block,
@@ -116,7 +117,7 @@ def pages() -> Iterator[ParameterSet]:
     # Its `doctor` and `audit` need a healthy host, and other pages pull cards.
     for page in sorted(PAGES, key=lambda page: page.name != "troubleshooting.md"):
         marks = () if page.name in ALWAYS_RUN else (pytest.mark.campaign,)
-        if any(map(can_run, read_blocks(page))):
+        if page != RACES_PAGE and any(map(can_run, read_blocks(page))):  # test_races.py runs it on a fresh simulator
             yield pytest.param(page, id=page_id(page), marks=marks)
 
 

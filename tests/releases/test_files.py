@@ -10,6 +10,8 @@ from structlog.testing import capture_logs
 
 from holdfast.services.console.check import acknowledgements, lost_devices, state_files
 from holdfast.services.kernel import drivers
+from holdfast.services.machine.machine import make_boot_id
+from holdfast.services.machine.topology.loader import load_topology
 from holdfast.services.selftest.progress import ProgressFile
 from holdfast.shared.base.errors import UsageError
 from holdfast.shared.examples import DATA_DIRECTORY
@@ -61,3 +63,7 @@ def test_state_of_a_later_check_is_reported_and_set_aside(name, load, tmp_path, 
 @pytest.mark.parametrize("name", ["01.txt", "03.txt", "everything.toml", "lab.toml", "load-bitstream.sh"])
 def test_examples_are_where_the_manual_of_0_3_0_names_them(name):
     assert (ROOT / "services/console/data" / name).read_text() == (DATA_DIRECTORY / name).read_text()
+
+
+def test_the_default_machine_has_the_id_under_which_releases_store_its_devices_and_quarantines():
+    assert make_boot_id(load_topology(DATA_DIRECTORY / "lab.toml")).endswith("@048b0155669b0f33")

@@ -1,0 +1,60 @@
+"""The races and the README's first steps print the lines that their pages show, with real processes.
+
+`ROUNDS=20 BUSY_LOOPS=2 pytest tests/docs/test_races.py` repeats them, in other orders, beside two busy loops.
+"""
+
+import contextlib
+import os
+import random
+import re
+import subprocess
+import sys
+
+import pytest
+
+from holdfast.services.console.commands.injection_file import list_races
+from tests.docs.blocks import RACES_PAGE, ROOT, Command, commands_that_need, read_blocks
+from tests.docs.shell import DocShell
+from tests.docs.simulator_shell import SimulatorShell
+
+ROUNDS = int(os.environ.get("ROUNDS", "1"))
+BUSY_LOOPS = int(os.environ.get("BUSY_LOOPS", "0"))
+RACES = [block.commands for block in read_blocks(RACES_PAGE) if block.needs is None]
+HEALTHY = Command("holdfast status", "host lab: healthy")
+
+
+@pytest.fixture
+def shell(tmp_path):
+    with contextlib.ExitStack() as cleanup:
+        for _ in range(BUSY_LOOPS):
+            loop = cleanup.enter_context(subprocess.Popen([sys.executable, "-c", "while True: pass"]))
+            cleanup.callback(loop.kill)
+        simulator = cleanup.enter_context(contextlib.closing(SimulatorShell(tmp_path)))
+        simulator.start("holdfast up")
+        yield simulator
+
+
+def test_the_page_has_each_file_once():
+    assert sorted(re.search(r"--file (\S+);", race[0].line)[1] for race in RACES) == list_races()
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("seed", range(ROUNDS))
+def test_each_race_prints_its_lines_and_leaves_the_host_healthy(shell, seed):
+    races = random.Random(seed).sample(RACES, len(RACES))  # noqa: S311
+    shell.run_commands(command for race in races for command in (*race, HEALTHY))
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("_round", range(ROUNDS))
+def test_the_tour_has_the_race_that_it_describes(shell, _round):
+    _, _, program, logs, *_ = commands_that_need("Docker", ROOT / "README.md")
+    without_keys = re.sub(r"    tls = .*\n|, nkeys_seed=.*(?=\))", "", program.line)
+    line = without_keys.replace("nats://127.0.0.1:4222", shell.environment["HOLDFAST_NATS_URL"])
+    shell.run_commands([Command(line, "injected"), Command("sleep 3; holdfast logs", logs.output)])
+
+
+@pytest.mark.system
+def test_the_demo_prints_the_lines_that_the_readme_shows(tmp_path):
+    make_run, _ = commands_that_need("a checkout", ROOT / "README.md")
+    DocShell(tmp_path).run_commands([Command("holdfast demo", make_run.output)])

@@ -146,6 +146,7 @@ class SlotActor(DeviceTrackingActor):
             await self._refuse_queued_requests(error.refused)
             self.schedule_reconcile(DEFERRED_RECONCILE_INTERVAL_S)
         except FencedError:
+            why = "the slot operation has lost its lease"
             self.schedule_reconcile(_RECONCILE_RETRY_S)
         except CardInUseError:
             why = "the card is still in use by a driver or process; see `holdfast status`"

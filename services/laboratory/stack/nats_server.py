@@ -1,6 +1,5 @@
 """Find, configure and monitor the embedded NATS server of `holdfast up`, `demo` and the tests."""
 
-import contextlib
 import os
 import shutil
 import socket
@@ -88,11 +87,3 @@ def claim_free_port(host: str, port: int) -> int:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         probe.bind((host, port))
         return int(probe.getsockname()[1])
-
-
-def choose_address(host: str, port: int, *, any_port: bool) -> str:
-    """Return host:port, with a free port instead if that one is in use or `any_port` is set."""
-    for candidate in (0,) if any_port else (port, 0):
-        with contextlib.suppress(OSError):
-            return f"{host}:{claim_free_port(host, candidate)}"
-    return f"{host}:{port}"

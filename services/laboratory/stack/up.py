@@ -154,7 +154,7 @@ async def _run_stack(
             output_failed.set_exception(error)
 
     start_time = loop.time()
-    web_ui_settings = web_ui.web_ui_environment(simulated=topology is not None, any_port=port is None, keys=keys)
+    web_ui_settings = web_ui.web_ui_environment(simulated=topology is not None, keys=keys)
     stack = SubprocessStack(
         topology, state_dir=state, port=port, host=host, keys=keys, environment=environment,
         service_environments={WEB_UI_PROCESS: web_ui_settings},
@@ -189,7 +189,7 @@ async def _run_stack(
 
 async def _start_optional_services(stack: SubprocessStack, *, any_port: bool) -> str:
     """Start the web UI and, on the simulator, the monitor. Return a message with their addresses."""
-    web_ui_note = await web_ui.start_web_ui(stack)
+    web_ui_note = await web_ui.start_web_ui(stack, any_port=any_port)
     metrics = "" if stack.topology is None else await monitor.start_monitor(stack, any_port=any_port)
     return ", ".join(filter(None, (metrics and f"metrics at {metrics}", web_ui_note)))
 

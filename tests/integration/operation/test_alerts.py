@@ -11,7 +11,6 @@ import signal
 import threading
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
-from urllib.parse import urlsplit
 
 import pytest
 
@@ -72,16 +71,12 @@ class Host:
             host=name,
             state_dir=disk and disk.path,
             environment={**LONG_TIMEOUTS, "HOLDFAST_RECONCILE_S": "2"},
-            # A port that is chosen now could be taken by one of the many services that start before the web UI.
-            service_environments={"page": {"HOLDFAST_PAGE": "127.0.0.1:0"}},
             on_line=lambda name, line: monitor.pin_metrics_address(self.stack, name, line),
         )
 
     async def start(self, cleanup):
         await cleanup.enter_async_context(self.stack)
-        url = (await web_ui.start_web_ui(self.stack)).removeprefix("web UI at ")
-        assert url
-        self.stack.service_environments["page"]["HOLDFAST_PAGE"] = urlsplit(url).netloc  # for its restart
+        assert await web_ui.start_web_ui(self.stack, any_port=True)
         self.monitor = await monitor.start_monitor(self.stack, any_port=True)
         self.addresses = {
             name: self.stack.service_environments[name]["HOLDFAST_HEALTH"] for name in (*self.stack.services, "page")

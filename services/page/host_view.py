@@ -14,6 +14,7 @@ from holdfast.shared.protocol.routes import User
 
 from .port_rows import PortRowView
 
+NOT_READ_YET: Final = "not read yet"
 _SIMULATOR_DESCRIPTION: Final = "Simulated host; no real hardware is affected."
 _MODE_DESCRIPTIONS: Final = {
     Mode.OBSERVE: "Observe mode: the kernel controls all ports, and Holdfast is read-only.",
@@ -35,6 +36,7 @@ class HostView(msgspec.Struct, frozen=True):
     simulated: bool
     read_at: datetime | None  # of the port rows
     counting_since: datetime | None  # the oldest event in the error counters
+    is_loading: bool  # the first reading is incomplete, and has found no problem so far
 
 
 class HostObservations(msgspec.Struct, kw_only=True):
@@ -47,7 +49,7 @@ class HostObservations(msgspec.Struct, kw_only=True):
     ports: Collection[PortRowView] = ()
     device_problems: Sequence[Assessment] = ()  # by the address of a port, or of a function without one
     ports_read_at: datetime | None = None
-    ports_error: str | None = "not read yet"
+    ports_error: str | None = NOT_READ_YET
     events_error: str | None = None
     counting_since: datetime | None = None
 
@@ -86,7 +88,16 @@ def build_host_view(observed: HostObservations) -> HostView:
         simulated=is_simulated,
         read_at=observed.ports_read_at,
         counting_since=observed.counting_since,
+        is_loading=_is_loading(observed),
     )
+
+
+def _is_loading(observed: HostObservations) -> bool:
+    if observed.events_error is not None or observed.ports_error not in {None, NOT_READ_YET}:
+        return False
+    if any(service.health is not Health.HEALTHY for service in observed.services):
+        return False
+    return observed.ports_error == NOT_READ_YET or not observed.services
 
 
 def _find_stale_reason(observed: HostObservations) -> str | None:

@@ -16,7 +16,7 @@ from holdfast.shared.protocol import ProtocolError
 from holdfast.shared.runtime import Bus, BusError, wait_for_first, wall_clock
 from holdfast.shared.settings.target import BusTarget
 
-from .host_view import HostObservations, build_host_view
+from .host_view import NOT_READ_YET, HostObservations, build_host_view
 from .port_rows import build_port_rows
 from .view_state import ViewState
 
@@ -27,7 +27,6 @@ _COALESCE_S: Final = 0.05
 _MIN_POLL_INTERVAL_S: Final = 0.25
 _PAUSE_FACTOR: Final = 4  # times the duration of a read, so that a large host serves other clients too
 _IDLE_PAUSE_FACTOR: Final = 200  # the same, while the host is idle
-_NOT_READ_YET: Final = "not read yet"
 
 _log = structlog.get_logger()
 
@@ -44,7 +43,7 @@ class HostWatch:
         self._summary_needed = asyncio.Event()
         self._open_time_by_lease: dict[str, float] = {}
         self._previous_evaluation = Evaluation()
-        self._observed = HostObservations(host=host, ports_error=_NOT_READ_YET)
+        self._observed = HostObservations(host=host)
         self._publish_host_view()
 
     async def run(self) -> None:
@@ -116,7 +115,7 @@ class HostWatch:
             if not self._view_state.has_browsers.is_set():
                 # Nothing is polled now, so the next browser must not be shown the last result as current.
                 self._observed.services = ()
-                self._observed.ports_error = _NOT_READ_YET
+                self._observed.ports_error = NOT_READ_YET
                 self._publish_host_view()
                 await self._view_state.has_browsers.wait()
                 self._poll_needed.set()

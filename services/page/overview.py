@@ -14,13 +14,13 @@ from holdfast.shared.client import HostRow, list_hosts
 from holdfast.shared.health import Health
 from holdfast.shared.runtime import Bus, BusError, cancel_and_wait
 
+from .host_view import NOT_READ_YET
 from .view_state import NO_HOST, ViewState
 
 _POLL_INTERVAL_S: Final = 3.0
 _PAUSE_FACTOR: Final = 4  # times the duration of a read, so that a large hub serves other clients too
 _MAX_POLL_INTERVAL_S: Final = 10.0
 _STALE_AFTER_S: Final = 10.0  # of a read that has not returned; a host with a frozen process takes up to 7 s
-_NOT_READ_YET: Final = "not read yet"
 _NOT_CONNECTED: Final = "not connected to NATS"
 
 
@@ -32,6 +32,7 @@ class OverviewStatus(msgspec.Struct, frozen=True):
 
     stale_reason: str | None
     read_at: datetime | None
+    is_loading: bool
 
 
 class Overview:
@@ -45,14 +46,14 @@ class Overview:
         self.hosts = tuple(names)  # as of the last read
         self.hosts_changed = asyncio.Event()  # cleared by its consumer
         self._publish_rows([HostRow(host=name, health=Health.UNKNOWN, problems=()) for name in names])
-        self._publish_status(_NOT_READ_YET)
+        self._publish_status(NOT_READ_YET)
 
     async def run(self) -> None:
         """Poll until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
             if not self._view_state.has_browsers.is_set():
-                self._publish_status(_NOT_READ_YET)  # the next browser must not be shown the last result as current
+                self._publish_status(NOT_READ_YET)  # the next browser must not be shown the last result as current
                 await self._view_state.has_browsers.wait()
             started = loop.time()
             stale_reason = await self._read_rows()
@@ -89,4 +90,5 @@ class Overview:
             self.hosts_changed.set()
 
     def _publish_status(self, stale_reason: str | None) -> None:
-        self._view_state.replace_items(f"overview/{NO_HOST}", {"": OverviewStatus(stale_reason, self._read_at)})
+        status = OverviewStatus(stale_reason, self._read_at, is_loading=stale_reason == NOT_READ_YET)
+        self._view_state.replace_items(f"overview/{NO_HOST}", {"": status})

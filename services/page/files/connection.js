@@ -3,6 +3,7 @@
 import { getOverview, getSelection, items, requestRender, server, storeItem } from "./state.js";
 
 const SILENCE_TIMEOUT_MS = 9000; // the server sends a keepalive every 3 s
+const LOADING_TIMEOUT_MS = 15000;
 const CHECK_INTERVAL_MS = 1000;
 const HIDDEN_TIMEOUT_MS = 10000; // a hidden tab closes its stream, because a browser has only six connections
 
@@ -58,11 +59,21 @@ function connect() {
   openStream();
 }
 
+function startLoading() {
+  server.loadingUntil = Date.now() + LOADING_TIMEOUT_MS;
+}
+
+function onConnectionLost() {
+  server.loadingUntil = 0;
+  setConnected(false);
+}
+
 // Switch the stream when another host is selected.
 export function followSelection() {
   const host = getOverview() ? getSelection().host : "";
   if (host === streamedHost) return;
   streamedHost = host;
+  if (server.connected) startLoading();
   if (source) openStream();
 }
 
@@ -74,18 +85,24 @@ function openStream() {
   source.addEventListener("hello", onHello);
   source.addEventListener("beat", () => setConnected(true));
   source.onmessage = onUpdate;
-  source.onerror = () => setConnected(false);
+  source.onerror = onConnectionLost;
 }
 
 export function startConnection() {
+  startLoading();
   connect();
   setInterval(() => {
     const isDead = source?.readyState === EventSource.CLOSED || Date.now() - lastActivityAt > SILENCE_TIMEOUT_MS;
-    if (isDead && !document.hidden) connect();
+    if (!isDead || document.hidden) return;
+    if (server.connected) onConnectionLost();
+    connect();
   }, CHECK_INTERVAL_MS);
   document.addEventListener("visibilitychange", () => {
     clearTimeout(hiddenTimer);
     if (document.hidden) hiddenTimer = setTimeout(disconnect, HIDDEN_TIMEOUT_MS);
-    else if (!source) connect();
+    else if (!source) {
+      startLoading();
+      connect();
+    }
   });
 }

@@ -11,6 +11,11 @@ export function renderOverview({ host }, portModels) {
   renderServices(host);
 }
 
+export function renderLoading() {
+  showBanner("idle", "Loading…", [], "");
+  document.title = "Loading - Holdfast";
+}
+
 // The label for data from a server that no longer responds; empty while it does.
 export const disconnectedLabel = () =>
   server.connected || server.lastMessageAt === null ? "" : `Stale since ${formatDate(server.lastMessageAt)}`;

@@ -5,10 +5,10 @@ import { byId } from "./dom.js";
 import { renderEvents } from "./events.js";
 import "./explain.js";
 import { renderHosts } from "./hosts.js";
-import { renderHeader, renderOverview } from "./overview.js";
+import { renderHeader, renderLoading, renderOverview } from "./overview.js";
 import { buildPortModels, renderPorts } from "./ports.js";
 import { renderSimulator } from "./simulator.js";
-import { getOverview, getSelection, requestRender } from "./state.js";
+import { getOverview, getSelection, isLoading, requestRender } from "./state.js";
 import { findShownLease, renderFindings, renderTimeline } from "./timeline.js";
 
 const CLOCK_INTERVAL_MS = 1000; // for the durations of open leases
@@ -25,7 +25,10 @@ function render() {
   byId("host-view").hidden = isOverview;
   renderHeader(selection);
   renderSimulator(selection);
-  if (isOverview) renderHosts(selection);
+  const loading = isLoading(selection.host);
+  document.body.classList.toggle("loading", loading);
+  if (loading) renderLoading();
+  else if (isOverview) renderHosts(selection);
   else renderHost(selection);
   if (hasSwitched) scrollTo(0, isOverview ? overviewScrollY : 0);
 }

@@ -32,8 +32,8 @@ const RENAMED_KEYS = {
 
 export const HEALTH_BEST_TO_WORST = ["healthy", "degraded", "unknown", "failed"];
 export const items = new Map(); // "kind/host/name" → item
-// `lastMessageAt` is null until the server has sent anything.
-export const server = { hosts: [], token: "", buttons: [], connected: false, lastMessageAt: null };
+// `lastMessageAt` is null until the server has sent anything. After `loadingUntil`, missing data are a problem.
+export const server = { hosts: [], token: "", buttons: [], connected: false, lastMessageAt: null, loadingUntil: 0 };
 
 export function storeItem(name, item) {
   const renamed = RENAMED_KEYS[name.split("/")[0]] ?? {};
@@ -56,6 +56,13 @@ export const arePortsStale = (host) => !server.connected || getHost(host)?.stale
 
 // The status of the overview, whose items have no host in their names. Undefined if the server has only one host.
 export const getOverview = () => items.get("overview//");
+
+// Return whether the first data for a view are on their way, and nothing has failed so far.
+export function isLoading(host) {
+  if (Date.now() >= server.loadingUntil) return false;
+  const status = host ? getHost(host) : getOverview();
+  return !server.connected || !status || status.is_loading;
+}
 
 export function listSummaries() {
   const isCurrent = server.connected && getOverview()?.stale_reason === null;

@@ -67,6 +67,21 @@ async def test_healthy_host_shows_every_service_and_device(console):
     await console.check_layouts("healthy")
 
 
+async def test_a_healthy_host_is_loading_and_never_unknown_or_stale(console):
+    record = (
+        "window.shown = new Set(); new MutationObserver(() => {"
+        "  for (const item of document.querySelectorAll('#banner-title, .stale-label'))"
+        "    if (item.checkVisibility({visibilityProperty: true})) shown.add(item.textContent);"
+        "}).observe(document, {subtree: true, childList: true, attributes: true})"
+    )
+    await console.tab.call("Page.enable")
+    script = await console.tab.call("Page.addScriptToEvaluateOnNewDocument", source=record)
+    await console.open()
+    await console.wait_banner("healthy")
+    await console.tab.call("Page.removeScriptToEvaluateOnNewDocument", **script)
+    assert {*await console.tab.evaluate("[...shown]")} - {""} == {"Loading…", "lab: Healthy"}
+
+
 async def test_text_from_devices_stays_text(console):
     await console.open()
     await console.wait_status(6, "Healthy")

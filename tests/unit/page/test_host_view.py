@@ -39,3 +39,19 @@ def test_banner_gives_the_advice_of_doctor_for_a_dead_service():
         build_host_view(observed).problems[0].reason
         == describe_dead_service("coordinator") + " (log in to host lab for this)"
     )
+
+
+@pytest.mark.parametrize(
+    ("observed", "is_loading"),
+    [
+        ({}, True),
+        ({"ports_error": None}, True),
+        ({"services": [Assessment("fabric", Health.HEALTHY, "")]}, True),
+        ({"services": [Assessment("fabric", Health.HEALTHY, "")], "ports_error": None}, False),
+        ({"services": [Assessment("aer", Health.FAILED, "does not respond")]}, False),
+        ({"ports_error": "no reply"}, False),
+        ({"events_error": "no reply"}, False),
+    ],
+)
+def test_a_host_is_loading_until_it_is_read_or_has_a_problem(observed, is_loading):
+    assert build_host_view(HostObservations(host="lab", **observed)).is_loading == is_loading

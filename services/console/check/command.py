@@ -26,7 +26,7 @@ from holdfast.shared.terminal.parameters import Option
 
 from .acknowledgements import acknowledge
 from .card_scan import accept_change
-from .health_scan import HealthScan, ScanSources, scan_health
+from .health_scan import SYSFS_PCI_DEVICES, HealthScan, ScanSources, scan_health
 
 _PACKAGED_NATS_URL: Final = "tls://127.0.0.1:4222"  # the package's wrapper sets it even if the services are disabled
 _LedgerOption = Annotated[
@@ -85,7 +85,7 @@ def check(
 
     Reports the most severe problem in the state of the devices, the kernel log and, if they run here,
     Holdfast's services. Exits with 7 if there is one, and with 2 if something could not be read. Run it as
-    root. It changes no device.
+    root. It changes no device. It reads this machine's devices, and those of the simulator only with --nats.
     """
     target = BusTarget(nats or DEFAULT_NATS_URL, host, credentials=current_credentials.get())
     is_option = get_current_context().get_parameter_source("nats") is ParameterSource.COMMANDLINE
@@ -242,7 +242,9 @@ def summarize_scan(system: MonitoringSystem | None, scan: HealthScan) -> tuple[s
         asleep = f" ({len(scan.dump.suspended)} suspended and not read)" if scan.dump.suspended else ""
         known = f" ({scan.acknowledged_count} acknowledged)" if scan.acknowledged_count else ""
         notes = "".join(f"; {item.description}" for item in scan.findings if item.check == INVENTORY_CHECK)
-        message = f"{functions} functions{asleep}, no problems{known}{notes}"
+        # A person may expect the result to be about the simulator. A monitoring system names the host itself.
+        scope = "this machine: " if system is None and scan.source == str(SYSFS_PCI_DEVICES) else ""
+        message = f"{scope}{functions} functions{asleep}, no problems{known}{notes}"
         return format_status_line(system, HealthStatus.OK, message, suffix)
     first = scan.problems[0]
     # The findings of an audit have an explanation after the colon.

@@ -14,11 +14,12 @@ from typing import Final
 import msgspec
 import pytest
 
-from holdfast.services.console.check import health_scan, ledger_scan
+from holdfast.services.console.check import command, health_scan, ledger_scan
 from holdfast.shared.examples import DATA_DIRECTORY
 from holdfast.shared.health_rules.image import ConfigImage
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as reg
+from holdfast.shared.settings.target import BusTarget
 from tests.unit.console.audit.audit_dumps import DUMPS, EXPECTED
 from tests.unit.console.audit.audit_images import AER, DRIVE, EXPRESS, PORT, drive, format_dump, port
 from tests.unit.console.check.check_runner import DEAD, check
@@ -289,3 +290,11 @@ def test_log_decides_whether_a_reset_is_the_remedy(tree, tmp_path, last_line, ac
     document = check("--sysfs", tree(port(), DEAD), "--log", str(tmp_path / "log"), "--json")[1]
     remedies = [finding["remedy"]["action"] for finding in json.loads(document)["findings"] if "remedy" in finding]
     assert (remedies, "--escalate" in document) == ([action], action == "escalate")
+
+
+@pytest.mark.parametrize(("system", "is_named"), [(None, True), (command.MonitoringSystem.SLURM, False)])
+def test_a_person_reads_that_the_result_is_about_this_machine(tree, system, is_named):
+    scan = health_scan.scan_health(health_scan.ScanSources(BusTarget("", "lab"), sysfs=Path(tree(port()))))
+    of_this_machine = msgspec.structs.replace(scan, source=str(command.SYSFS_PCI_DEVICES))
+    assert "this machine" not in command.summarize_scan(system, scan)[0]
+    assert ("this machine" in command.summarize_scan(system, of_this_machine)[0]) == is_named

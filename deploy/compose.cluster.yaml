@@ -177,7 +177,13 @@ services:
       HOLDFAST_PAGE_PASSWORD: /run/secrets/password
     ports: ["127.0.0.1:${HOLDFAST_PAGE_PORT:-9480}:9480"]
     secrets: [ca, {source: viewer, target: credential}, {source: page-password, target: password}]
-    depends_on: *the-fabrics
+    # `up -d` returns when the last container has started. So this one waits until the others are ready.
+    depends_on:
+      hotplug: {condition: service_healthy}
+      aer: {condition: service_healthy}
+      dpc: {condition: service_healthy}
+      coordinator-1: {condition: service_healthy}
+      coordinator-2: {condition: service_healthy}
 
   # The CLI, with the operator's key: docker-compose run --rm holdfast status --host host-a
   holdfast:

@@ -4,9 +4,11 @@ These tests need the default project names, so they are skipped on a machine tha
 """
 
 import json
+import re
 
 import pytest
 
+from holdfast.shared.base.version import __version__
 from tests.deploy import engine, standins
 from tests.deploy.checkout import copy_checkout, extract_release
 from tests.deploy.conftest import free_ports
@@ -211,3 +213,18 @@ def test_relative_keys_work_with_the_wrapper_and_the_manual_explains_the_error_w
     assert any(message in printed for message in row.split("|")[1].split("`")[1::2]), printed
     user.env_file.write_text("HOLDFAST_KEYS=./mine\n")
     user.run(f"{PLAIN} config", f"{user.folder}/deploy/mine/ca.pem")
+
+
+def test_a_second_stack_builds_its_own_image(checkout):
+    first, second = checkout("first"), checkout("second")
+    manual = (
+        (ROOT / "docs/reference/containers.md").read_text().partition("- For a second stack")[2].partition("\n- ")[0]
+    )
+    second.env_file.write_text("\n".join(re.findall(r"`([A-Z_]+=\S+)`", manual)))
+    print_version = f"{PLAIN} run --rm -T --entrypoint holdfast keys --version"
+    first.run(f"{PLAIN} build keys")
+    for version, up in (("1", f"{PLAIN} up --build -d keys"), ("2", f"{WRAPPER} up keys")):
+        (second.folder / "shared/base/version.py").write_text(f'__version__ = "{version}"\n')
+        second.run(up)
+        second.run(print_version, f"holdfast {version}")
+    first.run(print_version, f"holdfast {__version__}")

@@ -2,7 +2,7 @@
 services:
   # Every container of Holdfast's image: read-only except for volumes, and without any privileges.
   container:
-    image: &image ${HOLDFAST_IMAGE:-holdfast:0.8.0}
+    image: &image ${HOLDFAST_IMAGE:-holdfast:0.9.0}
     # Process 1 ignores SIGTERM until it has installed a handler. With an init process, a container that is stopped in
     # its first second exits at once (143), and is not killed at the end of its grace period.
     init: true

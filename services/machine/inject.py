@@ -88,7 +88,7 @@ class FaultInjector:
         if request.dry_run:
             if target is not None and request.card and request.what in {Injection.INSERT, Injection.SWAP}:
                 _build_next_card(_get_port(target), request.card)
-            return ""
+            return "" if request.after_s > 0 else self._find_obstacle(request, target)
         if request.after_s > 0:
             self._board.clock.call_later(request.after_s, lambda: self._apply_delayed(request))
             cancellation = "" if target is None else describe_cancellation(request, target, self._board.interrupts)
@@ -111,12 +111,33 @@ class FaultInjector:
         except InvalidHardwareError as error:
             _log.warning("injection skipped", what=request.what, target=str(request.target), why=str(error))
 
+    def _find_obstacle(self, request: Inject, target: SimulatedFunction | None) -> str:
+        """Return why a valid injection is impossible with the present cards and drivers; empty if it is possible."""
+        kind = request.what
+        if kind is Injection.DRIVER:
+            is_bound = self._board.drivers.bound_drivers.get(request.target) is not None
+            if request.driver and "name" not in request.driver and not is_bound:
+                return f"{request.target} has no driver; to give it one, add the field `name`"
+            return ""
+        if target is None:
+            return f"{request.target} is not present: its card has been removed"
+        if kind is Injection.INSERT and _get_port(target).has_card:
+            return f"{target.address} already has a card; use swap to replace it"
+        if kind is not Injection.HANG:
+            return ""
+        if not _get_port(target).has_card:
+            return f"hang needs a card; there is none below {target.address}"
+        if _parse_hang(request).symptom is HangSymptom.DRIVER and not self._list_driven_functions(target, request):
+            return f"{request.target} has no driver that could give up; use the reason all_ones or link_down"
+        return ""
+
     def _apply_injection(self, request: Inject, target: SimulatedFunction | None) -> str:
+        if obstacle := self._find_obstacle(request, target):
+            raise InvalidHardwareError(obstacle)
         if request.what is Injection.DRIVER:  # a driver is software, and stays when the card is removed
             self._replace_driver(request)
             return ""
-        if target is None:
-            raise InvalidHardwareError(f"{request.target} is not present: its card has been removed")
+        assert target is not None
         missing_effect = explain_missing_effect(request, target)
         cancellation = describe_cancellation(request, target, self._board.interrupts)
         missing_effect = self._actions[request.what](target, request) or missing_effect
@@ -138,8 +159,6 @@ class FaultInjector:
 
     def _insert_card(self, target: SimulatedFunction, request: Inject) -> None:
         port = _get_port(target)
-        if port.has_card:
-            raise InvalidHardwareError(f"{target.address} already has a card; use swap to replace it")
         port.replace_card(_build_next_card(port, request.card))
 
     def _swap_card(self, target: SimulatedFunction, request: Inject) -> None:
@@ -155,21 +174,18 @@ class FaultInjector:
     def _hang_card(self, target: SimulatedFunction, request: Inject) -> None:
         """Hang the card. If the request names one function, only that function's driver gives up."""
         port = _get_port(target)
-        drivers = self._board.drivers
-        if not port.has_card:
-            raise InvalidHardwareError(f"hang needs a card; there is none below {target.address}")
         hang = _parse_hang(request)
         if hang.symptom is HangSymptom.DRIVER:
-            card = [function.address for child in target.children for function in child.component_functions()]
-            named = [request.target] if request.target in card else card
-            hang = hang._replace(functions=frozenset(filter(drivers.bound_drivers.get, named)))
-            if not hang.functions:
-                raise InvalidHardwareError(
-                    f"{request.target} has no driver that could give up; use the reason all_ones or link_down"
-                )
+            hang = hang._replace(functions=self._list_driven_functions(target, request))
         port.hang = hang
         for function in hang.functions:
-            drivers.give_up(function)
+            self._board.drivers.give_up(function)
+
+    def _list_driven_functions(self, port: SimulatedFunction, request: Inject) -> frozenset[Address]:
+        """Return the functions with a driver: the one that the request names, or else all of the card's."""
+        card = [function.address for child in port.children for function in child.component_functions()]
+        named = [request.target] if request.target in card else card
+        return frozenset(filter(self._board.drivers.bound_drivers.get, named))
 
     # --- Links ---
 
@@ -242,8 +258,6 @@ class FaultInjector:
 
     def _replace_driver(self, request: Inject) -> None:
         drivers = self._board.drivers
-        if request.driver and "name" not in request.driver and drivers.bound_drivers.get(request.target) is None:
-            raise InvalidHardwareError(f"{request.target} has no driver; to give it one, add the field `name`")
         new = make_driver_spec(drivers.bound_drivers.get(request.target), request.driver) if request.driver else None
         drivers.replace_driver(request.target, new)
 

@@ -578,7 +578,8 @@ class InjectRequest(Inject, frozen=True):
 class Injected(Message, frozen=True, tag="injected"):
     """The event has been injected, or scheduled if it has a delay. With `dry_run`, it has only been checked.
 
-    `note` says why an effect is missing, and which earlier injections this one cancels.
+    `note` says why an effect is missing, and which earlier injections this one cancels. In a dry run, it says why the
+    simulator's present cards or drivers would make the injection fail.
     """
 
     what: Injection

@@ -12,11 +12,12 @@ from holdfast.shared.base.errors import ExitCode, Failure, UsageError
 from holdfast.shared.client import HostClient, build_injection
 from holdfast.shared.examples import RACES_DIRECTORY
 from holdfast.shared.files.limits import LimitError, decode_text, parse_toml
-from holdfast.shared.pcie import Function, parse_slot_number
-from holdfast.shared.protocol.requests import Inject, Injected, InjectRequest
+from holdfast.shared.pcie import Address, parse_slot_number
+from holdfast.shared.protocol.requests import Inject, Injected, Injection, InjectRequest
 from holdfast.shared.terminal.output import STDIN_PATH, read_input_file
 from holdfast.shared.text.printable import escape_undecodable
 
+_CHANGES_OF_SLOTS: Final = frozenset({Injection.REMOVE, Injection.INSERT, Injection.SWAP, Injection.DRIVER})
 _FIELDS_THAT_ADD_FUNCTIONS: Final = frozenset({"vendor", "sriov"})  # a new function must be described in full
 
 
@@ -89,21 +90,34 @@ async def send_injection_file(session: HostClient, file: InjectionFile) -> Async
 
 
 async def _check_entries(session: HostClient, file: InjectionFile) -> None:
-    """Check every table, except those about functions that exist only once an earlier table has been injected."""
-    ports_with_new_functions: list[Function] = []
+    """Check every table. The present state of a slot counts only until a table changes its card or a driver."""
+    changed: list[Address] = []
+    extended: list[Address] = []  # where functions are added, which the simulator cannot check yet
     for entry in file:
         injection = entry.injection
-        if any(_may_concern_card(injection, port) for port in ports_with_new_functions):
+        if extended and injection.card:
+            continue
+        names_slot = isinstance(injection, InjectRequest)
+        if not names_slot and await _is_in_slots(session, injection.target, extended):
             continue
         reply = await _send_entry(session, entry, dry_run=True)
+        if reply.note and not await _is_in_slots(session, reply.target, changed):
+            raise Failure(ExitCode.POLICY, f"{entry.label}: inject {reply.what} {reply.target}: {reply.note}")
+        if injection.what in _CHANGES_OF_SLOTS:
+            changed.append(reply.target)
         if any(_FIELDS_THAT_ADD_FUNCTIONS & fields.keys() for fields in injection.card.values()):
-            port = (await session.topology()).lease_port(reply.target)
-            ports_with_new_functions += filter(None, [port])
+            extended.append(reply.target)
 
 
-def _may_concern_card(injection: Inject, port: Function) -> bool:
-    names_slot = isinstance(injection, InjectRequest)
-    return bool(injection.card) or (not names_slot and port.routes_to(injection.target))
+async def _is_in_slots(session: HostClient, address: Address, others: Sequence[Address]) -> bool:
+    """Return whether an address is at or below one of these ports, or the ports of these devices."""
+    if not others:
+        return False
+    if address in others:
+        return True
+    topology = await session.topology()
+    ports = (topology.lease_port(other) for other in others if topology.find(other) is not None)
+    return any(port.address == address or port.routes_to(address) for port in ports if port is not None)
 
 
 async def _send_entry(session: HostClient, entry: FileEntry, *, dry_run: bool = False) -> Injected:

@@ -57,6 +57,8 @@ async def run_file(bench, file, *tables):
         ('what = "driver"\ntarget = "02:00.0"\nafter_s = 1\ndriver = {dealy_s = 1}', "dealy_s"),
         ('what = "swap"\ntarget = "slot:2"\nafter_s = 1\ncard = {0 = {devise = 1}}', "devise"),
         ('what = "button"\ntarget = "slot:2"\nafter_s = 1', "button"),
+        ('what = "insert"\ntarget = "slot:2"', "already has a card"),
+        ('what = "driver"\ntarget = "00:02.0"\ndriver = {delay_s = 1}', "no driver"),
     ],
 )
 async def test_a_wrong_table_is_named_before_anything_is_injected(bench, tmp_path, injected, table, named):
@@ -74,6 +76,14 @@ async def test_a_table_may_name_a_function_that_an_earlier_one_adds(bench, tmp_p
     assert (bool(code), "table 2" in err, injected) == (True, True, [])
     code, _, err = await run_file(bench, tmp_path / "mine.toml", swap, error.format("03:00.1"))
     assert (code, injected) == (0, ["swap", "error"]), err
+
+
+async def test_the_state_of_a_slot_counts_until_a_table_changes_it(bench, tmp_path, injected):
+    remove, insert = 'what = "remove"\ntarget = "02:00.0"', 'what = "insert"\ntarget = "slot:{}"'
+    code, _, err = await run_file(bench, tmp_path / "mine.toml", remove, insert.format(1))
+    assert (code, "table 2" in err, injected) == (ExitCode.POLICY, True, [])
+    code, _, err = await run_file(bench, tmp_path / "mine.toml", remove, insert.format(2))
+    assert (code, injected) == (0, ["remove", "insert"]), err
 
 
 async def test_a_field_of_another_event_is_a_warning(bench, tmp_path, injected):

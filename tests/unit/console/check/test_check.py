@@ -293,8 +293,9 @@ def test_log_decides_whether_a_reset_is_the_remedy(tree, tmp_path, last_line, ac
 
 
 @pytest.mark.parametrize(("system", "is_named"), [(None, True), (command.MonitoringSystem.SLURM, False)])
-def test_a_person_reads_that_the_result_is_about_this_machine(tree, system, is_named):
-    scan = health_scan.scan_health(health_scan.ScanSources(BusTarget("", "lab"), sysfs=Path(tree(port()))))
+def test_a_person_reads_that_the_result_is_about_this_machine(tree, tmp_path, system, is_named):
+    sources = health_scan.ScanSources(BusTarget("", "lab"), sysfs=Path(tree(port())), ledger=tmp_path / "ledger")
+    scan = health_scan.scan_health(sources)
     of_this_machine = msgspec.structs.replace(scan, source=str(command.SYSFS_PCI_DEVICES))
     assert "this machine" not in command.summarize_scan(system, scan)[0]
     assert ("this machine" in command.summarize_scan(system, of_this_machine)[0]) == is_named

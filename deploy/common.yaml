@@ -64,8 +64,8 @@ services:
   nats-server:
     image: ${NATS_IMAGE:-nats:2.15-alpine}
     command: [nats-server, --config, /etc/nats/nats.conf]
-    # With this label a new release recreates the server, which then reads the renewed permissions.
-    labels: {holdfast.image: *image}
+    # With these labels a new release recreates the server, which then reads the renewed permissions.
+    labels: &release {holdfast.image: *image, holdfast.release: 0.9.0}
     environment: {GOMAXPROCS: 16}  # with one thread per core, heartbeats queue behind a flood
     read_only: true
     cap_drop: [ALL]
@@ -110,7 +110,7 @@ services:
   prometheus:
     image: ${PROMETHEUS_IMAGE:-prom/prometheus:v3.13.2}
     profiles: [observability]
-    labels: {holdfast.image: *image}  # a new release recreates it, so that it reads the new rules and targets
+    labels: *release  # a new release recreates it, so that it reads the new rules and targets
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
     volumes:

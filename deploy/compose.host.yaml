@@ -153,11 +153,9 @@ services:
       HOLDFAST_PAGE_PASSWORD: /run/secrets/password
     ports: ["127.0.0.1:${HOLDFAST_PAGE_PORT:-9480}:9480", "127.0.0.1:9467:9467"]
     secrets: [ca, {source: viewer, target: credential}, {source: page-password, target: password}]
-    # `up -d` returns when the last container has started. So this one waits for the services that every mode has.
+    # `up -d` returns when the last container has started. So this one waits for the coordinator.
     depends_on:
-      kernel: {condition: service_healthy}
       coordinator: {condition: service_healthy}
-      monitor: {condition: service_healthy}
 
   # The CLI, with the operator's key: docker-compose run --rm holdfast status
   holdfast:

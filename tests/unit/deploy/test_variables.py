@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.shared.base.version import __version__
 from holdfast.shared.runtime import Settings
 from tests.deploy import engine
 
@@ -31,6 +32,11 @@ def test_compose_variables_in_the_shell_do_not_stop_a_service(file: Path) -> Non
     assert "HOLDFAST_NATS_URL" in variables or "HOLDFAST_KEYS" in variables
     path_like = dict.fromkeys(variables - {"HOLDFAST_NATS_URL", "HOLDFAST_HOSTS", *valid_values}, "4222")
     Settings.from_env("fabric", {**path_like, **{name: valid_values[name] for name in valid_values.keys() & variables}})
+
+
+def test_the_image_and_the_label_that_recreates_nats_name_this_release():
+    text = (DEPLOY / "common.yaml").read_text()
+    assert re.findall(r"holdfast(?::|\.release: )([\d.]+)}", text) == [__version__] * 2
 
 
 @pytest.mark.skipif(not engine.compose_command(), reason="there is neither docker-compose nor `docker compose` here")

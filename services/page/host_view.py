@@ -36,7 +36,7 @@ class HostView(msgspec.Struct, frozen=True):
     simulated: bool
     read_at: datetime | None  # of the port rows
     counting_since: datetime | None  # the oldest event in the error counters
-    is_loading: bool  # the first reading is incomplete, and has found no problem so far
+    is_loading: bool  # the first reading is incomplete, and nothing has prevented it so far
 
 
 class HostObservations(msgspec.Struct, kw_only=True):
@@ -95,7 +95,7 @@ def build_host_view(observed: HostObservations) -> HostView:
 def _is_loading(observed: HostObservations) -> bool:
     if observed.events_error is not None or observed.ports_error not in {None, NOT_READ_YET}:
         return False
-    if any(service.health is not Health.HEALTHY for service in observed.services):
+    if any(service.health in {Health.FAILED, Health.UNKNOWN} for service in observed.services):
         return False
     return observed.ports_error == NOT_READ_YET or not observed.services
 

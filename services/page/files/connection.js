@@ -68,6 +68,11 @@ function onConnectionLost() {
   setConnected(false);
 }
 
+function suspend() {
+  disconnect();
+  onConnectionLost();
+}
+
 // Switch the stream when another host is selected.
 export function followSelection() {
   const host = getOverview() ? getSelection().host : "";
@@ -99,7 +104,7 @@ export function startConnection() {
   }, CHECK_INTERVAL_MS);
   document.addEventListener("visibilitychange", () => {
     clearTimeout(hiddenTimer);
-    if (document.hidden) hiddenTimer = setTimeout(disconnect, HIDDEN_TIMEOUT_MS);
+    if (document.hidden) hiddenTimer = setTimeout(suspend, HIDDEN_TIMEOUT_MS);
     else if (!source) {
       startLoading();
       connect();

@@ -68,6 +68,8 @@ services:
       - fabric:/var/lib/holdfast
       - *ca
       - ${HOLDFAST_KEYS:-./keys}/fabric-lab.nk:/run/secrets/credential:ro
+    # With a link, Compose 1 recreates the fabric with the simulator. It would give up on one that is still unhealthy.
+    links: [machine]
     depends_on:
       nats: {condition: service_healthy}
       machine: {condition: service_healthy}

@@ -54,6 +54,10 @@ def read_web_ui(stack):
     return items
 
 
+def read_health(container):
+    return engine.inspect(container)["State"]["Health"]["Status"]
+
+
 def assert_healthy(stack):
     stack.eventually(lambda: "host lab: healthy" in stack.holdfast("status")[1] or None, "a healthy host")
     (status,) = stack.run_json("status")
@@ -113,6 +117,9 @@ def test_a_broken_or_missing_topology_is_named_and_changes_nothing(stack, folder
     stack.try_compose("up", "-d")
     line = r"broken\.toml.*unknown field `adress`"
     stack.eventually(lambda: re.search(line, stack.compose("logs", "--tail", "1", "machine")), "the fault")
+    running = engine.docker("ps", "-q", "-f", f"name={stack.project}.fabric").split()  # Compose 2 has stopped it
+    for fabric in running:
+        stack.eventually(lambda id_=fabric: read_health(id_) == "unhealthy" or None, "an unhealthy fabric")
     del stack.environment["HOLDFAST_TOPOLOGY"]
     stack.up()
     assert Host(stack).generations() == generations

@@ -69,6 +69,7 @@ class RecoveryActor(Actor[PortMessage]):
             else:
                 handler = COMMAND_HANDLERS[type(request)]
                 await message.respond(await handler(self._sessions, self.port, request, message.requester))
+            self._hand_over_queued_recovery()
         except (BusError, RefusedError) as error:
             self._sessions.context.log.warning(
                 "port operation failed", port=str(self.port), error=str(error) or repr(error)
@@ -186,6 +187,20 @@ class RecoveryActor(Actor[PortMessage]):
     def _on_retry_timer(self) -> None:
         self._retry_timer = None
         self.retry_queued_recovery()
+
+    def _hand_over_queued_recovery(self) -> None:
+        """Pass the queued recovery to the session that runs under its lease id, if there is one.
+
+        If the fabric's reply to the opening is lost, the lease scan may take the lease over before the retry. That
+        session is the recovery, and a retry after it would publish a second end (P10).
+        """
+        pending = self._pending
+        session = None if pending is None else self._sessions.find_session(pending.lease)
+        if pending is None or session is None:
+            return
+        self._pending = None
+        if isinstance(session, RecoverySession) and session.describe_for_joining(self.port).joinable:
+            session.join_error(pending.cause, pending.functions, pending.evidence)
 
     async def _start_queued_recovery(self) -> None:
         """Start the queued recovery if it is still needed."""

@@ -1,0 +1,40 @@
+"""P10: the fabric opens the lease of a recovery, but its reply is lost. The recovery runs once, and ends once."""
+
+import asyncio
+
+import pytest
+
+from holdfast.shared.protocol.events import EventType
+from holdfast.shared.runtime import NoReply
+from holdfast.shared.runtime.ports import FabricClient
+from tests.integration.bench import make_bench
+from tests.integration.conftest import TOPOLOGIES
+from tests.integration.invariants import wait_quiet
+from tests.simulated import SIMULATED
+
+pytestmark = pytest.mark.asyncio(loop_factories=[SIMULATED])
+PORT, CARD = "00:01.0", "0000:01:00.0"
+
+
+# The length of the outage decides which comes first: the retry, the lease scan, or the lease's expiry.
+@pytest.mark.parametrize("outage_s", [0.0, *(1.5**power for power in range(10))], ids="{:.1f}s".format)
+async def test_a_recovery_whose_opening_got_no_reply_has_one_result(tmp_path, monkeypatch, outage_s):
+    open_lease = FabricClient.open_lease
+    lost = []
+
+    async def lose_first_reply(client, command):
+        reply = await open_lease(client, command)
+        if lost or not command.if_needed:
+            return reply
+        lost.append(command.id)
+        await asyncio.sleep(outage_s)
+        raise NoReply
+
+    async with make_bench((TOPOLOGIES / "bench.toml").read_text(), tmp_path) as bench:
+        monkeypatch.setattr(FabricClient, "open_lease", lose_first_reply)
+        await bench.inject("dpc", PORT, reason="uncorrectable")
+        await asyncio.sleep(outage_s + 60)
+        await wait_quiet(bench, PORT)
+        assert [event.lease for event in bench.events(EventType.RECOVERY_CLOSED)].count(lost[0]) == 1
+        assert [event.data["function"] for event in bench.events(EventType.DEVICE_KEPT)].count(CARD) == 1
+        assert not bench.events(EventType.DEVICE_REMOVED)

@@ -100,6 +100,8 @@ def holdfast_invocations(line: str) -> Iterator[list[str]]:
     words.whitespace_split = True
     arguments: list[str] | None = None
     for word in words:
+        if word == "()":  # the definition of a shell function, whose body passes on arguments that are not known here
+            return
         if set(word) <= _SHELL_OPERATORS:
             if arguments is not None:
                 yield arguments

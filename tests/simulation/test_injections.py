@@ -144,7 +144,8 @@ async def test_each_event_is_noticed_or_explained(what, prefix):
 async def test_an_interrupt_that_a_function_cannot_raise_is_explained(what):
     async with start(TARGETS) as bench:
         results = await inject_everywhere(bench, TARGETS, what=what, service="dpc", for_s=1)
-        assert [kind for kind, (note, _) in results.items() if not note] == ["root port with DPC"]
+        assert all(note for note, _ in results.values())
+        assert [kind for kind, (note, _) in results.items() if "share a vector" in note] == ["root port with DPC"]
 
 
 @pytest.mark.smoke

@@ -21,8 +21,9 @@ _FLAGS: Final = (
     "--headless", "--remote-debugging-pipe", "--no-first-run", "--disable-gpu", "--disable-dev-shm-usage",
     "--disable-background-networking", "--disable-component-update", "--disable-sync", "--hide-scrollbars",
 )  # fmt: skip
-_DOM_READY_SCRIPT: Final = """new Promise(read => document.readyState === "loading"
-    ? document.addEventListener("DOMContentLoaded", () => read()) : read())"""
+# A page is "interactive" before its modules have run, and so before its buttons have handlers.
+_PAGE_LOADED_SCRIPT: Final = """new Promise(loaded => document.readyState === "complete"
+    ? loaded() : window.addEventListener("load", () => loaded()))"""
 
 
 class Tab:
@@ -59,7 +60,7 @@ class Tab:
     async def open(self, url: str) -> None:
         self.problems.clear()
         assert "errorText" not in await self.call("Page.navigate", url=url)
-        await self.evaluate(_DOM_READY_SCRIPT)
+        await self.evaluate(_PAGE_LOADED_SCRIPT)
 
     async def evaluate(self, script: str) -> Any:
         """Evaluate a JavaScript expression in the page and return its value. A Promise is awaited."""

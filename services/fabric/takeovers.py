@@ -233,7 +233,8 @@ class SlotTakeovers:
         """Give slots back to pciehp for good, except those on which it would take a recovery for a removal."""
         topology = self._executor.state.topology
         now = asyncio.get_running_loop().time()
-        self._return_delayed_since = {slot: self._return_delayed_since.get(slot, now) for slot in slots}
+        delayed_since = {slot: self._return_delayed_since.get(slot, now) for slot in slots}
+        self._return_delayed_since = delayed_since  # a call for other slots may replace it during the waits below
         names = self._kernel.read_slot_names() if slots else {}
 
         def order(slot: Address) -> tuple[int, int]:
@@ -242,9 +243,9 @@ class SlotTakeovers:
         # The deepest go first: pciehp above them may remove them, and Linux hangs if pciehp is bound to them meanwhile.
         # Slots that share a number get their names in the order of their binds.
         for _, batch in groupby(sorted(sorted(slots), key=order), order):
-            await asyncio.gather(*map(self._return_slot, batch))
+            await asyncio.gather(*(self._return_slot(slot, delayed_since[slot]) for slot in batch))
 
-    async def _return_slot(self, slot: Address) -> None:
+    async def _return_slot(self, slot: Address, delayed_since: float) -> None:
         state = self._executor.state
         function = state.topology.find(slot)
         if function is None or PortService.HOTPLUG not in await self._kernel.unbound_services(slot):
@@ -258,7 +259,7 @@ class SlotTakeovers:
             return
         view = await self._executor.run_command(read_port_view(function))
         activity = (await self._executor.get_recovery_activity((slot,)))[slot]
-        is_overdue = asyncio.get_running_loop().time() - self._return_delayed_since[slot] > MAX_UNATTRIBUTED_WAIT_S
+        is_overdue = asyncio.get_running_loop().time() - delayed_since > MAX_UNATTRIBUTED_WAIT_S
         if view is None or activity is KernelActivity.RECOVERING:
             return
         if is_overdue or activity is KernelActivity.IDLE:

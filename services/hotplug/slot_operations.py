@@ -146,6 +146,9 @@ class SlotOperations:
                     vendor_id_timeout_s=settings.vendor_id_s,
                 )
             )
+            if any(function.kind.is_bridge for function in functions):
+                # The fabric lists a port's leases only while it knows the port. Those of the last card are history.
+                _, lease_list = await self._host.fabric.read_port_state(port.address, ())
             for function in functions:
                 driver = None if function.kind.is_bridge else await self._bind_driver(lease, function)
                 await self._slot.register_function(function, lease_list, driver=driver, lease=lease.id, why=why)

@@ -10,11 +10,12 @@ difference in three other places:
 
 import msgspec
 
+from holdfast.services.fabric.ledger.effects import EnumerateFunctions, ListKernelFunctions
 from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.services.fabric.rules.coverage import find_still_armed
 from holdfast.services.fabric.rules.driver_resets import list_postponed_slots
 from holdfast.services.fabric.rules.masking import has_pciehp, is_unmasked
-from holdfast.shared.pcie import Function, Topology
+from holdfast.shared.pcie import Address, Function, Topology
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.config_access import read_port_view
 from holdfast.shared.protocol.fabric import Lease, Open, Priority, Role
@@ -62,6 +63,8 @@ async def check_mask_before_reply(state: FabricState, request: Open, lease: Leas
     if (slot := await _find_slot_with_pciehp(state, lease)) is not None:
         busy = "pciehp is busy, a process has the card open through VFIO, or /run/udev is read-only"
         return make_refusal(Reason.NOT_MASKED, f"pciehp is still bound to {slot.address}: {busy}", lease.ref)
+    if (added := await _find_added_slot(state, lease)) is not None:
+        return make_refusal(Reason.NOT_MASKED, f"the kernel has just added the slot {added}; try again", lease.ref)
     armed = await find_still_armed(state, lease)
     if (refusal := find_unmaskable_reaction_refusal(armed, request.overrides)) is not None:
         return make_refusal(Reason.NOT_MASKED, refusal.message, lease.ref)
@@ -81,6 +84,19 @@ async def _find_slot_with_pciehp(state: FabricState, lease: Lease) -> Function |
         if slot is not None and await is_pciehp_active(state, slot):
             return slot
     return None
+
+
+async def _find_added_slot(state: FabricState, lease: Lease) -> Address | None:
+    """Return a slot that pciehp has enumerated below a lease's port just before its unbind. No mask covers it."""
+    port = state.topology.find(lease.port)
+    if not state.topology.has_kernel or port is None or not port.kind.is_bridge:
+        return None
+    below = filter(port.routes_to, await ListKernelFunctions(lease.port))
+    unknown = {address for address in below if state.topology.find(address) is None}
+    if not unknown:
+        return None
+    found = (snapshot.function for snapshot in (await EnumerateFunctions(lease.port)).snapshots)
+    return next((slot.address for slot in found if slot.address in unknown and slot.hotplug_capable), None)
 
 
 async def _is_port_being_removed(state: FabricState, lease: Lease) -> bool:

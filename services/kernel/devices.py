@@ -47,6 +47,10 @@ class DeviceReconciler:
         """Return the addresses of the registered devices below a port that are no bridges."""
         return tuple(device.function for device in self._registry.devices_below(port) if not device.identity.is_bridge)
 
+    def is_enumerated(self, function: Address) -> bool:
+        """Return whether the kernel has a function now."""
+        return self._kernel.has_function(function)
+
     async def reconcile_all(self, topology: Topology, why: str) -> bool:
         """Register new functions and remove missing ones, except below the ports that Holdfast drives.
 

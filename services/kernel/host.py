@@ -142,6 +142,8 @@ class KernelEventActor(Actor[KernelEvent]):
             await self._publish_kernel_reset(address, event)
         if self._topology.kernel_recovers and event.kind is KernelEventType.PORT_DRIVER_CHANGED:
             await self._follow_returned_slots()
+        if self._topology.kernel_recovers and self._is_late_removal(event):
+            await self._refresh_topology()  # hotplug may have been given the slot, with the record of the next function
         if address is not None and self.is_taken_from_kernel(address):
             if event.kind in _DEVICE_EVENT_TYPES and self._topology.kernel_recovers:
                 await self._refresh_topology()
@@ -149,6 +151,11 @@ class KernelEventActor(Actor[KernelEvent]):
                 await self._follow_pciehp_at_chosen_slot(address, event)
             return
         await self._sync_after_event(event)
+
+    def _is_late_removal(self, event: KernelEvent) -> bool:
+        """Return whether an event is the removal of a function that the kernel has added again since."""
+        is_removal = event.kind is KernelEventType.DEVICE_REMOVED
+        return is_removal and event.address is not None and self._devices.is_enumerated(event.address)
 
     async def _record_channel_changes(self) -> None:
         """Record the start and the end of each recovery in its devices, before any removal that followed them."""

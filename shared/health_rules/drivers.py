@@ -80,8 +80,8 @@ def _make_unread(address: Address, error: str) -> AuditFinding:
 
 def _select_reported(observation: HostObservation) -> list[AuditFinding]:
     """Return the kernel service's findings, except those about a function that has been removed in this boot."""
-    # The kernel has enumerated these cards again, but hotplug registers them only once it has taken their slots over.
-    refilled = [port.function for port in observation.ports if port.awaits_takeover and port.device_responds]
+    # The kernel may have these cards again, and hotplug may have yet to take their slots over or to register them.
+    refilled = [port.function for port in observation.ports if port.device_responds and not port.is_switched_off]
     removed = {
         str(address)
         for address, device in observation.devices.items()

@@ -131,7 +131,11 @@ class HealthMonitor:
             # A card that hotplug has yet to register is reported as missing, whatever its driver does.
             is_in_kernel = self._kernel is not None and function in self._kernel.devices.by_address
             check = self._failed[function]
-            is_hidden = is_leased and (check == "driver_failed" or (check == "no_device" and is_in_kernel))
+            # A lease shows that a function was silent only by the lack of its saved AER status.
+            known = reading.observation.functions.get(function)
+            is_unrecorded = check == "unanswered" and known is not None and not known.capabilities.aer
+            is_missing = check == "no_device" and is_in_kernel
+            is_hidden = is_leased and (check == "driver_failed" or is_missing or is_unrecorded)
             if is_hidden or self._machine.board.find_function(function) is None:
                 del self._failed[function]
         for function in self._ambiguous:

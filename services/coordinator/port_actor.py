@@ -69,7 +69,7 @@ class RecoveryActor(Actor[PortMessage]):
             else:
                 handler = COMMAND_HANDLERS[type(request)]
                 await message.respond(await handler(self._sessions, self.port, request, message.requester))
-            self._hand_over_queued_recovery()
+            self._merge_queued_recovery_into_session()
         except (BusError, RefusedError) as error:
             self._sessions.context.log.warning(
                 "port operation failed", port=str(self.port), error=str(error) or repr(error)
@@ -188,11 +188,11 @@ class RecoveryActor(Actor[PortMessage]):
         self._retry_timer = None
         self.retry_queued_recovery()
 
-    def _hand_over_queued_recovery(self) -> None:
+    def _merge_queued_recovery_into_session(self) -> None:
         """Pass the queued recovery to the session that runs under its lease id, if there is one.
 
-        If the fabric's reply to the opening is lost, the lease scan may take the lease over before the retry. That
-        session is the recovery, and a retry after it would publish a second end (P10).
+        If the fabric's reply to `Open` is lost, the lease scan may take the lease over before the retry. That session
+        runs the recovery, and a retry after it would publish a second `recovery.closed` (P10).
         """
         pending = self._pending
         session = None if pending is None else self._sessions.find_session(pending.lease)

@@ -147,7 +147,8 @@ class SlotOperations:
                 )
             )
             if any(function.kind.is_bridge for function in functions):
-                # The fabric lists a port's leases only while it knows the port. Those of the last card are history.
+                # The earlier list lacks the closed leases of this switch's ports, which the fabric did not know then.
+                # They covered the previous card, and must not be reported for this one.
                 _, lease_list = await self._host.fabric.read_port_state(port.address, ())
             for function in functions:
                 driver = None if function.kind.is_bridge else await self._bind_driver(lease, function)

@@ -143,7 +143,8 @@ class KernelEventActor(Actor[KernelEvent]):
         if self._topology.kernel_recovers and event.kind is KernelEventType.PORT_DRIVER_CHANGED:
             await self._follow_returned_slots()
         if self._topology.kernel_recovers and self._is_late_removal(event):
-            await self._refresh_topology()  # hotplug may have been given the slot, with the record of the next function
+            # Hotplug may have the slot by now, and then maintains the record of the new function.
+            await self._refresh_topology()
         if address is not None and self.is_taken_from_kernel(address):
             if event.kind in _DEVICE_EVENT_TYPES and self._topology.kernel_recovers:
                 await self._refresh_topology()

@@ -20,6 +20,7 @@ from .board.writes import apply_write_effects, store_write
 from .functions.function import SimulatedFunction
 from .functions.routing import ConfigRouter, iter_reachable_addresses
 from .inject import FaultInjector
+from .monitor.monitor import AccessMonitor
 from .topology.specs import InvalidHardwareError, TopologyFile
 
 InterruptHandler = Callable[[Address, int], None]
@@ -55,11 +56,24 @@ class Machine:
         self.acpiphp_ports = topology.acpiphp_ports
         self._injector = FaultInjector(self.board, frozenset(spec.address for spec in topology.functions))
         self._resources = {function.address: list_resources(function) for function in self.board.iter_functions()}
+        self.monitor = AccessMonitor(self._find_installed, self.board.clock.now)
         self._offline: set[Address] = set()  # unbound for an enumeration
 
     def list_resources(self, address: Address) -> tuple[tuple[int, int], ...]:
         """Return the start and size of each BAR as of the function's last configuration, as a kernel would."""
         return self._resources.get(address, ())
+
+    def find_reachable(self, address: Address) -> SimulatedFunction | None:
+        """Return the function that a request for `address` reaches now, ready or not."""
+        return self._routes.find_function(address)
+
+    def _find_installed(self, address: Address) -> SimulatedFunction | None:
+        return self.find_reachable(address) or self.board.find_function(address)
+
+    def list_placements(self) -> list[tuple[Address, Address | None, bool]]:
+        """Return each installed function, the bridge above it, and whether it is a virtual function, enabled or not."""
+        functions = (function for root in self.board.roots for function in root.subtree())
+        return [(item.address, item.spec.parent, item.physical_function is not None) for item in functions]
 
     def enumerate_addresses(self) -> tuple[Address, ...]:
         """Return the addresses at which a scan finds functions now."""
@@ -75,6 +89,9 @@ class Machine:
         for address, function_spans in groupby(spans, itemgetter(0)):
             function = self._routes.find_function(address)
             is_ready = function is not None and self.board.clock.now() >= function.ready_at
+            if function is not None and function.spec.pending_s:
+                is_pending = function.has_transactions_pending(self.board.clock.now())
+                function.assign_bits(reg.DEVICE_STATUS, reg.DeviceStatus.TRANSACTIONS_PENDING, is_pending)
             results += [
                 _read_config(function, offset, length, is_ready=is_ready) for _, offset, length in function_spans
             ]

@@ -4,6 +4,7 @@
     [id, "read", [address, offset, length], ...]   -> [id, [bytes, ...]]   all ones if there is no completion
     [id, "write", [address, offset, bytes], ...]   -> [id, true]
     [id, "resources", address]              -> [id, [[start, size], ...]]   of its BARs; since 0.8.0
+    [id, "placements"]                      -> [id, [[address, bridge above, is virtual], ...]]   since 0.10.0
     [id, "host"]                            -> [id, {"firmware_first": bool, "boot": ID of this power-on}]
     [id, "ost", address, status]            -> [id, true]            firmware first: the response to "edr"
     anything else                           -> [id, null, "error message"]
@@ -26,9 +27,11 @@ from holdfast.shared.pcie import Address, AddressError
 from holdfast.shared.runtime import cancel_and_wait
 
 from .machine import Machine
+from .monitor.monitor import Accessor
 from .topology.specs import InvalidHardwareError
 
 _READ_CHUNK_BYTES: Final = 1 << 16
+_FIRST_REQUESTS_OF_A_FABRIC: Final = (["host"], ["placements"])  # any other client is a tool, and is not monitored
 _MAX_BACKLOG_BYTES: Final = 1 << 22  # a client that leaves more unread is dropped
 
 _log = structlog.get_logger()
@@ -90,13 +93,16 @@ class MachineServer:
 
     async def _serve_client(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         unpacker = msgpack.Unpacker(raw=False)
+        accessor = None
         firmware = self._machine.firmware
         for port in firmware.awaiting_ost if firmware is not None else ():
             writer.write(msgpack.packb(["edr", str(port)]))
         while chunk := await reader.read(_READ_CHUNK_BYTES):
             unpacker.feed(chunk)
             for request in unpacker:
-                writer.write(msgpack.packb(handle_request(self._machine, request)))
+                if accessor is None and isinstance(request, list) and request[1:] in _FIRST_REQUESTS_OF_A_FABRIC:
+                    accessor = Accessor("the fabric")
+                writer.write(msgpack.packb(handle_request(self._machine, request, accessor)))
             await writer.drain()
 
     def _broadcast_to_clients(self, event: list[Any]) -> None:
@@ -108,30 +114,33 @@ class MachineServer:
                 writer.write(message)
 
 
-def handle_request(machine: Machine, request: Any) -> list[Any]:
+def handle_request(machine: Machine, request: Any, accessor: Accessor | None = None) -> list[Any]:
     """Execute one socket request. Return `[id, result]`, or `[id, None, message]` for an error."""
     request_id = request[0] if isinstance(request, list) and request else None
     try:
-        return [request_id, _execute_request(machine, request)]
+        return [request_id, _execute_request(machine, request, accessor)]
     except (InvalidHardwareError, AddressError) as error:
         return [request_id, None, str(error)]
 
 
-def _execute_request(machine: Machine, request: Any) -> Any:
+def _execute_request(machine: Machine, request: Any, accessor: Accessor | None) -> Any:
     """Execute one request and return its result. Raises InvalidHardwareError, AddressError."""
     match request:
         case [int(), "enumerate"]:
             return [str(address) for address in machine.enumerate_addresses()]
+        case [int(), "placements"]:
+            placements = machine.list_placements()
+            return [[str(address), above and str(above), is_virtual] for address, above, is_virtual in placements]
         case [int(), "resources", str(address)]:
             return machine.list_resources(Address.parse(address))
         case [int(), "host"]:
             slots = {"acpiphp": [str(port) for port in machine.acpiphp_ports]} if machine.acpiphp_ports else {}
             return {"firmware_first": machine.firmware is not None, "boot": machine.boot_id, **slots}
         case [int(), "read", *spans]:
-            return machine.read_ranges([_parse_read_span(span) for span in spans])
+            return _execute_reads(machine, spans, accessor)
         case [int(), "write", *writes]:
             for write in writes:
-                _execute_write(machine, write)
+                _execute_write(machine, write, accessor)
             return True
         case [int(), "ost", str(address), int(status)]:
             if machine.firmware is None:
@@ -139,6 +148,13 @@ def _execute_request(machine: Machine, request: Any) -> Any:
             machine.firmware.receive_ost(Address.parse(address), status)
             return True
     raise InvalidHardwareError(f"not a request: {request!r:.200}")
+
+
+def _execute_reads(machine: Machine, spans: list[Any], accessor: Accessor | None) -> list[bytes]:
+    ranges = [_parse_read_span(span) for span in spans]
+    if accessor is not None:
+        machine.monitor.check_reads(accessor, ranges)
+    return machine.read_ranges(ranges)
 
 
 def _parse_read_span(span: Any) -> tuple[Address, int, int]:
@@ -149,9 +165,11 @@ def _parse_read_span(span: Any) -> tuple[Address, int, int]:
     raise InvalidHardwareError(f"not a part of config space: {span!r:.200}")
 
 
-def _execute_write(machine: Machine, write_request: Any) -> None:
+def _execute_write(machine: Machine, write_request: Any, accessor: Accessor | None) -> None:
     match write_request:
         case [str(address), int(offset), bytes(data)]:
+            if accessor is not None:
+                machine.monitor.check_write(accessor, Address.parse(address), offset, data)
             machine.write(Address.parse(address), offset, data)
         case _:
             raise InvalidHardwareError(f"not a write to config space: {write_request!r:.200}")

@@ -249,6 +249,8 @@ def find_msi_x_table(image: bytes) -> MsiXTable | None:
 
 def _restorable_bits(register: reg.Register, value: int) -> int:
     writable = register.rw or value  # a BAR's writable bits depend on its size; writing the others is harmless
+    if any(register in controls for controls in _RESIZABLE_BAR_CONTROLS):  # read-only, but they name the BARs
+        writable |= reg.RESIZABLE_BAR_INDEX | reg.RESIZABLE_BARS
     return value & writable & ~NEVER_RESTORED_BITS.get(register, 0)
 
 

@@ -44,6 +44,12 @@ class SimulatedConfigSpace:
         _put_field(self._rw, offset, width, _get_field(self._rw, offset, width) | added)
         _put_field(self._sticky, offset, width, _get_field(self._sticky, offset, width) & ~bits)
 
+    def resize_bar(self, offset: int, size: int) -> None:
+        """Make a 32-bit BAR decode `size` bytes. The address bits below that size become read-only zeros."""
+        address_bits = -size & 0xFFFF_FFFF
+        _put_field(self._rw, offset, 4, address_bits)
+        _put_field(self._value, offset, 4, _get_field(self._value, offset, 4) & address_bits)
+
     def read(self, offset: int, width: int) -> int:
         """Return `width` bytes as an integer."""
         return _get_field(self._value, offset, width)

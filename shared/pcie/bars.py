@@ -1,4 +1,4 @@
-"""Decode Base Address Registers (PCIe r6.2 §7.5.1.2.1) and the windows of bridges. No I/O."""
+"""Decode Base Address Registers (PCIe r6.2 §7.5.1.2.1). No I/O."""
 
 from collections.abc import Sequence
 from typing import Final, NamedTuple
@@ -31,11 +31,6 @@ class Bar(NamedTuple):
     def size(self) -> int:
         """Its size, if it was read after all ones had been written. 0: it is not implemented."""
         return self.address & -self.address
-
-
-def decode_memory_window(base: int, limit: int, upper_base: int = 0, upper_limit: int = 0) -> range:
-    """Return the addresses that a bridge's Base and Limit registers describe (§7.5.1.3.8)."""
-    return range(upper_base << 32 | (base & 0xFFF0) << 16, (upper_limit << 32 | limit << 16 | 0xF_FFFF) + 1)
 
 
 def decode_bars(values: Sequence[int]) -> dict[int, Bar]:

@@ -11,6 +11,8 @@ SECONDARY_BUS_RESET_HOLD_S: Final = 0.002  # §7.5.1.3.13: Trst at least 1 ms; L
 RESET_TO_FIRST_CONFIG_S: Final = 0.1  # §6.6.1: 100 ms before the first request after a conventional reset
 PCI_RESET_TO_FIRST_CONFIG_S: Final = 1.0  # PCI 3.0 §4.3.2: 2^25 clocks at 33 MHz behind a conventional bridge
 FLR_COMPLETION_S: Final = 0.1  # §6.6.2: a function completes its FLR within 100 ms
+TRANSACTIONS_PENDING_MAX_S: Final = 0.7  # Linux pci_wait_for_pending: then it resets the function anyway
+VF_ENABLE_TO_FIRST_CONFIG_S: Final = 0.1  # §9.3.3.3.1
 PM_D3HOT_TO_D0_S: Final = 0.01  # PCI PM r1.2 §5.4: 10 ms
 
 # --- Links (§6.7.3.3, §6.6.1) ---

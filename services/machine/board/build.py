@@ -110,6 +110,8 @@ def _build_virtual_functions(physical: SimulatedFunction) -> Iterator[SimulatedF
             pm_reset=False,
             msi_x_vector_count=0,  # simplification
             bars=(),  # §9.3.4.1.11: their memory is described in the physical function
+            bar_defaults=(),
+            resizable_bars=(),
             serial=None,
             sriov=None,
             driver=sriov.driver,

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from holdfast.services.machine.functions.function import SimulatedFunction
+from holdfast.services.machine.registers.capabilities import encode_bar_size
 from holdfast.services.machine.topology.specs import InvalidHardwareError, SlotSpec
 from holdfast.shared.pcie import NEVER_RESTORED_BITS
 from holdfast.shared.pcie import registers as reg
@@ -16,6 +17,7 @@ _HOTPLUG_MEMORY_RESERVE: Final = 2 * _BRIDGE_WINDOW_GRANULARITY
 _WINDOW_SHIFT: Final = 16
 _IO_WINDOW_DISABLED: Final = 0x00F0  # §7.5.1.3.6: base above limit
 _PREFETCHABLE_WINDOW_DISABLED: Final = 0xFFF0
+_LTR_LATENCY: Final = 0x1003  # 3 ms, as on common workstations
 _MSI_ADDRESS: Final = 0xFEE0_0000
 _MSI_32_VECTORS: Final = 0x0050  # §7.7.1.2: Multiple Message Enable 101b
 _COMMAND_ENABLES: Final = (
@@ -107,6 +109,8 @@ def _configure_from_capture(function: SimulatedFunction) -> None:
     function.config_space.write_as_software(0, len(captured), int.from_bytes(captured, "little"))
     for register, action_bits in NEVER_RESTORED_BITS.items():
         function.clear_bits(register, action_bits)
+    if function.spec.is_bridge:  # it may have been captured while it was runtime-suspended
+        function.clear_bits(reg.PM_CONTROL, reg.PM_POWER_STATE)
 
 
 def _configure_defaults(function: SimulatedFunction) -> None:
@@ -128,6 +132,10 @@ def _configure_defaults(function: SimulatedFunction) -> None:
     function.write_as_software(
         reg.DEVICE_CONTROL_2, reg.DeviceControl2.ARI_FORWARDING_ENABLE if spec.is_port and ari else 0
     )
+    if spec.ltr_enabled and function.physical_function is None:
+        _enable_ltr(function)
+    for control, index in zip(reg.RESIZABLE_BAR_CONTROL, spec.resizable_bar_indexes, strict=False):
+        function.write_as_software(control, encode_bar_size(spec.bars[index]))
     function.write_as_software(reg.ROOT_CONTROL, reg.RootControl.RRS_SOFTWARE_VISIBILITY)
     function.write_as_software(reg.ROOT_ERROR_COMMAND, _ROOT_ERROR_ENABLES)
     function.write_as_software(
@@ -144,6 +152,14 @@ def _configure_defaults(function: SimulatedFunction) -> None:
     function.write_as_software(
         reg.COMMAND, _COMMAND_ENABLES & ~reg.Command.INTX_DISABLE if spec.intx else _COMMAND_ENABLES
     )
+
+
+def _enable_ltr(function: SimulatedFunction) -> None:
+    """Enable LTR in a function, and in every bridge above it (§6.18)."""
+    for register in reg.LTR_REGISTERS:
+        function.write_as_software(register, _LTR_LATENCY)
+    for item in function.path_to_root():
+        item.set_bits(reg.DEVICE_CONTROL_2, reg.DeviceControl2.LTR_ENABLE)
 
 
 def _initial_slot_control(slot: SlotSpec, *, occupied: bool) -> int:

@@ -4,7 +4,7 @@
 for the bits that the write itself cleared or enabled.
 """
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from holdfast.services.machine.functions.errors import trigger_dpc
 from holdfast.services.machine.functions.function import SimulatedFunction
@@ -13,9 +13,8 @@ from holdfast.services.machine.functions.port import hot_reset
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.pcie import timing
 
-# §7.5.2.2
-_D0 = 0
-_D3HOT = 3
+_D0: Final = 0  # §7.5.2.2
+_BUS_MASTER: Final = int(reg.Command.BUS_MASTER)
 
 
 class SideEffectBits(NamedTuple):
@@ -24,6 +23,7 @@ class SideEffectBits(NamedTuple):
     vfs_enabled: bool
     in_reset: bool
     power_state: int
+    is_bus_master: bool
 
 
 def store_write(function: SimulatedFunction, offset: int, data: bytes) -> SideEffectBits:
@@ -35,7 +35,9 @@ def store_write(function: SimulatedFunction, offset: int, data: bytes) -> SideEf
     before = _read_control_state(function)
     containment = function.get_register(reg.DPC_STATUS)
     num_vfs = function.get_register(reg.NUM_VFS)
+    _apply_bar_sizes(function)
     function.config_space.write_as_software(offset, len(data), int.from_bytes(data, "little"))
+    _apply_bar_sizes(function)
     if containment & reg.DpcStatus.RP_BUSY:
         function.set_bits(reg.DPC_STATUS, containment & reg.DpcStatus.TRIGGER)
     if before.vfs_enabled:
@@ -43,10 +45,19 @@ def store_write(function: SimulatedFunction, offset: int, data: bytes) -> SideEf
     return before
 
 
+def _apply_bar_sizes(function: SimulatedFunction) -> None:
+    """Give each resizable BAR the size in its control register, which a write or a reset may have changed."""
+    for control, index in zip(reg.RESIZABLE_BAR_CONTROL, function.spec.resizable_bar_indexes, strict=False):
+        exponent = (function.get_register(control) & reg.RESIZABLE_BAR_SIZE) >> reg.RESIZABLE_BAR_SIZE_SHIFT
+        function.config_space.resize_bar(reg.BAR[index].offset, reg.RESIZABLE_BAR_LEAST << exponent)
+
+
 def apply_write_effects(
     function: SimulatedFunction, before: SideEffectBits, offset: int, data: bytes, now: float
 ) -> None:
     """Apply the side effects of a config write, such as a reset. `before` is the state before the write."""
+    if before.is_bus_master and not function.get_register(reg.COMMAND) & _BUS_MASTER:
+        function.pending_until = now + function.spec.pending_s
     _apply_function_reset(function, before, offset, data, now)
     after = _read_control_state(function)
     _apply_secondary_bus_reset(function, before, after, now)
@@ -77,6 +88,7 @@ def _read_control_state(function: SimulatedFunction) -> SideEffectBits:
         vfs_enabled=function.vfs_enabled,
         in_reset=function.is_secondary_bus_in_reset,
         power_state=function.get_register(reg.PM_CONTROL) & reg.PM_POWER_STATE,
+        is_bus_master=bool(function.get_register(reg.COMMAND) & _BUS_MASTER),
     )
 
 
@@ -92,7 +104,10 @@ def _apply_function_reset(
     if (function.spec.flr and express) or advanced:
         function.config_space.hot_reset()
         function.ready_at = now + _ready_delay_s(function)
-    elif function.spec.pm_reset and (before.power_state, _read_control_state(function).power_state) == (_D3HOT, _D0):
+    elif function.spec.pm_reset and (before.power_state, _read_control_state(function).power_state) == (
+        reg.PM_D3HOT,
+        _D0,
+    ):
         function.config_space.hot_reset()
         function.ready_at = now + timing.PM_D3HOT_TO_D0_S
     else:

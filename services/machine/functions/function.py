@@ -33,6 +33,10 @@ class DownstreamPortProtocol(Protocol):
     clock: HardwareScheduler
     hang: Hang | None
 
+    @property
+    def link_age_s(self) -> float:
+        """The time since the link last came up."""
+
     def is_hung(self, symptom: HangSymptom) -> bool:
         """Return whether the card has hung in this way."""
 
@@ -66,6 +70,8 @@ class SimulatedFunction(RegisterFile):
         self.event_collector: SimulatedFunction | None = None  # integrated endpoints: receives their errors
         self.physical_function: SimulatedFunction | None = None  # virtual functions: their physical function ...
         self.vf_index = 0  # ... and their index, from 0
+        self.pending_until = 0.0  # loop time until which it has transactions pending after Bus Master Enable is cleared
+        self.is_runtime_suspended = False  # bridges: the kernel model has put it into D3hot
         self.usual_severities: int | None = None  # the AER register, before an injection first changed it
 
     @property
@@ -109,6 +115,23 @@ class SimulatedFunction(RegisterFile):
         """Whether the function has hung so that any driver gives up on it."""
         port = self.port_above()
         return port is not None and port.hang is not None and self.address in port.hang.functions
+
+    def has_transactions_pending(self, now: float) -> bool:
+        """Return whether it waits for completions. Only a function with `pending_s` ever does."""
+        is_master = bool(self.get_register(reg.COMMAND) & reg.Command.BUS_MASTER)
+        return self.spec.pending_s > 0 and (is_master or now < self.pending_until)
+
+    def set_runtime_suspended(self, is_suspended: bool) -> None:
+        """Enter D3hot or return to D0, as the kernel's runtime power management does."""
+        self.is_runtime_suspended = is_suspended
+        self.assign_bits(reg.PM_CONTROL, reg.PM_D3HOT, is_suspended)
+
+    def path_to_root(self) -> Iterator[SimulatedFunction]:
+        """Yield the function and the bridges above it, nearest first."""
+        function: SimulatedFunction | None = self
+        while function is not None:
+            yield function
+            function = function.parent
 
     def virtual_functions(self) -> Iterator[SimulatedFunction]:
         """Yield the function's virtual functions, enabled or not."""

@@ -2,12 +2,15 @@
 
 from collections.abc import Callable, Iterable
 from enum import StrEnum
+from typing import Final
 
 from holdfast.services.machine.registers.register_file import RegisterFile
 from holdfast.services.machine.topology.specs import LinkSpec
 from holdfast.shared.pcie import registers as reg
 
 from .clock import HardwareScheduler, Timer
+
+_SECONDARY_BUS_RESET: Final = int(reg.BridgeControl.SECONDARY_BUS_RESET)
 
 
 class LinkState(StrEnum):
@@ -32,6 +35,7 @@ class SimulatedLink:
         self._on_up = on_up
         self._far_end: tuple[tuple[RegisterFile, LinkSpec], ...] = ()
         self._timer: Timer | None = None
+        self._is_active_bit_stale = False
 
     @property
     def has_training_fault(self) -> bool:
@@ -88,6 +92,11 @@ class SimulatedLink:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+        if self.state is LinkState.ACTIVE:
+            self._port.clear_bits(reg.DEVICE_CONTROL_2, reg.DeviceControl2.LTR_ENABLE)  # §7.5.3.16
+            if self._spec.active_lag_s and self._port.get_register(reg.BRIDGE_CONTROL) & _SECONDARY_BUS_RESET:
+                self._is_active_bit_stale = True
+                self._clock.call_later(self._spec.active_lag_s, self._end_active_lag)
         self.state = LinkState.DOWN
         self._update_link_status()
 
@@ -96,12 +105,18 @@ class SimulatedLink:
         self.state = LinkState.ACTIVE
         self._update_link_status()
 
+    def _end_active_lag(self) -> None:
+        self._is_active_bit_stale = False
+        self._update_link_status()
+
     def _on_trained(self) -> None:
+        self._timer = None
         self.state = LinkState.ACTIVE
-        self._on_renegotiated()
+        self._update_link_status()
         self._on_up()
 
     def _on_renegotiated(self) -> None:
+        """End a retraining. A training from DL_Down does not set Link Bandwidth Management Status (§7.5.3.8)."""
         self._timer = None
         self._port.set_bits(reg.LINK_STATUS, reg.LinkStatus.BANDWIDTH_MANAGED)
         self._update_link_status()
@@ -115,7 +130,7 @@ class SimulatedLink:
             LinkState.DOWN: 0,
             LinkState.TRAINING: int(reg.LinkStatus.LINK_TRAINING),
             LinkState.ACTIVE: int(reg.LinkStatus.LINK_ACTIVE) if reports_active else 0,
-        }[self.state]
+        }[LinkState.ACTIVE if self._is_active_bit_stale else self.state]
         negotiated = self._negotiated_rate()
         self._port.clear_bits(reg.LINK_STATUS, field | reg.LinkStatus.LINK_TRAINING | reg.LinkStatus.LINK_ACTIVE)
         self._port.set_bits(reg.LINK_STATUS, bits | negotiated)

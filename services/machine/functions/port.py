@@ -1,6 +1,7 @@
 """One downstream port: the interaction of its link, slot, DPC and card."""
 
 from collections.abc import Callable, Iterable
+from math import inf
 from typing import Final
 
 from holdfast.services.machine.topology.specs import FunctionSpec
@@ -36,7 +37,7 @@ class SimulatedPort:
         self.clock = clock
         self._build_card = build_card
         self._was_powered = True
-        self._link_up_at = 0.0  # loop time at which the link came up
+        self._link_up_at = -inf  # loop time at which the link came up
         self._presence_timer: Timer | None = None
         self._has_bounced = False  # since the link last went down for another reason
         # Set by injections:
@@ -51,6 +52,11 @@ class SimulatedPort:
     def has_card(self) -> bool:
         """Whether a card is inserted below the port."""
         return bool(self.function.children)
+
+    @property
+    def link_age_s(self) -> float:
+        """The time since the link last came up."""
+        return self.clock.now() - self._link_up_at
 
     def insert_card(self, card: CardFunctionSpecs) -> None:
         """Insert a card, in its power-on state."""
@@ -265,5 +271,6 @@ def hot_reset(functions: Iterable[SimulatedFunction]) -> None:
     """Apply a hot reset to these functions, and take down the links of the switch ports among them."""
     for function in functions:
         function.config_space.hot_reset()
+        function.is_runtime_suspended = False
         if function.port is not None:
             function.port.reset_from_upstream()

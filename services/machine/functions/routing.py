@@ -78,8 +78,14 @@ def _addressable_children(bridge: SimulatedFunction) -> Iterator[SimulatedFuncti
 
 
 def _forwards_requests(bridge: SimulatedFunction) -> bool:
-    """Return whether requests pass the bridge: its link is active, and the other end is neither in reset nor hung."""
+    """Return whether requests pass the bridge: its link is active, and the other end is neither in reset nor hung.
+
+    A bridge that is not in D0 forwards nothing (§5.3.1). The kernel resumes one that it has suspended itself before
+    each access below it, and suspends it again 100 ms later (pci_config_pm_runtime_get).
+    """
     if bridge.get_register(reg.BRIDGE_CONTROL) & _SECONDARY_BUS_RESET:
+        return False
+    if bridge.get_register(reg.PM_CONTROL) & reg.PM_POWER_STATE and not bridge.is_runtime_suspended:
         return False
     port = bridge.port
     return port is None or (port.link.state is LinkState.ACTIVE and not port.is_hung(HangSymptom.ALL_ONES))

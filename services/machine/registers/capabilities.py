@@ -19,7 +19,6 @@ from holdfast.shared.pcie import registers as reg
 ValuesByRegister = dict[reg.Register, int]
 
 _DWORD_MASK: Final = 0xFFFF_FFFF
-_AF_TRANSACTIONS_PENDING: Final = 0x01  # AF ECN 2: reported in AF Status
 _PM_CAPABILITY_VERSION: Final = 3  # §7.5.2.1
 _EXPRESS_CAPABILITY_VERSION: Final = 2  # §7.5.3.2
 _MAX_PAYLOAD_256_CODE: Final = 0x1  # §7.5.3.3: Max_Payload_Size Supported
@@ -34,6 +33,8 @@ _NO_FURTHER_BUSES: Final = 0xFF << 8  # §7.9.10.3: next bus FFh, last bus 00h
 _ACS_SUPPORTED_BITS: Final = 0x005F  # §7.7.11.2: all but egress control, which needs a vector
 _REQUIRED_PAGE_SIZES: Final = 0x553  # §9.3.3.12: the sizes that every device supports
 _SRIOV_PAGE_SIZE_4K: Final = 0x1
+_RESIZABLE_BAR_SIZE: Final = 0x34  # with all six BARs
+_SUPPORTED_SIZES_SHIFT: Final = 4  # §7.8.6.2: the bit for 1 MiB
 _CXL_PORT_SIZE: Final = 0x28
 _DVSEC_LENGTH_SHIFT: Final = 20  # §7.9.6.2
 
@@ -60,7 +61,7 @@ def _msi_x_values(spec: FunctionSpec) -> ValuesByRegister:
 def _advanced_features_values(_spec: FunctionSpec) -> ValuesByRegister:
     return dict.fromkeys(reg.ADVANCED_FEATURES_REGISTERS, 0) | {
         reg.AF_LENGTH: reg.ADVANCED_FEATURES_SIZE,
-        reg.AF_CAPABILITIES: _AF_TRANSACTIONS_PENDING | reg.AF_FUNCTION_LEVEL_RESET,
+        reg.AF_CAPABILITIES: reg.AF_TRANSACTIONS_PENDING | reg.AF_FUNCTION_LEVEL_RESET,
     }
 
 
@@ -161,6 +162,23 @@ def _sriov_power_on_values(spec: FunctionSpec) -> ValuesByRegister:
     }
 
 
+def encode_bar_size(size: int) -> int:
+    """Return the BAR Size field of a Resizable BAR Control register (§7.8.6.3)."""
+    return ((size // reg.RESIZABLE_BAR_LEAST).bit_length() - 1) << reg.RESIZABLE_BAR_SIZE_SHIFT
+
+
+def _resizable_bar_values(spec: FunctionSpec) -> ValuesByRegister:
+    """Return a capability and a control register for each resizable BAR. It supports its two sizes."""
+    values: ValuesByRegister = {}
+    for control, index in zip(reg.RESIZABLE_BAR_CONTROL, spec.resizable_bar_indexes, strict=False):
+        sizes = (spec.bars[index] | spec.resizable_bars[index]) // reg.RESIZABLE_BAR_LEAST
+        capability = reg.Register("Resizable BAR Capability", control.offset - 4, 4, "7.8.6.2")
+        values[capability] = sizes << _SUPPORTED_SIZES_SHIFT
+        values[control] = encode_bar_size(spec.resizable_bars[index]) | index
+    values[reg.RESIZABLE_BAR_CONTROL[0]] |= len(spec.resizable_bar_indexes) << reg.RESIZABLE_BARS_SHIFT
+    return values
+
+
 def _cxl_port_values(_spec: FunctionSpec) -> ValuesByRegister:
     """Return the CXL port DVSEC. Unmask SBR is clear at power-on (CXL r3.1 §8.1.5.2)."""
     fields = (
@@ -224,4 +242,10 @@ EXTENDED_CAPABILITIES: Final = (
         reg.ExtendedCapabilityId.SRIOV, reg.SRIOV_SIZE, lambda spec: spec.sriov is not None, _sriov_power_on_values
     ),
     CapabilityTemplate(DVSEC_CAPABILITY_ID, _CXL_PORT_SIZE, lambda spec: spec.cxl, _cxl_port_values),
+    CapabilityTemplate(
+        reg.ExtendedCapabilityId.RESIZABLE_BAR,
+        _RESIZABLE_BAR_SIZE,
+        lambda spec: spec.resizable_bar_indexes,
+        _resizable_bar_values,
+    ),
 )

@@ -5,6 +5,7 @@ A function captured from a real host keeps its layout and its read-only bits.
 
 from collections.abc import Iterable
 from dataclasses import replace
+from itertools import chain, repeat
 from typing import Final
 
 from holdfast.services.machine.topology.specs import PROPERTIES_BY_KIND, FunctionSpec, LinkSpec
@@ -127,8 +128,9 @@ def _write_config_header(space: SimulatedConfigSpace, spec: FunctionSpec) -> Non
         space.add_register(register, values.get(register, 0))
     if spec.intx:
         space.set_as_hardware(reg.INTERRUPT_PIN.offset, reg.INTERRUPT_PIN.width, _INTERRUPT_PIN_INTA)
-    for register, size in zip(reg.BAR, spec.bars, strict=False):
-        space.add_register(replace(register, rw=_DWORD_MASK & ~(size - 1)))
+    defaults = chain(spec.bar_defaults, repeat(0))
+    for register, size, default in zip(reg.BAR, spec.bars, defaults, strict=False):
+        space.add_register(replace(register, rw=_DWORD_MASK & ~(size - 1)), default)
     space.set_as_hardware(reg.CAPABILITY_POINTER, 1, _FIRST_CAPABILITY_OFFSET)
 
 

@@ -105,6 +105,7 @@ class LinkSpec(_TopologyTable, frozen=True):
     training_s: float = 0.02
     detect_s: _Seconds = 0.012  # the part of the training that the LTSSM spends in Detect (§4.2.6.1.1)
     bounce_s: _Seconds | None = None  # after each training the link stays up this long, drops once, and trains again
+    active_lag_s: Annotated[float, msgspec.Meta(ge=0, le=0.02)] = 0.0  # Link Active outlasts a bus reset by this long
 
 
 class DriverSpec(_TopologyTable, frozen=True):
@@ -120,6 +121,7 @@ class DriverSpec(_TopologyTable, frozen=True):
     in_kernel: bool = False  # not callable from user space: unbound for a reset (docs/do-you-need-it.md#modes)
     # It has given up, as nvme does with a dead controller: its callbacks succeed, but only a new probe restarts it.
     dead: bool = False
+    moves_bar: bool = False  # with a kernel: each probe gives the first BAR another address, as a GPU's driver may
 
 
 class SriovSpec(_TopologyTable, frozen=True):
@@ -175,10 +177,15 @@ class FunctionSpec(_TopologyTable, frozen=True):
     msi_x_vector_count: int = msgspec.field(default=0, name="msi_x")
     acs: bool = False
     ltr: bool = False
+    ltr_enabled: bool = False  # in the function, and in the ports above it
     ari: bool = False  # the device has up to 256 functions: number 8 is 01.0, and so on (§6.13)
     sriov: SriovSpec | None = None
     associated_endpoints: tuple[Address, ...] = msgspec.field(default=(), name="collects")  # event collectors only
     bars: tuple[int, ...] = ()
+    bar_defaults: tuple[int, ...] = ()  # the address of each BAR after a reset
+    resizable_bars: tuple[int, ...] = ()  # the size of each BAR after a reset; 0: it is not resizable
+    pending_s: _Seconds = 0.0  # Transactions Pending stays set this long after Bus Master Enable is cleared
+    suspends: bool = False  # bridges, with a kernel: runtime-suspended while every function below has a driver
     ready_s: float | None = None
     driver: DriverSpec | None = None
     # AER errors latched at power-on, without a message.
@@ -218,6 +225,11 @@ class FunctionSpec(_TopologyTable, frozen=True):
         if self.ready_s is not None:
             return self.ready_s
         return _DEFAULT_READY_DELAY_S if PROPERTIES_BY_KIND[self.kind].parent_kinds and not self.is_port else 0.0
+
+    @property
+    def resizable_bar_indexes(self) -> tuple[int, ...]:
+        """The numbers of the BARs that are resizable."""
+        return tuple(index for index, size in enumerate(self.resizable_bars) if size)
 
     @property
     def serial_number(self) -> int | None:

@@ -38,7 +38,11 @@ _KIND_RESTRICTED_FIELDS: Final[
     ("ari", lambda spec: spec.ari, frozenset({"endpoint"}), "endpoints"),
     ("sriov", lambda spec: spec.sriov, frozenset({"endpoint"}), "endpoints"),
     ("acs", lambda spec: spec.acs, _EXPRESS_KINDS, "PCI Express functions"),
+    ("ltr_enabled", lambda spec: spec.ltr_enabled, _EXPRESS_KINDS, "PCI Express functions"),
     ("ltr", lambda spec: spec.ltr, _EXPRESS_KINDS, "PCI Express functions"),
+    ("resizable_bars", lambda spec: spec.resizable_bars, _EXPRESS_KINDS, "PCI Express functions"),
+    ("pending_s", lambda spec: spec.pending_s, _EXPRESS_KINDS, "PCI Express functions"),
+    ("suspends", lambda spec: spec.suspends, PORT_KINDS | {"upstream_port"}, "ports"),
     ("flr", lambda spec: spec.flr, _EXPRESS_KINDS, "PCI Express functions"),
     ("serial", lambda spec: spec.serial is not None, _EXPRESS_KINDS, "PCI Express functions"),
 )
@@ -50,6 +54,7 @@ _MAX_ARI_FUNCTION_NUMBER = 0xFF
 _MIN_BAR_BYTES: Final = 0x80  # §7.5.1.2.1: the minimum for a PCI Express memory BAR
 _MAX_BAR_BYTES: Final = 0x0800_0000  # more would not fit below 4 GiB together with the rest
 _MAX_BAR_COUNT: Final = 6
+_DEVICE_MEMORY_START: Final = 0x8000_0000  # the firmware assigns addresses from here on
 _SERIAL_NUMBER_BYTES: Final = 8
 
 
@@ -91,6 +96,7 @@ def _find_field_errors(spec: FunctionSpec) -> Iterator[str]:
         yield from _find_sriov_errors(spec, spec.sriov)
     yield from _find_config_errors(spec)
     yield from _find_bar_errors(spec)
+    yield from _find_bar_reset_errors(spec)
     yield from _find_aer_and_quirk_errors(spec)
     if isinstance(spec.serial, str) and not _is_valid_serial(spec.serial):
         yield f"serial {spec.serial!r} is not eight bytes in hex, for example 00-11-22-33-44-55-66-77"
@@ -132,6 +138,17 @@ def _find_bar_errors(spec: FunctionSpec) -> Iterator[str]:
     for size in spec.bars:
         if not _MIN_BAR_BYTES <= size <= _MAX_BAR_BYTES or size & (size - 1):
             yield f"bar size {size:#x} is not a power of two from {_MIN_BAR_BYTES:#x} to {_MAX_BAR_BYTES:#x}"
+
+
+def _find_bar_reset_errors(spec: FunctionSpec) -> Iterator[str]:
+    if max(len(spec.bar_defaults), len(spec.resizable_bars)) > len(spec.bars):
+        yield "bar_defaults and resizable_bars may have only one entry for each of bars"
+    for size, address in zip(spec.bars, spec.bar_defaults, strict=False):
+        if address % size or not 0 <= address < _DEVICE_MEMORY_START:
+            yield f"bar default {address:#x} is not a multiple of the bar's size below {_DEVICE_MEMORY_START:#x}"
+    for size, default in zip(spec.bars, spec.resizable_bars, strict=False):
+        if default and (not reg.RESIZABLE_BAR_LEAST <= default <= size or default & (default - 1)):
+            yield f"resizable bar size {default:#x} is not a power of two from 0x100000 to the bar's size"
 
 
 def _find_aer_and_quirk_errors(spec: FunctionSpec) -> Iterator[str]:

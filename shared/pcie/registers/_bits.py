@@ -180,6 +180,7 @@ class DeviceControl2(RegisterBits):
     """Bits of the Device Control 2 register (§7.5.3.16)."""
 
     ARI_FORWARDING_ENABLE = 0x0020
+    LTR_ENABLE = 0x0400
 
 
 class LinkCapabilities(RegisterBits):
@@ -201,7 +202,8 @@ class LinkStatus(RegisterBits):
 
     LINK_TRAINING = 0x0800
     LINK_ACTIVE = 0x2000
-    BANDWIDTH_MANAGED = 0x4000  # set by each change of speed or width, so by each successful training
+    BANDWIDTH_MANAGED = 0x4000  # after Retrain Link, or a change of speed or width for reliability
+    AUTONOMOUS_BANDWIDTH = 0x8000  # after a change of speed or width to save power
 
 
 LINK_SPEED: Final = 0x000F  # of LinkCapabilities, LinkStatus and LinkControl2: 1 = 2.5, 2 = 5, 3 = 8, 4 = 16 GT/s
@@ -309,6 +311,7 @@ MSI_X_BAR: Final = 0x7  # §7.7.2.3: the rest is the table's offset in the memor
 
 AF_FUNCTION_LEVEL_RESET: Final = 0x02  # of AF Capabilities (Advanced Capabilities for Conventional PCI ECN, 2006)
 AF_INITIATE_FLR: Final = 0x01  # of AF Control
+AF_TRANSACTIONS_PENDING: Final = 0x01  # of AF Status; in AF Capabilities, it says that the function has that bit
 
 
 class SriovControl(RegisterBits):
@@ -323,6 +326,10 @@ NO_VENDOR: Final = 0xFFFF  # §9.3.4.1.1: Vendor and Device ID of a virtual func
 ARI_NEXT_FUNCTION_SHIFT: Final = 8  # of ARI Capability (§7.8.8.2)
 RESIZABLE_BARS_SHIFT: Final = 5  # of the first Resizable BAR Control (§7.8.6.3): how many BARs there are
 RESIZABLE_BARS: Final = 0x00E0
+RESIZABLE_BAR_INDEX: Final = 0x0007  # of each Resizable BAR Control: the BAR that it applies to
+RESIZABLE_BAR_SIZE: Final = 0x3F00  # 1 MiB << value
+RESIZABLE_BAR_SIZE_SHIFT: Final = 8
+RESIZABLE_BAR_LEAST: Final = 1 << 20
 VIRTUAL_CHANNELS: Final = 0x7  # of Port VC Capability 1 (§7.9.1.2): how many there are besides the first
 TPH_IN_CAPABILITY: Final = 0x0200  # field 10:9 of TPH Requester Capability (§7.9.13.2): where the steering tags are
 TPH_LOCATION: Final = 0x0600

@@ -109,6 +109,7 @@ TYPE1_HEADER_REGISTERS: Final = (
 PM_CAPABILITIES: Final = Register("Power Management Capabilities", 0x02, 2, "7.5.2.1", "power_management")
 PM_CONTROL: Final = Register("Power Management Control/Status", 0x04, 2, "7.5.2.2", "power_management", rw=0x0103)
 PM_POWER_STATE: Final = 0x0003  # of PM_CONTROL: 0 is D0, 3 is D3hot
+PM_D3HOT: Final = 3
 PM_NO_SOFT_RESET: Final = 0x0008  # of PM_CONTROL
 POWER_MANAGEMENT_REGISTERS: Final = (PM_CAPABILITIES, PM_CONTROL)
 

@@ -13,10 +13,13 @@ from ._identity import (
     compare_identity,
     configuration_read_ops,
     decode_identity,
+    decode_valid_addresses,
     identity_read_ops,
     is_ready_response,
     is_unconfigured,
+    list_saved_bars,
     verify_functions,
+    window_read_ops,
 )
 from ._link import LinkAndReadyTimeouts, hold_down_again, hold_link_down
 from ._reactions import (
@@ -34,6 +37,7 @@ from ._reactions import (
 )
 from ._resets import apply_reset, cut_slot_power, supported_function_resets, wait_unless_removed
 from ._restore import (
+    DISABLED_COMMAND,
     disable_reporting_ops,
     disabled_reporting_bits,
     error_reporting_registers,

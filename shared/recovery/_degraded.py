@@ -17,7 +17,7 @@ from holdfast.shared.protocol.fabric import FunctionOutcome, FunctionResult, Sav
 from holdfast.shared.protocol.procedures import PortResult
 from holdfast.shared.protocol.records import Step
 
-from ._link import LinkAndReadyTimeouts, await_retrain
+from ._link import LinkAndReadyTimeouts, await_retrain, clear_bandwidth_status
 
 
 async def read_current_links(links: Iterable[SavedLink], topology: Topology) -> dict[Address, SavedLink]:
@@ -31,12 +31,19 @@ async def read_current_links(links: Iterable[SavedLink], topology: Topology) -> 
 
 
 async def find_degraded_links(links: tuple[SavedLink, ...], topology: Topology) -> dict[Address, SavedLink]:
-    """Return the links that are up, but slower or narrower than they were."""
-    current = await read_current_links(links, topology)
+    """Return the links that are up, but slower or narrower than they were.
+
+    A lower speed does not count where the card chooses it to save power, as an idle GPU does.
+    """
+    known = [(port, before) for before in links if (port := topology.find(before.port)) is not None]
+    statuses = await run_operations(link_status_op(port) for port, _ in known)
     degraded = {}
-    for before in links:
-        link = current.get(before.port)
-        if link is not None and (link.speed < before.speed or link.width < before.width):
+    for (port, before), status in zip(known, statuses, strict=True):
+        if not is_answered(status) or (link := decode_link_rate(port, status)) is None:
+            continue
+        has_gpu = any(function.identity.is_display for function in topology.children(port.address))
+        may_save_power = has_gpu or status & reg.LinkStatus.AUTONOMOUS_BANDWIDTH
+        if link.width < before.width or (link.speed < before.speed and not may_save_power):
             degraded[before.port] = link
     return degraded
 
@@ -56,12 +63,13 @@ async def mark_degraded_links(
     )
 
 
-async def retrain_if_degraded(port: Function, before: SavedLink, limits: LinkAndReadyTimeouts) -> PortResult:
+async def retrain_if_degraded(
+    port: Function, before: SavedLink, topology: Topology, limits: LinkAndReadyTimeouts
+) -> PortResult:
     """Retrain a degraded link once, and record it if it stays degraded. UP means up, at any speed and width.
 
     Call this before anything below the port is restored, because retraining may reset those functions.
     """
-    topology = Topology((port,))
     degraded = await find_degraded_links((before,), topology)
     if not degraded:
         return PortResult.UP
@@ -70,6 +78,7 @@ async def retrain_if_degraded(port: Function, before: SavedLink, limits: LinkAnd
     )
     await set_bit(port, reg.LINK_CONTROL, reg.LinkControl.RETRAIN_LINK)
     state = await await_retrain(port, limits)
+    await clear_bandwidth_status(port)
     if state is not PortResult.UP:
         return state
     degraded = await find_degraded_links((before,), topology)

@@ -11,7 +11,13 @@ from typing import Final, TypeGuard
 
 import msgspec
 
-from holdfast.shared.handover.lost_config import has_lost_config
+from holdfast.shared.handover.lost_config import (
+    ANY_ADDRESS,
+    ValidAddresses,
+    decode_windows,
+    has_lost_config,
+    iter_memory_addresses,
+)
 from holdfast.shared.pcie import (
     FIRMWARE_FIELDS,
     NO_ANSWER,
@@ -25,6 +31,7 @@ from holdfast.shared.pcie import (
     is_same_device,
 )
 from holdfast.shared.pcie import registers as reg
+from holdfast.shared.pcie.bars import MEMORY_WINDOW_REGISTERS
 from holdfast.shared.protocol.config_access import read_op, read_op_at, run_operation_groups
 from holdfast.shared.protocol.fabric import FunctionOutcome, FunctionResult, LayoutChange, Operation, SavedFunction
 
@@ -182,7 +189,7 @@ async def verify_functions(
     """
     pairs = [(expected, topology.find(expected.address)) for expected in saved]
     results = await run_operation_groups(
-        () if function is None else _verification_read_ops(function, expected) for expected, function in pairs
+        () if function is None else _verification_read_ops(function, expected, topology) for expected, function in pairs
     )
     checks = []
     for (expected, function), values in zip(pairs, results, strict=True):
@@ -191,7 +198,8 @@ async def verify_functions(
             continue
         count = len(identity_read_ops(function))
         configuration = values[count:]  # BARs and Command, if the function decoded memory before
-        command = configuration[-1] if configuration and is_unconfigured(configuration) else NO_ANSWER
+        was_reset = configuration and is_unconfigured(configuration, saved_bars=list_saved_bars(expected))
+        command = configuration[-1] if was_reset else NO_ANSWER
         accepted = (*accepted_fields, *expected.accepted_fields)
         check = compare_identity(function, expected.identity, values[:count], command, accepted_fields=accepted)
         checks.append(msgspec.structs.replace(check, layout_change=expected.layout_change))
@@ -213,29 +221,58 @@ def _propagate_serial_change(
         yield msgspec.structs.replace(check, changed_fields=_SERIAL_ONLY) if swapped else check
 
 
-def _verification_read_ops(function: Function, saved: SavedFunction) -> tuple[Operation, ...]:
-    """Return the reads that identify a function. If it decoded memory, add those of its BARs and Command."""
-    saved_values = {register.offset: register.value for register in saved.registers}
-    if not saved_values.get(reg.COMMAND.offset, 0) & reg.Command.MEMORY_SPACE:
+def _verification_read_ops(function: Function, saved: SavedFunction, topology: Topology) -> tuple[Operation, ...]:
+    """Return the reads that identify a function. If it decoded memory, add those that show whether it still can."""
+    saved_command = next((item.value for item in saved.registers if item.offset == reg.COMMAND.offset), 0)
+    if not saved_command & reg.Command.MEMORY_SPACE:
         return identity_read_ops(function)
-    bars = () if function.kind.is_bridge else reg.BAR
-    mapped = (bar for bar in bars if saved_values.get(bar.offset, 0))
-    return (
-        *identity_read_ops(function),
-        *(read_op(function, bar) for bar in mapped),
-        command_register_read_op(saved.address),
-    )
+    if function.kind.is_bridge:
+        return (*identity_read_ops(function), command_register_read_op(saved.address))
+    return (*identity_read_ops(function), *configuration_read_ops(function, topology))
 
 
-def configuration_read_ops(function: Function) -> tuple[Operation, ...]:
-    """Return the reads that `is_unconfigured` evaluates: the BARs, then Command."""
+def list_saved_bars(saved: SavedFunction) -> list[int]:
+    """Return the saved values of an endpoint's six BARs."""
+    values = {register.offset: register.value for register in saved.registers}
+    return [values.get(bar.offset, 0) for bar in reg.BAR]
+
+
+def window_read_ops(function: Function, topology: Topology) -> tuple[Operation, ...]:
+    """Return the reads of the memory windows of the port above an endpoint; none if it is below no port."""
+    port = None if function.parent is None or function.kind.is_bridge else topology.find(function.parent)
+    if port is None or not port.is_port:  # a conventional bridge may forward other addresses too
+        return ()
+    return tuple(read_op(port, register) for register in MEMORY_WINDOW_REGISTERS)
+
+
+def decode_valid_addresses(windows: Sequence[RegisterValue], saved_bars: Sequence[int] = ()) -> ValidAddresses:
+    """Return the addresses that an endpoint can have, from the results of `window_read_ops`."""
+    values = [value for value in windows if is_answered(value)]
+    if len(values) != len(MEMORY_WINDOW_REGISTERS) or not (decoded := decode_windows(values)):
+        return ANY_ADDRESS  # the kernel may have assigned other addresses than the saved ones
+    return ValidAddresses(tuple(filter(None, iter_memory_addresses(saved_bars))), decoded)
+
+
+def configuration_read_ops(function: Function, topology: Topology) -> tuple[Operation, ...]:
+    """Return the reads that `is_unconfigured` evaluates: those of `window_read_ops`, the BARs, and then Command."""
     bars = reg.BAR[:_BRIDGE_BAR_COUNT] if function.kind.is_bridge else reg.BAR
-    return (*(read_op(function, bar) for bar in bars), command_register_read_op(function.address))
+    own = (*(read_op(function, bar) for bar in bars), command_register_read_op(function.address))
+    return (*window_read_ops(function, topology), *own)
 
 
-def is_unconfigured(values: Sequence[RegisterValue], *, must_decode: bool = False) -> bool:
-    """Apply `has_lost_config` to the values of BARs, and then of Command. `must_decode` needs a memory BAR."""
-    bars = [bar for bar in values[:-1] if is_answered(bar)]
-    command = values[-1]
+def split_configuration(
+    values: Sequence[RegisterValue], saved_bars: Sequence[int] = ()
+) -> tuple[ValidAddresses, list[int], RegisterValue]:
+    """Return the valid addresses, the BARs and Command, from the results of `configuration_read_ops`."""
+    first_bar = -1 - len(reg.BAR)
+    bars = [bar if is_answered(bar) else 0 for bar in values[first_bar:-1]]
+    return decode_valid_addresses(values[:first_bar], saved_bars), bars, values[-1]
+
+
+def is_unconfigured(
+    values: Sequence[RegisterValue], *, saved_bars: Sequence[int] = (), must_decode: bool = False
+) -> bool:
+    """Apply `has_lost_config` to the results of `configuration_read_ops`. `must_decode` needs a memory BAR."""
+    valid, bars, command = split_configuration(values, saved_bars)
     has_memory_bar = any(bar and not bar & _BAR_IO for bar in bars)
-    return is_answered(command) and has_lost_config(command, bars, must_decode=must_decode and has_memory_bar)
+    return is_answered(command) and has_lost_config(command, bars, valid, must_decode=must_decode and has_memory_bar)

@@ -29,7 +29,6 @@ from holdfast.shared.protocol.config_access import (
     write_op,
 )
 from holdfast.shared.protocol.events import ContainmentReleased, RecoveryProgress
-from holdfast.shared.protocol.fabric import Operation
 from holdfast.shared.protocol.procedures import PortResult
 from holdfast.shared.protocol.records import Step
 
@@ -98,11 +97,9 @@ async def release_link_holds(
         if not view.powered:
             await _finish_power_cycle(port)
         await Pause(timing.SECONDARY_BUS_RESET_HOLD_S)
-        await _release_link(
-            port, modify_op(port, reg.BRIDGE_CONTROL, mask=int(reg.BridgeControl.SECONDARY_BUS_RESET), value=0)
-        )
+        await clear_bit(port, reg.BRIDGE_CONTROL, reg.BridgeControl.SECONDARY_BUS_RESET)
     if view.link_disabled and clear_disable:
-        await _release_link(port, modify_op(port, reg.LINK_CONTROL, mask=int(reg.LinkControl.LINK_DISABLE), value=0))
+        await clear_bit(port, reg.LINK_CONTROL, reg.LinkControl.LINK_DISABLE)
     if view.contained and grace_s:
         await Pause(grace_s)
         view = await read_port_view(port)
@@ -115,9 +112,11 @@ async def release_link_holds(
 
 async def _finish_power_cycle(port: Function) -> None:
     """Power a slot on after `cut_slot_power`, unless its latch has been opened or its card pulled (§6.7.1.8)."""
+    capabilities = port.slot_capabilities or 0
+    if not capabilities & reg.SlotCapabilities.NO_COMMAND_COMPLETED:  # the power may go off only this much later
+        await Pause(timing.COMMAND_COMPLETED_MAX_S)
     await Pause(timing.POWER_OFF_SETTLE_S)
     view = await read_port_view(port)
-    capabilities = port.slot_capabilities or 0
     if view is None or view.have_pins_lost_card:
         return
     has_latch = capabilities & reg.SlotCapabilities.MRL_SENSOR
@@ -131,11 +130,6 @@ async def _finish_power_cycle(port: Function) -> None:
     # As pciehp does: a latched power fault keeps the controller off.
     clear_fault = write_op(port, reg.SLOT_STATUS, int(reg.SlotStatus.POWER_FAULT_DETECTED))
     await RunOperations((clear_fault, modify_op(port, reg.SLOT_CONTROL, mask=mask, value=value)))
-
-
-async def _release_link(port: Function, operation: Operation) -> None:
-    """Execute the write that releases the link. First clear the status of earlier trainings, so the next one shows."""
-    await RunOperations((write_op(port, reg.LINK_STATUS, int(reg.LinkStatus.BANDWIDTH_MANAGED)), operation))
 
 
 async def _release_containment(port: Function, view: PortView | None) -> PortResult:
@@ -152,7 +146,7 @@ async def _release_containment(port: Function, view: PortView | None) -> PortRes
         view = await read_port_view(port)
     if view is None:
         return PortResult.NO_ANSWER
-    await _release_link(port, write_op(port, reg.DPC_STATUS, int(reg.DpcStatus.TRIGGER | reg.DpcStatus.INTERRUPT)))
+    await RunOperations((write_op(port, reg.DPC_STATUS, int(reg.DpcStatus.TRIGGER | reg.DpcStatus.INTERRUPT)),))
     await EmitEvent(port.address, ContainmentReleased(released="dpc"))
     return PortResult.UP
 
@@ -190,25 +184,30 @@ async def await_link(port: Function, limits: LinkAndReadyTimeouts) -> PortResult
         state = await _await_link_active(port, msgspec.structs.replace(limits, link_timeout_s=rest_s))
     if state is not PortResult.NO_LINK:
         return state
-    view = await read_port_view(port)
-    if view is not None and view.link_was_up:  # up and down between two polls; a retrain would set that bit too
-        return PortResult.LINK_LOST
     await EmitEvent(port.address, RecoveryProgress(step=Step.LINK, retrain=True))
     await set_bit(port, reg.LINK_CONTROL, reg.LinkControl.RETRAIN_LINK)
     # A slot that shows its card gets no less time than one that looks empty.
     timeout_s = max(limits.link_timeout_s, rest_s)
-    return await _await_link_active(port, msgspec.structs.replace(limits, link_timeout_s=timeout_s))
+    state = await _await_link_active(port, msgspec.structs.replace(limits, link_timeout_s=timeout_s))
+    await clear_bandwidth_status(port)
+    return state
+
+
+async def clear_bandwidth_status(port: Function) -> None:
+    """Clear the status that a retrain sets. Linux takes it for a broken link, and may limit that to 2.5 GT/s."""
+    await RunOperations((write_op(port, reg.LINK_STATUS, int(reg.LinkStatus.BANDWIDTH_MANAGED)),))
 
 
 async def _await_link_active(port: Function, limits: LinkAndReadyTimeouts) -> PortResult:
-    timer = await PollTimer.start(limits.link_timeout_s)
+    """Link Active may still be set for 20 ms after a reset (§6.6.1). A link that flaps may be up for as little."""
+    timer = await PollTimer.start(limits.link_timeout_s, max_interval_s=timing.LINK_TRAINING_START_S)
     while True:
         view = await read_port_view(port)
         if view is None:
             return PortResult.NO_ANSWER
         if not view.powered or (limits.trusts_pins and view.have_pins_lost_card):
             return PortResult.CARD_GONE
-        if view.link_active:
+        if view.link_active and (timer.elapsed_s >= timing.LINK_TRAINING_START_S or timer.is_expired):
             return PortResult.UP
         if view.contained:
             return PortResult.LINK_LOST

@@ -24,14 +24,16 @@ from holdfast.shared.protocol.config_access import (
     run_operation_groups,
     run_operations,
     set_bit,
+    write_op,
 )
 from holdfast.shared.protocol.fabric import Precondition
 from holdfast.shared.protocol.requests import ResetMethod
 
+from ._link import PollTimer
 from ._reactions import is_bus_reset_blocked_by_cxl
+from ._restore import DISABLED_COMMAND
 
 _PRESENCE_POLL_S: Final = 0.25  # while a card waits to be reset again
-_POWER_STATE_D3HOT: Final = 0x3
 
 
 async def supported_function_resets(function: Function) -> frozenset[ResetMethod]:
@@ -66,13 +68,15 @@ async def apply_reset(function: Function, method: ResetMethod, *, is_card_lost: 
     """Reset a function, or with a method of kind BUS the bus below it. Return why it was skipped, or None."""
     match method:
         case ResetMethod.FLR:
+            await _stop_function(function, reg.DEVICE_STATUS, reg.DeviceStatus.TRANSACTIONS_PENDING)
             await set_bit(function, reg.DEVICE_CONTROL, reg.DeviceControl.INITIATE_FLR)
             await Pause(timing.FLR_COMPLETION_S)
         case ResetMethod.AF_FLR:
+            await _stop_function(function, reg.AF_STATUS, reg.AF_TRANSACTIONS_PENDING)
             await set_bit(function, reg.AF_CONTROL, reg.AF_INITIATE_FLR)
             await Pause(timing.FLR_COMPLETION_S)
         case ResetMethod.PM:
-            for state in (_POWER_STATE_D3HOT, 0):
+            for state in (reg.PM_D3HOT, 0):
                 await RunOperations((modify_op(function, reg.PM_CONTROL, mask=reg.PM_POWER_STATE, value=state),))
                 await Pause(timing.PM_D3HOT_TO_D0_S)
         case ResetMethod.SLOT | ResetMethod.BUS:
@@ -82,6 +86,14 @@ async def apply_reset(function: Function, method: ResetMethod, *, is_card_lost: 
         case _:
             assert_never(method)
     return None
+
+
+async def _stop_function(function: Function, status: reg.Register, pending_bit: int) -> None:
+    """Stop a function's requests, and wait for their completions, which could corrupt data after an FLR (§6.6.2)."""
+    await RunOperations((write_op(function, reg.COMMAND, DISABLED_COMMAND),))
+    timer = await PollTimer.start(timing.TRANSACTIONS_PENDING_MAX_S)
+    while await _has_bits(function, status, ones=pending_bit) and not timer.is_expired:
+        await timer.sleep()
 
 
 async def cut_slot_power(port: Function) -> str | None:

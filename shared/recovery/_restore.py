@@ -10,13 +10,24 @@ The type 0 or type 1 header is always in the same place, and needs no check.
 """
 
 from bisect import bisect_right
+from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Final
 
 import msgspec
 
-from holdfast.shared.handover.lost_config import has_address
-from holdfast.shared.pcie import Capabilities, Function, IdentityField, RegisterValue, all_ones, is_answered, timing
+from holdfast.shared.handover.lost_config import has_address, iter_memory_addresses
+from holdfast.shared.pcie import (
+    Address,
+    Capabilities,
+    Function,
+    IdentityField,
+    RegisterValue,
+    Topology,
+    all_ones,
+    is_answered,
+    timing,
+)
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.config_access import (
     Pause,
@@ -26,10 +37,13 @@ from holdfast.shared.protocol.config_access import (
     read_op_at,
     run_operation_groups,
     run_operations,
+    set_bit,
+    write_op,
     write_op_at,
 )
 from holdfast.shared.protocol.fabric import Operation, SavedFunction, SavedRegister, SavedReporting, SavedSlot
 
+from ._identity import configuration_read_ops, list_saved_bars, split_configuration
 from ._reactions import DPC_TRIGGER_ENABLES
 
 # A function may drop a write just after it has become ready. Linux also writes and reads back
@@ -37,7 +51,9 @@ from ._reactions import DPC_TRIGGER_ENABLES
 MAX_RESTORE_ATTEMPTS: Final = 3
 # §7.5.1.1.3: I/O, memory, bus master, SERR# and interrupt disable. A reset clears them all.
 _COMMAND_ENABLES: Final = 0x0507
-_BAR_ADDRESS_MASK: Final = 0xFFFF_FFF0  # §7.5.1.2.1
+DISABLED_COMMAND: Final = int(reg.Command.INTX_DISABLE)  # as Linux writes it before a reset (pci_dev_save_and_disable)
+_DECODING: Final = int(reg.Command.IO_SPACE | reg.Command.MEMORY_SPACE)
+_BAR_REGISTERS: Final = (*reg.BAR, reg.RESIZABLE_BAR_CONTROL[0])
 _MASK_REGISTERS: Final = (reg.SLOT_CONTROL, reg.UNCORRECTABLE_MASK, reg.DPC_CONTROL)
 # The width of the id at the start of a capability.
 _CAPABILITY_ID_BYTES: Final = 1
@@ -78,45 +94,54 @@ class RestoreTarget(msgspec.Struct, frozen=True):
 
 
 async def find_still_configured(
-    targets: tuple[RestoreTarget, ...], *, may_have_moved: bool
+    targets: tuple[RestoreTarget, ...], topology: Topology, *, may_have_moved: bool
 ) -> tuple[RestoreTarget, ...]:
     """Return the functions that were not reset, or that their driver, the kernel or a tool has configured again.
 
-    A reset clears Command, the BARs and the bus numbers. `restore_config` writes Command last, so an interrupted
-    restore does not count. `may_have_moved`: the kernel may have enumerated them again, which assigns BARs but leaves
-    Command to a driver.
+    A reset clears Command and the bus numbers, and takes the BARs' addresses. `restore_config` writes Command last, so
+    an interrupted restore does not count. `may_have_moved`: the kernel may have enumerated them again, which assigns
+    BARs but leaves Command to a driver.
     """
-    rows = [(reg.SECONDARY_BUS,) if target.function.kind.is_bridge else reg.BAR for target in targets]
-    values = await run_operation_groups(
-        [read_op(target.function, row) for row in (reg.COMMAND, *addresses)]
-        for target, addresses in zip(targets, rows, strict=True)
+    results = await run_operation_groups(
+        [read_op(target.function, reg.SECONDARY_BUS), read_op(target.function, reg.COMMAND)]
+        if target.function.kind.is_bridge
+        else configuration_read_ops(target.function, topology)
+        for target in targets
     )
     return tuple(
         target
-        for target, (command, *addresses) in zip(targets, values, strict=True)
-        if _is_configured(target, command, addresses) or (may_have_moved and _have_bars_moved(target, addresses))
+        for target, values in zip(targets, results, strict=True)
+        if _is_configured(target, values) or (may_have_moved and _have_bars_moved(target, values))
     )
 
 
-def _is_configured(target: RestoreTarget, command: RegisterValue, addresses: list[RegisterValue]) -> bool:
+def _is_configured(target: RestoreTarget, values: Sequence[RegisterValue]) -> bool:
+    command = values[-1]
     if not is_answered(command) or not command & _COMMAND_ENABLES:
         return False
     if target.function.kind.is_bridge:
-        return any(is_answered(bus) and bus for bus in addresses)
-    return not has_address(_saved_bars(target)) or has_address([bar for bar in addresses if is_answered(bar)])
+        return is_answered(values[0]) and values[0] != 0
+    if command == DISABLED_COMMAND and _saved_value(target, reg.COMMAND) != DISABLED_COMMAND:
+        return False  # its reset was interrupted
+    saved_bars = list_saved_bars(target.saved)
+    valid, bars, _ = split_configuration(values, saved_bars)
+    return not has_address(saved_bars) or has_address(bars, valid)
 
 
-def _have_bars_moved(target: RestoreTarget, bars: list[RegisterValue]) -> bool:
+def _have_bars_moved(target: RestoreTarget, values: Sequence[RegisterValue]) -> bool:
     """Return whether an endpoint has a BAR address that neither a reset nor a restore would have left."""
-    return not target.function.kind.is_bridge and any(
-        is_answered(now) and now & _BAR_ADDRESS_MASK not in {0, before & _BAR_ADDRESS_MASK}
-        for now, before in zip(bars, _saved_bars(target), strict=True)
-    )
+    if target.function.kind.is_bridge:
+        return False
+    saved_bars = list_saved_bars(target.saved)
+    valid, bars, _ = split_configuration(values)
+    new_addresses = {*iter_memory_addresses(bars)} - {*iter_memory_addresses(saved_bars)}
+    return any(map(valid.includes, new_addresses))
 
 
-def _saved_bars(target: RestoreTarget) -> list[int]:
-    saved = {register.offset: register.value for register in target.saved.registers}
-    return [saved.get(bar.offset, 0) for bar in reg.BAR]
+def _saved_value(target: RestoreTarget, register: reg.Register) -> int:
+    """Return the saved value of a register; 0 if it has none."""
+    offset = target.function.register_offset(register) if target.function.has_register(register) else None
+    return next((saved.value for saved in target.saved.registers if saved.offset == offset), 0)
 
 
 def keep_only_mask_registers(target: RestoreTarget) -> RestoreTarget:
@@ -175,13 +200,15 @@ async def drop_moved_capabilities(target: RestoreTarget) -> RestoreTarget:
     return msgspec.structs.replace(target, saved=msgspec.structs.replace(target.saved, registers=kept))
 
 
-async def restore_config(targets: tuple[RestoreTarget, ...]) -> None:
+async def restore_config(targets: tuple[RestoreTarget, ...], port: Function | None = None) -> None:
     """Write back the registers that differ, function by function, in the order in which they were saved.
 
-    The caller must have verified the identity of every target (docs/design/leases.md#rolling-forward).
+    `port`: the port directly above them, if its link may have been down. The caller must have verified the identity of
+    every target (docs/design/leases.md#rolling-forward).
     """
+    await _restore_prerequisites(targets, port)
     registers = tuple((target, register) for target in targets for register in _restorable_registers(target))
-    for _ in range(MAX_RESTORE_ATTEMPTS):
+    for attempt in range(MAX_RESTORE_ATTEMPTS + 1):
         values = await run_operations(
             read_op_at(target.saved.address, register.offset, register.width) for target, register in registers
         )
@@ -192,16 +219,70 @@ async def restore_config(targets: tuple[RestoreTarget, ...]) -> None:
         writes = tuple(write for write in corrections if write is not None)
         if not writes:
             return
+        if attempt < MAX_RESTORE_ATTEMPTS - 1:
+            commands = {
+                target.saved.address: current
+                for (target, register), current in zip(registers, values, strict=True)
+                if register.offset == reg.COMMAND.offset
+            }
+            writes = tuple(_postpone_decoding(targets, writes, commands))
         await RunOperations(writes)
 
 
-def _restorable_registers(target: RestoreTarget) -> tuple[SavedRegister, ...]:
-    """Return the saved registers that this lease may write."""
-    return tuple(
+def _postpone_decoding(
+    targets: tuple[RestoreTarget, ...], writes: Sequence[Operation], commands: Mapping[Address, RegisterValue]
+) -> Iterator[Operation]:
+    """Keep a function from decoding until its BARs have read back. One that has dropped a write decodes anywhere."""
+    for target in targets:
+        own = [write for write in writes if write.function == target.saved.address]
+        bars = {target.function.register_offset(row) for row in _BAR_REGISTERS if target.function.has_register(row)}
+        if not target.function.kind.is_bridge and any(write.offset in bars for write in own):
+            command = commands.get(target.saved.address, 0)
+            if is_answered(command) and command & _DECODING:
+                yield write_op(target.function, reg.COMMAND, DISABLED_COMMAND)
+            own = [write for write in own if write.offset != reg.COMMAND.offset]
+        yield from own
+
+
+async def _restore_prerequisites(targets: tuple[RestoreTarget, ...], port: Function | None) -> None:
+    """Set the bits that must be set before the saved registers are written, and that are not restored in time.
+
+    A port clears LTR Mechanism Enable when its link drops, and would then reject the card's messages (§7.5.3.16).
+    The addresses of virtual functions depend on ARI Capable Hierarchy, so it precedes NumVFs (§9.3.3.3.5).
+    """
+    ltr = int(reg.DeviceControl2.LTR_ENABLE)
+    ari = int(reg.SriovControl.ARI_CAPABLE_HIERARCHY)
+    bits = [
+        (target.function, reg.SRIOV_CONTROL, ari) for target in targets if _saved_value(target, reg.SRIOV_CONTROL) & ari
+    ]
+    if port is not None and any(_saved_value(target, reg.DEVICE_CONTROL_2) & ltr for target in targets):
+        bits.append((port, reg.DEVICE_CONTROL_2, ltr))
+    if not bits:
+        return
+    values = await run_operations(read_op(function, register) for function, register, _ in bits)
+    for (function, register, bit), value in zip(bits, values, strict=True):
+        if is_answered(value) and not value & bit:
+            await set_bit(function, register, bit)
+
+
+def _restorable_registers(target: RestoreTarget) -> list[SavedRegister]:
+    """Return the saved registers that this lease may write, in order.
+
+    The two LTR latencies come first, as one dword: they must precede the enable bit, and some cards take no other width
+    (pci_restore_ltr_state).
+    """
+    function = target.function
+    registers = [
         saved
         for saved in target.saved.registers
-        if not (target.firmware_owned and is_error_register(target.function, saved.offset, saved.width))
-    )
+        if not (target.firmware_owned and is_error_register(function, saved.offset, saved.width))
+    ]
+    offsets = [function.register_offset(row) for row in reg.LTR_REGISTERS if function.has_register(row)]
+    others = [saved for saved in registers if saved.offset not in offsets]
+    if len(others) == len(registers):
+        return registers
+    latencies = _saved_value(target, reg.LTR_NO_SNOOP) << 16 | _saved_value(target, reg.LTR_SNOOP)
+    return [SavedRegister(offsets[0], 4, latencies), *others]
 
 
 def is_error_register(function: Function, offset: int, width: int) -> bool:
@@ -268,6 +349,8 @@ def value_to_restore(target: RestoreTarget, register: SavedRegister, current: in
     # Register, whether the row applies, the bits that are not restored, and their value instead.
     rows = (
         (reg.BRIDGE_CONTROL, function.kind.is_bridge, int(reg.BridgeControl.SECONDARY_BUS_RESET), 0),
+        # A function that was runtime-suspended when it was saved stays in D0. A bridge in D3hot would forward nothing.
+        (reg.PM_CONTROL, True, reg.PM_POWER_STATE, current & reg.PM_POWER_STATE),
         (reg.LINK_CONTROL, True, int(reg.LinkControl.RETRAIN_LINK), 0),
         (reg.LINK_CONTROL, True, link_disable, current & link_disable if target.quarantined else 0),
         (reg.SLOT_CONTROL, slot is not None and slot.native_hotplug, int(reg.MASKED_SLOT_ENABLES), 0),

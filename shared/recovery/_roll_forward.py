@@ -9,7 +9,7 @@ never undoes anything, and does not depend on how far the holder got. It reads, 
     RELEASE   clear Secondary Bus Reset (held 2 ms), Link Disable, DPC Trigger (link down, root port idle). A slot
               that is both in reset and off is in a power cycle: power it on first
     LINK      wait for the link. No card and no link at the timeout: gone. A card but no link: retrain once.
-              Slower or narrower than before: retrain once more, and report it if it stays so
+              Slower or narrower after a link-down: retrain once more, and report it if it stays so
     READY     wait 100 ms, then poll vendor IDs until the functions respond
     RESTORE   check the identity and layout of every function, then write its config space; top-down, still masked
     ERRORS    read the status that was unreadable, record it, and clear the original errors and those of the reset
@@ -243,10 +243,10 @@ class _RollForwardWalk:
         """Wait for the link of a port that has been released, and restore its subtree."""
         is_own_port = port.address == self._lease.port
         state = await await_link(port, msgspec.structs.replace(self._limits, trusts_pins=is_own_port))
-        if state is PortResult.UP:
+        if state is PortResult.UP and not await self._has_link_stayed_up(port):
             await Pause(timing.RESET_TO_FIRST_CONFIG_S)
             if port.address in self._links and not self._topology.locked_down:
-                state = await retrain_if_degraded(port, self._links[port.address], self._limits)
+                state = await retrain_if_degraded(port, self._links[port.address], self._topology, self._limits)
         if state is PortResult.UP:
             state = await self._restore_bus(port, port)
         if state is not PortResult.UP:
@@ -257,6 +257,14 @@ class _RollForwardWalk:
             await await_late_presence(port)
             view = await read_port_view(port)
         return classify_link_state(port, view)
+
+    async def _has_link_stayed_up(self, port: Function) -> bool:
+        """Return whether a hold's tool is known to have left a link alone. The mask keeps any change latched."""
+        is_masked = any(slot.port == port.address and slot.native_hotplug for slot in self._lease.slots)
+        if self._lease.priority is not Priority.HOLD or port.address != self._lease.port or not is_masked:
+            return False
+        view = await read_port_view(port)
+        return view is not None and view.link_active and not view.latched_changes
 
     async def _restore_bus(self, bridge: Function, port: Function | None) -> PortResult:
         """Await and restore the functions on a bridge's secondary bus, then recurse. `port` has the link above."""
@@ -313,7 +321,8 @@ class _RollForwardWalk:
             self._apply_layout_check(await self._check_layout(addresses), addresses)
         # The layout check may have replaced the targets.
         ready = tuple(self._targets[target.saved.address] for target in targets if target not in awaited.missing)
-        return PortResult.UP, await self._identify_and_restore(ready)
+        is_below_port = port is not None and port.address == bus
+        return PortResult.UP, await self._identify_and_restore(ready, port if is_below_port else None)
 
     def _apply_layout_check(self, card: CheckedCard, addresses: Collection[Address]) -> None:
         self._blank |= card.blank
@@ -328,7 +337,9 @@ class _RollForwardWalk:
         if card.unscanned_port is not None:
             self._unscanned_ports.add(card.unscanned_port)
 
-    async def _identify_and_restore(self, targets: tuple[RestoreTarget, ...]) -> tuple[RestoreTarget, ...]:
+    async def _identify_and_restore(
+        self, targets: tuple[RestoreTarget, ...], port: Function | None
+    ) -> tuple[RestoreTarget, ...]:
         """Identify all targets, restore those that are still the same device, and return these."""
         findings = await verify_functions(
             (device.saved for device in targets), self._topology, accepted_fields=self._lease.accepted_fields
@@ -358,14 +369,15 @@ class _RollForwardWalk:
         for target, finding in (*cleared, *masks):
             may_have_moved = finding.accepted_changes or is_hold
             to_restore.append(await drop_moved_capabilities(target) if may_have_moved else target)
-        await restore_config(tuple(to_restore))
+        await restore_config(tuple(to_restore), port)
         return identified
 
     async def _find_configured(self, targets: tuple[RestoreTarget, ...]) -> tuple[RestoreTarget, ...]:
         if not self._drivers_may_run:
             return ()
         candidates = tuple(target for target in targets if target.saved.address not in self._blank)
-        return await find_still_configured(candidates, may_have_moved=self._lease.priority is Priority.HOLD)
+        is_hold = self._lease.priority is Priority.HOLD
+        return await find_still_configured(candidates, self._topology, may_have_moved=is_hold)
 
     async def _note_resets(self, cleared: Iterable[RestoreTarget]) -> None:
         """Record the functions that are about to be restored. After a hold, a driver may still be bound to them."""

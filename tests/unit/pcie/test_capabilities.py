@@ -235,7 +235,8 @@ def test_resizable_bars_precede_bars_and_num_vfs_precedes_vf_enable() -> None:
     assert [offset for offset in offsets if offset in sizes] == sizes[:2], "as many as the first one says"
     assert offsets.index(sizes[1]) < offsets.index(r.BAR[0].offset)
     assert offsets.index(SRIOV_AT + r.NUM_VFS.offset) < offsets.index(SRIOV_AT + r.SRIOV_CONTROL.offset)
-    assert {offset: value for offset, _, value in rows}[sizes[0]] == 7 << 8, "the size, and no bits that are fixed"
+    first_control = int.from_bytes(image[sizes[0] : sizes[0] + 2], "little")
+    assert {offset: value for offset, _, value in rows}[sizes[0]] == first_control, "with the number of its BAR"
     assert offsets[-1] == r.COMMAND.offset
 
 

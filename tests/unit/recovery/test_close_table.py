@@ -7,6 +7,7 @@ import pytest
 
 from holdfast.shared.pcie import NO_ANSWER, Address, Capabilities, Function, Identity, Topology
 from holdfast.shared.pcie import registers as reg
+from holdfast.shared.pcie.bars import MEMORY_WINDOW_REGISTERS
 from holdfast.shared.protocol.config_access import RunOperations
 from holdfast.shared.protocol.events import LeaseUnmasked
 from holdfast.shared.protocol.fabric import Operation, SavedFunction, SavedRegister, SavedSlot, Verb
@@ -57,6 +58,7 @@ class ScriptedSlot:
             (PORT, AER + reg.UNCORRECTABLE_STATUS.offset): 0,
             (PORT, AER + reg.UNCORRECTABLE_MASK.offset): int(reg.Uncorrectable.SURPRISE_DOWN),
             (PORT, AER + reg.CORRECTABLE_STATUS.offset): 0,
+            **{(PORT, register.offset): 0 for register in MEMORY_WINDOW_REGISTERS},
         }
         self.card: Identity | None = IDENTITY
         self.command = int(reg.Command.MEMORY_SPACE)
@@ -110,7 +112,7 @@ class ScriptedSlot:
             return NO_ANSWER
         return {
             0: card.vendor, 2: card.device, 4: self.command, 8: card.class_code << 8 | card.revision,
-            0x2C: card.subsystem,
+            0x2C: card.subsystem, **{bar.offset: 0 for bar in reg.BAR},
             SERIAL: reg.ExtendedCapabilityId.SERIAL_NUMBER, SERIAL + 4: card.serial, SERIAL + 8: 0,
         }[offset]  # fmt: skip
 

@@ -13,6 +13,7 @@ from tests.effect_runner import run_logic
 IDENTITY = Identity(vendor=0x8086, device=1, class_code=0, revision=0, subsystem=0)
 EXPRESS, AF, PM = 0x40, 0x80, 0xC0
 FLR, AF_FLR = ResetMethod.FLR, ResetMethod.AF_FLR
+STOP = (0x04, 2, 0, 0x400)  # Command: only Interrupt Disable
 CARD = Function(
     Address.parse("01:00.0"),
     DeviceType.ENDPOINT,
@@ -49,26 +50,36 @@ def test_supported_methods_follow_the_registers(
     assert supported_methods(af, pm) == methods
 
 
-def reset_trace(method: ResetMethod) -> list[tuple[int, int, int, int] | float]:
+def reset_trace(method: ResetMethod, pending_s: float = 0.0) -> list[tuple[int, int, int, int] | float]:
+    """Return the writes and the pauses of a reset of a function that has transactions pending for so long."""
     trace: list[tuple[int, int, int, int] | float] = []
 
-    def answer(effect: RunOperations | Pause) -> None:
+    def answer(effect):
+        now = sum(item for item in trace if isinstance(item, float))
         match effect:
             case RunOperations():
-                trace.extend(
-                    (operation.offset, operation.width, operation.mask, operation.value)
-                    for operation in effect.operations
-                )
-            case Pause():
-                trace.append(effect.seconds)
+                writes = [item for item in effect.operations if item.verb is not Verb.READ]
+                trace.extend((write.offset, write.width, write.mask, write.value) for write in writes)
+                return tuple(0x21 if now < pending_s else 0 for _ in effect.operations)
+            case Pause(seconds) if seconds:
+                trace.append(seconds)
+        return now + effect.seconds
 
     run_logic(apply_reset(CARD, method), answer)
     return trace
 
 
+@pytest.mark.parametrize("method", [FLR, AF_FLR])
+@pytest.mark.parametrize(("pending_s", "waited_s"), [(0.05, 0.05), (100.0, timing.TRANSACTIONS_PENDING_MAX_S)])
+def test_an_flr_waits_for_pending_transactions_as_long_as_linux_does(method, pending_s, waited_s) -> None:
+    stop, *pauses, _reset, _completion = reset_trace(method, pending_s)
+    assert stop == STOP
+    assert waited_s <= sum(pauses) < 2 * waited_s
+
+
 def test_each_method_writes_only_its_bit_and_waits_the_specified_time() -> None:
-    assert reset_trace(FLR) == [(EXPRESS + 0x08, 2, 0x8000, 0x8000), timing.FLR_COMPLETION_S]
-    assert reset_trace(AF_FLR) == [(AF + 4, 1, 0x01, 0x01), timing.FLR_COMPLETION_S]
+    assert reset_trace(FLR) == [STOP, (EXPRESS + 0x08, 2, 0x8000, 0x8000), timing.FLR_COMPLETION_S]
+    assert reset_trace(AF_FLR) == [STOP, (AF + 4, 1, 0x01, 0x01), timing.FLR_COMPLETION_S]
     assert reset_trace(ResetMethod.PM) == [
         (PM + 4, 2, 0x3, 0x3),
         timing.PM_D3HOT_TO_D0_S,

@@ -19,6 +19,7 @@ from typing import Final, NoReturn
 
 import msgspec
 
+from holdfast.services.fabric.hardware.guarded import GuardedHardware
 from holdfast.services.fabric.hardware.interface import Hardware
 from holdfast.services.fabric.hardware.simulator_client import SimulatorClient
 from holdfast.services.fabric.ledger.ledger import Ledger
@@ -147,7 +148,7 @@ async def put_back_before_retry(program: ServiceProcess) -> int:
 def open_hardware(settings: Settings, ledger: Ledger) -> Hardware:
     """Return the simulator or this host, as the settings select."""
     if settings.hardware is HardwareKind.SIMULATOR:
-        return SimulatorClient(str(settings.machine_socket))
+        return GuardedHardware(SimulatorClient(str(settings.machine_socket)))
     return LinuxHardware(
         settings.mode,
         lambda: has_changes_to_undo(ledger.state),

@@ -129,7 +129,7 @@ class EffectExecutor:
     async def _execute_hardware_effect(self, effect: Effect[Any]) -> Any:
         match effect:
             case EnumerateFunctions():
-                return await self.enumerate_functions(effect.behind)
+                return await self.enumerate_functions(effect.behind, effect.owner_of)
             case QueryResources():
                 return await self._hardware.read_resources(effect.function)
             case AnswerEdr():
@@ -184,15 +184,22 @@ class EffectExecutor:
         addresses = await self._hardware.enumerate(top)
         return tuple(address for address in addresses if address == top or (port and port.routes_to(address)))
 
-    async def enumerate_functions(self, behind: Address | None = None) -> EnumerationResult:
-        """Enumerate all functions that are present now, or only the port `behind` and the functions below it."""
+    async def enumerate_functions(
+        self, behind: Address | None = None, owner_of: str | None = None
+    ) -> EnumerationResult:
+        """Execute `EnumerateFunctions`."""
         addresses = await (self._hardware.enumerate() if behind is None else self.list_subtree(behind))
-        images = await self.registers.read_config_images(addresses)
+        reserved = self.state.list_reserved_functions(except_for=owner_of).intersection(addresses)
+        images = await self.registers.read_config_images([item for item in addresses if item not in reserved])
         if self.state.topology.has_kernel:  # the simulator has no device memory
             images = await self.registers.add_msix_tables(images)
         result = classify_by_response(images, self.state.acpiphp)
         identities = ((item, self.kernel.read_enumerated_identity(item)) for item in result.unresponsive_functions)
-        return msgspec.structs.replace(result, silent_endpoints={item: ids for item, ids in identities if ids})
+        return msgspec.structs.replace(
+            result,
+            not_ready_functions=result.not_ready_functions | reserved,
+            silent_endpoints={item: ids for item, ids in identities if ids},
+        )
 
     def append_entries(self, *entries: LedgerEntry, sync: bool = True) -> None:
         """Write entries to the ledger. They become durable with the next sync."""

@@ -8,6 +8,7 @@ import structlog
 
 from holdfast.shared.health import DEFAULT_ERROR_LIMITS, ErrorLimits
 from holdfast.shared.pcie import Address
+from holdfast.shared.pcie.registers import CONFIG_SPACE_SIZE
 from holdfast.shared.protocol import Message, Reason, Refused, fabric, make_refusal
 from holdfast.shared.protocol.events import LeaseRefused
 from holdfast.shared.protocol.fabric import Priority, Role
@@ -259,6 +260,8 @@ class RequestHandler:
     async def _dump_config_space(self, request: fabric.DumpConfigSpace) -> Message:
         if self._executor.state.topology.find(request.function) is None:
             return make_refusal(Reason.UNKNOWN_PORT, f"no function at {request.function}")
+        if request.function in self._executor.state.list_reserved_functions():
+            return fabric.ConfigSpaceDump(function=request.function, config=b"\xff" * CONFIG_SPACE_SIZE)
         (config,) = (await self._executor.registers.read_config_images((request.function,))).values()
         return fabric.ConfigSpaceDump(function=request.function, config=config)
 

@@ -18,7 +18,7 @@ import structlog
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.handover.protect_risks import Overrides, RiskKind
 from holdfast.shared.handover.verdict import MAX_UNATTRIBUTED_WAIT_S
-from holdfast.shared.pcie import Address, Function, is_answered
+from holdfast.shared.pcie import Address, Function, Topology, is_answered
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.config_access import read_port_view, run_operation_groups
 from holdfast.shared.protocol.fabric import HandOver, HeartbeatAck, KernelActivity, PortService, Role
@@ -255,7 +255,8 @@ class SlotTakeovers:
         if is_leased or state.find_quarantine(slot) or slot in self._kernel.pending_change_ages():
             return
         card = state.topology.children(slot)
-        if slot in self._kernel.ignored_ports() and not await self._executor.run_command(_is_card_switched_on(card)):
+        is_ignored = slot in self._kernel.ignored_ports()
+        if is_ignored and not await self._executor.run_command(_is_card_switched_on(card, state.topology)):
             return
         view = await self._executor.run_command(read_port_view(function))
         activity = (await self._executor.get_recovery_activity((slot,)))[slot]
@@ -266,7 +267,7 @@ class SlotTakeovers:
             await self._kernel.hand_over(slot, HandOverAction.KEEP, card)
 
 
-async def _is_card_switched_on(card: Collection[Function]) -> bool:
+async def _is_card_switched_on(card: Collection[Function], topology: Topology) -> bool:
     """Return whether the driver that has switched a card off has switched it on and restored it."""
-    values = await run_operation_groups(map(configuration_read_ops, card))
+    values = await run_operation_groups(configuration_read_ops(function, topology) for function in card)
     return all(is_answered(registers[-1]) and not is_unconfigured(registers) for registers in values)

@@ -22,7 +22,7 @@ from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.client import HostClient
 from holdfast.shared.health.device_state import DeviceState, judge_device
 from holdfast.shared.linux import PciSysfs, SysfsError, read_device_facts, read_text, write_text
-from holdfast.shared.pcie import Address, Topology, parse_topology
+from holdfast.shared.pcie import Address, Topology, all_ones, parse_topology
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.pcie.errors import Severity
 from holdfast.shared.protocol.fabric import Mode, Use
@@ -195,7 +195,10 @@ class LinuxHost:
             await asyncio.sleep(_LINK_DOWN_S)
             status = int.from_bytes(read_config(config, status_at, reg.LINK_STATUS.width), "little")
         finally:
-            write_config(config, control_at, control)
+            # The kernel may have changed other bits meanwhile.
+            enabled = int.from_bytes(read_config(config, control_at, len(control)), "little")
+            enabled = disabled if enabled == all_ones(len(control)) else enabled
+            write_config(config, control_at, (enabled & ~reg.LinkControl.LINK_DISABLE).to_bytes(len(control), "little"))
         if function.link_active_reporting and status & reg.LinkStatus.LINK_ACTIVE:
             raise StepSkipped(f"the link of {port} stays up when it is disabled")
 

@@ -7,7 +7,6 @@ the read while it has locked the port for a reset.
 
 import asyncio
 import contextlib
-import os
 import sys
 import threading
 import time
@@ -17,6 +16,7 @@ from typing import Final
 
 from holdfast.shared.base.errors import Failure
 from holdfast.shared.client import HostClient
+from holdfast.shared.config_space.sysfs import PolledRegister
 from holdfast.shared.pcie import NO_ANSWER, Function, PortView, RegisterValue, all_ones, port_view_registers
 from holdfast.shared.pcie.registers import Register
 from holdfast.shared.runtime import cancel_and_wait
@@ -94,21 +94,22 @@ class _SamplingThread(threading.Thread):
 
     def run(self) -> None:
         try:
-            with self._config.open("rb", buffering=0) as file:
-                self._sample(file.fileno())
+            self._config.stat()  # a port that is gone would read as all ones
+            self._sample()
         except OSError as error:
             self._recorder.error = f"cannot read the port: {error.strerror}"
 
-    def _sample(self, descriptor: int) -> None:
+    def _sample(self) -> None:
         port = self._recorder.port
         spans = _list_spans(port)
+        registers = [PolledRegister(self._config.parent, span.start, len(span)) for span in spans]
         previous: list[bytes] = []
         bits: dict[str, bool] = {}
         is_last = False
         while not is_last:
             is_last = self.is_stopping
             start_s = self.elapsed_s()
-            contents = [os.pread(descriptor, len(span), span.start) for span in spans]
+            contents = [register.read() for register in registers]
             end_s = self.elapsed_s()
             if contents != previous:  # decoding costs more than reading, and takes the GIL from the services
                 bits = decode_bits(_parse_view(port, spans, contents))

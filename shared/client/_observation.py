@@ -28,7 +28,14 @@ from holdfast.shared.health_rules.views import FunctionView, FunctionViews, conn
 from holdfast.shared.pcie import Address, Function, Owner, PortView, Topology, all_ones, is_answered
 from holdfast.shared.pcie.registers import COMMAND, PM_CONTROL, PM_POWER_STATE, Register
 from holdfast.shared.protocol.config_access import read_op
-from holdfast.shared.protocol.fabric import HostTopology, LeaseList, Mode, PortService, find_highest_quarantine
+from holdfast.shared.protocol.fabric import (
+    HostTopology,
+    LeaseList,
+    Mode,
+    PortService,
+    find_highest_quarantine,
+    list_reserved_functions,
+)
 from holdfast.shared.protocol.records import Device
 from holdfast.shared.protocol.requests import DriverStates, ListDrivers
 
@@ -179,10 +186,12 @@ async def _read_once(session: Session, scope: RegisterScope, previous: Evaluatio
     )
     responding = (make_view(function) for function in functions if function.address in values)
     views = connect_views(responding, (*values, *unanswered, *unread))
+    withheld = list_reserved_functions((*before.leases, *after.leases), topology).intersection(unanswered)
     observation = HostObservation(
         functions={function.address: function for function in topology},
         views=views,
         unanswered=unanswered,
+        withheld=withheld,
         leases=LeaseWindow(before, after),
         devices=await _classify_losses(session, _select_records(devices, topology), topology, values),
         drivers=drivers,
@@ -281,6 +290,7 @@ def _describe_port(
     partner = topology.link_partner(port.address)
     has_pciehp = None if services is None else PortService.HOTPLUG in services
     is_protected = control.is_protected and not has_pciehp
+    is_withheld = partner is not None and partner.address in list_reserved_functions(leases.leases, topology)
     return HostPort(
         function=port,
         view=None if view is None else PortView(port, view.registers or {}),
@@ -288,7 +298,7 @@ def _describe_port(
         quarantine=find_highest_quarantine(path, leases.quarantines),
         has_pciehp=has_pciehp,
         is_owned=is_protected or control.errors is Owner.HOLDFAST,
-        device_responds=None if partner is None else partner.address in views,
+        device_responds=None if partner is None or is_withheld else partner.address in views,
         is_switched_off=any(above in leases.switched_off for above in path),
         is_protected=is_protected,
         awaits_takeover=control.is_protected and not is_protected,

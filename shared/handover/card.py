@@ -3,12 +3,13 @@
 from collections.abc import Callable, Mapping
 from typing import Final
 
+from holdfast.shared.config_space.layout import SERIAL_NUMBER
+
 from .reading import CardReading, Recovery, Symptom, classify_card
 from .slot import NO_RESPONSE, RRS_VENDOR_ID, Identities, SysfsFunction, SysfsSlot, is_unconfigured
 from .verdict import BLANK_FUNCTION_TABLE, DRIVERS_WHOSE_UNBIND_MAY_HANG, BlankFunctionConditions
 
 _HEADER_BYTES: Final = 0x40
-_SERIAL_NUMBER_ID: Final = 0x3
 _FIRMWARE_BITS: Final = {0x08: 0xFF, 0x2C: 0xFFFF_FFFF}  # by offset: the revision and the subsystem
 
 
@@ -60,7 +61,7 @@ def _is_other_function(function: SysfsFunction, expected: Mapping[int, int], ign
     dwords = {offset: value for offset, value in expected.items() if offset < _HEADER_BYTES}
     serial = [value for offset, value in sorted(expected.items()) if offset not in dwords]
     if serial:
-        base = function.find_extended_capability(_SERIAL_NUMBER_ID)  # new firmware may have moved it
+        base = function.find_capability(SERIAL_NUMBER)  # new firmware may have moved it
         if base:
             dwords.update(zip((base + 4, base + 8), serial, strict=False))
     for offset, value in dwords.items():

@@ -14,7 +14,15 @@ from . import execute
 from .card import read_card
 from .plan import HandOverAction, HandOverStep
 from .reading import Symptom
-from .slot import ConfigSpace, Identities, SysfsSlot, driver_name, read_attribute, walk_functions
+from .slot import (
+    ConfigSpace,
+    Identities,
+    SysfsSlot,
+    driver_name,
+    read_attribute,
+    uses_ats_with_intel_iommu,
+    walk_functions,
+)
 
 REMOVAL_START_S: Final = 2.0  # for how long the fabric leaves a failed disk to the watchdog
 _NETWORK_CLASSES: Final = ("0x02", "0x0c04", "0x0c06")  # also Fibre Channel and InfiniBand
@@ -118,7 +126,8 @@ def made_absent(slot: SysfsSlot, functions: list[Path], marker: Path | None = No
 
     A driver fails its I/O at once only if its device is absent (pci_device_is_present). Otherwise it waits for commands
     that the card has lost, which takes nvme 30 s. So an active link is disabled meanwhile, which also spares the driver
-    of a hung card its completion timeouts. Under kernel lockdown that is impossible.
+    of a hung card its completion timeouts. Under kernel lockdown that is impossible, and with ATS under Intel's
+    IOMMU it could lock up the host.
 
     `marker` exists while the link may be disabled. Without one, a lease must enable the link if this process dies.
     """
@@ -146,7 +155,9 @@ def made_absent(slot: SysfsSlot, functions: list[Path], marker: Path | None = No
 
 
 def _disable_link(slot: SysfsSlot, marker: Path | None) -> bool:
-    """Create the marker and set Link Disable. Return whether both succeeded."""
+    """Create the marker and set Link Disable. Return whether both are allowed, and have succeeded."""
+    if any(map(uses_ats_with_intel_iommu, _walk(slot))):
+        return False
     try:
         if marker is not None:
             marker.touch()
@@ -188,11 +199,13 @@ def clean_up_removals(root: Root, run_dir: Path) -> None:
 
 def is_storage_or_network(function: Path) -> bool:
     """Return whether the host's own I/O may go through a function, so that its unbind waits for no process."""
-    driver = driver_name(function)
-    kind = read_attribute(function / "class")
-    if "vfio" in driver or any("vfio" in driver_name(virtual) for virtual in function.glob("virtfn*")):
-        return False
-    return driver == "nvme" or kind.startswith(("0x01", *_NETWORK_CLASSES))
+    has_passed_vf_through = any("vfio" in driver_name(virtual) for virtual in function.glob("virtfn*"))
+    return not has_passed_vf_through and may_carry_host_io(driver_name(function), read_attribute(function / "class"))
+
+
+def may_carry_host_io(driver: str, class_text: str) -> bool:
+    """Return whether a function with this driver and this `class` file is the host's own storage or network adapter."""
+    return "vfio" not in driver and (driver == "nvme" or class_text.startswith(("0x01", *_NETWORK_CLASSES)))
 
 
 def _wait_for_link(slot: SysfsSlot, *, is_active: bool) -> None:

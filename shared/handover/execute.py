@@ -12,7 +12,7 @@ from typing import Final, TypeAlias
 from holdfast.shared.procfs.kernel_threads import KernelThreads
 
 from .card import read_card
-from .plan import KEEP_OFF_S, HandOverAction, HandOverStep
+from .plan import KEEP_OFF_S, HandOverAction, HandOverStep, SlotFacts
 from .progress import POLL_S, HandOverError, HandOverProgress
 from .reading import Symptom
 from .slot import (
@@ -107,7 +107,7 @@ def enumerate_again(slot: SysfsSlot, functions: Collection[Path], *, may_bind_pc
     """
     facts = slot.read_facts() if may_bind_pciehp and slot.service is not None else None
     is_whole_card = {function.name for function in slot.list_functions()} <= {function.name for function in functions}
-    if facts is not None and is_whole_card and not (facts.has_pciehp or facts.has_power_controller):
+    if can_pciehp_enumerate(facts, is_whole_card=is_whole_card):
         write_in_order(slot, [*_removal_writes(functions), *_bind_writes(slot)])
         _wait_for_pciehp(slot)
         return
@@ -118,6 +118,11 @@ def enumerate_again(slot: SysfsSlot, functions: Collection[Path], *, may_bind_pc
         )
     with _prepared_for_rescan(slot) as (before, after):
         write_in_order(slot, [*before, *_removal_writes(functions), *_rescan_writes(slot), *after])
+
+
+def can_pciehp_enumerate(facts: SlotFacts | None, *, is_whole_card: bool) -> bool:
+    """Return whether binding pciehp adds a removed card again without cutting its power."""
+    return facts is not None and is_whole_card and not (facts.has_pciehp or facts.has_power_controller)
 
 
 def _wait_for_pciehp(slot: SysfsSlot) -> None:

@@ -2,13 +2,14 @@
 
 import fnmatch
 import os
-import time
-import weakref
-from collections.abc import Callable, Iterator, Mapping
+import struct
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
-from holdfast.shared.handover.lost_config import has_address
+from holdfast.shared.config_space import sysfs
+from holdfast.shared.config_space.layout import ATS, DPC, EXPRESS
+from holdfast.shared.handover.lost_config import ValidAddresses, decode_windows, has_address
 from holdfast.shared.procfs.kernel_threads import Root
 
 from .plan import SlotFacts
@@ -18,8 +19,6 @@ Identities: TypeAlias = Mapping[str, Mapping[int, int]]
 
 PORT_DRIVER: Final = "pcieport"
 _FUNCTION_GLOB: Final = "????:??:??.?"
-_PROMPT_READ_S: Final = 0.002
-_MAX_RESET_READS: Final = 20
 NO_RESPONSE: Final = 0xFFFF_FFFF
 RRS_VENDOR_ID: Final = 0xFFFF_0001  # PCIe r6.2 §2.3.2: Request Retry Status
 # §7.5.1: the header
@@ -28,12 +27,11 @@ _HEADER_LAYOUT: Final = 0x7F  # zero for an endpoint
 _BAR0: Final = 0x10
 _BAR_COUNT: Final = 6
 _SECONDARY_BUS: Final = 0x19
-_CAPABILITY_POINTER: Final = 0x34
+_MEMORY_WINDOWS: Final = 0x20
+_MEMORY_WINDOW_FORMAT: Final = "<4H2I"
 _BRIDGE_CONTROL: Final = 0x3E
 _SECONDARY_BUS_RESET: Final = 0x40
-_MAX_CAPABILITIES: Final = 64
 # §7.5.3: the PCI Express capability
-_EXPRESS_ID: Final = 0x10
 _DEVICE_CAPABILITIES: Final = 0x04
 _DEVICE_CONTROL: Final = 0x08
 _SIZE_CODE: Final = 0x7  # 128 bytes << code
@@ -61,13 +59,13 @@ _COMMAND_COMPLETED: Final = 0x10
 _PRESENCE: Final = 0x40
 _LINK_CHANGED: Final = 0x100
 # §7.9.14: the DPC capability
-_EXTENDED_START: Final = 0x100
-_DPC_ID: Final = 0x1D
 _DPC_STATUS: Final = 0x08
 _DPC_TRIGGER: Final = 0x1
+# §10.5.1.3
+_ATS_CONTROL: Final = 0x06
+_ATS_ENABLE: Final = 0x8000
 # include/linux/ioport.h
 _IORESOURCE_MEM: Final = 0x200
-_IORESOURCE_MEM_64: Final = 0x10_0000
 _IORESOURCE_PCI_FIXED: Final = 0x10  # as with Enhanced Allocation, where the BAR itself reads zero
 _IORESOURCE_UNSET: Final = 0x2000_0000
 # With these values of `pci=`, only a hotplug driver sets the payload size (drivers/pci/probe.c, pci_configure_mps).
@@ -76,32 +74,23 @@ _PAYLOAD_TUNINGS: Final = (_PERFORMANCE_TUNING, "pcie_bus_safe")
 
 
 class ConfigSpace:
-    """The config space of one function. A function that is gone reads as all ones."""
+    """The config space of one function. One that is gone, or may not be read now, reads as all ones or as RRS."""
 
     def __init__(self, directory: Path) -> None:
-        self._file = str(directory / "config")
+        self._directory = directory
         self._express = 0
 
     def read(self, offset: int, size: int = 2) -> int:
         """Read a register. Raises OSError if this process lacks the permission or the resources."""
-        try:
-            descriptor = os.open(self._file, os.O_RDONLY | os.O_CLOEXEC)
-        except (FileNotFoundError, NotADirectoryError):
-            return (1 << 8 * size) - 1
-        try:
-            data = os.pread(descriptor, size, offset)
-        except OSError:
-            data = b""
-        os.close(descriptor)
-        return int.from_bytes(data.ljust(size, b"\xff"), "little")
+        return int.from_bytes(sysfs.read_config(self._directory, offset, size), "little")
 
     def write(self, offset: int, value: int) -> None:
         """Write a 16-bit register. Raises OSError, also under kernel lockdown."""
-        descriptor = os.open(self._file, os.O_WRONLY | os.O_CLOEXEC)
-        try:
-            os.pwrite(descriptor, value.to_bytes(2, "little"), offset)
-        finally:
-            os.close(descriptor)
+        sysfs.write_config(self._directory, offset, value.to_bytes(2, "little"))
+
+    def find_capability(self, identifier: int) -> int:
+        """Return the offset of a capability in `config_space.layout`; 0 if the function has none, or is not ready."""
+        return sysfs.find_capability(self._directory, identifier)
 
     @property
     def responds(self) -> bool:
@@ -112,32 +101,8 @@ class ConfigSpace:
     def express(self) -> int:
         """The offset of the PCI Express capability; 0 if the function has none or does not respond."""
         if not self._express:
-            self._express = self._find_capability(_EXPRESS_ID)
+            self._express = self.find_capability(EXPRESS)
         return self._express
-
-    def _find_capability(self, identifier: int) -> int:
-        """Return the offset of a capability; 0 if the function has none."""
-        offset = self.read(_CAPABILITY_POINTER, 1)
-        for _ in range(_MAX_CAPABILITIES):
-            if not offset or offset % 4:  # the end of the list, or a read of all ones
-                break
-            header = self.read(offset)
-            if header & 0xFF == identifier:
-                return offset
-            offset = header >> 8
-        return 0
-
-    def find_extended_capability(self, identifier: int) -> int:
-        """Return the offset of an extended capability; 0 if the function has none."""
-        offset = _EXTENDED_START
-        for _ in range(_MAX_CAPABILITIES):
-            header = self.read(offset, 4)
-            if header & 0xFFFF == identifier:
-                return offset
-            offset = header >> 20
-            if header == NO_RESPONSE or offset < _EXTENDED_START:
-                break
-        return 0
 
 
 class SysfsFunction(ConfigSpace):
@@ -146,7 +111,6 @@ class SysfsFunction(ConfigSpace):
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
         self.name = directory.name
-        self._directory = directory
 
     @property
     def driver(self) -> str:
@@ -163,38 +127,18 @@ class SysfsFunction(ConfigSpace):
         """Whether the kernel has given it a secondary bus."""
         return (self._directory / "pci_bus").is_dir()
 
-    def list_assigned_bars(self) -> Iterator[int]:
-        """Yield the numbers of the memory BARs to which the kernel has assigned an address, with their upper halves."""
-        for index, line in enumerate(read_attribute(self._directory / "resource").splitlines()[:_BAR_COUNT]):
-            start, _, flags = (int(field, 16) for field in line.split())
-            if start and flags & _IORESOURCE_MEM and not flags & (_IORESOURCE_UNSET | _IORESOURCE_PCI_FIXED):
-                yield index
-                if flags & _IORESOURCE_MEM_64:
-                    yield index + 1
+    @property
+    def port(self) -> ConfigSpace | None:
+        """The bridge above it; None on a root bus."""
+        above = sysfs.find_parent(self._directory)
+        return None if above is None else ConfigSpace(above)
 
-
-class OpenRegister:
-    """A register whose config file stays open while this object exists: an `open` costs several times a read."""
-
-    def __init__(self, config: Path, offset: int, width: int) -> None:
-        self._config = config
-        self._offset = offset
-        self._width = width
-        self._descriptor: int | None = None
-        self._close: Callable[[], object] = lambda: None
-
-    def read(self) -> bytes | None:
-        """Read the register; None after any failure. A function that was removed and added again fails once."""
-        try:
-            if self._descriptor is None:
-                self._descriptor = os.open(self._config, os.O_RDONLY | os.O_CLOEXEC)
-                self._close = weakref.finalize(self, os.close, self._descriptor)
-            data = os.pread(self._descriptor, self._width, self._offset)
-        except OSError:
-            self._close()
-            self._descriptor = None
-            return None
-        return data if len(data) == self._width else None
+    def list_assigned_addresses(self) -> list[int]:
+        """Return the CPU address of each memory BAR to which the kernel has assigned one."""
+        lines = read_attribute(self._directory / "resource").splitlines()[:_BAR_COUNT]
+        resources = ([int(field, 16) for field in line.split()] for line in lines)
+        ignored = _IORESOURCE_UNSET | _IORESOURCE_PCI_FIXED
+        return [start for start, _, flags in resources if start and flags & _IORESOURCE_MEM and not flags & ignored]
 
 
 class SlotRegisters(NamedTuple):
@@ -238,7 +182,7 @@ class SysfsSlot:
         self.root = root
         self.directory = root / "sys/bus/pci/devices" / port
         self.config = ConfigSpace(self.directory)
-        self._statuses: OpenRegister | None = None  # from Link Status to Slot Status
+        self._statuses: sysfs.PolledRegister | None = None  # from Link Status to Slot Status
 
     @property
     def device_path(self) -> Path:
@@ -313,9 +257,8 @@ class SysfsSlot:
             self.have_pins_shown_card = bool(slot_control & _IN_BAND_PRESENCE_DISABLE and slot_status & _PRESENCE)
 
     def _read_statuses(self, offset: int, width: int) -> int:
-        self._statuses = self._statuses or OpenRegister(self.directory / "config", offset, width)
-        data = self._statuses.read()
-        return int.from_bytes(data, "little") if data else self.config.read(offset, width)
+        self._statuses = self._statuses or sysfs.PolledRegister(self.directory, offset, width)
+        return int.from_bytes(self._statuses.read(), "little")
 
     def _shows_link(self, link_status: int, slot_status: int) -> bool:
         """Return whether the link is up. At a port that cannot report its link, presence counts instead."""
@@ -349,18 +292,8 @@ class SysfsSlot:
         return registers.declares_pins or not self.is_link_held_down()
 
     def wait_for_resets(self) -> None:
-        """Wait until the kernel is not resetting the card, and return right after the read that has shown that.
-
-        A read blocks during a reset. A slow read is repeated, because this thread may have had to wait for the
-        interpreter after its end. A card that does not respond is read only once, as each read takes a timeout.
-        """
-        card = [ConfigSpace(function) for function in self.list_functions()]
-        for _ in range(_MAX_RESET_READS):
-            deadline = time.monotonic() + _PROMPT_READ_S * len(card)
-            ids = [function.read(0, 4) for function in card]
-            is_silent = all(value == NO_RESPONSE for value in ids)
-            if is_silent or time.monotonic() <= deadline:
-                return
+        """Wait until the kernel is not resetting the card, and return right after the read that has shown that."""
+        sysfs.wait_for_resets(self.list_functions())
 
     def read_facts(self) -> SlotFacts | None:
         """Return the inputs of a hand-over; None if the port does not respond, so that pciehp could not set it up."""
@@ -426,7 +359,7 @@ class SysfsSlot:
     def is_link_held_down(self) -> bool:
         """Return whether the port is contained, in a bus reset, or has its link disabled."""
         read = self.config.read
-        dpc = self.config.find_extended_capability(_DPC_ID)
+        dpc = self.config.find_capability(DPC)
         return bool(
             read(_BRIDGE_CONTROL) & _SECONDARY_BUS_RESET
             or read(self.config.express + _LINK_CONTROL) & _LINK_DISABLE
@@ -504,8 +437,12 @@ def is_locked_down(root: Root) -> bool:
 
 def driver_name(function: Path) -> str:
     """Return the name of a function's driver; an empty string if it has none."""
+    return _link_name(function / "driver")
+
+
+def _link_name(link: Path) -> str:
     try:
-        return (function / "driver").readlink().name
+        return link.readlink().name
     except OSError:
         return ""
 
@@ -519,6 +456,31 @@ def walk_functions(function: Path) -> Iterator[Path]:
 
 def is_unconfigured(*functions: SysfsFunction) -> bool:
     """Return whether the functions have lost all memory addresses and bus numbers that the kernel assigned to them."""
-    buses = [function.read(_SECONDARY_BUS, 1) for function in functions if function.is_bridge]
-    bars = [function.read(_BAR0 + 4 * index, 4) for function in functions for index in function.list_assigned_bars()]
-    return bool(buses or bars) and not (any(buses) or has_address(bars))
+    kept = [function.read(_SECONDARY_BUS, 1) != 0 for function in functions if function.is_bridge]
+    assigned = {function: function.list_assigned_addresses() for function in functions}
+    kept += [_has_kept_bar(function, addresses) for function, addresses in assigned.items() if addresses]
+    return bool(kept) and not any(kept)
+
+
+def _has_kept_bar(function: SysfsFunction, assigned: list[int]) -> bool:
+    """Return True also for a function that does not respond."""
+    bars = _read_fields(function, _BAR0, "<2I" if function.is_bridge else "<6I")
+    if bars[0] == NO_RESPONSE or has_address(bars, ValidAddresses(assigned)):
+        return True
+    port = function.port
+    windows = () if port is None else decode_windows(_read_fields(port, _MEMORY_WINDOWS, _MEMORY_WINDOW_FORMAT))
+    return has_address(bars, ValidAddresses(assigned, windows))
+
+
+def _read_fields(space: ConfigSpace, offset: int, layout: str) -> tuple[int, ...]:
+    size = struct.calcsize(layout)
+    return struct.unpack(layout, space.read(offset, size).to_bytes(size, "little"))
+
+
+def uses_ats_with_intel_iommu(function: Path) -> bool:
+    """Return whether the kernel sends a function invalidations, for which it may wait forever if its link is down."""
+    if not _link_name(function / "iommu").startswith("dmar"):
+        return False
+    space = ConfigSpace(function)
+    ats = space.find_capability(ATS)
+    return bool(ats and space.read(ats + _ATS_CONTROL) & _ATS_ENABLE)

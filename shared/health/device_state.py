@@ -89,6 +89,7 @@ class DeviceFacts(msgspec.Struct, frozen=True, kw_only=True):
     driver: str | None = None
     exported: tuple[ExportedState, ...] = ()
     is_opened: bool = False  # its driver leaves its start to a program or a VM, and one has started it
+    reset_methods: tuple[str, ...] | None = None  # that the kernel would try, in its order; None if that is unknown
 
     @property
     def is_started(self) -> bool:

@@ -3,11 +3,11 @@
 from collections.abc import Callable, Mapping
 from typing import Final, TypeAlias
 
-from holdfast.shared.handover.lost_config import has_lost_config
+from holdfast.shared.handover.lost_config import ValidAddresses, decode_memory_window, decode_windows, has_lost_config
 from holdfast.shared.health.device_state import is_passthrough_driver
 from holdfast.shared.pcie import CurrentAndBestRate, PortView, all_ones, is_orphan_mask, removal_interrupt_enables
 from holdfast.shared.pcie import registers as reg
-from holdfast.shared.pcie.bars import MEMORY_WINDOW_REGISTERS, decode_bars, decode_memory_window
+from holdfast.shared.pcie.bars import MEMORY_WINDOW_REGISTERS, decode_bars
 
 from .views import FunctionView
 
@@ -120,7 +120,11 @@ def _is_unconfigured(view: FunctionView, command: int) -> bool:
         return False
     bars = [view.read_register(bar) for bar in reg.BAR]
     needs_bars = any(bars) or (view.parent_port is not None and not is_passthrough_driver(view.image.driver))
-    return needs_bars and None not in bars and has_lost_config(command, [bar or 0 for bar in bars])
+    if not needs_bars or None in bars:
+        return False
+    port = view.parent_port
+    windows = () if port is None else decode_windows([port.read_register(row) or 0 for row in MEMORY_WINDOW_REGISTERS])
+    return has_lost_config(command, [bar or 0 for bar in bars], ValidAddresses(windows=windows))
 
 
 def _has_bar_outside_windows(view: FunctionView, command: int) -> bool:

@@ -28,11 +28,14 @@ def observe_dump(dump: HostDump, *, live: bool = False, is_whole_host: bool = Fa
         map(Address.parse, dump.functions),
     )
     silent = (image for image in dump.images if image.address not in views)
+    withheld = tuple(map(Address.parse, dump.withheld))
     return HostObservation(
         functions={address: view.function for address, view in views.items()},
         views=views,
         remedy_target=RemedyTarget(is_local=True),
-        unanswered=tuple(image.address for image in silent if not _is_virtual_function(image.config)),
+        unanswered=(*(image.address for image in silent if not _is_virtual_function(image.config)), *withheld),
+        not_ready=frozenset(image.address for image in dump.images if image.is_not_ready),
+        withheld=frozenset(withheld),
         gaps=tuple(_list_gaps(dump, views)),
     )
 

@@ -21,7 +21,7 @@ from .devices import (
     drop_repeated_failures,
 )
 from .drivers import evaluate_drivers, list_earlier_failures
-from .findings import AuditFinding, make_finding
+from .findings import AuditFinding, make_finding, make_unknown
 from .inventory import INVENTORY_CHECK, INVENTORY_CHECKS
 from .leases import (
     ABANDONED_LEASE_CHECK,
@@ -88,11 +88,16 @@ def evaluate(observation: HostObservation) -> Evaluation:
             explained.append(ExplainedFinding(finding, excuse))
         elif port is None:
             findings.append(finding)
-        elif finding.check != FROZEN_CHECK:  # any lease freezes its devices, even without a recovery
+        elif not _comes_with_any_lease(finding):
             explained.append(ExplainedFinding(finding, covers[port]))
     recoveries = tuple(finding for finding in of_leases if finding.check == RECOVERY_CHECK)
     distinct = drop_repeated_failures(findings, observation.functions)
     return Evaluation(advise(distinct, observation), tuple(explained), recoveries, distinct != findings)
+
+
+def _comes_with_any_lease(finding: AuditFinding) -> bool:
+    """Return whether a finding says only that a device is frozen, or was not read."""
+    return finding.check == FROZEN_CHECK or (finding.check, finding.health) == (UNANSWERED_CHECK, Health.UNKNOWN)
 
 
 def _is_older_than_leases(finding: AuditFinding, observation: HostObservation) -> bool:
@@ -127,7 +132,7 @@ def _list_findings(observation: HostObservation) -> Iterator[AuditFinding]:
         if address in views:
             yield from evaluate_registers(views[address])
             continue
-        yield _evaluate_silent_function(address, contained)
+        yield _evaluate_silent_function(address, contained, observation)
     silent = {str(address) for address in observation.unanswered}
     for finding in (*observation.faults, *evaluate_drivers(observation)):
         if finding.check != UNANSWERED_CHECK or finding.function not in silent:
@@ -138,19 +143,27 @@ def _list_findings(observation: HostObservation) -> Iterator[AuditFinding]:
     yield from observation.gaps
 
 
-def _evaluate_silent_function(address: Address, contained: Iterable[FunctionView]) -> AuditFinding:
+def _evaluate_silent_function(
+    address: Address, contained: Iterable[FunctionView], observation: HostObservation
+) -> AuditFinding:
     """Return the finding for a function that reads all ones.
 
     Below a contained port, the missing recovery is the fault.
     """
-    if port := next((view.function for view in contained if view.function.routes_to(address)), None):
+    port = next((view.function for view in contained if view.function.routes_to(address)), None)
+    if address in observation.not_ready:
+        why = "not read: it is not ready, and returns Request Retry Status"
+    elif port is not None:
         why = (
             f"does not respond: DPC has taken the link of {port.address} down, and no recovery has restored it; "
             "first start any service that is not responding"
         )
     else:
         why = "does not respond: removed, powered off, in reset or hung"
-    return make_finding(address, UNANSWERED_CHECK, Health.FAILED, why)
+    finding = make_finding(address, UNANSWERED_CHECK, Health.FAILED, why)
+    if address in observation.withheld and port is None and not predates_leases(finding, observation):
+        return make_unknown(address, UNANSWERED_CHECK, "not read: it is being held, reset or recovered")
+    return finding
 
 
 # --- Reading twice ---

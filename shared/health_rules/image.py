@@ -40,6 +40,11 @@ class ConfigImage(msgspec.Struct, frozen=True):
             else f"{vendor:04x}:{device:04x}"
         )
 
+    @property
+    def is_not_ready(self) -> bool:
+        """Whether the function has returned Request Retry Status, so that the rest of it was not read."""
+        return int.from_bytes(self.config[: reg.VENDOR_ID.width], "little") == reg.RRS_VENDOR_ID
+
     def prefer_hex(self) -> "ConfigImage":
         """Return an image of the hardware's own bytes if the dump has them, even if its text shows more registers."""
         return ConfigImage(self.address, self.raw_config_bytes, driver=self.driver) if self.raw_config_bytes else self
@@ -64,6 +69,7 @@ class HostDump(msgspec.Struct, frozen=True):
     suspended: tuple[str, ...] = ()
     cut: tuple[str, ...] = ()  # the functions whose text is truncated, at the end of the dump or by a pager
     superseded: dict[str, str] = msgspec.field(default_factory=dict)
+    withheld: tuple[str, ...] = ()  # those of `skipped` that only the owner of a lease may read
 
     @property
     def functions(self) -> frozenset[str]:

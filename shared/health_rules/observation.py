@@ -83,6 +83,8 @@ class HostObservation(msgspec.Struct, frozen=True, kw_only=True):
     functions: Mapping[Address, Function] = {}  # all whose description is known
     views: FunctionViews = {}  # those that respond
     unanswered: tuple[Address, ...] = ()  # those that should respond, and do not
+    not_ready: frozenset[Address] = frozenset()  # those of them that return Request Retry Status
+    withheld: frozenset[Address] = frozenset()  # those of them that were not read, because a lease covers them
     gaps: tuple[AuditFinding, ...] = ()  # what the reader has skipped, or could not read
     faults: tuple[AuditFinding, ...] = ()  # by the kernel's state, if the reader has read that itself
     leases: LeaseWindow | None = None

@@ -10,7 +10,7 @@ from holdfast.shared.base.lazy import make_lazy_getattr
 
 from ._cards import is_booting, read_card_functions, read_inode, read_uptime
 from ._controllers import find_controller
-from ._device_facts import has_interrupts, read_device_facts
+from ._device_facts import HEADER_BYTES, has_cleared_bars, has_interrupts, read_device_facts, shows_response
 from ._inventory import InventoryFile
 from ._sysfs import (
     GONE_ERRNOS,

@@ -8,6 +8,8 @@ from collections.abc import Set as AbstractSet
 from pathlib import Path
 from typing import Final
 
+from holdfast.shared.config_space.layout import SERIAL_NUMBER
+from holdfast.shared.config_space.sysfs import find_capability, iter_with_links_watched, read_config
 from holdfast.shared.health.device_state import DeviceFacts, judge_device, starts_on_open
 from holdfast.shared.health_rules.cards import Card
 from holdfast.shared.health_rules.device_states import BOOT_S, FunctionReading
@@ -17,7 +19,6 @@ from ._device_facts import read_device_facts
 from ._sysfs import link_target_name, list_directory, parse_address_or_none, read_text, resolve_links
 
 _PLACEHOLDER_IDS: Final = (0x1000, 0x02B2)  # a Broadcom switch shows this endpoint at a port without a link
-_SERIAL_NUMBER_ID: Final = 0x03
 _OTHER_BRIDGE_SUBCLASS: Final = 0x0680  # such a function is an endpoint, as a non-transparent bridge is
 _VF_DEVICE_FILE: Final = "sriov_vf_device"
 _IDENTITY_FILES: Final = ("vendor", "device", "class")  # the kernel's copies, which are valid for a dead card too
@@ -36,9 +37,8 @@ def read_card_functions(
     of a function at or below one that is `busy` is not read. `failed`: the cards whose failure this reading may end.
     """
     functions = []
-    for name in list_directory(tree):
-        directory = tree / name
-        address = parse_address_or_none(name)
+    for directory in iter_with_links_watched([tree / name for name in list_directory(tree)]):
+        address = parse_address_or_none(directory.name)
         if address is None or link_target_name(directory / "physfn") or (identity := _read_identity(directory)) is None:
             continue
         above = map(parse_address_or_none, reversed(resolve_links(directory).parent.parts))
@@ -78,12 +78,9 @@ def read_inode(path: Path, *, follows_link: bool = True) -> int | None:
 
 def _read_serial(directory: Path) -> int | None:
     """Return the Device Serial Number (§7.9.3); None if the function has none, or if this user may not read it."""
-    from holdfast.shared.handover.slot import ConfigSpace  # noqa: PLC0415 - rarely needed
-
-    config = ConfigSpace(directory)
     with contextlib.suppress(OSError):
-        if offset := config.find_extended_capability(_SERIAL_NUMBER_ID):
-            return config.read(offset + 4, 8)
+        if offset := find_capability(directory, SERIAL_NUMBER):
+            return int.from_bytes(read_config(directory, offset + 4, 8), "little")
     return None
 
 

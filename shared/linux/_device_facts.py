@@ -1,12 +1,14 @@
 """Read the kernel's state of a function for `device_state.judge_device`."""
 
-import os
+import contextlib
 import re
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final
 
+from holdfast.shared.config_space.sysfs import read_start
 from holdfast.shared.handover.lost_config import has_address
 from holdfast.shared.health.device_state import DeviceFacts, ExportedState, is_passthrough_driver, starts_on_open
 
@@ -25,6 +27,7 @@ _DECODING_OR_MASTERING: Final = 0x7
 _BUS_MASTER: Final = 0x4
 _BAR_COUNT: Final = 6
 _FIRST_BAR_OFFSET: Final = 0x10
+HEADER_BYTES: Final = _FIRST_BAR_OFFSET + 4 * _BAR_COUNT
 _BAR_IS_IO = 0x1
 _BAR_IS_64_BIT = 0x4
 # linux include/linux/ioport.h
@@ -44,8 +47,8 @@ def read_device_facts(directory: Path, *, has_failed: bool = False) -> DeviceFac
     if not (entries := list_directory(directory)):
         return DeviceFacts(is_present=False)
     is_suspended = is_runtime_suspended(directory)
-    header = None if is_suspended and not has_failed else _read_header(directory / "config")
-    responds = None if header is None else bool(header[_COMMAND_OFFSET:].strip(b"\xff"))
+    header = None if is_suspended and not has_failed else _read_header(directory)
+    responds = None if header is None else shows_response(header)
     driver = link_target_name(directory / "driver")
     is_endpoint = "pci_bus" not in entries
     exported = _read_exported_states(
@@ -56,11 +59,14 @@ def read_device_facts(directory: Path, *, has_failed: bool = False) -> DeviceFac
     return DeviceFacts(
         responds=responds,
         has_unassigned_bar=has_unassigned_bar,
-        has_cleared_bars=header is not None and is_endpoint and _has_cleared_bars(header),
+        has_cleared_bars=header is not None
+        and is_endpoint
+        and has_cleared_bars(header, partial(_lacks_bars, directory)),
         has_dma_and_interrupts=has_unassigned_bar and is_bus_master and has_interrupts(directory),
         driver=driver,
         exported=tuple(exported) if driver else (),
         is_opened=_is_opened(directory, driver, header if responds else None),
+        reset_methods=_read_reset_methods(directory, entries),
     )
 
 
@@ -78,21 +84,43 @@ def has_interrupts(directory: Path) -> bool:
     return any(directory.glob("msi_irqs/*"))
 
 
-def _read_header(file: Path) -> bytes | None:
-    size = _FIRST_BAR_OFFSET + 4 * _BAR_COUNT
+def _read_header(directory: Path) -> bytes | None:
+    """Return the header up to its last BAR; None if there is no file with that much."""
     try:
-        with os.fdopen(os.open(file, os.O_RDONLY | os.O_NONBLOCK), "rb", buffering=0) as config:  # a copy may be a FIFO
-            header = config.read(size)
+        header = read_start(directory, HEADER_BYTES)
     except OSError as error:
-        raise_if_local_error(error, file)
+        raise_if_local_error(error, directory / "config")
         return None
-    return header if header and len(header) == size else None
+    return header if len(header) == HEADER_BYTES else None
 
 
-def _has_cleared_bars(header: bytes) -> bool:
-    """Return whether decoding is off, and the BARs have only their type bits."""
+def shows_response(header: bytes) -> bool:
+    """Return whether a function has answered the read of its header. One that is not ready has not."""
+    return bool(header[_COMMAND_OFFSET:].strip(b"\xff"))
+
+
+def has_cleared_bars(header: bytes, lacks_assigned_bars: Callable[[], bool]) -> bool:
+    """Return whether decoding is off, and the BARs have only their type bits, or not the kernel's addresses."""
     bars = struct.unpack_from(f"<{_BAR_COUNT}I", header, _FIRST_BAR_OFFSET)
-    return not header[_COMMAND_OFFSET] & _DECODING_OR_MASTERING and any(bars) and not has_address(bars)
+    if header[_COMMAND_OFFSET] & _DECODING_OR_MASTERING:
+        return False
+    return (any(bars) and not has_address(bars)) or lacks_assigned_bars()
+
+
+def _lacks_bars(directory: Path) -> bool:
+    from holdfast.shared.handover.slot import SysfsFunction, is_unconfigured  # noqa: PLC0415 - rarely needed
+
+    with contextlib.suppress(OSError, ValueError):  # a damaged copy
+        return link_target_name(directory / "physfn") is None and is_unconfigured(SysfsFunction(directory))
+    return False
+
+
+def _read_reset_methods(directory: Path, entries: tuple[str, ...]) -> tuple[str, ...] | None:
+    """Return None before Linux 5.15, which shows only whether it has a method."""
+    if "reset" not in entries:
+        return ()
+    methods = read_text(directory / "reset_method")
+    return None if methods is None else tuple(methods.split())
 
 
 def _has_unassigned_bar(directory: Path, header: bytes | None) -> bool:

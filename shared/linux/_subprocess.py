@@ -22,13 +22,13 @@ async def write_in_subprocess(file: Path, text: str) -> bool:
     return await run_in_subprocess("dd", "status=none", f"of={file}", "conv=notrunc,nocreat", text=text)
 
 
-async def run_in_subprocess(*command: str, text: str = "", stdin: int | None = None) -> bool:
+async def run_in_subprocess(*command: str, text: str = "") -> bool:
     """Run a command that accesses the kernel. Return False if its target is gone. Raises SysfsError.
 
-    Its input is the descriptor `stdin`, or else the line `text`.
+    Its input is the line `text`.
     """
     with _as_sysfs_error(command):
-        stdin = _pipe_with_line(text) if stdin is None else os.dup(stdin)
+        stdin = _pipe_with_line(text)
         try:
             process = await _start_process(command, stdin)
         finally:

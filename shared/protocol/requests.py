@@ -393,6 +393,8 @@ class DeviceReport(Message, frozen=True, tag="device"):
     condition: str
     why: str = ""
     driver: str | None = None
+    # The methods with which the host's kernel would reset it, in that order, if they are known.
+    reset_methods: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class CardReport(Message, frozen=True, tag="card"):

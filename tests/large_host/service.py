@@ -4,7 +4,6 @@ The service's lowest layer is wrapped, so that the stand-in kernel sees every wr
 write is appended to ROOT/trace. The wrappers use private names, which the checkout under test must have too.
 """
 
-import asyncio
 import os
 import runpy
 import socket
@@ -60,52 +59,63 @@ def _use_root(root: Path) -> None:
     _replace(disk_claims.is_claimed, lambda _node, _number: False)  # the disks have no device nodes
 
 
-def _wrap_config_space(kernel: StandInKernel, trace: int) -> None:
-    read_config, write_config = config_space.read_config, config_space.write_config
+def _trace_reads(kernel: StandInKernel, trace: int) -> None:
+    from holdfast.shared.config_space.sysfs import read_raw  # noqa: PLC0415 - earlier releases run untraced
 
-    def read(file: Path, offset: int, length: int) -> bytes:
-        os.write(trace, f"read {file.parent.name} {length}\n".encode())
-        kernel.wait_until_accessible(file)
+    def read(file: str, ranges: list[tuple[int, int]]) -> list[bytes]:
+        length = sum(length for _, length in ranges)
+        os.write(trace, f"read {Path(file).parent.name} {length}\n".encode())
+        kernel.wait_until_accessible(Path(file))
         if length > _HEADER_BYTES:
             time.sleep(length / 4 * _DWORD_S)
-        return read_config(file, offset, length)
+        return read_raw(file, ranges)
+
+    _replace(read_raw, read)
+
+
+def _wrap_config_space(kernel: StandInKernel, trace: int) -> None:
+    write_config = config_space.write_config
 
     def write(file: Path, offset: int, data: bytes) -> None:
         kernel.wait_until_accessible(file)
         write_config(file, offset, kernel.config_written(file, offset, data))
 
     if UNTRACED not in os.environ:
-        _replace(read_config, read)
+        _trace_reads(kernel, trace)
     _replace(write_config, write)
     access_pool._ConfigAccessBatch.is_blocked_in_kernel = lambda access: access._thread_id in kernel.blocked_threads
 
 
 def _wrap_attributes(kernel: StandInKernel) -> None:
-    write_text, run_in_subprocess = _sysfs.write_text, _subprocess.run_in_subprocess
+    write_text = _sysfs.write_text
+    run_in_subprocess, run_with_confirmation = _subprocess.run_in_subprocess, _subprocess.run_with_confirmation
 
     def write(file: Path, text: str) -> bool:
         if written := write_text(file, text):
             kernel.attribute_written(file, text)
         return written
 
-    async def run(*command: str, text: str = "", stdin: int | None = None) -> bool:
-        if stdin is not None:
-            await asyncio.to_thread(lambda: kernel.wait_until_accessible(Path(f"/proc/self/fd/{stdin}").readlink()))
-        succeeded = await run_in_subprocess(*command, text=text, stdin=stdin)
+    async def run(*command: str, **options: Any) -> bool:
+        return report(command, options.get("text", ""), await run_in_subprocess(*command, **options))
+
+    async def run_confirmed(*command: str, **options: Any) -> bool:
+        succeeded = await run_with_confirmation(*command, **options)
+        return report(command, "", succeeded) if command[-2].endswith("/unbind") else succeeded
+
+    def report(command: tuple[str, ...], text: str, succeeded: bool) -> bool:
         match command:
             case ("sh", "-c", script, _, *words) if "while" in script:
                 for file, line in zip(words[::2], words[1::2], strict=True):
                     kernel.attribute_written(Path(file), line)
             case ("sh", "-c", _, _, file, service):
                 kernel.attribute_written(Path(file), service)
-            case ("dd", _, operand, *_) if operand.startswith("if="):
-                await asyncio.to_thread(kernel.wait_until_accessible, Path(operand.removeprefix("if=")))
             case ("dd", _, operand, *_) if succeeded:
                 kernel.attribute_written(Path(operand.removeprefix("of=")), text)
         return succeeded
 
     _replace(write_text, write)
     _replace(run_in_subprocess, run)
+    _replace(run_with_confirmation, run_confirmed)
 
 
 def _wrap_hand_overs(kernel: StandInKernel) -> None:

@@ -78,15 +78,16 @@ async def test_the_files_that_are_new_in_0_7_0_open_whole(run):
     assert contains(orders | {"format": 2, "identities": orders["encoded_identities"]}, old)
 
 
-async def test_the_orders_of_0_8_0_open_whole_and_new_ones_disarm_its_watchdog():
-    """That watchdog may have taken in-band presence for pins. It exits when it reads a format above 3."""
+@pytest.mark.parametrize("number", [3, 4], ids=["0.8.0", "0.9.0"])
+async def test_earlier_orders_open_whole_and_new_ones_disarm_their_watchdog(number):
+    """A watchdog exits when it reads a format above its own."""
     old = {
-        "deadline": 110.0, "renewed_at": 100.0, "format": 3, "slots": [str(PORT)],
+        "deadline": 110.0, "renewed_at": 100.0, "format": number, "slots": [str(PORT)],
         "identities": {str(CARD): {"0": 0xA808144D}}, "ranks": {}, "leased": {}, "fabric_pid": 7, "grace_s": 0.1,
         "is_hotplug_late": False, "recovering": [str(PORT)],
     }  # fmt: skip
     orders = json.loads(json.dumps(parse_orders(json.dumps(old).encode())._asdict()))
-    assert contains(orders | {"format": 3, "identities": orders["encoded_identities"]}, old)
+    assert contains(orders | {"format": number, "identities": orders["encoded_identities"]}, old)
     assert old["format"] < ORDERS_FORMAT
 
 

@@ -170,7 +170,7 @@ async def test_all_live_detectors_report_a_slot_whose_driver_was_unbound(tmp_pat
     for detector in (fabric, doctor, page, audit):
         rig = await FabricRig(tmp_path / detector.__name__, KernelHost()).start()
         await rig.hardware.kernel.unbind_services(OTHER, PortService.HOTPLUG)
-        rig.hardware.set(OTHER, reg.PM_CONTROL, power_state)
+        rig.hardware.machine.board.find_function(OTHER).set_runtime_suspended(power_state == reg.PM_D3HOT)
         answers[detector.__name__] = await detector(rig)
         rig.ledger.close()
     assert answers == dict.fromkeys(answers, True)
@@ -183,7 +183,7 @@ async def test_suspended_port_needs_no_hotplug_interrupts(tmp_path: Path, power_
     rig = await FabricRig(tmp_path / "ledger", KernelHost()).start()
     control = rig.hardware.get(OTHER, reg.SLOT_CONTROL)
     rig.hardware.set(OTHER, reg.SLOT_CONTROL, control & ~int(reg.SlotControl.HOTPLUG_INTERRUPT_ENABLE))
-    rig.hardware.set(OTHER, reg.PM_CONTROL, power_state)
+    rig.hardware.machine.board.find_function(OTHER).set_runtime_suspended(power_state == reg.PM_D3HOT)
     findings = (await read_host(RigSession(rig))).evaluation.findings
     rig.ledger.close()
     assert [(item.function, item.check) for item in findings if item.severity != "note"] == problems

@@ -129,18 +129,18 @@ def _scan_dump(sources: ScanSources) -> tuple[HealthScan, ServiceScan]:
 
 
 def _scan_tree(sources: ScanSources) -> tuple[HealthScan, ServiceScan]:
-    source, dump, observation = _observe_registers(sources)
+    leases, ledger_findings = read_ledger(sources.ledger)
+    source, dump, observation = _observe_registers(sources, leases)
     services = read_services(
         sources.target, sources.ledger, names_nats=sources.names_nats, is_local_host=sources.is_local_host
     )
-    leases, ledger_findings = read_ledger(sources.ledger)
     cards = _read_cards(sources, leases)
     first = evaluate(msgspec.structs.replace(observation, faults=cards.faults))
     troubled = {fault.function for fault in cards.faults}
     before = leases
     if troubled or needs_second_reading(first, Evaluation()):
         time.sleep(_RESCAN_DELAY_S)
-        source, dump, observation = _observe_registers(sources)
+        source, dump, observation = _observe_registers(sources, leases)
         cards = _read_cards(sources, leases)
         faults = tuple(fault for fault in cards.faults if fault.function in troubled)
         observation = msgspec.structs.replace(observation, faults=faults)
@@ -219,8 +219,12 @@ def _is_same_loss(logged: AuditFinding, recorded: AuditFinding, views: FunctionV
     return function is not None and (function == port or (port in views and views[port].function.routes_to(function)))
 
 
-def _observe_registers(sources: ScanSources) -> tuple[str, HostDump, HostObservation]:
-    loaded = read_offline_source(sources.lspci, sources.sysfs_tree, low_impact=True)
+def _observe_registers(sources: ScanSources, leases: LeaseList | None = None) -> tuple[str, HostDump, HostObservation]:
+    """Read all functions but the cards that a running fabric has leased."""
+    leased = [] if leases is None else [lease.port for lease in leases.leases if lease.reserves_card]
+    if leased and not (sources.is_local_host and find_fabric_process(sources.ledger).is_running):
+        leased = []
+    loaded = read_offline_source(sources.lspci, sources.sysfs_tree, low_impact=True, leased=leased)
     assert loaded is not None
     source, dump = loaded
     observation = observe_dump(dump, is_whole_host=sources.lspci is None)

@@ -3,13 +3,14 @@
 import contextlib
 import shutil
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Annotated, Final
 
 from holdfast.shared.base.errors import UsageError
 from holdfast.shared.files.limits import MAX_DUMP_BYTES, LimitError
 from holdfast.shared.health_rules.image import DumpError, HostDump
+from holdfast.shared.pcie import Address
 from holdfast.shared.terminal.output import read_input_file
 from holdfast.shared.terminal.parameters import Option
 from holdfast.shared.text.printable import escape_undecodable
@@ -33,11 +34,11 @@ SysfsOption = Annotated[
 
 
 def read_offline_source(
-    lspci: Path | None, sysfs: Path | None, *, low_impact: bool = False
+    lspci: Path | None, sysfs: Path | None, *, low_impact: bool = False, leased: Collection[Address] = ()
 ) -> tuple[str, HostDump] | None:
     """Return the name and content of the selected source, or None if neither option is set. Raises Failure.
 
-    For `low_impact`, see `read_sysfs_tree`.
+    For `low_impact` and `leased`, see `read_sysfs_tree`.
     """
     if lspci is not None and sysfs is not None:
         raise UsageError("--lspci and --sysfs are mutually exclusive")
@@ -47,7 +48,7 @@ def read_offline_source(
             return source, parse_lspci_file(content)
         if sysfs is not None:
             source = escape_undecodable(str(sysfs))
-            return source, read_sysfs_tree(sysfs, low_impact=low_impact)
+            return source, read_sysfs_tree(sysfs, low_impact=low_impact, leased=leased)
     except (DumpError, LimitError) as error:
         raise UsageError(f"{source}: {error}") from error
     return None

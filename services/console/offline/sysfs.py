@@ -5,10 +5,11 @@ Nothing is written. The `driver` link names the bound driver. A bound port servi
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Final
 
+from holdfast.shared.config_space.sysfs import iter_with_links_watched, read_image
 from holdfast.shared.files.limits import MAX_DUMP_FUNCTIONS, check_count
 from holdfast.shared.health_rules.image import ConfigImage, DumpError, HostDump
 from holdfast.shared.linux import (
@@ -27,11 +28,12 @@ _FUNCTION_DIRECTORY_REGEX: Final = re.compile(r"[0-9a-f]{4,8}:[0-9a-f]{2}:[01][0
 _HOTPLUG_SERVICE_BIT: Final = 0x04  # PCIE_PORT_SERVICE_HP (linux drivers/pci/pcie/portdrv.h)
 
 
-def read_sysfs_tree(root: Path, *, low_impact: bool = False) -> HostDump:
+def read_sysfs_tree(root: Path, *, low_impact: bool = False, leased: Collection[Address] = ()) -> HostDump:
     """Read every function below `root`. Raises DumpError if no function is readable, and LimitError.
 
     `low_impact` is for periodic health checks. It skips runtime-suspended devices that the kernel would wake to read
-    them, and virtual functions, which have no port and no errors of their own.
+    them, and virtual functions, which have no port and no errors of their own. The endpoints at and below the ports
+    that are `leased` are left to the owners of those leases.
     """
     if not root.is_dir():
         raise DumpError("not a directory" if root.exists() else "no such directory")
@@ -47,7 +49,8 @@ def read_sysfs_tree(root: Path, *, low_impact: bool = False) -> HostDump:
     virtual = []
     suspended = []
     active_buses: set[tuple[int, int]] = set()  # a port sorts before the functions below it
-    for directory in directories:
+    withheld = [directory.name for directory in directories if leased and _is_leased_endpoint(directory, leased)]
+    for directory in iter_with_links_watched([item for item in directories if item.name not in withheld]):
         try:
             if low_impact and link_target_name(directory / "physfn") is not None:
                 virtual.append(directory.name)
@@ -63,7 +66,15 @@ def read_sysfs_tree(root: Path, *, low_impact: bool = False) -> HostDump:
         raise DumpError(f"none of the {len(unreadable)} functions can be read; {first}: {unreadable[first]}")
     if not images:
         raise DumpError(f"none of the {len(directories)} functions was read: all are suspended or virtual")
-    return HostDump(tuple(images), unreadable, (*virtual, *suspended), tuple(suspended))
+    return HostDump(
+        tuple(images), unreadable, (*virtual, *suspended, *withheld), tuple(suspended), withheld=(*withheld,)
+    )
+
+
+def _is_leased_endpoint(directory: Path, leased: Collection[Address]) -> bool:
+    if (directory / "pci_bus").exists() or link_target_name(directory / "physfn") is not None:
+        return False
+    return not {*map(str, leased)}.isdisjoint(resolve_links(directory).parts)
 
 
 def _may_wake_on_read(directory: Path, active_buses: set[tuple[int, int]]) -> bool:
@@ -103,15 +114,15 @@ def read_function(directory: Path) -> ConfigImage:
     if not file.is_file():  # reading a FIFO would block
         raise DumpError("no `config` file")
     try:
-        with file.open("rb") as config_file:
-            config = config_file.read(CONFIG_SPACE_SIZE + 1)
+        size = file.stat().st_size
+        config = read_image(directory)
         # In a copy, the size of the file may be the result of a truncation.
         is_size_limited_by_kernel = len(config) < CONFIG_SPACE_SIZE and file.resolve().is_relative_to("/sys")
-        is_size_limited_by_kernel = is_size_limited_by_kernel and file.stat().st_size == len(config)
+        is_size_limited_by_kernel = is_size_limited_by_kernel and size == len(config)
     except OSError as error:
         raise DumpError(f"`config` cannot be read: {error.strerror}") from error
-    if not 0 < len(config) <= CONFIG_SPACE_SIZE:
-        raise DumpError(f"`config` {'has more than 4096 bytes' if config else 'is empty'}")
+    if not 0 < size <= CONFIG_SPACE_SIZE:
+        raise DumpError(f"`config` {'has more than 4096 bytes' if size else 'is empty'}")
     driver = link_target_name(directory / "driver")
     has_hotplug_driver = driver is not None and _has_hotplug_service(directory)
     address = Address.parse(directory.name)

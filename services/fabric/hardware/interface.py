@@ -92,6 +92,13 @@ class ConfigWrite(NamedTuple):
     data: bytes
 
 
+class Placement(NamedTuple):
+    """Where a function is, which sysfs shows without a config request."""
+
+    parent: Address | None
+    is_virtual: bool = False
+
+
 class Resources(NamedTuple):
     """The resources of a function, as assigned at its enumeration."""
 
@@ -318,7 +325,10 @@ class Hardware(Protocol):
         """Return the resources of a function. This does not access it."""
 
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:
-        """Read the spans in order, as one step. A read that is not completed returns all ones."""
+        """Read the spans in order, as one step, as far as `config_space.guard` allows.
+
+        A read that is not completed, or not made, returns all ones or RRS.
+        """
 
     async def poll(
         self, spans: Sequence[ConfigSpan], interval_s: float, is_done: Callable[[tuple[bytes, ...]], bool]

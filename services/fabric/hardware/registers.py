@@ -28,6 +28,7 @@ from holdfast.shared.pcie import (
 )
 from holdfast.shared.pcie.registers import HEADER_TYPE, SLOT_STATUS, VENDOR_ID, HeaderType, SlotCapabilities, SlotStatus
 from holdfast.shared.protocol.fabric import KERNEL_VERBS, WRITE_VERBS, Operation, PortService, Verb
+from holdfast.shared.recovery import is_ready_response
 
 from .interface import ConfigSpan, ConfigWrite, Hardware
 from .register_bits import affects_only_reporting, clears_slot_events, rw1c_bits_at, writes_slot_control
@@ -86,7 +87,9 @@ class RegisterAccessor:
             (*presence, *(ConfigSpan(write.function, write.offset, write.width) for _, write in writes))
         )
         responding = {
-            function.address for function, answer in zip(functions, read_values, strict=False) if is_answered(answer)
+            function.address
+            for function, answer in zip(functions, read_values, strict=False)
+            if is_ready_response(answer)
         }
         values = [
             _value_to_write(function, write, before) if function.address in responding else NO_ANSWER
@@ -155,7 +158,7 @@ class RegisterAccessor:
         return is_answered(await self.read(address, VENDOR_ID.offset, VENDOR_ID.width))
 
     async def read_config_images(self, addresses: Sequence[Address]) -> dict[Address, bytes]:
-        """Read the whole config space of each function; all ones if it does not respond."""
+        """Read the header and the capabilities of each function; all ones if it does not respond."""
         images = await self._hardware.read(
             *(ConfigSpan(address, 0, registers.CONFIG_SPACE_SIZE) for address in addresses)
         )

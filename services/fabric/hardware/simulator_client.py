@@ -28,6 +28,7 @@ from .interface import (
     HardwareLost,
     HostInfo,
     InterruptRaised,
+    Placement,
     Resources,
 )
 from .no_kernel import NoKernel
@@ -50,7 +51,10 @@ class SimulatorRequestError(Exception):
 
 
 class SimulatorClient:
-    """The simulator as `Hardware`. `run` maintains the connection, and reports when it is made and lost."""
+    """The simulator's config space, for `GuardedHardware`.
+
+    `run` maintains the connection, and reports when it is made and lost.
+    """
 
     poll = poll_by_reading
 
@@ -65,6 +69,17 @@ class SimulatorClient:
         """Return the functions that respond; none while disconnected."""
         addresses = await self._request("enumerate")
         return () if addresses is None else tuple(Address.parse(text) for text in addresses)
+
+    async def read_placements(self) -> dict[Address, Placement]:
+        """Return where each function is; nothing while disconnected, or if the simulator is older than 0.10.0."""
+        try:
+            rows = await self._request("placements") or ()
+        except SimulatorRequestError:
+            return {}  # its links are then not checked before a read, as in that simulator's own release
+        return {
+            Address.parse(address): Placement(None if parent is None else Address.parse(parent), is_virtual)
+            for address, parent, is_virtual in rows
+        }
 
     async def read_resources(self, function: Address) -> Resources:
         """Return the resources of a function; none while disconnected, or if the simulator is older than 0.8.0."""

@@ -29,10 +29,12 @@ from holdfast.services.fabric.rules.register_rules import (
     writes_reset_bit,
 )
 from holdfast.shared.pcie import NO_ANSWER, Address, Function, RegisterValue, Topology, is_answered, values_to_wire
+from holdfast.shared.pcie.registers import COMMAND
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.config_access import read_port_view, run_operations
 from holdfast.shared.protocol.events import LeaseExecuted, LeaseMasked, QuarantineReleased, RegisterAccess
 from holdfast.shared.protocol.fabric import WRITE_VERBS, Lease, Operation, Precondition, Priority, SavedSlot, Verb
+from holdfast.shared.recovery import DISABLED_COMMAND
 
 
 async def check_and_mask(
@@ -142,6 +144,11 @@ def _update_snapshot(snapshot: FunctionSnapshot, operation: Operation, value: in
     address = snapshot.function.address
     if lease.priority is not Priority.SLOT_OPERATION and writes_power_off(operation, snapshot.function):
         return snapshot  # a power cycle: if a recovery above resets the port meanwhile, it must restore the power
+    if lease.priority is not Priority.SLOT_OPERATION and (operation.offset, value) == (
+        COMMAND.offset,
+        DISABLED_COMMAND,
+    ):
+        return snapshot  # likewise for a function that is stopped for its reset
     is_masked = lease_masks_slot(lease, snapshot.function) or address in lease.quarantined
     saved_reporting = next((saved for saved in lease.saved_reporting if saved.function == address), None)
     return snapshot_after_write(snapshot, operation, value, keep_enables=is_masked, saved_reporting=saved_reporting)

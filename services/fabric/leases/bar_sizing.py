@@ -56,7 +56,7 @@ async def size_bars(lease: Lease, saved: SavedFunction, function: Function) -> d
     await store_functions(lease, (replace(saved, is_being_sized=True),), sync=False)
     _, _, values, _, (command,) = await run_operation_groups(
         (
-            [write_op(function, reg.COMMAND, 0)],
+            [write_op(function, reg.COMMAND, command_before & reg.Command.INTX_DISABLE)],
             [write_op_at(address, offset, _DWORD, value) for offset, value in ones.items()],
             read_bars,
             [write_op_at(address, offset, _DWORD, value) for offset, value in zip(offsets, originals, strict=True)],

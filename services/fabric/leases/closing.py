@@ -227,7 +227,7 @@ async def _updated_snapshots(
             renewed[port] = msgspec.structs.replace(previous, link=link)
     accepted = {outcome.function for outcome in closed.outcomes if _has_accepted_change(outcome)}
     if accepted:
-        enumeration: EnumerationResult = await EnumerateFunctions(lease.port)
+        enumeration: EnumerationResult = await EnumerateFunctions(lease.port, lease.id)
         for new in (snapshot for snapshot in enumeration.snapshots if snapshot.function.address in accepted):
             previous = renewed.get(new.function.address) or state.snapshot_of(new.function.address)
             renewed[new.function.address] = new if previous is None else _with_new_identity(previous, new)

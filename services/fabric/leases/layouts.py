@@ -4,7 +4,7 @@ Each coroutine with a `state` runs as one command, with the lease's lock held. A
 roll forward continues, so that no later holder restores the registers of the old layout.
 """
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -24,9 +24,11 @@ from holdfast.services.fabric.rules.layout import (
     decode_all_bars,
     list_addresses,
     list_needed_sizes,
+    list_resizable_bars,
     list_starts,
     list_unassigned,
 )
+from holdfast.shared.handover.lost_config import ValidAddresses
 from holdfast.shared.pcie import FIRMWARE_FIELDS, Address, Function, IdentityField, Topology, is_answered
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.pcie.bars import Bar
@@ -40,7 +42,7 @@ from holdfast.shared.protocol.config_access import (
 )
 from holdfast.shared.protocol.fabric import LayoutChange, Lease, SavedFunction, Scope
 from holdfast.shared.protocol.requests import Cause
-from holdfast.shared.recovery import CheckedCard
+from holdfast.shared.recovery import CheckedCard, decode_valid_addresses, list_saved_bars, window_read_ops
 
 from .bar_sizing import find_forgotten_bars, size_bars, store_functions
 
@@ -135,7 +137,7 @@ async def check_card(state: FabricState, lease: Lease, addresses: Collection[Add
     port = _find_port(card, topology)
     if port is None:
         return CheckedCard(lease, topology)
-    enumeration: EnumerationResult = await EnumerateFunctions(port.address)
+    enumeration: EnumerationResult = await EnumerateFunctions(port.address, lease.id)
     found = {now.function.address: now for now in enumeration.snapshots if _is_on_card(now.function)}
     present = [saved for saved in card if saved.address in found]
     if not present or _is_other_card(lease, present, found):
@@ -234,7 +236,7 @@ async def _check_function(
     known = topology.get(saved.address)
     old = EnumeratedLayout(known, saved, resources)
     bars = _decode_saved_bars(now)
-    addresses = list_addresses(bars)
+    addresses = list_addresses(bars, await _read_valid_addresses(known, topology, list_saved_bars(saved)))
     has_moved = not addresses <= list_addresses(old.bars)
     fields = await _read_fixed_fields(function)
     is_multi_function = bool(fields.get(MULTI_FUNCTION))
@@ -256,9 +258,10 @@ async def _check_function(
     masks: Mapping[int, Bar] = {}
     if resources.ranges and (is_blank or is_idle):
         masks = await size_bars(lease, saved, function)
-        if any(old.compare_sizes(masks)):  # a function may drop a write just after it has become ready
+        resizable = list_resizable_bars(function, now.registers)
+        if any(old.compare_sizes(masks, resizable)):  # a function may drop a write just after it has become ready
             masks = await size_bars(lease, saved, function)
-        differences += old.compare_sizes(masks)
+        differences += old.compare_sizes(masks, resizable)
     if resources.is_driverless and any(difference.impact is Impact.STALE for difference in differences):
         # A tool may have restored this bit. After the enumeration it must show that a driver has started the function.
         await clear_bit(function, reg.COMMAND, reg.Command.BUS_MASTER)
@@ -268,6 +271,12 @@ async def _check_function(
         was_blank=is_blank and bool(masks),
         is_multi_function=is_multi_function,
     )
+
+
+async def _read_valid_addresses(
+    function: Function, topology: Topology, saved_bars: Sequence[int] = ()
+) -> ValidAddresses:
+    return decode_valid_addresses(await run_operations(window_read_ops(function, topology)), saved_bars)
 
 
 def _decode_saved_bars(snapshot: FunctionSnapshot) -> dict[int, Bar]:
@@ -340,7 +349,7 @@ async def save_scanned_card(
     state: FabricState, lease: Lease, port: Address, enumerated: Collection[Address]
 ) -> tuple[Lease, Topology]:
     """Add the new functions below a port to the lease, and replace the saved state of those `enumerated` again."""
-    enumeration: EnumerationResult = await EnumerateFunctions(port)
+    enumeration: EnumerationResult = await EnumerateFunctions(port, lease.id)
     before = {saved.address: saved for saved in lease.functions}
     removed = {
         function.address
@@ -362,14 +371,17 @@ async def save_scanned_card(
     update = FunctionsUpdated(updated=tuple(scanned.values()), removed=tuple(sorted(gone)))
     state = await PersistEntry(update, sync=False)
     changed = [
-        await _save_anew(before.get(address), now, is_enumerated=bool(removed)) for address, now in scanned.items()
+        await _save_anew(before.get(address), now, state.topology, is_enumerated=bool(removed))
+        for address, now in scanned.items()
     ]
     remaining = replace(lease, functions=tuple(saved for saved in lease.functions if saved.address not in gone))
     lease = await store_functions(remaining, await save_layouts(changed, state.topology, lease.cause))
     return lease, state.topology
 
 
-async def _save_anew(saved: SavedFunction | None, now: FunctionSnapshot, *, is_enumerated: bool) -> SavedFunction:
+async def _save_anew(
+    saved: SavedFunction | None, now: FunctionSnapshot, topology: Topology, *, is_enumerated: bool
+) -> SavedFunction:
     """Keep the saved identity, so that the close still compares the card with the one from before the lease."""
     function = now.function
     bars = _decode_saved_bars(now)
@@ -377,7 +389,7 @@ async def _save_anew(saved: SavedFunction | None, now: FunctionSnapshot, *, is_e
     if saved is None:
         sizes = list_needed_sizes(await find_forgotten_bars(function, bars, resources), resources)
         added = LayoutChange(text=_ADDED_TEXT, is_added=True, bar_sizes=sizes if any(sizes) else ())
-        if list_starts(resources) and not list_addresses(bars):
+        if list_starts(resources) and not list_addresses(bars, await _read_valid_addresses(function, topology)):
             # The tool of a hold has had it added, and has then reset it. Only the kernel knows its registers.
             stale = replace(added, is_stale=True)
             return SavedFunction(address=function.address, identity=function.identity, layout_change=stale)

@@ -1,6 +1,7 @@
 """Answer the queries that any role may send. They change nothing, and no lease blocks them."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import compress
 from typing import Any, Final
 
 import msgspec
@@ -12,7 +13,7 @@ from holdfast.services.fabric.rules.driver_resets import find_colliding_drivers
 from holdfast.services.fabric.rules.heartbeats import HeartbeatTracker, heartbeat_age, quarantine_activity_key
 from holdfast.services.fabric.rules.in_use import list_risks
 from holdfast.services.fabric.rules.register_rules import find_format_error
-from holdfast.shared.pcie import Address, Topology, values_to_wire
+from holdfast.shared.pcie import NO_ANSWER, Address, Topology, values_to_wire
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.config_access import run_in_lockstep, run_operations
 from holdfast.shared.protocol.fabric import (
@@ -65,8 +66,11 @@ async def preview_lease(state: FabricState, query: PreviewLease) -> PreviewReply
     )
 
 
-async def read_registers(state: FabricState, request: ReadRegisters) -> ReadReply:
-    """Read registers of any function."""
+async def read_registers(state: FabricState, request: ReadRegisters, recovering: Iterable[Address] = ()) -> ReadReply:
+    """Read registers, except of the cards that another party holds, resets or recovers.
+
+    `recovering`: the ports at which the kernel is known to do so, perhaps still without a lease.
+    """
     for operation in request.operations:
         if operation.verb not in READ_ONLY_VERBS:
             return make_refusal(
@@ -77,7 +81,12 @@ async def read_registers(state: FabricState, request: ReadRegisters) -> ReadRepl
         problem = find_format_error(operation) if operation.verb is Verb.READ else ""
         if problem:
             return make_refusal(Reason.MALFORMED, problem)
-    return RegisterValues(values=values_to_wire(await run_operations(request.operations)))
+    reserved = state.list_reserved_functions(except_for=request.owner_of or None)
+    below = (function for port in recovering for function in state.topology.descendants(port))
+    reserved |= {function.address for function in below if not function.kind.is_bridge}
+    is_allowed = [item.verb is not Verb.READ or item.function not in reserved for item in request.operations]
+    values = iter(await run_operations(compress(request.operations, is_allowed)))
+    return RegisterValues(values=values_to_wire(next(values) if allowed else NO_ANSWER for allowed in is_allowed))
 
 
 async def read_port_states(
@@ -89,7 +98,10 @@ async def read_port_states(
     """
     ports = tuple({request.port: None for request in requests if state.topology.find(request.port) is not None})
     before = await QueryKernelActivity(ports)
-    replies = await run_in_lockstep(*(read_port_state(state, request, activity, now) for request in requests))
+    recovering = {port for port, port_activity in before.items() if port_activity is KernelActivity.RECOVERING}
+    replies = await run_in_lockstep(
+        *(read_port_state(state, request, activity, now, recovering & {request.port}) for request in requests)
+    )
     after = await QueryKernelActivity(
         tuple(port for port, port_activity in before.items() if port_activity is KernelActivity.IDLE)
     )
@@ -108,12 +120,16 @@ def with_lease_list_fields(reply: PortStateReply, fields: Mapping[str, Any]) -> 
 
 
 async def read_port_state(
-    state: FabricState, request: ReadPortState, activity: HeartbeatTracker, now: float
+    state: FabricState,
+    request: ReadPortState,
+    activity: HeartbeatTracker,
+    now: float,
+    recovering: Iterable[Address] = (),
 ) -> PortStateReply:
     """Read a port's registers, together with the leases and quarantines on, above and below it."""
     if state.topology.find(request.port) is None:
         return make_refusal(Reason.UNKNOWN_PORT, f"no function at {request.port}")
-    registers = await read_registers(state, ReadRegisters(operations=request.operations))
+    registers = await read_registers(state, ReadRegisters(operations=request.operations), recovering)
     if isinstance(registers, Refused):
         return registers
     selects_port = related_ports_filter(state.topology, request.port)

@@ -24,7 +24,7 @@ from holdfast.shared.pcie.registers import (
     SriovControl,
 )
 from holdfast.shared.protocol.config_access import read_op, read_port_view, run_operations
-from holdfast.shared.protocol.fabric import Lease, Open, SavedFunction, SavedRegister, Scope
+from holdfast.shared.protocol.fabric import Lease, Open, Priority, SavedFunction, SavedRegister, Scope
 from holdfast.shared.protocol.requests import Cause
 
 
@@ -134,7 +134,7 @@ async def rescan_functions(
         listed = responding | enumeration.unresponsive_functions | enumeration.not_ready_functions
         hidden |= enumeration.unresponsive_functions | (unsettled & responding)
         if unread is not None:
-            unread |= listed - (responding - unsettled)
+            unread |= listed - (responding - unsettled) - state.list_reserved_functions()
         # One that pciehp has removed is gone, also below a contained port or during the kernel's recovery.
         hidden = frozenset(address for address in hidden if address in listed or _is_masked(state, address))
     snapshots = merge_enumeration(state, discovered, hidden, scanned)
@@ -204,7 +204,8 @@ async def _behind_latched_slots(state: FabricState, functions: Sequence[Function
 
 async def refresh_subtree_snapshots(state: FabricState, request: Open, port: Address) -> FabricState:
     """Snapshot a subtree as its drivers have configured it by now, so that a reset restores exactly that."""
-    if not state.topology.has_kernel or request.scope is Scope.NO_MASK:
+    may_reset = request.scope is not Scope.NO_MASK or request.priority is Priority.USER
+    if not (state.topology.has_kernel and may_reset):
         return state
     subtree = {function.address: function for function in state.topology.subtree(port)}
     enumeration = await EnumerateFunctions(port)
@@ -231,7 +232,7 @@ async def resave_after_unbind(state: FabricState, lease: Lease) -> Lease:
     """
     if not state.topology.has_kernel or lease.cause == Cause.SECOND_STAGE:
         return lease
-    enumeration: EnumerationResult = await EnumerateFunctions(lease.port)
+    enumeration: EnumerationResult = await EnumerateFunctions(lease.port, lease.id)
     current = {snapshot.function.address: snapshot for snapshot in enumeration.snapshots}
     resaved = (_snapshot_after_unbind(state, saved, current) for saved in lease.functions)
     renewed = msgspec.structs.replace(lease, functions=tuple(saved for saved in resaved if saved is not None))
@@ -258,7 +259,7 @@ def _snapshot_after_unbind(
     if current.function.identity != saved.identity:
         return saved
     if _memory_decode_state(current.registers) != _memory_decode_state(saved.registers):
-        # No driver moves a BAR or disables memory decoding. So there was a reset, and the earlier state is right.
+        # An unbind neither moves a BAR nor disables decoding. So there was a reset, and the earlier state is right.
         was_unbound = saved.address in state.pending_callbacks.unbind
         return _with_vfs_disabled(function, saved) if was_unbound else saved
     return msgspec.structs.replace(saved, registers=current.registers)

@@ -53,9 +53,13 @@ class AllocateFencingToken(msgspec.Struct, Effect[int], frozen=True):
 
 
 class EnumerateFunctions(msgspec.Struct, Effect[EnumerationResult], frozen=True):
-    """Enumerate all buses, or only the port `behind` and its subtree. The result lists the functions present now."""
+    """Enumerate all buses, or only the port `behind` and its subtree. The result lists the functions present now.
+
+    Endpoints that a lease reserves are not read, and count as not ready. `owner_of` is the id of the caller's lease.
+    """
 
     behind: Address | None = None
+    owner_of: str | None = None
 
 
 class ListKernelFunctions(msgspec.Struct, Effect[tuple[Address, ...]], frozen=True):

@@ -23,6 +23,7 @@ from holdfast.shared.protocol.fabric import (
     RetiredLease,
     Role,
     find_highest_quarantine,
+    list_reserved_functions,
 )
 from holdfast.shared.protocol.procedures import ResetApplied, RollForwardResult
 
@@ -216,6 +217,11 @@ class FabricState(msgspec.Struct, frozen=True, dict=True):
         path = topology.path_to_root(function)
         leases = [lease_state.lease for lease_state in self.leases if lease_state.lease.port in path]
         return tuple(sorted(leases, key=lambda lease: (-lease.priority, path.index(lease.port))))
+
+    def list_reserved_functions(self, except_for: str | None = None) -> frozenset[Address]:
+        """Return the endpoints that only the owner of a lease may read. `except_for`: the id of the reader's lease."""
+        leases = (item.lease for item in self.leases if item.lease.id != except_for and not item.from_earlier_boot)
+        return list_reserved_functions(leases, self.topology)
 
     @property
     def quarantined_ports(self) -> frozenset[Address]:

@@ -1,7 +1,4 @@
-"""Access config space through `/sys/bus/pci/devices/<function>/config`. Any call may block during a reset.
-
-An aligned access of 1, 2 or 4 bytes is one config request (drivers/pci/pci-sysfs.c, pci_read_config). Reads open the
-file read-only; only a write opens it for writing.
+"""Access a function's config space for the fabric. Any call may block during a reset.
 
 Offsets beyond the end of config space address the function's MSI-X table, which is in the memory of a BAR: `resource0`
 to `resource5`. The kernel forbids mapping a BAR that a driver has claimed, but the port driver claims none. If the port
@@ -10,68 +7,63 @@ is removed between the mapping and the access, SIGBUS kills this process, and th
 
 import contextlib
 import mmap
-import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from holdfast.shared.linux import (
-    GONE_ERRNOS,
-    SysfsError,
-    list_directory,
-    parse_address_or_none,
-    raise_if_local_error,
-    read_text,
-)
+from holdfast.shared.config_space import sysfs
+from holdfast.shared.linux import GONE_ERRNOS, SysfsError, raise_if_local_error, read_text, write_text
 from holdfast.shared.pcie import find_msi_x_table
-from holdfast.shared.pcie.registers import BAR, CONFIG_SPACE_SIZE, EXTENDED_START
+from holdfast.shared.pcie.registers import BAR, CONFIG_SPACE_SIZE, EXTENDED_START, HEADER_SIZE, STATUS, Status
 
-_UNPRIVILEGED_READ_BYTES: Final = 64  # the limit without CAP_SYS_ADMIN
 _ALL_ONES: Final = b"\xff"
 _DWORD_BYTES: Final = 4  # an MSI-X table allows no narrower access (§7.7.2)
 _BAR_FLAG_BITS: Final = 0xF  # §7.5.1.2.1
-_PRESENCE_CHECK_BYTES: Final = 8  # the IDs, and Command and Status for a virtual function
 
 
 class ConfigAccessError(SysfsError):
     """An access to config space failed in the kernel. The message names the file and the reason."""
 
 
-def read_config(file: Path, offset: int, length: int) -> bytes:
-    """Read `length` bytes: all ones if the function does not respond, and beyond conventional config space.
+def read_ranges(directory: Path, ranges: Sequence[tuple[int, int]]) -> list[bytes]:
+    """Read each offset and length; see `sysfs.read_ranges`. Raises ConfigAccessError and HostUnreadableError."""
+    if any(offset >= CONFIG_SPACE_SIZE for offset, _ in ranges):
+        return [read_config(directory / "config", offset, length) for offset, length in ranges]
+    with _as_access_error(directory):
+        return sysfs.read_ranges(directory, ranges)
 
-    An unresponsive function is detected with one read, because each of a thousand dword reads would take a timeout.
-    Raises ConfigAccessError and HostUnreadableError.
-    """
+
+def read_config(file: Path, offset: int, length: int) -> bytes:
+    """Read one range of the function with this config file. Raises as `read_ranges` does."""
     if offset >= CONFIG_SPACE_SIZE:
         return _read_msix_table(file, offset, length)
+    return read_ranges(file.parent, ((offset, length),))[0]
+
+
+@contextlib.contextmanager
+def _as_access_error(directory: Path) -> Iterator[None]:
     try:
-        descriptor = os.open(file, os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            if (
-                length > _PRESENCE_CHECK_BYTES
-                and os.pread(descriptor, _PRESENCE_CHECK_BYTES, 0) == _ALL_ONES * _PRESENCE_CHECK_BYTES
-            ):
-                return _ALL_ONES * length
-            return os.pread(descriptor, length, offset).ljust(length, _ALL_ONES)
-        finally:
-            os.close(descriptor)
+        yield
     except OSError as error:
-        if error.errno in GONE_ERRNOS:
-            return _ALL_ONES * length
-        raise_if_local_error(error, file)
-        raise ConfigAccessError(f"{file}: {error.strerror}") from error
+        raise_if_local_error(error, directory / "config")
+        raise ConfigAccessError(f"{directory}/config: {error.strerror}") from error
 
 
-def can_read_full_config(file: Path) -> bool:
-    """Return whether this process may read more than the header."""
+def can_read_full_config(directories: Iterable[Path]) -> bool:
+    """Return whether this process may read more than the header. Only a function with a capability shows that."""
     try:
-        with file.open("rb", buffering=0) as opened:
-            opened.seek(_UNPRIVILEGED_READ_BYTES)
-            return bool(opened.read(1))
+        for image in map(sysfs.read_image, directories):
+            if _has_capabilities(image) or len(image) == HEADER_SIZE:
+                return len(image) > HEADER_SIZE
     except OSError:
         return False
+    return True
+
+
+def _has_capabilities(image: bytes) -> bool:
+    status = image[STATUS.offset : STATUS.offset + STATUS.width].strip(_ALL_ONES)
+    return bool(status and status[0] & Status.CAPABILITIES_LIST)
 
 
 def write_config(file: Path, offset: int, data: bytes) -> None:
@@ -79,36 +71,39 @@ def write_config(file: Path, offset: int, data: bytes) -> None:
 
     Raises PermissionError under kernel lockdown, ConfigAccessError or HostUnreadableError. Nothing was written then.
     """
-    _resume_if_suspended(file.parent)
-    if offset >= CONFIG_SPACE_SIZE:
-        with _map_msix_table(file, mmap.PROT_READ | mmap.PROT_WRITE) as table:
-            if table:
-                table[(offset - CONFIG_SPACE_SIZE) // _DWORD_BYTES] = int.from_bytes(data, sys.byteorder)
-        return
-    try:
-        descriptor = os.open(file, os.O_WRONLY | os.O_CLOEXEC)
+    with _keep_resumed(file.parent):
+        if offset >= CONFIG_SPACE_SIZE:
+            _write_msix_table(file, offset, data)
+            return
         try:
-            os.pwrite(descriptor, data, offset)
-        finally:
-            os.close(descriptor)
-    except PermissionError:
-        raise
-    except OSError as error:
-        if error.errno not in GONE_ERRNOS:
-            raise_if_local_error(error, file)
-            raise ConfigAccessError(f"{file}: {error.strerror}") from error
+            sysfs.write_config(file.parent, offset, data)
+        except PermissionError:
+            raise
+        except OSError as error:
+            if error.errno not in GONE_ERRNOS:
+                raise_if_local_error(error, file)
+                raise ConfigAccessError(f"{file}: {error.strerror}") from error
 
 
-def _resume_if_suspended(port: Path) -> None:
-    """Resume a runtime-suspended port before a write, because resuming restores its earlier register values.
+@contextlib.contextmanager
+def _keep_resumed(port: Path) -> Iterator[None]:
+    """Resume a runtime-suspended port for a write, because resuming restores its earlier register values."""
+    if read_text(port / "power/runtime_status") != "suspended" or not (port / "pci_bus").is_dir():
+        yield
+        return
+    with contextlib.suppress(SysfsError):
+        write_text(port / "power/control", "on")
+    try:
+        yield
+    finally:
+        with contextlib.suppress(SysfsError):
+            write_text(port / "power/control", "auto")  # with any other value it would not have been suspended
 
-    Reading a function below a port resumes the port, and it suspends again by itself.
-    """
-    if read_text(port / "power/runtime_status") == "suspended":
-        for child in list_directory(port):
-            if parse_address_or_none(child) is not None:
-                read_config(port / child / "config", 0, 1)
-                return
+
+def _write_msix_table(config: Path, offset: int, data: bytes) -> None:
+    with _map_msix_table(config, mmap.PROT_READ | mmap.PROT_WRITE) as table:
+        if table:
+            table[(offset - CONFIG_SPACE_SIZE) // _DWORD_BYTES] = int.from_bytes(data, sys.byteorder)
 
 
 def _read_msix_table(config: Path, offset: int, length: int) -> bytes:

@@ -12,9 +12,9 @@ enumerated again once it responds.
 import asyncio
 import contextlib
 import itertools
-import os
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
+from operator import attrgetter
 from pathlib import Path
 from typing import Final, TypeAlias
 
@@ -31,8 +31,10 @@ from holdfast.services.fabric.hardware.interface import (
     PortServiceBound,
     Resources,
 )
+from holdfast.shared.config_space.guard import Response
+from holdfast.shared.config_space.sysfs import PolledRegister, iter_with_links_watched, may_write_config
 from holdfast.shared.handover.protect_risks import Overrides
-from holdfast.shared.handover.slot import OpenRegister, is_locked_down
+from holdfast.shared.handover.slot import is_locked_down
 from holdfast.shared.linux import (
     ACTION_EVENTS_LOST,
     HostUnreadableError,
@@ -44,14 +46,14 @@ from holdfast.shared.linux import (
     retry_while_unreadable,
 )
 from holdfast.shared.pcie import Address, timing
-from holdfast.shared.pcie.registers import COMMAND, CONFIG_SPACE_SIZE, RRS_VENDOR_ID, VENDOR_ID
+from holdfast.shared.pcie.registers import CONFIG_SPACE_SIZE
 from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.runtime import cancel_and_wait, wait_for_first
 from holdfast.shared.settings.target import HOST_LEDGER_PATH
 
 from .access_pool import ConfigAccessPool
 from .bus_resets import BusResetQuirks
-from .config_space import ConfigAccessError, can_read_full_config, read_config, write_config
+from .config_space import ConfigAccessError, can_read_full_config, read_ranges, write_config
 from .kernel import LinuxKernel
 from .native_control import detect_firmware_first, find_acpiphp_bridges, find_blocking_parameter, find_own_mode_obstacle
 from .poll_threads import PolledRead, PollThreads
@@ -63,7 +65,6 @@ _SpanData: TypeAlias = Sequence[tuple[ConfigSpan, bytes]]
 _UEVENT_SETTLE_S: Final = 0.1  # each function of a card has its own uevent
 _DRIVER_UEVENT_ACTIONS: Final = frozenset({"bind", "unbind", "change"})  # they add or remove no function
 _ALL_ONES: Final = b"\xff"
-_RRS_VENDOR_ID_BYTES: Final = RRS_VENDOR_ID.to_bytes(VENDOR_ID.width, "little")
 
 _log = structlog.get_logger()
 
@@ -75,15 +76,14 @@ def find_startup_obstacle(mode: Mode, owned_ports: Collection[Address] = (), roo
     """
     files = PciSysfs(root)
     try:
-        first = next(iter(files.list_functions()), None)
+        directories = [files.function_directory(function) for function in files.list_functions()]
     except HostUnreadableError as error:
         return f"cannot read the host's PCI devices: {error}"
-    if first is None:
+    if not directories:
         return "this host has no PCI functions: /sys/bus/pci/devices is empty or missing"
-    config = files.function_directory(first) / "config"
-    if not can_read_full_config(config):
+    if not can_read_full_config(directories):
         return "only the first 64 bytes of config space are readable: run the fabric service as root (CAP_SYS_ADMIN)"
-    if mode is not Mode.OBSERVE and not os.access(config, os.W_OK):
+    if mode is not Mode.OBSERVE and not may_write_config(directories[0]):
         return f"mode {mode} needs write access to config space: run the fabric service as root, with /sys writable"
     if mode is Mode.PROTECT:  # a slot that cannot be protected stays with the kernel, and is no reason not to start
         unknown = next((port for port in owned_ports if not files.function_directory(port).exists()), None)
@@ -133,11 +133,11 @@ class LinuxHardware:
         self._has_changes_to_undo = has_changes_to_undo
         self._files = PciSysfs(root)
         self._config_files: dict[Address, Path] = {}
-        self._accesses = ConfigAccessPool(self._on_unblocked)
+        self._accesses = ConfigAccessPool(self._request_snapshot)
         self._poll_threads = PollThreads()
         self._wake = asyncio.Event()
         self._needs_full_rescan = False  # more has changed than the set of functions
-        self._responded_after_reset: set[Address] = set()  # functions that have responded after a long reset
+        self._stale_functions: set[Address] = set()  # they have responded after a long reset, or have a new driver
         self._write_forbidden = False  # the kernel has refused a write
         self._bus_resets = BusResetQuirks(self._files)
         self._firmware_first: tuple[bool, str] | None = None  # fixed at boot, so cached
@@ -171,22 +171,19 @@ class LinuxHardware:
     @retry_while_unreadable
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:
         """Read the spans: all ones if a function does not respond, and RRS if the kernel blocks the read."""
-        silent: set[Address] = set()
+        groups = [(address, tuple(group)) for address, group in itertools.groupby(spans, attrgetter("address"))]
+        directories = iter_with_links_watched([self._config_path(address).parent for address, _ in groups])
 
-        def read(span: ConfigSpan) -> bytes:
-            """Skip a function once it has proved silent, because each read of a hung one takes a completion timeout."""
-            if span.address in silent:
-                return _ALL_ONES * span.length
-            data = self._read(span)
-            is_vendor_missing = (span.offset, data) == (VENDOR_ID.offset, _ALL_ONES * VENDOR_ID.width)
-            # A virtual function has no Vendor ID either.
-            if is_vendor_missing and self._read(ConfigSpan(span.address, COMMAND.offset, COMMAND.width)) == data:
-                silent.add(span.address)
-            return data
+        def read(group: tuple[ConfigSpan, ...]) -> list[bytes]:
+            with contextlib.suppress(ValueError):  # the iterator is running in a thread that the kernel blocks
+                next(directories, None)
+            return self._read(group)
 
-        results = await self._accesses.run(*((span.address, partial(read, span)) for span in spans))
+        results = await self._accesses.run(*((address, partial(read, group)) for address, group in groups))
         return tuple(
-            make_rrs_response(span) if data is None else data for span, data in zip(spans, results, strict=True)
+            data
+            for (_, group), result in zip(groups, results, strict=True)
+            for data in result or map(make_rrs_response, group)
         )
 
     @retry_while_unreadable
@@ -211,17 +208,27 @@ class LinuxHardware:
         return join(await asyncio.wrap_future(self._poll_threads.poll(reads, interval_s, lambda v: is_done(join(v)))))
 
     def _make_polled_read(self, function: Address, spans: Sequence[ConfigSpan]) -> PolledRead[_SpanData]:
-        registers = [(span, OpenRegister(self._config_path(function), span.offset, span.length)) for span in spans]
-        return PolledRead(function, lambda: [(span, file.read() or self._read(span)) for span, file in registers], ())
+        directory = self._config_path(function).parent
+        registers = [(span, PolledRegister(directory, span.offset, span.length)) for span in spans]
 
-    def _read(self, span: ConfigSpan) -> bytes:
-        if span.offset >= CONFIG_SPACE_SIZE and self._is_read_only():
-            return _ALL_ONES * span.length  # an MSI-X table: never restored in this mode, so not read
-        try:
-            return read_config(self._config_path(span.address), span.offset, span.length)
-        except ConfigAccessError as error:
-            _log.warning("cannot read config space", why=str(error))
-            return _ALL_ONES * span.length
+        def read() -> _SpanData:
+            try:
+                return [(span, register.read()) for span, register in registers]
+            except OSError:
+                return list(zip(spans, self._read(spans), strict=True))
+
+        return PolledRead(function, read, ())
+
+    def _read(self, spans: Sequence[ConfigSpan]) -> list[bytes]:
+        """Read spans of one function."""
+        # An MSI-X table is never restored in mode observe, so it is not read.
+        if not (self._is_read_only() and any(span.offset >= CONFIG_SPACE_SIZE for span in spans)):
+            try:
+                directory = self._config_path(spans[0].address).parent
+                return read_ranges(directory, [(span.offset, span.length) for span in spans])
+            except ConfigAccessError as error:
+                _log.warning("cannot read config space", why=str(error))
+        return [_ALL_ONES * span.length for span in spans]
 
     async def write(self, *writes: ConfigWrite) -> None:
         """Perform the writes. They are dropped if the function is missing, or the mode or the kernel forbids them."""
@@ -287,8 +294,8 @@ class LinuxHardware:
             while True:
                 self._wake.clear()
                 current = await self._read_sysfs_registrations()
-                changed = frozenset(function for function, _ in current ^ previous) | self._responded_after_reset
-                self._responded_after_reset = set()
+                changed = frozenset(function for function, _ in current ^ previous) | self._stale_functions
+                self._stale_functions = set()
                 if self._needs_full_rescan:
                     self._needs_full_rescan = False
                     self._bus_resets.invalidate()
@@ -312,6 +319,8 @@ class LinuxHardware:
                         event.subsystem == "pci" and event.action not in _DRIVER_UEVENT_ACTIONS
                     ) or event.action == ACTION_EVENTS_LOST:
                         self._wake.set()
+                    if (event.subsystem, event.action) == ("pci", "bind") and event.function is not None:
+                        self._on_driver_bound(event.function)
                     if event.subsystem == "pci_express" and event.action == "bind" and not self._is_read_only():
                         self._on_service_bound(event.function, listener)
         except OSError as error:
@@ -330,8 +339,13 @@ class LinuxHardware:
         if port is None or listener(PortServiceBound(port)) is False:
             self._request_full_rescan()
 
-    def _on_unblocked(self, function: Address) -> None:
-        self._responded_after_reset.add(function)
+    def _on_driver_bound(self, function: Address) -> None:
+        """Take a new snapshot, because a probe may move a BAR. Only a recovery of mode own cannot take one itself."""
+        if self._mode is Mode.OWN:
+            self._request_snapshot(function)
+
+    def _request_snapshot(self, function: Address) -> None:
+        self._stale_functions.add(function)
         self._wake.set()
 
     def _request_full_rescan(self) -> None:
@@ -347,4 +361,4 @@ class LinuxHardware:
 
 def make_rrs_response(span: ConfigSpan) -> bytes:
     """Return what a function that is not ready would answer."""
-    return (_RRS_VENDOR_ID_BYTES[span.offset :] + _ALL_ONES * span.length)[: span.length]
+    return Response.NOT_READY.stand_in(span.offset, span.length)

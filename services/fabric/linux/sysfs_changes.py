@@ -6,19 +6,18 @@ against the next fabric.
 
 import asyncio
 import concurrent.futures
-import contextlib
-import os
 import threading
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import structlog
 
+from holdfast.shared.config_space.sysfs import wait_for_resets
 from holdfast.shared.handover.execute import HAND_OVER_SCRIPT
 from holdfast.shared.linux import (
-    GONE_ERRNOS,
     PciSysfs,
     SysfsError,
     list_directory,
@@ -54,15 +53,22 @@ done
 echo; read -r _ <&3 || exit 0
 put "$1" "$2") & wait $!
 """
-# The kernel blocks a config read for the length of a reset. The input is the last byte of a config space, and both
-# commands are built into the shell. So only a reset that begins during the write itself can collide with it. The first
-# call is a rehearsal, which keeps the page faults of a new process out of that moment.
-_UNBIND_AFTER_READ_SCRIPT: Final = """
-put() { read -r _; printf '%s\\n' "$1"; }
+# Both commands are built into the shell, so only a reset that begins right after the confirmation can collide with the
+# write. The first call is a rehearsal, which keeps the page faults of a new process out of that moment.
+_UNBIND_WHEN_CONFIRMED_SCRIPT: Final = """
+put() { read -r _ || exit 0; printf '%s\\n' "$1"; }
 put "$2" < /proc/self/comm > /dev/null
+echo
 put "$2" > "$1" || [ ! -e "${1%/*}/$2" ]
 """
-_WRITER_SCRIPTS: Final = frozenset({_WRITE_IN_ORDER_SCRIPT, _REMOVE_SCRIPT, _UNBIND_AFTER_READ_SCRIPT})
+# Earlier releases start their unbind with this, and it may still be running after an upgrade.
+_RELEASED_UNBIND_SCRIPT_START: Final = "\nput() { read -r _; "
+_WRITER_SCRIPTS: Final = (
+    _WRITE_IN_ORDER_SCRIPT,
+    _REMOVE_SCRIPT,
+    _UNBIND_WHEN_CONFIRMED_SCRIPT,
+    _RELEASED_UNBIND_SCRIPT_START,
+)
 
 _EXIT_POLL_INTERVAL_S: Final = 1.0  # between two checks whether a process has exited
 
@@ -85,17 +91,13 @@ async def unbind_after_resets(file: Path, service: str, function: Path | None) -
 
     `function`: one of the card, if there is any. A reset of the slot blocks the config space of each.
     """
-    with contextlib.ExitStack() as stack:
-        last_byte = None
-        try:
-            if function is not None:
-                config = stack.enter_context((function / "config").open("rb", buffering=0))
-                config.seek(-1, os.SEEK_END)
-                last_byte = config.fileno()
-        except OSError as error:
-            if error.errno not in GONE_ERRNOS:
-                raise SysfsError(f"{function}/config: {error.strerror}") from error
-        await run_in_subprocess("sh", "-c", _UNBIND_AFTER_READ_SCRIPT, "sh", str(file), service, stdin=last_byte)
+
+    async def confirm() -> bool:
+        if function is not None:
+            await run_in_own_thread(partial(wait_for_resets, [function]))
+        return True
+
+    await run_with_confirmation("sh", "-c", _UNBIND_WHEN_CONFIRMED_SCRIPT, "sh", str(file), service, confirm=confirm)
 
 
 async def unbind_and_remove(
@@ -139,7 +141,7 @@ async def wait_for_writer(process: Path) -> None:
 def _device_of_writer(process: Path) -> str | None:
     """Return the function that a process removes, or the port service that it binds or unbinds."""
     match (read_text(process / "cmdline") or "").split("\0"):
-        case ["sh", "-c", script, *_, file, text, ""] if script in _WRITER_SCRIPTS:
+        case ["sh", "-c", script, *_, file, text, ""] if script.startswith(_WRITER_SCRIPTS):
             return Path(file).parent.name if text == "1" else text
         case [_, "-c", script, "sh", port, *_] if script == HAND_OVER_SCRIPT:
             return f"{port}:pcie"

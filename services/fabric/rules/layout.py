@@ -7,17 +7,19 @@ Evidence of a change must be positive. The kernel forgets a BAR for which it has
 not list may have been there all along.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from enum import IntEnum
 from typing import Final, NamedTuple
 
 import msgspec
 
 from holdfast.services.fabric.hardware.interface import Resources
+from holdfast.shared.handover.lost_config import ANY_ADDRESS, ValidAddresses
 from holdfast.shared.pcie import Function
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.pcie.bars import ROM_ADDRESS_BITS, Bar, decode_bars
-from holdfast.shared.protocol.fabric import SavedFunction
+from holdfast.shared.protocol.fabric import SavedFunction, SavedRegister
 
 # BARs are numbered as in the `resource` file of sysfs.
 ROM: Final = 6
@@ -25,7 +27,6 @@ FIRST_VF_BAR: Final = 7
 _BAR_COUNT: Final = FIRST_VF_BAR + len(reg.VF_BAR)
 _PAGE: Final = 0x1000
 _LOWER_DWORD: Final = 0xFFFF_FFFF
-_RESIZABLE_BAR_INDEX: Final = 0x7  # §7.8.6.3
 _UNITS: Final = ("bytes", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
 _UNIT_FACTOR: Final = 1024
 # The read-only fields that the kernel caches. Their names are stored.
@@ -73,9 +74,24 @@ def decode_all_bars(function: Function, values: Mapping[int, int]) -> dict[int, 
     return bars
 
 
-def list_addresses(bars: Mapping[int, Bar]) -> set[tuple[int, int]]:
-    """Return the number and the address of each ordinary BAR that has one."""
-    return {(index, bar.address) for index, bar in bars.items() if index < ROM and bar.address}
+def list_addresses(bars: Mapping[int, Bar], valid: ValidAddresses = ANY_ADDRESS) -> set[tuple[int, int]]:
+    """Return the number and the address of each ordinary BAR that has one. I/O BARs count as for `has_address`."""
+    ordinary = {index: bar for index, bar in bars.items() if index < ROM and bar != Bar(0)}
+    memory = {(index, bar.address) for index, bar in ordinary.items() if not bar.is_io}
+    if memory:
+        return {(index, address) for index, address in memory if valid.includes(address)}
+    return {(index, bar.address) for index, bar in ordinary.items() if bar.address}
+
+
+def list_resizable_bars(function: Function, registers: Iterable[SavedRegister]) -> set[int]:
+    """Return the numbers of the resizable BARs. The snapshot must be new: earlier releases have not stored them."""
+    values = {register.offset: register.value for register in registers}
+    indexes = set()
+    for first, rows in ((0, reg.RESIZABLE_BAR_CONTROL), (FIRST_VF_BAR, reg.VF_RESIZABLE_BAR_CONTROL)):
+        controls = [values.get(function.register_offset(row), 0) for row in rows if function.has_register(row)]
+        count = (controls[0] & reg.RESIZABLE_BARS) >> reg.RESIZABLE_BARS_SHIFT if controls else 0
+        indexes |= {first + (control & reg.RESIZABLE_BAR_INDEX) for control in controls[:count]}
+    return indexes
 
 
 def list_starts(resources: Resources) -> tuple[tuple[int, int], ...]:
@@ -186,9 +202,12 @@ class EnumeratedLayout:
 
     # --- Sizes ---
 
-    def compare_sizes(self, masks: Mapping[int, Bar]) -> Iterator[Difference]:
-        """Yield the BARs that have another size. `masks`: as read after all ones were written."""
-        comparable = (masks.keys() & self._resources.ranges.keys()) - self._list_resizable_bars()
+    def compare_sizes(self, masks: Mapping[int, Bar], resizable: AbstractSet[int]) -> Iterator[Difference]:
+        """Yield the BARs that have another size. `masks`: as read after all ones were written.
+
+        A reset returns a `resizable` BAR to its default size, and the restore undoes that.
+        """
+        comparable = (masks.keys() & self._resources.ranges.keys()) - resizable
         for index in sorted(comparable):
             _, listed_size = self._resources.ranges[index]
             if listed_size or self._resources.lists_every_bar:
@@ -197,15 +216,6 @@ class EnumeratedLayout:
                 difference = self._compare_unlisted_bar(index, masks[index].size)
             if difference is not None:
                 yield difference
-
-    def _list_resizable_bars(self) -> set[int]:
-        """Return the BARs that a reset returns to their default size. The restore undoes that."""
-        indexes = set()
-        for first, registers in ((0, reg.RESIZABLE_BAR_CONTROL), (FIRST_VF_BAR, reg.VF_RESIZABLE_BAR_CONTROL)):
-            for register in registers:
-                if (control := self._read_saved(register)) is not None:
-                    indexes.add(first + (control & _RESIZABLE_BAR_INDEX))
-        return indexes
 
     def _compare_listed_bar(self, index: int, old: int, new: int) -> Difference | None:
         if index >= FIRST_VF_BAR:

@@ -489,7 +489,7 @@ def _config_state_reads(function: Function, topology: Topology) -> tuple[Operati
     if physical is not None:
         return (read_op(physical, reg.SRIOV_CONTROL),)
     if topology.kernel_recovers:
-        return configuration_read_ops(function)
+        return configuration_read_ops(function, topology)
     return (command_register_read_op(function.address),)
 
 

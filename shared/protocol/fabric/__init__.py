@@ -65,6 +65,7 @@ from ._leases import (
     Scope,
     find_highest_quarantine,
     hash_client_key,
+    list_reserved_functions,
 )
 from ._operations import KERNEL_VERBS, READ_ONLY_VERBS, WRITE_VERBS, Operation, Precondition, Verb
 from ._queries import (

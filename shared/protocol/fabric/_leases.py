@@ -10,7 +10,7 @@ from hmac import compare_digest
 
 import msgspec
 
-from holdfast.shared.pcie import Address, Identity, IdentityField
+from holdfast.shared.pcie import Address, Identity, IdentityField, Topology
 from holdfast.shared.protocol._base import LeaseRef, Reason, Refused, make_refusal
 
 
@@ -254,6 +254,11 @@ class Lease(msgspec.Struct, frozen=True, kw_only=True):
         return self.priority is Priority.SLOT_OPERATION or self.role is Role.KERNEL
 
     @property
+    def reserves_card(self) -> bool:
+        """Whether only its owner may read the endpoints that it covers. A port does not show an FLR below it."""
+        return self.priority is not Priority.SLOT_OPERATION
+
+    @property
     def all_accepted_fields(self) -> tuple[IdentityField, ...]:
         """The identity fields that may differ for at least one function in the subtree."""
         return tuple(
@@ -356,3 +361,9 @@ def find_highest_quarantine(path: Sequence[Address], quarantines: Iterable[Quara
     """Return the highest quarantine on `path` (nearest first). It must be released before those below it."""
     by_port = {quarantine.port: quarantine for quarantine in quarantines}
     return next((by_port[address] for address in reversed(path) if address in by_port), None)
+
+
+def list_reserved_functions(leases: Iterable[Lease], topology: Topology) -> frozenset[Address]:
+    """Return the endpoints that only the owners of these leases may read."""
+    ports = (lease.port for lease in leases if lease.reserves_card and topology.find(lease.port) is not None)
+    return frozenset(item.address for port in ports for item in topology.subtree(port) if not item.kind.is_bridge)

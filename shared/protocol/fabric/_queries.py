@@ -12,9 +12,14 @@ from ._operations import Operation
 
 
 class ReadRegisters(Message, frozen=True):
-    """Read registers, or query the kernel's port service drivers. Only read-only operations are allowed."""
+    """Read registers, or query the kernel's port service drivers. Only read-only operations are allowed.
+
+    An endpoint that is being held, reset or recovered is read only for the owner of that operation, who names its lease
+    in `owner_of`. For any other sender it does not respond.
+    """
 
     operations: tuple[Operation, ...]
+    owner_of: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class RegisterValues(Message, frozen=True, tag="values"):
@@ -93,7 +98,10 @@ class DumpConfigSpace(Message, frozen=True):
 
 
 class ConfigSpaceDump(Message, frozen=True, tag="dumped"):
-    """4096 bytes of config space; all ones where the function did not respond."""
+    """4096 bytes of config space; all ones if the function did not respond, or a lease reserves it.
+
+    Addresses outside its header and its capabilities are not read, and are zeros.
+    """
 
     function: Address
     config: bytes

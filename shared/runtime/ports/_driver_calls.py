@@ -8,6 +8,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from typing import Any, Final, TypeAlias, cast
 
+import msgspec
+
 from holdfast.shared.health.device_state import BLOCKED_STATE, DeviceFacts, judge_device
 from holdfast.shared.health_rules.devices import evaluate_driver_states
 from holdfast.shared.pcie import Address
@@ -137,5 +139,8 @@ class DriverCallServer:
 
 
 def _make_report(facts: DeviceFacts | None) -> DeviceReport:
-    state = BLOCKED_STATE if facts is None else judge_device(facts)
-    return DeviceReport(condition=state.condition, why=state.why, driver=None if facts is None else facts.driver)
+    if facts is None:
+        return DeviceReport(condition=BLOCKED_STATE.condition, why=BLOCKED_STATE.why)
+    state = judge_device(facts)
+    methods = msgspec.UNSET if facts.reset_methods is None else facts.reset_methods
+    return DeviceReport(condition=state.condition, why=state.why, driver=facts.driver, reset_methods=methods)

@@ -63,10 +63,14 @@ class FabricReader:
         self.is_responding = True  # False after a timeout, until the next reply
 
     async def read(
-        self, operations: Sequence[Operation], *, timeout_s: float = timeouts.FABRIC_REPLY_TIMEOUT_S
+        self,
+        operations: Sequence[Operation],
+        *,
+        owner_of: str | None = None,
+        timeout_s: float = timeouts.FABRIC_REPLY_TIMEOUT_S,
     ) -> tuple[RegisterValue, ...]:
-        """Read registers."""
-        request = fabric.ReadRegisters(operations=tuple(operations))
+        """Read registers. `owner_of`: the id of the caller's lease, which reserves its endpoints for the caller."""
+        request = fabric.ReadRegisters(operations=tuple(operations), owner_of=owner_of or msgspec.UNSET)
         reply = await self._query_registers("read", request, fabric.ReadReply, timeout_s)
         return values_from_wire(reply.values)
 

@@ -13,6 +13,7 @@ from holdfast.services.fabric.hardware.interface import ConfigSpan
 from holdfast.services.fabric.ledger.discovery import build_topology, classify_by_response
 from holdfast.services.fabric.linux import disk_claims, kernel, port_services, reset_inhibit, sysfs_changes
 from holdfast.services.fabric.linux.linux_hardware import LinuxHardware
+from holdfast.shared.config_space import sysfs
 from holdfast.shared.handover import execute
 from holdfast.shared.linux import SysfsError, write_text
 from holdfast.shared.pcie import Address, Topology
@@ -264,3 +265,17 @@ def add_disk(tree: LinuxTree, path: str, number: str, *, slaves: tuple[str, ...]
 
 def set_mounts(tree: LinuxTree, *lines: str) -> None:
     tree.file("proc/1/mountinfo", "".join(f"{index} 1 {line}\n" for index, line in enumerate(lines)))
+
+
+def record_reads(monkeypatch, before_read=lambda _function: None):
+    """Return a list that grows by the function, the offset and the length of each read of a config file."""
+    read_raw, reads = sysfs.read_raw, []
+
+    def read(file, ranges):
+        function = Path(file).parent.name
+        reads.extend((function, *span) for span in ranges)
+        before_read(function)
+        return read_raw(file, ranges)
+
+    monkeypatch.setattr(sysfs, "read_raw", read)
+    return reads

@@ -7,7 +7,7 @@ import pytest
 from holdfast.services.fabric.hardware.interface import Resources
 from holdfast.services.fabric.leases.refresh import _snapshot_after_unbind
 from holdfast.services.fabric.ledger.snapshot import FunctionSnapshot
-from holdfast.services.fabric.rules.layout import FIRST_VF_BAR, ROM, EnumeratedLayout, Impact
+from holdfast.services.fabric.rules.layout import FIRST_VF_BAR, ROM, EnumeratedLayout, Impact, list_resizable_bars
 from holdfast.shared.pcie import Capabilities, Function, Identity, Topology
 from holdfast.shared.pcie import registers as r
 from holdfast.shared.pcie.bars import Bar, decode_bars
@@ -21,8 +21,12 @@ FUNCTION = Function(
 KIB = 1024
 
 
+def list_saved(registers):
+    return tuple(SavedRegister(FUNCTION.register_offset(row), row.width, value) for row, value in registers.items())
+
+
 def make_layout(registers, ranges):
-    values = tuple(SavedRegister(FUNCTION.register_offset(row), row.width, value) for row, value in registers.items())
+    values = list_saved(registers)
     saved = SavedFunction(address=CARD, identity=FUNCTION.identity, registers=values, fixed_fields=(("TotalVFs", 4),))
     return EnumeratedLayout(FUNCTION, saved, Resources(ranges))
 
@@ -46,7 +50,9 @@ def make_layout(registers, ranges):
     ],
 )
 def test_impact_of_a_size(index, known, size, registers, impact):
-    differences = make_layout(registers, {index: (0, known)}).compare_sizes({index: Bar((1 << 64) - size)})
+    layout = make_layout(registers, {index: (0, known)})
+    resizable = list_resizable_bars(FUNCTION, list_saved(registers))
+    differences = layout.compare_sizes({index: Bar((1 << 64) - size)}, resizable)
     assert [item.impact for item in differences] == [impact] * (impact is not None)
 
 
@@ -87,7 +93,8 @@ def test_a_host_bridge_may_translate_addresses(offset, moved_by):
 def test_a_function_that_was_never_enabled_is_unchanged_if_its_unassigned_bar_is():
     registers = (SavedRegister(r.BAR[0].offset, 4, 0xC),)
     saved = SavedFunction(address=CARD, identity=FUNCTION.identity, registers=registers, unlisted_bar_sizes=((0, KIB),))
-    assert not any(EnumeratedLayout(FUNCTION, saved, Resources({0: (0, 0)})).compare_sizes({0: Bar((1 << 64) - KIB)}))
+    layout = EnumeratedLayout(FUNCTION, saved, Resources({0: (0, 0)}))
+    assert not any(layout.compare_sizes({0: Bar((1 << 64) - KIB)}, set()))
 
 
 def test_virtual_functions_stay_disabled_after_the_unbind_of_a_card_that_was_reset():

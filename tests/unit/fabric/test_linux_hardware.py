@@ -19,7 +19,7 @@ from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.fabric import Mode
 
 from .fake_hardware import CARD, HOTPLUG, OTHER, ROOT, UP, FabricRig, make_config_space
-from .linux_tree import LinuxTree, make_guard_hardware, populate, read
+from .linux_tree import LinuxTree, make_guard_hardware, populate, read, record_reads
 
 KINDS = reg.DeviceType
 ONES = b"\xff"
@@ -45,11 +45,12 @@ async def test_p9_removed_function_reads_all_ones_and_ignores_writes(tree: Linux
     assert await hardware.enumerate() == (ROOT,)
 
 
-async def test_conventional_function_has_256_bytes_of_config_space(tree: LinuxTree) -> None:
-    tree.add(CARD, bytes(range(256)))
+async def test_conventional_function_without_capabilities_has_only_a_header(tree: LinuxTree) -> None:
+    header = b"\x86\x80".ljust(0x10, b"\0") + bytes(range(0x10, 0x40))
+    tree.add(CARD, header + ONES * 0xC0)
     hardware = make_guard_hardware(tree)
-    assert await read(hardware, CARD, 0, 4096) == bytes(range(256)) + ONES * 3840
-    assert await read(hardware, CARD, 0x100, 4) == ONES * 4
+    assert await read(hardware, CARD, 0, 4096) == header + bytes(4032), "what it does not define is not read"
+    assert await read(hardware, CARD, 0x100, 4) == bytes(4)
 
 
 async def test_unresponsive_function_is_read_once_for_a_whole_image(tree: LinuxTree) -> None:
@@ -69,20 +70,19 @@ async def test_p2_write_to_a_suspended_port_survives_its_resume(
     populate(tree)
     port, before = tree.directory(ROOT), (tree.directory(ROOT) / "config").read_bytes()
     tree.file(f"sys/bus/pci/devices/{ROOT}/power/runtime_status", "suspended\n")
-    read_config = config_space.read_config
+    (port / "pci_bus").mkdir(exist_ok=True)
+    controls = []
 
-    def read_and_resume(file: Path, offset: int, length: int) -> bytes:
-        """Read as the kernel does: it resumes a suspended port before it reads a function below it."""
-        if file.parent.name == str(UP) and (port / "power/runtime_status").read_text() == "suspended\n":
+    def write_control(_file: Path, text: str) -> None:
+        """Act as the kernel does: a resume restores the registers from before the suspend."""
+        controls.append(text)
+        if text == "on":
             (port / "config").write_bytes(before)
-            (port / "power/runtime_status").write_text("active\n")
-        return read_config(file, offset, length)
 
-    for module in (config_space, linux_hardware):
-        monkeypatch.setattr(module, "read_config", read_and_resume)
+    monkeypatch.setattr(config_space, "write_text", write_control)
     hardware = make_guard_hardware(tree)
     await hardware.write(ConfigWrite(ROOT, reg.BRIDGE_CONTROL.offset, b"\x40\0"))
-    assert await read(hardware, UP, 0, 2) == b"\x86\x80"
+    assert controls == ["on", "auto"]
     assert await read(hardware, ROOT, reg.BRIDGE_CONTROL.offset, 2) == b"\x40\0"
 
 
@@ -90,15 +90,8 @@ async def test_p5_function_in_a_kernel_reset_is_not_ready_and_blocks_nothing(
     tree: LinuxTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     populate(tree)
-    reset_ends, read_config, accessed = threading.Event(), linux_hardware.read_config, list[str]()
-
-    def blocking_read(file: Path, offset: int, length: int) -> bytes:
-        accessed.append(file.parent.name)
-        if file.parent.name == str(UP):
-            reset_ends.wait()
-        return read_config(file, offset, length)
-
-    monkeypatch.setattr(linux_hardware, "read_config", blocking_read)
+    reset_ends = threading.Event()
+    reads = record_reads(monkeypatch, lambda function: function != str(UP) or reset_ends.wait())
     monkeypatch.setattr(access_pool, "_BLOCKED_AFTER_S", 0.01)
     monkeypatch.setattr(access_pool, "_UNINTERRUPTIBLE_STATE", "S")  # the state of a waiting test thread
     hardware, events = make_guard_hardware(tree), asyncio.Queue[HardwareEvent]()
@@ -108,7 +101,7 @@ async def test_p5_function_in_a_kernel_reset_is_not_ready_and_blocks_nothing(
     assert (vendor, other) == (ONES * 2, b"\x86\x80"), "others are read all the same"
     assert classify_by_response({UP: image}).not_ready_functions == {UP}, "it is there, and must not be forgotten"
     await read(hardware, UP, 4, 2)
-    assert accessed == [str(UP), str(ROOT)], "no second thread waits for it"
+    assert [item for item in reads if item[0] == str(UP)] == [(str(UP), 0, 4)], "no second thread waits for it"
     reset_ends.set()
     await events.get()  # the fabric is told to enumerate again
     assert await read(hardware, UP, 0, 2) == b"\x86\x80"
@@ -119,13 +112,7 @@ async def test_p3_slow_read_on_a_busy_cpu_does_not_count_as_blocked(
     tree: LinuxTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     populate(tree)
-    read_config = linux_hardware.read_config
-
-    def slow_read(file: Path, offset: int, length: int) -> bytes:
-        time.sleep(0.1)
-        return read_config(file, offset, length)
-
-    monkeypatch.setattr(linux_hardware, "read_config", slow_read)
+    record_reads(monkeypatch, lambda function: function != str(UP) or time.sleep(0.1))
     monkeypatch.setattr(access_pool, "_BLOCKED_AFTER_S", 0.01)
     assert await read(make_guard_hardware(tree), UP, 0, 2) == b"\x86\x80"
 
@@ -203,16 +190,10 @@ async def test_change_below_one_root_port_rereads_only_its_subtree(
     hardware: Any = make_guard_hardware(tree)
     rig = await FabricRig(tmp_path / "ledger", hardware).start()
     tree.add(SECOND, make_config_space(KINDS.ENDPOINT, serial=0x23).to_bytes(), above=ROOT)
-    accessed, read_config = set[str](), linux_hardware.read_config
-
-    def recording_read(file: Path, offset: int, length: int) -> bytes:
-        accessed.add(file.parent.name)
-        return read_config(file, offset, length)
-
-    monkeypatch.setattr(linux_hardware, "read_config", recording_read)
+    reads = record_reads(monkeypatch)
     await rig.fabric.receive(FunctionsChanged(frozenset({SECOND})))
     assert rig.ledger.state.topology.find(SECOND) is not None
-    assert accessed == {str(ROOT), str(UP), str(SECOND)}
+    assert {function for function, _, _ in reads} == {str(ROOT), str(UP), str(SECOND)}
     tree.remove(SECOND)
     await rig.fabric.receive(FunctionsChanged(frozenset({SECOND})))
     assert rig.ledger.state.topology.find(SECOND) is None

@@ -9,14 +9,13 @@ from typing import Any, Final
 import pytest
 
 from holdfast.services.fabric.hardware.interface import ConfigSpan, ConfigWrite
-from holdfast.services.fabric.linux import config_space
 from holdfast.services.fabric.linux.linux_hardware import LinuxHardware
 from holdfast.shared.linux import _calls
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.fabric import Mode, UseKind
 
 from .fake_hardware import HOTPLUG, ROOT, UP, make_config_space
-from .linux_tree import PCIEHP, LinuxTree
+from .linux_tree import PCIEHP, LinuxTree, record_reads
 
 LOCAL_ERRORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EACCES, errno.EPERM)
 VENDOR = ConfigSpan(UP, 0, 2)
@@ -50,7 +49,7 @@ def inject_errors(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str, code: 
     ("query", "owner", "call"),
     [
         (lambda backend: backend.enumerate(), os, "listdir"),
-        (lambda backend: backend.read(VENDOR), config_space.os, "open"),
+        (lambda backend: backend.read(VENDOR), os, "open"),
         (lambda backend: backend.kernel.bound_services(ROOT), os, "listdir"),
         (lambda backend: backend.kernel.bound_services(ROOT), os, "readlink"),
         (lambda backend: backend.read_host_info(), Path, "open"),
@@ -75,7 +74,7 @@ async def test_p9_local_errors_are_retried_and_do_not_change_the_result(
 async def test_write_is_retried_after_local_errors(
     hardware: LinuxHardware, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
-    failed = inject_errors(monkeypatch, config_space.os, "open", code, times=3)
+    failed = inject_errors(monkeypatch, os, "open", code, times=3)
     await hardware.write(ConfigWrite(UP, reg.COMMAND.offset, b"\x06\x05"))
     assert (await hardware.read(ConfigSpan(UP, reg.COMMAND.offset, 2)), len(failed)) == ((b"\x06\x05",), 3)
 
@@ -87,10 +86,9 @@ async def test_failed_use_check_counts_as_a_use(hardware: LinuxHardware, monkeyp
     assert "cannot determine" in use.detail
 
 
-@pytest.mark.parametrize(("width", "reads"), [(8, 2), (4, 8)], ids=["hung", "virtual function"])
+@pytest.mark.parametrize(("width", "reads"), [(8, 2), (4, 9)], ids=["hung", "virtual function"])
 async def test_a_silent_function_is_not_read_further(tree, hardware, monkeypatch, width, reads) -> None:
     tree.set_register(UP, 0, (1 << 8 * width) - 1, width)
-    read, made = hardware._read, []
-    monkeypatch.setattr(hardware, "_read", lambda span: made.append(span) or read(span))
+    made = record_reads(monkeypatch)
     await hardware.read(ConfigSpan(UP, 0, 2), *(ConfigSpan(UP, bar.offset, 4) for bar in reg.BAR))
-    assert len(made) == reads
+    assert sum(function == str(UP) for function, _, _ in made) == reads

@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-import os
+import threading
 from pathlib import Path
 from typing import Any, cast
 from unittest.mock import Mock
@@ -25,7 +25,7 @@ from holdfast.shared.runtime import timeouts
 
 from .fabric_requests import acquire_lease
 from .fake_hardware import HOTPLUG, ROOT, UP, FabricRig, make_config_space
-from .linux_tree import PCIEHP, LinuxTree
+from .linux_tree import PCIEHP, LinuxTree, record_reads
 
 METHODS = "flr bus"
 _PCIEHP = "sys/bus/pci_express/drivers/pciehp"
@@ -150,10 +150,11 @@ async def test_resets_disabled_by_an_operator_stay_disabled(host: LinuxTree) -> 
 @pytest.mark.parametrize(
     "writer",
     [
-        ("sh", "-c", sysfs_changes._UNBIND_AFTER_READ_SCRIPT, "sh"),
+        ("sh", "-c", sysfs_changes._UNBIND_WHEN_CONFIRMED_SCRIPT, "sh"),
+        ("sh", "-c", """\nput() { read -r _; printf '%s\\n' "$1"; }\nput "$2" < /proc/self/comm""", "sh"),
         ("sh", "-c", sysfs_changes._WRITE_IN_ORDER_SCRIPT, "sh"),
     ],
-    ids=["this release", "0.5.0"],
+    ids=["this release", "0.9.0", "0.5.0"],
 )
 async def test_resets_stay_disabled_until_a_dead_fabrics_unbind_finishes(
     host: LinuxTree, monkeypatch: pytest.MonkeyPatch, writer
@@ -280,21 +281,15 @@ async def test_an_accepted_vfio_risk_leaves_the_driver_with_its_process(host: Li
 
 
 async def test_the_unbind_follows_the_read_that_waits_for_a_reset(host: LinuxTree, monkeypatch) -> None:
-    file, (blocked_read, end_reset), offsets = host.root / _PCIEHP / "unbind", os.pipe(), []
-    run = sysfs_changes.run_in_subprocess
-
-    async def run_during_a_reset(*command, stdin):
-        offsets.append(os.lseek(stdin, 0, os.SEEK_CUR))
-        return await run(*command, stdin=blocked_read)
-
-    monkeypatch.setattr(sysfs_changes, "run_in_subprocess", run_during_a_reset)
+    file, reset_ends = host.root / _PCIEHP / "unbind", threading.Event()
+    reads = record_reads(monkeypatch, lambda function: function != str(UP) or reset_ends.wait())
     unbind = asyncio.create_task(sysfs_changes.unbind_after_resets(file, "service", host.directory(UP)))
     await asyncio.wait({unbind}, timeout=0.2)
-    assert file.read_text() == ""
-    os.close(end_reset)
+    text_during_reset = file.read_text()
+    reset_ends.set()
     await unbind
-    os.close(blocked_read)
-    assert (offsets, file.read_text()) == ([reg.CONFIG_SPACE_SIZE - 1], "service\n")
+    assert (text_during_reset, file.read_text()) == ("", "service\n")
+    assert {read for read in reads if read[0] == str(UP)} == {(str(UP), 0, 4)}
 
 
 async def test_an_unbind_needs_no_card_and_fails_only_if_pciehp_stays_bound(host: LinuxTree) -> None:

@@ -15,10 +15,11 @@ from holdfast.services.fabric.hardware.interface import ConfigSpan
 from holdfast.services.fabric.linux import poll_threads
 from holdfast.services.fabric.linux.linux_hardware import LinuxHardware
 from holdfast.services.fabric.linux.poll_threads import PolledRead, PollThreads
-from holdfast.shared.handover.slot import OpenRegister
+from holdfast.shared.config_space.sysfs import _OpenRange
+from holdfast.shared.pcie.registers import DeviceType
 from holdfast.shared.protocol.fabric import Mode
 
-from .fake_hardware import ROOT, UP
+from .fake_hardware import DOWN, HOTPLUG, ROOT, SLOT_STATUS, UP, make_config_space
 from .linux_tree import LinuxTree, populate_slot
 
 INTERVAL_S, TIMEOUT_S = 0.002, 60
@@ -108,7 +109,7 @@ def test_the_caller_gets_the_exception_of_a_read(functions: Functions) -> None:
 def test_an_open_register_recovers_from_a_failure_and_leaks_no_descriptor(tmp_path: Path) -> None:
     config = tmp_path / "config"
     config.mkdir()  # it can be opened but not read, like that of a function that was removed
-    register = OpenRegister(config, 1, 2)
+    register = _OpenRange(str(config), 1, 2)
     assert register.read() is None
     config.rmdir()
     config.write_bytes(b"abcd")
@@ -127,9 +128,15 @@ async def test_an_idle_poll_neither_wakes_the_loop_nor_opens_files(tree: LinuxTr
     calls, rounds = Counter(), count(1)
     monkeypatch.setattr(os, "open", counted("open", os.open))
     monkeypatch.setattr(loop, "call_soon_threadsafe", counted("wake", loop.call_soon_threadsafe))
-    spans = ConfigSpan(ROOT, 0, 2), ConfigSpan(UP, 0, 2)
-    data = await hardware.poll(spans, INTERVAL_S, lambda data: next(rounds) >= 20 and b"\x01\0" not in data)
-    assert (data, calls) == ((b"\x86\x80",) * 2, {"open": 2, "wake": 1})
+
+    def is_done(_data):
+        if (number := next(rounds)) == 2:  # the first rounds map the ports, and open their files
+            calls.clear()
+        return number >= 20
+
+    tree.add(DOWN, make_config_space(DeviceType.DOWNSTREAM_PORT, bus=(3, 3), slot=HOTPLUG).to_bytes(), above=ROOT)
+    data = await hardware.poll([ConfigSpan(port, SLOT_STATUS, 2) for port in (ROOT, DOWN)], INTERVAL_S, is_done)
+    assert (data, calls) == ((b"\x40\0",) * 2, {"wake": 1})
 
 
 async def test_p5_a_config_file_that_blocks_delays_neither_the_loop_nor_other_ports(tree: LinuxTree) -> None:

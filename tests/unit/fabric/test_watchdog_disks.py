@@ -6,6 +6,7 @@ import os
 import socket
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,13 +14,13 @@ from holdfast.services.fabric.hardware.interface import ServiceProgress
 from holdfast.services.fabric.linux.protect import watchdog, watchdog_control
 from holdfast.services.fabric.linux.protect.diskless import SystemLog
 from holdfast.services.fabric.linux.protect.watchdog_control import WatchdogController
-from holdfast.shared.handover import execute
-from holdfast.shared.handover import slot as slot_module
+from holdfast.shared.config_space import sysfs
+from holdfast.shared.handover import disks, execute
 from holdfast.shared.handover.disks import read_removal_reason
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.handover.slot import ConfigSpace, SysfsSlot
 
-from .fake_hardware import ACTIVE, LINK_STATUS, ROOT, SLOT_STATUS, UP
+from .fake_hardware import ACTIVE, DSN, LINK_STATUS, ROOT, SLOT_STATUS, UP
 from .linux_tree import PCIEHP_BIND, POWER, RECOVERY_STACK, populate_slot
 from .watchdog_rig import BIND, FAR_S, SteppedWatchdog, add_disk, fail_card, set_fabric_state, set_recovering
 
@@ -142,16 +143,17 @@ def test_a_dead_disk_whose_presence_bounces_is_removed(tree, stepped):
 
 def slow_down_reads(monkeypatch, stepped, function, seconds):
     """Return a list that grows with each read of a function until the first write of a hand-over."""
-    read, reads = ConfigSpace.read, []
+    read_raw, reads = sysfs.read_raw, []
 
-    def read_slowly(space, *span):
-        if space._file.endswith(f"{function}/config") and not stepped.tree.written:
-            reads.append(span)
-            stepped._now += seconds
-        return read(space, *span)
+    def read_slowly(file, ranges):
+        if file.endswith(f"{function}/config") and not stepped.tree.written:
+            reads.extend(ranges)
+            stepped._now += seconds * len(ranges)
+        return read_raw(file, ranges)
 
-    monkeypatch.setattr(ConfigSpace, "read", read_slowly)
-    monkeypatch.setattr(slot_module, "time", watchdog.time)
+    monkeypatch.setattr(sysfs, "read_raw", read_slowly)
+    monkeypatch.setattr(sysfs._SysfsFunction, "is_virtual", lambda _: False)  # which only sysfs itself can show
+    monkeypatch.setattr(sysfs, "time", SimpleNamespace(monotonic=watchdog.time.monotonic, sleep=time.sleep))
     return reads
 
 
@@ -310,6 +312,17 @@ def test_p11_the_process_starts_imports_and_opens_nothing_on_a_disk(tree, start,
     while not (tree.root / (PCIEHP_BIND if failure == "pulled" else POWER)).read_text():
         assert process.poll() is None
         time.sleep(0.05)
+
+
+@pytest.mark.parametrize(("iommu", "is_disabled"), [("ivhd0", True), ("dmar0", False)])
+def test_the_link_of_a_card_that_uses_ats_stays_up_on_an_intel_host(tree, monkeypatch, iommu, is_disabled):
+    populate_slot(tree)
+    monkeypatch.setattr(disks, "_LINK_TIMEOUT_S", 0.0)
+    tree.set_register(UP, DSN + 2, 0x200 << 4 | 1)
+    tree.set_register(UP, 0x200, 0x8000 << 48 | 0x1_000F, 8)  # ATS, enabled
+    tree.link(f"sys/bus/pci/devices/{UP}/iommu", tree.root / "sys/devices/virtual/iommu" / iommu)
+    with disks.made_absent(SysfsSlot(tree.root, str(ROOT)), [tree.directory(UP)]):
+        assert is_link_disabled(tree) is is_disabled
 
 
 def test_p2_a_killed_process_is_replaced_and_leaves_no_link_disabled(tree, start):

@@ -2,6 +2,7 @@
 
 import pytest
 
+from holdfast.shared.config_space.layout import DPC
 from holdfast.shared.handover.card import read_card
 from holdfast.shared.handover.plan import SlotFacts
 from holdfast.shared.handover.reading import Symptom
@@ -119,8 +120,13 @@ def test_p4_a_presence_change_proves_a_reseat_only_with_presence_pins(tree, slot
     assert is_found_stale(slot) is is_stale
 
 
-@pytest.mark.parametrize(("bar", "is_stale"), [(0x4, True), (0xFE00_0004, False), (0x8_0000_0004, False)])
+@pytest.mark.parametrize(
+    ("bar", "is_stale"),
+    [(0x4, True), (0x0090_0004, True), (0xFE00_0004, False), (0x8_0000_0004, False)],
+    ids=["zero", "default address", "the kernel's address", "translated address"],
+)
 def test_a_card_that_has_lost_its_bars_is_stale_unless_a_vm_restores_them(tree, slot, bar, is_stale) -> None:
+    tree.set_register(ROOT, 0x28, 0x8_0000_0008, 8)  # the prefetchable window starts at 32 GiB
     assign_bar(tree, bar)
     assert is_found_stale(slot) is is_stale
     (tree.directory(UP) / "driver").unlink()
@@ -139,7 +145,7 @@ def test_a_capability_list_that_loops_ends_the_search(tree) -> None:
     tree.set_register(UP, 0x40, 0x4005)
     tree.set_register(UP, 0x100, 0x100 << 20 | 1, 4)
     config = ConfigSpace(tree.directory(UP))
-    assert (config.express, config.find_extended_capability(0x1D)) == (0, 0)
+    assert (config.express, config.find_capability(DPC)) == (0, 0)
 
 
 @pytest.mark.parametrize(

@@ -5,30 +5,33 @@ from types import SimpleNamespace
 
 import pytest
 
+from holdfast.shared.config_space import sysfs
 from holdfast.shared.handover import execute
-from holdfast.shared.handover import slot as slot_module
 from holdfast.shared.handover.plan import HandOverAction
+from tests.unit.fabric.fake_hardware import UP
 
 from .registers import add_power_controller
 
 
 @pytest.fixture
 def calls(monkeypatch):
-    """Record the reads and writes. The first `calls.slow_reads` reads take as long as a reset."""
+    """Record the reads of the card, and the writes. The first `calls.slow_reads` reads take as long as a reset."""
     calls = SimpleNamespace(made=[], slow_reads=0, now=0.0)
 
-    def pread(*_):
-        calls.now += 0.1 * (calls.made.count("read") < calls.slow_reads)
-        calls.made.append("read")
-        return bytes(4)
+    def read_raw(file, ranges):
+        if file.endswith(f"{UP}/config"):
+            calls.now += 0.1 * (calls.made.count("read") < calls.slow_reads)
+            calls.made.append("read")
+        return original(file, ranges)
 
-    monkeypatch.setattr(slot_module, "os", SimpleNamespace(**vars(os) | {"pread": pread}))
-    monkeypatch.setattr(slot_module, "time", SimpleNamespace(monotonic=lambda: calls.now))
+    original = sysfs.read_raw
+    monkeypatch.setattr(sysfs, "read_raw", read_raw)
+    monkeypatch.setattr(sysfs, "time", SimpleNamespace(monotonic=lambda: calls.now))
     monkeypatch.setattr(execute, "os", SimpleNamespace(**vars(os) | {"write": lambda *_: calls.made.append("write")}))
     return calls
 
 
-@pytest.mark.parametrize(("slow_reads", "reads"), [(0, 1), (1, 2), (3, 4), (1000, slot_module._MAX_RESET_READS)])
+@pytest.mark.parametrize(("slow_reads", "reads"), [(0, 1), (1, 2), (3, 4), (1000, sysfs._MAX_RESET_READS)])
 def test_a_bind_follows_a_prompt_read_of_the_card(slot, calls, slow_reads, reads):
     calls.slow_reads = slow_reads
     execute.write_in_order(slot, list(execute._bind_writes(slot)))

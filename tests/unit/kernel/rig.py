@@ -126,7 +126,8 @@ class KernelRig:
             "nvme/nvme0/state": "live",
         }.items():
             (directory / name).write_text(value)
-        (directory / "config").write_bytes(bytes(64))
+        for function in (CARD, PORT):
+            (self.sysfs_dir(function) / "config").write_bytes(b"\x4d\x14\x0a\xa8".ljust(64, b"\0"))
         return directory
 
     def bind(self, function=CARD, driver="nvme"):

@@ -10,11 +10,12 @@ from typing import Final, NamedTuple
 
 from holdfast.shared.handover.slot import Identities
 
-# Formats 2 and 3 only add members, and 4 adds none. A higher number makes an earlier watchdog exit, so that the fabric
-# can start its own. That is needed because the watchdog of 0.6.0 depends on the disk, that of 0.7.0 mistakes new
-# firmware for a swapped card, and that of 0.8.0 mistakes in-band presence for the presence pins.
+# Formats 2 and 3 only add members, and the later ones add none. A higher number makes an earlier watchdog exit, so that
+# the fabric can start its own. That is needed because the watchdog of 0.6.0 depends on the disk, that of 0.7.0 mistakes
+# new firmware for a swapped card, that of 0.8.0 mistakes in-band presence for the presence pins, and that of 0.9.0
+# reads cards that are not ready.
 # A watchdog of 0.5.0 or earlier ignores the number, so never change or remove a member.
-ORDERS_FORMAT: Final = 4
+ORDERS_FORMAT: Final = 5
 ORDERS_FILE_NAME: Final = "watchdog.json"
 STATUS_FILE_NAME: Final = "watchdog.status"  # its process id, and why its memory is not locked if it is not
 PROCESS_NAME: Final = "pciehp-watchdog"  # at most 15 characters

@@ -21,10 +21,9 @@ from holdfast.shared.handover.protect_risks import (
     find_lockdown_risks,
     make_vfio_risk,
 )
-from holdfast.shared.handover.slot import ConfigSpace, is_locked_down
-from holdfast.shared.linux import HostUnreadableError, PciSysfs, link_target_name, list_directory, read_text
+from holdfast.shared.handover.slot import is_locked_down, uses_ats_with_intel_iommu
+from holdfast.shared.linux import HostUnreadableError, PciSysfs, list_directory, read_text
 from holdfast.shared.pcie import Address, Function, Owner, Topology
-from holdfast.shared.pcie.registers import ATS_CONTROL, ATS_ENABLE
 from holdfast.shared.protocol.fabric import HostSupport, PortService, PortSupport, ResettingDriver
 from holdfast.shared.recovery import describe_hotplug_owner
 
@@ -76,15 +75,12 @@ class SlotInspector:
         directory = self._files.function_directory(function.address)
         driver = self._files.driver_name(function.address)
         can_ignore_hotplug = bool(self._modules.makes_call(driver, KernelCall.IGNORE_HOTPLUG))
-        ats = function.capabilities.ats or 0
-        has_intel_iommu = bool(ats) and (link_target_name(directory / "iommu") or "").startswith("dmar")
-        uses_ats = has_intel_iommu and bool(ConfigSpace(directory).read(ats + ATS_CONTROL.offset) & ATS_ENABLE)
         return FunctionTraits(
             function.address,
             driver,
             can_ignore_hotplug=can_ignore_hotplug,
             may_suspend=can_ignore_hotplug and read_text(directory / "power/control") == "auto",
-            uses_ats_with_intel_iommu=uses_ats,
+            uses_ats_with_intel_iommu=uses_ats_with_intel_iommu(directory),
         )
 
     def find_resetting_drivers(self, functions: Iterable[Address]) -> dict[Address, tuple[str, bool]]:

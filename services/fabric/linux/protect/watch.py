@@ -6,7 +6,8 @@ from typing import Final
 
 from holdfast.shared.handover.card import read_card
 from holdfast.shared.handover.history import CardHistory
-from holdfast.shared.handover.reading import Recovery
+from holdfast.shared.handover.plan import HandOverAction
+from holdfast.shared.handover.reading import Recovery, Symptom
 from holdfast.shared.handover.slot import SysfsSlot
 from holdfast.shared.handover.verdict import (
     ABSENT_POLL_S,
@@ -23,6 +24,14 @@ from .orders import Orders
 POLL_INTERVAL_S: Final = 0.2
 _OVERDUE_IDLE_S: Final = 0.6  # how long the kernel must be idle: a containment precedes its recovery
 _MAX_ORDERED_RETURN_S: Final = 5.0
+
+
+def choose_hand_over(history: CardHistory | None) -> tuple[HandOverAction, Symptom | None]:
+    """Return the action for a slot that is due, and the symptom that the hand-over may still find to have passed."""
+    if history is None:
+        return HandOverAction.KEEP, None
+    may_be_refuted = history.verdict is CardVerdict.LEFT and not history.is_certain
+    return HandOverAction.REPLACE, history.symptom if may_be_refuted else None
 
 
 class SlotWatch:

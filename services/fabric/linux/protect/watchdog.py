@@ -30,7 +30,6 @@ from holdfast.shared.files.atomic_file import replace_file
 from holdfast.shared.handover import execute
 from holdfast.shared.handover.disks import may_carry_disk, remove_failed_disk
 from holdfast.shared.handover.history import CardHistory
-from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.handover.reading import Symptom
 from holdfast.shared.handover.slot import SysfsSlot, read_attribute
 from holdfast.shared.handover.verdict import CardVerdict
@@ -39,7 +38,7 @@ from holdfast.shared.procfs.proc_stat import parse_proc_stat
 
 from .diskless import PinnedRoot, SystemLog, lock_memory, pin_directory
 from .orders import PROCESS_NAME, STATUS_FILE_NAME, OrdersFile
-from .watch import SlotWatch
+from .watch import SlotWatch, choose_hand_over
 
 _RETRY_DELAY_S: Final = 5.0
 _REASON_OVERDUE: Final = "the services have stopped making progress"
@@ -159,11 +158,9 @@ class Watchdog:
         orders = self._file.orders
         hand_over = partial(execute.hand_over, write=execute.write_in_this_thread, grace_s=orders.grace_s)
         why = _REASON_OVERDUE if history is None else history.row.explanation
-        if history is None:
-            steps = hand_over(slot, HandOverAction.KEEP, orders.identities)
-        elif history.verdict is CardVerdict.LEFT:
-            symptom = None if history.is_certain else history.symptom
-            steps = hand_over(slot, HandOverAction.REPLACE, orders.identities, symptom=symptom)
+        if history is None or history.verdict is CardVerdict.LEFT:
+            action, symptom = choose_hand_over(history)
+            steps = hand_over(slot, action, orders.identities, symptom=symptom)
         else:
             steps = remove_failed_disk(slot, why, orders.identities, self._run_dir)
         if steps:

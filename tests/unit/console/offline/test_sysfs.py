@@ -76,14 +76,11 @@ def test_unreadable_functions_are_reported_and_the_rest_is_read(tmp_path: Path) 
 
 def test_permission_error_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     add_function(tmp_path / "bus", port())
-    original_open = Path.open
 
-    def deny_config(self: Path, *arguments: object, **options: object) -> object:
-        if self.name == "config":
-            raise PermissionError(13, "Permission denied")
-        return original_open(self, *arguments, **options)  # type: ignore[call-overload]
+    def deny(*_: object) -> None:
+        raise PermissionError(13, "Permission denied")
 
-    monkeypatch.setattr(Path, "open", deny_config)
+    monkeypatch.setattr("holdfast.shared.config_space.sysfs.read_raw", deny)
     with pytest.raises(DumpError, match=r"none of the 1 functions can be read.*Permission denied"):
         read_sysfs_tree(tmp_path / "bus")
 

@@ -56,6 +56,8 @@ from .decisions.plan import (
     choose_reset_without_sbr,
     choose_restarting_reset,
     is_function_removed,
+    limit_to_kernel_methods,
+    refine_condition,
 )
 from .decisions.reset_steps import choose_function_reset, choose_port_step
 from .decisions.second_stage import find_unconfigured_functions
@@ -213,19 +215,23 @@ async def _choose_reset_method(sessions: SessionTable, request: Reset | PlanRese
         return await sessions.run_read_only(
             choose_port_step(request.step, function, topology, overrides, allow_subtree=request.whole_subtree)
         )
-    supported = await sessions.run_read_only(supported_function_resets(function))
+    hold = request.lease if isinstance(request, Reset) else None
+    supported = await sessions.run_read_only(supported_function_resets(function), hold)
+    report = None if request.method else await read_device_report(sessions.context, request.function)
+    if report is not None and report.reset_methods is not msgspec.UNSET:
+        supported = limit_to_kernel_methods(supported, report.reset_methods)
     port = topology.lease_port(request.function)
     if port is not None and await sessions.run_read_only(is_bus_reset_blocked_by_cxl(port)):
         chosen = choose_reset_without_sbr(function, topology, request.method, supported)
     else:
         chosen = choose_reset(function, topology, request.method, supported, allow_subtree=request.whole_subtree)
-        if request.method is None and isinstance(chosen, ChosenReset):
-            condition = (await read_device_state(sessions.context, request.function)).condition
+        if report is not None and isinstance(chosen, ChosenReset):
+            condition = await sessions.run_read_only(refine_condition(function, topology, report.condition), hold)
             restarting = choose_restarting_reset(
                 function, topology, supported, condition, allow_subtree=request.whole_subtree
             )
             chosen = restarting or chosen
-    if isinstance(chosen, ChosenReset) and await sessions.run_read_only(is_function_removed(function, topology)):
+    if isinstance(chosen, ChosenReset) and await sessions.run_read_only(is_function_removed(function, topology), hold):
         return _make_absent_refusal(request.function)
     return chosen
 
@@ -276,7 +282,8 @@ async def start_second_stage(
     if running is not None:  # the request was repeated
         return Accepted(lease=running.id, joined=True)
     await sessions.refresh_topology()
-    failed = await sessions.run_read_only(find_unconfigured_functions(port, sessions.topology, request.resumed))
+    search = find_unconfigured_functions(port, sessions.topology, request.resumed)
+    failed = await sessions.run_read_only(search, request.lease)
     if not failed:
         return make_refusal(
             Reason.PRECONDITION_FAILED,

@@ -11,6 +11,7 @@ on explicit request.
 The kernel's order suits a function that works. For one that has failed, see `choose_restarting_reset`.
 """
 
+from collections.abc import Collection
 from typing import Final, assert_never
 
 import msgspec
@@ -19,10 +20,16 @@ from holdfast.shared.health.device_state import Condition
 from holdfast.shared.pcie import Address, Function, Topology, is_same_device
 from holdfast.shared.pcie.registers import VENDOR_ID, DeviceType
 from holdfast.shared.protocol import Reason, Refused, make_refusal
-from holdfast.shared.protocol.config_access import decode_port_view, port_view_ops, read_op, run_operation_groups
+from holdfast.shared.protocol.config_access import (
+    decode_port_view,
+    port_view_ops,
+    read_op,
+    run_operation_groups,
+    run_operations,
+)
 from holdfast.shared.protocol.fabric import Scope
 from holdfast.shared.protocol.requests import Cause, ChannelState, ResetKind, ResetMethod, ResetPlan, list_reset_methods
-from holdfast.shared.recovery import LOCKDOWN_REASON, is_ready_response
+from holdfast.shared.recovery import LOCKDOWN_REASON, configuration_read_ops, is_ready_response, is_unconfigured
 
 
 class InitialRecoveryPlan(msgspec.Struct, frozen=True):
@@ -56,6 +63,7 @@ _DEFAULT_METHODS_BY_HAS_KERNEL: Final = {
 _BUS_RESET_METHODS: Final = list_reset_methods(ResetKind.BUS)
 _INTEGRATED_DEVICE_TYPES: Final = frozenset({DeviceType.ROOT_COMPLEX_ENDPOINT, DeviceType.ROOT_COMPLEX_EVENT_COLLECTOR})
 _CONDITIONS_TO_RESTART: Final = frozenset({Condition.GAVE_UP, Condition.SILENT, Condition.UNASSIGNED})
+_DEVICE_SPECIFIC_KERNEL_METHODS: Final = frozenset({"device_specific", "acpi"})
 _CLASS_CODE_SHIFT: Final = 8
 _HOST_BRIDGE_CLASS: Final = 0x0600  # base class and sub-class (PCI Code and ID Assignment 1.7)
 
@@ -126,6 +134,23 @@ def choose_reset(
     return best_refusal
 
 
+def limit_to_kernel_methods(
+    supported: frozenset[ResetMethod], kernel_methods: Collection[str]
+) -> frozenset[ResetMethod]:
+    """Return the function resets to choose from by default. The kernel's list reflects its quirks for the device."""
+    if _DEVICE_SPECIFIC_KERNEL_METHODS.isdisjoint(kernel_methods):
+        return frozenset(method for method in supported if method.value in kernel_methods)
+    return frozenset({ResetMethod.DEVICE_SPECIFIC})  # only the kernel can perform it, and it replaces an FLR
+
+
+async def refine_condition(function: Function, topology: Topology, reported: str) -> Condition:
+    """Return the condition of a function. A driver that has given up hides whether its config space is lost too."""
+    if reported != Condition.GAVE_UP or function.physical_function is not None:
+        return Condition(reported)
+    values = await run_operations(configuration_read_ops(function, topology))
+    return Condition.UNASSIGNED if is_unconfigured(values) else Condition.GAVE_UP
+
+
 def choose_restarting_reset(
     function: Function,
     topology: Topology,
@@ -136,9 +161,9 @@ def choose_restarting_reset(
 ) -> ChosenReset | None:
     """Return the default reset of a function that has failed; None if it has not, or if only the usual choice remains.
 
-    The kernel's reset would keep a driver that has given up, and would save and restore the config space that the
-    function has lost. Every other method rebinds the driver. A bus reset is the most thorough one, and the only one
-    that reaches a function that reads all ones. If the function responds, its siblings are spared where possible.
+    A bus reset is the most thorough one, and the only one that reaches a function that reads all ones. If the function
+    responds, its siblings are spared where possible. The kernel then resets it, unless its config space is lost: the
+    kernel would save and restore that as it is now.
     """
     if condition not in _CONDITIONS_TO_RESTART or topology.locked_down or _find_unresettable_refusal(function):
         return None
@@ -148,8 +173,11 @@ def choose_restarting_reset(
     own_functions = {function, *_virtual_functions(function, topology)}
     if bus_reset is not None and own_functions.issuperset(bus_reset.affected):
         return bus_reset
+    by_kernel = _try_kernel_reset(function, topology, supported)
+    if condition is Condition.GAVE_UP and isinstance(by_kernel, ChosenReset):
+        return by_kernel
     for method in ResetMethod:
-        if method in supported:
+        if method in supported and method is not ResetMethod.DEVICE_SPECIFIC:
             option = _choose_method_if_supported(method, function, topology, supported)
             if isinstance(option, ChosenReset):
                 return option

@@ -16,7 +16,7 @@ async def find_unconfigured_functions(
     without having reset anything. One that does not respond is left to hotplug.
     """
     candidates = [function for function in _physical_children(port, topology) if function.address not in resumed]
-    values = await run_operation_groups(configuration_read_ops(function) for function in candidates)
+    values = await run_operation_groups(configuration_read_ops(function, topology) for function in candidates)
     return tuple(function.address for function, read in zip(candidates, values, strict=True) if is_unconfigured(read))
 
 

@@ -5,6 +5,8 @@ import contextlib
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
+import msgspec
+
 from holdfast.services.coordinator.decisions.votes import with_device_states
 from holdfast.shared.health.device_state import Condition, DeviceState, describe_failures
 from holdfast.shared.pcie import Address
@@ -30,7 +32,7 @@ async def read_device_report(context: ServiceContext, function: Address) -> Devi
     """Return the state and the driver of a function, after one attempt."""
     report = await _request(context, ReadDevice(device=function), retry_s=0.0)
     state = _to_state(report)
-    return DeviceReport(condition=state.condition, why=state.why, driver=None if report is None else report.driver)
+    return msgspec.structs.replace(report or DeviceReport(condition=""), condition=state.condition, why=state.why)
 
 
 async def read_driver_name(context: ServiceContext, function: Address) -> str | None:

@@ -23,7 +23,8 @@ class SecondStageSession(LeaseSession):
         record = self.journal.record
         failed = record.details.failed_functions or tuple(sorted(self.notified_functions(DriverStep.UNBIND)))
         if not failed:  # the predecessor died before its first journal entry
-            failed = await self.host.run_read_only(find_unconfigured_functions(self.port, self.topology, ()))
+            search = find_unconfigured_functions(self.port, self.topology, ())
+            failed = await self.host.run_read_only(search, self.handle.lease.id)
             self.journal.update_record_details(failed_functions=failed)
         if record.step in _STEPS_BEFORE_REBIND and record.broken_by is None:
             await self.begin_step(Step.RESET)

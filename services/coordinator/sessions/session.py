@@ -84,11 +84,11 @@ class HostAccess:
         """Read the topology again, because a card may have been inserted. Raises BusError, RefusedError."""
         self.topology = await self.fabric.read_topology()
 
-    async def run_read_only(self, logic: EffectCoroutine[R]) -> R:
-        """Run logic that only reads registers, without a lease. Raises BusError, RefusedError."""
+    async def run_read_only(self, logic: EffectCoroutine[R], owner_of: str | None = None) -> R:
+        """Run logic that only reads registers. `owner_of`: the caller's lease. Raises BusError, RefusedError."""
 
         async def perform(effect: RunOperations) -> tuple[RegisterValue, ...]:
-            return await self.fabric.read(effect.operations)
+            return await self.fabric.read(effect.operations, owner_of=owner_of)
 
         return await run_with_effects(logic, perform)
 

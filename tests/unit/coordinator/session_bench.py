@@ -211,7 +211,8 @@ class SessionBench:
 
         return await run_with_effects(make_procedure_logic(handle.lease, self.bench.topology, command), execute_effect)
 
-    async def read(self, operations: Sequence[Operation]) -> tuple[RegisterValue, ...]:
+    async def read(self, operations: Sequence[Operation], owner_of: str = "") -> tuple[RegisterValue, ...]:
+        assert owner_of in {"", self.lease.id}
         return await self.execute(LeaseHandle(self.lease), operations)
 
     async def send_heartbeat(self, handle: LeaseHandle) -> None:

@@ -41,7 +41,7 @@ class CommandBench(HostBench):
         )
         return Opened(lease=self.lease, preempted=self.preempts)
 
-    async def read(self, operations: Sequence[Operation]) -> tuple[RegisterValue, ...]:
+    async def read(self, operations: Sequence[Operation], **_: str) -> tuple[RegisterValue, ...]:
         return tuple(self.bench._access(operation) for operation in operations)
 
 

@@ -18,7 +18,6 @@ from tests.unit.fabric.fake_hardware import (
     DPC,
     DPC_STATUS,
     LINK_CONTROL,
-    LINK_STATUS,
     NESTED,
     ROOT,
     SLOT_CONTROL,
@@ -238,10 +237,7 @@ async def test_p2_firmware_first_quarantine_uses_link_disable(
         rig.bench.break_link(ROOT)
     await rig.session(msgspec.structs.replace(new_journal_record(rig.lease), quarantine=(ROOT,), why="a storm")).run()
     writes = [line for line in rig.transcript if line.startswith("write")]
-    released = [
-        f"write {ROOT} {LINK_STATUS:#x} {int(reg.LinkStatus.BANDWIDTH_MANAGED):#x}",
-        f"write {ROOT} {DPC_STATUS:#x} {TRIGGER | reg.DpcStatus.INTERRUPT:#x}",
-    ]
+    released = [f"write {ROOT} {DPC_STATUS:#x} {TRIGGER | reg.DpcStatus.INTERRUPT:#x}"]
     assert writes == [f"write {ROOT} {LINK_CONTROL:#x} {DISABLE:#x}", *(released if contained else [])]
     assert not rig.bench.get(ROOT, DPC_STATUS) & TRIGGER
     assert rig.bench.get(ROOT, LINK_CONTROL) & DISABLE

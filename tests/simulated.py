@@ -7,16 +7,14 @@ another order for simultaneous callbacks.
 
 import os
 import random
-import re
 from typing import Final, Literal
 
 import pytest
 
 from holdfast.services.laboratory.simulation.loop import SimulatedLoop
-from holdfast.services.laboratory.simulation.simulate import simulation_environment
+from holdfast.services.laboratory.simulation.simulate import fails_run, simulation_environment
 from holdfast.services.laboratory.stack.simulated_stack import capture_command_output
 
-_CRASHED: Final = re.compile(r'"event":"[^"]*crashed')
 Scope = Literal["function", "module", "session"]
 
 SIMULATED: Final = "simulated"
@@ -63,8 +61,8 @@ class TestLoop(SimulatedLoop):
 
     @property
     def crashed(self) -> list[str]:
-        """The crashes so far. A supervisor restarts a crashed actor, so no event shows them."""
-        return self.crashes + [line for line in self._errors if _CRASHED.search(line)]
+        """The crashes and broken hardware rules so far. No event shows them."""
+        return self.crashes + [line for line in self._errors if fails_run(line)]
 
     def take_crashes(self) -> list[str]:
         """Return the crashes so far and forget them, for a test that has caused them on purpose."""

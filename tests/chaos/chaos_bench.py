@@ -12,6 +12,7 @@ import psutil
 
 from holdfast.services.hotplug.decisions.slot_control import required_enable_bits
 from holdfast.services.laboratory.stack.subprocess_stack import SubprocessStack, _is_ready_line
+from holdfast.services.machine.monitor.monitor import VIOLATION_EVENT
 from holdfast.shared.pcie import Address, Function, Topology
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.processes.process import ChildProcess
@@ -126,7 +127,7 @@ class ChaosBench(Bench):
 
     def _on_log_line(self, name: str, line: str) -> None:
         _print_line(name, line)
-        if _CRASHED in line:
+        if _CRASHED in line or VIOLATION_EVENT in line:
             self.crashes.append(f"{name}: {line}")
         if _VOTE in line:
             self.votes.append(json.loads(line))

@@ -98,7 +98,7 @@ def fencing() -> None:
 def restore() -> None:
     """The saved registers are restored before the port is unmasked (P3)."""
 
-    async def nothing(_targets: Any) -> None:
+    async def nothing(_targets: Any, _port: Any = None) -> None:
         pass
 
     patch(load("shared.recovery._roll_forward"), "restore_config", nothing)

@@ -15,6 +15,7 @@ from holdfast.services.laboratory.stack.experiment import (
     StackControl,
     start_experiment,
 )
+from holdfast.services.machine.monitor.monitor import VIOLATION_EVENT
 from holdfast.shared.base.errors import Failure
 from holdfast.shared.pcie import Function, RegisterValue, Topology, is_answered
 from holdfast.shared.pcie import registers as reg
@@ -64,7 +65,7 @@ async def run_scenario(
     crashes: list[str] = []
 
     def record_crash(name: str, line: str) -> None:
-        if _CRASH_LOG_MARKER in line:  # the supervisor restarts the actor, so no event shows it
+        if _CRASH_LOG_MARKER in line or VIOLATION_EVENT in line:  # no event shows either
             crashes.append(f"{name}: {line[:_MAX_CRASH_LINE_CHARS]}")
 
     async with start(ExperimentConfig(scenario.topology, limit, on_event, scenario.settings, record_crash)) as (

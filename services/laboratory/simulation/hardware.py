@@ -1,12 +1,13 @@
 """The fabric's access to the simulator in a simulation: direct calls, without a socket."""
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
 import msgspec
 
+from holdfast.services.fabric.hardware.guarded import GuardedReader
 from holdfast.services.fabric.hardware.interface import (
     ConfigSpan,
     ConfigWrite,
@@ -16,6 +17,7 @@ from holdfast.services.fabric.hardware.interface import (
     HardwareEventListener,
     HostInfo,
     InterruptRaised,
+    Placement,
     PortServiceBound,
     Resources,
 )
@@ -23,6 +25,7 @@ from holdfast.services.fabric.hardware.no_kernel import NoKernel
 from holdfast.services.fabric.hardware.simple_poll import poll_by_reading
 from holdfast.services.fabric.linux.linux_hardware import make_rrs_response
 from holdfast.services.machine.machine import Machine
+from holdfast.services.machine.monitor.monitor import Accessor
 from holdfast.shared.linux import Uevent
 from holdfast.shared.pcie import Address, timing
 from holdfast.shared.protocol.fabric import Mode
@@ -59,6 +62,7 @@ class SimulatedHardware:
         self._machine = machine
         self._context = loop.context_for(board)
         self._owner = loop.current_node
+        self._accessor = Accessor("the fabric")
 
     async def run(self, listener: HardwareEventListener) -> None:
         """Report that the hardware is available, then its interrupts and EDR notifications, until cancelled."""
@@ -76,6 +80,10 @@ class SimulatedHardware:
         await asyncio.sleep(0)
         return self._machine.enumerate_addresses()
 
+    async def read_placements(self) -> dict[Address, Placement]:
+        """Return where each installed function is."""
+        return {address: Placement(above, is_virtual) for address, above, is_virtual in self._machine.list_placements()}
+
     async def read_resources(self, function: Address) -> Resources:
         """Return the resources of a function."""
         return Resources(dict(enumerate(self._machine.list_resources(function))), lists_every_bar=True)
@@ -84,6 +92,7 @@ class SimulatedHardware:
         """Read spans of config space in one round trip."""
         self._on_access()
         await asyncio.sleep(0)
+        self._context.run(self._machine.monitor.check_reads, self._accessor, spans)
         return tuple(self._context.run(self._machine.read_ranges, spans))  # on the hardware's clock
 
     async def write(self, *writes: ConfigWrite) -> None:
@@ -93,6 +102,7 @@ class SimulatedHardware:
             await asyncio.sleep(0)
             if not self._owner.killed:
                 self._on_write(*write)
+                self._context.run(self._machine.monitor.check_write, self._accessor, *write)
                 self._context.run(self._machine.write, *write)
 
     async def read_host_info(self) -> HostInfo:
@@ -120,6 +130,7 @@ class HardwareWithKernel:
         self._wake = asyncio.Event()
         self._responded_after_reset: set[Address] = set()
         self._blocked_accesses: set[asyncio.Task[None]] = set()
+        self._reader = GuardedReader(self._read_at_once, kernel.devices.find_placement, kernel.has_pciehp)
         kernel.blocked.clear()  # those of an earlier fabric
 
     async def run(self, listener: HardwareEventListener) -> None:
@@ -164,7 +175,7 @@ class HardwareWithKernel:
     async def read(self, *spans: ConfigSpan) -> tuple[bytes, ...]:
         """Read config space: all ones for a function that the kernel does not know, and RRS while it resets one."""
         await self._wait_for_access(spans)
-        return await self._read_at_once(spans, self.kernel.blocked)
+        return await self._reader.read(spans)
 
     async def poll(
         self, spans: Sequence[ConfigSpan], interval_s: float, is_done: Callable[[tuple[bytes, ...]], bool]
@@ -175,20 +186,22 @@ class HardwareWithKernel:
         """
         while True:
             await asyncio.sleep(interval_s + _ACCESS_S)
-            if is_done(data := await self._read_at_once(spans, self.kernel.driver_core.in_reset)):
+            if is_done(data := await self._reader.read(spans)):
                 return data
 
-    async def _read_at_once(self, spans: Sequence[ConfigSpan], blocked: Collection[Address]) -> tuple[bytes, ...]:
-        results = await self._raw.read(*spans)
-        known = self.kernel.devices.by_address
+    async def _read_at_once(self, spans: Sequence[ConfigSpan]) -> tuple[bytes, ...]:
+        """Read the functions that the kernel knows and is not resetting. No request reaches the others."""
+        blocked = self.kernel.blocked | self.kernel.driver_core.in_reset
+        reachable = {span.address for span in spans if span.address in self.kernel.devices.by_address} - blocked
+        results = iter(await self._raw.read(*(span for span in spans if span.address in reachable)))
         responses = []
-        for span, data in zip(spans, results, strict=True):
-            if span.address in blocked:
+        for span in spans:
+            if span.address in reachable:
+                responses.append(next(results))
+            elif span.address in blocked:
                 responses.append(make_rrs_response(span))
-            elif span.address in known:
-                responses.append(data)
             else:
-                responses.append(b"\xff" * len(data))
+                responses.append(b"\xff" * span.length)
         return tuple(responses)
 
     async def write(self, *writes: ConfigWrite) -> None:
@@ -196,12 +209,13 @@ class HardwareWithKernel:
         await self._wait_for_access(writes)
         writable = self.kernel.devices.by_address.keys() - self.kernel.blocked
         await self._raw.write(*(write for write in writes if write.address in writable))
+        self._reader.note_writes(writes)
 
     async def _wait_for_access(self, accesses: Sequence[ConfigSpan | ConfigWrite]) -> None:
         """Wait for a thread, and briefly for the functions that the kernel is resetting, as `ConfigAccessPool` does."""
         await asyncio.sleep(_ACCESS_S)
-        for access in accesses:
-            if duration_s := self.kernel.devices.get_read_duration_s(access.address):
+        for address in dict.fromkeys(access.address for access in accesses):
+            if duration_s := self.kernel.devices.get_read_duration_s(address):
                 await asyncio.sleep(duration_s)
         in_reset = self.kernel.driver_core.in_reset
         blocked = self.kernel.blocked

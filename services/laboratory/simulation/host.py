@@ -14,6 +14,8 @@ from holdfast.services.aer.__main__ import serve_host as aer
 from holdfast.services.coordinator.host import serve_host as coordinator
 from holdfast.services.dpc.__main__ import serve_host as dpc
 from holdfast.services.fabric.__main__ import run_fabric as fabric
+from holdfast.services.fabric.hardware.guarded import GuardedHardware
+from holdfast.services.fabric.hardware.interface import Hardware
 from holdfast.services.fabric.ledger.ledger import Ledger
 from holdfast.services.hotplug.host import serve_host as hotplug
 from holdfast.services.kernel.__main__ import serve_kernel
@@ -131,7 +133,9 @@ class SimulatedHost:
 
     async def _run_fabric(self, context: ServiceContext) -> None:
         hardware = SimulatedHardware(self.machine, self._board, self._loop, self._notify_write, self._count_round_trip)
-        visible = hardware if self.kernel is None else HardwareWithKernel(hardware, self.kernel, self._settings.mode)
+        visible: Hardware = GuardedHardware(hardware)
+        if self.kernel is not None:
+            visible = HardwareWithKernel(hardware, self.kernel, self._settings.mode)
         self._ledger = Ledger(self.disk)
         await fabric(context, visible, self._ledger)
 

@@ -3,6 +3,7 @@
 import contextlib
 import logging
 import random
+import re
 from collections.abc import Callable, Coroutine, Iterator, MutableMapping
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NoReturn, TypeVar
@@ -10,15 +11,22 @@ from typing import Any, Final, NoReturn, TypeVar
 import msgspec
 import structlog
 
+from holdfast.services.machine.monitor.monitor import VIOLATION_EVENT
 from holdfast.shared.runtime import override_clock_and_ids
 
 from .loop import SimulatedLoop
 
 T = TypeVar("T")
 SIMULATION_EPOCH: Final = datetime(2026, 1, 1, tzinfo=UTC)  # the wall-clock time at simulation time 0
+_FAILURE: Final = re.compile(f'"event":"([^"]*crashed|{VIOLATION_EVENT})')
 
 # Receives the name of the process and the log line, as JSON.
 LogLineHandler = Callable[[str, str], None]
+
+
+def fails_run(line: str) -> bool:
+    """Return whether a log line reports a crash or a broken hardware rule. No event shows either."""
+    return _FAILURE.search(line) is not None
 
 
 @contextlib.contextmanager

@@ -6,6 +6,7 @@ from itertools import count
 
 import msgspec
 
+from holdfast.services.laboratory.simulation.generator.hardware_traits import add_hardware_traits
 from holdfast.services.laboratory.simulation.generator.plan import KernelConfig, NatsFault, ServiceFault, SimulationPlan
 from holdfast.shared.pcie import Address
 
@@ -51,6 +52,12 @@ class Life(msgspec.Struct, frozen=True):
     plan: SimulationPlan  # its actions include happenings
     has_kprobes: bool
     completion_timeout_s: float
+
+
+def generate_life_with_traits(seed):
+    """Return the life of a campaign: its hardware does not forgive."""
+    life = generate_life(seed)
+    return msgspec.structs.replace(life, plan=add_hardware_traits(life.plan))
 
 
 def generate_life(seed):

@@ -14,7 +14,7 @@ import msgspec
 from holdfast.services.laboratory.simulation.generator.kernel_run import KernelModeRun
 from holdfast.services.laboratory.simulation.generator.plan import OperatorRequest
 from holdfast.services.laboratory.simulation.kernel.devices import wait_until
-from holdfast.services.laboratory.simulation.simulate import run_in_virtual_time
+from holdfast.services.laboratory.simulation.simulate import fails_run, run_in_virtual_time
 from holdfast.services.machine.functions.hang import Cure, Hang, HangSymptom
 from holdfast.shared.pcie import registers as r
 from holdfast.shared.protocol.events import DeviceRemoved, RecoveryClosed
@@ -218,7 +218,7 @@ def live(life, on_end=lambda _: None):
             return await healthy.run()
 
     violations = run_in_virtual_time(run, seed=life.plan.seed, on_line=lambda _, line: lines.append(line))
-    return [*violations, *(line for line in lines if "crashed" in line)]
+    return [*violations, *(line for line in lines if fails_run(line))]
 
 
 def shrink(life):

@@ -3,6 +3,7 @@
 import random
 from typing import NamedTuple
 
+from holdfast.services.laboratory.simulation.generator.hardware_traits import draw_card_traits, draw_port_traits
 from holdfast.shared.protocol.fabric import Mode
 from tests.simulation.escalation.rig import MODES, POWERED, Seat
 from tests.topologies import card, port
@@ -26,7 +27,8 @@ class Traits(NamedTuple):
     is_forgotten: bool = True  # sysfs shows zeros for it, and not its size
     address_offset: int = 0  # the CPU address minus the bus address
     total_vfs_without_ari: int = 0
-    is_resized: bool = False  # BAR 0 is resizable, and a reset returns it to a smaller size
+    is_resized: bool = False  # a BAR is resizable, and a reset returns it to a smaller size
+    resized_bar: int = 0
     removed: int = 0  # the number of a function that an operator has removed
     unbind_s: float = 0.0
 
@@ -40,11 +42,12 @@ class Case(NamedTuple):
     victim: str = ""  # the service that is killed ...
     kill_at: int = 0  # ... at this failpoint or config write after the change
     traits: Traits = Traits()
+    port_fields: dict = {}  # noqa: RUF012
 
     def make_seat(self, image):
         functions = (card(f"0000:03:00.{number}", "igb", **fields) for number, fields in enumerate(image))
         neighbour = port(4, dpc=True, slot={"number": 4}) + card(4)
-        return Seat(port(3, dpc=True, **self.slot) + "".join(functions) + neighbour)
+        return Seat(port(3, dpc=True, **self.slot, **self.port_fields) + "".join(functions) + neighbour)
 
 
 def generate_case(seed):
@@ -59,8 +62,13 @@ def generate_case(seed):
         _change(rng, new)
     for before, after in zip(old, new, strict=False):
         after["class"] = before["class"]  # with another class, a function is another device
-    if new[0]["bars"][0] != old[0]["bars"][0]:  # the size of a resizable BAR is a setting, and no part of an image
-        traits = traits._replace(is_resized=False)
+    hardware_rng = random.Random(f"{seed} traits")  # noqa: S311
+    _add_hardware_traits(hardware_rng, [*old, *new])
+    index = hardware_rng.randrange(len(old[0]["bars"]))
+    # The size of a resizable BAR is a setting, and no part of an image.
+    is_resized = traits.is_resized and new[0]["bars"][index : index + 1] == old[0]["bars"][index : index + 1]
+    traits = traits._replace(is_resized=is_resized, resized_bar=index)
+    port_fields = draw_port_traits(hardware_rng, {"kind": "root_port"}, suspends=False)
     operation = rng.choice(OPERATIONS)
     if operation in TOOLS_WITH_KERNEL and mode is Mode.OWN:
         operation = "unbind"
@@ -68,7 +76,15 @@ def generate_case(seed):
     if operation == "reset" and mode is not Mode.OWN and len(old) == len(new) == 1 and seed % 2:
         operation = "kernel_reset"
     victim = rng.choice(("", "", "fabric", "coordinator"))
-    return Case(mode, old, new, operation, rng.choice(SLOTS), victim, rng.randrange(1, 90), traits)
+    return Case(mode, old, new, operation, rng.choice(SLOTS), victim, rng.randrange(1, 90), traits, port_fields)
+
+
+def _add_hardware_traits(rng, functions):
+    """Add those traits of the other generators that leave the layout as it is."""
+    drawn = draw_card_traits(rng, {"bars": []})
+    for function in functions:
+        names = ("pending_s",) if TOO_LARGE in function["bars"] else ("pending_s", "bar_defaults")
+        function |= {name: drawn[name] for name in (*names, "ltr_enabled") if name in drawn}
 
 
 def _draw_function(rng):

@@ -34,17 +34,17 @@ def add_registers(function, traits):
         writable = _mask(UNASSIGNED_SIZE) if kind == "vf" and index == 0 else 0
         space.add_register(replace(bar, rw=writable), base=function.caps.sriov)
     if traits.is_resized:
-        _add_resizable_bar(function)
+        _add_resizable_bar(function, traits.resized_bar)
 
 
-def _add_resizable_bar(function):
+def _add_resizable_bar(function, index):
     space = function.config_space
     bases = [base for _, base in walk_extended_capabilities(space.to_bytes())]
     base = _RESIZABLE_BAR_OFFSET if bases else r.EXTENDED_START
     if bases:
         space.set_as_hardware(bases[-1], 4, space.read(bases[-1], 4) | base << 20)
     space.set_as_hardware(base, 4, r.ExtendedCapabilityId.RESIZABLE_BAR | 1 << 16)
-    space.add_register(r.RESIZABLE_BAR_CONTROL[0], _ONE_RESIZABLE_BAR, base)
+    space.add_register(r.RESIZABLE_BAR_CONTROL[0], _ONE_RESIZABLE_BAR | index, base)
     function.caps = parse_capabilities(space.to_bytes())
 
 
@@ -66,10 +66,11 @@ def _update_dependent_registers(function, traits):
         has_ari = function.get_register(r.SRIOV_CONTROL) & r.SriovControl.ARI_CAPABLE_HIERARCHY
         function.set_register(r.TOTAL_VFS, function.spec.sriov.total if has_ari else traits.total_vfs_without_ari)
     if traits.is_resized and function.caps.resizable_bar:
-        mask = _mask(function.spec.bars[0] if _read_resizable_bar_control(function) & _RESIZED else _DEFAULT_SIZE)
-        address = function.get_register(r.BAR[0])
-        function.config_space.add_register(replace(r.BAR[0], rw=mask))
-        function.set_register(r.BAR[0], address & mask)
+        bar, size = r.BAR[traits.resized_bar], function.spec.bars[traits.resized_bar]
+        mask = _mask(size if _read_resizable_bar_control(function) & _RESIZED else _DEFAULT_SIZE)
+        address = function.get_register(bar)
+        function.config_space.add_register(replace(bar, rw=mask))
+        function.set_register(bar, address & mask)
 
 
 def _list_kernel_resources(function, traits):

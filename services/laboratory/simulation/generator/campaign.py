@@ -12,6 +12,7 @@ import msgspec
 from holdfast.shared.protocol.fabric import Mode
 
 from .execute import run_plan
+from .hardware_traits import add_hardware_traits
 from .health_plan import add_health_checks
 from .plan import generate_plan
 from .simulation_run import RunOutcome
@@ -42,7 +43,7 @@ def run_seeds(seeds: Iterable[int], *, jobs: int, faults: bool = True, mode: Mod
 
 
 def _run_seed(seed: int, *, faults: bool, mode: Mode) -> RunOutcome:
-    outcome = run_plan(add_health_checks(generate_plan(seed, faults=faults, mode=mode)))
+    outcome = run_plan(add_health_checks(add_hardware_traits(generate_plan(seed, faults=faults, mode=mode))))
     return outcome if outcome.violations else msgspec.structs.replace(outcome, events=())
 
 

@@ -1,7 +1,7 @@
 """Run one plan in the mode that it names."""
 
 from holdfast.services.laboratory.simulation.loop import SimulatedLoop, SimulationStuckError
-from holdfast.services.laboratory.simulation.simulate import run_in_virtual_time
+from holdfast.services.laboratory.simulation.simulate import fails_run, run_in_virtual_time
 from holdfast.shared.protocol.fabric import Mode
 
 from .kernel_run import KernelModeRun
@@ -29,7 +29,7 @@ def run_plan(plan: SimulationPlan) -> RunOutcome:
     (simulation_run,) = runs
     return RunOutcome(
         plan=plan,
-        violations=(*violations, *(line for line in crashes if "crashed" in line)),
+        violations=(*violations, *(line for line in crashes if fails_run(line))),
         events=tuple(simulation_run.iter_events()),
         injections_with_times=tuple(simulation_run.injected),
         functions=simulation_run.functions,

@@ -7,12 +7,15 @@ import asyncio
 import contextlib
 from collections import defaultdict
 from collections.abc import AsyncIterator, Coroutine
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
 from holdfast.services.kernel.driver_actions import DriverAction, choose_driver_action, survives_reset
+from holdfast.shared.handover.disks import may_carry_host_io
+from holdfast.shared.handover.execute import can_pciehp_enumerate
 from holdfast.shared.handover.plan import HandOverAction
+from holdfast.shared.handover.slot import is_unconfigured
 from holdfast.shared.health.device_state import DeviceFacts
 from holdfast.shared.pcie import Address, timing
 from holdfast.shared.pcie import registers as reg
@@ -20,8 +23,7 @@ from holdfast.shared.protocol.requests import DriverCall, DriverReply, DriverRes
 
 from .devices import KernelPciDevice, wait_until
 from .kernel import SimulatedKernel, UnboundDriver
-
-_STORAGE_AND_NETWORK_CLASSES: Final = frozenset({0x01, 0x02})
+from .sysfs import SimulatedSysfsFunction, SysfsReader
 
 
 class _WriteFailedError(Exception):
@@ -34,6 +36,7 @@ class DriverBinderModel:
     def __init__(self, kernel: SimulatedKernel) -> None:
         self._kernel = kernel
         self._devices = kernel.devices
+        self._reader = SysfsReader(kernel.devices, "the kernel service")
         self._unbound = kernel.unbound_drivers
         self._lock_by_function: defaultdict[Address, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._lock_by_bus: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -66,11 +69,18 @@ class DriverBinderModel:
 
     async def read_device(self, function: Address) -> DeviceFacts | None:
         """Return the kernel's state of a function; None while the kernel blocks its config space."""
+        await self._reader.await_links((function,))
         if function in self._kernel.driver_core.in_reset:
             return None
-        device = self._devices.by_address.get(function)
-        has_lost_bars = device is not None and self._devices.has_lost_bars(device)
-        return msgspec.structs.replace(self._devices.read_facts(function), is_unconfigured=has_lost_bars)
+        facts = SimulatedSysfsFunction(self._devices, function, self._reader).read_facts()
+        return msgspec.structs.replace(
+            facts, is_unconfigured=bool(facts.responds) and await self._has_lost_bars(function)
+        )
+
+    async def _has_lost_bars(self, function: Address) -> bool:
+        await self._reader.await_links((function,))
+        is_listed = function in self._devices.by_address
+        return is_listed and is_unconfigured(SimulatedSysfsFunction(self._devices, function, self._reader))
 
     async def _execute_call(self, call: DriverCall) -> DriverResult:
         function = call.function
@@ -110,7 +120,7 @@ class DriverBinderModel:
         """Do what `handover.disks.made_absent` does. A process that is killed leaves the link disabled."""
         device = self._get_device(call.function)
         port = device.function.parent
-        is_eligible = device.driver is not None and device.class_code >> 16 in _STORAGE_AND_NETWORK_CLASSES
+        is_eligible = device.driver is not None and may_carry_host_io(device.driver, f"{device.class_code:#08x}")
         if not call.may_disable_link or not is_eligible or port is None:
             yield
             return
@@ -135,7 +145,7 @@ class DriverBinderModel:
     async def _reset_function(self, device: KernelPciDevice) -> DriverResult:
         driver = device.driver
         record = self._unbound.get(device.address)
-        if driver is not None and not survives_reset(driver, self._devices.read_facts(device.address)):
+        if driver is not None and not survives_reset(driver, await self.read_device(device.address) or DeviceFacts()):
             await self._unbind_driver(device, for_reset=True)
         elif driver is not None or record is None or not record.only_for_reset:
             await self._write(self._kernel.driver_core.reset_function(device))
@@ -149,8 +159,9 @@ class DriverBinderModel:
 
     async def _restore_function(self, function: Address) -> DriverResult:
         async with self._lock_by_bus[function.bus]:
+            has_lost_bars = function in self._unbound and await self._has_lost_bars(function)
             record = self._unbound.get(function)
-            if record and self._devices.is_registered(record.device) and self._devices.has_lost_bars(record.device):
+            if record and self._devices.is_registered(record.device) and has_lost_bars:
                 self._unbound[function] = record._replace(offline=True)
             if (record := self._unbound.get(function)) is not None and record.offline:
                 await self._enumerate_offline_function(record)
@@ -200,10 +211,9 @@ class DriverBinderModel:
         slot = self._kernel.slots.get(bridge) if may_bind_pciehp else None
         for device in stale:
             await devices.remove_device(device, by_holdfast=True)
-        if slot is not None and not (devices.devices_below(bridge) or slot.is_bound or slot.has_power_controller):
-            await self._kernel.hand_overs.run(
-                self._kernel.hand_overs.open_slot(str(slot.port.address)), HandOverAction.KEEP, {}
-            )
+        files = self._kernel.hand_overs.open_slot(str(bridge), reader=self._reader)
+        if slot is not None and can_pciehp_enumerate(files.read_facts(), is_whole_card=not files.list_devices()):
+            await self._kernel.hand_overs.run(files, HandOverAction.KEEP, {})
             await slot.wait_until_idle()
         elif (port := devices.by_address.get(bridge)) is not None:
             await devices.scan_bus(port)

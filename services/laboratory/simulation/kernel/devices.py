@@ -1,12 +1,14 @@
 """The simulated kernel's device list: scanning, configuration and removal, and the ground truth that checkers need."""
 
 import asyncio
+import contextvars
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from math import inf
 from typing import Final, NamedTuple
 
+from holdfast.services.fabric.hardware.interface import Placement
 from holdfast.services.machine.board.firmware import configure_new_functions, list_resources
 from holdfast.services.machine.functions.function import SimulatedFunction
 from holdfast.services.machine.functions.hang import Cure
@@ -23,7 +25,14 @@ _SAVED_BRIDGE_REGISTERS: Final = (
     reg.PRIMARY_BUS, reg.SECONDARY_BUS, reg.SUBORDINATE_BUS, reg.MEMORY_BASE, reg.MEMORY_LIMIT, reg.IO_BASE_LIMIT,
     reg.PREFETCHABLE_BASE, reg.BRIDGE_CONTROL, reg.DPC_CONTROL, reg.SLOT_CONTROL,
 )  # fmt: skip
-_SAVED_COMMON_REGISTERS: Final = (reg.DEVICE_CONTROL, reg.MSI_ADDRESS, reg.MSI_CONTROL, reg.COMMAND)
+_SAVED_COMMON_REGISTERS: Final = (
+    *reg.LTR_REGISTERS, reg.DEVICE_CONTROL, reg.DEVICE_CONTROL_2, reg.MSI_ADDRESS, reg.MSI_CONTROL, reg.COMMAND,
+)  # fmt: skip
+_NOWHERE: Final = Placement(None)
+_VENDOR_WITH_OWN_RESET: Final = 0x1425  # Chelsio (pci_dev_reset_methods)
+_IDS_WITHOUT_FLR: Final = (0x1022, 0x7901)  # quirk_no_flr
+_BAR_MOVE_BIT: Final = 0x8_0000  # half of the smallest bridge window
+_SUSPEND_INTERVAL_S: Final = 1.0
 
 
 @dataclass(eq=False)
@@ -89,9 +98,14 @@ class KernelDeviceList:
     """The functions that the kernel knows. `on_change` is called after one was added or removed."""
 
     def __init__(
-        self, machine: Machine, on_change: Callable[[KernelPciDevice], None], clock: Callable[[], float]
+        self,
+        machine: Machine,
+        on_change: Callable[[KernelPciDevice], None],
+        clock: Callable[[], float],
+        context: contextvars.Context,
     ) -> None:
         self.machine = machine
+        self.context = context  # of the kernel's threads, whose clock does not drift
         self.messages = KernelMessages(clock)
         self.bind_count_by_address: Counter[Address] = Counter()
         self.by_address = {
@@ -101,6 +115,8 @@ class KernelDeviceList:
         self.needless_removals: list[NeedlessRemoval] = []
         self.link_timeout_s = timing.LINK_ACTIVE_MAX_S  # newer kernels then retrain the link, and wait again
         self.completion_timeout_s = 0.0
+        self.in_reset: set[Address] = set()  # their config space is locked
+        self.has_pciehp: Callable[[Address], bool] = lambda _: False
         self.list_resources = list_resources  # of a function that is being enumerated, as sysfs then shows them
         self._on_change = on_change
         self._rescan_remove_lock = asyncio.Lock()
@@ -122,6 +138,11 @@ class KernelDeviceList:
         parent = device.function.parent
         above = None if parent is None else self.by_address.get(parent.address)
         return [device] if above is None else [device, *self.path_to_root(above)]
+
+    def find_placement(self, address: Address) -> Placement:
+        """Return the bridge above a function, as its path in sysfs shows."""
+        placements = self.machine.list_placements()
+        return next((Placement(above, is_virtual) for at, above, is_virtual in placements if at == address), _NOWHERE)
 
     def is_registered(self, device: KernelPciDevice) -> bool:
         """Return whether the device has not been removed."""
@@ -168,11 +189,38 @@ class KernelDeviceList:
         return bool(self.read_register(port, reg.DPC_STATUS) & reg.DpcStatus.TRIGGER)
 
     def has_lost_bars(self, device: KernelPciDevice) -> bool:
-        """Return whether a function responds, but without the BAR that the kernel assigned."""
-        has_bar = bool(device.function.spec.bars) and self.function_responds(device.address)
-        return (
-            has_bar and self.read_register(device.address, reg.BAR[0]) != self._saved_config[device.address][reg.BAR[0]]
-        )
+        """Return whether a function responds, but without the BARs that the kernel assigned. This is ground truth."""
+        saved = self._saved_config[device.address]
+        bars = reg.BAR[: len(device.function.spec.bars)] if self.function_responds(device.address) else ()
+        return any(self.read_register(device.address, bar) != saved[bar] for bar in bars)
+
+    def move_bar(self, device: KernelPciDevice) -> None:
+        """Give the first BAR another address in its window, if the driver does that and there is room."""
+        function = device.function
+        if function.spec.driver is None or not function.spec.driver.moves_bar or function.parent is None:
+            return
+        if not function.spec.bars or function.spec.bars[0] > _BAR_MOVE_BIT or self.has_lost_bars(device):
+            return
+        start = function.get_register(reg.BAR[0]) ^ _BAR_MOVE_BIT
+        taken = (item for sibling in function.parent.children for item in self._list_saved_bars(sibling))
+        if not any(other < start + function.spec.bars[0] and start < other + size for other, size in taken):
+            self.write_register(device.address, reg.BAR[0], start)
+            self.save_register(device.address, reg.BAR[0], start)
+            device.resources = self.list_resources(function)
+
+    def _list_saved_bars(self, function: SimulatedFunction) -> list[tuple[int, int]]:
+        saved = self._saved_config.get(function.address, {})
+        return [(saved.get(bar, 0), size) for bar, size in zip(reg.BAR, function.spec.bars, strict=False)]
+
+    async def suspend_idle_bridges(self, is_kernel_idle: Callable[[], bool]) -> None:
+        """Runtime-suspend the bridges that allow it, until cancelled. A function without a driver keeps them awake."""
+        while True:
+            await asyncio.sleep(_SUSPEND_INTERVAL_S)
+            bridges = [device for device in self.by_address.values() if device.function.spec.suspends]
+            for bridge in sorted(bridges, key=lambda device: device.address, reverse=True):
+                below = self.devices_below(bridge.address)
+                if is_kernel_idle() and all(item.driver or item.function.is_runtime_suspended for item in below):
+                    bridge.function.set_runtime_suspended(True)
 
     def read_facts(self, address: Address) -> DeviceFacts:
         """Return what sysfs shows about a function."""
@@ -185,7 +233,19 @@ class KernelDeviceList:
             has_dma_and_interrupts=bool(self.read_register(address, reg.COMMAND) & reg.Command.BUS_MASTER),
             driver=device.driver,
             exported=exported,
+            reset_methods=self.list_reset_methods(device),
         )
+
+    def list_reset_methods(self, device: KernelPciDevice) -> tuple[str, ...]:
+        """Return the methods with which the kernel can reset only this function, with two of its quirks."""
+        spec = device.function.spec
+        parent = device.function.parent
+        is_offered = {
+            "device_specific": spec.vendor == _VENDOR_WITH_OWN_RESET,
+            "flr": spec.flr and (spec.vendor, spec.device) != _IDS_WITHOUT_FLR,
+            "bus": parent is not None and self.devices_below(parent.address) == [device],
+        }
+        return tuple(method for method, is_possible in is_offered.items() if is_possible)
 
     def save_register(self, address: Address, register: reg.Register, value: int) -> None:
         """Set the value that `restore_config_space` writes."""
@@ -193,16 +253,30 @@ class KernelDeviceList:
 
     def restore_config_space(self, address: Address) -> None:
         """Write the saved config space (pci_restore_state)."""
-        for register, value in self._saved_config[address].items():
+        self.write_saved_config(address, self._saved_config[address])
+
+    def write_saved_config(self, address: Address, saved: dict[reg.Register, int]) -> None:
+        """Write these values, after enabling LTR in the port above again (pci_bridge_reconfigure_ltr)."""
+        ltr = reg.DeviceControl2.LTR_ENABLE
+        if saved[reg.DEVICE_CONTROL_2] & ltr and (port := self.find_placement(address).parent) is not None:
+            self.modify_register(port, reg.DEVICE_CONTROL_2, ltr, ltr)
+        for register, value in saved.items():
             self.write_register(address, register, value)
 
     async def wait_device_ready(self, address: Address) -> bool:
         """Wait while a function returns Request Retry Status; return whether it responds then."""
-        await wait_until(lambda: self.read_vendor_id(address) != reg.RRS_VENDOR_ID, timing.DEVICE_READY_MAX_S)
+        await wait_until(lambda: not self._is_returning_rrs(address), timing.DEVICE_READY_MAX_S)
         return self.function_responds(address)
+
+    def _is_returning_rrs(self, address: Address) -> bool:
+        """Without RRS Software Visibility, the root complex repeats the kernel's request instead."""
+        function = self.machine.find_reachable(address)
+        return function is not None and self.machine.board.clock.now() < function.ready_at
 
     async def wait_for_link(self, port: Address) -> bool:
         """Wait for the link of a port, and for the delay before the first request; return whether it came up."""
+        if port in self.by_address and self.by_address[port].function.link_spec.active_lag_s:
+            await asyncio.sleep(timing.LINK_TRAINING_START_S)  # Linux always waits; only such a link needs it
         if not await wait_until(lambda: self.is_link_active(port), self.link_timeout_s):
             return False
         await asyncio.sleep(timing.LINK_TO_FIRST_CONFIG_S)
@@ -226,6 +300,7 @@ class KernelDeviceList:
             for device in added:
                 _probe(device)
                 if device.driver is not None:
+                    self.move_bar(device)
                     self.messages.send_uevent("bind", device.address)
                 self._on_change(device)
 
@@ -291,8 +366,9 @@ def _probe(device: KernelPciDevice) -> KernelPciDevice:
 
 def read_saved_config(function: SimulatedFunction) -> dict[reg.Register, int]:
     """Return the registers that the kernel restores after a reset (pci_save_state)."""
-    registers = (*(_SAVED_BRIDGE_REGISTERS if function.spec.is_bridge else reg.BAR), *_SAVED_COMMON_REGISTERS)
-    return {register: function.get_register(register) for register in registers}
+    sizes = reg.RESIZABLE_BAR_CONTROL[: len(function.spec.resizable_bar_indexes)]
+    own = _SAVED_BRIDGE_REGISTERS if function.spec.is_bridge else (*sizes, *reg.BAR)
+    return {register: function.get_register(register) for register in (*own, *_SAVED_COMMON_REGISTERS)}
 
 
 async def wait_until(condition: Callable[[], bool], timeout_s: float = inf) -> bool:

@@ -21,7 +21,7 @@ class DriverCoreModel:
     """Binds, unbinds and resets. Each method returns False if the kernel would fail the write."""
 
     def __init__(self, devices: KernelDeviceList, slots: Mapping[Address, PciehpModel]) -> None:
-        self.in_reset: set[Address] = set()  # their config space is locked
+        self.in_reset = devices.in_reset
         self.reset_count = 0
         self._devices = devices
         self._slots = slots
@@ -30,6 +30,9 @@ class DriverCoreModel:
         """Unbind a device's driver, once its running callback has returned."""
         async with device.device_lock:
             if device.driver is not None and self._devices.is_registered(device):
+                for bridge in self._devices.path_to_root(device)[1:]:
+                    if bridge.function.is_runtime_suspended:
+                        bridge.function.set_runtime_suspended(False)
                 blocked_s = self._take_blocked_time_s(device)
                 await asyncio.sleep(_PROBE_S)
                 if device.driver is not None:
@@ -55,6 +58,7 @@ class DriverCoreModel:
             if device.driver is None and await self._initialize(device):
                 device.driver = driver
                 device.notice_hang()
+                self._devices.move_bar(device)
                 self._devices.bind_count_by_address[device.address] += 1
                 self._devices.messages.send_uevent("bind", device.address)
         return device.driver == driver
@@ -82,10 +86,7 @@ class DriverCoreModel:
 
     def can_reset(self, device: KernelPciDevice) -> bool:
         """Return whether the kernel has a method that resets only this function."""
-        parent = device.function.parent
-        return device.function.spec.flr or (
-            parent is not None and self._devices.devices_below(parent.address) == [device]
-        )
+        return bool(self._devices.list_reset_methods(device))
 
     async def reset_function(self, device: KernelPciDevice) -> bool:
         """Reset a function, restore its registers, and call its driver if that has callbacks (pci_reset_function)."""
@@ -97,10 +98,10 @@ class DriverCoreModel:
             self.reset_count += 1
             self.in_reset.add(address)
             saved = read_saved_config(device.function)
-            await (self.reset_by_flr if device.function.spec.flr else self._reset_bus_above)(device)
+            resets_bus = devices.list_reset_methods(device) == ("bus",)
+            await (self._reset_bus_above if resets_bus else self.reset_by_flr)(device)
             responds = await devices.wait_device_ready(address)
-            for register, value in saved.items():
-                devices.write_register(address, register, value)
+            devices.write_saved_config(address, saved)
             if responds and device.driver in DRIVERS_WITH_RESET_CALLBACKS:
                 device.set_up()
                 device.is_stopped = False

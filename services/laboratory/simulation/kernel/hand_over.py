@@ -8,7 +8,7 @@ from typing import Any, Final, TypeAlias, cast
 
 from holdfast.services.fabric.hardware.interface import ServiceProgress
 from holdfast.services.fabric.linux.protect.orders import Orders
-from holdfast.services.fabric.linux.protect.watch import SlotWatch
+from holdfast.services.fabric.linux.protect.watch import SlotWatch, choose_hand_over
 from holdfast.shared.handover.card import read_card
 from holdfast.shared.handover.plan import KEEP_OFF_S, HandOverAction, HandOverStep
 from holdfast.shared.handover.progress import POLL_S, HandOverError, HandOverProgress
@@ -22,7 +22,7 @@ from .devices import KernelDeviceList, wait_until
 from .drivers import DriverCoreModel
 from .pciehp import PciehpModel
 from .recovery import ErrorRecoveryModel
-from .sysfs import SimulatedSysfsSlot
+from .sysfs import SimulatedSysfsSlot, SysfsReader
 
 SpawnThread: TypeAlias = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
 
@@ -53,10 +53,18 @@ class HandOverModel:
 
     async def wait_for_reads(self, files: SimulatedSysfsSlot) -> None:
         """Wait for as long as the last reads would have taken, and until the next would not block in a reset."""
-        if duration_s := sum(files.read_times):
-            files.read_times.clear()
+        durations = files.reader.read_time_by_function
+        if duration_s := sum(durations.pop(item.address, 0.0) for item in files.list_devices()):
             await asyncio.sleep(duration_s)
-        await wait_until(lambda: self._driver_core.in_reset.isdisjoint(item.address for item in files.list_devices()))
+        while True:
+            await files.reader.await_links((files.address, *(item.address for item in files.list_devices())))
+            is_unlocked = partial(self._is_unlocked, files)
+            if is_unlocked():
+                return
+            await wait_until(is_unlocked)
+
+    def _is_unlocked(self, files: SimulatedSysfsSlot) -> bool:
+        return self._driver_core.in_reset.isdisjoint(item.address for item in files.list_devices())
 
     async def run(
         self,
@@ -110,15 +118,18 @@ class HandOverModel:
 class WatchdogModel:
     """Stands in for the threads of the watchdog process. No simulated service waits for a simulated drive."""
 
-    def __init__(self, recovery: ErrorRecoveryModel, hand_overs: HandOverModel, spawn_thread: SpawnThread) -> None:
+    def __init__(
+        self, recovery: ErrorRecoveryModel, hand_overs: HandOverModel, spawn_thread: SpawnThread, reader: SysfsReader
+    ) -> None:
         self.orders = Orders()
         self.removals: dict[Address, str] = {}  # of failed disks
         self.threads: dict[Address, asyncio.Task[None]] = {}  # those that hand a slot over
         self._hand_overs = hand_overs
         self._spawn_thread = spawn_thread
         self._examinations: dict[str, asyncio.Task[None]] = {}
+        self._reader = reader
         self._watch = SlotWatch(
-            partial(hand_overs.open_slot, has_resumed=None),
+            partial(hand_overs.open_slot, reader=reader, has_resumed=None),
             lambda files: cast("SimulatedSysfsSlot", files).has_disk,
             recovery.is_any_recovering,
             asyncio.get_running_loop().time,
@@ -169,8 +180,7 @@ class WatchdogModel:
         if (is_overdue or history) and self._watch.is_still_due(port, files, self.orders, history):
             if history and history.verdict is not CardVerdict.LEFT:
                 self.removals[files.address] = history.row.explanation
-            action = HandOverAction.REPLACE if history else HandOverAction.KEEP
-            may_be_refuted = history and history.verdict is CardVerdict.LEFT and not history.is_certain
-            symptom = history.symptom if history and may_be_refuted else None
+            action, symptom = choose_hand_over(history)
             self.threads[files.address] = self._examinations[port]
-            await self._hand_overs.run(self._hand_overs.open_slot(port), action, self.orders.identities, symptom)
+            files = self._hand_overs.open_slot(port, reader=self._reader)
+            await self._hand_overs.run(files, action, self.orders.identities, symptom)

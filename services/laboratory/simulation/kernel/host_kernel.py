@@ -21,6 +21,7 @@ from holdfast.shared.pcie import Address, Identity
 from .binder import DriverBinderModel
 from .kernel import SimulatedKernel
 from .messages import BufferReader
+from .sysfs import SimulatedSysfsFunction, SysfsReader
 
 
 class SimulatedHostKernel:
@@ -31,6 +32,7 @@ class SimulatedHostKernel:
         self.boot_id: Final = "boot 1"
         self._devices = kernel.devices
         self._kernel = kernel
+        self._reader = SysfsReader(kernel.devices, "the kernel service")
 
     def uptime_s(self) -> float:
         return self._devices.messages.clock()
@@ -92,15 +94,17 @@ class SimulatedHostKernel:
 
     async def read_card_functions(self, busy: AbstractSet[Address]) -> tuple[FunctionReading, ...]:
         readings = []
+        unleased = (item for item in self.list_endpoints() if busy.isdisjoint(self._find_path(item)))
+        await self._reader.await_links(unleased)
         for address in self.list_endpoints():
             device = self._devices.by_address[address]
             spec = device.function.spec
-            path = tuple(item.address for item in self._devices.path_to_root(device))[::-1]
+            path = self._find_path(address)
             identity = Identity(spec.vendor, spec.device, spec.class_code or 0, revision=0, subsystem=0)
             facts = self._read_device(address) if busy.isdisjoint(path) else None
             state = None if facts is None else judge_device(facts)
             # Only a dead controller exports a state here.
-            header = DeviceFacts(has_cleared_bars=facts is not None and self._devices.has_lost_bars(device))
+            header = DeviceFacts(has_cleared_bars=facts is not None and facts.has_cleared_bars)
             readings.append(FunctionReading(path, identity, device.driver is not None, state, facts=header))
         return tuple(readings)
 
@@ -114,7 +118,10 @@ class SimulatedHostKernel:
         return self._kernel.cards
 
     def _read_device(self, function: Address) -> DeviceFacts:
-        return self._devices.read_facts(function)
+        return SimulatedSysfsFunction(self._devices, function, self._reader).read_facts()
+
+    def _find_path(self, function: Address) -> tuple[Address, ...]:
+        return tuple(item.address for item in self._devices.path_to_root(self._devices.by_address[function]))[::-1]
 
     def load_state(self, name: str) -> bytes | None:
         return self._kernel.state_files.get(name)

@@ -34,6 +34,7 @@ from .drivers import DriverCoreModel
 from .hand_over import HandOverModel, WatchdogModel
 from .pciehp import PciehpModel
 from .recovery import ErrorRecoveryModel
+from .sysfs import SysfsReader
 
 _RESCAN_WAIT_S: Final = 0.1  # as in LinuxKernel
 _UNCORRECTABLE_SOURCE_SHIFT: Final = 16  # of the ERR_FATAL/NONFATAL source in Error Source Identification
@@ -57,13 +58,14 @@ class SimulatedKernel:
 
     def __init__(self, machine: Machine, context: contextvars.Context, *, has_new_uevents: bool = False) -> None:
         """Boot the kernel. `has_new_uevents`: a recovery sends the uevents of Linux 6.18."""
-        self.devices = KernelDeviceList(machine, self._on_device_change, self._kernel_time)
+        self.devices = KernelDeviceList(machine, self._on_device_change, self._kernel_time, context)
         self.recovery = ErrorRecoveryModel(self.devices, has_new_uevents=has_new_uevents)
         self.slots = {
             address: PciehpModel(device, self.devices, self.recovery)
             for address, device in self.devices.by_address.items()
             if device.function.spec.slot is not None
         }
+        self.devices.has_pciehp = self.has_pciehp
         self.driver_core = DriverCoreModel(self.devices, self.slots)
         self.unbound_drivers: dict[Address, UnboundDriver] = {}  # a file in /run, which outlives the kernel service
         self.uses: list[Use] = []
@@ -79,11 +81,17 @@ class SimulatedKernel:
         self._slots_with_kept_card: set[Address] = set()
         self._rescans: dict[Address, asyncio.Task[None]] = {}
         self.hand_overs = HandOverModel(self.devices, self.slots, self.recovery, self.driver_core, self.spawn_thread)
-        self._watchdog = WatchdogModel(self.recovery, self.hand_overs, self.spawn_thread)
+        self._watchdog = WatchdogModel(
+            self.recovery, self.hand_overs, self.spawn_thread, SysfsReader(self.devices, "the watchdog")
+        )
+        self._hand_over_reader = SysfsReader(self.devices, "a hand-over")
+        machine.monitor.may_hide_outage = lambda port: port.spec.slot is None or self.has_pciehp(port.address)
         machine.add_interrupt_listener(self._queue_interrupt)
         if machine.firmware is not None:
             machine.firmware.add_edr_listener(lambda port: self.spawn_thread(self._on_edr(port)))
         self.spawn_thread(self._watchdog.run())
+        if any(device.function.spec.suspends for device in self.devices.by_address.values()):
+            self.spawn_thread(self.devices.suspend_idle_bridges(lambda: self.is_idle))
 
     @property
     def is_idle(self) -> bool:
@@ -95,6 +103,10 @@ class SimulatedKernel:
             and not self._watchdog.is_busy
             and not any(slot.is_busy for slot in self.slots.values())
         )
+
+    def has_pciehp(self, port: Address) -> bool:
+        """Return whether pciehp is bound to a port."""
+        return port in self.slots and self.slots[port].is_bound
 
     def spawn_thread(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run work in the kernel."""
@@ -225,11 +237,15 @@ class SimulatedKernel:
             card = ()
             symptom = None
         has_resumed = action is HandOverAction.KEEP and self.has_resumed_since_unbind(port)
-        files = self.hand_overs.open_slot(str(port), has_resumed=has_resumed, follows_lease=follows_lease)
+        files = self.hand_overs.open_slot(
+            str(port), reader=self._hand_over_reader, has_resumed=has_resumed, follows_lease=follows_lease
+        )
         identities = {str(function.address): function.identity_dwords for function in card}
         is_watched = (
             action in {HandOverAction.KEEP, HandOverAction.REPLACE} and str(port) in self._watchdog.orders.slots
         )
+        if is_watched and files.has_disk:
+            await self.hand_overs.wait_for_reads(files)
         is_left_to_watchdog = is_watched and files.has_disk and may_have_failed(files, identities)
         if is_left_to_watchdog and await wait_until(lambda: slot.is_bound, REMOVAL_START_S):
             await wait_until(lambda: not self._watchdog.is_busy)

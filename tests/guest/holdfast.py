@@ -96,6 +96,12 @@ class Holdfast:
         }
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
 
+    @property
+    def guest_client_environment(self) -> dict[str, str]:
+        """The settings for a `holdfast` command that runs in the guest."""
+        names = ("HOLDFAST_NATS_URL", "HOLDFAST_TLS", "HOLDFAST_LEDGER")
+        return {"HOLDFAST_HOST": self.host, **{name: self._guest_environment[name] for name in names}}
+
     def start(self, *services: str, failpoints: str = "") -> None:
         """Start services one at a time and wait for each to be ready, because they share an emulated CPU."""
         for service in services:

@@ -1,6 +1,7 @@
 """Mode protect on a real kernel: devices in use keep their drivers through the kernel's own recoveries.
 
-`ROUNDS=20` sets the number of recoveries in a slot without presence pins, and `pytest -s` shows how many kept the card.
+`ROUNDS=20` repeats the recovery in a slot without presence pins, and that of a card that is not ready. `pytest -s`
+shows the counts.
 """
 
 import os
@@ -16,6 +17,7 @@ import pytest
 from holdfast.shared.protocol.events import EventType
 from holdfast.shared.protocol.fabric import Mode
 
+from .card_reads import record_reads, run_in_a_loop
 from .holdfast import Holdfast
 from .kernels import Kernel
 from .packages import UnavailableError
@@ -136,6 +138,45 @@ def test_p4_p8_a_card_pulled_during_a_recovery_is_removed_and_the_next_comes_up(
     assert len(events(holdfast, card, EventType.DEVICE_REMOVED)) == removals + 1
     assert (failed := holdfast.run("history", card.port, "--failed")[1]).count("removed") > failures, failed
     holdfast.wait_for_slots(*PORTS)
+
+
+def contain(bed: RecoveryBed, _holdfast: Holdfast, card: Card) -> None:
+    """Recover the card without its workload, which reads config space too."""
+    device = bed.guest.inode(card.function)
+    bed.inject(Fault.DPC, card)
+    bed.guest.eventually(bed.recovery_threads, "the recovery")
+    bed.guest.eventually(lambda: time.sleep(1) or not bed.recovery_threads(), "its end")
+    assert bed.guest.inode(card.function) == device
+
+
+def reset_under_a_hold(bed: RecoveryBed, holdfast: Holdfast, card: Card) -> None:
+    with holdfast.hold(card.port, "--drivers", "unbind", "--wait", "60") as hold:
+        bed.guest.run(f"setpci -s {card.port} BRIDGE_CONTROL=40:40 && setpci -s {card.port} BRIDGE_CONTROL=0:40")
+    assert hold.code == 0, hold.output
+
+
+@pytest.mark.timeout(900 + 60 * ROUNDS)
+@pytest.mark.parametrize("reset", [contain, pytest.param(reset_under_a_hold, marks=pytest.mark.long_guest)])
+def test_a_card_that_is_not_ready_is_asked_only_for_its_vendor_id(bed: RecoveryBed, holdfast: Holdfast, reset) -> None:
+    card, ready_s = Card.SLOW, 10
+    bed.configure(driver_delay_s=2)
+    bed.links.act(f"ready {ready_s * 1000}", card.port)
+    with (
+        run_in_a_loop(bed.guest, holdfast, "check", "doctor") as count_runs,
+        record_reads(bed.guest, card.function) as reads,
+    ):
+        earlier_runs = count_runs()
+        for _ in range(ROUNDS):
+            reset(bed, holdfast, card)
+        runs = count_runs() - earlier_runs
+        holdfast.run("doctor")
+    bed.links.act("ready 0", card.port)
+
+    early = [read for read in reads if read.link_age_s < ready_s]
+    wrong = [read for read in early if read.offset + read.length > 4 or read.link_age_s < 0.1]
+    print(f"\n{runs} commands; {len(early)} reads while the card was not ready, {len(wrong)} of them forbidden")  # noqa: T201
+    assert wrong == []
+    assert len(reads) > len(early), "the probes must see the reads of the ready card"
 
 
 @pytest.mark.long_guest

@@ -52,7 +52,8 @@ class SimulatedConfigSpace:
 
     def read(self, offset: int, width: int) -> int:
         """Return `width` bytes as an integer."""
-        return _get_field(self._value, offset, width)
+        assert 0 <= offset <= CONFIG_SPACE_SIZE - width, "the register leaves the config space"
+        return int.from_bytes(self._value[offset : offset + width], "little")  # the most frequent call of a simulation
 
     def write_as_software(self, offset: int, width: int, value: int) -> None:
         """Write as software does: RW bits take the value, RW1C bits are cleared by a one, and others stay."""

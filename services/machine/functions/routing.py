@@ -53,10 +53,8 @@ def _iter_addresses_below(bridge: SimulatedFunction) -> Iterator[Address]:
 
 
 def _find_function_below(bridge: SimulatedFunction, address: Address) -> SimulatedFunction | None:
-    if not bridge.spec.is_bridge or not _forwards_requests(bridge):
-        return None
-    secondary = bridge.get_register(reg.SECONDARY_BUS)
-    if not 0 < secondary <= address.bus <= bridge.get_register(reg.SUBORDINATE_BUS):
+    secondary = bridge.get_register(reg.SECONDARY_BUS) if bridge.spec.is_bridge else 0
+    if not 0 < secondary <= address.bus <= bridge.get_register(reg.SUBORDINATE_BUS) or not _forwards_requests(bridge):
         return None
     if address.bus > secondary:
         return next(filter(None, (_find_function_below(child, address) for child in bridge.children)), None)

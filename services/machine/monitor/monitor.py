@@ -100,9 +100,11 @@ class AccessMonitor:
             if (function := self._find(address)) is None:
                 continue
             ranges = [(offset, length) for _, offset, length in function_spans]
-            is_probe = all(_is_probe(function, *span) for span in ranges)
-            self._report(accessor, function, self._check_state(accessor, function, now, is_probe=is_probe))
-            self._report(accessor, function, self._check_ranges(function, ranges))
+            is_probe = ranges[-1][0] <= reg.COMMAND.offset and all(_is_probe(function, *span) for span in ranges)
+            if function.parent is not None or function.port is None:  # a root port is always ready
+                self._report(accessor, function, self._check_state(accessor, function, now, is_probe=is_probe))
+            if not is_probe:
+                self._report(accessor, function, self._check_ranges(function, ranges))
             if is_probe and self._is_ready(function, now):
                 accessor.ready_at[function.address] = accessor.clock
             elif function.port is not None and _covers(function, reg.LINK_STATUS, ranges):

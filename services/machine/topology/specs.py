@@ -51,6 +51,7 @@ PROPERTIES_BY_KIND: Final[dict[FunctionKind, FunctionKindProperties]] = {
     "integrated_endpoint": FunctionKindProperties(DeviceType.ROOT_COMPLEX_ENDPOINT),
     "event_collector": FunctionKindProperties(DeviceType.ROOT_COMPLEX_EVENT_COLLECTOR, class_code=0x080700),
 }
+_BRIDGE_KINDS: Final = frozenset(kind for kind, item in PROPERTIES_BY_KIND.items() if item.device_type.is_bridge)
 
 
 class InvalidHardwareError(ValueError):
@@ -202,7 +203,7 @@ class FunctionSpec(_TopologyTable, frozen=True):
     @property
     def is_bridge(self) -> bool:
         """Whether the function has a type 1 header."""
-        return PROPERTIES_BY_KIND[self.kind].device_type.is_bridge
+        return self.kind in _BRIDGE_KINDS
 
     @property
     def is_port(self) -> bool:

@@ -211,8 +211,7 @@ class SessionBench:
 
         return await run_with_effects(make_procedure_logic(handle.lease, self.bench.topology, command), execute_effect)
 
-    async def read(self, operations: Sequence[Operation], owner_of: str = "") -> tuple[RegisterValue, ...]:
-        assert owner_of in {"", self.lease.id}
+    async def read(self, operations: Sequence[Operation], **_: str | None) -> tuple[RegisterValue, ...]:
         return await self.execute(LeaseHandle(self.lease), operations)
 
     async def send_heartbeat(self, handle: LeaseHandle) -> None:

@@ -203,7 +203,7 @@ def test_slots_that_share_a_number_return_in_the_order_of_their_names(tree, step
 
 def test_orders_of_a_later_format_are_left_to_the_watchdog_of_that_release(tree, stepped) -> None:
     stepped.poll(1)
-    (tree.root / "watchdog.json").write_text(f'{{"format": 5, "deadline": 0, "slots": ["{ROOT}"], "identities": {{}}}}')
+    (tree.root / "watchdog.json").write_text(f'{{"format": 6, "deadline": 0, "slots": ["{ROOT}"], "identities": {{}}}}')
     stepped.poll(20)
     assert tree.written == []
     assert not stepped._watchdog._poll(0.0, lambda _: True)  # so the process exits, and frees the lock

@@ -23,7 +23,7 @@ NVME = DriverResult(vote=Vote.NONE, driver="nvme")
 def write_config(directory, values):
     """Write config space with a PCI Express capability. `values`: 32 bits each, by offset."""
     config = bytearray(256)
-    for offset, value in ({0: 0x1_8086, 4: 0x10_0000, 0x34: EXPRESS, EXPRESS: 0x10} | values).items():
+    for offset, value in ({0: 0x1_8086, 4: 0x10_0000, 0x34: EXPRESS, EXPRESS: 0x2_0010} | values).items():
         config[offset : offset + 4] = value.to_bytes(4, "little")
     (directory / "config").write_bytes(config)
 

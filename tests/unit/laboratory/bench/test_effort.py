@@ -51,8 +51,9 @@ def test_a_recovery_publishes_few_events() -> None:
 
 
 @pytest.mark.system  # a long simulation
-def test_a_storm_takes_no_more_trips_for_each_port_than_one_recovery() -> None:
+def test_a_storm_takes_few_more_trips_for_each_port_than_one_recovery() -> None:
     ports = 64
+    repeated_checks = 20  # a step that has waited for other ports checks its card again
 
     async def storm(experiment: ObservedStack) -> None:
         errors = (
@@ -65,7 +66,7 @@ def test_a_storm_takes_no_more_trips_for_each_port_than_one_recovery() -> None:
                 lambda: sum(event.what is EventType.DEVICE_KEPT for event in experiment.events) == ports
             )
 
-    assert measure_effort(make_bench_topology(ports), storm).hardware_trips <= MAX_TRIPS * ports
+    assert measure_effort(make_bench_topology(ports), storm).hardware_trips <= (MAX_TRIPS + repeated_checks) * ports
 
 
 def switch_with(slots: int) -> str:

@@ -3,7 +3,7 @@
 The fabric, its watchdog and the kernel service all take this route. Only pciehp marks a pulled device as disconnected,
 sets the payload size of a new one, and gives a new switch spare bus numbers; `remove` and `rescan` in sysfs do not.
 
-- `verdict` is the policy that decides whether a card stays, and `history` applies it to each `reading`.
+- `reading` derives a card's symptom, `verdict` is the policy that decides whether it stays, and `history` applies that.
 - `plan` chooses the steps of a hand-over. `progress` repeats that with the verdict of `judge`, until none is left.
 - `slot` and `card` read their inputs from sysfs, and `execute` performs the steps.
 - `disks` lets the watchdog remove a failed disk by itself.

@@ -1,14 +1,15 @@
-"""Read the card of a slot from sysfs, for `verdict`. Each read of a hung card costs a completion timeout."""
+"""Read the card of a slot from sysfs. Each read of a hung card costs a completion timeout."""
 
 from collections.abc import Callable, Mapping
 from typing import Final
 
+from holdfast.shared.config_space.guard import Response
 from holdfast.shared.config_space.layout import SERIAL_NUMBER
 
-from .reading import CardReading, Recovery, Symptom, classify_card
-from .slot import NO_RESPONSE, RRS_VENDOR_ID, Identities, SysfsFunction, SysfsSlot, is_unconfigured
-from .verdict import BLANK_FUNCTION_TABLE, DRIVERS_WHOSE_UNBIND_MAY_HANG, BlankFunctionConditions
+from .reading import CardReading, FunctionReading, Recovery, SlotReading, describe_card
+from .slot import NO_RESPONSE, RRS_VENDOR_ID, Identities, SysfsFunction, SysfsSlot, has_kept_address
 
+_RESPONSE_BY_IDS: Final = {NO_RESPONSE: Response.SILENT, RRS_VENDOR_ID: Response.NOT_READY}
 _HEADER_BYTES: Final = 0x40
 _FIRMWARE_BITS: Final = {0x08: 0xFF, 0x2C: 0xFFFF_FFFF}  # by offset: the revision and the subsystem
 
@@ -31,29 +32,34 @@ def read_card(
         return None
     is_held_down = slot.is_link_held_down()
     recovery = Recovery.POSSIBLE if find_recovery is None else find_recovery()
-    drivers = {function.driver for function in card}
-    is_passed_through = any("vfio" in driver for driver in drivers)
-    response = Symptom.NOT_READ
     if find_recovery is None or recovery is Recovery.NONE:
-        response = _read_response(card, identities, {} if slot.has_resumed else _FIRMWARE_BITS)
-    if response is Symptom.UNCONFIGURED:
-        may_hang_in_unbind = bool(drivers & DRIVERS_WHOSE_UNBIND_MAY_HANG)
-        blank = BlankFunctionConditions(is_passed_through, may_hang_in_unbind, registers.has_event)
-        if BLANK_FUNCTION_TABLE.evaluate(blank).result:
-            response = Symptom.WORKING
-    if registers.was_reseated and slot.trusts_presence_event:
-        response = Symptom.OTHER_CARD
-    may_reset_bus = not (is_passed_through or slot.follows_lease)
-    return CardReading(
-        response,
+        ignored = {} if slot.has_resumed else _FIRMWARE_BITS
+        functions = [_read_function(function, identities.get(function.name, {}), ignored) for function in card]
+    else:
+        functions = [FunctionReading(function.class_code, function.driver) for function in card]
+    reading = SlotReading(
         is_link_up=registers.is_link_up,
         is_held_down=is_held_down,
         is_present=registers.has_card,
         have_pins_shown_card=registers.declares_pins and slot.have_pins_shown_card,
-        has_event=registers.has_event or slot.has_resumed or slot.follows_lease,
+        was_reseated=registers.was_reseated and slot.trusts_presence_event,
+        has_latched_event=registers.has_event,
+        may_have_lost_event=slot.has_resumed or slot.follows_lease,
+        is_left_by_lease=slot.follows_lease,
+        carries_disk=carries_disk,
         recovery=recovery,
-        kind=classify_card([item.class_code for item in card], may_reset_bus=may_reset_bus, carries_disk=carries_disk),
     )
+    return describe_card(reading, functions)
+
+
+def _read_function(function: SysfsFunction, expected: Mapping[int, int], ignored: Mapping[int, int]) -> FunctionReading:
+    response = _RESPONSE_BY_IDS.get(function.read(0, 4), Response.READY)
+    reading = FunctionReading(function.class_code, function.driver, response)
+    if response is not Response.READY:
+        return reading
+    if _is_other_function(function, expected, ignored):
+        return reading._replace(has_other_identity=True)
+    return reading._replace(has_address=has_kept_address(function))
 
 
 def _is_other_function(function: SysfsFunction, expected: Mapping[int, int], ignored: Mapping[int, int]) -> bool:
@@ -71,14 +77,3 @@ def _is_other_function(function: SysfsFunction, expected: Mapping[int, int], ign
         if (found ^ value) & ~ignored.get(offset, 0):
             return True
     return False
-
-
-def _read_response(card: list[SysfsFunction], identities: Identities, ignored: Mapping[int, int]) -> Symptom:
-    ids = {function: function.read(0, 4) for function in card}
-    responding = [function for function in card if ids[function] not in {NO_RESPONSE, RRS_VENDOR_ID}]
-    # The old driver configures a card that was swapped during a recovery, so its BARs do not show the swap.
-    if any(_is_other_function(function, identities.get(function.name, {}), ignored) for function in responding):
-        return Symptom.OTHER_CARD
-    if not responding:
-        return Symptom.NOT_READY if RRS_VENDOR_ID in ids.values() else Symptom.SILENT
-    return Symptom.UNCONFIGURED if is_unconfigured(*responding) else Symptom.WORKING

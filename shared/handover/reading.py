@@ -1,9 +1,17 @@
-"""Readings of a slot and its card, by the hotplug service, the watchdog or a hand-over. No I/O."""
+"""Turn what was read of a slot and its card into a symptom. No I/O.
 
-from collections.abc import Collection
+The hotplug service, the watchdog and the hand-over differ only in how they read. Each fills in a `SlotReading` and a
+`FunctionReading` for every function, and calls `describe_card`. A reader leaves out what it cannot know.
+"""
+
+from collections.abc import Collection, Sequence
 from enum import Enum, StrEnum, auto
 from typing import Final, NamedTuple
 
+from holdfast.shared.config_space.guard import Response
+from holdfast.shared.decisions.tables import DecisionRow, DecisionTable, when
+
+DRIVERS_WHOSE_UNBIND_MAY_HANG: Final = frozenset({"nvidia", "nvidia-nvswitch"})  # if the device is open
 _DISK_CLASSES: Final = frozenset({0x01, 0x06})  # storage, bridge
 _ADAPTER_CLASSES: Final = frozenset({0x02, 0x0C})  # network; serial bus, such as USB and Fibre Channel
 
@@ -57,8 +65,44 @@ def classify_card(class_codes: Collection[int], *, may_reset_bus: bool, carries_
     return CardKind.ACCELERATOR
 
 
+class FunctionReading(NamedTuple):
+    """One function of a card."""
+
+    class_code: int
+    driver: str
+    response: Response | None = None  # None if it was not read
+    has_other_identity: bool = False  # new firmware alone normally does not count
+    has_address: bool | None = True  # it has kept a BAR or its bus numbers; None if it never had one
+    has_stopped_decoding: bool = False  # the host's driver had it decode memory before the event, and it does not now
+    has_failed_reset: bool = False  # a user's reset has just failed for it
+
+    @property
+    def is_passed_through(self) -> bool:
+        """Whether it is bound to a VFIO driver."""
+        return "vfio" in self.driver
+
+
+class SlotReading(NamedTuple):
+    """A port, and what its reader knows of the time since the card was last judged."""
+
+    is_link_up: bool = True
+    is_held_down: bool = False
+    is_present: bool = True  # presence is detected, or the link is up
+    have_pins_shown_card: bool = False  # see `CardReading`
+    was_reseated: bool = False
+    has_latched_event: bool = False  # of link or presence
+    may_have_lost_event: bool = False  # a suspend, or the lease that is ending, may have cleared one
+    has_cleared_event: bool = False  # the card responded then, but may have been reset again just before the write
+    follows_lease: bool = False  # a lease has ended, and may have hidden a swap
+    is_left_by_lease: bool = False  # that lease has left the card as it is, so no driver is going to restore it
+    has_failed_recovery: bool = False
+    carries_disk: bool = False  # see `classify_card`
+    recovery: Recovery = Recovery.POSSIBLE
+    recovery_id: str = ""
+
+
 class CardReading(NamedTuple):
-    """One reading of a port, and after it of its card."""
+    """The result of `describe_card`."""
 
     response: Symptom  # of the card alone
     is_link_up: bool = True
@@ -85,3 +129,98 @@ class CardReading(NamedTuple):
         if self.is_held_down:
             return Symptom.HELD_DOWN
         return Symptom.LINK_DOWN if self.is_present else Symptom.ABSENT
+
+
+def describe_card(slot: SlotReading, functions: Sequence[FunctionReading]) -> CardReading:
+    """Return what a port and the functions of its card show. The functions must have been read after the port."""
+    response = _find_response(slot, functions)
+    has_event = (
+        slot.has_latched_event
+        or slot.may_have_lost_event
+        or (slot.has_cleared_event and response is not Symptom.SILENT)
+        or (slot.follows_lease and response is Symptom.OTHER_CARD)
+    )
+    class_codes = [function.class_code for function in functions]
+    may_reset_bus = not (slot.is_left_by_lease or any(function.is_passed_through for function in functions))
+    return CardReading(
+        response,
+        is_link_up=slot.is_link_up,
+        is_held_down=slot.is_held_down,
+        is_present=slot.is_present,
+        have_pins_shown_card=slot.have_pins_shown_card,
+        has_event=has_event,
+        recovery=slot.recovery,
+        recovery_id=slot.recovery_id,
+        kind=classify_card(class_codes, may_reset_bus=may_reset_bus, carries_disk=slot.carries_disk),
+    )
+
+
+def _find_response(slot: SlotReading, functions: Sequence[FunctionReading]) -> Symptom:
+    """Return how the card responds. One configured function shows that it has not been reset (P3)."""
+    # The old driver configures a card that was swapped during a recovery, so its BARs do not show the swap.
+    if slot.was_reseated or any(function.has_other_identity for function in functions):
+        return Symptom.OTHER_CARD
+    responses = {function.response for function in functions if function.response is not None}
+    if not responses:
+        return Symptom.NOT_READ
+    if Response.READY not in responses:
+        return Symptom.NOT_READY if Response.NOT_READY in responses else Symptom.SILENT
+    telling = [item for item in functions if item.response is Response.READY and item.has_address is not None]
+    unconfigured = [function for function in telling if is_unconfigured(function, slot)]
+    if any(function.has_failed_reset and function.driver for function in unconfigured):
+        return Symptom.UNCONFIGURED
+    return Symptom.UNCONFIGURED if unconfigured and len(unconfigured) == len(telling) else Symptom.WORKING
+
+
+def is_unconfigured(function: FunctionReading, slot: SlotReading) -> bool:
+    """Return whether a function that responds has been reset, and counts as unconfigured."""
+    if function.has_address is not False and not _was_restored_wrongly(function, slot):
+        return False
+    conditions = BlankFunctionConditions(
+        is_passed_through=function.is_passed_through,
+        may_hang_in_unbind=function.driver in DRIVERS_WHOSE_UNBIND_MAY_HANG,
+        has_latched_event=slot.has_latched_event,
+        has_failed_recovery=slot.has_failed_recovery,
+    )
+    return not BLANK_FUNCTION_TABLE.evaluate(conditions).result
+
+
+def _was_restored_wrongly(function: FunctionReading, slot: SlotReading) -> bool:
+    """Return whether an accelerator has its BARs, but has stopped decoding at an event that no lease explains.
+
+    If the kernel resets a function whose link is down, it cannot save its state, and may restore the one from before
+    the driver's probe.
+    """
+    is_accelerator = classify_card([function.class_code], may_reset_bus=bool(function.driver)) is CardKind.ACCELERATOR
+    return is_accelerator and function.has_stopped_decoding and slot.has_latched_event and not slot.follows_lease
+
+
+# --- Functions that have been reset ---
+
+
+class BlankFunctionConditions(NamedTuple):
+    """The inputs of `BLANK_FUNCTION_TABLE`."""
+
+    is_passed_through: bool
+    may_hang_in_unbind: bool  # its driver is one of DRIVERS_WHOSE_UNBIND_MAY_HANG
+    has_latched_event: bool
+    # Only hotplug knows this. It then clears the event, after which row B3 gives every observer the same result.
+    has_failed_recovery: bool = False
+
+
+_MAY_HANG: Final = when(is_passed_through=False, may_hang_in_unbind=True)
+
+# The result is whether the function counts as configured, which keeps its card.
+BLANK_FUNCTION_TABLE: Final = DecisionTable[BlankFunctionConditions, bool](
+    BlankFunctionConditions,
+    DecisionRow("B1", when(is_passed_through=True),
+        True, "vfio-pci leaves the restore to the VM"),
+    DecisionRow("B2", _MAY_HANG | when(has_latched_event=True, has_failed_recovery=True),
+        True, "only the second stage may unbind this driver, because it checks for users first"),
+    DecisionRow("B3", _MAY_HANG | when(has_latched_event=False),
+        True, "without an event, pciehp would not risk the unbind either"),
+    DecisionRow("B4", _MAY_HANG | when(has_latched_event=True, has_failed_recovery=False),
+        False, "the card was reset or reseated, and pciehp would remove it too"),
+    DecisionRow("B5", when(is_passed_through=False, may_hang_in_unbind=False),
+        False, "its driver does not know that it was reset"),
+)  # fmt: skip

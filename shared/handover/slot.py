@@ -456,10 +456,17 @@ def walk_functions(function: Path) -> Iterator[Path]:
 
 def is_unconfigured(*functions: SysfsFunction) -> bool:
     """Return whether the functions have lost all memory addresses and bus numbers that the kernel assigned to them."""
-    kept = [function.read(_SECONDARY_BUS, 1) != 0 for function in functions if function.is_bridge]
-    assigned = {function: function.list_assigned_addresses() for function in functions}
-    kept += [_has_kept_bar(function, addresses) for function, addresses in assigned.items() if addresses]
-    return bool(kept) and not any(kept)
+    kept = {has_kept_address(function) for function in functions}
+    return False in kept and True not in kept
+
+
+def has_kept_address(function: SysfsFunction) -> bool | None:
+    """Return whether a function has one of the addresses or bus numbers from the kernel; None if it got none."""
+    if function.is_bridge and function.read(_SECONDARY_BUS, 1):
+        return True
+    if assigned := function.list_assigned_addresses():
+        return _has_kept_bar(function, assigned)
+    return False if function.is_bridge else None
 
 
 def _has_kept_bar(function: SysfsFunction, assigned: list[int]) -> bool:

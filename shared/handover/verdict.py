@@ -2,12 +2,12 @@
 
 Theory of operation
 -------------------
-The hotplug service, the watchdog and the hand-over each describe what they have read as a `CardReading`, and add it to
-a `CardHistory`. Three tables hold the policy:
+The hotplug service, the watchdog and the hand-over each pass what they have read to `reading.describe_card`, which
+derives the symptom. They add the result to a `CardHistory`. Three tables hold the policy:
 
+- `reading.BLANK_FUNCTION_TABLE` lists the functions that count as configured although they have been reset.
 - `CARD_TABLE` gives the verdict, and for how long its symptom must last before the verdict is final.
 - `WAIT_TABLE` gives the time for which an observer then leaves the card to another that can do better.
-- `BLANK_FUNCTION_TABLE` lists the functions that count as configured although their BARs are cleared.
 
 Rules that cannot be rows
 -------------------------
@@ -46,7 +46,6 @@ ABSENT_POLL_S: Final = 0.02
 FLAPPING_S: Final = 5.0
 MAX_EMPTY_RELEASES: Final = 3  # of a working card, in a row: an error above may interrupt the training of its link
 
-DRIVERS_WHOSE_UNBIND_MAY_HANG: Final = frozenset({"nvidia", "nvidia-nvswitch"})  # if the device is open
 # A second stage resets and rebinds a function that a failed recovery has left unconfigured, because its driver has no
 # error handlers. A card with only these drivers never gets one.
 DRIVERS_WITHOUT_SECOND_STAGE: Final = frozenset({"nvme"})
@@ -262,35 +261,4 @@ WAIT_TABLE: Final = DecisionTable[WaitConditions, Wait](
         Wait(inf), "only the program or firmware that holds the link down may release it"),
     DecisionRow("W11", when(observer=Observer.HAND_OVER, symptom=frozenset(Symptom) - {Symptom.HELD_DOWN}),
         Wait(), "the bind discards the event, so pciehp would never act on it"),
-)  # fmt: skip
-
-
-# --- Functions whose BARs are cleared ---
-
-
-class BlankFunctionConditions(NamedTuple):
-    """The inputs of `BLANK_FUNCTION_TABLE`."""
-
-    is_passed_through: bool
-    may_hang_in_unbind: bool  # its driver is one of DRIVERS_WHOSE_UNBIND_MAY_HANG
-    has_latched_event: bool
-    # Only hotplug knows this. It then clears the event, after which row B3 gives every observer the same result.
-    has_failed_recovery: bool = False
-
-
-_MAY_HANG: Final = when(is_passed_through=False, may_hang_in_unbind=True)
-
-# The result is whether the function counts as configured, which keeps its card.
-BLANK_FUNCTION_TABLE: Final = DecisionTable[BlankFunctionConditions, bool](
-    BlankFunctionConditions,
-    DecisionRow("B1", when(is_passed_through=True),
-        True, "vfio-pci leaves the restore to the VM"),
-    DecisionRow("B2", _MAY_HANG | when(has_latched_event=True, has_failed_recovery=True),
-        True, "only the second stage may unbind this driver, because it checks for users first"),
-    DecisionRow("B3", _MAY_HANG | when(has_latched_event=False),
-        True, "without an event, pciehp would not risk the unbind either"),
-    DecisionRow("B4", _MAY_HANG | when(has_latched_event=True, has_failed_recovery=False),
-        False, "the card was reset or reseated, and pciehp would remove it too"),
-    DecisionRow("B5", when(is_passed_through=False, may_hang_in_unbind=False),
-        False, "its driver does not know that it was reset"),
 )  # fmt: skip

@@ -9,9 +9,9 @@ import msgspec
 
 from holdfast.shared.decisions.tables import DecisionRow
 from holdfast.shared.handover.history import CardHistory
-from holdfast.shared.handover.reading import CardReading, Recovery, Symptom, classify_card
+from holdfast.shared.handover.reading import CardReading, Recovery, Symptom, describe_card
 from holdfast.shared.handover.verdict import CARD_TABLE, CardConditions, CardVerdict, Observer, Ruling, WaitConditions
-from holdfast.shared.protocol.fabric import FunctionResult, KernelActivity, Role
+from holdfast.shared.protocol.fabric import KernelActivity, Role
 from holdfast.shared.protocol.requests import Cause
 
 from .observation import PortObservation
@@ -105,59 +105,19 @@ def _has_devices(slot: RememberedSlotState, observation: PortObservation) -> boo
 
 
 def _describe_card(slot: RememberedSlotState, observation: PortObservation, recovery: Recovery) -> CardReading:
+    """Add the port's registers and this actor's memory to the observation's reading."""
     view = observation.slot_view
-    causes = observation.causes_since_comparison
     lease = observation.covering_lease(observation.port.address)
-    response = _find_response(slot, observation)
-    # Clearing an event may have hidden the next one. The end of a second stage clears it without reading the BARs.
-    may_have_missed_reset = slot.is_change_unconfirmed or Cause.SECOND_STAGE in causes
-    was_swapped_under_lease = bool(causes) and response is Symptom.OTHER_CARD
-    may_have_missed_event = was_swapped_under_lease or (may_have_missed_reset and response is not Symptom.SILENT)
-    has_failed_under_lease = bool(causes) and any(
-        observation.find_last_result(device.function) not in {None, FunctionResult.RECOVERED}
-        for device in observation.devices
-    )
-    may_reset_bus = not observation.lease_list.passthrough and not has_failed_under_lease
-    return CardReading(
-        response,
+    is_new = slot.presence.was_reseated(view) or (view.latched_changes and observation.is_removed_by_kernel)
+    observed = observation.slot_reading
+    reading = observed._replace(
         is_link_up=view.link_up,
         is_held_down=bool(observation.held_down_reasons),
         is_present=observation.has_card,
         have_pins_shown_card=view.in_band_presence_disabled and slot.presence.has_shown_card,
-        has_event=bool(view.latched_changes or may_have_missed_event),
+        was_reseated=bool(is_new and view.link_up and observation.identity_checks),
+        has_cleared_event=observed.has_cleared_event or slot.is_change_unconfirmed,
         recovery=recovery,
         recovery_id="" if lease is None else lease.id,
-        kind=classify_card([device.identity.class_code for device in observation.devices], may_reset_bus=may_reset_bus),
     )
-
-
-def _find_response(slot: RememberedSlotState, observation: PortObservation) -> Symptom:
-    """Return how the card responds.
-
-    One configured function shows that the card is the same (P3). The exception is a user's reset that has failed to
-    restore a function with a driver.
-    """
-    view = observation.slot_view
-    checks = observation.identity_checks.values()
-    if not checks:
-        return Symptom.NOT_READ
-    is_new = slot.presence.was_reseated(view) or (view.latched_changes and observation.is_removed_by_kernel)
-    if (is_new and view.link_up) or any(check.changed_fields for check in checks):
-        return Symptom.OTHER_CARD
-    if not any(check.responds for check in checks):
-        return Symptom.NOT_READY if observation.is_card_retrying else Symptom.SILENT
-    if not any(check.is_intact for check in checks) or _has_reset_left_function_unconfigured(observation):
-        return Symptom.UNCONFIGURED
-    return Symptom.WORKING
-
-
-def _has_reset_left_function_unconfigured(observation: PortObservation) -> bool:
-    """Return whether a user's reset has just failed for a function that has a driver and is still unconfigured."""
-    if Cause.USER_RESET not in observation.causes_since_comparison:
-        return False
-    driven = {device.function for device in observation.devices if device.driver}
-    return any(
-        observation.find_last_result(check.function) is FunctionResult.FAILED
-        for check in observation.identity_checks.values()
-        if check.is_unconfigured and check.function in driven
-    )
+    return describe_card(reading, tuple(observation.functions.values()))

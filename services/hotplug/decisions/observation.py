@@ -10,13 +10,10 @@ from typing import Final
 
 import msgspec
 
+from holdfast.shared.config_space.guard import Response
 from holdfast.shared.decisions.effects import Effect
-from holdfast.shared.handover.reading import CardKind, classify_card
-from holdfast.shared.handover.verdict import (
-    BLANK_FUNCTION_TABLE,
-    DRIVERS_WHOSE_UNBIND_MAY_HANG,
-    BlankFunctionConditions,
-)
+from holdfast.shared.handover import reading
+from holdfast.shared.handover.reading import FunctionReading, SlotReading
 from holdfast.shared.health.device_state import is_passthrough_driver
 from holdfast.shared.pcie import (
     FIRMWARE_FIELDS,
@@ -62,6 +59,7 @@ from holdfast.shared.recovery import (
 from .slot_tables import IdentityMatch
 
 _COMMAND_RUNNING_BITS: Final = reg.Command.MEMORY_SPACE | reg.Command.BUS_MASTER
+_VFIO_DRIVER: Final = "vfio-pci"  # stands for any VFIO driver
 _NEVER_REGISTERED_TYPES: Final = frozenset({reg.DeviceType.ROOT_PORT, reg.DeviceType.ROOT_COMPLEX_EVENT_COLLECTOR})
 
 
@@ -169,7 +167,7 @@ class PortObservation(msgspec.Struct, frozen=True):
     legacy_switched_off: bool = False  # recorded by an earlier release, see RegistryView
     causes_since_comparison: frozenset[str] = frozenset()  # of the leases that closed since the card was last compared
     decoding_functions: frozenset[Address] = frozenset()  # with memory decoding on when the slot was last undisturbed
-    is_card_retrying: bool = False  # a function returns Request Retry Status
+    functions: Mapping[Address, FunctionReading] = {}  # mode protect: one for each of `devices`
     is_card_blank: bool = False  # no function has an address or decodes memory
     is_serial_missing: bool = False  # at the offset at which the fabric last found it
     new_firmware: Mapping[Address, Identity] = {}  # mode protect: the identities that the registry has yet to store
@@ -187,6 +185,19 @@ class PortObservation(msgspec.Struct, frozen=True):
         if covering is not None:
             causes.add(covering.cause)
         return self.presence is Presence.ABSENT and causes <= {Cause.SLOT_OPERATION}
+
+    @property
+    def slot_reading(self) -> SlotReading:
+        """Mode protect: what this observation alone shows of the slot's past."""
+        causes = self.causes_since_comparison
+        results = {self.find_last_result(device.function) for device in self.devices} if causes else set()
+        return SlotReading(
+            has_latched_event=self.has_latched_change,
+            has_cleared_event=Cause.SECOND_STAGE in causes,  # its end clears the event without reading the BARs
+            follows_lease=bool(causes),
+            is_left_by_lease=not results <= {None, FunctionResult.RECOVERED},
+            has_failed_recovery=self.lease_list.failed_recovery_age_s is not msgspec.UNSET,
+        )
 
     @property
     def is_taken_from_pciehp(self) -> bool:
@@ -438,9 +449,13 @@ def _add_card_state(
     new_firmware = {}
     is_blank = True
     is_serial_missing = False
+    functions = {device.function: _read_function(device, observation, values) for device in observation.devices}
+    checks = dict(observation.identity_checks)
     for address, check in observation.identity_checks.items():
         if not check.responds:
             continue
+        if check.is_same_device and reading.is_unconfigured(functions[address], observation.slot_reading):
+            checks[address] = msgspec.structs.replace(check, is_unconfigured=True)
         function = observation.topology.get(address)
         command = values[address][-1]
         count = len(identity_read_ops(function))
@@ -456,15 +471,43 @@ def _add_card_state(
         assert identity is not None, "it has responded"
         if identity.serial is None and check.changed_fields == {IdentityField.SERIAL}:
             is_serial_missing = True
-        if check.is_intact and check.accepted_changes and check.accepted_changes <= FIRMWARE_FIELDS:
+        if checks[address].is_intact and check.accepted_changes and check.accepted_changes <= FIRMWARE_FIELDS:
             new_firmware[address] = identity
     return msgspec.structs.replace(
         observation,
         decoding_functions=frozenset(decoding),
-        is_card_retrying=any(read[0] == reg.RRS_VENDOR_ID for read in values.values()),
+        identity_checks=checks,
+        functions=functions,
         is_card_blank=is_blank,
         is_serial_missing=is_serial_missing,
         new_firmware=new_firmware,
+    )
+
+
+def _read_function(
+    device: Device, observation: PortObservation, values: Mapping[Address, tuple[RegisterValue, ...]]
+) -> FunctionReading:
+    """Describe a registered function for `describe_card`."""
+    address = device.function
+    driver = _VFIO_DRIVER if address in (observation.lease_list.passthrough or ()) else device.driver
+    unread = FunctionReading(device.identity.class_code, driver or "")
+    check = observation.identity_checks.get(address)
+    if check is None:
+        return unread
+    if not check.responds:
+        is_retrying = address in values and values[address][0] == reg.RRS_VENDOR_ID
+        return unread._replace(response=Response.NOT_READY if is_retrying else Response.SILENT)
+    responding = unread._replace(response=Response.READY, has_other_identity=bool(check.changed_fields))
+    function = observation.topology.get(address)
+    if function.physical_function is not None:  # it is configured through its physical function
+        return responding
+    setup = values[address][len(identity_read_ops(function)) :]
+    has_decoded = address in observation.decoding_functions and not is_passthrough_driver(driver)
+    follows_reset = Cause.USER_RESET in observation.causes_since_comparison
+    return responding._replace(
+        has_address=not is_unconfigured(setup),
+        has_stopped_decoding=has_decoded and is_unconfigured(setup, must_decode=True),
+        has_failed_reset=follows_reset and observation.find_last_result(address) is FunctionResult.FAILED,
     )
 
 
@@ -511,11 +554,8 @@ def _compare_device_identity(
     count = len(identity_read_ops(function))
     identity = values[:count]
     setup = values[count:]
-    if observation.is_protect_mode:
-        may_be_reset = is_unconfigured(setup, must_decode=_must_decode_memory(device, observation, compared_leases))
-        skip_command_check = not may_be_reset or _may_stay_blank(device, observation)
-    else:
-        skip_command_check = observation.topology.has_kernel and device.driver is None  # the kernel does not enable it
+    # The kernel does not enable a function without a driver. In mode protect, `_add_card_state` decides.
+    skip_command_check = observation.is_protect_mode or (observation.topology.has_kernel and device.driver is None)
     # A virtual function is configured through its physical function.
     command = NO_ANSWER if skip_command_check or function.physical_function is not None else setup[-1]
     return compare_identity(
@@ -525,31 +565,6 @@ def _compare_device_identity(
         command,
         accepted_fields=_accepted_identity_changes(device, observation, compared_leases),
     )
-
-
-def _may_stay_blank(device: Device, observation: PortObservation) -> bool:
-    """Return whether a function counts as configured although it has been reset."""
-    conditions = BlankFunctionConditions(
-        is_passed_through=device.function in (observation.lease_list.passthrough or ()),
-        may_hang_in_unbind=device.driver in DRIVERS_WHOSE_UNBIND_MAY_HANG,
-        has_latched_event=observation.has_latched_change,
-        has_failed_recovery=observation.lease_list.failed_recovery_age_s is not msgspec.UNSET,
-    )
-    return BLANK_FUNCTION_TABLE.evaluate(conditions).result
-
-
-def _must_decode_memory(
-    device: Device, observation: PortObservation, compared_leases: Mapping[Address, frozenset[str]]
-) -> bool:
-    """Return whether a function counts as reset if its memory decoding is off, even if its BARs have addresses.
-
-    That applies to an accelerator that was decoding memory before a slot change that no lease explains.
-    """
-    has_driver = device.driver is not None and not is_passthrough_driver(device.driver)
-    kind = classify_card([device.identity.class_code], may_reset_bus=has_driver)
-    if kind is not CardKind.ACCELERATOR or device.function not in observation.decoding_functions:
-        return False
-    return observation.has_latched_change and not _find_causes_since_comparison(observation, compared_leases)
 
 
 def _is_enabled_and_unleased(

@@ -76,6 +76,7 @@ class UnboundDriver(msgspec.Struct, frozen=True, omit_defaults=True):
     # Unbound only for a reset by the kernel, and not for a whole hold.
     only_for_reset: bool = msgspec.field(default=False, name="for_reset")
     ids: str = ""  # of an offline function. With others, the kernel chooses its driver.
+    vf_overrides: tuple[str, ...] = ()  # the driver_override of each virtual function
 
 
 class SysfsDriverBinder:
@@ -247,25 +248,35 @@ class SysfsDriverBinder:
 
     def _unbind_driver(self, function: Address, driver: str, *, for_reset: bool = False) -> None:
         vfs = self._enabled_vfs(function)
-        device = self._files.function_directory(function).stat().st_ino
-        self._store_unbound_record(
-            function,
-            UnboundDriver(driver, tuple(map(self._current_or_unbound_driver, vfs)), device, only_for_reset=for_reset),
-        )
+        record = self._describe_function(function, driver)
+        self._store_unbound_record(function, msgspec.structs.replace(record, only_for_reset=for_reset))
         if vfs:
             write_text(self._files.function_directory(function) / _NUMVFS_FILE, "0")
         write_text(self._files.root / _DRIVERS_DIR / driver / "unbind", str(function))
         for address in vfs:  # its driver may have been unbound just before
             self._store_unbound_record(address, None)
 
+    def _describe_function(self, function: Address, driver: str) -> UnboundDriver:
+        """Return the record of a function that is about to lose its driver and its virtual functions."""
+        vfs = self._enabled_vfs(function)
+        return UnboundDriver(
+            driver,
+            tuple(map(self._current_or_unbound_driver, vfs)),
+            self._files.function_directory(function).stat().st_ino,
+            vf_overrides=tuple(map(self._read_override, vfs)),
+        )
+
+    def _read_override(self, function: Address) -> str:
+        override = read_text(self._files.function_directory(function) / "driver_override")
+        return "" if override is None or override in _NO_DRIVER_OVERRIDE else override
+
     def _unbind_offline_function(self, function: Address, driver: str | None) -> None:
         """Record a function of a failed kernel recovery, with or without a driver, and unbind it. Idempotent."""
         device_dir = self._files.function_directory(function)
         previous = self._unbound.get(function)
         if previous is None or not previous.offline or previous.device_inode != self._files.device_inode(function):
-            vf_drivers = tuple(map(self._current_or_unbound_driver, self._enabled_vfs(function)))
-            inode = device_dir.stat().st_ino
-            record = UnboundDriver(driver or "", vf_drivers, inode)
+            record = self._describe_function(function, driver or "")
+            inode = record.device_inode
             # A hold has unbound it already, or its enumeration is being repeated.
             if previous is not None and (previous.removing or (previous.device_inode == inode and driver is None)):
                 record = msgspec.structs.replace(previous, device_inode=inode, removing=False)
@@ -280,12 +291,11 @@ class SysfsDriverBinder:
                 self._unbinding.discard(function)
 
     def _record_as_offline(self, function: Address, record: UnboundDriver) -> None:
-        override = read_text(self._files.function_directory(function) / "driver_override")
         record = msgspec.structs.replace(
             record,
             offline=True,
             bus_dir=self._bus_directory(function),
-            driver_override=record.driver_override if override is None or override in _NO_DRIVER_OVERRIDE else override,
+            driver_override=self._read_override(function) or record.driver_override,
             ids=record.ids or self._read_ids(function),
         )
         self._store_unbound_record(function, record)
@@ -355,9 +365,8 @@ class SysfsDriverBinder:
         if (probed := self._files.driver_name(function)) not in {None, record.driver}:
             write_text(self._files.root / _DRIVERS_DIR / str(probed) / "unbind", str(function))
         assert inode is not None
-        self._store_unbound_record(
-            function, UnboundDriver(record.driver, record.vf_drivers, inode) if record.driver else None
-        )
+        online = UnboundDriver(record.driver, record.vf_drivers, inode, vf_overrides=record.vf_overrides)
+        self._store_unbound_record(function, online if record.driver else None)
 
     def _enumerate_below(self, port: Address) -> None:
         """Scan the bus of a port, after removing its offline functions.
@@ -426,31 +435,35 @@ class SysfsDriverBinder:
             write_text(self._files.root / _DRIVERS_DIR / record.driver / "bind", str(function))
         is_same = record.vf_drivers and self._files.function_directory(function).stat().st_ino == record.device_inode
         if is_same and not self._enabled_vfs(function):
-            self._restore_vfs(function, record.vf_drivers)
+            self._restore_vfs(function, record)
         self._store_unbound_record(function, None)
         if self._files.driver_name(function) != record.driver:
             raise SysfsError(f"{record.driver} failed to rebind to {function}")
         return DriverResult(vote=Vote.NONE, driver=record.driver)
 
-    def _restore_vfs(self, function: Address, drivers: tuple[str, ...]) -> None:
-        """Enable virtual functions, and replace the drivers that the kernel binds with the recorded ones."""
+    def _restore_vfs(self, function: Address, record: UnboundDriver) -> None:
+        """Enable virtual functions, and give each its recorded driver and its driver_override."""
         directory = self._files.function_directory(function)
-        total = int(read_text(directory / "sriov_totalvfs") or len(drivers))  # new firmware may have fewer
-        write_text(directory / _NUMVFS_FILE, str(min(len(drivers), total)))
-        for address, driver in zip(self._enabled_vfs(function), drivers, strict=False):
+        count = len(record.vf_drivers)
+        total = int(read_text(directory / "sriov_totalvfs") or count)  # new firmware may have fewer
+        write_text(directory / _NUMVFS_FILE, str(min(count, total)))
+        overrides = record.vf_overrides or ("",) * count  # earlier releases have not recorded them
+        for address, driver, override in zip(self._enabled_vfs(function), record.vf_drivers, overrides, strict=False):
+            override_file = self._files.function_directory(address) / "driver_override"
             bound = self._files.driver_name(address) or ""
             if bound and bound != driver:
                 write_text(self._files.root / _DRIVERS_DIR / bound / "unbind", str(address))
-            if driver and bound != driver:
-                write_text(self._files.function_directory(address) / "driver_override", driver)
-                write_text(self._files.root / _DRIVERS_DIR / driver / "bind", str(address))
+            try:
+                if driver and bound != driver:
+                    write_text(override_file, driver)  # it may not list the function's IDs
+                    write_text(self._files.root / _DRIVERS_DIR / driver / "bind", str(address))
+            finally:
+                if self._read_override(address) != override:
+                    write_text(override_file, f"{override}\n")  # an empty line clears it
 
     def _is_reserved_for_other_driver(self, function: Address, driver: str) -> bool:
         """Return whether an operator has set driver_override to another driver in the meantime."""
-        return read_text(self._files.function_directory(function) / "driver_override") not in {
-            *_NO_DRIVER_OVERRIDE,
-            driver,
-        }
+        return self._read_override(function) not in {"", driver}
 
     def _store_unbound_record(self, function: Address, new_record: UnboundDriver | None) -> None:
         """Store or delete the function's record, replacing the file atomically."""

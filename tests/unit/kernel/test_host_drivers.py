@@ -132,6 +132,20 @@ async def test_p3_vfs_are_disabled_for_a_reset_and_return_with_their_drivers(
     ]
 
 
+async def test_vfs_return_with_the_driver_override_that_each_had(sysfs: FakeSysfs) -> None:
+    sysfs.set_vf_count(3)
+    overrides = ["", "nvme", "none"]
+    for virtual_function, override, driver in zip(VIRTUAL, overrides, ("vfio-pci", "nvme", ""), strict=True):
+        sysfs.file(virtual_function, "driver_override").write_text(override or "(null)")
+        sysfs.file(virtual_function, "driver").unlink()
+        if driver:
+            sysfs.bind(virtual_function, driver)
+    await make_drivers(sysfs).handle_call(make_call(DriverStep.UNBIND))
+    await make_drivers(sysfs).handle_call(make_call(DriverStep.BIND))
+    written = dict(sysfs.written)
+    assert [written[f"{function}/driver_override"].strip() for function in VIRTUAL] == overrides
+
+
 @pytest.mark.parametrize("is_another", [False, True])
 async def test_p2_vfs_return_after_a_crash_during_bind_only_on_the_same_card(
     sysfs: FakeSysfs, is_another: bool

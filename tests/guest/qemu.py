@@ -109,6 +109,8 @@ class Qemu:
         self._directory = directory
         if force_native:
             parameters = f"pcie_ports=native {parameters}"
+        # A distribution starts programs of its own, which must not reach other hosts. Forwarded ports still work.
+        is_distribution = any(word.startswith("boot=") for word in parameters.split())
         command = [
             *(_PROGRAM, "-machine", "q35,accel=tcg", "-cpu", _CPU_MODEL, "-smp", "2", "-m", "1024"),
             *("-nodefaults", "-display", "none", "-no-reboot"),
@@ -122,7 +124,8 @@ class Qemu:
             *("-chardev", f"socket,id=agent,path={directory}/agent,server=on,wait=off"),
             *("-virtfs", "local,path=/,mount_tag=root,security_model=none,readonly=on,multidevs=remap"),
             *("-global", "ICH9-LPC.acpi-pci-hotplug-with-bridge-support=off"),  # the slots are pciehp's, not ACPI's
-            *("-netdev", "user,id=network", "-device", "virtio-net-pci,netdev=network,romfile="),
+            *("-netdev", f"user,id=network,restrict={'on' if is_distribution else 'off'}"),
+            *("-device", "virtio-net-pci,netdev=network,romfile="),
             *(word for device in devices for word in _arguments(device)),
         ]
         with (directory / "qemu.txt").open("wb") as log:

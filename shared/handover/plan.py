@@ -63,6 +63,7 @@ class SlotFacts(NamedTuple):
     is_link_active: bool = False
     has_button: bool = False
     is_indicator_lit: bool = False  # the power indicator
+    may_show_presence_late: bool = False  # the link is active, but presence is not detected
 
 
 def plan_hand_over(slot: SlotFacts, action: HandOverAction) -> tuple[HandOverStep, ...]:

@@ -21,6 +21,7 @@ POLL_S: Final = 0.05
 QUIET_S: Final = 2.5  # pciehp waits 1 s after it has cut the power, and 1 s for the link
 # pciehp looks for a card 1 s after a removal. With an attention button it ignores any that arrives later.
 RESEAT_S: Final = 1.5
+PRESENCE_S: Final = 1.25  # presence may follow the link this much later (pcie_wait_for_presence)
 GIVE_UP_S: Final = 30.0  # after the first steps have finished
 MAX_CORRECTIONS: Final = 3  # a dead card must not be power-cycled forever
 
@@ -117,6 +118,8 @@ class HandOverProgress:
             return WAIT
         if not (facts.is_link_active or self._is_quiet(now)):
             return WAIT  # the card has just responded, but has no link now, so it has probably entered a reset
+        if facts.may_show_presence_late and now - self._changed_at < PRESENCE_S:
+            return WAIT  # pciehp would take the return of presence for a new card
         return plan_hand_over(facts, HandOverAction.KEEP) or DONE
 
     def _is_quiet(self, now: float) -> bool:

@@ -2,37 +2,14 @@
 
 import pytest
 
-from holdfast.shared.handover.plan import HandOverAction, SlotFacts
-from holdfast.shared.handover.progress import GIVE_UP_S, QUIET_S, RESEAT_S, HandOverError, HandOverProgress
-from holdfast.shared.handover.reading import CardReading, Recovery, Symptom
+from holdfast.shared.handover.progress import GIVE_UP_S, QUIET_S, RESEAT_S, HandOverError
+from holdfast.shared.handover.reading import Symptom
+
+from .scripted_slot import Slot
 
 PULLED = {"has_pciehp": False, "has_card": False}
 VACANT = {"has_devices": False}
 OFF = {"is_powered": False}
-
-
-class Slot:
-    """A slot with a power controller. Each reading describes how it differs from a running card under pciehp."""
-
-    def __init__(self, action, symptom=None, grace_s=0.0, **features):
-        self.is_recovering, self._now = False, 1000.0
-        self._running = SlotFacts(True, True, True, has_power_controller=True, is_link_active=True)._replace(**features)
-        self._progress = HandOverProgress(
-            HandOverAction(action), lambda: self.is_recovering, self._now, symptom, grace_s
-        )
-
-    def read(self, after_s=0.0, card="old", response=Symptom.WORKING, has_event=True, is_held_down=False, **changes):
-        self._now += after_s
-        facts = self._running._replace(**changes)
-        is_up = facts.has_card and facts.is_link_active and not is_held_down
-        reading = CardReading(
-            response if is_up else Symptom.SILENT, is_up, is_held_down, facts.has_card, has_event=has_event
-        )
-        self._progress.judge_card(
-            lambda find: reading._replace(recovery=find() if find else Recovery.POSSIBLE), self._now
-        )
-        steps = self._progress.advance(facts if card else None, [card] * facts.has_devices, self._now)
-        return "done" if steps is None else " ".join(steps) or "wait"
 
 
 def test_a_card_that_returns_before_the_bind_is_power_cycled_if_lockdown_has_kept_the_power_on():
@@ -161,3 +138,11 @@ def test_p3_a_hand_over_that_starts_during_a_driver_s_reset_waits_for_the_restor
     assert slot.read(response=Symptom.NOT_READY) == "wait"
     assert {slot.read(1, response=Symptom.UNCONFIGURED) for _ in range(5)} == {"wait"}
     assert slot.read(1) == "bind"
+
+
+@pytest.mark.parametrize(("returns_after_s", "bound_after_s"), [(0.5, 0.5), (100, 1.5)])
+def test_p3_pciehp_is_bound_only_once_presence_has_followed_the_link(returns_after_s, bound_after_s):
+    slot = Slot("keep")
+    times = (number / 4 for number in range(1, 20))
+    steps = ((at, slot.read(0.25, has_pciehp=False, may_show_presence_late=at < returns_after_s)) for at in times)
+    assert next(step for step in steps if step[1] != "wait") == (bound_after_s, "bind")

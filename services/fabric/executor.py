@@ -34,6 +34,7 @@ from .ledger.effects import (
     QueryAerInjector,
     QueryBlockedFunctions,
     QueryDeviceUses,
+    QueryDrivers,
     QueryKernelActivity,
     QueryPendingChanges,
     QueryResettingDrivers,
@@ -132,6 +133,8 @@ class EffectExecutor:
                 return await self.enumerate_functions(effect.behind, effect.owner_of)
             case QueryResources():
                 return await self._hardware.read_resources(effect.function)
+            case QueryDrivers():
+                return self.kernel.read_drivers(effect.functions)
             case AnswerEdr():
                 return await self._hardware.answer_edr(effect.port, effect.status)
             case RunOperations():

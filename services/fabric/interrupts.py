@@ -2,22 +2,25 @@
 
 import asyncio
 from collections.abc import Callable
-from typing import Final
+from typing import Final, TypeAlias
 
 import msgspec
 import structlog
 
-from holdfast.shared.pcie import Function
+from holdfast.shared.pcie import Function, Owner
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.events import Interrupt
 from holdfast.shared.runtime import BusUnreachable
 from holdfast.shared.runtime.service import ServiceContext
 
 from .executor import EffectExecutor
-from .hardware.interface import InterruptRaised
+from .hardware.interface import DriverChanged, InterruptRaised
 from .hardware.vectors import HOTPLUG_SERVICE, services_on_vector
 
 _COALESCE_WINDOW_S: Final = 0.001  # interrupts of one vector within this time are merged
+_DRIVER_WINDOW_S: Final = 0.2  # likewise for the changes of one function's driver
+
+Notification: TypeAlias = InterruptRaised | DriverChanged
 
 _log = structlog.get_logger()
 
@@ -26,14 +29,14 @@ class InterruptNotifier:
     """Forwards one host's interrupts. `enqueue` puts one in its mailbox, and returns False if that is full."""
 
     def __init__(
-        self, context: ServiceContext, executor: EffectExecutor, enqueue: Callable[[InterruptRaised], bool]
+        self, context: ServiceContext, executor: EffectExecutor, enqueue: Callable[[Notification], bool]
     ) -> None:
         self._context = context
         self._executor = executor
         self._enqueue = enqueue
-        self._unpublished: set[InterruptRaised] = set()  # notification not published yet
+        self._unpublished: set[Notification] = set()
 
-    def on_interrupt(self, interrupt: InterruptRaised) -> None:
+    def on_interrupt(self, interrupt: Notification) -> None:
         """Schedule an interrupt to be handled after the coalescing window.
 
         A port that triggers DPC raises a second interrupt as its link goes down. Both become one notification, and the
@@ -41,9 +44,10 @@ class InterruptNotifier:
         """
         if interrupt not in self._unpublished:
             self._unpublished.add(interrupt)
-            asyncio.get_running_loop().call_later(_COALESCE_WINDOW_S, self._enqueue_interrupt, interrupt)
+            window_s = _DRIVER_WINDOW_S if isinstance(interrupt, DriverChanged) else _COALESCE_WINDOW_S
+            asyncio.get_running_loop().call_later(window_s, self._enqueue_interrupt, interrupt)
 
-    def _enqueue_interrupt(self, interrupt: InterruptRaised) -> None:
+    def _enqueue_interrupt(self, interrupt: Notification) -> None:
         if not self._enqueue(interrupt):
             self._unpublished.discard(interrupt)
 
@@ -59,6 +63,17 @@ class InterruptNotifier:
             services = await self._executor.registers.filter_pending_services(function, services)
         if services:
             await self.publish_notification(function, services)
+
+    async def handle_driver_change(self, change: DriverChanged) -> None:
+        """Notify hotplug, if it keeps the function's record. The caller must hold the port's lock."""
+        self._unpublished.discard(change)
+        topology = self._executor.state.topology
+        if topology.find(change.function) is None:
+            return
+        path = map(topology.get, topology.path_to_root(change.function))
+        port = next(item for item in path if item.hotplug_capable or item.parent is None)
+        if topology.control(port.address).hotplug is Owner.HOLDFAST:
+            await self.publish_notification(port, (HOTPLUG_SERVICE,))
 
     async def notify_topology_change(self, port: Function) -> None:
         """Have hotplug reread the topology if it drives slots of a real host. The caller holds the port's lock."""

@@ -35,6 +35,7 @@ from .executor import EffectExecutor
 from .expiry import LeaseExpiry
 from .gauges import lease_gauges
 from .hardware.interface import (
+    DriverChanged,
     EdrNotified,
     FunctionsChanged,
     Hardware,
@@ -138,7 +139,7 @@ class FabricServer(Actor[FabricMessage]):
     def on_hardware_event(self, event: HardwareEvent) -> bool:
         """Accept an event from the hardware. Return False if a mailbox is full."""
         match event:
-            case InterruptRaised():
+            case InterruptRaised() | DriverChanged():
                 self._interrupts.on_interrupt(event)
                 return True
             case HotplugIgnored():
@@ -157,8 +158,9 @@ class FabricServer(Actor[FabricMessage]):
                 return self._mailboxes[self._locks.subtree_of(event.port)].enqueue(event)
         return self.enqueue(event)
 
-    def _enqueue_interrupt(self, interrupt: InterruptRaised) -> bool:
-        return self._mailboxes[self._locks.subtree_of(interrupt.function)].enqueue(interrupt, urgent=True)
+    def _enqueue_interrupt(self, interrupt: InterruptRaised | DriverChanged) -> bool:
+        mailbox = self._mailboxes[self._locks.subtree_of(interrupt.function)]
+        return mailbox.enqueue(interrupt, urgent=isinstance(interrupt, InterruptRaised))
 
     def _route(self, role_request: RequestWithRole) -> RequestRoute:
         return route_request(role_request.request.message, self._executor.state)
@@ -261,6 +263,9 @@ class FabricServer(Actor[FabricMessage]):
             case InterruptRaised():
                 async with self._locks.lock_subtree_of(event.function):
                     await self._interrupts.handle_interrupt(event)
+            case DriverChanged():
+                async with self._locks.lock_subtree_of(event.function):
+                    await self._interrupts.handle_driver_change(event)
             case EdrNotified():
                 async with self._locks.lock_host():
                     await self._changes.on_edr_notification(event.port)

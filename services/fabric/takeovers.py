@@ -131,6 +131,7 @@ class SlotTakeovers:
             "takeover_id": await self.check_protection(port),
             "watchdog_removal": self._kernel.find_watchdog_removal(port),
             "failed_recovery_age_s": self._kernel.get_failed_recovery_age(port, self._executor.state.topology),
+            "kernel_reset_at": self._kernel.find_last_reset(port, self._executor.state.topology),
             "is_card_kept": False
             if port in self._kernel.pending_change_ages()
             else self._kernel.has_kept_card(port) or None,

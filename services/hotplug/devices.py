@@ -23,6 +23,7 @@ from holdfast.shared.runtime.ports import FencedError, PortActor, RefusedError, 
 
 from .decisions.lease_results import was_kept
 from .decisions.observation import (
+    CardMemory,
     PortObservation,
     ReadPortGroups,
     list_closed_leases,
@@ -47,7 +48,8 @@ class DeviceTrackingActor(PortActor):
     def __init__(self, port: Address, host: SharedHostState) -> None:
         super().__init__(f"hotplug {port}", port, host.actors)
         self.host = host
-        self._decoding_functions: frozenset[Address] = frozenset()
+        self._card_memory = CardMemory()
+        self._unbound_functions: set[Address] = set()  # outside any lease, so their next bind starts a new generation
         self._layout_leases: set[str] = set()  # closed leases with a new layout, after which the topology was read
         # For records without `reported_lease`. An older lease may have been reported, or have had another card.
         self._last_leases_at_first_read: dict[Address, str] = {}
@@ -104,7 +106,7 @@ class DeviceTrackingActor(PortActor):
                 known,
                 self.host.compared_leases_by_function,
                 own_lease,
-                self._decoding_functions,
+                self._card_memory,
             )
             observation = await run_with_effects(logic, self._read_port_state)
             for device in observation.devices:
@@ -112,7 +114,7 @@ class DeviceTrackingActor(PortActor):
                     self._note_first_read(device, observation.lease_list)
             if await self._follow_new_layout(observation):
                 continue
-            self._decoding_functions = observation.decoding_functions
+            self._card_memory = observation.memory
             for device in observation.vfs_disabled_by_software:
                 await self.remove_device(device, "the VF was disabled by its physical function")
             if observation.vfs_disabled_by_software:
@@ -276,10 +278,11 @@ class DeviceTrackingActor(PortActor):
             await self._set_channel(device, ChannelState.FROZEN, None, why)
 
     async def update_channels(self, observation: PortObservation) -> bool:
-        """Freeze the channels of devices under recovery, unfreeze the others, and count driver rebinds.
+        """Freeze the channels of devices under recovery, unfreeze the others, and record their drivers.
 
         Return whether a recovery's lease has closed while its driver callbacks are still pending.
         """
+        await self._follow_drivers(observation)
         unfinished = False
         awaiting = observation.lease_list.pending_callbacks.functions
         for device in self.managed_devices:
@@ -313,6 +316,21 @@ class DeviceTrackingActor(PortActor):
                     continue  # a device that the recovery could not restore stays frozen
             await self._set_channel(device, channel, holder, why)
         return unfinished
+
+    async def _follow_drivers(self, observation: PortObservation) -> None:
+        """Record the drivers that the kernel has now. A rebind by a lease is counted when that lease closes."""
+        for device in self.managed_devices:
+            driver = (observation.lease_list.drivers or {}).get(device.function)
+            if driver is None or driver == (device.driver or ""):
+                continue
+            is_by_lease = observation.covering_lease(device.function) or observation.causes_since_comparison
+            had_driver = device.driver is not None or device.function in self._unbound_functions
+            is_rebind = bool(driver) and had_driver and not is_by_lease
+            await self.host.registry.set_driver(device.function, driver or None, rebound=is_rebind)
+            if driver or is_by_lease:
+                self._unbound_functions.discard(device.function)
+            else:
+                self._unbound_functions.add(device.function)
 
     async def _set_channel(self, device: Device, channel: ChannelState, lease: str | None, why: str) -> None:
         if channel is ChannelState.NORMAL:

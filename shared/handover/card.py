@@ -45,7 +45,9 @@ def read_card(
         was_reseated=registers.was_reseated and slot.trusts_presence_event,
         has_latched_event=registers.has_event,
         may_have_lost_event=slot.has_resumed or slot.follows_lease,
+        follows_lease=slot.follows_lease,
         is_left_by_lease=slot.follows_lease,
+        follows_kernel_reset=slot.follows_kernel_reset,
         carries_disk=carries_disk,
         recovery=recovery,
     )

@@ -95,6 +95,7 @@ class SlotReading(NamedTuple):
     has_cleared_event: bool = False  # the card responded then, but may have been reset again just before the write
     follows_lease: bool = False  # a lease has ended, and may have hidden a swap
     is_left_by_lease: bool = False  # that lease has left the card as it is, so no driver is going to restore it
+    follows_kernel_reset: bool = False  # the kernel has reset the bus, or has recovered the port
     has_failed_recovery: bool = False
     carries_disk: bool = False  # see `classify_card`
     recovery: Recovery = Recovery.POSSIBLE
@@ -141,7 +142,11 @@ def describe_card(slot: SlotReading, functions: Sequence[FunctionReading]) -> Ca
         or (slot.follows_lease and response is Symptom.OTHER_CARD)
     )
     class_codes = [function.class_code for function in functions]
-    may_reset_bus = not (slot.is_left_by_lease or any(function.is_passed_through for function in functions))
+    is_passed_through = any(function.is_passed_through for function in functions)
+    may_reset_bus = not (slot.is_left_by_lease or is_passed_through)
+    kind = classify_card(class_codes, may_reset_bus=may_reset_bus, carries_disk=slot.carries_disk)
+    if is_passed_through and slot.follows_kernel_reset and not slot.carries_disk:
+        kind = CardKind.ACCELERATOR  # its link may take longer than the kernel has waited, and no I/O of the host waits
     return CardReading(
         response,
         is_link_up=slot.is_link_up,
@@ -151,7 +156,7 @@ def describe_card(slot: SlotReading, functions: Sequence[FunctionReading]) -> Ca
         has_event=has_event,
         recovery=slot.recovery,
         recovery_id=slot.recovery_id,
-        kind=classify_card(class_codes, may_reset_bus=may_reset_bus, carries_disk=slot.carries_disk),
+        kind=kind,
     )
 
 
@@ -181,6 +186,7 @@ def is_unconfigured(function: FunctionReading, slot: SlotReading) -> bool:
         may_hang_in_unbind=function.driver in DRIVERS_WHOSE_UNBIND_MAY_HANG,
         has_latched_event=slot.has_latched_event,
         has_failed_recovery=slot.has_failed_recovery,
+        is_explained=slot.follows_kernel_reset or slot.follows_lease,
     )
     return not BLANK_FUNCTION_TABLE.evaluate(conditions).result
 
@@ -206,6 +212,7 @@ class BlankFunctionConditions(NamedTuple):
     has_latched_event: bool
     # Only hotplug knows this. It then clears the event, after which row B3 gives every observer the same result.
     has_failed_recovery: bool = False
+    is_explained: bool = False  # by a reset, a recovery or a lease
 
 
 _MAY_HANG: Final = when(is_passed_through=False, may_hang_in_unbind=True)
@@ -213,8 +220,12 @@ _MAY_HANG: Final = when(is_passed_through=False, may_hang_in_unbind=True)
 # The result is whether the function counts as configured, which keeps its card.
 BLANK_FUNCTION_TABLE: Final = DecisionTable[BlankFunctionConditions, bool](
     BlankFunctionConditions,
-    DecisionRow("B1", when(is_passed_through=True),
-        True, "vfio-pci leaves the restore to the VM"),
+    DecisionRow("B1", when(is_passed_through=True, has_latched_event=True, is_explained=True),
+        True, "the VM knows of that reset, and vfio-pci leaves the restore to it"),
+    DecisionRow("B6", when(is_passed_through=True, has_latched_event=True, is_explained=False),
+        False, "its user does not know that it was reset, and only a removal asks that user to release it"),
+    DecisionRow("B7", when(is_passed_through=True, has_latched_event=False),
+        True, "pciehp would not act either, or row B1 has applied before the event was cleared"),
     DecisionRow("B2", _MAY_HANG | when(has_latched_event=True, has_failed_recovery=True),
         True, "only the second stage may unbind this driver, because it checks for users first"),
     DecisionRow("B3", _MAY_HANG | when(has_latched_event=False),

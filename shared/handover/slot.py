@@ -177,6 +177,7 @@ class SysfsSlot:
         """`port` is an address. `has_resumed`: the host was suspended; None if the caller cannot know."""
         self.has_resumed = bool(has_resumed)
         self.follows_lease = follows_lease
+        self.follows_kernel_reset = False  # only the fabric can know that
         self.have_pins_shown_card = False  # at the last reading at which no presence change was latched
         self.trusts_presence_event = has_resumed is False  # a suspend may latch one
         self.root = root
@@ -313,6 +314,8 @@ class SysfsSlot:
             is_button_pressed=events == _BUTTON_PRESSED,
             can_rescan=not (registers.has_card and has_power_controller) or self.can_match_payload_size(),
             is_link_active=registers.is_link_up,
+            # A lease has waited for presence already.
+            may_show_presence_late=not (registers.status & _PRESENCE or self.follows_lease) and registers.is_link_up,
             has_button=bool(registers.capabilities & _BUTTON),
             is_indicator_lit=bool(
                 registers.capabilities & _HAS_POWER_INDICATOR and ~registers.control & _POWER_INDICATOR_OFF

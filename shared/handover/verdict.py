@@ -21,6 +21,26 @@ A row describes one reading. These rules are about a series of readings, and `Ca
 4. A card that keeps changing between symptoms has failed `FLAPPING_S` after the delay of its present one.
 5. A card is not declared failed or swapped within `SETTLE_S` of any recovery.
 6. An observer that starts while a card is not ready assumes that it has been so for `DRIVER_RESET_S`.
+
+Decisions outside the tables
+----------------------------
+Who judges a card:
+
+- Hotplug judges every protected slot, except under a hold or a reset (`card_verdict.judge_card`). It hands a slot over
+  as soon as the wait is over.
+- The watchdog judges a card that may carry a disk of the host. It judges any other only if its slot is empty and the
+  services are late. It reads the card once more just before the hand-over (`watch.SlotWatch`).
+- A hand-over that is to keep a card judges it from the start. One that is to replace a card judges it again only if the
+  symptom has changed, or a recovery has begun (`judge.CardJudge`). It never does so if hotplug has seen a swap, a pull
+  by the pins, or a card that is only partly configured (`protected_slot._hand_over_for_removal`).
+- The close of a hold or reset replaces a card from one reading, if it is another one or none of its functions responds.
+  The lease has already waited for that card (`recovery._close`).
+
+What an observer knows:
+
+- The kernel is recovering a slot if the kernel service has a lease on it, or the fabric sees that
+  (`card_verdict._find_recovery`). The watchdog and the hand-over have only the kernel's threads.
+- `reading.classify_card` chooses the kind of a card, on which most delays depend.
 """
 
 from enum import Enum, Flag, auto
@@ -38,6 +58,7 @@ DRIVER_RESET_S: Final = 6.0  # XRT waits 1 s for the link, and then up to 5 s fo
 READY_S: Final = 60.0  # the kernel repeats a request for this long (PCIE_RESET_READY_POLL_MS)
 MAX_UNATTRIBUTED_WAIT_S: Final = 120.0  # enough for two recoveries in which the kernel waits READY_S
 SERVICES_TURN_S: Final = 6.0  # HOLDFAST_ALLOWED_S, by its default, and a second for the services to act
+UNJUDGED_RESET_S: Final = 15.0  # a slot returns to pciehp about 10 s after hotplug has failed
 SLOT_ABOVE_S: Final = 2.0  # enough for the slot above to reach its verdict on a swap, and to be handed over
 
 MAX_GAP_S: Final = 1.0  # the longest time between two readings that is not a stall
@@ -230,8 +251,9 @@ class WaitConditions(NamedTuple):
 
 
 _REPAIRABLE: Final = frozenset({Symptom.UNCONFIGURED, Symptom.OTHER_CARD})
-_URGENT: Final = _GONE | {Symptom.HELD_DOWN}
-_HOTPLUG_CAN_WAIT: Final = when(observer=Observer.HOTPLUG, symptom=frozenset(Symptom) - _URGENT)
+# Hotplug hands such a card over even under the lease of a recovery, and before any other work.
+URGENT_SYMPTOMS: Final = _GONE | {Symptom.HELD_DOWN}
+_HOTPLUG_CAN_WAIT: Final = when(observer=Observer.HOTPLUG, symptom=frozenset(Symptom) - URGENT_SYMPTOMS)
 
 WAIT_TABLE: Final = DecisionTable[WaitConditions, Wait](
     WaitConditions,
@@ -246,7 +268,7 @@ WAIT_TABLE: Final = DecisionTable[WaitConditions, Wait](
     DecisionRow("W5", when(observer=Observer.LONE_WATCHDOG, symptom=_NOT_GONE),
         Wait(), "the services cannot act"),
 
-    DecisionRow("W6", when(observer=Observer.HOTPLUG, symptom=_URGENT),
+    DecisionRow("W6", when(observer=Observer.HOTPLUG, symptom=URGENT_SYMPTOMS),
         Wait(), "neither a second stage nor a slot above can bring the card back"),
     # This row applies until that lease opens, and for at most HOLDFAST_ALLOWED_S after the recovery has failed.
     DecisionRow("W7", _HOTPLUG_CAN_WAIT | when(may_get_second_stage=True),

@@ -49,6 +49,12 @@ class FunctionsChanged(msgspec.Struct, frozen=True):
     functions: frozenset[Address]
 
 
+class DriverChanged(msgspec.Struct, frozen=True):
+    """A driver was bound to a function, or unbound from it."""
+
+    function: Address
+
+
 class PortServiceBound(msgspec.Struct, frozen=True):
     """A kernel driver was bound to a service of this port, by the fabric itself or by another program."""
 
@@ -68,6 +74,7 @@ HardwareEvent: TypeAlias = (
     | EdrNotified
     | HardwareAvailable
     | FunctionsChanged
+    | DriverChanged
     | PortServiceBound
     | HotplugIgnored
     | HardwareLost
@@ -234,6 +241,9 @@ class Kernel(Protocol):
     def get_failed_recovery_age(self, port: Address, topology: Topology) -> float | None:
         """Return the seconds since a recovery of the port may last have failed; None if none is known to have."""
 
+    def find_last_reset(self, port: Address, topology: Topology) -> float | None:
+        """Return the loop time at which the kernel was last seen to reset or recover the port; None if it never was."""
+
     def ignored_ports(self) -> frozenset[Address]:
         """Return the ports whose events pciehp ignores, because a driver switches its own card off there."""
 
@@ -245,6 +255,9 @@ class Kernel(Protocol):
 
     def read_enumerated_identity(self, function: Address) -> Identity | None:
         """Return the IDs that the kernel read at a function's enumeration; None for a bridge or a virtual function."""
+
+    def read_drivers(self, functions: Iterable[Address]) -> dict[Address, str]:
+        """Return each function's driver; empty for none. One that is gone or cannot be read is left out."""
 
     def filter_passthrough(self, functions: Iterable[Address]) -> tuple[Address, ...]:
         """Return those of the functions that have a VFIO driver, which leaves their configuration to its user."""

@@ -59,6 +59,9 @@ class NoKernel:
     def get_failed_recovery_age(self, port: Address, topology: Topology) -> float | None:
         return None
 
+    def find_last_reset(self, port: Address, topology: Topology) -> float | None:
+        return None
+
     def ignored_ports(self) -> frozenset[Address]:
         return frozenset()
 
@@ -70,6 +73,9 @@ class NoKernel:
 
     def read_enumerated_identity(self, function: Address) -> Identity | None:
         return None
+
+    def read_drivers(self, functions: Iterable[Address]) -> dict[Address, str]:
+        return {}
 
     def filter_passthrough(self, functions: Iterable[Address]) -> tuple[Address, ...]:
         return ()

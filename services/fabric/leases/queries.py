@@ -6,14 +6,14 @@ from typing import Any, Final
 
 import msgspec
 
-from holdfast.services.fabric.ledger.effects import QueryKernelActivity, QueryPendingChanges, QueryVfioFunctions
+from holdfast.services.fabric.ledger.effects import QueryDrivers, QueryKernelActivity, QueryPendingChanges
 from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.services.fabric.rules.coverage import find_link_down_reactions
 from holdfast.services.fabric.rules.driver_resets import find_colliding_drivers
 from holdfast.services.fabric.rules.heartbeats import HeartbeatTracker, heartbeat_age, quarantine_activity_key
 from holdfast.services.fabric.rules.in_use import list_risks
 from holdfast.services.fabric.rules.register_rules import find_format_error
-from holdfast.shared.pcie import NO_ANSWER, Address, Topology, values_to_wire
+from holdfast.shared.pcie import NO_ANSWER, Address, Owner, Topology, values_to_wire
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.config_access import run_in_lockstep, run_operations
 from holdfast.shared.protocol.fabric import (
@@ -139,7 +139,9 @@ async def read_port_state(
         for port, seconds in (await QueryPendingChanges()).items()
         if selects_port(port)
     )
-    passthrough = await _find_passthrough_functions(state.topology, request.port)
+    drivers = await _read_drivers(state.topology, request.port)
+    is_protected = state.topology.control(request.port).is_protected
+    passthrough = tuple(function for function, driver in drivers.items() if is_protected and "vfio" in driver)
     omitted = frozenset(request.known_retired or ())
     related = msgspec.structs.replace(
         lease_list,
@@ -148,6 +150,7 @@ async def read_port_state(
             for retired in lease_list.retired
             if retired.lease.id not in omitted
         ),
+        drivers=drivers or msgspec.UNSET,
         passthrough=passthrough or msgspec.UNSET,
         leases=tuple(
             msgspec.structs.replace(lease, **_EMPTY_SAVED_STATE_FIELDS, saved_reporting=())
@@ -163,12 +166,11 @@ async def read_port_state(
     return PortState(values=registers.values, related_leases=related, retired_ids=retired_ids or msgspec.UNSET)
 
 
-async def _find_passthrough_functions(topology: Topology, port: Address) -> tuple[Address, ...]:
-    """Return the functions below a protected slot that have a VFIO driver; none for any other port."""
-    if not topology.control(port).is_protected:
-        return ()
-    below = tuple(function.address for function in topology.descendants(port))
-    return await QueryVfioFunctions(below) if below else ()
+async def _read_drivers(topology: Topology, port: Address) -> dict[Address, str]:
+    """Return the drivers of the endpoints at and below a port, if hotplug manages it on a real host."""
+    if not topology.has_kernel or topology.control(port).hotplug is not Owner.HOLDFAST:
+        return {}
+    return await QueryDrivers(tuple(item.address for item in topology.subtree(port) if not item.kind.is_bridge))
 
 
 def list_leases(

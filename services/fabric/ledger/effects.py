@@ -104,6 +104,12 @@ class QueryVfioFunctions(msgspec.Struct, Effect[tuple[Address, ...]], frozen=Tru
     functions: tuple[Address, ...]
 
 
+class QueryDrivers(msgspec.Struct, Effect[dict[Address, str]], frozen=True):
+    """Query the drivers of these functions; see `Kernel.read_drivers`."""
+
+    functions: tuple[Address, ...]
+
+
 class QueryResettingDrivers(msgspec.Struct, Effect[Mapping[Address, tuple[str, bool]]], frozen=True):
     """Query which drivers of these functions may reset their slot. Each comes with whether it is known to."""
 

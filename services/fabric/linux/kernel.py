@@ -17,6 +17,7 @@ from holdfast.shared.handover.plan import HandOverAction, SlotFacts
 from holdfast.shared.handover.protect_risks import Overrides, RiskKind
 from holdfast.shared.handover.reading import Symptom
 from holdfast.shared.handover.slot import Identities, SysfsSlot, read_attribute
+from holdfast.shared.handover.verdict import UNJUDGED_RESET_S
 from holdfast.shared.linux import (
     BlockingCallRunner,
     CallTimeoutError,
@@ -28,6 +29,7 @@ from holdfast.shared.linux import (
     describe_vfio_users,
     describe_vfio_users_by_slot,
     has_hotplug_service,
+    parse_address_or_none,
     read_text,
     retry_while_unreadable,
 )
@@ -243,6 +245,11 @@ class LinuxKernel:
         """Return the seconds since a recovery of the port may last have failed; None if none is known to have."""
         return self.recoveries.failure_age(port, topology)
 
+    def find_last_reset(self, port: Address, topology: Topology) -> float | None:
+        """Return the loop time at which the kernel was last seen to reset or recover the port; None if it never was."""
+        card = (function.address for function in topology.children(port))
+        return self.recoveries.find_last_reset((*topology.path_to_root(port), *card))
+
     def ignored_ports(self) -> frozenset[Address]:
         """Return the ports whose events pciehp ignores, because a driver switches its own card off there."""
         return self.recoveries.ignored_ports()
@@ -265,6 +272,16 @@ class LinuxKernel:
         vendor, device, class_code, revision, subsystem_vendor, subsystem_device = ids
         identity = Identity(vendor, device, class_code, revision, subsystem_device << 16 | subsystem_vendor)
         return None if identity.is_bridge or (directory / "physfn").exists() else identity
+
+    def read_drivers(self, functions: Iterable[Address]) -> dict[Address, str]:
+        """Return each function's driver; empty for none. One that is gone or cannot be read is left out."""
+        drivers = {}
+        for function in functions:
+            with contextlib.suppress(HostUnreadableError):
+                driver = self._files.driver_name(function)
+                if driver is not None or self._files.device_inode(function) is not None:
+                    drivers[function] = driver or ""
+        return drivers
 
     def filter_passthrough(self, functions: Iterable[Address]) -> tuple[Address, ...]:
         """Return those of the functions that have a VFIO driver, or whose driver cannot be read."""
@@ -500,6 +517,12 @@ class LinuxKernel:
         ):
             await unbind_services(self._files, port, services)
 
+    def _was_just_reset(self, slot: SysfsSlot, card: Collection[Function]) -> bool:
+        """Return whether the kernel has reset or recovered a slot so recently that hotplug may not have judged that."""
+        path = filter(None, map(parse_address_or_none, slot.device_path.parts))
+        reset_at = self.recoveries.find_last_reset((*path, *(function.address for function in card)))
+        return reset_at is not None and asyncio.get_running_loop().time() - reset_at < UNJUDGED_RESET_S
+
     def _read_card_inodes(self, port: Address) -> set[int | None] | None:
         """Return numbers that change when the slot's card is enumerated again; None if they cannot be read."""
         with contextlib.suppress(HostUnreadableError):
@@ -531,6 +554,7 @@ class LinuxKernel:
         has_resumed = action is HandOverAction.KEEP and self.has_resumed_since_unbind(port)
         follows_lease = ends_lease or action is HandOverAction.REPLACE_POWERED
         slot = SysfsSlot(self._files.root, str(port), has_resumed=has_resumed, follows_lease=follows_lease)
+        slot.follows_kernel_reset = action is HandOverAction.KEEP and self._was_just_reset(slot, card)
         identities = {str(function.address): function.identity_dwords for function in card}
         if await self._leave_to_watchdog(port, action, slot, identities):
             _log.info("slot handed to pciehp", port=str(port), action=action, by="watchdog")

@@ -23,6 +23,7 @@ import structlog
 from holdfast.services.fabric.hardware.interface import (
     ConfigSpan,
     ConfigWrite,
+    DriverChanged,
     FunctionsChanged,
     HardwareAvailable,
     HardwareEventListener,
@@ -319,8 +320,8 @@ class LinuxHardware:
                         event.subsystem == "pci" and event.action not in _DRIVER_UEVENT_ACTIONS
                     ) or event.action == ACTION_EVENTS_LOST:
                         self._wake.set()
-                    if (event.subsystem, event.action) == ("pci", "bind") and event.function is not None:
-                        self._on_driver_bound(event.function)
+                    if event.subsystem == "pci" and event.action in {"bind", "unbind"} and event.function is not None:
+                        self._on_driver_changed(event.function, listener)
                     if event.subsystem == "pci_express" and event.action == "bind" and not self._is_read_only():
                         self._on_service_bound(event.function, listener)
         except OSError as error:
@@ -339,9 +340,10 @@ class LinuxHardware:
         if port is None or listener(PortServiceBound(port)) is False:
             self._request_full_rescan()
 
-    def _on_driver_bound(self, function: Address) -> None:
-        """Take a new snapshot, because a probe may move a BAR. Only a recovery of mode own cannot take one itself."""
-        if self._mode is Mode.OWN:
+    def _on_driver_changed(self, function: Address, listener: HardwareEventListener) -> None:
+        if self._mode in {Mode.OWN, Mode.PROTECT}:
+            listener(DriverChanged(function))
+        if self._mode is Mode.OWN:  # a probe may move a BAR, and only its recoveries cannot take a snapshot themselves
             self._request_snapshot(function)
 
     def _request_snapshot(self, function: Address) -> None:

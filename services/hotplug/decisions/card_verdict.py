@@ -10,7 +10,15 @@ import msgspec
 from holdfast.shared.decisions.tables import DecisionRow
 from holdfast.shared.handover.history import CardHistory
 from holdfast.shared.handover.reading import CardReading, Recovery, Symptom, describe_card
-from holdfast.shared.handover.verdict import CARD_TABLE, CardConditions, CardVerdict, Observer, Ruling, WaitConditions
+from holdfast.shared.handover.verdict import (
+    CARD_TABLE,
+    URGENT_SYMPTOMS,
+    CardConditions,
+    CardVerdict,
+    Observer,
+    Ruling,
+    WaitConditions,
+)
 from holdfast.shared.protocol.fabric import KernelActivity, Role
 from holdfast.shared.protocol.requests import Cause
 
@@ -42,7 +50,7 @@ def judge_card(context: SlotDecisionInputs) -> SlotDecisionInputs:
     card = slot.card.after(_describe_card(slot, observation, recovery), context.now, context.delays.removal_grace_s)
     context = context.with_slot_fields(card=card)
     if card.is_final:
-        is_urgent = card.verdict is CardVerdict.LEFT or card.symptom is Symptom.HELD_DOWN
+        is_urgent = card.symptom in URGENT_SYMPTOMS
         return _with_action(context, card.row, SlotAction.REMOVE_NOW if is_urgent else SlotAction.REPLACE)
     if recovery is not Recovery.NONE:
         return _with_action(context, waiting, SlotAction.DEFER)
@@ -108,14 +116,15 @@ def _describe_card(slot: RememberedSlotState, observation: PortObservation, reco
     """Add the port's registers and this actor's memory to the observation's reading."""
     view = observation.slot_view
     lease = observation.covering_lease(observation.port.address)
-    is_new = slot.presence.was_reseated(view) or (view.latched_changes and observation.is_removed_by_kernel)
+    is_reseated = slot.presence.was_reseated(view) and bool(view.presence_detected)
+    is_added_again = bool(view.latched_changes and view.link_up and observation.is_removed_by_kernel)
     observed = observation.slot_reading
     reading = observed._replace(
         is_link_up=view.link_up,
         is_held_down=bool(observation.held_down_reasons),
         is_present=observation.has_card,
         have_pins_shown_card=view.in_band_presence_disabled and slot.presence.has_shown_card,
-        was_reseated=bool(is_new and view.link_up and observation.identity_checks),
+        was_reseated=is_reseated or is_added_again,
         has_cleared_event=observed.has_cleared_event or slot.is_change_unconfirmed,
         recovery=recovery,
         recovery_id="" if lease is None else lease.id,

@@ -6,7 +6,7 @@ only in reset appear removed.
 
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -150,6 +150,13 @@ def list_closed_leases(address: Address, topology: Topology, lease_list: LeaseLi
 # --- Observing a port ---
 
 
+class CardMemory(NamedTuple):
+    """Mode protect: the state when the slot was last undisturbed, and the kernel idle."""
+
+    decoding_functions: frozenset[Address] = frozenset()  # with memory decoding on
+    kernel_reset_at: float | msgspec.UnsetType = msgspec.UNSET
+
+
 class PortObservation(msgspec.Struct, frozen=True):
     """The state of a port, its devices and its leases at one instant."""
 
@@ -166,7 +173,7 @@ class PortObservation(msgspec.Struct, frozen=True):
     disabled_vfs: frozenset[Address] = frozenset()  # VF Enable is clear in their physical function
     legacy_switched_off: bool = False  # recorded by an earlier release, see RegistryView
     causes_since_comparison: frozenset[str] = frozenset()  # of the leases that closed since the card was last compared
-    decoding_functions: frozenset[Address] = frozenset()  # with memory decoding on when the slot was last undisturbed
+    memory: CardMemory = CardMemory()  # for the next observation
     functions: Mapping[Address, FunctionReading] = {}  # mode protect: one for each of `devices`
     is_card_blank: bool = False  # no function has an address or decodes memory
     is_serial_missing: bool = False  # at the offset at which the fabric last found it
@@ -196,6 +203,7 @@ class PortObservation(msgspec.Struct, frozen=True):
             has_cleared_event=Cause.SECOND_STAGE in causes,  # its end clears the event without reading the BARs
             follows_lease=bool(causes),
             is_left_by_lease=not results <= {None, FunctionResult.RECOVERED},
+            follows_kernel_reset=self.lease_list.kernel_reset_at not in {msgspec.UNSET, self.memory.kernel_reset_at},
             has_failed_recovery=self.lease_list.failed_recovery_age_s is not msgspec.UNSET,
         )
 
@@ -239,6 +247,12 @@ class PortObservation(msgspec.Struct, frozen=True):
         return self.port.address in self.lease_list.switched_off or (self.legacy_switched_off and not self.devices)
 
     # --- Devices ---
+
+    def find_driver(self, device: Device) -> str | None:
+        """Return the driver that a device has now. A fabric before 0.10.0 reports only whether that is VFIO."""
+        if device.function in (drivers := self.lease_list.drivers or {}):
+            return drivers[device.function] or None
+        return _VFIO_DRIVER if device.function in (self.lease_list.passthrough or ()) else device.driver
 
     def compare_with_registry(self, *, reseated: bool, changed: bool) -> IdentityMatch:
         """Compare the slot's functions with the registry. Those under a nested lease are compared later.
@@ -384,7 +398,7 @@ async def observe_port(
     known_devices: RegistryView,
     compared_leases: Mapping[Address, frozenset[str]],
     own_lease: str | None,
-    decoding_functions: frozenset[Address] = frozenset(),
+    memory: CardMemory = CardMemory(),  # noqa: B008 - it is immutable
 ) -> PortObservation:
     """Read the registers of a slot and its upstream bridges, and the identity of every managed function.
 
@@ -402,9 +416,7 @@ async def observe_port(
     identities = [(*identity_read_ops(function), *_config_state_reads(function, topology)) for function in managed]
     values, lease_list = await ReadPortGroups(port.address, (*evidence, *identities))
     views = tuple(map(PortView.from_reads, bridges, registers, values))
-    observation = PortObservation(
-        port, topology, views, lease_list, devices, {}, (), own_lease, decoding_functions=decoding_functions
-    )
+    observation = PortObservation(port, topology, views, lease_list, devices, {}, (), own_lease, memory=memory)
     values_by_function = dict(zip((function.address for function in managed), values[len(bridges) :], strict=True))
     absent = tuple(function for function in managed if not known_devices.is_present(function.address))
     identity_checks = {}
@@ -445,7 +457,7 @@ def _add_card_state(
         return observation
     view = next(iter(observation.port_views), None)
     is_undisturbed = view is not None and view.link_up and not (view.latched_changes or observation.lease_list.leases)
-    decoding = set(observation.decoding_functions)
+    decoding = set(observation.memory.decoding_functions)
     new_firmware = {}
     is_blank = True
     is_serial_missing = False
@@ -473,9 +485,11 @@ def _add_card_state(
             is_serial_missing = True
         if checks[address].is_intact and check.accepted_changes and check.accepted_changes <= FIRMWARE_FIELDS:
             new_firmware[address] = identity
+    is_idle = is_undisturbed and observation.lease_list.kernel_activity is KernelActivity.IDLE
+    kernel_reset_at = observation.lease_list.kernel_reset_at if is_idle else observation.memory.kernel_reset_at
     return msgspec.structs.replace(
         observation,
-        decoding_functions=frozenset(decoding),
+        memory=CardMemory(frozenset(decoding), kernel_reset_at),
         identity_checks=checks,
         functions=functions,
         is_card_blank=is_blank,
@@ -489,7 +503,7 @@ def _read_function(
 ) -> FunctionReading:
     """Describe a registered function for `describe_card`."""
     address = device.function
-    driver = _VFIO_DRIVER if address in (observation.lease_list.passthrough or ()) else device.driver
+    driver = observation.find_driver(device)
     unread = FunctionReading(device.identity.class_code, driver or "")
     check = observation.identity_checks.get(address)
     if check is None:
@@ -502,7 +516,7 @@ def _read_function(
     if function.physical_function is not None:  # it is configured through its physical function
         return responding
     setup = values[address][len(identity_read_ops(function)) :]
-    has_decoded = address in observation.decoding_functions and not is_passthrough_driver(driver)
+    has_decoded = address in observation.memory.decoding_functions and not is_passthrough_driver(driver)
     follows_reset = Cause.USER_RESET in observation.causes_since_comparison
     return responding._replace(
         has_address=not is_unconfigured(setup),
@@ -555,7 +569,9 @@ def _compare_device_identity(
     identity = values[:count]
     setup = values[count:]
     # The kernel does not enable a function without a driver. In mode protect, `_add_card_state` decides.
-    skip_command_check = observation.is_protect_mode or (observation.topology.has_kernel and device.driver is None)
+    skip_command_check = observation.is_protect_mode or (
+        observation.topology.has_kernel and not observation.find_driver(device)
+    )
     # A virtual function is configured through its physical function.
     command = NO_ANSWER if skip_command_check or function.physical_function is not None else setup[-1]
     return compare_identity(

@@ -306,7 +306,7 @@ def _clear_switched_off(context: SlotDecisionInputs) -> SlotDecision | None:
 
 def _remove_card_urgently(context: SlotDecisionInputs) -> SlotDecision | None:
     """Remove a card that has left, or whose link stays held down. Nothing else comes first (P8)."""
-    if context.row.result is not SlotAction.REMOVE_NOW:
+    if context.row.result is not SlotAction.REMOVE_NOW or not may_remove_card(context):
         return None
     if context.observation.is_taken_from_pciehp:
         allowed_at = context.slot.handed_over_at + _MIN_RETURN_INTERVAL_S

@@ -11,6 +11,7 @@ from holdfast.services.fabric.hardware.guarded import GuardedReader
 from holdfast.services.fabric.hardware.interface import (
     ConfigSpan,
     ConfigWrite,
+    DriverChanged,
     EdrNotified,
     FunctionsChanged,
     HardwareAvailable,
@@ -158,6 +159,8 @@ class HardwareWithKernel:
                 match await messages.get():
                     case Uevent(subsystem="pci", action="add" | "remove"):
                         self._wake.set()
+                    case Uevent(subsystem="pci", action="bind" | "unbind", function=Address() as function):
+                        listener(DriverChanged(function))
                     case Uevent(subsystem="pci_express", action="bind", function=Address() as port):
                         listener(PortServiceBound(port))
 

@@ -50,6 +50,9 @@ class LeaseList(Message, frozen=True, tag="leases"):
     unassigned_callbacks: PendingCallbacks | msgspec.UnsetType = msgspec.field(default=msgspec.UNSET, name="owed")
     # Slow operations of the host's kernel, if there are any.
     delays: tuple[KernelDelay, ...] | msgspec.UnsetType = msgspec.UNSET
+    # The driver of each function at and below a port that hotplug manages on a real host; empty for none. One that
+    # cannot be read is left out. Only in the reply to `ReadPortState`.
+    drivers: dict[Address, str] | msgspec.UnsetType = msgspec.UNSET
     # These appear only in the reply to `ReadPortState` in mode protect. `passthrough`: functions bound to VFIO.
     kernel_activity: KernelActivity | msgspec.UnsetType = msgspec.UNSET
     passthrough: tuple[Address, ...] | msgspec.UnsetType = msgspec.UNSET
@@ -57,6 +60,8 @@ class LeaseList(Message, frozen=True, tag="leases"):
     takeover_id: str | msgspec.UnsetType = msgspec.UNSET
     # Seconds since a kernel recovery of the port may last have failed.
     failed_recovery_age_s: float | msgspec.UnsetType = msgspec.UNSET
+    # When the kernel was last seen to reset or recover the port, on the fabric's clock. Only a change means anything.
+    kernel_reset_at: float | msgspec.UnsetType = msgspec.UNSET
     # Why the watchdog has removed the slot's failed disk. Hotplug records that, and confirms it by
     # a `HandOver` with `keep`.
     watchdog_removal: str | msgspec.UnsetType = msgspec.UNSET

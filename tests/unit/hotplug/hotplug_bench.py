@@ -110,6 +110,8 @@ class FakeFabric:
         self.activity: KernelActivity | msgspec.UnsetType = msgspec.UNSET
         self.takeover_id: str | msgspec.UnsetType = msgspec.UNSET  # set while the slot is protected
         self.failed_recovery_age_s: float | msgspec.UnsetType = msgspec.UNSET
+        self.kernel_reset_at: float | msgspec.UnsetType = msgspec.UNSET
+        self.drivers: dict[Address, str] = {}
         self.hand_overs: list[HandOverAction] = []
         self.on_hand_over: Callable[[], None] = lambda: None  # before the request is checked
 
@@ -203,6 +205,8 @@ class FakeFabric:
             kernel_activity=self.activity,
             passthrough=self.passthrough,
             takeover_id=self.takeover_id,
+            kernel_reset_at=self.kernel_reset_at,
+            drivers=dict(self.drivers),
             failed_recovery_age_s=self.failed_recovery_age_s,
         )
         return tuple(self._value(operation) for operation in operations), lease_list

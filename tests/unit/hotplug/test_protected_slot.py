@@ -150,10 +150,33 @@ async def test_containment_without_kernel_recovery_ends_in_removal(slot):
     assert slot.bench.hand_overs == [HandOverAction.REPLACE]
 
 
-async def test_p3_unconfigured_vfio_card_is_kept_after_recovery(slot):
-    slot.bench.passthrough = (CARD,)
+@pytest.mark.parametrize("is_slow", [False, True], ids=["quick link", "slow link"])
+async def test_a_blank_vfio_card_stays_only_after_a_reset_by_the_kernel(slot, is_slow):
+    slot.bench.drivers = {CARD: "vfio-pci"}
+    for number in range(3):
+        slot.bench.kernel_reset_at = float(number)
+        slot.bench.pull()
+        assert not is_slow or await is_kept_for(slot, 0.4)
+        reset_card(slot)
+        assert await is_kept_for(slot, 10)
     reset_card(slot)
-    assert await is_kept_for(slot, 3)
+    assert not await is_kept_for(slot, 1)
+
+
+async def test_a_reset_that_has_left_the_link_alone_explains_no_later_link_drop(slot):
+    slot.bench.passthrough = (CARD,)  # as a fabric before 0.10.0 reports it
+    slot.bench.kernel_reset_at = 1.0
+    assert await is_kept_for(slot, 1)
+    reset_card(slot)
+    assert not await is_kept_for(slot, 1)
+
+
+async def test_the_record_follows_the_driver(slot):
+    generation = slot.device().generation
+    for driver, rebinds in (("vfio-pci", 1), ("", 1), ("nvidia", 2)):
+        slot.bench.drivers = {CARD: driver}
+        assert await is_kept_for(slot, 0)
+        assert (slot.device().driver or "", slot.device().generation) == (driver, generation + rebinds)
 
 
 @pytest.mark.parametrize("latched", [0, LINK_CHANGED], ids=["live", "by a reset"])

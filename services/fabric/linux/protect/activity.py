@@ -49,6 +49,7 @@ class RecoveryMonitor:
         self._may_have_missed_start = True
         self._loss_count = 0
         self._failed_at_by_device: dict[Address, float] = {}  # loop time
+        self._reset_at_by_device: dict[Address, float] = {}  # likewise, of the last bus reset or recovery
         # The kernel never clears the flag that makes pciehp ignore a port, until the port is enumerated again.
         self._inode_by_ignored_port: dict[Address, int | None] = {}
         self._on_port_ignored: Callable[[], object] = lambda: None
@@ -89,6 +90,8 @@ class RecoveryMonitor:
     def apply_event(self, event: ProbeEvent) -> None:
         """Record one event of the probes."""
         now = asyncio.get_running_loop().time()
+        if event.kind in {ProbeEventKind.RECOVERY_STARTED, ProbeEventKind.BUS_RESET} and event.device is not None:
+            self._reset_at_by_device[event.device] = now
         match event.kind:
             case ProbeEventKind.RECOVERY_STARTED:
                 self._running_by_thread[event.thread] = _RunningRecovery(event.device, now)
@@ -124,6 +127,11 @@ class RecoveryMonitor:
         latest = max((at for device, at in failures if topology.lease_address(device) == port), default=None)
         return None if latest is None else asyncio.get_running_loop().time() - latest
 
+    def find_last_reset(self, devices: Iterable[Address]) -> float | None:
+        """Return the loop time of the last bus reset or recovery that was seen at one of these; None if none was."""
+        self._read_events()
+        return max(filter(None, map(self._reset_at_by_device.get, devices)), default=None)
+
     async def sample(
         self, ports: Collection[Address], topology: Topology, in_reset: Collection[Address]
     ) -> dict[Address, KernelActivity]:
@@ -142,7 +150,10 @@ class RecoveryMonitor:
         except (OSError, HostUnreadableError):
             activity = dict.fromkeys(ports, KernelActivity.POSSIBLY_RECOVERING)
         resetting = (port for port in ports if _is_affected(port, in_reset, topology))
-        return activity | dict.fromkeys(resetting, KernelActivity.RECOVERING)
+        activity |= dict.fromkeys(resetting, KernelActivity.RECOVERING)
+        busy = (port for port in ports if activity[port] is not KernelActivity.IDLE)
+        self._reset_at_by_device |= dict.fromkeys(busy, asyncio.get_running_loop().time())
+        return activity
 
     async def _look_up_probe_events(
         self, ports: Collection[Address], topology: Topology

@@ -5,7 +5,8 @@ print the device's name if it knows where the kobject lies in `struct pci_dev`, 
 That offset is measured at the start: a read of `max_link_width` in sysfs passes the kobject to one kernel function, and
 the `struct pci_dev` to the next. Both are rarely called, so no code is patched while other processors run it.
 
-A third probe, on pci_ignore_hotplug(), shows that a driver is about to switch its own card off.
+A probe on pci_ignore_hotplug() shows that a driver is about to switch its own card off. One on
+pcibios_reset_secondary_bus() shows every bus reset; that function is weak, so the compiler cannot inline it.
 """
 
 import contextlib
@@ -47,6 +48,7 @@ class ProbeEventKind(StrEnum):
     RECOVERY_STARTED = "started"
     RECOVERY_SUCCEEDED = "succeeded"
     RECOVERY_FAILED = "failed"
+    BUS_RESET = "reset"  # its device is the bridge
     HOTPLUG_IGNORED = "ignored"
     EVENTS_LOST = "lost"  # the trace buffer has overflowed
 
@@ -89,6 +91,7 @@ class RecoveryProbes:
         self._add_probe(f"r{_MAX_CONCURRENT_RECOVERIES}", "recovery_done", "pcie_do_recovery result=$retval:u32")
         self._add_probe("p", "recovery", f"pcie_do_recovery {device}")
         self._add_probe("p", "ignore_hotplug", f"pci_ignore_hotplug {device}")
+        self._add_probe("p", "bus_reset", f"pcibios_reset_secondary_bus {device}")
 
     def _measure_kobject_offset(self) -> int:
         files = (
@@ -171,6 +174,7 @@ def parse_probe_line(line: str) -> ProbeEvent | None:
     kind = {
         "recovery": ProbeEventKind.RECOVERY_STARTED,
         "recovery_done": ProbeEventKind.RECOVERY_SUCCEEDED if succeeded else ProbeEventKind.RECOVERY_FAILED,
+        "bus_reset": ProbeEventKind.BUS_RESET,
         "ignore_hotplug": ProbeEventKind.HOTPLUG_IGNORED,
     }.get(match["probe"])
     return None if kind is None else ProbeEvent(kind, match["thread"], parse_address_or_none(fields.get("device", "")))

@@ -34,7 +34,15 @@ from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.protocol.requests import Inject, Injection
 from holdfast.shared.runtime import cancel_and_wait
 
-from .plan import ClockRateFault, HardwareInjection, OperatorRequest, PlannedAction, SimulationPlan, StreamFault
+from .plan import (
+    ClockRateFault,
+    DriverChange,
+    HardwareInjection,
+    OperatorRequest,
+    PlannedAction,
+    SimulationPlan,
+    StreamFault,
+)
 from .simulation_run import SimulationRun
 
 _SAMPLE_INTERVAL_S: Final = 0.25
@@ -54,7 +62,8 @@ class KernelModeRun(SimulationRun):
         super().__init__(loop, plan)
         self._kernel = self._host.enable_kernel_model(plan.mode, has_new_uevents=plan.kernel_config.has_new_uevents)
         self._has_faults = not all(
-            isinstance(action, HardwareInjection | OperatorRequest | ClockRateFault) for action in plan.actions
+            isinstance(action, HardwareInjection | OperatorRequest | DriverChange | ClockRateFault)
+            for action in plan.actions
         )
         self._monitor = SlotMonitor(self._kernel, faults=self._has_faults)
         self._hold_violations: list[str] = []
@@ -145,10 +154,25 @@ class KernelModeRun(SimulationRun):
                 device.was_disturbed = True
 
     async def _perform_action(self, action: PlannedAction) -> None:
-        if not isinstance(action, StreamFault):
-            await super()._perform_action(action)
+        match action:
+            case DriverChange():
+                await asyncio.sleep(action.at)
+                self._change_driver(action)
+            case StreamFault():
+                await asyncio.sleep(action.at)
+                await self._disturb_stream(action)
+            case _:
+                await super()._perform_action(action)
+
+    def _change_driver(self, action: DriverChange) -> None:
+        devices = self._kernel.devices
+        device = devices.by_address.get(action.function)
+        if device is None or not self._kernel.is_idle or device.was_disturbed or device.was_recovered:
             return
-        await asyncio.sleep(action.at)
+        if self._host.leased_ports().isdisjoint(above.address for above in devices.path_to_root(device)):
+            self._kernel.driver_core.replace_driver(device, action.driver)
+
+    async def _disturb_stream(self, action: StreamFault) -> None:
         messages = self._kernel.devices.messages
         end = self.loop.now + action.for_s
         buffer = messages.buffers[action.stream]

@@ -28,6 +28,7 @@ _FAULT_PRONE_SERVICES: Final = ("fabric", "coordinator")  # others must finish t
 _WORKLOAD_COUNT_RANGE: Final = (1, 5)  # injections and operator requests in a run
 _FAILING_DRIVER_PROBABILITY: Final = 0.3
 _DEAD_DRIVER_PROBABILITY: Final = 0.25
+_DRIVER_CHANGE_PROBABILITY: Final = 0.25
 _UNSEEN_CHANGE_PROBABILITY: Final = 0.1
 _RECOVERY_SERIES_PROBABILITY: Final = 0.4
 _SAME_SUBTREE_PROBABILITY: Final = 0.8  # that an action targets the chosen root port's subtree
@@ -115,8 +116,22 @@ class StreamFault(_TimedAction, frozen=True, tag="stream"):
     noise_per_s: int = 0
 
 
+class DriverChange(_TimedAction, frozen=True, tag="driver"):
+    """An operator gives a function another driver, unless the function is being reset or does not work."""
+
+    function: Address
+    driver: str
+
+
 PlannedAction: TypeAlias = (
-    HardwareInjection | OperatorRequest | ServiceFault | NatsFault | ClockRateFault | MessageFaults | StreamFault
+    HardwareInjection
+    | OperatorRequest
+    | DriverChange
+    | ServiceFault
+    | NatsFault
+    | ClockRateFault
+    | MessageFaults
+    | StreamFault
 )
 
 
@@ -235,11 +250,22 @@ def _generate_kernel_plan(
     late_reads = _generate_late_reads(streams_rng, series[0].at if series else 0.0) if faults else ()
     outage = _generate_unseen_change(_make_seeded_rng(seed, f"{mode} outage"), topology, mode) if faults else ()
     dead = _generate_dead_driver(_make_seeded_rng(seed, f"{mode} dead"), topology, mode)
-    actions = tuple(sorted((*work, *fault_actions, *series, *late_reads, *outage, *dead), key=lambda action: action.at))
+    changes = _generate_driver_changes(_make_seeded_rng(seed, f"{mode} drivers"), topology)
+    everything = (*work, *fault_actions, *series, *late_reads, *outage, *dead, *changes)
+    actions = tuple(sorted(everything, key=lambda action: action.at))
     firmware_first = random_chance(_make_seeded_rng(seed, "firmware"), 0.3)
     host = KernelConfig(firmware_first=firmware_first, has_new_uevents=has_new_uevents)
     plan = SimulationPlan(seed=seed, topology=topology, actions=actions)
     return msgspec.structs.replace(plan, **{mode.value: host})
+
+
+def _generate_driver_changes(rng: random.Random, topology: tuple[FunctionTomlTable, ...]) -> Iterator[PlannedAction]:
+    """In some runs, give a function other than a drive new drivers."""
+    candidates = [table["address"] for table in topology if table.get("driver", {}).get("name", "nvme") != "nvme"]
+    if candidates and random_chance(rng, _DRIVER_CHANGE_PROBABILITY):
+        function = Address.parse(rng.choice(candidates))
+        for number in range(rng.randint(1, 3)):
+            yield DriverChange(at=rng.uniform(0.0, ACTION_WINDOW_S), function=function, driver=f"vendor{number}")
 
 
 def _generate_unseen_change(

@@ -187,6 +187,10 @@ def check_registry_matches_kernel(kernel: SimulatedKernel, registry: Mapping[Add
     yield from (f"P4: the kernel has {function}, but it is not registered" for function in sorted(responding - present))
     missing = (address for address in sorted(present - enumerated) if not _hides_card(kernel, registry[address].port))
     yield from (f"P4: {function} is registered, but the kernel lacks it" for function in missing)
+    for function in sorted(present & responding):
+        device = kernel.devices.by_address[function]
+        if not device.function.spec.is_bridge and registry[function].driver != device.driver:
+            yield f"P10: {function} has the driver {device.driver}, but its record has {registry[function].driver}"
 
 
 def _hides_card(kernel: SimulatedKernel, port: Address) -> bool:

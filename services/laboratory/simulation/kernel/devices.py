@@ -116,6 +116,7 @@ class KernelDeviceList:
         self.link_timeout_s = timing.LINK_ACTIVE_MAX_S  # newer kernels then retrain the link, and wait again
         self.completion_timeout_s = 0.0
         self.in_reset: set[Address] = set()  # their config space is locked
+        self.reset_at_by_bridge: dict[Address, float] = {}  # of the last bus reset or recovery
         self.has_pciehp: Callable[[Address], bool] = lambda _: False
         self.list_resources = list_resources  # of a function that is being enumerated, as sysfs then shows them
         self._on_change = on_change
@@ -287,6 +288,7 @@ class KernelDeviceList:
 
     async def reset_secondary_bus(self, bridge: Address) -> None:
         """Assert and deassert Secondary Bus Reset (pci_reset_secondary_bus)."""
+        self.reset_at_by_bridge[bridge] = self.messages.clock()
         reset = reg.BridgeControl.SECONDARY_BUS_RESET
         self.modify_register(bridge, reg.BRIDGE_CONTROL, reset, reset)
         await asyncio.sleep(_BUS_RESET_DURATION_S)

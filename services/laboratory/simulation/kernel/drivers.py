@@ -63,6 +63,15 @@ class DriverCoreModel:
                 self._devices.messages.send_uevent("bind", device.address)
         return device.driver == driver
 
+    def replace_driver(self, device: KernelPciDevice, driver: str) -> None:
+        """Unbind a driver that is not in a callback, and bind another at once."""
+        if device.driver is None or device.device_lock.locked():
+            return
+        device.driver = driver
+        self._devices.bind_count_by_address[device.address] += 1
+        for action in ("unbind", "bind"):
+            self._devices.messages.send_uevent(action, device.address)
+
     async def restart_controller(self, device: KernelPciDevice) -> bool:
         """Have the bound driver initialise its device again."""
         async with device.device_lock:

@@ -5,6 +5,7 @@ import contextvars
 from collections import Counter
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from functools import partial
+from math import inf
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from holdfast.services.fabric.hardware.interface import ServiceProgress, SlotName, WatchdogStatus
@@ -14,6 +15,7 @@ from holdfast.shared.handover.disks import REMOVAL_START_S, may_have_failed
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.handover.protect_risks import DRIVERS_BY_KERNEL_CALL, KernelCall
 from holdfast.shared.handover.reading import Symptom
+from holdfast.shared.handover.verdict import UNJUDGED_RESET_S
 from holdfast.shared.health_rules.cards import Card
 from holdfast.shared.pcie import Address, Function, Topology
 from holdfast.shared.pcie import registers as reg
@@ -240,6 +242,12 @@ class SimulatedKernel:
         files = self.hand_overs.open_slot(
             str(port), reader=self._hand_over_reader, has_resumed=has_resumed, follows_lease=follows_lease
         )
+        resets = (
+            self.devices.reset_at_by_bridge.get(item.address, -inf) for item in self.devices.path_to_root(slot.port)
+        )
+        files.follows_kernel_reset = (
+            action is HandOverAction.KEEP and self.devices.messages.clock() - max(resets) < UNJUDGED_RESET_S
+        )
         identities = {str(function.address): function.identity_dwords for function in card}
         is_watched = (
             action in {HandOverAction.KEEP, HandOverAction.REPLACE} and str(port) in self._watchdog.orders.slots
@@ -306,6 +314,11 @@ class SimulatedKernel:
         failed_at = self.recovery.failed_at_by_port.get(port)
         return None if failed_at is None else self._kernel_time() - failed_at
 
+    def find_last_reset(self, port: Address, topology: Topology) -> float | None:
+        """Return when the kernel last began a bus reset or a recovery at or above the port; None if it never has."""
+        times = map(self.devices.reset_at_by_bridge.get, topology.path_to_root(port))
+        return max((at for at in times if at is not None), default=None)
+
     def ignored_ports(self) -> frozenset[Address]:
         """Return no port: no simulated driver switches its card off."""
         return frozenset()
@@ -321,9 +334,14 @@ class SimulatedKernel:
     def read_enumerated_identity(self, function: Address) -> None:
         """Return None: no simulated card stays silent while its link is up."""
 
-    def filter_passthrough(self, functions: Iterable[Address]) -> tuple[Address, ...]:  # noqa: ARG002 - required by the protocol
-        """Return no function: VFIO is not simulated."""
-        return ()
+    def read_drivers(self, functions: Iterable[Address]) -> dict[Address, str]:
+        """Return the driver of each function that the kernel has; empty for none."""
+        devices = filter(None, map(self.devices.by_address.get, functions))
+        return {device.address: device.driver or "" for device in devices}
+
+    def filter_passthrough(self, functions: Iterable[Address]) -> tuple[Address, ...]:
+        """Return the functions whose driver has the name of a VFIO driver. No process has one open."""
+        return tuple(function for function, driver in self.read_drivers(functions).items() if "vfio" in driver)
 
     async def find_resetting_drivers(self, functions: Iterable[Address]) -> dict[Address, tuple[str, bool]]:
         """Return the drivers that can reset their slot on a real host. The simulated ones never do."""

@@ -92,6 +92,7 @@ class ErrorRecoveryModel:
         messages = self._devices.messages
         affected = self._devices.devices_below(bridge.address)
         self.running.append(bridge.address)
+        self._devices.reset_at_by_bridge[bridge.address] = self._devices.messages.clock()
         for device in affected:
             device.was_recovered |= frozen
             device.is_stopped |= frozen

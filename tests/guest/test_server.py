@@ -3,10 +3,12 @@
 `python -m tests.guest.server` measures the times.
 """
 
+import os
 import time
 
 import pytest
 
+from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.events import EventType
 from holdfast.shared.protocol.requests import Cause
 
@@ -18,8 +20,11 @@ from .server.inventory import read_slot_names
 from .server.layout import BAY_A21, BAY_B0, BAY_B21, BAYS, MIRROR_SLOTS, NIC, PROTECTED_PORTS, SLOW
 from .server.load import mounted, writing
 from .server.mirror import MOUNT_POINT
+from .vfio_holder import RESET_DONE, start_vfio_holder
 
 pytestmark = pytest.mark.timeout(1200)
+ROUNDS = int(os.environ.get("ROUNDS", "1"))  # of the resets by a VM
+SYSFS = "/sys/bus/pci/devices"
 
 
 @pytest.fixture(scope="module")
@@ -98,6 +103,74 @@ def test_p8_a_removal_waits_for_neither_the_ledger_nor_nats(server):
     finally:
         server.guest.run(f"fsfreeze --unfreeze {MOUNT_POINT}")
     server.seat(NIC)
+
+
+def recorded_driver(holdfast, slot):
+    (row,) = (line for line in holdfast.run("status")[1].splitlines() if line.startswith(slot.port))
+    return row.split()[-1]
+
+
+def start_vm(server, holdfast):
+    """Give the NIC to a process that resets its bus on a signal, and releases it when the kernel requests that."""
+    holdfast.wait_for_slots(NIC.port)
+    vm = start_vfio_holder(server.guest, NIC.function, polite=True)
+    server.guest.run(f"echo bus > /sys/bus/pci/devices/{NIC.function}/reset_method")
+    server.guest.eventually(lambda: recorded_driver(holdfast, NIC) == "vfio-pci", "the record of the new driver")
+    return vm
+
+
+@pytest.mark.timeout(1200 + 30 * ROUNDS)
+def test_a_vm_keeps_its_card_through_its_own_resets_and_releases_it_after_any_other_link_drop(server, holdfast):
+    guest = server.guest
+    vm, device = start_vm(server, holdfast), guest.inode(NIC.function)
+    for number in range(ROUNDS):
+        # With the slow link, the kernel gives up and leaves the card blank.
+        server.links.act(f"train {0 if number % 2 else 1500}", NIC.port)
+        guest.run(f"rm -f {RESET_DONE}; kill -USR1 {vm.pid}; until [ -e {RESET_DONE} ]; do sleep 0.1; done")
+        guest.eventually(lambda: is_undisturbed(guest, NIC), "hotplug's verdict")
+        assert guest.inode(NIC.function) == device, f"reset {number + 1}"
+        guest.run(f"setpci -s {NIC.function} BASE_ADDRESS_0=$(head -c 18 {SYSFS}/{NIC.function}/resource | tail -c 8)")
+    server.links.act("train 0", NIC.port)
+    for number in range(max(ROUNDS // 4, 1)):
+        if number:
+            vm, device = start_vm(server, holdfast), guest.inode(NIC.function)
+        time.sleep(2)  # until hotplug has read the slot at rest
+        server.links.act("drop 200", NIC.port)
+        assert vm.wait()[0] == 0, "the process exits when it is asked to release the card"
+        guest.eventually(lambda old=device: guest.inode(NIC.function) not in {None, old}, "a new device")
+        server.wait_until_settled()
+
+
+def is_undisturbed(guest, slot):
+    link, events = guest.run(f"setpci -s {slot.port} CAP_EXP+12.w CAP_EXP+1a.w").split()
+    return int(link, 16) & reg.LinkStatus.LINK_ACTIVE and not int(events, 16) & reg.SlotStatus.LINK_STATE_CHANGED
+
+
+@pytest.mark.long_guest
+def test_a_process_that_never_releases_its_card_delays_only_that_slot(server, holdfast):
+    holdfast.wait_for_slots(NIC.port, SLOW.port)
+    vm = start_vfio_holder(server.guest, NIC.function)
+    time.sleep(2)
+    server.links.act("drop 200", NIC.port)
+    server.guest.eventually(lambda: f"({vm.pid})" in holdfast.run("status")[1], "the name of the process")
+    device = server.guest.inode(SLOW.function)
+    server.links.act("edr", SLOW.port)
+    server.guest.eventually(lambda: is_undisturbed(server.guest, SLOW), "the recovery of another slot")
+    assert server.guest.inode(SLOW.function) == device
+    server.guest.run(f"kill {vm.pid}")
+    server.guest.eventually(lambda: server.guest.driver(NIC.function) == "e1000e", "a new device")
+    server.wait_until_settled()
+
+
+@pytest.mark.long_guest
+def test_a_driver_that_is_bound_and_unbound_in_a_loop_causes_no_removal(server, holdfast):
+    holdfast.wait_for_slots(SLOW.port)
+    device, function = server.guest.inode(SLOW.function), SLOW.function
+    loop = f"for _ in $(seq 300); do echo {function} > unbind; echo {function} > bind; done; echo {function} > unbind"
+    server.guest.run(f"cd /sys/bus/pci/drivers/slow_card && {loop}; sleep 1; echo {function} > bind")
+    assert server.guest.inode(function) == device
+    assert "mailbox" not in holdfast.log("fabric")
+    assert holdfast.run("status")[0] == 0
 
 
 @pytest.mark.long_guest

@@ -11,6 +11,7 @@ import os
 import signal
 import struct
 import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -27,6 +28,7 @@ _TRIGGERS_EVENTFD: Final = 1 << 5 | 1 << 2
 _GROUP_SET_CONTAINER: Final = 0x3B68
 _SET_IOMMU: Final = 0x3B66
 _TYPE1V2_IOMMU: Final = 3
+RESET_DONE: Final = "/run/vfio-reset-done"  # created after each reset
 _DEVICES: Final = "/sys/bus/pci/devices"
 
 
@@ -77,12 +79,18 @@ def _wait_for_request(device: int) -> None:
     os.eventfd_read(event)
 
 
+def _reset_on_signal(device: int) -> None:
+    while signal.sigwait({signal.SIGUSR1}):
+        with contextlib.suppress(OSError):  # another process has the card, or its link is slow
+            fcntl.ioctl(device, _DEVICE_RESET)
+        Path(RESET_DONE).touch()
+
+
 if __name__ == "__main__":
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR1})
     with open_cards(*(word for word in sys.argv[1:] if word != "--polite")) as opened:
         if "--polite" in sys.argv:
+            threading.Thread(target=_reset_on_signal, args=[opened[-1]], daemon=True).start()
             _wait_for_request(opened[-1])
-            sys.exit()
-        while signal.sigwait({signal.SIGUSR1}):
-            with contextlib.suppress(OSError):  # another process has the card
-                fcntl.ioctl(opened[-1], _DEVICE_RESET)
+        else:
+            _reset_on_signal(opened[-1])

@@ -81,13 +81,17 @@ class Mirror:
 
 
 class VirtualMachine:
-    """A process that has a virtual function open through VFIO, and releases it when the kernel requests that."""
+    """A process that has a function open through VFIO, and releases it when the kernel requests that."""
 
-    def __init__(self, physical_function: Path) -> None:
-        self._count = physical_function / "sriov_numvfs"
-        (physical_function / "sriov_drivers_autoprobe").write_text("0")
-        self._count.write_text("1")
-        function = (physical_function / "virtfn0").resolve()
+    def __init__(self, function: Path, *, is_virtual: bool) -> None:
+        """`is_virtual`: it gets a new virtual function of that function."""
+        self._card, self._is_virtual = function, is_virtual
+        if is_virtual:
+            (function / "sriov_drivers_autoprobe").write_text("0")
+            (function / "sriov_numvfs").write_text("1")
+            function = (function / "virtfn0").resolve()
+        else:
+            (function / "driver/unbind").write_text(function.name)
         (function / "driver_override").write_text("vfio-pci")
         Path("/sys/bus/pci/drivers_probe").write_text(function.name)
         self._process = subprocess.Popen([sys.executable, "-I", "-S", _VFIO_HOLDER, function.name, "--polite"])
@@ -102,12 +106,17 @@ class VirtualMachine:
         return False
 
     def stop(self) -> bool:
-        """Disable the virtual function, and return whether the process still had it."""
+        """Return the card to the host, and return whether the process still had its function."""
         had_function = self._process.poll() is None
         self._process.kill()
         self._process.wait()
         with contextlib.suppress(OSError):  # the card has gone
-            self._count.write_text("0")
+            if self._is_virtual:
+                (self._card / "sriov_numvfs").write_text("0")
+            elif _has_vfio(self._card):
+                (self._card / "driver_override").write_text("\n")
+                (self._card / "driver/unbind").write_text(self._card.name)
+                Path("/sys/bus/pci/drivers_probe").write_text(self._card.name)
         return had_function
 
 
@@ -180,14 +189,14 @@ class Slot:
             return False
         if self._card in _CARDS_WITH_DISK:
             return _succeeds_soon(lambda: [_read_blocks(_find_name(function)) for function in self._functions])
-        return self._card not in _CARDS_WITH_INTERFACE or _succeeds_soon(self._ping)
+        return self._card not in _CARDS_WITH_INTERFACE or _has_vfio(self._functions[0]) or _succeeds_soon(self._ping)
 
-    def start_use(self, mdadm: str) -> None:
+    def start_use(self, mdadm: str, has_vm: bool) -> None:
         """Put the card into use. A NIC has been up since `works`."""
         if self._card in _CARDS_WITH_DISK:
             self._mirror = Mirror(self._bus, _find_name(self._functions[0]), mdadm)
-        elif self._card == "sr-iov":
-            self._virtual_machine = VirtualMachine(self._functions[0])
+        elif self._card == "sr-iov" or has_vm:
+            self._virtual_machine = VirtualMachine(self._functions[0], is_virtual=not has_vm)
         elif self._card == "vfio":
             self._take_vfio_node()
 
@@ -196,7 +205,7 @@ class Slot:
         return self._mirror is not None and self._mirror.waiting_s > 1
 
     def stop_use(self) -> tuple[float, int, bool]:
-        """Return the longest stall, the number of lost writes, and whether a virtual function has kept its user."""
+        """Return the longest stall, the number of lost writes, and whether a VFIO function has kept its user."""
         mirror, machine = self._mirror, self._virtual_machine
         self._mirror = self._virtual_machine = None
         if mirror is None:
@@ -209,6 +218,8 @@ class Slot:
         header = self._reader.submit(_read_config, function, 0x04, 8).result(_READ_TIMEOUT_S)
         is_same_card = header >> 32 & 0xFF == int((function / "revision").read_text(), 16)
         is_enabled = self._card == "vfio" or header & 0x82 == 0x02  # vfio-pci does so only for a program
+        if self._card == "nic" and _has_vfio(function):
+            is_enabled = _read_config(function, 0x10, 4) >> 4 != 0
         return is_same_card and is_enabled and (function / "driver").exists()
 
     def _read_slot_control(self) -> int:
@@ -234,6 +245,8 @@ class Slot:
         """Linux numbers drives and IOMMU groups in the order of their arrival in any slot, so those are left out."""
         if self._card == "vfio":
             return f"VFIO group of user {self._find_vfio_node().stat().st_uid}"
+        if self._card == "nic" and _has_vfio(self._functions[0]):
+            return "VFIO"
         if self._card == "sr-iov":
             return "controller" * any(file.read_text() == "live\n" for file in self._functions[0].glob("nvme/*/state"))
         if self._card in _CARDS_WITH_DISK:
@@ -258,6 +271,10 @@ def _read_inode(function: Path) -> int:
         return function.stat().st_ino
     except OSError:
         return 0
+
+
+def _has_vfio(function: Path) -> bool:
+    return (function / "driver").resolve().name == "vfio-pci"
 
 
 def _has_pciehp(port: Path) -> bool:

@@ -44,13 +44,13 @@ class Player:
         """Return the ending. `alone`: those with Linux alone, for which mode protect is given more time."""
         time.sleep(0.5)  # until hotplug has registered the card
         before, self._presses = self._read(), 0
-        self._call("start_use", mdadm_command())
+        self._call("start_use", mdadm_command(), sequence.has_vm)
         for event in sequence.events:
             time.sleep(event.after_s)
             self._perform(event)
         state = self._wait_until_quiet(alone, before.inode)
-        # Taking the slot again must do no damage either. It stays with pciehp while a VF is bound to vfio-pci.
-        if state.is_set_up and self._slot.card is not Card.SR_IOV:
+        # Taking the slot again must do no damage either. It stays with pciehp while a function has vfio-pci.
+        if state.is_set_up and self._slot.card is not Card.SR_IOV and not sequence.has_vm:
             self.wait_for_protection()
             state = self._read()
         works = self._call("works")

@@ -32,7 +32,7 @@ class Ending(msgspec.Struct, frozen=True):
     is_shared: bool = False  # other slots were in use
     presses: int = 0  # of the attention button; they depend on the slot's state
     is_as_before: bool = False  # the node, the power and the indicators are those from before the sequence
-    keeps_user: bool = False  # a process still has the virtual function that it had open
+    keeps_user: bool = False  # a process still has the function that it had open through VFIO
     refused_holds: int = 0  # their tools have not run
     hung_holds: int = 0  # they did not end after their tool
 
@@ -46,7 +46,7 @@ class Ending(msgspec.Struct, frozen=True):
             return "guest lost"
         card = "broken" if self.state.inode else "missing" if self.state.is_seated else "empty"
         stall = f", {self.stall_s:.1f} s stall" * bool(self.stall_s)
-        user = ", VF still in use" * self.keeps_user
+        user = ", still open through VFIO" * self.keeps_user
         holds = f", {self.refused_holds} holds refused" * bool(self.refused_holds)
         return f"{('kept' if self.is_kept else 'new') if self.works else card}{stall}{user}{holds}"
 
@@ -95,7 +95,7 @@ def _compare_continuity(alone: Ending, protected: Ending) -> Iterator[str]:
     if alone.is_kept and not protected.is_kept:
         yield "the card was removed and added again"
     elif alone.keeps_user and not protected.keeps_user:
-        yield "the virtual function was taken from its user"
+        yield "the function was taken from its user"
 
 
 def _compare_slots(expected: SlotState, state: SlotState) -> Iterator[str]:

@@ -45,6 +45,7 @@ class Sequence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     slot_name: str
     lockdown: bool
     events: tuple[Event, ...]
+    has_vm: bool = False  # the NIC gets vfio-pci and a user first, in mode protect while its slot is protected
 
     def __post_init__(self) -> None:
         if self.slot_name not in _SLOTS_BY_NAME:
@@ -73,7 +74,8 @@ class Sequence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return msgspec.structs.replace(self, events=tuple(events))
 
     def __str__(self) -> str:
-        return f"seed {self.seed}, {self.slot}{', lockdown' * self.lockdown}: {', '.join(map(str, self.events))}"
+        options = ", lockdown" * self.lockdown + ", passed through" * self.has_vm
+        return f"seed {self.seed}, {self.slot}{options}: {', '.join(map(str, self.events))}"
 
 
 _WEIGHTS_WITH_CARD: Final = {
@@ -83,6 +85,7 @@ _WEIGHTS_WITH_CARD: Final = {
 _WEIGHTS_WITHOUT_CARD: Final = {Kind.SEAT: 12, Kind.SWAP: 4, Kind.BUTTON: 1, Kind.RESTART: 1}
 _LONGEST_S: Final = 4.0
 _LOCKDOWN_SHARE: Final = 0.2
+_VM_SHARE: Final = 0.5
 _ENDS_EMPTY_SHARE: Final = 0.25  # of the sequences whose last event leaves the slot empty
 
 
@@ -116,4 +119,7 @@ def generate(seed: int) -> Sequence:
         length_s = max(draw_seconds(), 0.01) if kind in {Kind.DROP, Kind.BUTTON, Kind.HOLD} else 0.0
         events.append(Event(kind, draw_seconds() if events else 0.0, length_s))
         has_card = kind in {Kind.SEAT, Kind.SWAP} or (has_card and kind not in {Kind.PULL, Kind.YANK})
-    return Sequence(seed, slot.name, generator.random() < _LOCKDOWN_SHARE, tuple(events))
+    lockdown = generator.random() < _LOCKDOWN_SHARE
+    # Holdfast refuses to hold a card that a VM uses.
+    may_have_vm = slot.card is Card.NIC and not any(event.kind is Kind.HOLD for event in events)
+    return Sequence(seed, slot.name, lockdown, tuple(events), has_vm=may_have_vm and generator.random() < _VM_SHARE)

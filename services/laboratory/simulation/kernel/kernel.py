@@ -55,6 +55,12 @@ class UnboundDriver(NamedTuple):
     only_for_reset: bool = False
 
 
+def _has_hotplug_slot(device: KernelPciDevice) -> bool:
+    """Return whether the port driver offers pciehp a service (get_port_device_capability)."""
+    slot = device.function.spec.slot
+    return slot is not None and slot.hotplug
+
+
 class SimulatedKernel:
     """One host's kernel. Its threads run in `context`, so they go on while a service is dead or frozen."""
 
@@ -65,7 +71,7 @@ class SimulatedKernel:
         self.slots = {
             address: PciehpModel(device, self.devices, self.recovery)
             for address, device in self.devices.by_address.items()
-            if device.function.spec.slot is not None
+            if _has_hotplug_slot(device)
         }
         self.devices.has_pciehp = self.has_pciehp
         self.driver_core = DriverCoreModel(self.devices, self.slots)
@@ -87,7 +93,7 @@ class SimulatedKernel:
             self.recovery, self.hand_overs, self.spawn_thread, SysfsReader(self.devices, "the watchdog")
         )
         self._hand_over_reader = SysfsReader(self.devices, "a hand-over")
-        machine.monitor.may_hide_outage = lambda port: port.spec.slot is None or self.has_pciehp(port.address)
+        machine.monitor.may_hide_outage = lambda port: port.address not in self.slots or self.has_pciehp(port.address)
         machine.add_interrupt_listener(self._queue_interrupt)
         if machine.firmware is not None:
             machine.firmware.add_edr_listener(lambda port: self.spawn_thread(self._on_edr(port)))
@@ -129,7 +135,7 @@ class SimulatedKernel:
     def _on_device_change(self, device: KernelPciDevice) -> None:
         if not self.devices.is_registered(device):
             self.slots.pop(device.address, None)
-        elif device.function.spec.slot is not None:
+        elif _has_hotplug_slot(device):
             self.slots[device.address] = slot = PciehpModel(device, self.devices, self.recovery)
             slot.awaits_probe = True
             self.spawn_thread(slot.probe())

@@ -71,8 +71,9 @@ class InterruptNotifier:
         if topology.find(change.function) is None:
             return
         path = map(topology.get, topology.path_to_root(change.function))
-        port = next(item for item in path if item.hotplug_capable or item.parent is None)
-        if topology.control(port.address).hotplug is Owner.HOLDFAST:
+        # There is none while a lease keeps a function whose switch the kernel has removed.
+        port = next((item for item in path if item.hotplug_capable or item.parent is None), None)
+        if port is not None and topology.control(port.address).hotplug is Owner.HOLDFAST:
             await self.publish_notification(port, (HOTPLUG_SERVICE,))
 
     async def notify_topology_change(self, port: Function) -> None:

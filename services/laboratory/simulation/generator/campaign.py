@@ -14,6 +14,7 @@ from holdfast.shared.protocol.fabric import Mode
 from .execute import run_plan
 from .hardware_traits import add_hardware_traits
 from .health_plan import add_health_checks
+from .hold_plan import add_awkward_holds
 from .plan import generate_plan
 from .simulation_run import RunOutcome
 
@@ -43,7 +44,8 @@ def run_seeds(seeds: Iterable[int], *, jobs: int, faults: bool = True, mode: Mod
 
 
 def _run_seed(seed: int, *, faults: bool, mode: Mode) -> RunOutcome:
-    outcome = run_plan(add_health_checks(add_hardware_traits(generate_plan(seed, faults=faults, mode=mode))))
+    plan = add_awkward_holds(add_hardware_traits(generate_plan(seed, faults=faults, mode=mode)))
+    outcome = run_plan(add_health_checks(plan))
     return outcome if outcome.violations else msgspec.structs.replace(outcome, events=())
 
 

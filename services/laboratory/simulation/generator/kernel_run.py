@@ -9,12 +9,13 @@ import msgspec
 
 from holdfast.services.kernel.recovery_store import CHECKPOINT_FILE, Checkpoint
 from holdfast.services.laboratory.simulation.invariants.final_state import list_open_work
-from holdfast.services.laboratory.simulation.invariants.history import check_history
 from holdfast.services.laboratory.simulation.invariants.kernel import (
     SlotMonitor,
+    check_drivers_unbound,
     check_drivers_work,
     check_kernel_matches_hardware,
     check_no_needless_removal,
+    check_no_use_overlooked,
     check_recoveries_recorded,
     check_registry_matches_kernel,
     check_slot_owners,
@@ -30,8 +31,9 @@ from holdfast.shared.linux import Uevent
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie.registers import DPC_CONTROL
 from holdfast.shared.protocol import from_builtins
-from holdfast.shared.protocol.fabric import Mode
-from holdfast.shared.protocol.requests import Inject, Injection
+from holdfast.shared.protocol.events import Event
+from holdfast.shared.protocol.fabric import Mode, Use, UseKind
+from holdfast.shared.protocol.requests import HoldDriverPolicy, Inject, Injection
 from holdfast.shared.runtime import cancel_and_wait
 
 from .plan import (
@@ -44,6 +46,7 @@ from .plan import (
     StreamFault,
 )
 from .simulation_run import SimulationRun
+from .topologies import bus_range_below
 
 _SAMPLE_INTERVAL_S: Final = 0.25
 _POLL_INTERVAL_S: Final = 0.5
@@ -81,30 +84,37 @@ class KernelModeRun(SimulationRun):
             return [f"progress: not ready: {'; '.join(unsettled)}", *self._kernel.crashes]
         topology = await self._request_topology()
         self.functions = topology.functions
-        self._host.on_write = self.write_monitor = ConfigWriteMonitor(
+        self.write_monitor = ConfigWriteMonitor(
             topology, self._host.machine.read, partial(find_slots_with_pciehp, self._kernel)
         )
+        self._host.on_write = self._inspect_write
         sampling = asyncio.create_task(self._watch_slot_deadlines())
         additions = asyncio.create_task(self._watch_additions())
         async with self._monitoring_health(topology) as of_health:
             await self._run_actions()
-            unsettled = [] if self._plan.has_hang else await self._wait_until_consistent(_FINAL_QUIET_PERIOD_S)
+            if self._plan.has_hang:
+                unsettled = await self._wait_for_unmask()
+            else:
+                unsettled = await self._wait_until_consistent(_FINAL_QUIET_PERIOD_S)
         await cancel_and_wait(sampling, additions)
-        if self._plan.has_hang:
-            return [*self._kernel.crashes, *of_health]
-        return [
+        violations = [
             *of_health,
             *self._kernel.crashes,
-            *self.write_monitor.violations,
+            *self._check_safety(topology),
             *self._hold_violations,
-            *check_history(self.iter_events(), topology),
-            *self._check_generations(),
-            *check_no_needless_removal(self._kernel, faults=self._has_faults),
             *self._monitor.violations.values(),
-            *self._expiry_violations,
+        ]
+        if self._plan.has_hang:
+            return [*violations, *unsettled]
+        return [
+            *violations,
+            *check_no_needless_removal(self._kernel, faults=self._has_faults),
             *self._check_dead_drivers(),
             *(unsettled or await self._check_health(self._kernel, self._list_inconclusive_functions())),
         ]
+
+    def _list_history(self) -> list[Event]:
+        return list(self.iter_events())
 
     async def _inject(self, inject: Inject) -> bool:
         """Inject directly, not through NATS, so that the ground truth changes in the same instant as the hardware."""
@@ -139,7 +149,15 @@ class KernelModeRun(SimulationRun):
         exposed: list[Address] = []
         affected: list[KernelPciDevice] = []
 
+        buses = bus_range_below(action.target, self._plan.topology)
+        below = [item.address for item in self.functions if buses[0] <= item.address.bus <= buses[1]]
+        uses = [Use(function=item, kind=UseKind.MOUNTED, name="/data") for item in below if action.is_in_use]
+        unbound_before = set(self._kernel.unbound_drivers)
+
         async def run_tool() -> None:
+            if action.drivers is HoldDriverPolicy.UNBIND:
+                self._hold_violations += check_drivers_unbound(self._kernel, action.target)
+            self._hold_violations += check_no_use_overlooked(self._kernel, uses, unbound_before)
             if action.drops_link:
                 exposed.extend(find_slots_with_pciehp(self._kernel, action.target))
                 affected.extend(self._kernel.devices.devices_below(action.target))
@@ -147,7 +165,11 @@ class KernelModeRun(SimulationRun):
                     self._host.inject(Inject(what=Injection.LINK_FLAP, target=action.target, for_s=action.for_s / 2))
             await asyncio.sleep(action.for_s)
 
-        if await self._operator.run_tool_under_hold(action, run_tool):
+        self._kernel.uses += uses
+        was_kept = await self._operator.run_tool_under_hold(action, run_tool)
+        for use in uses:
+            self._kernel.uses.remove(use)
+        if was_kept:
             self._hold_violations += [f"P1: pciehp was bound to {slot} during a hold" for slot in exposed]
         else:
             for device in affected:
@@ -266,6 +288,7 @@ class KernelModeRun(SimulationRun):
         died = [death.function for death in self._dead_drivers]
         return [
             *list_open_work(state),
+            *self._masks.list_remaining_masks(),
             *check_slot_owners(self._kernel, topology, self._plan.mode),
             *check_kernel_matches_hardware(self._kernel),
             *check_drivers_work(self._kernel, history),

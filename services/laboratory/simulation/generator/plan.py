@@ -52,7 +52,8 @@ class OperatorRequest(_TimedAction, frozen=True, tag="ask"):
     """An operator's request.
 
     A hold lasts `for_s` seconds; with `client_dies`, its heartbeats then stop without a release. With
-    `drops_link`, its tool takes the link down for a part of that time.
+    `drops_link`, its tool takes the link down for a part of that time. With `is_in_use`, each device below its port
+    is in use meanwhile, as soon as it has a driver.
     """
 
     operation: Literal["reset", "escalate", "hold", "power_on", "power_off"] = msgspec.field(name="what")
@@ -62,6 +63,7 @@ class OperatorRequest(_TimedAction, frozen=True, tag="ask"):
     client_dies: bool = msgspec.field(default=False, name="dies")
     drivers: HoldDriverPolicy | None = None
     drops_link: bool = False
+    is_in_use: bool = False
 
 
 class ServiceFault(_TimedAction, frozen=True, tag="strike"):

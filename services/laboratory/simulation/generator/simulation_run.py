@@ -32,6 +32,7 @@ from holdfast.services.laboratory.simulation.invariants.health import (
 )
 from holdfast.services.laboratory.simulation.invariants.health_monitor import HealthMonitor
 from holdfast.services.laboratory.simulation.invariants.history import check_history
+from holdfast.services.laboratory.simulation.invariants.masks import MaskMonitor
 from holdfast.services.laboratory.simulation.invariants.registers import ConfigWriteMonitor
 from holdfast.services.laboratory.simulation.invariants.results import check_generations_published_once
 from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
@@ -103,6 +104,7 @@ class SimulationRun:
         rng = random.Random(f"{plan.seed} disk")  # noqa: S311
         topology = tomli_w.dumps({"firmware_first": plan.firmware_first, "function": list(plan.topology)})
         self._host = SimulatedHost(loop, topology, self._server, settings, rng)
+        self._masks = MaskMonitor(self._host.machine)
         self._operator = SimulatedOperator(MemoryBus(self._server), _HOST_NAME)
         self._armed_faults: list[tuple[ServiceFault, list[int]]] = []
         self._expiry_violations: list[str] = []  # leases that never expired
@@ -128,27 +130,26 @@ class SimulationRun:
         topology = await self._request_topology()
         self.functions = topology.functions
         self.write_monitor = ConfigWriteMonitor(topology, self._host.machine.read)
-        self._host.on_write = self.write_monitor
+        self._host.on_write = self._inspect_write
         async with self._monitoring_health(topology) as of_health:
             await self._run_actions()
             if self._plan.has_hang:
-                return [*of_health]
+                masks = await self._wait_for_unmask()
+                return [*masks, *self._check_safety(topology), *of_health]
             after = await self._wait_until_settled(before)
         if isinstance(after, str):
             return [
                 *self.write_monitor.violations,
                 f"progress: not settled {_SETTLE_TIMEOUT_S:g} s after the last fault: {after}",
             ]
-        history = sorted(self.iter_events(), key=lambda event: event.at)
+        history = self._list_history()
         forgotten = (
             before.responding_functions.keys() - after.responding_functions.keys()
             if self._server.incarnation
             else frozenset[Address]()
         )
         return [
-            *self.write_monitor.violations,
-            *check_history(history, topology),
-            *self._check_generations(),
+            *self._check_safety(topology),
             *check_run_completed(history, topology, tuple(self._card_swaps), forgotten, after.journals),
             *(() if self._has_fault_in("dpc") else check_no_needless_recovery(history)),
             *(
@@ -156,7 +157,6 @@ class SimulationRun:
                 if self._has_fault_in("hotplug") or self._has_nats_fault()
                 else check_no_repeated_registration(history)
             ),
-            *self._expiry_violations,
             *check_final_state(
                 before,
                 after,
@@ -168,6 +168,31 @@ class SimulationRun:
             *of_health,
             *await self._check_health(None),
         ]
+
+    def _inspect_write(self, address: Address, offset: int, data: bytes) -> None:
+        assert self.write_monitor is not None
+        self.write_monitor(address, offset, data)
+        self._masks.note_write(address, offset, data)
+
+    def _check_safety(self, topology: Topology) -> list[str]:
+        """Return the violations of the rules that hold even if the host never settles."""
+        assert self.write_monitor is not None
+        return [
+            *self.write_monitor.violations,
+            *check_history(self._list_history(), topology),
+            *self._check_generations(),
+            *self._expiry_violations,
+        ]
+
+    def _list_history(self) -> list[Event]:
+        return sorted(self.iter_events(), key=lambda event: event.at)
+
+    async def _wait_for_unmask(self) -> list[str]:
+        """Wait for a moment without an error mask, on a host that may never settle. Return those that remain."""
+        deadline = self.loop.now + _SETTLE_TIMEOUT_S
+        while (masks := list(self._masks.list_remaining_masks())) and self.loop.now < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_INTERVAL_S)
+        return masks
 
     @contextlib.asynccontextmanager
     async def _monitoring_health(self, topology: Topology) -> AsyncIterator[Collection[str]]:
@@ -284,6 +309,8 @@ class SimulationRun:
             ]
             if action.inject.what is Injection.SWAP:
                 self._card_swaps += self._swapped_functions(action.inject)
+            if action.inject.what is Injection.LINK_FLAP:  # a fault like any other, whose end the run waits for
+                await asyncio.sleep(action.inject.for_s or 0.0)
 
     async def _perform_request(self, action: plan_types.OperatorRequest) -> None:
         await self._operator.perform_request(action)
@@ -404,7 +431,7 @@ class SimulationRun:
         while self.loop.now < deadline:
             await asyncio.sleep(_POLL_INTERVAL_S)
             state = self.after = await self._read_host_state()
-            pending_work = list(list_pending_work(before or state, state))
+            pending_work = [*list_pending_work(before or state, state), *self._masks.list_remaining_masks()]
             quiet_s = 0.0 if pending_work else quiet_s + _POLL_INTERVAL_S
             if quiet_s >= _QUIET_PERIOD_S:
                 return state

@@ -13,7 +13,7 @@ from holdfast.shared.handover.verdict import LINK_RECOVERY_S
 from holdfast.shared.pcie import Address, Topology, timing
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.events import Event, RecoveryClosed, RecoveryVote
-from holdfast.shared.protocol.fabric import Mode
+from holdfast.shared.protocol.fabric import Mode, Use
 from holdfast.shared.protocol.records import Device, Verdict
 from holdfast.shared.protocol.requests import Cause, Vote
 
@@ -109,6 +109,23 @@ def find_slots_with_pciehp(kernel: SimulatedKernel, port: Address) -> list[Addre
     subtree = (port, *(device.address for device in kernel.devices.devices_below(port)))
     slots = (address for address in subtree if address in kernel.slots and kernel.slots[address].is_bound)
     return [address for address in slots if kernel.devices.function_responds(address)]
+
+
+def check_drivers_unbound(kernel: SimulatedKernel, port: Address) -> Iterator[str]:
+    """Yield each driver that is bound below a port when a tool starts that was to run without any."""
+    for device in kernel.devices.devices_below(port):
+        if device.driver is not None:
+            yield f"P1: a tool has started while {device.driver} was still bound to {device.address}"
+
+
+def check_no_use_overlooked(
+    kernel: SimulatedKernel, uses: Iterable[Use], unbound_before: Collection[Address]
+) -> Iterator[str]:
+    """Yield each use that should have refused a hold: its driver is bound as the tool starts, or was until the hold."""
+    for use in uses:
+        unbound = None if use.function in unbound_before else kernel.unbound_drivers.get(use.function)
+        if kernel.has_driver(use.function) or (unbound is not None and unbound.driver is not None):
+            yield f"P1: a tool has started although {use.function} was in use"
 
 
 def check_no_needless_removal(kernel: SimulatedKernel, *, faults: bool) -> Iterator[str]:

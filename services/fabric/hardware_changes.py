@@ -10,6 +10,7 @@ from .executor import EffectExecutor
 from .hardware.vectors import DPC_SERVICE, services_on_vector
 from .interrupts import InterruptNotifier
 from .leases.closing import handle_edr_notification, resume_interrupted_work
+from .leases.pending_masks import lift_pending_masks
 from .leases.refresh import rescan_functions
 from .ledger.entries import EdrOpened
 from .locks import SubtreeKey
@@ -101,6 +102,14 @@ class HardwareChangeHandler:
             resume_interrupted_work(self._executor.state, lambda port: self._locks.subtree_of(port) == subtree)
         )
         self._executor.sync_and_publish()
+
+    async def lift_pending_masks(self) -> None:
+        """Try the pending masks again. A port can respond again without any event."""
+        roots = {record.path[0].address for record in self._executor.state.list_pending_masks()}
+        for root in sorted(roots):
+            async with self._locks.lock_subtree_of(root):
+                await self._executor.run_command(lift_pending_masks(self._executor.state, {root}.__contains__))
+                self._executor.sync_and_publish()
 
     async def on_edr_notification(self, port: Address) -> None:
         """Record the firmware's EDR notification, then notify dpc. An unknown port cannot be recovered."""

@@ -31,6 +31,7 @@ from .leases.commands import (
 from .leases.execute import execute_command
 from .leases.injection import inject
 from .leases.opening import open_lease
+from .leases.pending_masks import describe_pending_masks
 from .leases.queries import (
     build_topology_reply,
     covering_ports_filter,
@@ -147,7 +148,10 @@ class RequestHandler:
         self._hold_clients.count_live_processes_as_heartbeats()
         state = self._executor.state
         now = asyncio.get_running_loop().time()
-        leases = list_leases(state, self._activity, now, covering_ports_filter(state, request.port))
+        selects_port = covering_ports_filter(state, request.port)
+        pending_masks = tuple(mask for mask in describe_pending_masks(state) if selects_port(mask.port))
+        leases = list_leases(state, self._activity, now, selects_port)
+        leases = msgspec.structs.replace(leases, pending_masks=pending_masks or msgspec.UNSET)
         return await self._executor.add_kernel_delays(self._hold_clients.add_tool_states(leases))
 
     async def _describe_topology(self, request: fabric.GetTopology) -> Message:

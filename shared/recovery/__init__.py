@@ -5,7 +5,7 @@ a bare config space. It never calls a driver, decides on a retry, or uses the jo
 ends every recovery, then `_close`.
 """
 
-from ._close import LeaseCloseOutcome, verify_and_unmask
+from ._close import LeaseCloseOutcome, describe_late_unmask, restore_error_handling_ops, verify_and_unmask
 from ._degraded import read_current_links
 from ._identity import (
     IdentityCheckResult,
@@ -43,5 +43,6 @@ from ._restore import (
     error_reporting_registers,
     is_error_register,
     make_saved_reporting,
+    restore_reporting_ops,
 )
 from ._roll_forward import CheckedCard, clear_errors_and_verify, roll_forward

@@ -58,7 +58,7 @@ _BUTTON_PRESSED: Final = int(reg.SlotStatus.ATTENTION_BUTTON_PRESSED)
 class SlotCloseAction(StrEnum):
     """The next action for a slot that is being closed."""
 
-    SKIP = "drop"  # nothing can be restored
+    SKIP = "drop"  # nothing can be restored now; the fabric keeps the error masks as pending
     LEAVE_LATCHED = "leave"  # restore the enables, and leave the events for hotplug
     CLEAR_AND_REREAD = "clear"  # clear the latched events and the errors caused by the reset, then read again
     RESTORE_ENABLES = "restore"  # restore the enables: nothing is latched
@@ -116,10 +116,13 @@ SLOT_CLOSE_TABLE: Final = DecisionTable(
         SlotCloseAction.LEAVE_LATCHED, _CHANGED_EXPLANATION),
 )  # fmt: skip
 
-# Two cases that are decided before the table is evaluated.
+# The cases that are decided without the table.
 _QUARANTINED_ROW: Final = DecisionRow("Q1", when(), SlotCloseAction.KEEP_DOWN, "the port is quarantined")
 _NO_HOTPLUG_ROW: Final = DecisionRow(
     "E1", when(), SlotCloseAction.RESTORE_ENABLES, "error handling restored; Slot Control was not touched"
+)
+_LATE_ROW: Final = DecisionRow(
+    "E2", when(), SlotCloseAction.RESTORE_ENABLES, "error handling restored after its lease had closed"
 )
 
 
@@ -235,14 +238,26 @@ async def _restore_non_hotplug_port(slot: SavedSlot, topology: Topology) -> Leas
     port = topology.find(slot.port)
     if port is None or await read_port_view(port) is None:
         return _make_unmasked_event(_UNREACHABLE_ROW)
-    was_reported = slot.surprise_down_masked is False and port.capabilities.aer
-    clear = (write_op(port, reg.UNCORRECTABLE_STATUS, _SURPRISE_DOWN),) if was_reported else ()
-    operations = (*clear, *_unmask_operations(port, slot, topology))
-    if operations:
+    if operations := (*_clear_surprise_down_ops(port, slot), *_unmask_operations(port, slot, topology)):
         await RunOperations(operations)
     return msgspec.structs.replace(
         _make_unmasked_event(_NO_HOTPLUG_ROW), surprise_down_masked=slot.surprise_down_masked
     )
+
+
+def restore_error_handling_ops(port: Function, slot: SavedSlot) -> tuple[Operation, ...]:
+    """Return the writes that restore the Surprise Down mask and DPC of a port whose lease has closed."""
+    return (*_clear_surprise_down_ops(port, slot), *_error_unmask_operations(port, slot))
+
+
+def describe_late_unmask(slot: SavedSlot) -> LeaseUnmasked:
+    """Return the event that follows those writes."""
+    return msgspec.structs.replace(_make_unmasked_event(_LATE_ROW), surprise_down_masked=slot.surprise_down_masked)
+
+
+def _clear_surprise_down_ops(port: Function, slot: SavedSlot) -> tuple[Operation, ...]:
+    was_reported = slot.surprise_down_masked is False and port.capabilities.aer
+    return (write_op(port, reg.UNCORRECTABLE_STATUS, _SURPRISE_DOWN),) if was_reported else ()
 
 
 async def verify_and_unmask_slot(
@@ -377,17 +392,22 @@ def _unmask_operations(
 
     pciehp sets its enables itself when it is rebound. A protected slot has none: the fabric polls it.
     """
+    operations = _error_unmask_operations(port, slot)
+    if slot.services:
+        operations += _hand_over_operations(slot, findings)
+    elif slot.native_hotplug and not topology.kernel_recovers:
+        operations.append(modify_op(port, reg.SLOT_CONTROL, mask=int(reg.MASKED_SLOT_ENABLES), value=slot.enables))
+    return tuple(operations)
+
+
+def _error_unmask_operations(port: Function, slot: SavedSlot) -> list[Operation]:
     operations = []
     if slot.surprise_down_masked is not None and port.capabilities.aer:
         value = _SURPRISE_DOWN if slot.surprise_down_masked else 0
         operations.append(modify_op(port, reg.UNCORRECTABLE_MASK, mask=_SURPRISE_DOWN, value=value))
     if slot.dpc_triggers and port.capabilities.dpc:
         operations.append(modify_op(port, reg.DPC_CONTROL, mask=DPC_TRIGGER_ENABLES, value=slot.dpc_triggers))
-    if slot.services:
-        operations += _hand_over_operations(slot, findings)
-    elif slot.native_hotplug and not topology.kernel_recovers:
-        operations.append(modify_op(port, reg.SLOT_CONTROL, mask=int(reg.MASKED_SLOT_ENABLES), value=slot.enables))
-    return tuple(operations)
+    return operations
 
 
 async def _decide_outcome(finding: IdentityCheckResult, topology: Topology, *, reseated: bool) -> FunctionOutcome:

@@ -33,7 +33,7 @@ from holdfast.shared.protocol.events import (
     EventType,
     FindingMade,
 )
-from holdfast.shared.protocol.fabric import HostTopology, LeaseList, Mode, PortService, PortSupport
+from holdfast.shared.protocol.fabric import HostTopology, LeaseList, Mode, PendingMask, PortService, PortSupport
 from holdfast.shared.protocol.requests import DriverStates
 from holdfast.shared.protocol.routes import User
 from holdfast.shared.runtime import wall_clock
@@ -149,7 +149,7 @@ async def doctor(session: Session, *, as_json: JsonOption = False) -> ExitCode:
             *_report_host_mode(host, reading.bound_services),
             *_check_recovery_source(reading.observation.drivers),
             *_check_mode_support(host),
-            *_check_orphan_masks(assessed.ports),
+            *_check_masks(assessed.ports, lease_list.pending_masks or ()),
             *_check_expired_leases(lease_list),
             *_check_slot_delays(lease_list),
             *_check_quarantines(lease_list),
@@ -325,17 +325,30 @@ def _parse_kernel_version(kernel: str) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"\d+", kernel)[:2]))
 
 
-def _check_orphan_masks(ports: Sequence[AssessedPort]) -> Iterator[CheckResult]:
-    """Report slots that are masked without a lease or quarantine, where a removal would go unnoticed."""
+def _check_masks(ports: Sequence[AssessedPort], pending: Sequence[PendingMask]) -> Iterator[CheckResult]:
+    """Report the ports that are masked without a lease or quarantine."""
+    yield from map(_describe_pending_mask, pending)
     slots = [entry for entry in ports if entry.port.function.hotplug_capable]
     orphans = [entry.port.function for entry in slots if any(item.check == _MASK_CHECK for item in entry.problems)]
-    if not orphans:
+    if not orphans and not pending:
         yield CheckResult("masks", CheckStatus.OK, f"no slot is masked without a lease ({len(slots)} checked)")
     for slot in orphans:
         details = "is masked without a lease, so a removal would go unnoticed; run `holdfast audit --fix`"
         yield CheckResult(
             f"mask of {slot.address}", CheckStatus.BAD, f"slot {slot.slot_number} {details}", ExitCode.FAILED
         )
+
+
+def _describe_pending_mask(mask: PendingMask) -> CheckResult:
+    """After a boot it is no warning: the card may have been removed, and a loss of power clears every mask."""
+    when = "before this boot" if mask.from_earlier_boot else "when its lease ended"
+    details = (
+        f"{', '.join(mask.masked)} could not be unmasked {when}; "
+        "the fabric does that as soon as the port responds and may be written"
+    )
+    return CheckResult(
+        f"mask of {mask.port}", CheckStatus.OK if mask.from_earlier_boot else CheckStatus.WARNING, details
+    )
 
 
 def _check_expired_leases(lease_list: LeaseList) -> Iterator[CheckResult]:

@@ -60,6 +60,7 @@ from holdfast.shared.recovery import LeaseCloseOutcome, read_current_links, veri
 from .bar_sizing import undo_interrupted_sizing
 from .commands import find_closed_by_holder, validate_fencing_token
 from .opening import apply_masks
+from .pending_masks import find_still_masked, lift_pending_masks
 from .refresh import rescan_functions
 from .removed_functions import add_removed_functions, drop_removed_functions, remove_gone_functions
 
@@ -160,6 +161,7 @@ async def finish_close(state: FabricState, lease_id: str) -> tuple[CloseReply, F
         edr_answers=await decide_edr_answers(state, lease, closed.outcomes),
         pending_callbacks=_callbacks_left_pending(state, lease, closed.outcomes),
         at=await GetMonotonicTime(),
+        still_masked=await find_still_masked(state, lease) or msgspec.UNSET,
     )
     state = await _record_pending_rebinds(state, lease, lease_state.quarantine_ports)
     outcomes = {str(outcome.function): (str(outcome.result), *outcome.changed_fields) for outcome in closed.outcomes}
@@ -167,6 +169,7 @@ async def finish_close(state: FabricState, lease_id: str) -> tuple[CloseReply, F
     state = await PersistEntry(retired, events=(closed_event,))
     if _needs_rescan(state, closed.outcomes):
         state = await rescan_functions(state, lease.port) or state
+    state = await lift_pending_masks(state, topology.path_to_root(lease.port).__contains__)
     return Closed(lease=lease.ref, outcomes=closed.outcomes), await send_edr_answers(state)
 
 
@@ -179,6 +182,7 @@ async def _finish_passive_close(state: FabricState, lease: Lease) -> tuple[Close
     state = await PersistEntry(retired, events=(closed_event,))
     if has_kernel:  # functions that the kernel removed were kept only for this lease
         state = await rescan_functions(state, lease.port) or state
+    state = await lift_pending_masks(state, state.topology.path_to_root(lease.port).__contains__)
     return Closed(lease=lease.ref, outcomes=()), await send_edr_answers(state)
 
 
@@ -271,6 +275,7 @@ async def resume_interrupted_work(state: FabricState, selects_port: Callable[[Ad
     for lease_state in state.leases:
         if lease_state.closing and selects_port(lease_state.lease.port):
             _, state = await finish_close(state, lease_state.lease.id)
+    state = await lift_pending_masks(state, selects_port)
     await enforce_quarantines(state, selects_port)
     for lease_state in state.leases:
         if not lease_state.closing and selects_port(lease_state.lease.port):

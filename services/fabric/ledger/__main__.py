@@ -110,6 +110,7 @@ def _summarize_state(state: FabricState) -> dict[str, Any]:
         "leases": leases,
         "quarantines": to_builtins(state.quarantines),
         "ended": [to_builtins(ended.retired) for ended in state.ended_leases],
+        "pending_masks": [str(record.port) for record in state.list_pending_masks()],
         "functions": len(state.snapshots),
         "edr": to_builtins(state.open_edr_ports),
         "switched_off": to_builtins(state.switched_off_ports),
@@ -134,6 +135,7 @@ def _format_state(state: FabricState) -> list[str]:
         f"{quarantine.port} quarantined by lease {quarantine.lease}: {quarantine.why}"
         for quarantine in state.quarantines
     ]
+    lines += [f"{record.port} has a pending mask" for record in state.list_pending_masks()]
     return lines
 
 

@@ -4,7 +4,7 @@ A command changes the state only through an entry, which is on disk before anyth
 restarted fabric applies the same entries with the same code, and so gets the state that its predecessor had.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any, Final, Self, TypeAlias
 
 import msgspec
@@ -42,7 +42,7 @@ class StateCheckpoint(Message, frozen=True, tag="checkpoint"):
     def apply_to(self, state: FabricState) -> FabricState:
         """Return the state after this entry."""
         assert state == FabricState(), "a book begins a ledger"
-        return self.state
+        return self.state.with_masks_recorded()  # releases up to 0.9.0 have no such records
 
 
 class FunctionsEnumerated(Message, frozen=True, tag="functions_seen"):
@@ -67,14 +67,18 @@ class FunctionsEnumerated(Message, frozen=True, tag="functions_seen"):
         pending = state.pending_callbacks.filtered(
             lambda function: new.identity_of(function) == state.identity_of(function)
         )
-        return new.with_changes(pending_callbacks=pending)
+        return new.with_changes(pending_callbacks=pending).with_masks_recorded()
 
 
 class FunctionsUpdated(Message, frozen=True, tag="functions_updated"):
-    """Functions of one subtree have been added, changed or removed. All others stay as they are."""
+    """Functions of one subtree have been added, changed or removed. All others stay as they are.
+
+    `unmasked`: the ports whose pending mask has been lifted, or has gone with its device.
+    """
 
     updated: tuple[FunctionSnapshot, ...] = ()
     removed: tuple[Address, ...] = msgspec.field(default=(), name="forgotten")
+    unmasked: tuple[Address, ...] | msgspec.UnsetType = msgspec.UNSET
 
     @classmethod
     def from_difference(cls, before: Iterable[FunctionSnapshot], after: Iterable[FunctionSnapshot]) -> Self | None:
@@ -85,6 +89,7 @@ class FunctionsUpdated(Message, frozen=True, tag="functions_updated"):
 
     def apply_to(self, state: FabricState) -> FabricState:
         """Return the state after this entry."""
+        state = _drop_masks(state, self.unmasked or ())
         if not self.removed and all(state.topology.find(new.function.address) == new.function for new in self.updated):
             return state.with_snapshots(self.updated)  # the topology stays, with its indexes and its version
         snapshots = {snapshot.function.address: snapshot for snapshot in (*state.snapshots, *self.updated)}
@@ -113,12 +118,13 @@ class HostInfoUpdated(Message, frozen=True, tag="host_seen"):
             ended = tuple(msgspec.structs.replace(closed, ended_at=None) for closed in state.ended_leases)
             is_other_machine = state.topology.machine_id not in {"", Topology(boot_id=self.boot_id).machine_id}
             if is_other_machine:
-                state = state.with_changes(quarantines=(), switched_off_ports=(), open_edr_ports=())
+                state = state.with_changes(quarantines=(), masks=(), switched_off_ports=(), open_edr_ports=())
             is_real_host = self.owned_ports is not None and self.boot_id and state.boot_id  # an empty id is unknown
             if is_real_host or is_other_machine:
                 leases = tuple(map(_closing_after_reboot, leases))
                 ended = tuple(map(_ended_before_reboot, ended))
-                state = state.with_changes(snapshots_predate_boot=True)
+                masks = tuple(msgspec.structs.replace(record, from_earlier_boot=True) for record in state.masks)
+                state = state.with_changes(snapshots_predate_boot=True, masks=masks)
             # After a boot the kernel drives all ports, and no driver is waiting for a callback.
             state = state.with_changes(
                 ended_leases=ended, taken_ports=(), disabled_resets=(), pending_callbacks=PendingCallbacks()
@@ -135,10 +141,13 @@ def _closing_after_reboot(lease_state: OpenLeaseState) -> OpenLeaseState:
     """Return a lease of an earlier boot as one whose close has started, with nothing to restore or compare.
 
     The kernel has enumerated the functions again, perhaps at other addresses, and pciehp has set up the slots. Only the
-    lease's error masks may still be set, because kexec does not reset a port.
+    lease's error masks may still be set, because kexec does not reset a port. They are lifted as pending masks.
     """
-    slots = tuple(msgspec.structs.replace(slot, native_hotplug=False) for slot in lease_state.lease.slots)
-    emptied = _replace_lease_fields(lease_state, functions=(), links=(), slots=slots)
+    slots = tuple(
+        msgspec.structs.replace(slot, native_hotplug=False, surprise_down_masked=None, dpc_triggers=0)
+        for slot in lease_state.lease.slots
+    )
+    emptied = _replace_lease_fields(lease_state, functions=(), links=(), slots=slots, saved_reporting=())
     return msgspec.structs.replace(emptied, closing=True, quarantine_ports=(), from_earlier_boot=True)
 
 
@@ -193,7 +202,7 @@ class LeaseGranted(Message, frozen=True, tag="lease_granted"):
             last_token=max(state.last_token, self.lease.token),
             leases=(*others, granted),
             quarantines=tuple(item for item in state.quarantines if item.port != self.released_port),
-        )
+        ).with_masks_recorded()
 
 
 class LeaseUpdateEntry(Message, frozen=True):
@@ -217,6 +226,10 @@ class SlotsSaved(LeaseUpdateEntry, frozen=True, tag="slots_saved"):
     """The original state of slots that became reachable under a lease, saved before they are masked."""
 
     slots: tuple[SavedSlot, ...]
+
+    def apply_to(self, state: FabricState) -> FabricState:
+        """Return the state after this entry."""
+        return super().apply_to(state).with_masks_recorded()
 
     def _update_lease(self, lease_state: OpenLeaseState) -> OpenLeaseState:
         return _replace_lease_fields(lease_state, slots=(*lease_state.lease.slots, *self.slots))
@@ -382,7 +395,8 @@ class CloseStarted(LeaseUpdateEntry, frozen=True, tag="close_started"):
 class LeaseRetired(Message, frozen=True, tag="lease_retired"):
     """A lease is closed: its outcomes, new quarantines, changed snapshots, and answers for the firmware.
 
-    `pending_callbacks`: the callbacks that its drivers are still waiting for.
+    `pending_callbacks`: the callbacks that its drivers are still waiting for. `still_masked`: those of its ports whose
+    original values could not be read back.
     """
 
     id: str
@@ -392,12 +406,14 @@ class LeaseRetired(Message, frozen=True, tag="lease_retired"):
     edr_answers: tuple[EdrAnswer, ...] = msgspec.field(default=(), name="answers")
     pending_callbacks: PendingCallbacks = msgspec.field(default=PendingCallbacks(), name="unpaid")
     at: float | None = None  # becomes `EndedLease.ended_at`
+    still_masked: tuple[Address, ...] | msgspec.UnsetType = msgspec.UNSET
 
     def apply_to(self, state: FabricState) -> FabricState:
         """Return the state after this entry."""
         lease_state = state.lease_by_id(self.id)
         if lease_state is not None and not lease_state.lease.is_passive:
             state = state.with_pending_callbacks(lease_state.lease, self.pending_callbacks)
+            state = _drop_masks(state, lease_state.lease.masked_ports.difference(self.still_masked or ()))
         state = _retire_lease(state, self.id, self.outcomes, self.at).with_snapshots(self.updated_snapshots)
         return state.with_changes(
             quarantines=(*state.quarantines, *self.quarantines),
@@ -474,6 +490,10 @@ LedgerEntry: TypeAlias = (
     | PortTakenFromKernel
     | ResetsDisabled
 )
+
+
+def _drop_masks(state: FabricState, ports: Collection[Address]) -> FabricState:
+    return state.with_changes(masks=tuple(item for item in state.masks if item.port not in ports)) if ports else state
 
 
 def _replace_lease_fields(lease_state: OpenLeaseState, **changes: Any) -> OpenLeaseState:

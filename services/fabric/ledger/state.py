@@ -28,6 +28,7 @@ from holdfast.shared.protocol.fabric import (
 from holdfast.shared.protocol.procedures import ResetApplied, RollForwardResult
 
 from .discovery import build_topology
+from .masks import RecordedMask, add_masks
 from .snapshot import FunctionSnapshot
 
 FABRIC_HOLDER_NAME: Final = "fabric"  # the holder of leases that the fabric has opened or taken over itself
@@ -111,6 +112,7 @@ class FabricState(msgspec.Struct, frozen=True, dict=True):
     ended_leases: tuple[EndedLease, ...] = msgspec.field(default=(), name="ended")  # newest first
     snapshots: tuple[FunctionSnapshot, ...] = msgspec.field(default=(), name="known")
     quarantines: tuple[Quarantine, ...] = ()
+    masks: tuple[RecordedMask, ...] = ()  # of leases and quarantines, and those that have outlasted theirs
     # Of all leases, by function.
     pending_callbacks: PendingCallbacks = msgspec.field(default=PendingCallbacks(), name="owed")
     # Ports whose slot is deliberately powered off.
@@ -180,6 +182,21 @@ class FabricState(msgspec.Struct, frozen=True, dict=True):
         if same_functions:
             state.__dict__["topology"] = self.topology
         return state
+
+    def with_masks_recorded(self) -> FabricState:
+        """Return a copy that has a record of each error mask of its leases and quarantines."""
+        masks = self.masks
+        for lease in (lease_state.lease for lease_state in self.leases):
+            masks = add_masks(masks, self.topology, lease.slots, lease.saved_reporting, lease.accepted_fields)
+        for quarantine in self.quarantines:
+            masks = add_masks(masks, self.topology, quarantine.slots)
+        return self if masks == self.masks else self.with_changes(masks=masks)
+
+    def list_pending_masks(self) -> list[RecordedMask]:
+        """Return the masks for which no lease and no quarantine is responsible any longer."""
+        in_force = {port for lease_state in self.leases for port in lease_state.lease.masked_ports}
+        in_force.update(slot.port for quarantine in self.quarantines for slot in quarantine.slots)
+        return [record for record in self.masks if record.port not in in_force]
 
     def with_pending_callbacks(self, lease: Lease, callbacks: PendingCallbacks) -> FabricState:
         """Return a copy in which `callbacks` replaces the pending callbacks of the lease's functions."""

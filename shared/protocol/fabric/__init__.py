@@ -51,6 +51,7 @@ from ._leases import (
     Lease,
     PendingCallbacks,
     PendingCleanup,
+    PendingMask,
     Priority,
     Quarantine,
     Reaction,

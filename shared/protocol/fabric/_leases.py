@@ -140,6 +140,14 @@ class SavedReporting(msgspec.Struct, frozen=True, kw_only=True):
     device_control: int  # fatal and non-fatal reporting enables of Device Control
 
 
+class PendingMask(msgspec.Struct, frozen=True, kw_only=True):
+    """A mask that its lease could not lift. The fabric lifts it when the port responds again."""
+
+    port: Address  # the address that it had then
+    masked: tuple[str, ...]  # the mechanisms, for messages
+    from_earlier_boot: bool = False
+
+
 class SavedLink(msgspec.Struct, frozen=True, kw_only=True):
     """The negotiated speed and width of a link when the lease was opened. Lower values afterwards mean `degraded`."""
 
@@ -264,6 +272,11 @@ class Lease(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(
             sorted({*self.accepted_fields, *(field for saved in self.functions for field in saved.accepted_fields)})
         )
+
+    @property
+    def masked_ports(self) -> frozenset[Address]:
+        """The ports whose settings it has saved, and restores when it closes."""
+        return frozenset((*(slot.port for slot in self.slots), *(saved.function for saved in self.saved_reporting)))
 
     def has_function(self, function: Address) -> bool:
         """Return whether the function was in the subtree when the lease was opened."""

@@ -7,7 +7,7 @@ from holdfast.shared.pcie import Address, Topology
 from holdfast.shared.protocol._base import Message, Refused
 
 from ._host import HostSupport, KernelActivity, KernelDelay, Mode, ResettingDriver, Use
-from ._leases import Lease, PendingCallbacks, Priority, Quarantine, Reaction, RetiredLease, Scope
+from ._leases import Lease, PendingCallbacks, PendingMask, Priority, Quarantine, Reaction, RetiredLease, Scope
 from ._operations import Operation
 
 
@@ -48,6 +48,8 @@ class LeaseList(Message, frozen=True, tag="leases"):
     retired_age_s: dict[str, float] = msgspec.field(name="ended_s", default_factory=dict)
     # Driver callbacks that are still pending because the fabric closed a lease itself.
     unassigned_callbacks: PendingCallbacks | msgspec.UnsetType = msgspec.field(default=msgspec.UNSET, name="owed")
+    # Only in the reply to `ListLeases`, if there are any.
+    pending_masks: tuple[PendingMask, ...] | msgspec.UnsetType = msgspec.UNSET
     # Slow operations of the host's kernel, if there are any.
     delays: tuple[KernelDelay, ...] | msgspec.UnsetType = msgspec.UNSET
     # The driver of each function at and below a port that hotplug manages on a real host; empty for none. One that

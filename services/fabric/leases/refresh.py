@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import msgspec
 
 from holdfast.services.fabric.ledger.discovery import EnumerationResult, make_stand_in, merge_snapshots
-from holdfast.services.fabric.ledger.effects import EnumerateFunctions, PersistEntry
+from holdfast.services.fabric.ledger.effects import EnumerateFunctions, ListKernelFunctions, PersistEntry
 from holdfast.services.fabric.ledger.entries import FunctionsEnumerated, FunctionsUpdated, LeaseGranted
 from holdfast.services.fabric.ledger.snapshot import FunctionSnapshot
 from holdfast.services.fabric.ledger.state import FabricState
@@ -200,6 +200,24 @@ async def _behind_latched_slots(state: FabricState, functions: Sequence[Function
         slot for slot, status in zip(slots, statuses, strict=True) if is_answered(status) and status & SLOT_CHANGE_BITS
     )
     return frozenset(function.address for slot in latched for function in topology.descendants(slot.address))
+
+
+async def list_unknown_functions(state: FabricState, address: Address) -> list[Address]:
+    """Return the functions below a port that the kernel lists, and of which the fabric has no snapshot."""
+    port = state.topology.find(address)
+    if not state.topology.has_kernel or port is None or not port.kind.is_bridge:
+        return []
+    below = filter(port.routes_to, await ListKernelFunctions(address))
+    return [function for function in below if state.topology.find(function) is None]
+
+
+async def scan_before_hold(state: FabricState, request: Open) -> FabricState:
+    """Enumerate the functions whose uevent is still on its way. A new hold would overlook their drivers and users."""
+    if request.priority is not Priority.HOLD or state.lease_by_id(request.id) is not None:
+        return state
+    if not await list_unknown_functions(state, request.port):
+        return state
+    return await rescan_functions(state, request.port) or state
 
 
 async def refresh_subtree_snapshots(state: FabricState, request: Open, port: Address) -> FabricState:

@@ -10,7 +10,7 @@ difference in three other places:
 
 import msgspec
 
-from holdfast.services.fabric.ledger.effects import EnumerateFunctions, ListKernelFunctions
+from holdfast.services.fabric.ledger.effects import EnumerateFunctions
 from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.services.fabric.rules.coverage import find_still_armed
 from holdfast.services.fabric.rules.driver_resets import list_postponed_slots
@@ -21,6 +21,8 @@ from holdfast.shared.protocol.config_access import read_port_view
 from holdfast.shared.protocol.fabric import Lease, Open, Priority, Role
 from holdfast.shared.protocol.requests import Cause
 from holdfast.shared.recovery import find_unmaskable_reaction_refusal
+
+from .refresh import list_unknown_functions
 
 
 class SavingRules(msgspec.Struct, frozen=True, kw_only=True):
@@ -63,8 +65,8 @@ async def check_mask_before_reply(state: FabricState, request: Open, lease: Leas
     if (slot := await _find_slot_with_pciehp(state, lease)) is not None:
         busy = "pciehp is busy, a process has the card open through VFIO, or /run/udev is read-only"
         return make_refusal(Reason.NOT_MASKED, f"pciehp is still bound to {slot.address}: {busy}", lease.ref)
-    if (added := await _find_added_slot(state, lease)) is not None:
-        return make_refusal(Reason.NOT_MASKED, f"the kernel has just added the slot {added}; try again", lease.ref)
+    if (added := await _find_added_function(state, lease)) is not None:
+        return make_refusal(Reason.NOT_MASKED, f"the kernel has just added {added}; try again", lease.ref)
     armed = await find_still_armed(state, lease)
     if (refusal := find_unmaskable_reaction_refusal(armed, request.overrides)) is not None:
         return make_refusal(Reason.NOT_MASKED, refusal.message, lease.ref)
@@ -86,17 +88,16 @@ async def _find_slot_with_pciehp(state: FabricState, lease: Lease) -> Function |
     return None
 
 
-async def _find_added_slot(state: FabricState, lease: Lease) -> Address | None:
-    """Return a slot that pciehp has enumerated below a lease's port just before its unbind. No mask covers it."""
-    port = state.topology.find(lease.port)
-    if not state.topology.has_kernel or port is None or not port.kind.is_bridge:
-        return None
-    below = filter(port.routes_to, await ListKernelFunctions(lease.port))
-    unknown = {address for address in below if state.topology.find(address) is None}
+async def _find_added_function(state: FabricState, lease: Lease) -> Address | None:
+    """Return a function that pciehp has enumerated just before its unbind.
+
+    The lease has not checked its users, would not unbind its driver, and would not mask it if it is a port.
+    """
+    unknown = await list_unknown_functions(state, lease.port)
     if not unknown:
         return None
-    found = (snapshot.function for snapshot in (await EnumerateFunctions(lease.port)).snapshots)
-    return next((slot.address for slot in found if slot.address in unknown and slot.hotplug_capable), None)
+    responding = (snapshot.function.address for snapshot in (await EnumerateFunctions(lease.port)).snapshots)
+    return next((address for address in responding if address in unknown), None)
 
 
 async def _is_port_being_removed(state: FabricState, lease: Lease) -> bool:

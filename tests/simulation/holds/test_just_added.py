@@ -1,0 +1,36 @@
+"""A hold that meets a card which pciehp has just added is refused as busy, or treats that card as any other."""
+
+import asyncio
+
+import pytest
+
+from holdfast.services.laboratory.simulation.kernel.pciehp import PciehpModel
+from holdfast.shared.base.errors import ExitCode, Failure
+from holdfast.shared.pcie import Address
+from holdfast.shared.protocol.fabric import Mode
+from tests.simulated import simulated
+from tests.simulation.escalation.rig import CARD, start_rig
+
+pytestmark = simulated()
+SETTLED_S = 5.0
+
+
+@pytest.mark.parametrize("has_indicator", [True, False])
+@pytest.mark.parametrize("after_s", [0.03, 0.12, 0.15, 0.2, SETTLED_S])
+async def test_tool_never_starts_under_the_new_driver(after_s, has_indicator, monkeypatch):
+    if not has_indicator:  # a blinking indicator is how the fabric sees that pciehp is at work
+        monkeypatch.setattr(PciehpModel, "set_indicator", lambda *_: None)
+    async with start_rig("in_band", Mode.PROTECT) as rig:
+        rig.inject("remove", rig.seat.port)
+        await asyncio.sleep(10)
+        rig.inject("insert", rig.seat.port)
+        await asyncio.sleep(after_s)
+        refusal = driver = None
+        try:
+            async with rig.connect().hold(rig.seat.port, drivers="unbind"):
+                device = rig.kernel.devices.by_address.get(Address.parse(CARD))
+                driver = device and device.driver
+        except Failure as failure:
+            refusal = failure.code
+        assert not driver
+        assert refusal is None or (refusal is ExitCode.HELD and after_s < SETTLED_S)

@@ -1,11 +1,12 @@
 """Run a recovery for a command, and print its steps and the verdict for each device."""
 
 import asyncio
+import contextlib
 from functools import partial
 from typing import Annotated, Final, NamedTuple
 
 from holdfast.shared.base.errors import ExitCode, Failure
-from holdfast.shared.client import Outcome, RecoveryEventBuffer, Session, run_recovery_request
+from holdfast.shared.client import Outcome, RecoveryEventBuffer, Session, find_nearby_remedy, run_recovery_request
 from holdfast.shared.health.remedies import current_remedy_target
 from holdfast.shared.history.text import format_event, is_verbose_only
 from holdfast.shared.pcie import Address
@@ -29,6 +30,7 @@ _PROGRESS_EVENT_TYPES: Final = frozenset(
     }
 )
 _CONTEXT_TIMEOUT_S: Final = 5.0
+_RESTART_S: Final = 60  # after which a longer hold is no longer the likely cure
 
 StepsOption = Annotated[bool, Option("--verbose", help="Print every step, and the result for the port.")]
 
@@ -77,9 +79,18 @@ def _needs_attention(event: Event) -> bool:
 
 
 async def print_outcome(
-    session: Session, outcome: Outcome, *, as_json: bool, verbose: bool = False, is_hold: bool = False
+    session: Session,
+    outcome: Outcome,
+    *,
+    as_json: bool,
+    verbose: bool = False,
+    is_hold: bool = False,
+    waited_s: float = 0.0,
 ) -> None:
-    """Print the verdict for each device. That of the port is printed only if it adds something, or with `verbose`."""
+    """Print the verdict for each device. That of the port is printed only if it adds something, or with `verbose`.
+
+    `waited_s`: for how long a hold has lasted after its command.
+    """
     if as_json:
         print_json(outcome)
         return
@@ -97,13 +108,29 @@ async def print_outcome(
             print_status(f"{function} {verdict}{on_host}{_describe_changes(outcome, function, is_hold=is_hold)}")
     if outcome.unmasked:
         print_status(f"not masked: {', '.join(reaction.name for reaction in outcome.unmasked)}")
-    if is_hold and context.is_card_silent:
+    if outcome.dropped_link:
         print_status(
-            "the card did not respond when the hold ended; if it restarts after the command has exited, "
-            "extend the hold, as with `--after 'sleep 60'`"
+            f"the link above the switch, at {outcome.dropped_link}, was not held: it went down, or the switch was "
+            f"removed; `holdfast hold {outcome.dropped_link}` covers it"
         )
+    if is_hold and context.is_card_silent:
+        print_status(await _advise_on_silent_card(session, outcome, waited_s))
     if Verdict.FAILED in outcome.verdicts.values():
         print_status(f"for the cause, run `holdfast logs {outcome.lease}`")
+
+
+async def _advise_on_silent_card(session: Session, outcome: Outcome, waited_s: float) -> str:
+    port = outcome.dropped_link or outcome.port
+    remedy = None
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(_CONTEXT_TIMEOUT_S):
+            remedy = await find_nearby_remedy(session, Address.parse(port))
+    escalate = session.remedy_target.make_command("reset", port, "--escalate")
+    next_step = remedy or f"if the card is still in its slot, a reset may bring it back: run `{escalate}`"
+    text = f"the card did not respond when the hold ended, {waited_s:.0f} s after the command; {next_step}"
+    if waited_s < _RESTART_S:
+        text += f". If the card restarts later than that, extend the hold, as with `--after 'sleep {_RESTART_S}'`"
+    return text
 
 
 def _describe_changes(outcome: Outcome, function: str, *, is_hold: bool) -> str:

@@ -10,7 +10,7 @@ from .executor import EffectExecutor
 from .hardware.vectors import DPC_SERVICE, services_on_vector
 from .interrupts import InterruptNotifier
 from .leases.closing import handle_edr_notification, resume_interrupted_work
-from .leases.pending_masks import lift_pending_masks
+from .leases.pending_masks import clear_pending_masks
 from .leases.refresh import rescan_functions
 from .ledger.entries import EdrOpened
 from .locks import SubtreeKey
@@ -103,12 +103,12 @@ class HardwareChangeHandler:
         )
         self._executor.sync_and_publish()
 
-    async def lift_pending_masks(self) -> None:
+    async def clear_pending_masks(self) -> None:
         """Try the pending masks again. A port can respond again without any event."""
         roots = {record.path[0].address for record in self._executor.state.list_pending_masks()}
         for root in sorted(roots):
             async with self._locks.lock_subtree_of(root):
-                await self._executor.run_command(lift_pending_masks(self._executor.state, {root}.__contains__))
+                await self._executor.run_command(clear_pending_masks(self._executor.state, {root}.__contains__))
                 self._executor.sync_and_publish()
 
     async def on_edr_notification(self, port: Address) -> None:

@@ -287,7 +287,7 @@ class FabricServer(Actor[FabricMessage]):
             asyncio.create_task(super().run(), name="mailbox"),
             asyncio.create_task(self._expiry.run(self.enumerated), name="lease expiry"),
             asyncio.create_task(self._run_periodically(self._orphan_watch.scan), name="orphans"),
-            asyncio.create_task(self._run_periodically(self._changes.lift_pending_masks), name="pending masks"),
+            asyncio.create_task(self._run_periodically(self._changes.clear_pending_masks), name="pending masks"),
             asyncio.create_task(self._run_periodically(self.port_owner.reconcile), name="owner"),
             asyncio.create_task(self._polling.run(self.enumerated), name="polling"),
             asyncio.create_task(self._run_slot_protection(), name="protection"),

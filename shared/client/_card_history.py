@@ -12,6 +12,7 @@ from holdfast.shared.health_rules.advice import group_by_card
 from holdfast.shared.health_rules.findings import AuditFinding
 from holdfast.shared.health_rules.observation import HostObservation, RepairHistory
 from holdfast.shared.pcie import Address
+from holdfast.shared.pcie.card_switch import find_card_switch
 from holdfast.shared.protocol import events
 from holdfast.shared.protocol.events import EventType
 from holdfast.shared.protocol.fabric import Use, join_stop_commands
@@ -37,6 +38,10 @@ async def add_histories(
         assert isinstance(port, Address)
         with contextlib.suppress(Failure, BusError):  # the fault must be reported in any case
             history = histories[port] = await _read_attempts(session, port, observation.boot_id)
+            function = observation.functions.get(port)
+            if function is not None and (switch := find_card_switch(function, observation.functions.values())):
+                above = switch.port_above.address
+                histories.setdefault(above, await _read_attempts(session, above, observation.boot_id))
             gpus = [
                 item.function for item in observation.devices.values() if item.port == port and item.identity.is_display
             ]

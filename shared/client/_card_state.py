@@ -52,6 +52,7 @@ class CardStatus(msgspec.Struct, frozen=True):
     leases: LeaseList
     forwards: bool = False  # it is a switch, and a device below it responds
     lacks_only_function: bool = False  # its first function works, and another one is silent or is not listed
+    lost: tuple[str, ...] = ()  # the devices below a working switch that have failed, and are not listed
 
     @property
     def absence(self) -> str | None:

@@ -20,6 +20,7 @@ from holdfast.shared.base.errors import ExitCode, Failure, UsageError
 from holdfast.shared.health.remedies import Remedy, RemedyAction
 from holdfast.shared.health_rules.remedy_table import FaultCause, choose_remedy
 from holdfast.shared.pcie import Address, Topology
+from holdfast.shared.pcie.card_switch import find_card_switch
 from holdfast.shared.pcie.peers import PEERS_OVERRIDE
 from holdfast.shared.protocol import Reason, Refused
 from holdfast.shared.protocol.fabric import (
@@ -51,7 +52,7 @@ from ._escalation_rules import (
     list_remaining_steps,
     list_unrestored,
 )
-from ._next_step import describe_fault, find_array_remedy, find_link_remedy, find_nearby_remedy
+from ._next_step import describe_fault, find_array_remedy, find_link_remedy, find_lost_devices, find_nearby_remedy
 from ._outcome import Outcome, RecoveryEventBuffer, enclosing_leases, run_recovery_request
 from ._previews import preview_port
 from ._refusals import RequestRefused, describe_unused_overrides, exit_code_of_verdicts, refusal_to_failure
@@ -188,7 +189,7 @@ class Escalator:
                 self._reports.append(StepReport(step, StepResult.SKIPPED, error.refused.message))
                 if error.refused.reason is Reason.POLICY:
                     self._skipped = f" (without {step.label}: {error.refused.message})"
-                reading = await self._read(_SERVICE_RESTART_S)
+                reading = await self._add_lost_devices(await self._read(_SERVICE_RESTART_S))
             on_step(self._reports[-1])
         if not self._outcomes and first.state is reading.state is CardState.WORKING and reading.blocked_by is None:
             raise Failure(ExitCode.POLICY, f"reset {self.card}: no step is possible, so it was not reset")
@@ -209,6 +210,7 @@ class Escalator:
         """Return None if the card works again, if a further step could do harm, or if none is left."""
         is_cured = last.state is CardState.WORKING and (first.state is not CardState.WORKING or self._outcomes)
         is_cured = is_cured or (last.forwards and not first.forwards)  # any fault that is left is that of one device
+        is_cured = is_cured and not self._is_card_incomplete(last)
         is_out_of_reach = last.state is CardState.PULLED or (last.is_port_silent and not last.is_changing)
         if is_cured or is_out_of_reach or last.blocked_by is not None or self._is_replaced(last):
             return None
@@ -217,8 +219,15 @@ class Escalator:
             return None if self._reports else only
         return next(iter(self._list_remaining_steps(last)), None)
 
+    def _is_card_incomplete(self, last: CardStatus) -> bool:
+        """Return whether a card's own switch has lost a device. On a board's switch, that is the fault of one slot."""
+        ports = last.topology.children(self.card.function) if last.lost and self.card.function else ()
+        return any(find_card_switch(port, last.topology) for port in ports)
+
     def _list_remaining_steps(self, last: CardStatus) -> tuple[ResetStep, ...]:
         tried = [report.step for report in self._reports]
+        if last.lost and self._reports[-1].lease and tried[-1] is ResetStep.SLOT_POWER:
+            return (ResetStep.ENUMERATION,)  # that step restores the switch, but does not scan below it
         return list_remaining_steps(last.state, tried, lacks_only_function=last.lacks_only_function)
 
     def _make_request(self, step: ResetStep, reading: CardStatus, escalation: str | msgspec.UnsetType) -> Reset:
@@ -262,7 +271,7 @@ class Escalator:
         )
         self._outcomes.append(outcome)
         reading = await self._read_after_step(port, outcome, what)
-        is_cured = reading.state is CardState.WORKING and reading.blocked_by is None
+        is_cured = reading.state is CardState.WORKING and reading.blocked_by is None and not reading.lost
         why = reading.why if reading.blocked_by is None or not reading.functions else "a driver has not returned"
         if is_cured and outcome.exit_code is not ExitCode.OK:
             why = f"it stayed down, but hotplug has brought it up again: {why}"
@@ -286,6 +295,11 @@ class Escalator:
             # Most drivers export no fault, so such a card looks no different after a reset that did not happen.
             why = f"the reset has failed; for the cause, run `holdfast logs {outcome.lease}`"
             reading = msgspec.structs.replace(reading, state=CardState.DRIVER_FAILED, why=why)
+        return await self._add_lost_devices(reading)
+
+    async def _add_lost_devices(self, reading: CardStatus) -> CardStatus:
+        if lost := await find_lost_devices(self._session, self.card, reading):
+            return msgspec.structs.replace(reading, lost=lost, why=f"it responds, but has lost {', '.join(lost)}")
         return reading
 
     async def _wait_until_settled(self) -> CardStatus:
@@ -344,7 +358,11 @@ class Escalator:
         elif self._is_replaced(last):
             reason = "another device responds in its place, as an FPGA does when it has lost its bitstream"
             return Remedy(RemedyAction.INSERT, str(card), reason, "check the card"), False
-        elif last.forwards and last.state is not CardState.WORKING:
+        elif self._is_card_incomplete(last) and not self._list_remaining_steps(last):
+            fault = msgspec.structs.replace(
+                fault, cause=FaultCause.SILENT, port=None, switch=None, tried=f"the escalation{self._skipped}"
+            )
+        elif last.lost or (last.forwards and last.state is not CardState.WORKING):
             return await find_nearby_remedy(session, card.port), False
         elif last.state is CardState.WORKING:
             slow = await find_link_remedy(session, card.port, has_retrained=self._has_retrained)
@@ -397,7 +415,7 @@ class Escalator:
             return {str(self.card): Verdict.REMOVED}
         if last.state is not CardState.WORKING or last.blocked_by is not None:
             return {str(self.card): Verdict.FAILED if last.is_detected else Verdict.REMOVED}
-        verdicts = {}
+        verdicts = dict.fromkeys(last.lost, Verdict.FAILED)
         for address in (str(function.address) for function in last.functions):
             is_kept = all(outcome.verdicts.get(address) is Verdict.KEPT for outcome in self._outcomes)
             verdicts[address] = Verdict.KEPT if is_kept and not self._has_been_unlisted else Verdict.REBOUND

@@ -227,14 +227,18 @@ class HoldClient(HoldHeartbeats):
         await asyncio.gather(
             *(self._release(ReleaseHold(lease=lease, key=self.key, exit_code=code)) for lease in leases)
         )
-        outcomes = tuple(
-            [await wait_for_outcome(self._session, port, lease, self._watcher) for lease, port in leases.items()]
-        )
+        outcomes = tuple([await self._wait_for_outcome(lease, port) for lease, port in leases.items()])
         verdicts = {function: verdict for outcome in outcomes for function, verdict in outcome.verdicts.items()}
         ports = {str(port) for port in leases.values()}
         self.outcomes = {function: str(verdict) for function, verdict in verdicts.items() if function not in ports}
         self.exit_code = max((outcome.exit_code for outcome in outcomes), default=ExitCode.OK)
         return outcomes
+
+    async def _wait_for_outcome(self, lease: str, port: Address) -> Outcome:
+        outcome = await wait_for_outcome(self._session, port, lease, self._watcher)
+        if outcome.port != str(port):  # only a lease that takes a link above down preempts a hold from there
+            return msgspec.structs.replace(outcome, dropped_link=outcome.port)
+        return outcome
 
     def report(self, *, check: bool) -> None:
         """If a device did not come back from the hold, raise Failure with `check`, or else log a warning."""

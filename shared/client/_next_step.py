@@ -8,12 +8,13 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from holdfast.shared.base.errors import Failure
+from holdfast.shared.health import Health
 from holdfast.shared.health.remedies import Remedy, RemedyAction
 from holdfast.shared.health_rules.advice import locate_fault
 from holdfast.shared.health_rules.observation import RepairHistory
 from holdfast.shared.health_rules.ports import DEGRADED_LINK_CHECKS
 from holdfast.shared.health_rules.remedy_table import Fault, FaultCause
-from holdfast.shared.pcie import Address, Identity
+from holdfast.shared.pcie import Address, AddressError, Identity
 from holdfast.shared.protocol.fabric import GetTopology, HostTopology
 from holdfast.shared.runtime import BusError
 
@@ -76,6 +77,25 @@ async def find_link_remedy(session: Session, port: Address, *, has_retrained: bo
             if finding.check in DEGRADED_LINK_CHECKS and finding.remedy:
                 return replace(finding.remedy, reason=f"{finding.description}; {finding.remedy.reason}")
     return None
+
+
+async def find_lost_devices(session: Session, card: Card, reading: CardStatus) -> tuple[str, ...]:
+    """Return the devices below a switch that the kernel no longer lists, and that `status` reports as failed."""
+    if not card.is_switch or reading.state is not CardState.WORKING:
+        return ()
+    topology = reading.topology
+    lost = set()
+    for finding in (await read_host(session)).list_problems():
+        with contextlib.suppress(AddressError):  # a finding about the whole host
+            address = Address.parse(finding.function)
+            if finding.health is not Health.FAILED or not topology.get(card.port).routes_to(address):
+                continue
+            port = topology.find(address)
+            if port is not None and port.is_port:  # it stands for the card that it has lost
+                address = Address(address.domain, port.secondary_bus, 0, 0)
+            if topology.find(address) is None:
+                lost.add(address)
+    return tuple(map(str, sorted(lost)))
 
 
 async def find_nearby_remedy(session: Session, port: Address) -> Remedy | None:

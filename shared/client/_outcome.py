@@ -12,7 +12,7 @@ from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Message, subjects
 from holdfast.shared.protocol.events import Event, EventType, RecoveryClosed
-from holdfast.shared.protocol.fabric import FunctionResult, LeaseList, Priority, Reaction, RetiredLease
+from holdfast.shared.protocol.fabric import FunctionOutcome, FunctionResult, LeaseList, Priority, Reaction, RetiredLease
 from holdfast.shared.protocol.records import RecoveryRecord, RecoveryState, Verdict
 from holdfast.shared.protocol.requests import Accepted, BreakLease
 from holdfast.shared.runtime import BusError, Subscription, wait_for_first
@@ -33,7 +33,8 @@ class Outcome(msgspec.Struct, frozen=True):
 
     `verdicts` maps each function to its Verdict. `degraded` lists the functions whose link came back slower or
     narrower. `differs` maps a function to the identity fields that changed. `unmasked` lists the mechanisms that could
-    not be masked, each with its `port`, its `kind` and `why`.
+    not be masked, each with its `port`, its `kind` and `why`. `dropped_link` is set after a hold below a switch, if
+    the link above that switch went down or the switch was removed. It is the port of that link.
     """
 
     lease: str
@@ -42,6 +43,7 @@ class Outcome(msgspec.Struct, frozen=True):
     degraded: tuple[str, ...] = ()  # of those kept, the ones whose link is slower or narrower than before
     differs: dict[str, tuple[str, ...]] = {}  # by function; msgspec copies the default
     unmasked: tuple[Reaction, ...] = ()
+    dropped_link: str | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def exit_code(self) -> ExitCode:
@@ -184,10 +186,10 @@ def determine_outcome(
         if record.priority is not Priority.HOLD or lease_list.retired_age_s.get(lease, 0.0) < _JOURNAL_WAIT_S:
             return None
     if retired is not None:
-        verdicts = {str(outcome.function): _to_verdict(outcome.result) for outcome in retired.outcomes}
+        verdicts = {str(outcome.function): _to_verdict(outcome) for outcome in retired.outcomes}
         # The fabric does not know whether a driver gave up.
         for function, verdict in ({} if closed_event is None else closed_event.verdicts).items():
-            if verdict is Verdict.FAILED and verdicts.get(function) is Verdict.KEPT:
+            if verdict is Verdict.FAILED and verdicts.get(function) in {Verdict.KEPT, Verdict.REBOUND}:
                 verdicts[function] = verdict
         return _build_outcome(lease, port, verdicts, retired)
     if closed_event is None or any(other.id == lease for other in lease_list.leases):
@@ -197,19 +199,24 @@ def determine_outcome(
 
 def _build_outcome(lease: str, port: Address, verdicts: dict[str, Verdict], retired: RetiredLease | None) -> Outcome:
     """Combine the verdicts with the fabric's result for each function."""
-    outcomes = () if retired is None else retired.outcomes
+    if retired is None:
+        return Outcome(lease, str(port), verdicts)
+    outcomes = retired.outcomes
     degraded = tuple(str(outcome.function) for outcome in outcomes if outcome.degraded)
     differs = {
         str(function_outcome.function): function_outcome.changed_fields
         for function_outcome in outcomes
         if function_outcome.changed_fields
     }
-    return Outcome(lease, str(port), verdicts, degraded, differs, () if retired is None else retired.unmasked_reactions)
+    dropped_link = str(retired.dropped_link) if retired.dropped_link else msgspec.UNSET
+    return Outcome(lease, str(port), verdicts, degraded, differs, retired.unmasked_reactions, dropped_link)
 
 
-def _to_verdict(result: FunctionResult) -> Verdict:
+def _to_verdict(outcome: FunctionOutcome) -> Verdict:
     """Convert the fabric's result to a verdict. Only RECOVERED has a different name."""
-    return Verdict.KEPT if result is FunctionResult.RECOVERED else Verdict(result)
+    if outcome.result is not FunctionResult.RECOVERED:
+        return Verdict(outcome.result)
+    return Verdict.REBOUND if outcome.was_added_again else Verdict.KEPT
 
 
 def _find_lease_port(lease: str, lease_list: LeaseList, default: Address) -> Address:

@@ -16,6 +16,7 @@ from holdfast.shared.health import Health
 from holdfast.shared.health.device_state import is_passthrough_driver, starts_on_open
 from holdfast.shared.pcie import Address, AddressError, Function, Identity
 from holdfast.shared.pcie import registers as reg
+from holdfast.shared.pcie.card_switch import find_card_switch
 from holdfast.shared.pcie.peers import find_peer_link
 
 from .findings import AuditFinding
@@ -55,6 +56,9 @@ def advise(findings: Iterable[AuditFinding], observation: HostObservation) -> tu
         port = observation.functions.get(place) if isinstance(place, Address) else None
         fault = _describe_fault(group, port if port is not None and port.is_port else None, observation)
         fault = _add_history(fault, observation.histories.get(place, RepairHistory()))
+        above = fault.switch and observation.histories.get(fault.switch.port_above.address)
+        if above and above.failed_escalation:
+            fault = replace(fault, tried=above.failed_escalation, switch=None)
         if fault.cause is FaultCause.SLOW_LINK and not (observation.ports or fault.peer_link):
             continue  # a dump may be that of a host without Holdfast, so the advice of its rule stays
         remedy = choose_remedy(fault, observation.remedy_target)
@@ -184,6 +188,7 @@ def _add_device(fault: Fault, address: Address, observation: HostObservation) ->
 def locate_fault(fault: Fault, address: Address, functions: Iterable[Function]) -> Fault:
     """Add the devices that a reset of this one would affect, through its port or through a peer link."""
     port = fault.port
+    functions = tuple(functions)
     endpoints = [item for item in functions if not item.kind.is_bridge]
     own = next((item for item in endpoints if item.address == address), None)
     below = {
@@ -193,11 +198,14 @@ def locate_fault(fault: Fault, address: Address, functions: Iterable[Function]) 
     identities = filter(None, (fault.identity, *(item.identity for item in below.values())))
     others = (at for at, item in below.items() if at.bus != address.bus and item.physical_function is None)
     physical = None if own is None else own.physical_function
+    peer_link = next(filter(None, (find_peer_link(identity, elsewhere) for identity in identities)), None)
+    switch = None if port is None or peer_link else find_card_switch(port, functions)
     return replace(
         fault,
         others=() if physical else tuple(map(str, others)),
         physical_function=physical,
-        peer_link=next(filter(None, (find_peer_link(identity, elsewhere) for identity in identities)), None),
+        peer_link=peer_link,
+        switch=switch if switch is not None and switch.has_slot_power else None,
     )
 
 

@@ -57,6 +57,9 @@ def update_cards(
     # The next boot gives the names to other devices.
     remembered = (card if card.boot_id == boot_id else msgspec.structs.replace(card, names=()) for card in remembered)
     previous, missing = _match(remembered, found)
+    # While a card is being removed, one of its further functions can look like a card of its own.
+    listed = {(item.path, item.identity.vendor, item.identity.device) for item in functions}
+    missing = [card for card in missing if (card.path, card.vendor, card.device) not in listed]
     cards = [_update_present(card, previous.get(card), group, evidence) for card, group in found.items()]
     for path in evidence.lost:
         if not any(path[-1].shares_device(card.address) or path[-1] in card.path for card in (*cards, *missing)):

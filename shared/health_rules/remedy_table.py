@@ -12,6 +12,7 @@ import msgspec
 
 from holdfast.shared.health.remedies import Remedy, RemedyAction, RemedyTarget
 from holdfast.shared.pcie import Address, AddressError, Function, Identity
+from holdfast.shared.pcie.card_switch import CardSwitch
 from holdfast.shared.pcie.peers import PEERS_OVERRIDE, PeerLink
 from holdfast.shared.pcie.registers import SlotCapabilities
 
@@ -57,6 +58,7 @@ class Fault(msgspec.Struct, frozen=True):
     is_array_member: bool = False  # one of the `users` is ended by taking the drive out of its array
     is_read_only: bool = False
     tried: str = ""  # the resets that have not helped
+    switch: CardSwitch | None = None  # the card's own, if the power of the slot above it has not been tried
 
     @property
     def is_behind_vmd(self) -> bool:
@@ -88,6 +90,11 @@ def _make_reset_command(fault: Fault, host: RemedyTarget, *options: str) -> str:
 
 def _escalate(fault: Fault, host: RemedyTarget) -> str:
     return _make_reset_command(fault, host, "--escalate")
+
+
+def _escalate_switch(fault: Fault, host: RemedyTarget) -> str:
+    assert fault.switch is not None
+    return host.make_command("reset", fault.switch.upstream, "--escalate", "--subtree")
 
 
 def _reset(fault: Fault, host: RemedyTarget) -> str:
@@ -166,6 +173,9 @@ _ROWS: Final = (
     _Row(lambda fault: fault.tried and fault.cause is FaultCause.MISSING_FUNCTION,
          RemedyAction.INSPECT, "{tried} has not brought this function back, but the first function of its card works",
          "check whether the card's image or firmware still has this function"),
+    _Row(lambda fault: fault.tried and fault.switch and fault.cause in {FaultCause.SILENT, FaultCause.DRIVER},
+         RemedyAction.ESCALATE, "{tried} has not helped, but {upper_slot} above its switch has a power controller",
+         "to reset the whole card{with_others}, and switch that slot off and on if necessary, run", _escalate_switch),
     _Row(lambda fault: fault.tried and fault.is_hot_swappable,
          RemedyAction.RESEAT, "{tried} has not helped",
          "reseat the card in {slot}{with_others}; if it fails again, replace it"),
@@ -218,21 +228,28 @@ _ROWS: Final = (
 )  # fmt: skip
 
 
+def _name_slot(port: Function | None) -> str:
+    return "its slot" if port is None else f"slot {port.slot_number} (port {port.address})"
+
+
 def choose_remedy(fault: Fault, host: RemedyTarget) -> Remedy:
     """Return the next step for a fault."""
     row = next(row for row in _ROWS if row.applies(fault))
-    port = fault.port
     link = fault.peer_link
+    others = fault.others
+    if row.command is _escalate_switch and fault.switch and fault.port:
+        others += fault.switch.list_others(fault.port)
     words = {
         "users": fault.users,
         "tried": fault.tried,
         "peers": link and link.risk,
-        "slot": "its slot" if port is None else f"slot {port.slot_number} (port {port.address})",
-        "with_others": f" (this also interrupts {', '.join(fault.others)})" if fault.others else "",
+        "slot": _name_slot(fault.port),
+        "upper_slot": _name_slot(None if fault.switch is None else fault.switch.port_above),
+        "with_others": f" (this also interrupts {', '.join(others)})" if others else "",
         "log_in": host.log_in,
         "if_broken": "if it does not work, " if fault.cause is FaultCause.DOUBTED else "",
     }
     reason = row.reason.format_map(words)
     instruction = row.instruction.format_map(words)
-    affects = fault.others if link is None else tuple(map(str, link.peers))
+    affects = others if link is None else tuple(map(str, link.peers))
     return Remedy(row.action, fault.device, reason, instruction, row.command(fault, host), affects)

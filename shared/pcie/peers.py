@@ -16,7 +16,8 @@ _NVLINK_MODULES: Final = frozenset({
     0x2324, 0x2329, 0x232C, 0x2330, 0x2335, 0x2339,  # H800, H20, H100, H200
     0x2901, 0x2941, 0x3182, 0x31C2,  # B200, GB200, B300, GB300
 })  # fmt: skip
-_UNSET_SERIALS: Final = frozenset({None, 0, (1 << 64) - 1})
+# Serial numbers that unrelated cards share: unset, and the defaults of Xilinx's PCIe core and of PLX's switches.
+_PLACEHOLDER_SERIALS: Final = frozenset({None, 0, (1 << 64) - 1, 0x0000_0001_0100_0A35, 0xCA87_0010_B5DF_0E00})
 
 
 class PeerLink(NamedTuple):
@@ -51,8 +52,14 @@ def _may_have_nvlink(identity: Identity) -> bool:
 
 
 def find_other_half(identity: Identity, others: Iterable[Function]) -> Address | None:
-    """Return a function of `others` with the same serial number, as a card with two PCIe links has."""
-    same = (
-        item for item in others if (item.identity.vendor, item.identity.serial) == (identity.vendor, identity.serial)
-    )
-    return None if identity.serial in _UNSET_SERIALS else next((item.address for item in same), None)
+    """Return a function of `others` that may be on the same card, as its serial number suggests.
+
+    The two halves of a card are the same model. A serial number that a third device has too is a placeholder. Most
+    cards with two links have none at all, so None proves nothing.
+    """
+    if identity.serial in _PLACEHOLDER_SERIALS:
+        return None
+    sharing = [item for item in others if item.identity.serial == identity.serial]
+    if len({(item.address.domain, item.address.bus) for item in sharing}) > 1:
+        return None
+    return next((item.address for item in sharing if item.identity == identity), None)

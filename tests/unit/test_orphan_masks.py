@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from holdfast.services.console.audit.live import audit_host
-from holdfast.services.console.commands.doctor import _check_orphan_masks
+from holdfast.services.console.commands.doctor import _check_masks
 from holdfast.services.page.port_rows import PortActivity, build_port_rows
 from holdfast.shared.client import Session, read_host
 from holdfast.shared.health.remedies import RemedyTarget
@@ -65,7 +65,7 @@ async def fabric(rig: FabricRig) -> bool:
 
 async def doctor(rig: FabricRig) -> bool:
     assessed = (await read_host(RigSession(rig))).assess()
-    return any(check.exit_code for check in _check_orphan_masks(assessed.ports))
+    return any(check.exit_code for check in _check_masks(assessed.ports, ()))
 
 
 async def page(rig: FabricRig) -> bool:

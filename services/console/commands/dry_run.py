@@ -73,7 +73,9 @@ async def dry_run_hold(session: Session, devices: Sequence[str], options: HoldOp
             for reaction in _sorted_reactions(reply)
         ]
         print_table(
-            ("PORT", "REACTION", "MASKED"), rows, empty="nothing is armed that would react to the link going down"
+            ("PORT", "REACTION", "MASKED"),
+            rows,
+            empty="nothing at or below this port would react to the link going down",
         )
         for driver in reply.resetting_drivers or ():
             print_status(f"{driver.description}; `--drivers unbind` rules that out")

@@ -11,6 +11,7 @@ import msgspec
 
 from holdfast.shared.pcie import Function, Topology, is_answered, is_same_device
 from holdfast.shared.pcie import registers as reg
+from holdfast.shared.pcie.card_switch import find_card_switch
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.config_access import read_port_view, run_operations
 from holdfast.shared.protocol.fabric import Operation, ReactionKind, Verb
@@ -97,10 +98,11 @@ async def _find_bus_reset_refusal(port: Function, below: Collection[Function], t
 async def _find_power_refusal(port: Function, topology: Topology, overrides: Collection[str]) -> Refused | None:
     slot = f"slot {port.slot_number}"
     capabilities = port.slot_capabilities
-    if capabilities is None:
-        return _unsupported(f"{port.address} has no slot")
-    if reg.SlotCapabilities.POWER_CONTROLLER not in capabilities:
-        return _unsupported(f"{slot} has no power controller")
+    if capabilities is None or reg.SlotCapabilities.POWER_CONTROLLER not in capabilities:
+        why = f"{port.address} has no slot" if capabilities is None else f"{slot} has no power controller"
+        if (switch := find_card_switch(port, topology)) is not None and switch.has_slot_power:
+            why += f"; slot {switch.port_above.slot_number} above the switch {switch.upstream} can be switched off"
+        return _unsupported(why)
     if not await has_native_hotplug(topology, port):
         return _unsupported(f"the firmware controls the power of {slot}")
     if topology.locked_down:

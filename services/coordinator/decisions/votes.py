@@ -133,7 +133,9 @@ def decide_verdicts(outcomes: Iterable[FunctionOutcome], record: RecoveryRecord)
     verdicts = {}
     for outcome in outcomes:
         verdict = VERDICT_TABLE.evaluate(_verdict_conditions(outcome, record)).result
-        if verdict is Verdict.REBOUND and outcome.function in record.details.replaced:
+        if verdict is Verdict.KEPT and outcome.was_added_again:
+            verdict = Verdict.REBOUND
+        elif verdict is Verdict.REBOUND and outcome.function in record.details.replaced:
             verdict = Verdict.REPLACED
         verdicts[str(outcome.function)] = verdict
     return verdicts

@@ -31,6 +31,7 @@ from holdfast.services.fabric.ledger.snapshot import FunctionSnapshot
 from holdfast.services.fabric.ledger.state import FABRIC_HOLDER_NAME, FabricState, OpenLeaseState
 from holdfast.services.fabric.rules import cleanup
 from holdfast.services.fabric.rules.firmware import decide_edr_answers, is_edr_without_handler, make_failure_answer
+from holdfast.services.fabric.rules.link_above import find_dropped_link_above
 from holdfast.services.fabric.rules.quarantine import (
     enforce_quarantines,
     find_quarantine_ports_refusal,
@@ -60,9 +61,15 @@ from holdfast.shared.recovery import LeaseCloseOutcome, read_current_links, veri
 from .bar_sizing import undo_interrupted_sizing
 from .commands import find_closed_by_holder, validate_fencing_token
 from .opening import apply_masks
-from .pending_masks import find_still_masked, lift_pending_masks
+from .pending_masks import clear_pending_masks, find_still_masked
 from .refresh import rescan_functions
-from .removed_functions import add_removed_functions, drop_removed_functions, remove_gone_functions
+from .removed_functions import (
+    add_removed_functions,
+    drop_removed_functions,
+    find_added_again,
+    mark_added_again,
+    remove_gone_functions,
+)
 
 
 async def close_lease(state: FabricState, request: Close, role: Role) -> CloseReply:
@@ -138,8 +145,10 @@ async def finish_close(state: FabricState, lease_id: str) -> tuple[CloseReply, F
         return await _finish_passive_close(state, lease)
     await remove_gone_functions(lease, topology)
     remaining = await drop_removed_functions(lease, topology)
+    added_again = await find_added_again(remaining, topology)  # before pciehp gets the slots back
     closed = await verify_and_unmask(remaining, topology, lease_state.quarantine_ports)
-    closed = msgspec.structs.replace(closed, outcomes=add_removed_functions(closed.outcomes, lease, remaining))
+    verified = mark_added_again(closed.outcomes, added_again)
+    closed = msgspec.structs.replace(closed, outcomes=add_removed_functions(verified, lease, remaining))
     if not await _any_root_function_responds(lease, topology):
         return _make_unresponsive_refusal(lease), state
     for port, unmasked in closed.unmask_events.items():
@@ -162,6 +171,7 @@ async def finish_close(state: FabricState, lease_id: str) -> tuple[CloseReply, F
         pending_callbacks=_callbacks_left_pending(state, lease, closed.outcomes),
         at=await GetMonotonicTime(),
         still_masked=await find_still_masked(state, lease) or msgspec.UNSET,
+        dropped_link=find_dropped_link_above(state, lease_state, closed.outcomes) or msgspec.UNSET,
     )
     state = await _record_pending_rebinds(state, lease, lease_state.quarantine_ports)
     outcomes = {str(outcome.function): (str(outcome.result), *outcome.changed_fields) for outcome in closed.outcomes}
@@ -169,7 +179,7 @@ async def finish_close(state: FabricState, lease_id: str) -> tuple[CloseReply, F
     state = await PersistEntry(retired, events=(closed_event,))
     if _needs_rescan(state, closed.outcomes):
         state = await rescan_functions(state, lease.port) or state
-    state = await lift_pending_masks(state, topology.path_to_root(lease.port).__contains__)
+    state = await clear_pending_masks(state, topology.path_to_root(lease.port).__contains__)
     return Closed(lease=lease.ref, outcomes=closed.outcomes), await send_edr_answers(state)
 
 
@@ -182,7 +192,7 @@ async def _finish_passive_close(state: FabricState, lease: Lease) -> tuple[Close
     state = await PersistEntry(retired, events=(closed_event,))
     if has_kernel:  # functions that the kernel removed were kept only for this lease
         state = await rescan_functions(state, lease.port) or state
-    state = await lift_pending_masks(state, state.topology.path_to_root(lease.port).__contains__)
+    state = await clear_pending_masks(state, state.topology.path_to_root(lease.port).__contains__)
     return Closed(lease=lease.ref, outcomes=()), await send_edr_answers(state)
 
 
@@ -275,7 +285,7 @@ async def resume_interrupted_work(state: FabricState, selects_port: Callable[[Ad
     for lease_state in state.leases:
         if lease_state.closing and selects_port(lease_state.lease.port):
             _, state = await finish_close(state, lease_state.lease.id)
-    state = await lift_pending_masks(state, selects_port)
+    state = await clear_pending_masks(state, selects_port)
     await enforce_quarantines(state, selects_port)
     for lease_state in state.leases:
         if not lease_state.closing and selects_port(lease_state.lease.port):

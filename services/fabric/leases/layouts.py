@@ -86,7 +86,7 @@ async def save_layouts(
         saved.address: saved
         for lease in predecessors
         for saved in lease.functions
-        if saved.fixed_fields or saved.layout_change
+        if saved.fixed_fields or saved.layout_change or saved.inode
     }
 
     async def save(saved: SavedFunction) -> SavedFunction:
@@ -99,11 +99,13 @@ async def save_layouts(
                 unlisted_bar_sizes=old.unlisted_bar_sizes,
                 layout_change=old.layout_change,
             )
-        if cause not in _CAUSES or not _is_on_card(function := topology.get(saved.address)):
+        if cause not in _CAUSES or (function := topology.get(saved.address)).physical_function is not None:
             return saved
         if topology.has_kernel:
             resources: Resources = await QueryResources(saved.address)
             saved = replace(saved, inode=resources.inode, bar_starts=list_starts(resources))
+        if not _is_on_card(function):
+            return saved
         fields = await _read_fixed_fields(function)
         return replace(saved, fixed_fields=tuple(fields.items()))
 

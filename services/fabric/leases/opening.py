@@ -19,6 +19,7 @@ from holdfast.services.fabric.ledger.entries import LeaseGranted
 from holdfast.services.fabric.ledger.state import EventRecorded, FabricState
 from holdfast.services.fabric.rules.driver_resets import find_awaited_unbinds, list_postponed_slots, list_slots_to_mask
 from holdfast.services.fabric.rules.in_use import list_risks
+from holdfast.services.fabric.rules.link_above import describe_unheld_link
 from holdfast.services.fabric.rules.masking import describe_masked_slots, mask_slots
 from holdfast.shared.pcie import Topology
 from holdfast.shared.protocol import Refused
@@ -30,13 +31,14 @@ from holdfast.shared.recovery import disable_reporting_ops
 from .admission_checks import Candidate, check_config_accessible, check_request, find_admission_refusal
 from .bar_sizing import size_unlisted_bars
 from .commands import with_pending_callbacks
-from .refresh import refresh_subtree_snapshots, resave_after_unbind
+from .refresh import refresh_subtree_snapshots, resave_after_unbind, scan_before_hold
 from .saving import build_lease
 from .special_cases import check_mask_before_reply, is_pciehp_active
 
 
 async def open_lease(state: FabricState, request: Open, role: Role) -> OpenReply:
     """Open a lease, widen the scope of the sender's own lease, or repeat the reply."""
+    state = await scan_before_hold(state, request)
     candidate = Candidate(state, request, role)
     if candidate.repeated is None:
         opened = await _admit_and_grant(candidate)
@@ -50,8 +52,9 @@ async def open_lease(state: FabricState, request: Open, role: Role) -> OpenReply
     if lease != opened.lease:
         await PersistEntry(LeaseGranted(lease=lease))
     lease = await size_unlisted_bars(state, lease)
-    risks = list_risks(state.topology, request, lease.port, candidate.uses) or msgspec.UNSET
-    return Opened(lease=with_pending_callbacks(state, lease), preempted=opened.preempted, risks=risks)
+    risks = list_risks(state.topology, request, lease.port, candidate.uses)
+    risks += await describe_unheld_link(state, request, lease.port)
+    return Opened(lease=with_pending_callbacks(state, lease), preempted=opened.preempted, risks=risks or msgspec.UNSET)
 
 
 async def _admit_and_grant(candidate: Candidate) -> OpenReply:

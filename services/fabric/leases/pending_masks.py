@@ -1,4 +1,4 @@
-"""Lift the masks that have outlasted their lease, once their port responds again (P2). `ledger.masks` records them."""
+"""Clear the masks that have outlasted their lease, once their port responds again (P2). `ledger.masks` records them."""
 
 from collections.abc import Callable, Sequence
 
@@ -37,15 +37,15 @@ async def find_still_masked(state: FabricState, lease: Lease) -> tuple[Address, 
     return tuple(record.port for record, is_done in zip(records, restored, strict=True) if not is_done)
 
 
-async def lift_pending_masks(state: FabricState, selects_root: Callable[[Address], bool]) -> FabricState:
-    """Lift the pending masks below the selected root ports, whose locks the caller holds. Idempotent."""
+async def clear_pending_masks(state: FabricState, selects_root: Callable[[Address], bool]) -> FabricState:
+    """Clear the pending masks below the selected root ports, whose locks the caller holds. Idempotent."""
     for record in state.list_pending_masks():
         if selects_root(record.path[0].address):
-            state = await _lift(state, record)
+            state = await _clear_mask(state, record)
     return state
 
 
-async def _lift(state: FabricState, record: RecordedMask) -> FabricState:
+async def _clear_mask(state: FabricState, record: RecordedMask) -> FabricState:
     """Restore one port if it is the same device, and drop its record if it is restored or another device is there."""
     forget = FunctionsUpdated(unmasked=(record.port,))
     path = record.locate(state.topology)

@@ -12,6 +12,7 @@ from holdfast.services.fabric.rules.coverage import find_link_down_reactions
 from holdfast.services.fabric.rules.driver_resets import find_colliding_drivers
 from holdfast.services.fabric.rules.heartbeats import HeartbeatTracker, heartbeat_age, quarantine_activity_key
 from holdfast.services.fabric.rules.in_use import list_risks
+from holdfast.services.fabric.rules.link_above import describe_unheld_link
 from holdfast.services.fabric.rules.register_rules import find_format_error
 from holdfast.shared.pcie import NO_ANSWER, Address, Owner, Topology, values_to_wire
 from holdfast.shared.protocol import Reason, Refused, make_refusal
@@ -54,6 +55,8 @@ async def preview_lease(state: FabricState, query: PreviewLease) -> PreviewReply
     candidate = Candidate(state, request, Role.COORDINATOR)
     refusal = await find_admission_refusal(candidate)
     reactions = await find_link_down_reactions(state, request, candidate.port)
+    risks = list_risks(state.topology, request, candidate.port, candidate.uses)
+    risks += await describe_unheld_link(state, request, candidate.port)
     return LeasePreview(
         port=candidate.port,
         masked=tuple(reaction for reaction in reactions if not reaction.why),
@@ -61,7 +64,7 @@ async def preview_lease(state: FabricState, query: PreviewLease) -> PreviewReply
         refused=refusal,
         used_overrides=candidate.used_overrides,
         uses=tuple(use for use in candidate.uses if use.kind is not UseKind.DRIVER_BOUND) or msgspec.UNSET,
-        risks=list_risks(state.topology, request, candidate.port, candidate.uses) or msgspec.UNSET,
+        risks=risks or msgspec.UNSET,
         resetting_drivers=await find_colliding_drivers(state, request, candidate.port) or msgspec.UNSET,
     )
 

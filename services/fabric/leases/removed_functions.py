@@ -4,13 +4,13 @@ The kernel has removed them, for the tool of a hold or to enumerate them again, 
 them or restoring them is pointless. The card has not failed, and its other functions are restored and kept as usual.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 import msgspec
 
-from holdfast.services.fabric.ledger.effects import ListKernelFunctions
+from holdfast.services.fabric.ledger.effects import ListKernelFunctions, QueryResources
 from holdfast.services.fabric.ledger.state import FabricState
-from holdfast.shared.pcie import Topology
+from holdfast.shared.pcie import Address, Topology
 from holdfast.shared.protocol.config_access import run_operations
 from holdfast.shared.protocol.fabric import FunctionOutcome, FunctionResult, Lease, Operation, Priority, Scope, Verb
 from holdfast.shared.protocol.requests import Cause
@@ -69,6 +69,24 @@ def add_removed_functions(
         if not remaining.has_function(saved.address)
     )
     return (*outcomes, *removed)
+
+
+async def find_added_again(lease: Lease, topology: Topology) -> frozenset[Address]:
+    """Return the functions that the kernel has removed and added again since the lease saved them."""
+    added = set()
+    for saved in lease.functions:
+        if saved.inode and (await QueryResources(saved.address)).inode not in {0, saved.inode}:
+            added.add(saved.address)
+    known = filter(None, (topology.find(saved.address) for saved in lease.functions))
+    return frozenset({*added, *(function.address for function in known if function.physical_function in added)})
+
+
+def mark_added_again(outcomes: Iterable[FunctionOutcome], added: Collection[Address]) -> tuple[FunctionOutcome, ...]:
+    """Return the outcomes, with the result of `find_added_again`."""
+    return tuple(
+        msgspec.structs.replace(outcome, was_added_again=True) if outcome.function in added else outcome
+        for outcome in outcomes
+    )
 
 
 async def remove_gone_functions(lease: Lease, topology: Topology) -> None:

@@ -73,7 +73,7 @@ class FunctionsEnumerated(Message, frozen=True, tag="functions_seen"):
 class FunctionsUpdated(Message, frozen=True, tag="functions_updated"):
     """Functions of one subtree have been added, changed or removed. All others stay as they are.
 
-    `unmasked`: the ports whose pending mask has been lifted, or has gone with its device.
+    `unmasked`: the ports whose pending mask has been cleared, or has gone with its device.
     """
 
     updated: tuple[FunctionSnapshot, ...] = ()
@@ -141,7 +141,7 @@ def _closing_after_reboot(lease_state: OpenLeaseState) -> OpenLeaseState:
     """Return a lease of an earlier boot as one whose close has started, with nothing to restore or compare.
 
     The kernel has enumerated the functions again, perhaps at other addresses, and pciehp has set up the slots. Only the
-    lease's error masks may still be set, because kexec does not reset a port. They are lifted as pending masks.
+    lease's error masks may still be set, because kexec does not reset a port. They are cleared as pending masks.
     """
     slots = tuple(
         msgspec.structs.replace(slot, native_hotplug=False, surprise_down_masked=None, dpc_triggers=0)
@@ -407,6 +407,7 @@ class LeaseRetired(Message, frozen=True, tag="lease_retired"):
     pending_callbacks: PendingCallbacks = msgspec.field(default=PendingCallbacks(), name="unpaid")
     at: float | None = None  # becomes `EndedLease.ended_at`
     still_masked: tuple[Address, ...] | msgspec.UnsetType = msgspec.UNSET
+    dropped_link: Address | msgspec.UnsetType = msgspec.UNSET  # as in RetiredLease
 
     def apply_to(self, state: FabricState) -> FabricState:
         """Return the state after this entry."""
@@ -414,7 +415,8 @@ class LeaseRetired(Message, frozen=True, tag="lease_retired"):
         if lease_state is not None and not lease_state.lease.is_passive:
             state = state.with_pending_callbacks(lease_state.lease, self.pending_callbacks)
             state = _drop_masks(state, lease_state.lease.masked_ports.difference(self.still_masked or ()))
-        state = _retire_lease(state, self.id, self.outcomes, self.at).with_snapshots(self.updated_snapshots)
+        state = _retire_lease(state, self.id, self.outcomes, self.at, dropped_link=self.dropped_link)
+        state = state.with_snapshots(self.updated_snapshots)
         return state.with_changes(
             quarantines=(*state.quarantines, *self.quarantines),
             pending_edr_answers=(*state.pending_edr_answers, *self.edr_answers),
@@ -506,6 +508,7 @@ def _retire_lease(
     outcomes: tuple[FunctionOutcome, ...],
     ended_at: float | None,
     successor: str | None = None,
+    dropped_link: Address | msgspec.UnsetType = msgspec.UNSET,
 ) -> FabricState:
     lease_state = state.lease_by_id(lease_id)
     if lease_state is None:
@@ -524,6 +527,7 @@ def _retire_lease(
             unmasked_reactions=lease_state.lease.unmasked_reactions,
             used_overrides=lease_state.lease.used_overrides,
             from_earlier_boot=lease_state.from_earlier_boot,
+            dropped_link=dropped_link,
         ),
         ended_at=ended_at,
         fenced_tokens=lease_state.fenced_tokens,

@@ -141,7 +141,7 @@ class SavedReporting(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PendingMask(msgspec.Struct, frozen=True, kw_only=True):
-    """A mask that its lease could not lift. The fabric lifts it when the port responds again."""
+    """A mask that its lease could not clear. The fabric clears it when the port responds again."""
 
     port: Address  # the address that it had then
     masked: tuple[str, ...]  # the mechanisms, for messages
@@ -316,6 +316,8 @@ class FunctionOutcome(msgspec.Struct, frozen=True, kw_only=True):
     changed_fields: tuple[str, ...] = msgspec.field(default=(), name="differs")
     degraded: bool = False
     layout_change: LayoutChange | msgspec.UnsetType = msgspec.UNSET
+    # Holds and resets on a real host: the kernel has removed the function meanwhile, and has added it again.
+    was_added_again: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class RetiredLease(msgspec.Struct, frozen=True, kw_only=True):
@@ -339,6 +341,8 @@ class RetiredLease(msgspec.Struct, frozen=True, kw_only=True):
     tool_running: bool | msgspec.UnsetType = msgspec.UNSET
     # The real host has rebooted since the lease was opened, so its work must not be resumed.
     from_earlier_boot: bool | msgspec.UnsetType = msgspec.UNSET
+    # For a hold below a switch: the port above that switch, if its link went down or the switch was removed.
+    dropped_link: Address | msgspec.UnsetType = msgspec.UNSET
 
 
 class Quarantine(msgspec.Struct, frozen=True, kw_only=True):

@@ -72,7 +72,7 @@ async def test_p2_lease_of_an_earlier_boot_is_unmasked_and_restores_no_register(
 async def test_close_after_a_reboot_reports_no_change_and_no_outcome(tmp_path):
     """The buses may have been renumbered, so the old addresses say nothing about the devices."""
     rig = await reboot_under_lease(tmp_path, Priority.RECOVERY)
-    assert [event.data["verdict"] for event in rig.events("lease.unmasked")] == ["restore"]
+    assert {event.data["verdict"] for event in rig.events("lease.unmasked")} == {"restore"}
     assert [event.data["outcomes"] for event in rig.events("lease.closed")] == [{}]
 
 

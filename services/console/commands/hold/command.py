@@ -1,5 +1,6 @@
 """`holdfast hold`: open the lease, run the command, release the lease, and print the verdicts."""
 
+import asyncio
 import math
 import shlex
 import shutil
@@ -26,6 +27,7 @@ from holdfast.shared.client import (
 from holdfast.shared.command.connection import add_connection_options
 from holdfast.shared.command.signals import SignalCatcher
 from holdfast.shared.health.remedies import current_remedy_target
+from holdfast.shared.keeper.messages import HoldStep
 from holdfast.shared.pcie import Address, AddressError, IdentityField, parse_slot_number
 from holdfast.shared.protocol.requests import HoldDriverPolicy
 from holdfast.shared.runtime import run_until_stopped
@@ -281,8 +283,9 @@ async def _run_under_hold(
             try:
                 code = await run(runner)
             finally:
+                ended_at = runner.ended_at.get(HoldStep.COMMAND)
                 release_code = await _release_hold(
-                    session, client, runner.step_exit_code, as_json=as_json, verbose=verbose
+                    session, client, runner.step_exit_code, as_json=as_json, verbose=verbose, ended_at=ended_at
                 )
                 if runner.command_failure:  # last, because a final "kept" reads as success
                     print_error(runner.command_failure)
@@ -290,14 +293,26 @@ async def _run_under_hold(
 
 
 async def _release_hold(
-    session: Session, client: HoldClient, exit_code: int | None, *, as_json: bool, verbose: bool
+    session: Session,
+    client: HoldClient,
+    exit_code: int | None,
+    *,
+    as_json: bool,
+    verbose: bool,
+    ended_at: float | None = None,
 ) -> int:
-    """Release the hold and print the outcome. Return its exit code, which must not hide a failure of the command."""
+    """Release the hold and print the outcome. Return its exit code, which must not hide a failure of the command.
+
+    `ended_at`: the loop time at which the command has ended, if `--after` may have run since.
+    """
+    loop = asyncio.get_running_loop()
+    ended_at = ended_at or loop.time()
     try:
         outcomes = await client.release(exit_code)
     except Failure as failure:
         print_error(str(failure))
         return failure.code
+    waited_s = loop.time() - ended_at
     for outcome in outcomes:
-        await print_outcome(session, outcome, as_json=as_json, verbose=verbose, is_hold=True)
+        await print_outcome(session, outcome, as_json=as_json, verbose=verbose, is_hold=True, waited_s=waited_s)
     return max((outcome.exit_code for outcome in outcomes), default=0)

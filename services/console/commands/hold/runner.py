@@ -33,6 +33,7 @@ class HoldRunner:
         detached_wait_s: float = DEFAULT_DAEMON_WAIT_S,
     ) -> None:
         self.command_failure = ""  # how the command failed, if it ran and only its exit code shows that
+        self.ended_at: dict[HoldStep, float] = {}  # loop times
         self._client = client
         self._signals = signals
         self._max_s = max_s
@@ -163,6 +164,7 @@ class HoldRunner:
                 self._keeper_finished = True
             case KeeperReport.ENDED:
                 self._step_process_group = None
+                self.ended_at[step] = asyncio.get_running_loop().time()
                 self._results[step] = result = self._make_step_result(name, StepResult(arguments[0]), *arguments[1:])
                 if isinstance(result, int) and result:
                     self._report_failed_step(step, StepResult(arguments[0]), result)

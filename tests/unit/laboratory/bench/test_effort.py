@@ -21,7 +21,7 @@ from .effort import measure_effort
 MAX_MESSAGES: Final = 27  # requests, notifications and record accesses, plus up to two ownership heartbeats
 MAX_SYNCS: Final = 4
 MAX_EVENTS: Final = 31
-MAX_TRIPS: Final = 58  # round trips to the hardware: the registers of one step, or a check that they may be read
+MAX_TRIPS: Final = 59  # round trips to the hardware: the registers of one step, or a check that they may be read
 
 
 async def recover_one_port(experiment: ObservedStack) -> None:

@@ -1,5 +1,8 @@
 """Mode guard: the kernel drives the ports, and Holdfast takes one over for the duration of a reset."""
 
+import json
+from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -9,17 +12,45 @@ from holdfast.shared.base.errors import ExitCode
 from holdfast.shared.protocol.events import EventType
 from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.protocol.requests import Cause
+from tests.conftest import NatsServer
 
+from .conftest import SLOTS
 from .guest import Guest, config_diff
-from .holdfast import Holdfast
+from .holdfast import Holdfast, run_holdfast
+from .kernels import Kernel
+from .links import LinkPorts
 from .packages import Suite
 from .slots import CARD_1, CARD_2, HOTPLUG_1, SLOT_1, SLOT_2, reset_with_setpci
+from .switches import (
+    ON_CARD,
+    SWITCHES,
+    WITH_BAY,
+    Switch,
+    bring_link_up,
+    read_masked_registers,
+    set_up_links,
+    take_link_down,
+)
 
 pytestmark = pytest.mark.timeout(900)  # the first to run fetches the kernel
-MODE: Final = Mode.GUARD
+DEVICES: Final = (*SLOTS, *SWITCHES)
 HOTPLUG_2: Final = f"{SLOT_2}:pcie004"
 MALFORMED_TLP: Final = 0x40000
 DISK_SIZE: Final = 64 << 20
+
+
+@pytest.fixture(scope="module")
+def links(guest: Guest, kernel: Kernel) -> LinkPorts:
+    return set_up_links(guest, kernel)
+
+
+@pytest.fixture(scope="module")
+def holdfast(
+    guest: Guest, links: LinkPorts, nats_server: NatsServer, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Holdfast]:
+    del links  # the ports must have their final registers before the fabric reads them
+    with run_holdfast(guest, nats_server, Mode.GUARD, "test-guard", tmp_path_factory.mktemp("holdfast")) as services:
+        yield services
 
 
 def test_p3_a_hold_keeps_the_device_that_a_firmware_tool_resets(guest: Guest, holdfast: Holdfast) -> None:
@@ -50,6 +81,56 @@ def test_p4_card_inserted_or_pulled_during_a_hold_is_handled_after_it(guest: Gue
     guest.plug(SLOT_2, "virtio-rng-pci")
     guest.eventually(lambda: guest.driver(CARD_2) == "virtio-pci", "the next card's driver")
     guest.eject(SLOT_2)
+
+
+def list_doctor_masks(holdfast: Holdfast) -> list[str]:
+    """Return the names of the checks that `doctor` prints for masks."""
+    _, output = holdfast.run("doctor", "--json")  # its exit code also covers other checks
+    names = (json.loads(line)["name"] for line in output.splitlines() if line.startswith("{"))
+    return [name for name in names if name.startswith("mask")]
+
+
+# It must precede the tests that use aer_inject, whose config accessors fail on a bus that is added afterwards.
+@pytest.mark.parametrize(
+    ("switch", "returns_during_hold"),
+    [
+        pytest.param(ON_CARD, False, id="on_card-returns_later"),
+        pytest.param(ON_CARD, True, id="on_card-returns_during_hold", marks=pytest.mark.long_guest),
+        pytest.param(WITH_BAY, False, id="with_bay-returns_later", marks=pytest.mark.long_guest),
+        pytest.param(WITH_BAY, True, id="with_bay-returns_during_hold"),
+    ],
+)
+def test_p2_no_mask_stays_after_the_link_above_a_switch_went_down(
+    guest: Guest, links: LinkPorts, holdfast: Holdfast, switch: Switch, returns_during_hold: bool
+) -> None:
+    before = read_masked_registers(guest, switch)
+
+    with holdfast.hold(switch.endpoint) as hold:
+        masked = {key for key, value in read_masked_registers(guest, switch).items() if value != before[key]}
+        take_link_down(guest, links, switch)
+        if returns_during_hold:
+            bring_link_up(guest, links, switch)
+    if not returns_during_hold:
+        reported = list_doctor_masks(holdfast)
+        bring_link_up(guest, links, switch)
+        assert reported == [f"mask of {switch.downstream}"]
+
+    names = {"Command", "Bridge Control", "Device Control", "Uncorrectable Error Mask", "DPC Control"}
+    if switch is WITH_BAY:
+        names.add("Slot Control")
+    assert masked == {(switch.downstream, name) for name in names}
+    with suppress(AssertionError):  # the comparison below shows the difference
+        guest.eventually(lambda: read_masked_registers(guest, switch) == before, "the original registers")
+    assert read_masked_registers(guest, switch) == before
+    guest.eventually(lambda: list_doctor_masks(holdfast) == ["masks"], "no pending mask")
+
+    code, verdict = (ExitCode.OK, "rebound") if returns_during_hold else (ExitCode.ABSENT, "removed")
+    assert hold.code == code, hold.output
+    assert f"{switch.endpoint} {verdict}" in hold.output
+    assert "kept" not in hold.output
+    assert f"the link above the switch, at {switch.root}, was not held" in hold.output
+    has_warned = f"the link above the switch {switch.upstream} is not held" in hold.output
+    assert has_warned is (switch is ON_CARD), hold.output
 
 
 def mdadm() -> str:

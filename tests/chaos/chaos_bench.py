@@ -89,7 +89,14 @@ class StateSnapshot(msgspec.Struct, frozen=True):
 class ChaosBench(Bench):
     """A stack under test whose services can be stopped at failpoints."""
 
-    def __init__(self, directory: Path, *, without: str = "", timeout_s: float = _TIMEOUT_S) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        without: str = "",
+        timeout_s: float = _TIMEOUT_S,
+        overrides: Mapping[str, str] | None = None,
+    ) -> None:
         self._orders_dir = directory / "orders"
         self._orders_dir.mkdir()
         topology = directory / "topology.toml"
@@ -99,7 +106,7 @@ class ChaosBench(Bench):
             WITHOUT_VARIABLE: without,
             "PYTHONPATH": str(REPOSITORY),
         }
-        settings = {**SETTINGS, **self.chaos_environment}
+        settings = {**SETTINGS, **(overrides or {}), **self.chaos_environment}
         super().__init__(
             ChaosStack(topology, state_dir=directory / "state", environment=settings, on_line=self._on_log_line)
         )

@@ -208,7 +208,7 @@ async def _unmask_slots(
 
 
 async def _close_quarantined_slot(slot: SavedSlot, topology: Topology) -> LeaseUnmasked:
-    """Restore only Presence Detect Changed Enable on the slot of a quarantined port."""
+    """Restore the error handling of a quarantined port, and of its slot only Presence Detect Changed Enable."""
     port = topology.find(slot.port)
     view = None if port is None else await read_port_view(port)
     if port is None or view is None:
@@ -220,10 +220,8 @@ async def _close_quarantined_slot(slot: SavedSlot, topology: Topology) -> LeaseU
     if cleared:
         await RunOperations((write_op(port, reg.SLOT_STATUS, cleared),))
     enables = slot.enables & int(reg.SlotControl.PRESENCE_CHANGED_ENABLE)
-    # If the firmware owns the Surprise Down mask, restore it while that is allowed. The lease that releases the
-    # quarantine may not.
-    masked = slot.surprise_down_masked if topology.firmware_first else None
-    to_restore = msgspec.structs.replace(slot, enables=enables, surprise_down_masked=masked, services=0)
+    # A link that is held down cannot cause Surprise Down, so that mask need not outlast the lease.
+    to_restore = msgspec.structs.replace(slot, enables=enables, services=0)
     await RunOperations(_unmask_operations(port, to_restore, topology))
     return msgspec.structs.replace(
         _make_unmasked_event(_QUARANTINED_ROW),

@@ -163,7 +163,8 @@ async def enforce_quarantines(state: FabricState, selects_port: Callable[[Addres
         slot = next((saved for saved in quarantine.slots if saved.port == quarantine.port), None)
         masked = {saved.port for lease_state in state.leases for saved in lease_state.lease.slots}
         if slot is not None and slot.port not in masked:  # otherwise a lease above masks it, and will restore it
-            await mask_slot(port, slot, keep_enabled=slot.enables & _PRESENCE_CHANGED_ENABLE)
+            hotplug_only = msgspec.structs.replace(slot, surprise_down_masked=None)
+            await mask_slot(port, hotplug_only, keep_enabled=slot.enables & _PRESENCE_CHANGED_ENABLE)
         if hold_down_mechanism(await read_port_view(port)) is None:
             await hold_down_again(port)
             mechanism = hold_down_mechanism(await read_port_view(port))

@@ -54,7 +54,7 @@ async def test_close_records_quarantine_and_enables_only_presence_events(rig: Fa
         NESTED: FunctionResult.QUARANTINED,
     }
     assert rig.hardware.enables(DOWN) == PDCE
-    assert rig.hardware.surprise_down_masked(DOWN)
+    assert not rig.hardware.surprise_down_masked(DOWN)
     assert rig.hardware.get(DOWN, SLOT_STATUS) & CHANGED == 0, "what latched was our own doing"
     (record,) = (await query_leases(rig)).quarantines
     assert (record.port, record.why) == (DOWN, "three failures in a row")

@@ -50,7 +50,7 @@ async def test_lease_above_leaves_the_quarantined_subtree_alone(rig: FabricRig) 
     )
     assert rig.hardware.enables(ROOT) == ENABLES
     assert rig.hardware.enables(DOWN) == PDCE
-    assert rig.hardware.surprise_down_masked(DOWN)
+    assert not rig.hardware.surprise_down_masked(DOWN)
 
 
 async def test_lease_above_may_hold_the_port_down_without_pending_cleanup(rig: FabricRig) -> None:

@@ -123,10 +123,11 @@ def allocate_bars_and_windows(
 ) -> RegisterValuesByFunction:
     """Allocate every BAR below the slot, and return the values for the BARs and the bridge windows.
 
-    Hotplug slots on the card that are empty or slow also get a window if there is space, because a device that appears
-    in them later cannot get one. Raises CardNotReadyError if the slot's window is too small.
+    Hotplug slots on the card share the spare space, as in Linux, because a device that appears in one later cannot
+    enlarge its window. Raises CardNotReadyError if the slot's window is too small.
     """
-    for reserved in (BRIDGE_WINDOW_ALIGNMENT, 0):
+    doublings = (len(window) // BRIDGE_WINDOW_ALIGNMENT).bit_length()
+    for reserved in (*(BRIDGE_WINDOW_ALIGNMENT << shift for shift in reversed(range(doublings))), 0):
         assignments: RegisterValuesByFunction = {}
         end = _allocate_bus_resources(slot, window.start, topology, sizes, assignments, reserved)
         if end <= window.stop:
@@ -150,11 +151,11 @@ def _allocate_bus_resources(
     """
     children = topology.children(bridge)
     bars = [(size, child.address, bar) for child in children for bar, size in sizes.get(child.address, {}).items()]
-    next_address = start
+    used: list[range] = []
     for size, address, bar in sorted(bars, key=lambda need: (-need[0], need[1], need[2].offset)):
-        next_address = _align_up(next_address, size)  # a BAR's size is its alignment
-        assignments.setdefault(address, {})[bar] = next_address
-        next_address += size
+        used.append(_find_first_fit(start, size, used))
+        assignments.setdefault(address, {})[bar] = used[-1].start
+    next_address = max((span.stop for span in used), default=start)
     for child in children:
         if child.kind.is_bridge:
             base = _align_up(next_address, BRIDGE_WINDOW_ALIGNMENT)
@@ -167,6 +168,15 @@ def _allocate_bus_resources(
             if end > base:  # an empty window takes no space
                 next_address = end
     return next_address
+
+
+def _find_first_fit(start: int, size: int, used: list[range]) -> range:
+    """Return the lowest free place for a BAR, whose size is its alignment. It may be the gap before a larger one."""
+    base = _align_up(start, size)
+    for span in sorted(used, key=lambda span: span.start):
+        if base < span.stop and span.start < base + size:
+            base = _align_up(span.stop, size)
+    return range(base, base + size)
 
 
 def _align_up(value: int, alignment: int) -> int:

@@ -4,12 +4,17 @@ This happens at startup and when the hardware returns. On a real host it also ha
 kernel and its drivers write config space without the fabric.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import msgspec
 
 from holdfast.services.fabric.ledger.discovery import EnumerationResult, make_stand_in, merge_snapshots
-from holdfast.services.fabric.ledger.effects import EnumerateFunctions, ListKernelFunctions, PersistEntry
+from holdfast.services.fabric.ledger.effects import (
+    EnumerateFunctions,
+    ListKernelFunctions,
+    PersistEntry,
+    QueryResources,
+)
 from holdfast.services.fabric.ledger.entries import FunctionsEnumerated, FunctionsUpdated, LeaseGranted
 from holdfast.services.fabric.ledger.snapshot import FunctionSnapshot
 from holdfast.services.fabric.ledger.state import FabricState
@@ -112,12 +117,17 @@ async def _persist_snapshots(
 
 
 async def rescan_functions(
-    state: FabricState, changed: Address | None = None, unread: set[Address] | None = None
+    state: FabricState,
+    changed: Address | None = None,
+    unread: set[Address] | None = None,
+    *,
+    driven: Collection[Address] = (),
 ) -> FabricState | None:
     """Enumerate again, and update the snapshots. Return the new state, or None if no function responds at all.
 
     With `changed`, only the subtree of that function is read, unless it is neither known nor below a root port. In mode
-    protect, `unread` receives the functions that the kernel lists, but whose snapshots could not be taken.
+    protect, `unread` receives the functions that the kernel lists, but whose snapshots could not be taken. The functions
+    `driven` get a stand-in even if their link is down.
     """
     root = None if changed is None else _find_subtree_root(state, changed)
     enumeration: EnumerationResult = await EnumerateFunctions(None if root is None else root.address)
@@ -138,7 +148,7 @@ async def rescan_functions(
         # One that pciehp has removed is gone, also below a contained port or during the kernel's recovery.
         hidden = frozenset(address for address in hidden if address in listed or _is_masked(state, address))
     snapshots = merge_enumeration(state, discovered, hidden, scanned)
-    snapshots = await _add_stand_ins(state, snapshots, enumeration)
+    snapshots = await _add_stand_ins(state, snapshots, enumeration, driven)
     if root is not None:
         return await _persist_snapshots(state, scanned, snapshots)
     is_current = snapshots == state.snapshots and not state.snapshots_predate_boot
@@ -152,7 +162,10 @@ def _find_subtree_root(state: FabricState, function: Address) -> Function | None
 
 
 async def _add_stand_ins(
-    state: FabricState, snapshots: tuple[FunctionSnapshot, ...], enumeration: EnumerationResult
+    state: FabricState,
+    snapshots: tuple[FunctionSnapshot, ...],
+    enumeration: EnumerationResult,
+    driven: Collection[Address],
 ) -> tuple[FunctionSnapshot, ...]:
     """Add the functions without a snapshot that the kernel lists, and that read all ones although their link is up."""
     silent = enumeration.silent_endpoints.keys() - {snapshot.function.address for snapshot in snapshots}
@@ -164,7 +177,7 @@ async def _add_stand_ins(
         if state.topology.control(port.address).errors is Owner.HOLDFAST:
             continue  # on a port that Holdfast drives, hotplug removes such a card
         view = await read_port_view(port)
-        if view is None or not view.link_up:
+        if view is None or not (view.link_up or any(address in driven for address in below)):
             continue
         for address in below:
             identity = enumeration.silent_endpoints[address]
@@ -212,12 +225,17 @@ async def list_unknown_functions(state: FabricState, address: Address) -> list[A
 
 
 async def scan_before_hold(state: FabricState, request: Open) -> FabricState:
-    """Enumerate the functions whose uevent is still on its way. A new hold would overlook their drivers and users."""
+    """Add the functions that only the kernel knows, because a new hold would overlook their drivers and users.
+
+    Their uevent is still on its way, or their link is down and no hotplug driver has removed them.
+    """
     if request.priority is not Priority.HOLD or state.lease_by_id(request.id) is not None:
         return state
-    if not await list_unknown_functions(state, request.port):
+    unknown = await list_unknown_functions(state, request.port)
+    if not unknown:
         return state
-    return await rescan_functions(state, request.port) or state
+    driven = [address for address in unknown if not (await QueryResources(address)).is_driverless]
+    return await rescan_functions(state, request.port, driven=driven) or state
 
 
 async def refresh_subtree_snapshots(state: FabricState, request: Open, port: Address) -> FabricState:

@@ -17,7 +17,7 @@ from holdfast.shared.handover.protect_risks import DRIVERS_BY_KERNEL_CALL, Kerne
 from holdfast.shared.handover.reading import Symptom
 from holdfast.shared.handover.verdict import UNJUDGED_RESET_S
 from holdfast.shared.health_rules.cards import Card
-from holdfast.shared.pcie import Address, Function, Topology
+from holdfast.shared.pcie import Address, Function, Identity, Topology
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.fabric import (
     HostSupport,
@@ -337,8 +337,14 @@ class SimulatedKernel:
         """Return whether a driver is bound to a function."""
         return (device := self.devices.by_address.get(function)) is not None and device.driver is not None
 
-    def read_enumerated_identity(self, function: Address) -> None:
-        """Return None: no simulated card stays silent while its link is up."""
+    def read_enumerated_identity(self, function: Address) -> Identity | None:
+        """Return the IDs of a function as the kernel has enumerated it; None for a bridge or a virtual function."""
+        device = self.devices.by_address.get(function)
+        if device is None or device.function.spec.is_bridge or device.function.physical_function is not None:
+            return None
+        read = device.function.get_register
+        class_code, revision = divmod(read(reg.REVISION_AND_CLASS), 0x100)
+        return Identity(read(reg.VENDOR_ID), read(reg.DEVICE_ID), class_code, revision, read(reg.SUBSYSTEM))
 
     def read_drivers(self, functions: Iterable[Address]) -> dict[Address, str]:
         """Return the driver of each function that the kernel has; empty for none."""

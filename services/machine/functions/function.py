@@ -32,6 +32,7 @@ class DownstreamPortProtocol(Protocol):
     slot: SimulatedSlot | None
     clock: HardwareScheduler
     hang: Hang | None
+    is_link_cut: bool
 
     @property
     def link_age_s(self) -> float:

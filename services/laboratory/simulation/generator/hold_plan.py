@@ -39,7 +39,8 @@ def _drop_link_above_lease(rng: random.Random, plan: SimulationPlan) -> Iterator
     inner = rng.choice(inner_ports)
     bus = inner["bus"][0]
     roots = (table for table in plan.topology if table["kind"] == "root_port")
-    root = next(Address.parse(table["address"]) for table in roots if table["bus"][0] <= bus <= table["bus"][1])
+    root_table = next(table for table in roots if table["bus"][0] <= bus <= table["bus"][1])
+    root = Address.parse(root_table["address"])
     at = rng.uniform(0.0, ACTION_WINDOW_S / 2)
     requests = (
         _make_hold(rng, plan, Address.parse(inner["address"]), at),
@@ -47,7 +48,10 @@ def _drop_link_above_lease(rng: random.Random, plan: SimulationPlan) -> Iterator
         OperatorRequest(at=at, operation="reset", target=Address(root.domain, bus, 0, 0)),
     )
     yield (request := rng.choice(requests))
-    drop = Inject(what=Injection.LINK_FLAP, target=root, for_s=rng.choice(_OUTAGES_S) * rng.uniform(0.5, 1.0))
+    outage_s = rng.choice(_OUTAGES_S)
+    if "slot" not in root_table:  # nothing reports a link that returns after its recovery has failed
+        outage_s = min(_OUTAGES_S)
+    drop = Inject(what=Injection.LINK_FLAP, target=root, for_s=outage_s * rng.uniform(0.5, 1.0))
     yield HardwareInjection(at=at + rng.uniform(0.0, request.for_s), inject=drop)
 
 

@@ -313,6 +313,11 @@ class SimulationRun:
                 await asyncio.sleep(action.inject.for_s or 0.0)
 
     async def _perform_request(self, action: plan_types.OperatorRequest) -> None:
+        if action.operation == "escalate":
+            assert self.write_monitor is not None
+            port = next(table for table in self._plan.topology if table.get("bus", (0,))[0] == action.target.bus)
+            if not port.get("slot", {}).get("out_of_band_presence"):
+                self.write_monitor.probed_slots.add(Address.parse(port["address"]))
         await self._operator.perform_request(action)
 
     def _delivery_delays(self, _subject: str) -> tuple[float, ...]:

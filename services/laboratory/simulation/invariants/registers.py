@@ -31,6 +31,8 @@ class ConfigWriteMonitor:
         self.violations: list[str] = []
         self.reset_count = 0
         self.being_removed: set[Address] = set()  # ports losing their card faster than a service can notice
+        # Slots without presence pins that an operator has escalated. Only a reset tells a dead link from no card.
+        self.probed_slots: set[Address] = set()
         self._topology = topology
         self._read = read
 
@@ -40,7 +42,8 @@ class ConfigWriteMonitor:
         if function is None or not self._is_reset_write(function, offset, int.from_bytes(data, "little")):
             return
         self.reset_count += 1
-        if function.address not in self.being_removed and self._is_reset_of_empty_slot(function, offset):
+        may_be_empty = function.address in self.being_removed or function.address in self.probed_slots
+        if not may_be_empty and self._is_reset_of_empty_slot(function, offset):
             self.violations.append(f"P8: {function.address} was reset although its slot is empty")
         for slot in self._unmasked_slots(function):
             self.violations.append(f"P1: {function.address} was reset while slot {slot} was not masked")

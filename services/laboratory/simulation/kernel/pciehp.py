@@ -41,7 +41,7 @@ class PciehpModel:
         self._has_pending_event = False
         self._has_cut_power = False  # on its own account, and has not switched it on since
         self._is_enabled = bool(devices.devices_below(port.address))  # ON_STATE
-        self.has_given_up = False  # on a card whose enumeration a recovery has disturbed; Linux alone does so too
+        self.has_given_up = False  # on a card whose enumeration a fault has disturbed; Linux alone does so too
         spec = port.function.spec.slot
         disable = reg.SlotControl.IN_BAND_PRESENCE_DISABLE
         if spec is not None and spec.out_of_band_presence:
@@ -187,7 +187,10 @@ class PciehpModel:
             await self._devices.scan_bus(self.port)
         has_failed = not (has_link and self._devices.devices_below(self._address))
         was_contained |= self._devices.is_contained(self._address)
-        self.has_given_up = has_failed and (was_contained or self._recovery.reset_count != resets)
+        # The power is cut next, so a link whose outage ends later cannot train.
+        hardware = self.port.function.port
+        stays_down = self.has_power_controller and hardware is not None and hardware.is_link_cut
+        self.has_given_up = has_failed and (was_contained or stays_down or self._recovery.reset_count != resets)
         if has_failed:
             self._is_enabled = False
             if self.set_power(on=False):

@@ -17,15 +17,17 @@ HERE: Final = Path(__file__).parent
 FILES: Final = tuple(sorted(HERE.glob("*.toml")))
 # These also run on a real kernel (tests/guest/test_scenarios.py), so they use only injections that work on both.
 HOST_FILES: Final = tuple(f"host/{file.name}" for file in sorted((HERE / "host").glob("*.toml")) if file.stem != "host")
-STARTS_PROCESSES: Final = "06-removal-deadlocks-with-reset"
-# Every scenario runs in virtual time. These also always run on real processes, and the others do so in `make campaign`:
+STARTS_PROCESSES: Final = frozenset({"06-removal-deadlocks-with-reset", "switch-returns-after-hold"})
+# Every other scenario runs in virtual time. All run on real processes in `make campaign`, and these always do:
 # a recovery with a slow driver, one whose commands start processes, and one on a firmware-first host.
-ALWAYS_ON_PROCESSES: Final = frozenset({"02-late-presence-change-after-dpc", STARTS_PROCESSES, "firmware-first"})
+ALWAYS_ON_PROCESSES: Final = frozenset(
+    {"02-late-presence-change-after-dpc", "06-removal-deadlocks-with-reset", "firmware-first"}
+)
 
 
 def simulated_params() -> list[ParameterSet]:
     """Return the names of the files that run in virtual time."""
-    return [pytest.param(file.name, id=file.stem) for file in FILES if file.stem != STARTS_PROCESSES]
+    return [pytest.param(file.name, id=file.stem) for file in FILES if file.stem not in STARTS_PROCESSES]
 
 
 def process_params() -> list[ParameterSet]:

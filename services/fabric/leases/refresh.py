@@ -126,8 +126,8 @@ async def rescan_functions(
     """Enumerate again, and update the snapshots. Return the new state, or None if no function responds at all.
 
     With `changed`, only the subtree of that function is read, unless it is neither known nor below a root port. In mode
-    protect, `unread` receives the functions that the kernel lists, but whose snapshots could not be taken. The functions
-    `driven` get a stand-in even if their link is down.
+    protect, `unread` receives the functions that the kernel lists, but whose snapshots could not be taken. The
+    functions `driven` get a stand-in even if their link is down.
     """
     root = None if changed is None else _find_subtree_root(state, changed)
     enumeration: EnumerationResult = await EnumerateFunctions(None if root is None else root.address)

@@ -141,7 +141,9 @@ class KernelDeviceList:
         return [device] if above is None else [device, *self.path_to_root(above)]
 
     def find_placement(self, address: Address) -> Placement:
-        """Return the bridge above a function, as its path in sysfs shows."""
+        """Return the bridge above a function, as its path in sysfs shows, also after its card has been pulled."""
+        if (device := self.by_address.get(address)) is not None:
+            return Placement(device.function.spec.parent, device.function.physical_function is not None)
         placements = self.machine.list_placements()
         return next((Placement(above, is_virtual) for at, above, is_virtual in placements if at == address), _NOWHERE)
 

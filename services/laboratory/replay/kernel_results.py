@@ -29,8 +29,9 @@ from holdfast.shared.kernel_log import (
 )
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie.errors import Severity
+from holdfast.shared.protocol.requests import Injection
 
-from .hardware_events import LinkReset, SlotChange
+from .hardware_events import HardwareEvent, LinkReset, SlotChange
 from .plan import ReplayPlan
 from .real_host import LoggedOutcome
 
@@ -108,13 +109,14 @@ def classify_kernel_result(plan: ReplayPlan, function: Address) -> tuple[DeviceR
     def find_first(decisions: KernelOutcome | frozenset[KernelOutcome]) -> KernelDecision | None:
         return find_event(log.events, KernelDecision, after=trigger.line, what=decisions, function=ports)
 
-    gave_up = find_first(logged.CARD_LOST_OUTCOMES)
+    # The removal may be the trigger itself, or be logged just before its error.
+    gave_up = find_event(log.events, KernelDecision, what=logged.CARD_LOST_OUTCOMES, function=ports)
     no_link = find_first(KernelOutcome.NO_LINK)
     recovered = find_first(KernelOutcome.RECOVERED)
     failed = find_first(KernelOutcome.FAILED)
     removals = select_events(log.events, KernelDecision, after=trigger.line, what=KernelOutcome.REMOVED)
     removed = next((removal for removal in removals if _concerns_function(removal, function)), None)
-    removal_start = removed or gave_up
+    removal_start = removed or gave_up or _find_silent_removal(log, function, trigger)
     status = _find_status(plan, function, _diagnose_until_rescan(plan, function))
     state_text = None
     if removal_start is not None:
@@ -135,6 +137,13 @@ def classify_kernel_result(plan: ReplayPlan, function: Address) -> tuple[DeviceR
     )
     quotes = (f"{text} (line {event.line})" for event, text in evidence if event is not None)
     return result, "; ".join(filter(None, (*quotes, state_text, _describe_readdition(log, function, removal_start))))
+
+
+def _find_silent_removal(log: KernelLog, function: Address, trigger: HardwareEvent) -> LogEvent | None:
+    """Return a button press or a power fault if the function was enumerated after it, and so must have been removed."""
+    if not isinstance(trigger, SlotChange) or trigger.injection is Injection.INSERT:
+        return None
+    return trigger if find_event(log.events, logged.FunctionFound, after=trigger.line, function=function) else None
 
 
 def read_logged_outcome(plan: ReplayPlan, function: Address, result: DeviceResult) -> LoggedOutcome:
@@ -244,12 +253,12 @@ def _concerns_function(decision: KernelDecision, function: Address) -> bool:
 
 def _format_delay(start: LogEvent, event: LogEvent) -> str:
     elapsed_s = logged.seconds_between(start, event)
-    return (
-        "" if elapsed_s is None or isinstance(start, SlotChange | LinkReset) else f" {elapsed_s:.1f} s after the error"
-    )
+    if elapsed_s is None or event.line < start.line or isinstance(start, SlotChange | LinkReset):
+        return ""
+    return f" {elapsed_s:.1f} s after the error"
 
 
-def _describe_readdition(log: KernelLog, function: Address, removal_start: KernelDecision | None) -> str:
+def _describe_readdition(log: KernelLog, function: Address, removal_start: LogEvent | None) -> str:
     rediscovery = removal_start and find_event(
         log.events, logged.FunctionFound, after=removal_start.line, function=function
     )

@@ -134,3 +134,30 @@ def test_neither_a_rescan_nor_another_drive_changes_the_result(tmp_path, end, de
         "[400.3] nvme nvme6: 32/0/0 default/read/poll queues\n"
     )
     assert kernel_results(tmp_path / "log")[str(FUNCTION)][0] is result
+
+
+@pytest.mark.parametrize(
+    "messages",
+    [
+        ["pciehp: Slot(3): Card not present"],
+        ["pciehp: Slot(3): Link Down"],
+        ["pciehp: Slot(3): Power fault"],
+        [
+            "pciehp: Slot(3): Link Down",
+            "DPC: containment event, status:0x1f01 source:0x0000",
+            "AER: device recovery successful",
+        ],
+    ],
+)
+def test_card_that_pciehp_has_added_again_was_not_kept(tmp_path, messages):
+    (tmp_path / "log").write_text(
+        "".join(f"[90.{number}] pcieport 0000:00:01.0: {text}\n" for number, text in enumerate(messages))
+        + "[120.0] pcieport 0000:00:01.0: pciehp: Slot(3): Card present\n"
+        "[120.2] pci 0000:01:00.0: [144d:a826] type 00 class 0x010802\n"
+        "[120.3] nvme nvme6: pci function 0000:01:00.0\n"
+        "[120.5] nvme nvme6: 32/0/0 default/read/poll queues\n"
+    )
+    result, why = kernel_results(tmp_path / "log")[str(FUNCTION)]
+    assert result is DeviceResult.LOST
+    assert "added again as nvme6" in why
+    assert "after the error" not in why

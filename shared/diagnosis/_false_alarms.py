@@ -8,14 +8,15 @@ from collections.abc import Iterator
 from typing import Final
 
 from holdfast.shared.health.device_state import is_passthrough_driver
-from holdfast.shared.kernel_log import PCI_CORE_PREFIXES, KernelLog, LogEvent, logged, strip_prefix
+from holdfast.shared.kernel_log import PCI_CORE_PREFIXES, KernelLog, KernelOutcome, LogEvent, logged, strip_prefix
 from holdfast.shared.kernel_log.resets import ResetParser
 from holdfast.shared.pcie import Address
 
 from ._probes import PROBE_KIND
-from ._tree import InferredHierarchy, driver_family
+from ._tree import InferredHierarchy, driver_family, may_be_below
 from ._triggers import follows_closely
-from .kinds import ContextLineKind, reports_error
+from ._unrecognised import is_unrecognised
+from .kinds import NO_VFS_KIND, ContextLineKind, reports_error
 
 # A parameter of the kernel or of one module, and the kernel's notes about it.
 _MODESET_REGEX: Final = re.compile(
@@ -25,6 +26,9 @@ _MODESET_REGEX: Final = re.compile(
 _MODESETTING_DRIVERS: Final = frozenset({"amdgpu", "radeon", "i915", "xe", "nouveau", "ast", "mgag200"})
 _REFUSAL_REGEX: Final = re.compile(r"error -(?:19|22)\b")  # ENODEV and EINVAL
 _MAX_PROBE_S: Final = 15.0
+_MAX_VF_UNWIND_S: Final = 5.0  # sriov_enable() sleeps for 1 s before it returns an error
+_MAX_SLOT_STEP_S: Final = 10.0  # for pciehp to remove a card, or to give up on one
+_FAILED_START_KINDS: Final = frozenset({"slot_without_device", "link_does_not_train"})
 
 
 def drop_false_alarms(log: KernelLog, tree: InferredHierarchy, *, knows_drivers: bool) -> tuple[LogEvent, ...]:
@@ -33,7 +37,12 @@ def drop_false_alarms(log: KernelLog, tree: InferredHierarchy, *, knows_drivers:
     `knows_drivers`: the caller will see whether another driver has taken over.
     """
     lines = tuple(logged.select_events(log.events, logged.ClassifiedLine))
-    dropped = {*_list_stale_power_faults(lines, log), *_list_resets_without_carrier(lines, log)}
+    dropped = {
+        *_list_stale_power_faults(lines, log),
+        *_list_resets_without_carrier(lines, log),
+        *_list_vfs_that_never_appeared(lines),
+        *_list_starts_of_pulled_cards(log),
+    }
     by_function: dict[Address | None, list[logged.ClassifiedLine]] = {}
     for line in lines:
         by_function.setdefault(line.function, []).append(line)
@@ -67,6 +76,47 @@ def _is_refusal(attempt: list[logged.ClassifiedLine], log: KernelLog) -> bool:
 def _list_resets_without_carrier(lines: tuple[logged.ClassifiedLine, ...], log: KernelLog) -> Iterator[int]:
     parser = ResetParser()
     return (line.line for line in lines if line.at is not None and parser.is_flush(log.source_line(line.line), line.at))
+
+
+def _list_vfs_that_never_appeared(lines: tuple[logged.ClassifiedLine, ...]) -> Iterator[int]:
+    """Yield the lines in which the PCI core could not read a new VF, and so failed the request for it."""
+    unreadable = None
+    for line in lines:
+        if line.driver == "pci" and "device_unreachable" in line.kinds:
+            unreadable = line
+        elif NO_VFS_KIND in line.kinds and line.function and unreadable and unreadable.function:
+            is_its_vf = unreadable.function > line.function and unreadable.function.domain == line.function.domain
+            is_near = unreadable.function.bus - line.function.bus <= 1  # VFs may continue on the next bus
+            if is_its_vf and is_near and follows_closely(unreadable, line, _MAX_VF_UNWIND_S):
+                yield unreadable.line
+
+
+def _list_starts_of_pulled_cards(log: KernelLog) -> Iterator[int]:
+    """Yield the lines of pciehp's failed attempts to start a card that was on its way out.
+
+    Presence may drop before the link. pciehp then removes the card, finds the link still up, and logs "Link Up" without
+    "Card present" (pciehp_handle_presence_or_link_change). A card that is still there gets another attempt.
+    """
+    absences: dict[Address, LogEvent] = {}
+    attempts: dict[Address, list[LogEvent]] = {}
+    for event in log.events:
+        if (function := getattr(event, "function", None)) is None:
+            continue
+        what = getattr(event, "what", None)
+        if isinstance(event, logged.FunctionFound):
+            attempts = {port: attempt for port, attempt in attempts.items() if not may_be_below(function, port)}
+        elif what in logged.CARD_LOST_OUTCOMES or what in logged.CARD_PRESENT_OUTCOMES:
+            attempts.pop(function, None)
+            absence = absences.pop(function, None)
+            if what is KernelOutcome.CARD_NOT_PRESENT:
+                absences[function] = event
+            elif what is KernelOutcome.LINK_UP and absence and follows_closely(absence, event, _MAX_SLOT_STEP_S):
+                attempts[function] = [event]
+        elif (attempt := attempts.get(function)) and follows_closely(attempt[0], event, _MAX_SLOT_STEP_S):
+            if what is KernelOutcome.NO_LINK or not _FAILED_START_KINDS.isdisjoint(getattr(event, "kinds", ())):
+                yield from (step.line for step in (*attempt, event))
+            elif isinstance(event, logged.Retraining) or is_unrecognised(event):
+                attempt.append(event)
 
 
 def _has_successor(

@@ -16,10 +16,9 @@ from holdfast.shared.kernel_log import KernelDecision, KernelLog, LogEvent, logg
 from holdfast.shared.pcie import Address
 
 from ._tree import InferredHierarchy
-from .kinds import ContextLineKind
+from .kinds import NO_VFS_KIND, ContextLineKind
 
 MISSING_RESOURCE_KIND: Final = "hot_added_without_room"
-_SRIOV_MISSING_RESOURCE_KIND: Final = "sriov_without_resources"
 _ANY_RESOURCE_REGEX: Final = re.compile(r"\[(?:mem|io|\?\?\?) ")
 _MEMORY_RESOURCE_REGEX: Final = re.compile(r"(?P<name>(?:VF )?BAR \d+|bridge window)\b.*\[mem ")
 _STANDARD_BAR_REGEX: Final = re.compile(r"BAR [0-5]")
@@ -84,4 +83,4 @@ def _filter_newest_first(log: KernelLog, tree: InferredHierarchy) -> Iterator[Lo
         elif _STANDARD_BAR_REGEX.fullmatch(name):
             yield event
         elif _VF_BAR_REGEX.fullmatch(name) and function.bus:
-            yield msgspec.structs.replace(event, kinds=(_SRIOV_MISSING_RESOURCE_KIND,))
+            yield msgspec.structs.replace(event, kinds=(NO_VFS_KIND,))

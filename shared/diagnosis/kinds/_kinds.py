@@ -21,10 +21,11 @@ from holdfast.shared.pcie import Address
 from . import _errors, _known_failures, _recovery, _slots
 from ._claims import DeviceCondition
 from ._context import REGEXES_BY_CONTEXT, ContextLineKind
-from ._silence import Silence, names_attached_device, rate_silence
+from ._silence import Silence, names_attached_device, rate_silence, reports_failed_vf_request
 from ._wording import NVIDIA_DRIVER, PCI_DRIVERS_WITHOUT_ADDRESS, name_source, reports_error
 
 Detector: TypeAlias = Callable[[LogView], Iterator[Evidence]]  # evidence without events is ignored
+NO_VFS_KIND: Final = "sriov_without_resources"
 
 
 class FindingKind(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -179,6 +180,8 @@ def classify_line(line: LogLine, event: LogEvent | None) -> logged.ClassifiedLin
     A line that matches no kind, but may matter because of its source or its wording, gives a remark without kinds.
     """
     names = _list_matching_pattern_names(line)
+    if not names and line.function and reports_failed_vf_request(line.message):
+        names = [NO_VFS_KIND]
     if not names and (frame := _match_frame(line.message)):
         return logged.ClassifiedLine((ContextLineKind.FRAME,), is_pcie_evidence=False, driver=frame["module"])
     function = line.function or (_parse_address_in(line.message) if names or line.driver else None)

@@ -12,12 +12,13 @@ from typing import Final
 
 import msgspec
 
-from ._wording import reports_no_response
+from ._wording import names_vf_request, reports_error, reports_no_response
 
 _TABLE_FILE: Final = Path(__file__).parents[1] / "silence.toml"
 _CLAUSE_END_REGEX: Final = re.compile(r"[,;.!] | - ")
 _MAX_NAME_CHARS: Final = 16  # between the name of a value and the value
 _FAILURE_REGEX: Final = re.compile(r"fail|error|recover", re.IGNORECASE)
+_EIO_REGEX: Final = re.compile(r"-5\b")
 
 
 class Silence(IntEnum):
@@ -122,6 +123,16 @@ def names_attached_device(message: str) -> bool:
 def is_about_peripheral(message: str) -> bool:
     """Return whether a message is about something behind the function, or about a setting, and not the function."""
     return _RULES.is_about_something_else(message) and _RULES.rate(message) is Silence.NONE
+
+
+def reports_failed_vf_request(message: str) -> bool:
+    """Return whether a request for virtual functions has failed, with no sign that the physical function is silent.
+
+    EIO is no such sign here: the PCI core returns it if a VF does not appear (drivers/pci/iov.c).
+    """
+    if not (names_vf_request(message) and reports_error(message)):
+        return False
+    return _RULES.rate(_EIO_REGEX.sub("", message)) is Silence.NONE
 
 
 def rate_silence(message: str) -> Silence:

@@ -94,9 +94,11 @@ def detect_card_swap(view: LogView) -> Iterator[Evidence]:
 
 
 def detect_link_bounce(view: LogView) -> Iterator[Evidence]:
-    """Detect that a card was back sooner than a person can swap it."""
+    """Detect that a card was back sooner than a person can swap it. A failed attempt to start it does not count."""
     for swap in detect_card_swap(view):
-        if logged.is_within(swap.events[0], swap.events[1], _MIN_SWAP_S):
+        found = next(select_events(swap.events, logged.FunctionFound))
+        arrival = [event for event in swap.events if event.line < found.line][-1]
+        if logged.is_within(swap.events[0], arrival, _MIN_SWAP_S):
             yield swap
 
 

@@ -26,6 +26,8 @@ _ERROR_WORDING_REGEX: Final = re.compile(
     re.IGNORECASE,
 )
 _CANCELLATION_REGEX: Final = re.compile(r"(?<![\w.-])-125\b|cancell?ed|context (?:is|was) lost", re.IGNORECASE)
+_VFS_REGEX: Final = re.compile(r"(?i:sr-?iov)|\bVFs\b")
+_REQUEST_REGEX: Final = re.compile(r"enabl|resource", re.IGNORECASE)
 # `xdma:map_bars: `, `cxl_mem mem0: `, `[drm:f [amdgpu]] ` or `[qed_mcp_cmd:12(eth0)]`. The name of a USB, I2C, SCSI or
 # platform device has punctuation, and so has the tag of a process.
 _SOURCE_REGEX: Final = re.compile(r"\[drm:\S+ \[(\w+)\]\]|\[([a-z][a-z0-9]+)[_\]:]|([a-z][\w-]*|WARNING)(?: \w+)?:")
@@ -54,6 +56,11 @@ def reports_refusal(message: str) -> bool:
 def reports_cancellation(message: str) -> bool:
     """Return whether a message is about a job that an earlier reset has cancelled."""
     return _CANCELLATION_REGEX.search(message) is not None
+
+
+def names_vf_request(message: str) -> bool:
+    """Return whether a message is about enabling virtual functions, or about their resources."""
+    return bool(_VFS_REGEX.search(message) and _REQUEST_REGEX.search(message))
 
 
 def is_debug_output(text: str) -> bool:

@@ -107,3 +107,13 @@ def test_vf_of_another_driver_points_to_its_physical_function():
 )
 def test_second_physical_function_is_no_vf(lines):
     assert "Power-cycle" in advice_for(*lines, *VF_NOT_READY)
+
+
+@pytest.mark.parametrize("end", [(), (GAVE_UP.format(-19),), (GAVE_UP.format(-22),)])
+def test_page_size_from_a_register_of_all_ones_is_no_refusal(end):
+    lines = (NVME_NAME, "nvme nvme0: Minimum device page size 134217728 too large for host (65536)", *end)
+    advice = advice_for(*lines)
+    assert "read all ones" in advice
+    assert f"holdfast reset {CARD}" in advice
+    assert "refused" not in str(explain(*lines).findings)
+    assert cause_for_check(*lines) == {CARD: ""}

@@ -335,3 +335,37 @@ def test_error_of_the_function_itself_is_reported(status, message):
 
 def test_function_that_dies_soon_after_the_boot_has_started(status):
     assert status(STARTED + logged("controller is dead", 100.0)) == UNKNOWN
+
+
+NO_VF_SPACE = "not enough MMIO resources for SR-IOV"
+UNREADABLE = "!pci {}: unknown header type 7f, ignoring device"
+FAILED_VF_REQUESTS = [
+    NO_VF_SPACE,
+    f"{NO_VF_SPACE}|pci_enable_sriov failed : -12",
+    f"{NO_VF_SPACE}|[drm] *ERROR* Failed to enable 7 VFs (-ENOMEM)",
+    "can't enable 32 VFs (bus 04 out of range of [bus 03])|Failed to enable SR-IOV: -12",
+    "Not enough resources for 96 VFs, err -28",
+    f"{UNREADABLE.format(f'{str(DRIVE)[:-1]}2')}|acme_sriov_enable: failed with -5",
+]
+
+
+@pytest.mark.parametrize("start", [STARTED, ""], ids=["whole boot", "excerpt"])
+@pytest.mark.parametrize("messages", FAILED_VF_REQUESTS)
+def test_failed_request_for_vfs_is_only_a_note(status, start, messages):
+    log = start + logged(messages)
+    assert status(log) == OK
+    assert [finding.kind for finding in diagnose_text(log).findings] == ["sriov_without_resources"]
+
+
+@pytest.mark.parametrize(
+    "messages",
+    [
+        "Adapter removed|Failed to enable SR-IOV: -5",
+        f"{NO_VF_SPACE}|probe with driver acme failed with error -12",
+        "Failed to enable SR-IOV: firmware not responding",
+        "Failed to enable SR-IOV: -110",
+        f"{UNREADABLE.format(DRIVE)}|Failed to enable SR-IOV: -5",
+    ],
+)
+def test_failed_request_for_vfs_hides_no_fault_of_the_physical_function(status, messages):
+    assert status(STARTED + logged(messages)) != OK

@@ -28,7 +28,7 @@ from holdfast.services.fabric.ledger_watch import watch_ledger
 from holdfast.services.fabric.linux.linux_hardware import LinuxHardware, find_startup_obstacle
 from holdfast.services.fabric.mailbox import RequestWithRole, build_endpoints
 from holdfast.services.fabric.port_owner import DisabledResetStore
-from holdfast.services.fabric.rules.modes import has_changes_to_undo
+from holdfast.services.fabric.rules.modes import has_changes_to_undo, may_undo
 from holdfast.services.fabric.server import FabricServer
 from holdfast.shared.base.backoff import Backoff
 from holdfast.shared.protocol import Reason, make_refusal, subjects
@@ -55,6 +55,7 @@ from holdfast.shared.runtime.service import ServiceContext, ServiceProcess, laun
 from holdfast.shared.settings.target import REMOTE_SERVER_WARNING, is_remote_server
 
 _NAME_TAKEN_MESSAGE: Final = "another fabric service is already serving this host name"
+_PENDING_MASK_WAIT_S: Final = 2.0  # for the start of the fabric, which tries each pending mask
 _PUT_BACK_POLL_S: Final = 0.2  # between two checks for remaining leases and ports
 _PUT_BACK_TIMEOUT_S: Final = 150.0  # after the last tool exits: lease expiry, plus a minute for a slow device
 _SOCKET_PATH_MAX: Final = 107  # bytes: sun_path of unix(7), less the NUL at its end
@@ -121,7 +122,7 @@ async def close_leases_and_return_ports(program: ServiceProcess) -> int:
             "fabric", settings.hosts[0], unconnected_bus, settings, None, stopping, program.metrics
         )
         with open_exclusive_ledger(settings) as ledger:
-            if not has_changes_to_undo(ledger.state):
+            if not may_undo(ledger.state):
                 return EXIT_OK
             serving = asyncio.create_task(
                 run_fabric(context, open_hardware(settings, ledger), ledger, protect_slots=False)
@@ -134,6 +135,8 @@ async def close_leases_and_return_ports(program: ServiceProcess) -> int:
                 await wait_for_first(serving, timeout_s=_PUT_BACK_POLL_S)
                 if program.stopping.is_set():
                     break
+            if ledger.state.masks and not program.stopping.is_set():
+                await wait_for_first(serving, timeout_s=_PENDING_MASK_WAIT_S)
             stopping.set()
             await serving
             return EXIT_FAILED if has_changes_to_undo(ledger.state) else EXIT_OK
@@ -151,7 +154,7 @@ def open_hardware(settings: Settings, ledger: Ledger) -> Hardware:
         return GuardedHardware(SimulatorClient(str(settings.machine_socket)))
     return LinuxHardware(
         settings.mode,
-        lambda: has_changes_to_undo(ledger.state),
+        lambda: may_undo(ledger.state),
         owned_ports=settings.own_ports,
         disabled_resets=DisabledResetStore(ledger),
         run_dir=settings.run_dir,

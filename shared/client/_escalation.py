@@ -89,6 +89,7 @@ class Escalator:
         self._driven: set[Address] = set()
         self._reports: list[StepReport] = []
         self._outcomes: list[Outcome] = []
+        self._once_lost: set[str] = set()  # below a switch
         self._has_been_unlisted = False
         self._has_seen_fault = False
         self._skipped = ""
@@ -299,6 +300,7 @@ class Escalator:
 
     async def _add_lost_devices(self, reading: CardStatus) -> CardStatus:
         if lost := await find_lost_devices(self._session, self.card, reading):
+            self._once_lost.update(lost)
             return msgspec.structs.replace(reading, lost=lost, why=f"it responds, but has lost {', '.join(lost)}")
         return reading
 
@@ -415,7 +417,7 @@ class Escalator:
             return {str(self.card): Verdict.REMOVED}
         if last.state is not CardState.WORKING or last.blocked_by is not None:
             return {str(self.card): Verdict.FAILED if last.is_detected else Verdict.REMOVED}
-        verdicts = dict.fromkeys(last.lost, Verdict.FAILED)
+        verdicts = {address: Verdict.FAILED if address in last.lost else Verdict.REBOUND for address in self._once_lost}
         for address in (str(function.address) for function in last.functions):
             is_kept = all(outcome.verdicts.get(address) is Verdict.KEPT for outcome in self._outcomes)
             verdicts[address] = Verdict.KEPT if is_kept and not self._has_been_unlisted else Verdict.REBOUND

@@ -30,6 +30,7 @@ _HOTPLUG_SERVICE_NAME: Final = re.compile(r".*:pcie.04")
 _READ_FLAGS: Final = os.O_RDONLY | os.O_CLOEXEC
 _SCAN_LOOKAHEAD: Final = 32  # functions
 _PROMPT_READ_S: Final = 0.002
+_BUS_RESET_S: Final = 0.025  # pci_reset_secondary_bus() sleeps for 2 ms, which may take two ticks
 _MAX_RESET_READS: Final = 20
 
 T = TypeVar("T")
@@ -199,6 +200,9 @@ def wait_for_resets(directories: Sequence[Path]) -> None:
     do not respond are read only once, as each read takes a timeout.
     """
     functions = [_find(directory) for directory in directories]
+    _run(_guard.watch_links(functions))
+    if any(function.parent is not None and function.parent.link.state is LinkState.HELD_DOWN for function in functions):
+        time.sleep(_BUS_RESET_S)  # no read is made during the pulse of a bus reset, so none would block
     for _ in range(_MAX_RESET_READS):
         _run(_guard.await_links(functions))
         deadline = time.monotonic() + _PROMPT_READ_S * len(functions)

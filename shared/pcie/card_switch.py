@@ -1,7 +1,7 @@
 """Guess whether a port belongs to a card's own switch, as on many GPUs and FPGAs.
 
-Config space does not show where a card ends. So the guess may choose a message or a piece of advice, and never widens
-a lease.
+Config space does not show where a card ends. So the guess may choose a message, a piece of advice, or whether an
+escalation of that very switch has succeeded. It never widens a lease.
 """
 
 from collections.abc import Iterable

@@ -330,7 +330,7 @@ def _check_masks(ports: Sequence[AssessedPort], pending: Sequence[PendingMask]) 
     yield from map(_describe_pending_mask, pending)
     slots = [entry for entry in ports if entry.port.function.hotplug_capable]
     orphans = [entry.port.function for entry in slots if any(item.check == _MASK_CHECK for item in entry.problems)]
-    if not orphans and not pending:
+    if not orphans:
         yield CheckResult("masks", CheckStatus.OK, f"no slot is masked without a lease ({len(slots)} checked)")
     for slot in orphans:
         details = "is masked without a lease, so a removal would go unnoticed; run `holdfast audit --fix`"

@@ -11,6 +11,7 @@ from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.client import Session, resolve_device
 from holdfast.shared.command.connection import session_command
 from holdfast.shared.pcie import Address, Function, format_hex_dump
+from holdfast.shared.protocol.fabric import list_reserved_functions
 from holdfast.shared.terminal.output import print_status
 from holdfast.shared.terminal.parameters import Argument
 
@@ -29,12 +30,17 @@ async def dump(
     addresses = [resolve_device(name, topology, devices) for name in names] or [
         function.address for function in topology
     ]
+    reserved = list_reserved_functions((await session.leases()).leases, topology)
     texts = []
     for address, config in zip(addresses, await session.dump(addresses), strict=True):
         if config.strip(_ALL_ONES):
             texts.append(format_as_lspci(address, topology.find(address), config))
+        elif address in reserved:
+            print_status(f"{address} is not read while it is held, reset or recovered; skipped")
         else:
             print_status(f"{address} does not respond; skipped")
+    if not texts and not reserved.isdisjoint(addresses):
+        raise Failure(ExitCode.HELD, "nothing to dump until the lease has closed; see `holdfast lease list`")
     if addresses and not texts:
         raise Failure(ExitCode.ABSENT, "nothing to dump: the device is removed or in reset; see `holdfast status`")
     sys.stdout.write("\n".join(texts))

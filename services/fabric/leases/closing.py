@@ -62,7 +62,7 @@ from .bar_sizing import undo_interrupted_sizing
 from .commands import find_closed_by_holder, validate_fencing_token
 from .opening import apply_masks
 from .pending_masks import clear_pending_masks, find_still_masked
-from .refresh import rescan_functions
+from .refresh import list_unknown_functions, rescan_functions
 from .removed_functions import (
     add_removed_functions,
     drop_removed_functions,
@@ -171,13 +171,14 @@ async def finish_close(state: FabricState, lease_id: str) -> tuple[CloseReply, F
         pending_callbacks=_callbacks_left_pending(state, lease, closed.outcomes),
         at=await GetMonotonicTime(),
         still_masked=await find_still_masked(state, lease) or msgspec.UNSET,
-        dropped_link=find_dropped_link_above(state, lease_state, closed.outcomes) or msgspec.UNSET,
+        dropped_link=await find_dropped_link_above(state, lease_state) or msgspec.UNSET,
     )
     state = await _record_pending_rebinds(state, lease, lease_state.quarantine_ports)
     outcomes = {str(outcome.function): (str(outcome.result), *outcome.changed_fields) for outcome in closed.outcomes}
     closed_event = make_event(LeaseClosed(outcomes=outcomes), lease.port, lease.id, lease.cause)
     state = await PersistEntry(retired, events=(closed_event,))
-    if _needs_rescan(state, closed.outcomes):
+    # The virtual functions of a leased card cannot be enumerated until it may be read again.
+    if _needs_rescan(state, closed.outcomes) or await list_unknown_functions(state, lease.port):
         state = await rescan_functions(state, lease.port) or state
     state = await clear_pending_masks(state, topology.path_to_root(lease.port).__contains__)
     return Closed(lease=lease.ref, outcomes=closed.outcomes), await send_edr_answers(state)

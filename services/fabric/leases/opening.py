@@ -19,7 +19,7 @@ from holdfast.services.fabric.ledger.entries import LeaseGranted
 from holdfast.services.fabric.ledger.state import EventRecorded, FabricState
 from holdfast.services.fabric.rules.driver_resets import find_awaited_unbinds, list_postponed_slots, list_slots_to_mask
 from holdfast.services.fabric.rules.in_use import list_risks
-from holdfast.services.fabric.rules.link_above import describe_unheld_link
+from holdfast.services.fabric.rules.link_above import describe_unheld_link, list_bridges_above
 from holdfast.services.fabric.rules.masking import describe_masked_slots, mask_slots
 from holdfast.shared.pcie import Topology
 from holdfast.shared.protocol import Refused
@@ -70,7 +70,9 @@ async def _admit_and_grant(candidate: Candidate) -> OpenReply:
     lease = await build_lease(state, candidate)
     if candidate.existing is None:
         awaited = await find_awaited_unbinds(state, request, candidate.port) or msgspec.UNSET
-        lease = msgspec.structs.replace(lease, awaited_unbinds=awaited, token=await AllocateFencingToken())
+        above = await list_bridges_above(state, request, candidate.port) or msgspec.UNSET
+        token = await AllocateFencingToken()
+        lease = msgspec.structs.replace(lease, awaited_unbinds=awaited, bridges_above=above, token=token)
     preempted = tuple(below.id for below in candidate.overlap.preempted)
     granted = LeaseGranted(
         lease=lease,

@@ -4,13 +4,15 @@ A hold never widens itself. A mask above would leave the switch unrestored, and 
 the user has not named.
 """
 
-from collections.abc import Iterable
 from typing import Final
 
+from holdfast.services.fabric.ledger.effects import QueryResources
 from holdfast.services.fabric.ledger.state import FabricState, OpenLeaseState
-from holdfast.shared.pcie import Address
+from holdfast.shared.pcie import Address, is_answered
 from holdfast.shared.pcie.card_switch import find_card_switch
-from holdfast.shared.protocol.fabric import FunctionOutcome, FunctionResult, Open, Priority, Role
+from holdfast.shared.pcie.registers import VENDOR_ID
+from holdfast.shared.protocol.config_access import read_op, run_operations
+from holdfast.shared.protocol.fabric import BridgeAbove, Open, Priority, Role
 from holdfast.shared.protocol.requests import Cause
 from holdfast.shared.recovery import read_link_down_reactions
 
@@ -37,22 +39,40 @@ async def describe_unheld_link(state: FabricState, request: Open, port: Address)
     return (warning,)
 
 
-def find_dropped_link_above(
-    state: FabricState, lease_state: OpenLeaseState, outcomes: Iterable[FunctionOutcome]
-) -> Address | None:
-    """Return the port above the switch of a hold, if the kernel has recovered it, or the held port has not lasted."""
-    lease = lease_state.lease
-    # By bus numbers, because the kernel may have removed the switch.
-    above = [function.address for function in state.topology if function.is_port and function.routes_to(lease.port)]
-    if lease.priority is not Priority.HOLD or not above:
+async def list_bridges_above(state: FabricState, request: Open, port: Address) -> tuple[BridgeAbove, ...]:
+    """Return the bridges above the port of a hold, from the root port down."""
+    path = state.topology.path_to_root(port)[1:] if request.priority is Priority.HOLD else ()
+    return tuple([BridgeAbove(address, await _read_inode(state, address)) for address in reversed(path)])
+
+
+async def find_dropped_link_above(state: FabricState, lease_state: OpenLeaseState) -> Address | None:
+    """Return the highest port above a hold that the kernel has recovered, or whose switch has not lasted."""
+    bridges = lease_state.lease.bridges_above or ()
+    if not bridges or lease_state.from_earlier_boot:
         return None
-    first_token = min((lease.token, *lease_state.fenced_tokens))
-    later = [(item.lease.token, item.lease.role, item.lease.port, item.lease.cause) for item in state.leases]
-    later += [(item.token, item.role, item.port, item.retired.lease.cause) for item in state.ended_leases]
-    was_recovered = any(
-        token > first_token and role is Role.KERNEL and port in above and cause in _CAUSES_WITH_LINK_DOWN
-        for token, role, port, cause in later
-    )
-    own = (outcome for outcome in outcomes if outcome.function == lease.port)
-    is_lost = any(outcome.result is not FunctionResult.RECOVERED or outcome.was_added_again for outcome in own)
-    return max(above) if was_recovered or is_lost else None
+    first_token = min((lease_state.lease.token, *lease_state.fenced_tokens))
+    leases = [(item.lease.token, item.lease.role, item.lease.port, item.lease.cause) for item in state.leases]
+    leases += [(item.token, item.role, item.port, item.retired.lease.cause) for item in state.ended_leases]
+    recovered = {
+        port
+        for token, role, port, cause in leases
+        if token > first_token and role is Role.KERNEL and cause in _CAUSES_WITH_LINK_DOWN
+    }
+    for port, upstream in zip(bridges[::2], bridges[1::2], strict=False):
+        if port.address in recovered or not await _has_lasted(state, upstream):
+            return port.address
+    return None
+
+
+async def _has_lasted(state: FabricState, bridge: BridgeAbove) -> bool:
+    """Return whether a bridge responds, and the kernel has not removed it."""
+    function = state.topology.find(bridge.address)
+    if function is None or await _read_inode(state, bridge.address) != bridge.inode:
+        return False
+    (vendor,) = await run_operations((read_op(function, VENDOR_ID),))
+    return is_answered(vendor)
+
+
+async def _read_inode(state: FabricState, address: Address) -> int:
+    inode: int = (await QueryResources(address)).inode if state.topology.has_kernel else 0
+    return inode

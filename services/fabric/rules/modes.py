@@ -67,3 +67,8 @@ def has_changes_to_undo(state: FabricState) -> bool:
     if state.taken_ports or state.disabled_resets:
         return True
     return any(not lease_state.lease.is_passive for lease_state in state.leases)
+
+
+def may_undo(state: FabricState) -> bool:
+    """Return whether mode observe may write. Nothing waits for a pending mask, because its port may never return."""
+    return has_changes_to_undo(state) or bool(state.masks)

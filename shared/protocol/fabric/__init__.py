@@ -45,6 +45,7 @@ from ._host import (
     join_stop_commands,
 )
 from ._leases import (
+    BridgeAbove,
     FunctionOutcome,
     FunctionResult,
     LayoutChange,

@@ -189,6 +189,13 @@ class PendingCallbacks(msgspec.Struct, frozen=True, kw_only=True):
         return frozenset((*self.unbind, *self.reset_prepare, *self.error_detected))
 
 
+class BridgeAbove(msgspec.Struct, frozen=True):
+    """A bridge above a held port, and the inode of its sysfs directory, which changes if it is added again."""
+
+    address: Address
+    inode: int
+
+
 class Lease(msgspec.Struct, frozen=True, kw_only=True):
     """An open lease, including its fencing token."""
 
@@ -236,6 +243,8 @@ class Lease(msgspec.Struct, frozen=True, kw_only=True):
     # Functions whose drivers may reset their slot. pciehp keeps those slots until the holder has unbound the drivers
     # and repeated its `Open`. Unset once every slot is masked.
     awaited_unbinds: tuple[Address, ...] | msgspec.UnsetType = msgspec.UNSET
+    # For a hold below a switch: from the root port down.
+    bridges_above: tuple[BridgeAbove, ...] | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def effective_client_timeout_s(self) -> float:

@@ -123,3 +123,38 @@ async def test_card_that_stays_silent_after_a_hold_gets_a_reset_as_advice():
         result = await host.hold([shapes.PLAIN_GPU.device, "--drivers", "unbind"], tool)
         assert result.exit_code == ExitCode.FAILED
         assert "--escalate" in result.output
+
+
+@modes
+async def test_result_names_the_link_that_dropped_above_two_switches(mode):
+    shape = shapes.CONNECTX_WITH_GPU
+    async with start_host(shape, mode) as host:
+
+        async def tool():
+            await host.drop_link(shape.slot)
+            await asyncio.sleep(20)
+
+        result = await host.hold(["06:00.0", "--drivers", "keep"], tool)
+        assert f"`holdfast hold {shape.slot}` covers it" in result.output
+
+
+async def test_removal_of_only_the_held_port_is_no_loss_of_the_link_above():
+    async with start_host(shapes.BASEBOARD, Mode.GUARD) as host:
+
+        async def tool():
+            await host.devices.remove_device(host.device(shapes.BASEBOARD.slot), by_holdfast=True)
+            await host.devices.scan_bus(host.device("16:00.0"))
+            await asyncio.sleep(3)
+
+        assert HAS_DROPPED not in (await host.hold([shapes.BASEBOARD.device, "--drivers", "keep"], tool)).output
+
+
+async def test_dump_of_a_held_card_says_that_it_is_held():
+    async with start_host(shapes.PLAIN_GPU, Mode.GUARD) as host:
+
+        async def tool():
+            result = await host.run("dump", shapes.PLAIN_GPU.device)
+            assert result.exit_code == ExitCode.HELD
+            assert "does not respond" not in result.output
+
+        await host.hold([shapes.PLAIN_GPU.device, "--drivers", "keep"], tool)

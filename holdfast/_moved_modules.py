@@ -9,7 +9,6 @@ from typing import Final
 _PREFIX: Final = "holdfast.shared."
 _NEW_NAMES: Final = {
     "evaluator": "health_rules",
-    "failures": "base.errors",
     "remedies": "health.remedies",
     "settings_file": "settings.settings_file",
     "target": "settings.target",

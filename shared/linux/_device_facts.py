@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.shared.config_space.sysfs import read_start
-from holdfast.shared.handover.lost_config import has_address
+from holdfast.shared.handover.config_loss import has_address
 from holdfast.shared.health.device_state import DeviceFacts, ExportedState, is_passthrough_driver, starts_on_open
 
 from ._driver_queries import query_driver

@@ -11,7 +11,7 @@ from typing import Final, TypeGuard
 
 import msgspec
 
-from holdfast.shared.handover.lost_config import (
+from holdfast.shared.handover.config_loss import (
     ANY_ADDRESS,
     ValidAddresses,
     decode_windows,

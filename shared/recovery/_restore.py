@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from holdfast.shared.handover.lost_config import has_address, iter_memory_addresses
+from holdfast.shared.handover.config_loss import has_address, iter_memory_addresses
 from holdfast.shared.pcie import (
     Address,
     Capabilities,

@@ -28,7 +28,7 @@ from holdfast.services.fabric.rules.layout import (
     list_starts,
     list_unassigned,
 )
-from holdfast.shared.handover.lost_config import ValidAddresses
+from holdfast.shared.handover.config_loss import ValidAddresses
 from holdfast.shared.pcie import FIRMWARE_FIELDS, Address, Function, IdentityField, Topology, is_answered
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.pcie.bars import Bar
@@ -107,7 +107,7 @@ async def save_layouts(
         if not _is_on_card(function):
             return saved
         fields = await _read_fixed_fields(function)
-        return replace(saved, fixed_fields=tuple(fields.items()))
+        return replace(saved, fixed_fields=tuple(fields.items()), inode=saved.inode or 0)  # 0 without a kernel
 
     return await run_in_lockstep(*map(save, functions))
 

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from holdfast.services.fabric.hardware.interface import Resources
-from holdfast.shared.handover.lost_config import ANY_ADDRESS, ValidAddresses
+from holdfast.shared.handover.config_loss import ANY_ADDRESS, ValidAddresses
 from holdfast.shared.pcie import Function
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.pcie.bars import ROM_ADDRESS_BITS, Bar, decode_bars

@@ -18,7 +18,7 @@ import msgspec
 
 from holdfast.shared.base.backoff import Backoff
 from holdfast.shared.decisions.effects import Effect
-from holdfast.shared.handover.lost_config import decode_memory_window
+from holdfast.shared.handover.config_loss import decode_memory_window
 from holdfast.shared.pcie import SLOT_CHANGE_BITS, Address, Function, Topology, is_answered, timing
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.pcie.bars import decode_bars

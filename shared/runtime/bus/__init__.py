@@ -13,14 +13,12 @@ from ._bus import (
     Bus,
     BusAuthError,
     BusError,
-    BusStatistics,
     BusUnreachable,
     EndpointTable,
     KvRecordEntry,
     NoReply,
     NoResponders,
     NotPermitted,
-    ReceivedSummary,
     Request,
     Requester,
     StoreRejected,
@@ -28,6 +26,7 @@ from ._bus import (
     WriteIgnored,
     WrongRevision,
 )
+from ._reports import BusStatistics, ReceivedSummary
 
 if TYPE_CHECKING:
     from ._nats import NatsBus, connect

@@ -20,7 +20,7 @@ from holdfast.services.laboratory.stack.subprocess_stack import WEB_UI_PROCESS
 from holdfast.shared.base.errors import ExitCode
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as r
-from holdfast.shared.protocol import Reason, Refused, subjects
+from holdfast.shared.protocol import Reason, Refused, nats_names, subjects
 from holdfast.shared.protocol.events import EventType
 from holdfast.shared.protocol.fabric import (
     Close,
@@ -285,7 +285,7 @@ async def test_p1_a_stolen_hotplug_key_cannot_write_a_reset_bit(
 
 def inbox(secured: Bench, user: str) -> str:
     seed = Path(secured.stack.credential_environment(user)["HOLDFAST_NATS_CREDENTIAL"]).read_bytes().strip()
-    return subjects.inbox_prefix(public_key(seed))
+    return nats_names.inbox_prefix(public_key(seed))
 
 
 @pytest.mark.parametrize("asker", ["coordinator", "aer", "dpc"])

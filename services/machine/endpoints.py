@@ -23,6 +23,7 @@ from holdfast.shared.runtime.bus import Bus, EndpointTable, Request, Subscriptio
 from holdfast.shared.runtime.ports import DriverCallServer
 
 from .failure_memory import FailureMemory
+from .inject import InvalidFieldError
 from .machine import Machine
 from .topology.specs import InvalidHardwareError
 
@@ -85,6 +86,8 @@ class MachineEndpoints:
             reply = make_refusal(Reason.MALFORMED, f"`target`: {error}, or name a slot, for example slot:41")
         except InvalidHardwareError as error:
             reply = make_refusal(Reason.UNSUPPORTED, str(error))
+            if message.dry_run and isinstance(error, InvalidFieldError):
+                reply = msgspec.structs.replace(reply, has_invalid_field=True)
         else:
             what = injection.what
             reply = Injected(what=what, target=injection.target, note=note or msgspec.UNSET, dry_run=injection.dry_run)

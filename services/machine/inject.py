@@ -29,6 +29,7 @@ _RP_PIO_BITS: Final = {bit.name.lower(): bit for bit in reg.RpPio if bit.name is
 _DEFAULT_DPC_REASON: Final = "uncorrectable"
 _DEFAULT_FLAP_DURATION_S: Final = 0.05
 _ERROR_BURST_INTERVAL_S: Final = 0.01  # the board settles between two bursts of a flood
+_MAX_ERRORS_PER_BURST: Final = 100  # AER has no counters, so further errors at one instant change no register
 _DEFAULT_UNSTABLE_UPTIME_S: Final = 0.006  # how long an unstable link stays up
 _INTERRUPT_INJECTIONS: Final = frozenset({Injection.INTERRUPT, Injection.INTERRUPT_DELAY, Injection.INTERRUPT_LOST})
 _PORT_INJECTIONS: Final = frozenset(Injection) - {Injection.ERROR, Injection.DRIVER} - _INTERRUPT_INJECTIONS
@@ -38,6 +39,10 @@ _MAX_FUNCTION_NUMBER: Final = 0xFF  # §6.13: with ARI; without it only 0 to 7 a
 _INJECTIONS_UNLIMITED_AT_COUNT_ZERO: Final = frozenset({Injection.UNSTABLE_LINK})
 
 _log = structlog.get_logger()
+
+
+class InvalidFieldError(InvalidHardwareError):
+    """An injection is invalid whatever cards and drivers the machine has."""
 
 
 class FaultInjector:
@@ -74,6 +79,11 @@ class FaultInjector:
 
         Return `Injected.note`. If a delayed injection has no visible effect, that is logged when it is due.
         """
+        try:
+            _validate_fields(request)
+            _validate_names(request)
+        except InvalidHardwareError as error:
+            raise InvalidFieldError(str(error)) from error
         target = self._resolve_target(request)
         if target is None and request.target not in self._topology_addresses:
             raise InvalidHardwareError(
@@ -81,8 +91,6 @@ class FaultInjector:
             )
         if request.what is Injection.EDR and self._board.firmware is None:
             raise InvalidHardwareError("edr needs a host with firmware_first = true in its topology file")
-        _validate_fields(request)
-        _validate_names(request)
         if target is not None:
             _validate_target(request, target)
         if request.dry_run:
@@ -214,10 +222,19 @@ class FaultInjector:
         error = _parse_error(request)
         for_s = request.for_s or 0.0
         bursts = min(request.count, max(1, int(for_s / _ERROR_BURST_INTERVAL_S)))
-        obstacle = self._detect_repeatedly(target, error, request.count // bursts)
-        for index in range(1, bursts):
+        clock = self._board.clock
+        start = clock.now()
+
+        def run_burst(index: int) -> str:
+            if self._board.find_function(target.address) is not target:  # its card has been removed
+                return ""
+            if index + 1 < bursts:
+                due = start + for_s * (index + 1) / bursts
+                clock.call_later(max(0.0, due - clock.now()), partial(run_burst, index + 1))
             share = (request.count + index) // bursts  # sums up to the count
-            self._board.clock.call_later(for_s * index / bursts, partial(self._detect_repeatedly, target, error, share))
+            return max(detect_and_report_error(target, error) for _ in range(min(share, _MAX_ERRORS_PER_BURST)))
+
+        obstacle = run_burst(0)
         if obstacle:
             return f"the error is not reported, because {obstacle}"
         if self._board.firmware is not None and not _is_contained(target):
@@ -225,12 +242,6 @@ class FaultInjector:
         if not (target.caps.aer or error.uncorrectable_bits):
             return f"{target.address} has no AER capability, so it does not record which error it has corrected"
         return "a correctable error has no other severity" if request.severity and not error.uncorrectable_bits else ""
-
-    def _detect_repeatedly(self, target: SimulatedFunction, error: DetectedError, times: int) -> str:
-        """Have the target detect the error `times` times, unless its card has been removed in the meantime."""
-        if self._board.find_function(target.address) is not target:
-            return ""
-        return max(detect_and_report_error(target, error) for _ in range(times))
 
     def _trigger_dpc(self, target: SimulatedFunction, request: Inject) -> None:
         """Trigger DPC for the requested reason.

@@ -44,7 +44,7 @@ from ._outcome import (
     wait_for_outcome,
 )
 from ._previews import list_power_risks, preview_port
-from ._refusals import describe_unused_overrides, exit_code_of_verdicts, refusal_to_failure
+from ._refusals import RequestRefused, describe_unused_overrides, exit_code_of_verdicts, refusal_to_failure
 from ._root_keys import advertise_root_keys
 from ._services import ServicesReport, ServiceState, assess_services, list_instances, report_services
 from ._session import Session, requester_name

@@ -12,7 +12,7 @@ import msgspec
 from holdfast.shared.base.errors import ExitCode, Failure, UsageError
 from holdfast.shared.keeper.messages import LEASE_KEY_ENV_VARIABLE
 from holdfast.shared.pcie import Address
-from holdfast.shared.protocol import ProtocolError, from_builtins
+from holdfast.shared.protocol import ProtocolError, encode, from_builtins
 from holdfast.shared.protocol.events import Event
 from holdfast.shared.protocol.requests import Inject, Injected, Reset, ResetMethod, ResetMethodName, ResetStep
 from holdfast.shared.runtime import BusError
@@ -215,9 +215,13 @@ class HostClient(Session):
 def build_injection(fields: dict[str, Any], where: str) -> Inject:
     """Build one injection. Raises Failure, naming `where` and the field."""
     try:
-        return from_builtins(fields, Inject)
+        injection = from_builtins(fields, Inject)
+        encode(injection)
     except ProtocolError as error:
         raise UsageError(f"{where}: {error}") from error
+    except OverflowError as error:
+        raise UsageError(f"{where}: a number is over the limit of 64 bits") from error
+    return injection
 
 
 def _make_reset_failure(outcome: Outcome) -> Failure:

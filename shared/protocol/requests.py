@@ -7,6 +7,7 @@ import msgspec
 
 from holdfast.shared.health import Health
 from holdfast.shared.pcie import Address, IdentityField
+from holdfast.shared.settings.ranges import MAX_DURATION_S
 
 from ._base import Message, Refused
 
@@ -522,6 +523,8 @@ _FIELD_ALIASES: Final = {
     "override": "overrides",
 }  # the options of `holdfast inject`
 _INJECTION_NAME_ALIASES: Final = {"aer": "error"}
+_MAX_ERROR_COUNT: Final = 100_000_000
+_MAX_COUNT: Final = 2**63 - 1  # the other events only count down, and a huge count stands for "always"
 
 
 class Inject(Message, frozen=True):
@@ -555,6 +558,14 @@ class Inject(Message, frozen=True):
     # HANG: the mildest cure: "function_reset", "bus_reset" (the default), "enumeration", "slot_power", "never".
     until: str | msgspec.UnsetType = msgspec.UNSET
     dry_run: bool | msgspec.UnsetType = msgspec.UNSET  # only check the request
+
+    def __post_init__(self) -> None:
+        max_count = _MAX_ERROR_COUNT if self.what is Injection.ERROR else _MAX_COUNT
+        if self.count > max_count:
+            raise ValueError(f"`count` is over the limit of {max_count:,}")
+        for name, seconds in (("after_s", self.after_s), ("for_s", self.for_s or 0.0)):
+            if seconds > MAX_DURATION_S:
+                raise ValueError(f"`{name}` is over the limit of {MAX_DURATION_S:,} seconds (100 years)")
 
     @classmethod
     def canonical_fields(cls, fields: dict[str, Any]) -> dict[str, Any]:

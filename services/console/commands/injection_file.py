@@ -9,16 +9,15 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from holdfast.shared.base.errors import ExitCode, Failure, UsageError
-from holdfast.shared.client import HostClient, build_injection
+from holdfast.shared.client import HostClient, RequestRefused, build_injection
 from holdfast.shared.examples import RACES_DIRECTORY
 from holdfast.shared.files.limits import LimitError, decode_text, parse_toml
-from holdfast.shared.pcie import Address, parse_slot_number
+from holdfast.shared.pcie import parse_slot_number
 from holdfast.shared.protocol.requests import Inject, Injected, Injection, InjectRequest
 from holdfast.shared.terminal.output import STDIN_PATH, read_input_file
 from holdfast.shared.text.printable import escape_undecodable
 
-_CHANGES_OF_SLOTS: Final = frozenset({Injection.REMOVE, Injection.INSERT, Injection.SWAP, Injection.DRIVER})
-_FIELDS_THAT_ADD_FUNCTIONS: Final = frozenset({"vendor", "sriov"})  # a new function must be described in full
+_CHANGES_OF_STATE: Final = frozenset({Injection.REMOVE, Injection.INSERT, Injection.SWAP, Injection.DRIVER})
 
 
 class FileEntry(NamedTuple):
@@ -90,34 +89,24 @@ async def send_injection_file(session: HostClient, file: InjectionFile) -> Async
 
 
 async def _check_entries(session: HostClient, file: InjectionFile) -> None:
-    """Check every table. The present state of a slot counts only until a table changes its card or a driver."""
-    changed: list[Address] = []
-    extended: list[Address] = []  # where functions are added, which the simulator cannot check yet
+    """Check every table. The machine's present state counts only until a table changes a card or a driver."""
+    has_changed = False
     for entry in file:
-        injection = entry.injection
-        if extended and injection.card:
+        try:
+            reply = await _send_entry(session, entry, dry_run=True)
+        except Failure as failure:
+            if not (has_changed and _may_depend_on_state(failure)):
+                raise
             continue
-        names_slot = isinstance(injection, InjectRequest)
-        if not names_slot and await _is_in_slots(session, injection.target, extended):
-            continue
-        reply = await _send_entry(session, entry, dry_run=True)
-        if reply.note and not await _is_in_slots(session, reply.target, changed):
+        if reply.note and not has_changed:
             raise Failure(ExitCode.POLICY, f"{entry.label}: inject {reply.what} {reply.target}: {reply.note}")
-        if injection.what in _CHANGES_OF_SLOTS:
-            changed.append(reply.target)
-        if any(_FIELDS_THAT_ADD_FUNCTIONS & fields.keys() for fields in injection.card.values()):
-            extended.append(reply.target)
+        if entry.injection.what in _CHANGES_OF_STATE:
+            has_changed = True
 
 
-async def _is_in_slots(session: HostClient, address: Address, others: Sequence[Address]) -> bool:
-    """Return whether an address is at or below one of these ports, or the ports of these devices."""
-    if not others:
-        return False
-    if address in others:
-        return True
-    topology = await session.topology()
-    ports = (topology.lease_port(other) for other in others if topology.find(other) is not None)
-    return any(port.address == address or port.routes_to(address) for port in ports if port is not None)
+def _may_depend_on_state(failure: Failure) -> bool:
+    cause = failure.__cause__
+    return failure.code is ExitCode.POLICY and isinstance(cause, RequestRefused) and not cause.refused.has_invalid_field
 
 
 async def _send_entry(session: HostClient, entry: FileEntry, *, dry_run: bool = False) -> Injected:

@@ -12,6 +12,7 @@ from holdfast.shared.pcie import Address
 from holdfast.shared.pcie.errors import Severity
 from holdfast.shared.pcie.registers import DpcReason, RpPio
 from holdfast.shared.protocol.requests import Inject, Injection
+from holdfast.shared.settings.ranges import MAX_DURATION_S
 
 from .hardware_events import DEFAULT_FLAP_S, HardwareEvent, IncompleteError, LinkReset, SlotChange
 from .premises import PremiseSource, ReplayPremise
@@ -206,7 +207,7 @@ class InjectionPlanner:
 
     def _slot_injection(self, change: SlotChange) -> tuple[Inject, str]:
         description = f"{change.function}: {change.reason}"
-        for_s = change.for_s
+        for_s = change.for_s and min(change.for_s, MAX_DURATION_S)  # a log may have any timestamps
         evidence = f"{description}; no error or reset explains the pciehp message"
         self._add_premise(evidence, PremiseSource.INFERRED, change.line)
         if change.injection is Injection.LINK_FLAP and for_s is None:
@@ -282,7 +283,7 @@ class InjectionPlanner:
             select_events(self._view.events, logged.HostLink, after=hardware_event.line)
         ):
             if later is None or down.line < later.line:
-                drops_s = round(logged.seconds_between(up, down) or 0.0, 3)
+                drops_s = min(round(logged.seconds_between(up, down) or 0.0, 3), MAX_DURATION_S)
                 description = f"the link below {port} drops {drops_s * 1000:.0f} ms after it trains"
                 self._add_premise(f"{description}, every time from now on", PremiseSource.ASSUMED, down.line)
                 yield (

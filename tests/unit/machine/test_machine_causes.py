@@ -191,7 +191,7 @@ async def test_unstable_link_causes_surprise_down_and_dpc(bench: MachineBench) -
         (Injection.UNSTABLE_LINK, {"count": -1}, "a count of at least 1"),
         (Injection.UNSTABLE_LINK, {"for_s": -0.5}, "for_s must be .* not -0.5"),
         (Injection.LINK_FLAP, {"for_s": math.nan}, "for_s must be"),
-        (Injection.BUTTON, {"after_s": math.inf}, "after_s must be"),
+        (Injection.BUTTON, {"after_s": -math.inf}, "after_s must be"),
         (Injection.DPC, {"reason": "rp_pio", "names": ("tape_timeout",)}, "unknown rp_pio error"),
         (Injection.ERROR, {"names": ("NoSuch",)}, "unknown AER error .NoSuch"),
     ],

@@ -4,6 +4,7 @@ PYTHONPATH=. python tests/releases/make_outputs.py | xz > PATH/outputs/RELEASE.j
 """
 
 import asyncio
+import contextlib
 import json
 import sys
 
@@ -12,6 +13,7 @@ from holdfast.services.laboratory.stack.simulated_stack import capture_command_o
 from holdfast.shared.protocol.fabric import Mode
 from tests.simulation.escalation.rig import CARD, start_rig
 
+HELD = "held card"  # the commands run during a hold
 # The seat of the card, and the injection.
 FAULTS = {
     "hung switch": ("switch", "hang", "00:01.0", {"reason": "all_ones"}),
@@ -21,6 +23,7 @@ FAULTS = {
     "dead card that has lost its presence": ("in_band", "remove", CARD, {}),  # the registers are the same
     "pulled card": ("pins", "remove", CARD, {}),
     "failed driver": ("power", "hang", CARD, {}),
+    HELD: ("functions", "link_up", CARD, {}),
 }
 _COMMANDS = (
     "status", "hosts", "doctor", "audit", "topology", "leases", "quarantine list",
@@ -48,9 +51,11 @@ def record(fault):
 
     async def run(_):
         results = {}
-        async with start_rig(seat, Mode.OWN) as rig:
+        async with start_rig(seat, Mode.OWN) as rig, contextlib.AsyncExitStack() as stack:
             rig.inject(what, target, **fields)
             await asyncio.sleep(100)
+            if fault == HELD:
+                await stack.enter_async_context(rig.connect().hold(CARD, drivers="keep"))
             for command in (f"{command}{option}" for command in _COMMANDS for option in ("", " --json")):
                 code, out, err = await rig.stack.run_cli(*command.split())
                 entries = list_entries([*map(json.loads, out.splitlines())]) if "--json" in command else ()

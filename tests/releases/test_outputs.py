@@ -14,6 +14,7 @@ CHANGED = (
     r"dd729025: pulled card: reset",  # it reported no error, by mistake
     r"dd729025: .*lost its presence: reset \S+ --dry-run( --json)?: (exits 0|stderr)",
     r"7a81651d: .*lost its presence: .*--escalate.*: (exits 5|stderr)",  # the escalation may revive it
+    r".*: held card: .*--escalate --dry-run --json: .*\[function_reset\]",  # a held card is not read
 )
 
 
@@ -23,7 +24,7 @@ def test_no_released_result_is_missing(fault):
     missing = (
         f"{release}: {fault}: {command}: {item}"
         for release, recorded in RELEASES.items()
-        for command, items in recorded[fault].items()
+        for command, items in recorded.get(fault, {}).items()
         for item in sorted({*items} - {*results[command]})
     )
     assert not [line for line in missing if not re.match("|".join(CHANGED), line)]

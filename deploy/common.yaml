@@ -51,6 +51,7 @@ services:
     build: &build
       context: ..
       dockerfile: deploy/Dockerfile
+      labels: {holdfast.built-as: *image}  # deploy/compose does not build over an image that a user has named
       args:
         PYTHON_IMAGE: ${PYTHON_IMAGE:-python:3.11-slim-bookworm}
         BUILDER_IMAGE: ${BUILDER_IMAGE:-}

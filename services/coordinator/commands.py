@@ -217,7 +217,8 @@ async def _choose_reset_method(sessions: SessionTable, request: Reset | PlanRese
         )
     hold = request.lease if isinstance(request, Reset) else None
     supported = await sessions.run_read_only(supported_function_resets(function), hold)
-    report = None if request.method else await read_device_report(sessions.context, request.function)
+    is_busy = sessions.is_reserved(request.function, except_for=hold)  # then the fabric refuses the lease
+    report = None if request.method or is_busy else await read_device_report(sessions.context, request.function)
     if report is not None and report.reset_methods is not msgspec.UNSET:
         supported = limit_to_kernel_methods(supported, report.reset_methods)
     port = topology.lease_port(request.function)

@@ -200,6 +200,9 @@ class HoldClient(HoldHeartbeats):
                     break
                 await asyncio.sleep(HEARTBEAT_RETRY_S)
                 await self.wait_for_ack()
+            if not record.details.unbinds_drivers:  # a coordinator has taken the lease over without its journal
+                why = "the coordinator was interrupted before it unbound the drivers, so the command was not started"
+                raise Failure(ExitCode.HELD, f"hold {port}: {why}; try again")
             if still_bound := [
                 str(function)
                 for function, vote in record.get_votes(DriverStep.UNBIND).items()

@@ -84,6 +84,11 @@ class SessionTable(HostAccess):
                 return hold
         return None
 
+    def is_reserved(self, function: Address, except_for: str | None) -> bool:
+        """Return whether a session other than that of the lease `except_for` may be resetting a function."""
+        leases = (session.handle.lease for session in self._list_sessions() if session.handle.id != except_for)
+        return any(lease.has_function(function) for lease in leases)
+
     def _list_sessions(self) -> list[LeaseSession]:
         """Return the running sessions in a new list, which stays valid if one ends while the caller awaits."""
         return [session for session, _ in self._session_and_task_by_lease.values()]

@@ -4,10 +4,12 @@ import asyncio
 
 import pytest
 
+from holdfast.services.coordinator import commands
 from holdfast.services.laboratory.simulation.kernel.pciehp import PciehpModel
 from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.fabric import Mode
+from holdfast.shared.protocol.records import SessionDetails
 from tests.simulated import simulated
 from tests.simulation.escalation.rig import CARD, start_rig
 
@@ -34,3 +36,13 @@ async def test_tool_never_starts_under_the_new_driver(after_s, has_indicator, mo
             refusal = failure.code
         assert not driver
         assert refusal is None or (refusal is ExitCode.HELD and after_s < SETTLED_S)
+
+
+async def test_tool_does_not_start_if_the_coordinator_has_lost_the_request_to_unbind(monkeypatch):
+    """As after a takeover of the lease without its journal."""
+    monkeypatch.setattr(commands, "SessionDetails", lambda **_: SessionDetails())
+    async with start_rig("in_band", Mode.GUARD) as rig:
+        with pytest.raises(Failure, match="was not started") as failure:
+            async with rig.connect().hold(CARD, drivers="unbind"):
+                pytest.fail("the tool has started")
+        assert failure.value.code is ExitCode.HELD

@@ -126,7 +126,8 @@ class SimulatedOperator:
                 entry = await self._bus.get(subjects.recovery_key(self._host, action.target))
                 record: RecoveryRecord | None = None if entry is None else decode(entry.value, RecoveryRecord)
                 if record is not None and record.lease == heartbeat.lease and record.step not in _STEPS_BEFORE_READY:
-                    return requests.Vote.DISCONNECT not in record.get_votes(requests.DriverStep.UNBIND).values()
+                    votes = record.get_votes(requests.DriverStep.UNBIND).values()
+                    return record.details.unbinds_drivers and requests.Vote.DISCONNECT not in votes
             await asyncio.sleep(_RETRY_S)
         return False
 

@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 from rich.text import Text
 
+from holdfast.services.console.silent_holds import describe_silent_client
 from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.client import (
     ServicesReport,
@@ -355,6 +356,8 @@ def _check_expired_leases(lease_list: LeaseList) -> Iterator[CheckResult]:
     expired = [lease for lease in lease_list.leases if lease.has_expired]
     if not expired:
         yield CheckResult("leases", CheckStatus.OK, f"{len(lease_list.leases)} open, none expired")
+    for lease in (lease for lease in lease_list.leases if lease.has_silent_client and not lease.has_expired):
+        yield CheckResult(f"lease {lease.id}", CheckStatus.WARNING, describe_silent_client(lease))
     for lease in expired:
         since = f"no heartbeat from {lease.holder} for {lease.heartbeat_age_s:.1f} s"
         details = f"{since}; {lease.port} stays masked until a coordinator takes over; check that one is running"

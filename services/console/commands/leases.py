@@ -8,6 +8,7 @@ import msgspec
 from rich.text import Text
 
 from holdfast.services.console.outcome import StepsOption, request_and_print_recovery
+from holdfast.services.console.silent_holds import describe_silent_client
 from holdfast.shared.base.errors import ExitCode, Failure, UsageError
 from holdfast.shared.client import Session, requester_name, resolve_lease_id
 from holdfast.shared.command.connection import add_connection_options, call_with_client, run_and_exit, session_command
@@ -57,10 +58,9 @@ async def list_leases(session: Session, *, as_json: JsonOption = False) -> None:
         return
     rows = []
     for lease in lease_list.leases:
-        last_heartbeat = Text(
-            f"{lease.heartbeat_age_s:.1f} s ago",
-            style="red" if lease.heartbeat_age_s > lease.heartbeat_timeout_s else "",
-        )
+        heartbeat_age_s = max(lease.heartbeat_age_s, lease.client_heartbeat_age_s or 0.0)
+        is_late = heartbeat_age_s > lease.heartbeat_timeout_s
+        last_heartbeat = Text(f"{heartbeat_age_s:.1f} s ago", style="red" if is_late else "")
         priority = lease.priority.name.lower()
         age = f"{lease.age_s:.1f} s"
         slots = tuple(slot.port for slot in lease.slots)
@@ -69,6 +69,8 @@ async def list_leases(session: Session, *, as_json: JsonOption = False) -> None:
     print_table(
         columns, rows, empty="no open leases", optional_columns=("PRIORITY", "MASKED SLOTS", "LAST HEARTBEAT", "HOLDER")
     )
+    for lease in (lease for lease in lease_list.leases if lease.has_silent_client):
+        print_status(f"{lease.id}: {describe_silent_client(lease)}")
     for quarantine in lease_list.quarantines:
         print_status(f"{quarantine.port} is quarantined: {quarantine.why}; see `holdfast quarantine list`")
     for delay in lease_list.delays or ():

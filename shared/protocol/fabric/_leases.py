@@ -258,6 +258,11 @@ class Lease(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     @property
+    def has_silent_client(self) -> bool:
+        """Whether a hold's client has missed its heartbeats. The hold lasts until `effective_client_timeout_s`."""
+        return (self.client_heartbeat_age_s or 0.0) > self.heartbeat_timeout_s
+
+    @property
     def has_expired(self) -> bool:
         """Whether the heartbeat timeout has passed."""
         return self.heartbeat_age_s > self.heartbeat_timeout_s

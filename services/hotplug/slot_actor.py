@@ -276,6 +276,7 @@ class SlotActor(DeviceTrackingActor):
                 why=decision.why,
                 on_request=decision.is_power_request,
                 requested_by=decision.requested_by,
+                is_resumed=decision.is_resumed or msgspec.UNSET,
             )
             self.context.events.publish(event, self.port, lease=lease)
 

@@ -134,7 +134,10 @@ def _describe_fault(group: Sequence[AuditFinding], port: Function | None, observ
     cause = _find_cause(group, port, observation)
     if cause is FaultCause.SILENT and port is not None and _is_first_function_working(group, port, observation):
         cause = FaultCause.MISSING_FUNCTION
-    fault = Fault(cause, name, port, is_switch=is_switch, is_read_only=observation.is_read_only)
+    looks_empty = port is not None and _is_slot_empty(port, observation, has_failed=False)
+    fault = Fault(
+        cause, name, port, is_switch=is_switch, looks_empty=looks_empty, is_read_only=observation.is_read_only
+    )
     fault = _add_wait(fault, {item.function for item in group}, observation)
     return fault if address is None else _add_device(fault, address, observation)
 

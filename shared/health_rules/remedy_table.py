@@ -49,6 +49,7 @@ class Fault(msgspec.Struct, frozen=True):
     port: Function | None = None
     identity: Identity | None = None
     is_switch: bool = False
+    looks_empty: bool = False  # its slot detects no card, but presence there only follows the link
     others: tuple[str, ...] = ()  # the other devices below its port
     physical_function: Address | None = None
     is_passed_through: bool = False
@@ -223,6 +224,9 @@ _ROWS: Final = (
     # The resets
     _Row(lambda fault: fault.cause is FaultCause.SLOW_LINK,
          RemedyAction.RETRAIN, "a bus reset retrains the link", "stop using the device{with_others}, and run", _reset),
+    _Row(lambda fault: fault.looks_empty,
+         RemedyAction.ESCALATE, "no card is detected in {slot}, but a dead card looks the same",
+         "insert the card; if it is still there, a reset may bring it back{with_others}: run", _escalate),
     _Row(lambda _: True,
          RemedyAction.ESCALATE, "a reset may bring it back{with_others}", "{if_broken}run", _escalate),
 )  # fmt: skip

@@ -20,7 +20,7 @@ from holdfast.shared.protocol.events import (
 from holdfast.shared.protocol.records import Verdict
 
 from .chronology import SentenceBuilder, order_events
-from .outage import ERROR_CAUSES, find_final_verdicts, find_outage_start
+from .outage import ERROR_CAUSES, INHERITED_EVENT_TYPES, find_final_verdicts, find_outage_start
 from .text import EVENT_FORMATS, CauseOrConsequence, get_event_reason
 
 RELATED_EVENT_WINDOW_S: Final = 1.0  # before and after the lease, for events of the same ports
@@ -31,7 +31,6 @@ ACTIVITY_BY_START_EVENT: Final = {
     EventType.RECOVERY_WAITING: "recovery",
 }
 _RECOVERED_VERDICTS: Final = frozenset({Verdict.KEPT, Verdict.REBOUND})
-_LINK_RETURN_EVENTS: Final = frozenset({EventType.CONTAINMENT_RELEASED, EventType.LINK_UP})
 _ACTIVITY_BY_END_EVENT: Final = {
     EventType.LEASE_CLOSED: "lease",
     EventType.LEASE_PREEMPTED: "lease",
@@ -86,8 +85,8 @@ class LeaseFootprint(NamedTuple):
         """Return whether an event that does not name this lease belongs to it, judging by its port and time."""
         if str(event.port) not in self.addresses:
             return False
-        if event.lease is not None:  # an earlier lease of the same outage may have brought the link back
-            return event.what in _LINK_RETURN_EVENTS and self.outage_start < event.at < self.start
+        if event.lease is not None:
+            return event.what in INHERITED_EVENT_TYPES and self.outage_start < event.at < self.start
         relation = EVENT_FORMATS[EVENT_DATA_CLASSES[event.what]].relation
         after = (event.at - self.end).total_seconds()
         if event.at < self.start:
@@ -116,6 +115,12 @@ def is_lease_finished(events: Iterable[Event], lease: str) -> bool:
     begun = {ACTIVITY_BY_START_EVENT[event_type] for event_type in event_types if event_type in ACTIVITY_BY_START_EVENT}
     ended = {_ACTIVITY_BY_END_EVENT[event_type] for event_type in event_types if event_type in _ACTIVITY_BY_END_EVENT}
     return bool(ended) and begun <= ended
+
+
+def has_lost_start(events: Iterable[Event], lease: str) -> bool:
+    """Return whether the events show the end of a fabric's lease, but not its start, which has expired from the log."""
+    event_types = {event.what for event in events if event.lease == lease}
+    return EventType.LEASE_CLOSED in event_types and EventType.LEASE_OPENED not in event_types
 
 
 class LeaseLogLine(msgspec.Struct, frozen=True):

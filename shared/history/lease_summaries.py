@@ -1,7 +1,7 @@
 """Summarize a host's recent recoveries, resets, holds and slot operations from their events. No I/O."""
 
 from collections import Counter, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from itertools import count, islice
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -19,7 +19,7 @@ from .escalations import find_conclusion, find_escalation_id, starts_search
 from .event_table import EventRow, build_error_row, build_lease_row, count_error, is_error
 from .lease_log import LeaseFootprint, add_related_events, is_lease_finished
 from .masks import is_unmasking, list_masked_slots
-from .outage import OUTAGE_EVENT_TYPES, find_final_verdicts, find_successor
+from .outage import CONTEXT_EVENT_TYPES, find_final_verdicts, find_successor
 
 NO_NEW_DEVICE_LABEL: Final = "Ended without a new device"  # hotplug may add it after the lease
 MAX_SUMMARIES: Final = 100  # that a browser has to keep
@@ -153,12 +153,12 @@ class RecentActivity:
                 self.findings.popleft()
 
     def _add_context(self, event: Event) -> None:
-        if event.lease is None or event.what in OUTAGE_EVENT_TYPES:
+        if event.lease is None or event.what in CONTEXT_EVENT_TYPES:
             if event.port not in self._context_by_port:
                 size = _MAX_CONTEXT_EVENTS_PER_PORT
                 self._context_by_port[event.port] = deque(maxlen=size), deque(maxlen=size)
             others, outages = self._context_by_port[event.port]
-            queue = outages if event.what in OUTAGE_EVENT_TYPES else others
+            queue = outages if event.what in CONTEXT_EVENT_TYPES else others
             queue.append((next(self._arrival_numbers), event))
         if event.lease is not None and (event.lease not in self._context_by_lease or event.what in _END_EVENTS):
             self._context_by_lease.setdefault(event.lease, {}).update(self._get_context(event.port))
@@ -285,6 +285,18 @@ def _describe_final_outcome(lease_events: Sequence[Event]) -> tuple[str | None, 
     )
 
 
+def find_worst_verdict(lease_events: Iterable[Event]) -> Verdict | None:
+    """Return the worst verdict below a lease's port, or else that of the port; None before its recovery has ended."""
+    closings = [event for event in lease_events if event.what is EventType.RECOVERY_CLOSED]
+    verdicts = find_final_verdicts(closings)
+    below = [verdict for name, verdict in verdicts.items() if name != str(closings[0].port)]
+    return max(below or verdicts.values(), key=_VERDICTS_BY_SEVERITY.index, default=None)
+
+
+def _is_switched_off(lease_events: Iterable[Event]) -> bool:
+    return any(closed.is_switched_off for event in lease_events if (closed := event.read(events.LeaseClosed)))
+
+
 def _describe_outcome(lease_events: Sequence[Event]) -> tuple[str | None, bool | None]:
     """Return the label of the worst verdict below the port, and whether that is a success."""
     closings = [event for event in lease_events if event.what is EventType.RECOVERY_CLOSED]
@@ -292,8 +304,10 @@ def _describe_outcome(lease_events: Sequence[Event]) -> tuple[str | None, bool |
         if {*verdicts.values()} == {Verdict.KEPT} and any(map(starts_search, lease_events)):
             is_added = any(event.what is EventType.DEVICE_ADDED for event in lease_events)
             return _HOTPLUG_OUTCOME_LABELS[EventType.DEVICE_ADDED] if is_added else (NO_NEW_DEVICE_LABEL, None)
-        below = [verdict for name, verdict in verdicts.items() if name != str(closings[0].port)]
-        return _VERDICT_LABELS[max(below or verdicts.values(), key=_VERDICTS_BY_SEVERITY.index)]
+        worst = find_worst_verdict(closings) or Verdict.KEPT
+        if worst is Verdict.KEPT and len(verdicts) > 1 and _is_switched_off(lease_events):
+            return "Card responded in a slot that is off", True
+        return _VERDICT_LABELS[worst]
     if find_successor(closings) is not None:
         return "Continued under another lease", None
     changes = (_HOTPLUG_OUTCOME_LABELS[event.what] for event in lease_events if event.what in _HOTPLUG_OUTCOME_LABELS)

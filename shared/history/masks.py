@@ -13,9 +13,16 @@ def is_unmasking(event: Event) -> bool:
 
 
 def list_masked_slots(masked: LeaseMasked, lease_events: Iterable[Event]) -> list[Address]:
-    """Return the slots of an event that were masked, at once or later.
+    """Return the slots that an event has masked.
 
-    A slot below a link that is down gets its mask when its registers are restored. Only its unmasking shows that.
+    A slot below a link that is down gets its mask when it is restored, and another event reports that. Up to release
+    0.9.0, only its unmasking showed it.
     """
-    unmasked_ports = {event.port for event in lease_events if is_unmasking(event)}
-    return [slot.port for slot in masked.slots if slot.responded or slot.port in unmasked_ports]
+    unmasked_ports: set[Address] = set()
+    reported_ports: set[Address] = set()
+    for event in lease_events if not all(slot.responded for slot in masked.slots) else ():
+        if is_unmasking(event):
+            unmasked_ports.add(event.port)
+        elif (other := event.read(LeaseMasked)) is not None:
+            reported_ports.update(slot.port for slot in other.slots if slot.responded)
+    return [slot.port for slot in masked.slots if slot.responded or slot.port in unmasked_ports - reported_ports]

@@ -4,6 +4,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
+from itertools import chain
 from typing import Final
 
 import msgspec
@@ -19,8 +20,15 @@ from .escalations import EscalationRecord, EscalationTracker, find_conclusion
 from .event_table import build_error_row, build_lease_row, is_error
 from .failures import has_operation_failed, is_failure
 from .lease_log import ACTIVITY_BY_START_EVENT, LeaseFootprint, add_related_events, is_lease_finished
-from .lease_summaries import NO_NEW_DEVICE_LABEL, LeaseSummary, find_exit_code, is_unused_kernel_lease, summarize_lease
-from .outage import OUTAGE_EVENT_TYPES, find_final_verdicts
+from .lease_summaries import (
+    NO_NEW_DEVICE_LABEL,
+    LeaseSummary,
+    find_exit_code,
+    find_worst_verdict,
+    is_unused_kernel_lease,
+    summarize_lease,
+)
+from .outage import CONTEXT_EVENT_TYPES, find_final_verdicts
 from .text import describe_cause, describe_event
 
 _QUIET_GAP: Final = timedelta(seconds=60)  # after it, an event belongs to no earlier one, unless that is still open
@@ -30,7 +38,7 @@ _MAX_BATCH_EVENTS: Final = 5000  # the audit log may be too large for memory
 _CONTEXT_EVENTS: Final = 200
 _REQUESTED_CAUSES: Final = frozenset({Cause.USER_RESET, Cause.HOLD, Cause.ORPHAN_REPAIR, Cause.QUARANTINE_RELEASE})
 _VERDICTS_WITH_REMOVAL: Final = frozenset({Verdict.REMOVED, Verdict.REPLACED})
-_UNKNOWN_REQUESTER: Final = "a client without a key"
+UNKNOWN_REQUESTER: Final = "a client without a key"
 _PROCESS_SUFFIX: Final = re.compile(r"-\d+$")  # of a service's instance name
 _ADVICE: Final = re.compile(r"; [^;]*holdfast .*")  # it was meant for that moment
 _OWN_ROW_TYPES: Final = frozenset({
@@ -105,7 +113,7 @@ class RowBuilder:
         """Return the rows of these events, and of the escalations that have ended by `now`; with None, of all."""
         context = defaultdict[tuple[str, Address], list[Event]](list)
         for event in batch:
-            if event.lease is None or event.what in OUTAGE_EVENT_TYPES:
+            if event.lease is None or event.what in CONTEXT_EVENT_TYPES:
                 context[event.host, event.port].append(event)
         # by the identity of their data, which a redated copy of an event shares
         rows = []
@@ -221,7 +229,7 @@ def _describe_slot_change(change: events.SlotChanged) -> tuple[str, str]:
     """Return the reason for a change, and its requester; that is empty if there was no request."""
     if (requester := find_requester(change)) is not None:
         return change.why.removesuffix(f", by {requester}"), requester  # the name has a column of its own
-    return change.why, _UNKNOWN_REQUESTER if is_power_request(change) else ""
+    return change.why, UNKNOWN_REQUESTER if is_power_request(change) and not change.is_resumed else ""
 
 
 def _build_escalation_row(record: EscalationRecord) -> HistoryRow:
@@ -272,21 +280,26 @@ def _find_actor(own: Sequence[Event]) -> str:
     """Return the requester of an operation, or else the service that performed it; empty if its start is unknown."""
     for event in own:
         if (start := event.read(events.RecoveryStarted)) is not None:
-            unnamed = _UNKNOWN_REQUESTER if event.cause in _REQUESTED_CAUSES else event.service
+            unnamed = UNKNOWN_REQUESTER if event.cause in _REQUESTED_CAUSES else event.service
             return str(start.holder or start.evidence.get("by", unnamed)).removeprefix("hold ")
     opened = next((data for event in own if (data := event.read(events.LeaseOpened))), None)
     return "" if opened is None else _PROCESS_SUFFIX.sub("", opened.holder)
 
 
 def _find_device(own: Sequence[Event], port: Address, reporter: Address | None) -> Address | None:
-    """Return the function that reported the error or was the target, and otherwise the first one below the port."""
-    named = [
-        reporter,
-        *(function for event in own if (start := event.read(events.RecoveryStarted)) for function in start.functions),
-    ]
-    named += map(Address.parse, sorted(find_final_verdicts(own)))
+    """Return a function of which the row's outcome is true: the error's reporter, the target, or the first one."""
+    verdicts = find_final_verdicts(own)
+    changes = (event.read(events.DeviceRemoved) or event.read(events.DeviceAdded) for event in own)
+    changed = [change.function for change in changes if change is not None]
+    if changed and not verdicts:  # a slot operation
+        return reporter if reporter in changed else changed[0]
+    starts = filter(None, (event.read(events.RecoveryStarted) for event in own))
+    named = [reporter, *(function for start in starts for function in start.functions)]
+    named += map(Address.parse, sorted(verdicts))
     named += (getattr(event.read(EVENT_DATA_CLASSES[event.what]), "function", None) for event in own)
-    return next((function for function in named if function not in {None, port}), None)
+    below = [function for function in named if function not in {None, port}]
+    worst = find_worst_verdict(own)
+    return next(chain((function for function in below if verdicts.get(str(function)) is worst), below), None)
 
 
 def _describe_outcome(summary: LeaseSummary, own: Sequence[Event]) -> str:

@@ -27,6 +27,11 @@ _OUTAGE_ENDS: Final = frozenset(
     }
 )
 OUTAGE_EVENT_TYPES: Final = _FAULTS | _OUTAGE_ENDS | {EventType.ERROR_IGNORED, EventType.LEASE_PREEMPTED}
+# An earlier lease of the same outage may have brought the link back. Its successor shows that, and the mask around it.
+INHERITED_EVENT_TYPES: Final = frozenset(
+    {EventType.LEASE_MASKED, EventType.CONTAINMENT_RELEASED, EventType.LINK_UP, EventType.LEASE_UNMASKED}
+)
+CONTEXT_EVENT_TYPES: Final = OUTAGE_EVENT_TYPES | INHERITED_EVENT_TYPES  # of other leases, which a lease's view needs
 _KERNEL_SERVICE: Final = "kernel"
 # Linux starts a recovery at once; only the lease for it can be late. An older error had a recovery that left no event.
 _MAX_KERNEL_LEASE_DELAY: Final = timedelta(seconds=30)

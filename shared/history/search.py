@@ -2,18 +2,18 @@
 
 import contextlib
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final
 
 import msgspec
 
 from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.client import Session, describe_service_name, parse_literal_address, resolve_lease_id
-from holdfast.shared.pcie import Topology
+from holdfast.shared.pcie import Address, Topology
 from holdfast.shared.protocol.events import Event, EventType, RecoveryClosed
 
 from .lease_log import ACTIVITY_BY_START_EVENT, find_error_recovery_start, find_last_recovery, is_lease_finished
-from .outage import OUTAGE_EVENT_TYPES, find_successor
+from .outage import CONTEXT_EVENT_TYPES, find_successor
 
 # Events are stored slightly out of order: a service may have been disconnected, and clocks differ. So this much more is
 # read at both ends.
@@ -146,6 +146,9 @@ async def _read_lease_record(session: Session, text: str | None) -> LeaseWithEve
                 break
     start = find_error_recovery_start(lease_events)
     earlier = [] if start is None else await _read_since_previous_recovery(session, start, first_sequence)
+    slots = {event.port for event in lease_events if event.what is EventType.LEASE_UNMASKED}
+    if start is not None and any(event.what is EventType.LEASE_MASKED for event in earlier):
+        earlier += await _read_unmasks(session, slots - {start.port}, earlier[0], first_sequence)
     return LeaseWithEvents(lease, (*earlier, *events), first_sequence)
 
 
@@ -153,13 +156,27 @@ async def _read_since_previous_recovery(session: Session, start: Event, before_s
     """Return the events that begin or end an outage of a recovery's port, since its last completed recovery."""
     found: list[Event] = []
     async for _, event in session.read_events_newest_first(
-        sorted({*OUTAGE_EVENT_TYPES, EventType.SLOT_DEFERRED}), (start.port,), before_sequence=before_sequence
+        sorted({*CONTEXT_EVENT_TYPES, EventType.SLOT_DEFERRED}), (start.port,), before_sequence=before_sequence
     ):
         closed = event.read(RecoveryClosed)
         if (closed is not None and closed.preempted_by is None) or len(found) == _MAX_OUTAGE_EVENTS:
             break
         found.append(event)
     return found[::-1]
+
+
+async def _read_unmasks(
+    session: Session, slots: Collection[Address], since: Event, before_sequence: int
+) -> list[Event]:
+    """Return the events with which an earlier lease has unmasked these slots. Each is published under its slot."""
+    found: list[Event] = []
+    if slots:
+        unmasks = session.read_events_newest_first((EventType.LEASE_UNMASKED,), slots, before_sequence=before_sequence)
+        async for _, event in unmasks:
+            if event.at < since.at:
+                break
+            found.append(event)
+    return found
 
 
 def _list_start_event_filters(text: str | None) -> Iterator[tuple[Iterable[EventType], str]]:
@@ -174,6 +191,7 @@ def _list_start_event_filters(text: str | None) -> Iterator[tuple[Iterable[Event
         yield (EventType.LEASE_OPENED,), match[1]
     yield (EventType.LEASE_OPENED,), "*"
     yield ACTIVITY_BY_START_EVENT, "*"
+    yield (EventType.LEASE_CLOSED,), "*"  # its start has expired
 
 
 async def _find_start_sequence(session: Session, first: int, start_event: Event) -> int:

@@ -155,7 +155,7 @@ def _format_lease_masked(data: events.LeaseMasked, event: Event) -> str:
         else []
     )
     parts += _format_error_masks(data)
-    parts += [f"cannot mask {_join_with_commas(missed)} yet: no response"] if missed else []
+    parts += [f"no response from {_join_with_commas(missed)}, to be restored with hotplug masked"] if missed else []
     return "; ".join(parts) or "no hotplug slot to mask"
 
 
@@ -256,7 +256,7 @@ def _format_escalation(data: events.RecoveryEscalated, _: Event) -> str:
 
 def _format_recovery_closed(data: events.RecoveryClosed, event: Event) -> str:
     if data.preempted_by:
-        return f"{_activity_name(event)} preempted by lease {data.preempted_by}"
+        return f"{_activity_name(event)} of lease {event.lease} continues under lease {data.preempted_by}"
     verdicts = ", ".join(
         f"{function} {verdict}{' (link degraded)' if function in data.degraded else ''}"
         for function, verdict in sorted(data.verdicts.items())
@@ -296,7 +296,7 @@ _DPC_TRIGGER_NAMES: Final = {
     "software": "software",
 }
 _LINK_STATE_TEXTS: Final[dict[str, str]] = {
-    PortResult.CARD_GONE: "link did not come up; the slot is empty",
+    PortResult.CARD_GONE: "link did not come up, and no card is detected",
     PortResult.NO_LINK: "link did not come up",
     PortResult.RP_BUSY: "cannot clear the DPC trigger: RP Busy is still set",
     PortResult.NO_ANSWER: "port does not respond",

@@ -3,6 +3,7 @@
 `ROUNDS=20 BUSY_LOOPS=2 pytest tests/docs/test_races.py` repeats them, in other orders, beside two busy loops.
 """
 
+import asyncio
 import contextlib
 import os
 import random
@@ -13,6 +14,9 @@ import sys
 import pytest
 
 from holdfast.services.console.commands.injection_file import list_races
+from holdfast.services.laboratory.simulation.invariants.views import check_history_rows, check_lease_views
+from holdfast.shared.command.connection import open_session
+from holdfast.shared.settings.target import BusTarget
 from tests.docs.blocks import RACES_PAGE, ROOT, Command, commands_that_need, read_blocks
 from tests.docs.shell import DocShell
 from tests.docs.simulator_shell import SimulatorShell
@@ -34,6 +38,15 @@ def shell(tmp_path):
         yield simulator
 
 
+def assert_views_are_true(shell, request_count):
+    async def check():
+        async with open_session(BusTarget(shell.environment["HOLDFAST_NATS_URL"], "lab")) as session:
+            history = sorted([event async for event in session.read_events()], key=lambda event: event.at)
+            return [*check_history_rows(history, request_count), *await check_lease_views(session, history)]
+
+    assert not asyncio.run(check())
+
+
 def test_the_page_has_each_file_once():
     assert sorted(re.search(r"--file (\S+);", race[0].line)[1] for race in RACES) == list_races()
 
@@ -43,6 +56,8 @@ def test_the_page_has_each_file_once():
 def test_each_race_prints_its_lines_and_leaves_the_host_healthy(shell, seed):
     races = random.Random(seed).sample(RACES, len(RACES))  # noqa: S311
     shell.run_commands(command for race in races for command in (*race, HEALTHY))
+    lines = " ".join(command.line for race in races for command in race)
+    assert_views_are_true(shell, len(re.findall(r"holdfast (?:reset|power) ", lines)))
 
 
 @pytest.mark.system
@@ -52,6 +67,7 @@ def test_the_tour_has_the_race_that_it_describes(shell, _round):
     without_keys = re.sub(r"    tls = .*\n|, nkeys_seed=.*(?=\))", "", program.line)
     line = without_keys.replace("nats://127.0.0.1:4222", shell.environment["HOLDFAST_NATS_URL"])
     shell.run_commands([Command(line, "injected"), Command("sleep 3; holdfast logs", logs.output)])
+    assert_views_are_true(shell, request_count=0)
 
 
 @pytest.mark.system

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Final
 from holdfast.shared.client import Session
 from holdfast.shared.command.connection import session_command
 from holdfast.shared.health.remedies import current_remedy_target
-from holdfast.shared.history.lease_log import RELATED_EVENT_WINDOW_S, LeaseLogBuilder, LeaseLogLine
+from holdfast.shared.history.lease_log import RELATED_EVENT_WINDOW_S, LeaseLogBuilder, LeaseLogLine, has_lost_start
 from holdfast.shared.history.printing import print_event_line, print_timeline, write_chrome_trace
 from holdfast.shared.history.search import LeaseWithEvents, find_lease_record
 from holdfast.shared.history.text import describe_cause, is_verbose_only
@@ -44,6 +44,7 @@ async def logs(
     The events come from the audit log in NATS, not from the services' log files.
     """
     record = await find_lease_record(session, lease)
+    _warn_of_lost_start(record)
     lease_log = LeaseLogBuilder(record.lease, record.events)
     if not as_json:
         cause = f" for {describe_cause(lease_log.opening_event.cause)}" if lease_log.opening_event.cause else ""
@@ -63,6 +64,11 @@ async def logs(
     # The last events may be about a port or a sibling that has recovered.
     if not as_json and (losses := lease_log.describe_losses()):
         print_line((f"Result: {losses}", "bold"))
+
+
+def _warn_of_lost_start(record: LeaseWithEvents) -> None:
+    if has_lost_start(record.events, record.lease):
+        print_status(f"the first events of lease {record.lease} are no longer in the audit log")
 
 
 async def _follow_lease(
@@ -105,6 +111,7 @@ async def timeline(
 ) -> None:
     """Draw one recovery, reset or hold on a time axis, with the duration of each step and driver callback."""
     record = await find_lease_record(session, lease)
+    _warn_of_lost_start(record)
     recovery_timeline = build_timeline(record.events, record.lease)
     if trace is not None:
         write_chrome_trace(recovery_timeline, trace)

@@ -14,6 +14,7 @@ from holdfast.services.fabric.ledger.effects import EnumerateFunctions, PersistE
 from holdfast.services.fabric.ledger.entries import FunctionsUpdated, SlotsSaved
 from holdfast.services.fabric.ledger.snapshot import FunctionSnapshot, snapshot_after_write
 from holdfast.services.fabric.ledger.state import FabricState
+from holdfast.services.fabric.rules.driver_resets import list_slots_to_mask
 from holdfast.services.fabric.rules.masking import (
     describe_masked_slots,
     is_unmasked,
@@ -90,6 +91,18 @@ async def record_executed_event(
     await record_event(
         LeaseExecuted(sequence=sequence, operations=accesses, masked=masked), lease.port, lease.id, lease.cause
     )
+
+
+async def record_restored_masks(
+    state: FabricState, lease: Lease, operations: tuple[Operation, ...], values: tuple[RegisterValue, ...]
+) -> None:
+    """Record the slots below a lease's port that these writes have restored, which masks them. Command comes last."""
+    writes = (write for write, value in zip(operations, values, strict=True) if is_answered(value))
+    restored = {write.function for write in writes if (write.verb, write.offset) == (Verb.WRITE, COMMAND.offset)}
+    slots = tuple(slot for slot in list_slots_to_mask(lease, state.topology) if slot.port in restored - {lease.port})
+    if slots:
+        event = LeaseMasked(slots=describe_masked_slots(slots, tuple(restored)))
+        await record_event(event, lease.port, lease.id, lease.cause)
 
 
 async def find_unmet_precondition(conditions: tuple[Precondition, ...], topology: Topology) -> str:

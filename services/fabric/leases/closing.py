@@ -175,8 +175,8 @@ async def finish_close(state: FabricState, lease_id: str) -> tuple[CloseReply, F
     )
     state = await _record_pending_rebinds(state, lease, lease_state.quarantine_ports)
     outcomes = {str(outcome.function): (str(outcome.result), *outcome.changed_fields) for outcome in closed.outcomes}
-    closed_event = make_event(LeaseClosed(outcomes=outcomes), lease.port, lease.id, lease.cause)
-    state = await PersistEntry(retired, events=(closed_event,))
+    closed_data = LeaseClosed(outcomes, is_switched_off=lease.port in state.switched_off_ports or msgspec.UNSET)
+    state = await PersistEntry(retired, events=(make_event(closed_data, lease.port, lease.id, lease.cause),))
     # The virtual functions of a leased card cannot be enumerated until it may be read again.
     if _needs_rescan(state, closed.outcomes) or await list_unknown_functions(state, lease.port):
         state = await rescan_functions(state, lease.port) or state

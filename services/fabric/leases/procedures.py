@@ -44,7 +44,13 @@ from holdfast.shared.recovery import (
     wait_unless_removed,
 )
 
-from .access import check_and_mask, find_unmet_precondition, perform_operations, record_executed_event
+from .access import (
+    check_and_mask,
+    find_unmet_precondition,
+    perform_operations,
+    record_executed_event,
+    record_restored_masks,
+)
 from .commands import validate_fencing_token
 from .kernel_recoveries import wait_for_kernel_recoveries
 from .layouts import check_card, needs_layout_check, save_scanned_card
@@ -145,6 +151,7 @@ async def run_procedure_step(
             ProcedureStepDone(id=lease.id, pending_cleanup=pending, updated_snapshots=renewed), sync=False
         )
     await record_executed_event(lease, procedure.sequence, operations, values, masked)
+    await record_restored_masks(state, lease, operations, values)
     return values
 
 

@@ -255,8 +255,15 @@ class SlotDecision(msgspec.Struct, frozen=True):
         return self.reason is SwitchReason.ON_REQUEST or self.reason is SwitchReason.OFF_REQUEST
 
     @property
+    def is_resumed(self) -> bool:
+        """Whether the slot is powered off for an earlier request."""
+        return self.reason is SwitchReason.OFF_REQUEST and not self.power_replies
+
+    @property
     def why(self) -> str:
         """The reason as events give it, with the requester."""
+        if self.is_resumed:
+            return f"{self.reason}, which is carried out again"
         return f"{self.reason}, by {self.requested_by}" if self.requested_by else str(self.reason)
 
     @property

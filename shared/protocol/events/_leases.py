@@ -128,6 +128,10 @@ class QuarantineReleased(EventData, frozen=True):
 
 
 class LeaseClosed(EventData, frozen=True):
-    """The lease was closed. `outcomes` maps each function to its result and the identity fields that differ."""
+    """The lease was closed. `outcomes` maps each function to its result and the identity fields that differ.
+
+    `is_switched_off`: its slot is off on request, so a card that responds there is still removed.
+    """
 
     outcomes: dict[str, tuple[str, ...]]
+    is_switched_off: bool | msgspec.UnsetType = msgspec.UNSET

@@ -34,7 +34,8 @@ class SlotChanged(SlotData, frozen=True, rename={"before": "from"}):
     """A slot changed its state. Release 0.5.0 and older send no field after `why`.
 
     From hotplug: `on_request` is true if a client requested to power the slot on or off, and `requested_by` is the name
-    of that client's key. From the kernel service: `link_down_logged` is true if pciehp has logged a link-down.
+    of that client's key. With `is_resumed`, hotplug completes or repeats an earlier power-off, and no client has sent
+    a new request. From the kernel service: `link_down_logged` is true if pciehp has logged a link-down.
     """
 
     before: SlotState
@@ -43,6 +44,7 @@ class SlotChanged(SlotData, frozen=True, rename={"before": "from"}):
     on_request: bool | None = None
     requested_by: str | None = None
     link_down_logged: bool | None = None
+    is_resumed: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class SlotDeferred(SlotData, frozen=True):

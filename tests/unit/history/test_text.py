@@ -72,7 +72,8 @@ def test_p10_event_with_unexpected_data_still_has_a_text() -> None:
               responded=True),)), f"{PORT}: hotplug interrupts masked on {CARD}"),
         (build_event(events.RecoveryClosed, verdicts={"0000:01:00.1": Verdict.KEPT, "0000:01:00.0": Verdict.KEPT}),
          f"{PORT}: recovery ended: 0000:01:00.0 kept, 0000:01:00.1 kept"),
-        (build_event(events.RecoveryClosed, preempted_by="r-2"), f"{PORT}: recovery preempted by lease r-2"),
+        (build_event(events.RecoveryClosed, lease="r-1", preempted_by="r-2"),
+         f"{PORT}: recovery of lease r-1 continues under lease r-2"),
         (build_event(events.RecoveryProgress, step="link", retrain=True), f"{PORT}: retraining the link"),
         (build_event(events.RecoveryProgress, step="link", state="no_link"), f"{PORT}: link did not come up"),
         (build_event(events.RecoveryVote, step="resume", duration_s=60.0),
@@ -86,7 +87,7 @@ def test_p10_event_with_unexpected_data_still_has_a_text() -> None:
         (build_event(events.LeaseUnmasked, verdict="drop", because="x y"),
          f"{PORT}: cannot unmask hotplug interrupts: x y"),
         (build_event(events.LeaseMasked, slots=(MaskedSlot(port=CARD, saved_enables=8, surprise_down_was_masked=None,
-              responded=False),)), f"{PORT}: cannot mask {CARD} yet: no response"),
+              responded=False),)), f"{PORT}: no response from {CARD}, to be restored with hotplug masked"),
     ],
 )  # fmt: skip
 def test_event_text_is_one_sentence_with_its_reason(told: Event, text: str) -> None:

@@ -101,6 +101,7 @@ class KernelModeRun(SimulationRun):
             *of_health,
             *self._kernel.crashes,
             *self._check_safety(topology),
+            *await self._check_views(),
             *self._hold_violations,
             *self._monitor.violations.values(),
         ]

@@ -35,6 +35,7 @@ from holdfast.services.laboratory.simulation.invariants.history import check_his
 from holdfast.services.laboratory.simulation.invariants.masks import MaskMonitor
 from holdfast.services.laboratory.simulation.invariants.registers import ConfigWriteMonitor
 from holdfast.services.laboratory.simulation.invariants.results import check_generations_published_once
+from holdfast.services.laboratory.simulation.invariants.views import check_history_rows, check_lease_views
 from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
 from holdfast.services.laboratory.simulation.loop import SimulatedLoop
 from holdfast.shared.client import Session
@@ -135,7 +136,7 @@ class SimulationRun:
             await self._run_actions()
             if self._plan.has_hang:
                 masks = await self._wait_for_unmask()
-                return [*masks, *self._check_safety(topology), *of_health]
+                return [*masks, *self._check_safety(topology), *await self._check_views(), *of_health]
             after = await self._wait_until_settled(before)
         if isinstance(after, str):
             return [
@@ -150,6 +151,7 @@ class SimulationRun:
         )
         return [
             *self._check_safety(topology),
+            *await self._check_views(),
             *check_run_completed(history, topology, tuple(self._card_swaps), forgotten, after.journals),
             *(() if self._has_fault_in("dpc") else check_no_needless_recovery(history)),
             *(
@@ -183,6 +185,16 @@ class SimulationRun:
             *self._check_generations(),
             *self._expiry_violations,
         ]
+
+    async def _check_views(self) -> list[str]:
+        """Compare the views with the events. Once NATS has lost its storage, they have only a part of those."""
+        if self._server.incarnation:
+            return []
+        history = sorted(self.iter_events(), key=lambda event: event.at)
+        actions = (action for action in self._plan.actions if isinstance(action, plan_types.OperatorRequest))
+        request_count = sum(action.operation != "hold" for action in actions)  # a hold names its holder
+        session = Session(MemoryBus(self._server), BusTarget("memory", _HOST_NAME))
+        return [*check_history_rows(history, request_count), *await check_lease_views(session, history)]
 
     def _list_history(self) -> list[Event]:
         return sorted(self.iter_events(), key=lambda event: event.at)

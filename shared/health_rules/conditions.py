@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 from typing import Final, TypeAlias
 
-from holdfast.shared.handover.lost_config import ValidAddresses, decode_memory_window, decode_windows, has_lost_config
+from holdfast.shared.handover.config_loss import ValidAddresses, decode_memory_window, decode_windows, has_lost_config
 from holdfast.shared.health.device_state import is_passthrough_driver
 from holdfast.shared.pcie import CurrentAndBestRate, PortView, all_ones, is_orphan_mask, removal_interrupt_enables
 from holdfast.shared.pcie import registers as reg

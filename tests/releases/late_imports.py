@@ -9,6 +9,7 @@ name, whatever their class.
 """
 
 import ast
+import asyncio
 import importlib
 import multiprocessing
 import re
@@ -20,10 +21,12 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
+from nats.js import JetStreamContext
+
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 MAY_IMPORT_LATE = re.compile(r"^ +from (\.|holdfast)", re.MULTILINE)
+FOREIGN_NAMES = {*dir(str), *dir(asyncio.Event), *dir(JetStreamContext)}  # a name does not show whose method it is
 LIBRARIES = (
-    "asyncio",
     "click",
     "rich.console",
     "rich.table",
@@ -79,12 +82,14 @@ def list_definitions(node):
 
 
 def list_uses(node):
+    name = get_name(getattr(node, "func", node))
+    if name in FOREIGN_NAMES or (name.startswith("_") and isinstance(node, ast.Call)):
+        return
     if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Load):
         yield node.attr
     elif isinstance(node, ast.Name):
         yield f"{node.id} as a variable"  # never missing, but it may name a function
     elif isinstance(node, ast.Call):
-        name = get_name(node.func)
         yield from (f"{name}({keyword.arg}=)" for keyword in node.keywords)
         yield f"{name}() with {len(node.args) + len(node.keywords)} arguments"
 
@@ -100,7 +105,7 @@ def parse_text(text):
     pending = [("", ast.parse(text))]
     while pending:
         function, node = pending.pop()
-        if isinstance(node, FUNCTIONS) and not (function or node.name.startswith("__")):
+        if isinstance(node, FUNCTIONS) and not (function or node.name.startswith("__") or node.name in FOREIGN_NAMES):
             function = node.name
         defined.update(list_definitions(node))
         used[function].update(list_uses(node))

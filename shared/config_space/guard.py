@@ -125,7 +125,7 @@ class ConfigGuard(Generic[F]):
         if unmapped:
             responses |= yield from self._map_layouts(unmapped)
         parts = [_list_parts(*read) if responses[read[0]] is Response.READY else None for read in reads]
-        # The time of a link counts from the first reading that shows it, whoever has asked for that reading.
+        # The time of a link counts from the first reading that shows it, whichever caller has requested it.
         ports = {read[0]: None for read, ranges in zip(reads, parts, strict=True) if ranges and _has_link_status(*read)}
         raw = [(read[0], *part) for read, ranges in zip(reads, parts, strict=True) for part in ranges or ()]
         data = iter((yield from self._read_with_links(raw, ports)))

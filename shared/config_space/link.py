@@ -1,4 +1,4 @@
-"""What one process has seen of the link below a bridge, and from when it may send requests across it. No I/O.
+"""Track one process's readings of the link below a bridge, and when it may send requests across it. No I/O.
 
 A card must get no request in the first 100 ms of its link (PCIe r6.2 §6.6.1). No register holds the age of a link, so
 that time counts from the first reading that shows the link up after an outage.

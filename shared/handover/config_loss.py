@@ -18,7 +18,7 @@ _LOWER_DWORD: Final = 0xFFFF_FFFF
 
 
 class ValidAddresses(NamedTuple):
-    """What is known about the addresses that a function's memory BARs can have. With nothing, any address counts."""
+    """The addresses that a function's memory BARs can have, as far as they are known. By default, any address."""
 
     assigned: Collection[int] = ()
     windows: Collection[range] = ()

@@ -44,7 +44,7 @@ _log = structlog.get_logger()
 
 
 class _LinkSighting(NamedTuple):
-    """What a process could know after it had read Link Status of a port."""
+    """A process's view of a link after it has read the port's Link Status."""
 
     at: float = -inf
     is_change_latched: bool = False

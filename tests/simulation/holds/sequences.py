@@ -1,4 +1,4 @@
-"""What the vendors' tools do to ports and to the kernel, as read from their source. No such tool has run.
+"""The steps of the vendors' tools on ports and in the kernel, as read from their source. No such tool has run.
 
 Each function names the project and the commit that was read. It asserts where the tool would give up.
 """

@@ -1,4 +1,4 @@
-"""What a lease leaves behind on a real host, with the Linux backend on a sysfs tree."""
+"""The state after a lease on a real host, with the Linux backend on a sysfs tree."""
 
 import time
 

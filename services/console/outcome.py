@@ -111,7 +111,7 @@ async def print_outcome(
     if outcome.dropped_link:
         print_status(
             f"the link above the switch, at {outcome.dropped_link}, was not held: it went down, or the switch was "
-            f"removed; `holdfast hold {outcome.dropped_link}` covers it"
+            f"removed; `holdfast hold {outcome.dropped_link} -- COMMAND` covers it"
         )
     if is_hold and context.is_card_silent:
         print_status(await _advise_on_silent_card(session, outcome, waited_s))
@@ -128,7 +128,7 @@ async def _advise_on_silent_card(session: Session, outcome: Outcome, waited_s: f
     escalate = session.remedy_target.make_command("reset", port, "--escalate")
     next_step = remedy or f"if the card is still in its slot, a reset may bring it back: run `{escalate}`"
     text = f"the card did not respond when the hold ended, {waited_s:.0f} s after the command; {next_step}"
-    if waited_s < _RESTART_S:
+    if waited_s < _RESTART_S and not outcome.dropped_link:
         text += f". If the card restarts later than that, extend the hold, as with `--after 'sleep {_RESTART_S}'`"
     return text
 

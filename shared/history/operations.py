@@ -297,7 +297,8 @@ def _find_device(own: Sequence[Event], port: Address, reporter: Address | None) 
     named = [reporter, *(function for start in starts for function in start.functions)]
     named += map(Address.parse, sorted(verdicts))
     named += (getattr(event.read(EVENT_DATA_CLASSES[event.what]), "function", None) for event in own)
-    below = [function for function in named if function not in {None, port}]
+    # A lease above may have preempted this one, for an error of a function above.
+    below = [function for function in named if function is not None and function != port and function.bus >= port.bus]
     worst = find_worst_verdict(own)
     return next(chain((function for function in below if verdicts.get(str(function)) is worst), below), None)
 

@@ -177,7 +177,7 @@ def _format_lease_unmasked(data: events.LeaseUnmasked, _: Event) -> str:
         case "hold":
             return "link-change interrupt stays masked while the port is quarantined"
         case "drop":
-            return _with_reason("cannot unmask hotplug interrupts", data.because)
+            return _with_reason("cannot unmask the port", data.because)
         case "restore" if data.row in {"E1", "E2"}:  # the port has no native hotplug, or its lease has closed
             return "error handling of the port restored"
         case "restore" if not data.latched:

@@ -10,7 +10,7 @@ from holdfast.services.fabric.ledger.effects import QueryResources
 from holdfast.services.fabric.ledger.state import FabricState, OpenLeaseState
 from holdfast.shared.pcie import Address, is_answered
 from holdfast.shared.pcie.card_switch import find_card_switch
-from holdfast.shared.pcie.registers import VENDOR_ID
+from holdfast.shared.pcie.registers import SECONDARY_BUS
 from holdfast.shared.protocol.config_access import read_op, run_operations
 from holdfast.shared.protocol.fabric import BridgeAbove, Open, Priority, Role
 from holdfast.shared.protocol.requests import Cause
@@ -34,7 +34,7 @@ async def describe_unheld_link(state: FabricState, request: Open, port: Address)
     also = f", which also affects {', '.join(others)}" if others else ""
     warning = (
         f"the link above the switch {switch.upstream} is not held, and {switch.port_above.address} would react "
-        f"({kinds}); if your tool takes that link down, use `holdfast hold {switch.upstream}`{also}"
+        f"({kinds}); if your tool takes that link down, use `holdfast hold {switch.upstream} -- COMMAND`{also}"
     )
     return (warning,)
 
@@ -65,12 +65,12 @@ async def find_dropped_link_above(state: FabricState, lease_state: OpenLeaseStat
 
 
 async def _has_lasted(state: FabricState, bridge: BridgeAbove) -> bool:
-    """Return whether a bridge responds, and the kernel has not removed it."""
+    """Return whether a bridge responds with its bus numbers, and the kernel has not removed it."""
     function = state.topology.find(bridge.address)
     if function is None or await _read_inode(state, bridge.address) != bridge.inode:
         return False
-    (vendor,) = await run_operations((read_op(function, VENDOR_ID),))
-    return is_answered(vendor)
+    (bus,) = await run_operations((read_op(function, SECONDARY_BUS),))
+    return is_answered(bus) and bus == function.secondary_bus
 
 
 async def _read_inode(state: FabricState, address: Address) -> int:

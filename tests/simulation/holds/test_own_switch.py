@@ -7,9 +7,10 @@ import pytest
 from holdfast.shared.base.errors import ExitCode
 from holdfast.shared.protocol.fabric import Mode
 from tests.simulated import simulated
+from tests.simulation.escalation.rig import Seat
 
 from . import shapes
-from .host import start_host
+from .host import Host, start_host
 
 pytestmark = simulated()
 modes = pytest.mark.parametrize("mode", [Mode.GUARD, Mode.PROTECT], ids=str)
@@ -35,7 +36,7 @@ async def test_dry_run_and_hold_name_the_command_that_covers_the_upper_link(name
         held = await host.hold([shape.device, "--drivers", "keep"], do_nothing)
         for result in (dry_run, held):
             assert result.exit_code == 0
-            assert result.output.count(f"`holdfast hold {switch}`") == 1, result.output
+            assert result.output.count(f"`holdfast hold {switch} -- COMMAND`") == 1, result.output
             assert ("also affects" in result.output) == (name != "radeon")
         assert HAS_DROPPED not in held.output
         assert NOT_HELD not in (await host.run("hold", switch, "--drivers", "keep", "--dry-run")).output
@@ -135,7 +136,7 @@ async def test_result_names_the_link_that_dropped_above_two_switches(mode):
             await asyncio.sleep(20)
 
         result = await host.hold(["06:00.0", "--drivers", "keep"], tool)
-        assert f"`holdfast hold {shape.slot}` covers it" in result.output
+        assert f"`holdfast hold {shape.slot} -- COMMAND` covers it" in result.output
 
 
 async def test_removal_of_only_the_held_port_is_no_loss_of_the_link_above():
@@ -158,3 +159,15 @@ async def test_dump_of_a_held_card_says_that_it_is_held():
             assert "does not respond" not in result.output
 
         await host.hold([shapes.PLAIN_GPU.device, "--drivers", "keep"], tool)
+
+
+async def test_link_above_that_has_returned_unnoticed_is_reported():
+    """Hotplug defers the slot above until the hold has ended. The switch then responds, but is blank."""
+    shape = shapes.make_radeon(dpc=False)
+    shape = shape._replace(topology=shape.topology.replace("dpc = false", "surprise_down = false"))
+    rig = Host(Seat(shape.topology, shape.slot), Mode.OWN)
+    async with rig.bench:
+        await asyncio.sleep(5)
+        result = await rig.hold([shape.device], lambda: rig.drop_link(shape.slot))
+        assert HAS_DROPPED in result.output
+        assert "--after" not in result.output

@@ -85,7 +85,7 @@ def test_p10_event_with_unexpected_data_still_has_a_text() -> None:
         (build_event(events.LeaseUnmasked, verdict="leave", latched=8, because="x y"),
          f"{PORT}: hotplug interrupts unmasked; events pending: x y"),
         (build_event(events.LeaseUnmasked, verdict="drop", because="x y"),
-         f"{PORT}: cannot unmask hotplug interrupts: x y"),
+         f"{PORT}: cannot unmask the port: x y"),
         (build_event(events.LeaseMasked, slots=(MaskedSlot(port=CARD, saved_enables=8, surprise_down_was_masked=None,
               responded=False),)), f"{PORT}: no response from {CARD}, to be restored with hotplug masked"),
     ],

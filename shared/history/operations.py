@@ -4,7 +4,6 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
-from itertools import chain
 from typing import Final
 
 import msgspec
@@ -300,7 +299,8 @@ def _find_device(own: Sequence[Event], port: Address, reporter: Address | None) 
     # A lease above may have preempted this one, for an error of a function above.
     below = [function for function in named if function is not None and function != port and function.bus >= port.bus]
     worst = find_worst_verdict(own)
-    return next(chain((function for function in below if verdicts.get(str(function)) is worst), below), None)
+    fallback = next(iter(below), None) if worst in {None, Verdict.KEPT} else None  # as for a search that adds a card
+    return next((function for function in below if verdicts.get(str(function)) is worst), fallback)
 
 
 def _describe_outcome(summary: LeaseSummary, own: Sequence[Event]) -> str:

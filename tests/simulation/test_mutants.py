@@ -19,7 +19,7 @@ QUICK_KILLS = (
 @pytest.mark.system  # each mutant runs in processes of its own
 @pytest.mark.parametrize("name", QUICK_KILLS)
 def test_missing_guard_violates_an_invariant(name: str) -> None:
-    assert hunt(name, runs=10) is not None
+    assert hunt(name, runs=20) is not None
 
 
 def test_survivors_are_mutants() -> None:

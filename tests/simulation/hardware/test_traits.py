@@ -185,7 +185,7 @@ async def test_link_of_an_idle_gpu_is_not_retrained(operation):
 async def test_power_cycle_allows_a_second_for_the_slot_command():
     slot = {"number": 3, "power_controller": True, "command_completed": True}
     async with start_rig(Seat(on_root_port(slot=slot)), Mode.OWN) as rig:
-        await rig.hang("silent", "slot_power")
+        await rig.hang("driver", "slot_power")
         escalation = asyncio.create_task(reset(rig, "--escalate"))
         off_s = 0.0
         while not escalation.done():

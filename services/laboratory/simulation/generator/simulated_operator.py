@@ -29,6 +29,7 @@ class SimulatedOperator:
     """Sends an operator's requests, and ignores refusals. `join` waits for all its background tasks."""
 
     def __init__(self, bus: Bus, host: str) -> None:
+        self.request_count = 0  # without holds, whose requests name their holder
         self._bus = bus
         self._host = host
         self._context = contextvars.copy_context()
@@ -52,6 +53,8 @@ class SimulatedOperator:
 
     async def perform_request(self, action: OperatorRequest) -> None:
         """Carry out one planned operator request."""
+        if action.operation != "hold":
+            self.request_count += 1
         match action.operation:
             case "reset":
                 request = requests.Reset(function=action.target, method=action.method, whole_subtree=True)

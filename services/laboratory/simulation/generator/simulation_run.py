@@ -191,10 +191,9 @@ class SimulationRun:
         if self._server.incarnation:
             return []
         history = sorted(self.iter_events(), key=lambda event: event.at)
-        actions = (action for action in self._plan.actions if isinstance(action, plan_types.OperatorRequest))
-        request_count = sum(action.operation != "hold" for action in actions)  # a hold names its holder
         session = Session(MemoryBus(self._server), BusTarget("memory", _HOST_NAME))
-        return [*check_history_rows(history, request_count), *await check_lease_views(session, history)]
+        rows = check_history_rows(history, self._operator.request_count)
+        return [*rows, *await check_lease_views(session, history)]
 
     def _list_history(self) -> list[Event]:
         return sorted(self.iter_events(), key=lambda event: event.at)

@@ -65,6 +65,8 @@ class DeviceReconciler:
             found = None if self._has_reconciled else topology.find(device.function)
             is_replaced = found is not None and found.identity.serial not in {None, device.identity.serial}
             if (is_replaced or device.function not in enumerated) and is_ours(device):
+                # Hotplug may have removed it together with a switch, while a lease kept its port in the topology.
+                await self._registry.reload_functions((device.function,))
                 await self.on_removed(device.function)
         self._has_reconciled = True
         registered = {present.function: present for present in self._registry.present_devices()}

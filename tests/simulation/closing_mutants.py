@@ -59,8 +59,15 @@ def enables_everything() -> None:
 
 
 @mutant()
+def forgets_pending_masks() -> None:
+    """A mask that its lease could not clear is cleared when the port responds again (P2)."""
+    patch(load("services.fabric.ledger.state").FabricState, "list_pending_masks", lambda _: [])
+
+
+@mutant()
 def surprise_down_stays_masked() -> None:
-    """Close restores the mask of Surprise Down, too (P2)."""
+    """Close restores the mask of Surprise Down, too, or else it stays pending (P2)."""
+    forgets_pending_masks()
     close = load("shared.recovery._close")
     restore = close._unmask_operations
     patch(

@@ -19,6 +19,7 @@ from typing import Final
 import msgspec
 
 from holdfast.services.laboratory.simulation.generator.execute import run_plan
+from holdfast.services.laboratory.simulation.generator.hold_plan import add_awkward_holds
 from holdfast.services.laboratory.simulation.generator.plan import generate_plan
 from holdfast.shared.protocol.fabric import Mode
 from tests.simulation import closing_mutants, kernel_mutants, mutants, protect_mutants  # noqa: F401 - imported for their registrations
@@ -79,9 +80,9 @@ def _run_mutant(name: str, runs: int, pipe: Connection) -> None:
 @cache
 def _simulate(seed: int, faults: bool, mode: Mode, is_healthy: bool) -> Sequence[str]:
     """Return the violations of one run."""
-    return (
-        live(generate_life(seed)) if is_healthy else run_plan(generate_plan(seed, faults=faults, mode=mode)).violations
-    )
+    if is_healthy:
+        return live(generate_life(seed))
+    return run_plan(add_awkward_holds(generate_plan(seed, faults=faults, mode=mode))).violations
 
 
 def read_rows() -> dict[str, str]:

@@ -33,10 +33,10 @@ async def list_masked_ports(bench: ChaosBench) -> list[Address]:
 
 
 async def list_doctor_masks(bench: ChaosBench) -> set[str]:
-    """Return the names of the checks that `doctor` prints for masks."""
+    """Return the names of the checks that `doctor` prints for single masks."""
     _, output, _ = await Cli(bench).run("doctor", "--json")  # its exit code also covers the missing devices
     names = (json.loads(line)["name"] for line in output.splitlines())
-    return {name for name in names if name.startswith("mask")}
+    return {name for name in names if name.startswith("mask of")}
 
 
 async def wait_pending(bench: ChaosBench, *, exist: bool) -> set[Address]:
@@ -75,5 +75,5 @@ async def test_p2_a_pending_mask_is_cleared_although_the_fabric_is_killed(tmp_pa
         unmasked = await bench.wait_event(EventType.LEASE_UNMASKED, workload.HELD, since=since)
         assert unmasked.data["row"] == LATE_UNMASK_ROW
         await bench.wait_unmasked()  # hotplug sets up the slots of the switch again
-        assert await list_doctor_masks(bench) == {"masks"}
+        assert not await list_doctor_masks(bench)
         assert bench.crashes == []

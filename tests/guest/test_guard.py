@@ -84,10 +84,10 @@ def test_p4_card_inserted_or_pulled_during_a_hold_is_handled_after_it(guest: Gue
 
 
 def list_doctor_masks(holdfast: Holdfast) -> list[str]:
-    """Return the names of the checks that `doctor` prints for masks."""
+    """Return the names of the checks that `doctor` prints for single masks."""
     _, output = holdfast.run("doctor", "--json")  # its exit code also covers other checks
     names = (json.loads(line)["name"] for line in output.splitlines() if line.startswith("{"))
-    return [name for name in names if name.startswith("mask")]
+    return [name for name in names if name.startswith("mask of")]
 
 
 # It must precede the tests that use aer_inject, whose config accessors fail on a bus that is added afterwards.
@@ -122,7 +122,7 @@ def test_p2_no_mask_stays_after_the_link_above_a_switch_went_down(
     with suppress(AssertionError):  # the comparison below shows the difference
         guest.eventually(lambda: read_masked_registers(guest, switch) == before, "the original registers")
     assert read_masked_registers(guest, switch) == before
-    guest.eventually(lambda: list_doctor_masks(holdfast) == ["masks"], "no pending mask")
+    guest.eventually(lambda: not list_doctor_masks(holdfast), "no pending mask")
 
     code, verdict = (ExitCode.OK, "rebound") if returns_during_hold else (ExitCode.ABSENT, "removed")
     assert hold.code == code, hold.output

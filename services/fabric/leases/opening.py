@@ -31,7 +31,7 @@ from holdfast.shared.recovery import disable_reporting_ops
 from .admission_checks import Candidate, check_config_accessible, check_request, find_admission_refusal
 from .bar_sizing import size_unlisted_bars
 from .commands import with_pending_callbacks
-from .pending_masks import find_outdated_fields
+from .pending_masks import record_outdated_identities
 from .refresh import refresh_subtree_snapshots, resave_after_unbind, scan_before_hold
 from .saving import build_lease
 from .special_cases import check_mask_before_reply, is_pciehp_active
@@ -72,9 +72,8 @@ async def _admit_and_grant(candidate: Candidate) -> OpenReply:
     if candidate.existing is None:
         awaited = await find_awaited_unbinds(state, request, candidate.port) or msgspec.UNSET
         above = await list_bridges_above(state, request, candidate.port) or msgspec.UNSET
-        outdated = await find_outdated_fields(state, lease) or msgspec.UNSET
-        lease = msgspec.structs.replace(lease, awaited_unbinds=awaited, bridges_above=above, outdated_fields=outdated)
-        lease = msgspec.structs.replace(lease, token=await AllocateFencingToken())
+        token = await AllocateFencingToken()
+        lease = msgspec.structs.replace(lease, awaited_unbinds=awaited, bridges_above=above, token=token)
     preempted = tuple(below.id for below in candidate.overlap.preempted)
     granted = LeaseGranted(
         lease=lease,
@@ -118,6 +117,7 @@ async def apply_masks(lease: Lease, topology: Topology) -> None:
             await RunOperations(operations)
     slots = list_slots_to_mask(lease, topology)
     responded = await mask_slots(slots, topology)
+    await record_outdated_identities(topology, [port for port in responded if port != lease.port])
     if lease.slots or lease.saved_reporting or lease.unmasked_reactions:
         reporting_disabled = tuple(reporting.function for reporting in lease.saved_reporting)
         event = LeaseMasked(

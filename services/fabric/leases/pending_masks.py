@@ -10,7 +10,7 @@ from holdfast.services.fabric.ledger.masks import RecordedMask
 from holdfast.services.fabric.ledger.snapshot import FunctionSnapshot, snapshot_after_write
 from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.services.fabric.rules.firmware import owns_error_registers
-from holdfast.shared.pcie import Address, Function, IdentityField, is_answered
+from holdfast.shared.pcie import Address, Function, IdentityField, Topology, is_answered
 from holdfast.shared.protocol.config_access import RunOperations, read_op_at, run_in_lockstep, run_operations
 from holdfast.shared.protocol.fabric import Lease, Operation, PendingMask, SavedSlot, Verb
 from holdfast.shared.recovery import (
@@ -22,17 +22,15 @@ from holdfast.shared.recovery import (
 )
 
 
-async def find_outdated_fields(state: FabricState, lease: Lease) -> tuple[IdentityField, ...]:
-    """Return how the bridges that a new lease will mask differ from their snapshots. Linux can miss a swap."""
-    topology = state.topology
-    if not topology.has_kernel:
-        return ()
-    paths = (topology.path_to_root(port) for port in lease.masked_ports if port != lease.port)
+async def record_outdated_identities(topology: Topology, masked_ports: Sequence[Address]) -> None:
+    """Record how the bridges of ports that have just been masked differ from their snapshots. Linux can miss a swap."""
+    paths = map(topology.path_to_root, masked_ports if topology.has_kernel else ())
     fields: set[IdentityField] = set()
     for bridge in filter(None, map(topology.find, sorted({address for path in paths for address in path}))):
         if (identity := decode_identity(bridge, await run_operations(identity_read_ops(bridge)))) is not None:
             fields |= bridge.identity.differences(identity)
-    return tuple(sorted(fields))
+    if fields:
+        await PersistEntry(FunctionsUpdated(outdated=tuple((port, tuple(sorted(fields))) for port in masked_ports)))
 
 
 async def find_still_masked(state: FabricState, lease: Lease) -> tuple[Address, ...]:

@@ -10,7 +10,7 @@ from typing import Any, Final, Self, TypeAlias
 import msgspec
 
 from holdfast.services.fabric.hardware.interface import HostInfo, ResetMechanisms
-from holdfast.shared.pcie import Address, Topology
+from holdfast.shared.pcie import Address, IdentityField, Topology
 from holdfast.shared.protocol import Message
 from holdfast.shared.protocol.fabric import (
     FunctionOutcome,
@@ -73,12 +73,14 @@ class FunctionsEnumerated(Message, frozen=True, tag="functions_seen"):
 class FunctionsUpdated(Message, frozen=True, tag="functions_updated"):
     """Functions of one subtree have been added, changed or removed. All others stay as they are.
 
-    `unmasked`: the ports whose pending mask has been cleared, or has gone with its device.
+    `unmasked`: the ports whose pending mask has been cleared, or has gone with its device. `outdated`: masked ports,
+    each with the identity fields in which its path no longer matches the snapshots.
     """
 
     updated: tuple[FunctionSnapshot, ...] = ()
     removed: tuple[Address, ...] = msgspec.field(default=(), name="forgotten")
     unmasked: tuple[Address, ...] | msgspec.UnsetType = msgspec.UNSET
+    outdated: tuple[tuple[Address, tuple[IdentityField, ...]], ...] | msgspec.UnsetType = msgspec.UNSET
 
     @classmethod
     def from_difference(cls, before: Iterable[FunctionSnapshot], after: Iterable[FunctionSnapshot]) -> Self | None:
@@ -90,6 +92,9 @@ class FunctionsUpdated(Message, frozen=True, tag="functions_updated"):
     def apply_to(self, state: FabricState) -> FabricState:
         """Return the state after this entry."""
         state = _drop_masks(state, self.unmasked or ())
+        if self.outdated:
+            fields = dict(self.outdated)
+            state = state.with_changes(masks=tuple(mask.accepting(fields.get(mask.port, ())) for mask in state.masks))
         if not self.removed and all(state.topology.find(new.function.address) == new.function for new in self.updated):
             return state.with_snapshots(self.updated)  # the topology stays, with its indexes and its version
         snapshots = {snapshot.function.address: snapshot for snapshot in (*state.snapshots, *self.updated)}

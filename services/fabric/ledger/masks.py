@@ -41,6 +41,10 @@ class RecordedMask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         """The identity fields in which a function of the path may differ, and still be the same."""
         return FIRMWARE_FIELDS.union(self.accepted_fields)
 
+    def accepting(self, fields: Iterable[IdentityField]) -> "RecordedMask":
+        """Return a copy for which these identity fields may differ too."""
+        return msgspec.structs.replace(self, accepted_fields=tuple(sorted({*self.accepted_fields, *fields})))
+
     def locate(self, topology: Topology) -> tuple[Function, ...]:
         """Return the functions that are on the path now, as far as there are any. Their buses may have new numbers."""
         found: list[Function] = []

@@ -187,8 +187,7 @@ class FabricState(msgspec.Struct, frozen=True, dict=True):
         """Return a copy that has a record of each error mask of its leases and quarantines."""
         masks = self.masks
         for lease in (lease_state.lease for lease_state in self.leases):
-            uncertain = (*lease.accepted_fields, *(lease.outdated_fields or ()))
-            masks = add_masks(masks, self.topology, lease.slots, lease.saved_reporting, uncertain)
+            masks = add_masks(masks, self.topology, lease.slots, lease.saved_reporting, lease.accepted_fields)
         for quarantine in self.quarantines:
             masks = add_masks(masks, self.topology, quarantine.slots)
         return self if masks == self.masks else self.with_changes(masks=masks)

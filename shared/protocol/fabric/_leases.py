@@ -243,8 +243,6 @@ class Lease(msgspec.Struct, frozen=True, kw_only=True):
     # Functions whose drivers may reset their slot. pciehp keeps those slots until the holder has unbound the drivers
     # and repeated its `Open`. Unset once every slot is masked.
     awaited_unbinds: tuple[Address, ...] | msgspec.UnsetType = msgspec.UNSET
-    # The identity fields in which a switch below the port differed from its snapshot already when it was masked.
-    outdated_fields: tuple[IdentityField, ...] | msgspec.UnsetType = msgspec.UNSET
     # For a hold below a switch: from the root port down.
     bridges_above: tuple[BridgeAbove, ...] | msgspec.UnsetType = msgspec.UNSET
 

@@ -227,7 +227,11 @@ class ConfigGuard(Generic[F]):
         due = [function for function in functions if is_second_check or not self._was_just_checked(function)]
         if not due:
             return responses
+        began_at = self._clock()
         too_new = yield from self.await_links(due, are_bridges=are_bridges)
+        if len(due) < len(functions) and self._clock() - began_at >= _WATCH_INTERVAL_S:
+            due = list(functions)  # the earlier checks of the others have expired during that wait
+            too_new = yield from self.await_links(due, are_bridges=are_bridges)
         probed = []
         for function in due:
             if function in too_new:

@@ -109,6 +109,8 @@ class HoldSession(LeaseSession):
         if self.journal.record.details.unbinds_drivers:
             await self.begin_step(DriverStep.UNBIND)
             await self.call_drivers(DriverStep.UNBIND, self.non_bridge_functions)
+            if self.topology.has_kernel and self.handle.lease.bridges_above:
+                await self._unbind_new_drivers()
         elif self.topology.has_kernel:
             await self._note_self_unbinding_drivers()
         is_masked = await self.complete_mask()
@@ -117,6 +119,15 @@ class HoldSession(LeaseSession):
             # The client starts no tool after this vote (P1). The port's driver here is pciehp.
             self.journal.record_vote(DriverStep.UNBIND, self.port, Vote.DISCONNECT)
             self.publish_event(RecoveryProgress(step=DriverStep.UNBIND, why="pciehp is still bound to a slot"))
+
+    async def _unbind_new_drivers(self) -> None:
+        """Repeat an unbind if pciehp has meanwhile enumerated the switch above again, which the lease does not mask."""
+        votes = self.votes_in_step(DriverStep.UNBIND)
+        unbound = [function for function, vote in votes.items() if vote is not Vote.DISCONNECT]
+        drivers = await asyncio.gather(*(read_driver_name(self.context, function) for function in unbound))
+        if bound := [function for function, name in zip(unbound, drivers, strict=True) if name]:
+            self.allow_repeated_calls(bound, DriverStep.UNBIND)
+            await self.call_drivers(DriverStep.UNBIND, bound)
 
     async def _note_self_unbinding_drivers(self) -> None:
         """Expect the drivers that unbind themselves if they fail. The tool is free to unload any other."""

@@ -1,10 +1,6 @@
-"""The NATS permissions that earlier releases wrote for host `lab`, with user names in place of the public keys.
-
-To add a release, run its `holdfast keys init DIR`, and then `python -m tests.releases.permissions DIR COMMIT`.
-"""
+"""The NATS permissions that an earlier release wrote for host `lab`, with user names in place of the public keys."""
 
 import lzma
-import sys
 from pathlib import Path
 from typing import Final
 
@@ -19,14 +15,3 @@ def write_permissions(release: str, keys: Path) -> None:
     for user, key in store.read_keys(keys).public_keys().items():
         text = text.replace(f"<{user}>", key)
     (keys / store.USERS_FILE_NAME).write_text(text)
-
-
-def _capture(keys: Path, release: str) -> None:
-    text = (keys / store.USERS_FILE_NAME).read_text()
-    for user, key in store.read_keys(keys).public_keys().items():
-        text = text.replace(key, f"<{user}>")
-    (_DIRECTORY / f"{release}.conf.xz").write_bytes(lzma.compress(text.encode()))
-
-
-if __name__ == "__main__":
-    _capture(Path(sys.argv[1]), sys.argv[2])

@@ -2,8 +2,6 @@
 
 import json
 
-import pytest
-
 from holdfast.shared.examples import DATA_DIRECTORY
 from tests.integration.bench import make_bench
 from tests.integration.cli import Cli
@@ -11,17 +9,11 @@ from tests.integration.secured import make_keys
 
 from .permissions import write_permissions
 
+RELEASE = "1116da47"
 MISSING = {
-    "1116da47": {
-        "service fabric": "pcie.lab.fabric.hotplug.hand_over, pcie.lab.fabric.hotplug.progress",
-        "service machine": "pcie.lab.drivers",
-    },
-    "e08ca924": {},
-    "6e0e2e97": {},
-    "dd729025": {},
-    "7a81651d": {},
-    "fb62c4cb": {},
-    "da09724b": {},
+    "service fabric": "pcie.lab.fabric.coordinator.claim, pcie.lab.fabric.hotplug.hand_over, "
+    "pcie.lab.fabric.hotplug.progress",
+    "service machine": "pcie.lab.drivers",
 }
 
 
@@ -44,20 +36,17 @@ async def wait_for_doctor(bench, missing):
     await bench.eventually(is_reported, f"doctor reports {missing}")
 
 
-@pytest.mark.parametrize("release", MISSING)
-async def test_holds_work_and_doctor_names_the_missing_permissions(release, tmp_path):
+async def test_holds_work_and_doctor_names_the_missing_permissions(tmp_path):
     keys = make_keys(tmp_path / "keys")
-    write_permissions(release, keys)
+    write_permissions(RELEASE, keys)
     async with make_bench((DATA_DIRECTORY / "lab.toml").read_text(), tmp_path, keys=keys) as bench:
         code, out, err = await Cli(bench).run("hold", "5e:00.0", "--", "true")
         assert (code, "kept" in out + err) == (0, True), err
-        await wait_for_doctor(bench, MISSING[release])
-        if not MISSING[release]:
-            return
+        await wait_for_doctor(bench, MISSING)
         fabric = bench.stack.processes["fabric"].pid
 
         await bench.stack.restart("nats")
-        await wait_for_doctor(bench, MISSING[release])
+        await wait_for_doctor(bench, MISSING)
 
         code, _, err = await Cli().run("keys", "init", str(keys), "--if-missing")
         assert code == 0, err

@@ -15,7 +15,7 @@ STREAMS = ("PCIE_FACTS", "KV_PCIE")
 INBOX: Final = {user: f"_INBOX.U{user.upper()}" for user in User}
 COMMANDS: Final = tuple(
     f"pcie.lab.fabric.coordinator.{verb}"
-    for verb in ("open", "beat", "owe", "revoke", "adopt", "close", "reset", "roll")
+    for verb in ("open", "beat", "owe", "revoke", "adopt", "close", "reset", "roll", "claim")
 )
 SLOT_COMMANDS: Final = tuple(
     f"pcie.lab.fabric.hotplug.{verb}"

@@ -6,14 +6,16 @@ Each host has its own NATS server, which is a leaf node of the hub. No service r
 and no host waits for it.
 
     HOSTS     one user for each host, limited to that host's subjects
-    EVENTS    a stream with a copy of each host's events (a source)
+    INBOX_…   for each host, a stream with a copy of its events (a source)
+    EVENTS    the history: a stream that copies all inboxes
     SUMMARIES a stream with the last summaries
     JOINING   one user for each host, with which `holdfast join` reads that host's last summary, and sends its first
     people    an account for each key, as on a host. Requests go to HOSTS, and reads to EVENTS and SUMMARIES
 
 A source answers flow control with an empty message on any subject that its host names, with no check of permissions.
-That is enough to power off a slot. So the event stream has its own account, from which neither the requests of a host
-nor the summaries can be reached. That account's JetStream API can: see docs/fleet.md#security.
+That is enough to power off a slot, or to delete any stream of the source's account. So each inbox has an account of its
+own, from which nothing else can be reached. A stream cannot limit its sources separately either. So an inbox takes only
+its host's share of the history, and the rest stays on the host until older events have expired.
 
 The keys of hosts are derived from one secret. Every server of a cluster thus arrives at the same keys when it is given
 the same commands.
@@ -43,6 +45,9 @@ SUMMARIES_ACCOUNT: Final = "SUMMARIES"
 SYSTEM_ACCOUNT: Final = "SYS"
 NANOSECONDS_PER_DAY: Final = 86_400 * 10**9
 BYTES_PER_GB: Final = 1 << 30
+SHARE_METADATA_KEY: Final = "holdfast_share"  # of the history: the size that the inboxes have got
+_INBOX_PREFIX: Final = "inbox"  # of the subjects of an inbox in the account EVENTS
+_SHARED_FRACTION: Final = 0.9  # an event has longer headers in the history than in its inbox
 _JOINING: Final = "JOINING"
 _STREAM_BY_ACCOUNT: Final = {
     EVENTS_ACCOUNT: subjects.EVENT_STREAM_NAME,
@@ -85,6 +90,11 @@ class Hub(msgspec.Struct, frozen=True, kw_only=True):
         """The hosts that are not revoked."""
         return tuple(sorted(name for name, host in self.hosts.items() if not host.is_revoked))
 
+    @property
+    def share_bytes(self) -> int:
+        """The part of the history that one host may fill. It halves as the fleet doubles, and so rarely changes."""
+        return int(self.history_gb * BYTES_PER_GB * _SHARED_FRACTION) >> max(len(self.hosts) - 1, 0).bit_length()
+
     def derive_seed(self, purpose: str, host: str = "") -> bytes:
         """Return the seed of the user `link` or `check` of a host, or of the hub's own user in an account."""
         label = f"{purpose} {host} {self.hosts[host].generation if host else 0}"
@@ -101,6 +111,11 @@ class Hub(msgspec.Struct, frozen=True, kw_only=True):
 def last_summary_subject(host: str) -> str:
     """Return the subject on which a user of the account JOINING reads a host's last summary."""
     return f"last.{subjects.summary(host)}"
+
+
+def inbox_name(host: str) -> str:
+    """Return the name of a host's inbox, which is also that of its account."""
+    return f"INBOX_{host}"
 
 
 def render_server_config(hub: Hub, people: Mapping[str, str]) -> str:
@@ -172,8 +187,9 @@ def _render_accounts(hub: Hub, people: Mapping[str, str]) -> dict[str, Any]:
                 *({"stream": subject} for subject in (*events, sourced, summaries)),
             ],
         },
-        EVENTS_ACCOUNT: _render_stream_account(hub, EVENTS_ACCOUNT, sourced),
-        SUMMARIES_ACCOUNT: _render_stream_account(hub, SUMMARIES_ACCOUNT, summaries),
+        **{inbox_name(host): _render_inbox_account(hub, host) for host in sorted(hub.hosts)},
+        EVENTS_ACCOUNT: _render_stream_account(hub, EVENTS_ACCOUNT),
+        SUMMARIES_ACCOUNT: _render_stream_account(hub, SUMMARIES_ACCOUNT),
         _JOINING: {
             "users": [_render_check_user(hub, host) for host in hub.active_hosts],
             "exports": [{"stream": summaries}],
@@ -183,8 +199,10 @@ def _render_accounts(hub: Hub, people: Mapping[str, str]) -> dict[str, Any]:
         },
         SYSTEM_ACCOUNT: {"users": [{"nkey": public_key(hub.derive_seed(SYSTEM_ACCOUNT))}]},
     }
-    accounts[EVENTS_ACCOUNT]["imports"] += _imports("service", HOSTS_ACCOUNT, sources)
-    accounts[SUMMARIES_ACCOUNT]["imports"] += _imports("stream", _JOINING, (summaries,))
+    accounts[EVENTS_ACCOUNT]["imports"] = [item for host in hub.active_hosts for item in _list_inbox_imports(host)]
+    accounts[SUMMARIES_ACCOUNT]["imports"] = [
+        item for account in (HOSTS_ACCOUNT, _JOINING) for item in _imports("stream", account, (summaries,))
+    ]
     accounts[SUMMARIES_ACCOUNT]["exports"].append(_export_read(last_summaries, streamed=False))
     imports = [
         *(
@@ -196,12 +214,36 @@ def _render_accounts(hub: Hub, people: Mapping[str, str]) -> dict[str, Any]:
     return accounts | _render_people(people, imports)
 
 
-def _render_stream_account(hub: Hub, account: str, imported: str) -> dict[str, Any]:
+def _render_inbox_account(hub: Hub, host: str) -> dict[str, Any]:
+    source = (f"{nats_names.jetstream_api(host)}.{link.SOURCE_API}", _FLOW_CONTROL_SUBJECTS)
+    return {
+        "jetstream": "enabled",
+        "users": [{"nkey": public_key(hub.derive_seed(inbox_name(host)))}],
+        "imports": [
+            *_imports("stream", HOSTS_ACCOUNT, (f"{_SOURCED_PREFIX}.{host}.>",)),
+            *_imports("service", HOSTS_ACCOUNT, source),
+        ],
+        "exports": [
+            {"service": f"$JS.API.{link.SOURCE_API}"},
+            {"service": _FLOW_CONTROL_SUBJECTS},
+            {"stream": f"{_INBOX_PREFIX}.{host}.copied.>"},
+        ],
+    }
+
+
+def _list_inbox_imports(host: str) -> Iterator[dict[str, Any]]:
+    inbox = inbox_name(host)
+    api = {"account": inbox, "subject": f"$JS.API.{link.SOURCE_API}"}
+    yield {"service": api, "to": f"{_INBOX_PREFIX}.{host}.API.{link.SOURCE_API}"}
+    yield from _imports("service", inbox, (f"$JS.FC.{inbox}.>", f"$JS.FC.*.*.{inbox}.>"))  # both of NATS's formats
+    yield from _imports("stream", inbox, (f"{_INBOX_PREFIX}.{host}.copied.>",))
+
+
+def _render_stream_account(hub: Hub, account: str) -> dict[str, Any]:
     stream = _STREAM_BY_ACCOUNT[account]
     return {
         "jetstream": "enabled",
         "users": [{"nkey": public_key(hub.derive_seed(account))}],
-        "imports": list(_imports("stream", HOSTS_ACCOUNT, (imported,))),
         "exports": [
             _export_read(f"{api}.{stream}", streamed=api == _STREAM_READ_API)
             for api in (_STREAM_INFO_API, _STREAM_READ_API)
@@ -256,22 +298,45 @@ def _render_check_user(hub: Hub, host: str) -> dict[str, Any]:
     return users.render_user(key, granted) | {"allowed_connection_types": ["STANDARD"]}
 
 
+def _build_common_config(hub: Hub) -> dict[str, Any]:
+    return {"storage": "file", "allow_direct": True, "num_replicas": min(len(hub.servers), 3)}
+
+
+def build_inbox_config(hub: Hub, host: str, first_sequence: int) -> dict[str, Any]:
+    """Return the configuration of an inbox. `first_sequence`: in the host's stream, while the inbox is empty."""
+    source = {
+        "name": subjects.EVENT_STREAM_NAME,
+        "external": {"api": nats_names.jetstream_api(host), "deliver": f"{_SOURCED_PREFIX}.{host}"},
+        "opt_start_seq": first_sequence,
+        # The subject of a sourced message is not checked against the link's permissions.
+        "subject_transforms": [{"src": "pcie.*.>", "dest": f"pcie.{host}.>"}],
+    }
+    return _build_common_config(hub) | {
+        "name": inbox_name(host),
+        "sources": [source],
+        "max_bytes": hub.share_bytes,
+        "max_age": hub.history_days * NANOSECONDS_PER_DAY,
+        "discard": "new",
+        "deny_delete": True,
+        "deny_purge": True,
+    }
+
+
 def build_stream_configs(hub: Hub) -> dict[str, dict[str, Any]]:
-    """Return the configuration of both streams for the JetStream API, by their accounts."""
-    common = {"storage": "file", "allow_direct": True, "num_replicas": min(len(hub.servers), 3)}
+    """Return the configuration of the history and of the summaries for the JetStream API, by their accounts."""
+    common = _build_common_config(hub)
     sources = [
         {
-            "name": subjects.EVENT_STREAM_NAME,
-            "external": {"api": nats_names.jetstream_api(host), "deliver": f"{_SOURCED_PREFIX}.{host}"},
+            "name": inbox_name(host),
+            "external": {"api": f"{_INBOX_PREFIX}.{host}.API", "deliver": f"{_INBOX_PREFIX}.{host}.copied"},
             "opt_start_seq": 1,  # otherwise a hub whose oldest event has expired skips the history of a new host
-            # The subject of a sourced message is not checked against the link's permissions.
             "subject_transforms": [{"src": "pcie.*.>", "dest": f"pcie.{host}.>"}],
         }
         for host in hub.active_hosts
     ]
     events = {
         "name": subjects.EVENT_STREAM_NAME,
-        "metadata": {nats_names.HUB_METADATA_KEY: "1"},
+        "metadata": {nats_names.HUB_METADATA_KEY: "1", SHARE_METADATA_KEY: str(hub.share_bytes)},
         "sources": sources,
         "max_bytes": hub.history_gb * BYTES_PER_GB,
         "max_age": hub.history_days * NANOSECONDS_PER_DAY,

@@ -26,12 +26,12 @@ EXIT_UNTRUSTED = 76
     ("options", "keyed"),
     [
         ((), False),
-        (("--real",), False),
+        (("--real",), True),
         (("--real", "--mode", "guard"), True),
         (("--real", "--own", "0000:00:08.0"), True),
     ],
 )
-def test_nats_has_keys_if_it_can_write_to_a_real_host(
+def test_nats_has_keys_on_a_real_host(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, options: tuple[str, ...], *, keyed: bool
 ) -> None:
     """Nothing is started here: the test only inspects the arguments."""

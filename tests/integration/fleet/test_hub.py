@@ -173,16 +173,20 @@ async def test_the_credential_of_one_host_cannot_read_forge_or_command_another(f
         async with fleet.connect("a") as viewer:
             assert (await viewer.status()).ports[0].state == "on"
 
-        # The known limit: it can delete the hub's copy of the history, which the hub then fetches again.
-        await have_the_hub_publish("$JS.API.STREAM.DELETE.PCIE_FACTS")
+        # It can delete only its own inbox, which takes nothing from the history.
+        for stream in ("PCIE_FACTS", "INBOX_a", "INBOX_b"):
+            await have_the_hub_publish(f"$JS.API.STREAM.DELETE.{stream}")
 
-        async def is_deleted():
-            return "holdfast hub init" in (await fleet.on_hub("hosts", code=None))[1]
+        async def is_inbox_deleted():
+            return not list(fleet.servers[0].store.glob("jetstream/INBOX_b/streams/INBOX_b"))
 
-        await eventually(is_deleted, "the deletion")
-        await run("hub", "init", "--directory", fleet.servers[0].directory)
+        await eventually(is_inbox_deleted, "the deletion")
+        async with fleet.connect("a") as viewer:
+            await viewer.reset(CARD)
         await fleet.assert_hub_has_every_event_once("a")
-        await stored_sequences(fleet, "b", 4)
+        await b.store_event(1005)
+        await run("hub", "init", "--directory", fleet.servers[0].directory)
+        assert (await stored_sequences(fleet, "b", 5))[:4] == [1001, 1002, 1003, 1004]
 
 
 async def test_a_revoked_host_is_cut_off_at_once_and_keeps_its_history(fleet, tmp_path):

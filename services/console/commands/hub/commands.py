@@ -121,7 +121,7 @@ def _start_and_apply(directory: Path, hub: Hub, limits: Mapping[str, int], *, is
         except HubUnreachable:
             if not is_cluster:  # a member of a cluster can still reload without a quorum
                 raise
-        apply_to_server(directory, hub, requested=limits, wait_s=wait_s)
+        apply_to_server(directory, hub, requested=limits, repairs=True, wait_s=wait_s)
     except HubUnreachable:
         if is_started and not is_cluster:
             raise
@@ -224,7 +224,7 @@ def add_host(
         before = hub
         hub = msgspec.structs.replace(hub, hosts=hub.hosts | {host: entry})
         # A repetition must not skip a generation, or the servers of a cluster would issue different keys.
-        write_and_apply(directory, hub, forget=host if is_new_machine else "", on_failure=before)
+        write_and_apply(directory, hub, host=host, forget=is_new_machine, on_failure=before)
     print_json(hub.make_credential(host, (directory / store.CA_FILE_NAMES[0]).read_bytes()))
 
 
@@ -241,7 +241,9 @@ def revoke_host(name: HostArgument, directory: DirectoryOption = DEFAULT_DIRECTO
         if _is_other_machine(name, hub.hosts[host]):
             raise Failure(ExitCode.ABSENT, f"{name} is not on this hub; {host} is {hub.hosts[host].full_name}")
         revoked = msgspec.structs.replace(hub.hosts[host], is_revoked=True)
-        write_and_apply(directory, msgspec.structs.replace(hub, hosts=hub.hosts | {host: revoked}), forget=host)
+        write_and_apply(
+            directory, msgspec.structs.replace(hub, hosts=hub.hosts | {host: revoked}), host=host, forget=True
+        )
     print_status(f"{host} is revoked")
 
 
@@ -264,12 +266,14 @@ def _require_hub(directory: Path) -> Path:
     return directory
 
 
-def write_and_apply(directory: Path, hub: Hub, *, forget: str = "", on_failure: Hub | None = None) -> None:
+def write_and_apply(
+    directory: Path, hub: Hub, *, host: str = "", forget: bool = False, on_failure: Hub | None = None
+) -> None:
     """Save a change, and apply it to the running server. If that fails, save `on_failure`, if given. Raises Failure."""
     hub_store.write_hub(directory, hub, wall_clock())
     wait_s = _CLUSTER_WAIT_S if len(hub.servers) > 1 else _SERVER_WAIT_S
     try:
-        apply_to_server(directory, hub, forget=forget, wait_s=wait_s)
+        apply_to_server(directory, hub, host=host, forget=forget, wait_s=wait_s)
     except BaseException as error:
         if on_failure is not None:
             hub_store.write_hub(directory, on_failure, wall_clock())
@@ -284,14 +288,25 @@ def write_and_apply(directory: Path, hub: Hub, *, forget: str = "", on_failure: 
 
 
 def apply_to_server(
-    directory: Path, hub: Hub, *, forget: str = "", requested: Collection[str] = (), wait_s: float = 0.0
+    directory: Path,
+    hub: Hub,
+    *,
+    host: str = "",
+    forget: bool = False,
+    requested: Collection[str] = (),
+    repairs: bool = False,
+    wait_s: float = 0.0,
 ) -> None:
     """Make the running server use the directory's configuration, and save any limit that the store has kept.
 
-    `requested`: the limits that an option has just set. Raises Failure.
+    The options are those of `apply_configuration`. Raises Failure.
     """
     ca = (directory / store.CA_FILE_NAMES[0]).read_text()
     people = hub_store.read_public_keys(directory)
-    applied = run_coroutine(apply_configuration(hub, ca, people, forget=forget, requested=requested, wait_s=wait_s))
+    applied = run_coroutine(
+        apply_configuration(
+            hub, ca, people, host=host, forget=forget, requested=requested, repairs=repairs, wait_s=wait_s
+        )
+    )
     if applied != hub:
         hub_store.write_hub(directory, applied, wall_clock())

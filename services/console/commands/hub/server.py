@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import contextlib
+import re
 import ssl
 import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping
@@ -30,6 +31,7 @@ _X509_NO_CHECK_TIME: Final = 0x200000  # X509_V_FLAG_NO_CHECK_TIME of OpenSSL
 _MAX_CONNECTIONS: Final = 1 << 16
 _NOT_FOUND_CODES: Final = (10037, 10059)  # of a message, and of a stream
 _CLUSTER_NOT_READY_CODES: Final = (10005, 10008)  # too few peers, and no leader
+_DIRECT_SOURCE_REGEX: Final = re.compile(rb"^Nats-Stream-Source: PCIE_FACTS\S* (\d+)", re.MULTILINE)
 _SYSTEMD_DIRECTORY: Final = Path("/run/systemd/system")
 
 T = TypeVar("T")
@@ -78,13 +80,17 @@ async def apply_configuration(
     ca: str,
     people: Mapping[str, str],
     *,
-    forget: str = "",
+    host: str = "",
+    forget: bool = False,
     requested: Collection[str] = (),
+    repairs: bool = False,
     wait_s: float = 0.0,
 ) -> layout.Hub:
-    """Reload this member's server, and make the streams match. `forget`: a host whose summaries are to be deleted.
+    """Reload this member's server, and make the streams match.
 
-    Only the limits in `requested` may be lowered. Return the hub with the limits that now apply.
+    `host`: one that has just been added or revoked. `forget`: its earlier machine is gone, with its summaries.
+    Only the limits in `requested` may be lowered. `repairs`: also check the inboxes that should need no change.
+    Return the hub with the limits that now apply.
     The streams are updated after the reload, so that a revoked host is disconnected in any case. Raises Failure.
     """
 
@@ -92,13 +98,14 @@ async def apply_configuration(
         async with _connect_member(hub, ca, layout.SYSTEM_ACCOUNT) as client:
             await _reload(client, hub)
         applied = await _choose_limits(hub, ca, requested)
+        await _configure_inboxes(applied, ca, host, is_replaced=forget, repairs=repairs)
         for account, config in layout.build_stream_configs(applied).items():
             async with _connect_member(hub, ca, account) as client:
                 await _configure_stream(client, config)
                 if account == layout.SUMMARIES_ACCOUNT:
                     if forget:
                         await _call(
-                            client, f"$JS.API.STREAM.PURGE.{config['name']}", {"filter": subjects.summary(forget)}
+                            client, f"$JS.API.STREAM.PURGE.{config['name']}", {"filter": subjects.summary(host)}
                         )
                     await _update_registry(client, hub, people, config["num_replicas"])
         return applied
@@ -116,6 +123,50 @@ async def _choose_limits(hub: layout.Hub, ca: str, requested: Collection[str]) -
     for line in hub_limits.describe_choice(hub, stored, requested):
         print_error(line)
     return hub_limits.choose_limits(hub, stored, requested)
+
+
+async def _configure_inboxes(hub: layout.Hub, ca: str, added: str, *, is_replaced: bool, repairs: bool) -> None:
+    """Create and resize the inboxes. The configuration of the history, which is updated next, records the result."""
+    async with _connect_member(hub, ca, layout.EVENTS_ACCOUNT) as history:
+        info = await _call(history, f"$JS.API.STREAM.INFO.{subjects.EVENT_STREAM_NAME}")
+        stored = {} if info is None else info["config"]
+        sources = {source["name"] for source in stored.get("sources", ())}
+        share = stored.get("metadata", {}).get(layout.SHARE_METADATA_KEY)
+        if subjects.EVENT_STREAM_NAME in sources:  # it copies straight from the hosts, as up to 0.10.0
+            await _configure_stream(history, stored | {"sources": []})
+        is_current = not repairs and share == str(hub.share_bytes)
+        for host in hub.active_hosts:
+            name = layout.inbox_name(host)
+            if (is_current and name in sources and host != added) or not await _is_known_to_members(hub, ca, name):
+                continue
+            async with _connect_member(hub, ca, name) as client:
+                if (inbox := await _call(client, f"$JS.API.STREAM.INFO.{name}")) is None:
+                    first = await _count_directly_copied(history, host) + 1
+                else:
+                    first = inbox["config"]["sources"][0]["opt_start_seq"]
+                first = 1 if is_replaced and host == added else first
+                await _configure_stream(client, layout.build_inbox_config(hub, host, first))
+
+
+async def _is_known_to_members(hub: layout.Hub, ca: str, account: str) -> bool:
+    """Return whether the other running servers have an account. Each gets the same command, and the last one acts."""
+    for member in set(range(len(hub.servers))) - {hub.member}:
+        try:
+            async with _connect_member(msgspec.structs.replace(hub, member=member), ca, account):
+                pass
+        except CredentialRefused:
+            return False
+        except HubUnreachable:
+            continue
+    return True
+
+
+async def _count_directly_copied(history: AdminConnection, host: str) -> int:
+    """Return up to which sequence number the history has copied a host's stream without an inbox; 0 if it has not."""
+    query = {"last_by_subj": f"pcie.{host}.>"}
+    reply = await _call(history, f"$JS.API.STREAM.MSG.GET.{subjects.EVENT_STREAM_NAME}", query)
+    match = reply and _DIRECT_SOURCE_REGEX.search(base64.b64decode(reply["message"].get("hdrs", "")))
+    return int(match[1]) if match else 0
 
 
 async def read_registry(hub: layout.Hub, ca: str, *, wait_s: float = 0.0) -> Registry | None:

@@ -193,8 +193,8 @@ def iter_with_links_watched(directories: Sequence[Path]) -> Iterator[Path]:
         yield directory
 
 
-def wait_for_resets(directories: Sequence[Path]) -> None:
-    """Wait until the kernel is not resetting these functions, and return right after the read that has shown that.
+def wait_for_resets(directories: Sequence[Path]) -> bool:
+    """Wait until the kernel is not resetting these functions. Return whether they are ready, right after that read.
 
     A slow read is repeated, because this thread may have had to wait for the interpreter after its end. Functions that
     do not respond are read only once, as each read takes a timeout.
@@ -208,7 +208,8 @@ def wait_for_resets(directories: Sequence[Path]) -> None:
         deadline = time.monotonic() + _PROMPT_READ_S * len(functions)
         responses = _run(_guard.probe(functions))
         if time.monotonic() <= deadline or all(item is Response.SILENT for item in responses.values()):
-            return
+            break
+    return all(item is Response.READY for item in responses.values())
 
 
 def write_config(directory: Path, offset: int, data: bytes) -> None:

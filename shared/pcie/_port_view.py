@@ -80,6 +80,7 @@ class PortView(msgspec.Struct, frozen=True):
     # The link has been up since the bit was cleared, whatever its state now. False if the port lacks the bit.
     link_was_up = _RegisterBitProperty(reg.LINK_STATUS, reg.LinkStatus.BANDWIDTH_MANAGED)
     in_band_presence_disabled = _RegisterBitProperty(reg.SLOT_CONTROL, reg.SlotControl.IN_BAND_PRESENCE_DISABLE)
+    has_interrupt_enable = _RegisterBitProperty(reg.SLOT_CONTROL, reg.SlotControl.HOTPLUG_INTERRUPT_ENABLE)
     # Errors
     has_rp_pio = _RegisterBitProperty(reg.DPC_CAPABILITIES, reg.DpcCapabilities.RP_EXTENSIONS)
     # ERR_FATAL, at a root port.

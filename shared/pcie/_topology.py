@@ -45,6 +45,7 @@ class Capabilities(msgspec.Struct, frozen=True):
     sriov: int = 0
     pci_x: int | msgspec.UnsetType = msgspec.UNSET
     virtual_channel: int | msgspec.UnsetType = msgspec.UNSET
+    multi_function_vc: int | msgspec.UnsetType = msgspec.UNSET
     ats: int | msgspec.UnsetType = msgspec.UNSET
     multicast: int | msgspec.UnsetType = msgspec.UNSET
     pri: int | msgspec.UnsetType = msgspec.UNSET

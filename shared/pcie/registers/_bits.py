@@ -33,6 +33,7 @@ class ExtendedCapabilityId(IntEnum):
     VIRTUAL_CHANNEL = 0x0002
     SERIAL_NUMBER = 0x0003
     EVENT_COLLECTOR = 0x0007
+    MULTI_FUNCTION_VC = 0x0008
     ACS = 0x000D
     ARI = 0x000E
     ATS = 0x000F
@@ -330,6 +331,7 @@ RESIZABLE_BAR_INDEX: Final = 0x0007  # of each Resizable BAR Control: the BAR th
 RESIZABLE_BAR_SIZE: Final = 0x3F00  # 1 MiB << value
 RESIZABLE_BAR_SIZE_SHIFT: Final = 8
 RESIZABLE_BAR_LEAST: Final = 1 << 20
+VC_ENABLE: Final = 0x8000_0000  # of VC Resource Control (§7.9.1.7)
 VIRTUAL_CHANNELS: Final = 0x7  # of Port VC Capability 1 (§7.9.1.2): how many there are besides the first
 TPH_IN_CAPABILITY: Final = 0x0200  # field 10:9 of TPH Requester Capability (§7.9.13.2): where the steering tags are
 TPH_LOCATION: Final = 0x0600

@@ -24,6 +24,7 @@ _MAY_NAME_THE_FILE = {
     "services/fabric/linux/config_space.py",
     "services/fabric/linux/linux_hardware.py",
     "services/fabric/linux/native_control.py",
+    "services/fabric/linux/sysfs_changes.py",  # for its child, which repeats the reader's last read of the Vendor ID
     "services/selftest/linux.py",
     "services/selftest/progress.py",
     "shared/linux/_device_facts.py",
@@ -33,6 +34,7 @@ _OTHER_MEANINGS = {
     "services/console/offline/topology_export.py",  # a key of a topology file
     "services/fabric/linux/access_pool.py",  # the name of its threads
     "services/fabric/linux/protect/support.py",  # the kernel's build configuration
+    "services/console/commands/hub/server.py",  # of a stream
     "services/fabric/linux/use_readers.py",  # configfs
     "services/machine/topology/specs.py",  # a key of a topology file
 }

@@ -29,10 +29,11 @@ from ._reactions import (
     armed_link_down_reactions,
     describe_error_owner,
     describe_hotplug_owner,
+    describe_link_down_effect,
     find_lockdown_hold_refusal,
-    find_unmaskable_reaction_refusal,
     has_native_hotplug,
     is_bus_reset_blocked_by_cxl,
+    is_link_down_risk,
     read_link_down_reactions,
 )
 from ._resets import apply_reset, cut_slot_power, supported_function_resets, wait_unless_removed

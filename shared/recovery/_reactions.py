@@ -18,7 +18,7 @@ Under kernel lockdown only hotplug can be masked, because unbinding pciehp takes
 A register that cannot be read counts as armed.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final, TypeAlias
 
 import msgspec
@@ -176,29 +176,23 @@ def find_lockdown_hold_refusal(port: Address, drivers: HoldDriverPolicy | None, 
     return make_refusal(Reason.POLICY, f"{LOCKDOWN_REASON}, so {why}")
 
 
-def find_unmaskable_reaction_refusal(
-    reactions: Iterable[Reaction], overrides: Collection[str], *, kernel_handles_errors: bool = False
-) -> Refused | None:
-    """Refuse a hold if a link-down would cause a reaction that cannot be masked, unless that is overridden.
+def is_link_down_risk(reaction: Reaction) -> bool:
+    """Return whether a reaction cannot be masked, and the loss of the link is likely to provoke it."""
+    return bool(reaction.why) and not reaction.unlikely and reaction.kind in _HOLD_BLOCKING_REACTIONS
+
+
+def describe_link_down_effect(reaction: Reaction, *, kernel_handles_errors: bool = False) -> str:
+    """Return a sentence about the effect of such a reaction.
 
     `kernel_handles_errors`: it is lockdown, and not the firmware, that keeps Surprise Down from being masked.
     """
-    blocking = [
-        reaction
-        for reaction in reactions
-        if reaction.why and not reaction.unlikely
-        if reaction.kind in _HOLD_BLOCKING_REACTIONS and reaction.kind not in overrides
-    ]
-    if not blocking:
-        return None
-    options = " ".join(f"--override {kind}" for kind in dict.fromkeys(reaction.kind for reaction in blocking))
-    risk = "the device may be removed"
-    if any(reaction.kind == ReactionKind.SURPRISE_DOWN for reaction in blocking):
-        risk = "the firmware may treat that as a fatal error and restart the host"
-        if kernel_handles_errors:
-            risk = "the kernel may treat that as a fatal error, and reset the device under the tool"
-    problems = "; ".join(reaction.description for reaction in blocking)
-    return make_refusal(Reason.POLICY, f"{problems}. If the link goes down, {risk}. To hold anyway, add {options}")
+    if reaction.kind is not ReactionKind.SURPRISE_DOWN:
+        effect = "the device may be removed"
+    elif kernel_handles_errors:
+        effect = "the kernel may treat that as a fatal error, and reset the device under the tool"
+    else:
+        effect = "the firmware may treat that as a fatal error and restart the host"
+    return f"If the link goes down, {effect}"
 
 
 async def is_bus_reset_blocked_by_cxl(port: Function) -> bool:

@@ -14,11 +14,11 @@ from holdfast.shared.protocol import Message, Reason, Refused, make_refusal
 from holdfast.shared.protocol.events import RecoveryClosed, RecoveryStarted, RecoveryWaiting
 from holdfast.shared.protocol.fabric import Lease, Opened, Priority, Scope
 from holdfast.shared.protocol.records import RecoveryRecord
-from holdfast.shared.protocol.requests import Accepted, Cause, Recover
-from holdfast.shared.runtime import Actor, BusError, Request, count_crash
+from holdfast.shared.protocol.requests import Accepted, Cause, PlanReset, Recover, Reset
+from holdfast.shared.runtime import Actor, BusError, Request, cancel_and_wait, count_crash, start_tracked_task
 from holdfast.shared.runtime.ports import RefusedError
 
-from .commands import COMMAND_HANDLERS
+from .commands import COMMAND_HANDLERS, check_reset_plan, plan_reset
 from .decisions.joining import JoinAction, QueuedRecovery, decide_join, merge_into_queued_recovery
 from .decisions.plan import ERROR_CAUSES, PLAN_BY_CAUSE
 from .sessions.journal import new_journal_record
@@ -50,6 +50,7 @@ class RecoveryActor(Actor[PortMessage]):
         self._sessions = sessions
         self._pending: QueuedRecovery | None = None
         self._retry_timer: asyncio.TimerHandle | None = None
+        self._dry_runs: set[asyncio.Task[None]] = set()
 
     async def on_start(self) -> None:
         """Retry the recovery that was queued when the actor crashed."""
@@ -66,6 +67,8 @@ class RecoveryActor(Actor[PortMessage]):
                 await message.run()
             elif isinstance(request := message.message, Recover):
                 await message.respond(await self.handle_recover(request))
+            elif isinstance(request, PlanReset) or (isinstance(request, Reset) and request.dry_run):
+                await self._plan_reset(message, request)
             else:
                 handler = COMMAND_HANDLERS[type(request)]
                 await message.respond(await handler(self._sessions, self.port, request, message.requester))
@@ -81,6 +84,29 @@ class RecoveryActor(Actor[PortMessage]):
                 count_crash(error)
             if self._pending is not None:
                 self._schedule_retry()
+
+    async def _plan_reset(self, message: Request, request: PlanReset | Reset) -> None:
+        """Answer a dry run. No recovery must wait while the fabric looks for the devices' users."""
+        planned = await plan_reset(self._sessions, self.port, request)
+        if isinstance(planned, Refused):
+            await message.respond(planned)
+            return
+
+        async def check_and_reply() -> None:
+            try:
+                reply = await check_reset_plan(self._sessions, request, *planned)
+            except BusError as error:
+                reply = refusal_from_error(error)
+            await message.respond(reply)
+
+        start_tracked_task(self._dry_runs, check_and_reply())
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        try:
+            await super().run()
+        finally:
+            await cancel_and_wait(*self._dry_runs)
 
     async def refuse_message(self, message: PortMessage) -> None:
         """Refuse a request because the coordinator is stopping."""

@@ -29,6 +29,7 @@ from .ledger.effects import (
     GetMonotonicTime,
     GetWallTime,
     InjectAerError,
+    KeepDiskClaims,
     ListKernelFunctions,
     PersistEntry,
     QueryAerInjector,
@@ -36,6 +37,7 @@ from .ledger.effects import (
     QueryDeviceUses,
     QueryDrivers,
     QueryKernelActivity,
+    QueryOtherEscalation,
     QueryPendingChanges,
     QueryResettingDrivers,
     QueryResources,
@@ -49,6 +51,7 @@ from .ledger.ledger import Ledger
 from .ledger.state import EventRecorded, FabricState
 from .ledger.storage import LedgerError
 from .locks import FabricLocks
+from .rules.escalations import EscalationClaims
 from .use_checks import DeviceUseChecks
 
 _EVENT_ID_BYTES: Final = 12  # unguessable: a forged duplicate would make the stream drop the event
@@ -67,7 +70,8 @@ class EffectExecutor:
         self.ledger = ledger
         self.before_lease_ends: Callable[[], None] = lambda: None
         self.kernel = hardware.kernel
-        self.use_checks = DeviceUseChecks(hardware.kernel.find_device_uses)
+        self.use_checks = DeviceUseChecks(hardware.kernel)
+        self.escalations = EscalationClaims()
         self.ledger_failed: asyncio.Future[LedgerError] = asyncio.get_running_loop().create_future()
         self.host_info_changed = asyncio.Event()
         self._needs_sync = False  # an appended entry must be durable before the next reply
@@ -102,6 +106,10 @@ class EffectExecutor:
         overdue = tuple(delay for delay in delays if delay.seconds > timeouts.HARDWARE_TIMEOUT_S)
         return msgspec.structs.replace(lease_list, delays=overdue) if overdue else lease_list
 
+    async def release_spent_claims(self) -> None:
+        """End the claims on disks that no operation needs any more."""
+        await self.use_checks.release_spent_claims(self.state)
+
     async def list_kernel_functions(self, behind: Address | None) -> tuple[Address, ...]:
         """Execute `ListKernelFunctions`, which needs no lock."""
         return await self._hardware.enumerate(behind)
@@ -126,6 +134,17 @@ class EffectExecutor:
                 return self.state.last_token + 1
             case GetMonotonicTime() | GetWallTime():
                 return wall_clock() if isinstance(effect, GetWallTime) else asyncio.get_running_loop().time()
+        return await self._execute_gate_effect(effect)
+
+    async def _execute_gate_effect(self, effect: Effect[Any]) -> Any:
+        match effect:
+            case QueryDeviceUses():
+                return self.use_checks.take_result_or_start(effect.functions, effect.claim_for)
+            case KeepDiskClaims():
+                return self.use_checks.keep_claims(effect.lease, effect.functions)
+            case QueryOtherEscalation():
+                now = asyncio.get_running_loop().time()
+                return self.escalations.find_conflict(effect.port, effect.escalation, self.state.topology, now)
         return await self._execute_hardware_effect(effect)
 
     async def _execute_hardware_effect(self, effect: Effect[Any]) -> Any:
@@ -147,8 +166,6 @@ class EffectExecutor:
     async def _execute_kernel_query(self, effect: Effect[Any]) -> Any:
         topology = self.state.topology
         match effect:
-            case QueryDeviceUses():
-                return self.use_checks.take_result_or_start(effect.functions)
             case QueryVfioFunctions():
                 return self.kernel.filter_passthrough(effect.functions)
             case QueryResettingDrivers():

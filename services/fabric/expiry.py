@@ -68,8 +68,27 @@ class LeaseExpiry:
                 wake_time = loop.time() + interval_s
                 await asyncio.sleep(interval_s)
                 self._activity.exclude_fabric_stall(max(loop.time() - wake_time, 0.0), loop.time())
+                await self._executor.release_spent_claims()
         finally:
             await cancel_and_wait(*self._expiry_tasks.values())
+
+    async def close_unguarded_leases(self) -> None:
+        """Close the leases whose claims on disks have died with the last fabric, before their drivers were unbound.
+
+        A disk may have been mounted since. Nothing has been reset yet, and a new lease passes the gate again.
+        """
+        read_binding = self._executor.kernel.read_binding
+        for lease in [lease_state.lease for lease_state in self._executor.state.leases]:
+            if any(binding and read_binding(function) == binding for function, binding in lease.guarded_bindings):
+                _log.warning("closing a lease whose disks were not guarded during a restart", lease=lease.id)
+                try:
+                    async with self._executor.locks.lock_subtree_of(lease.port):
+                        await self._executor.run_command(
+                            close_lease(self._executor.state, Close(token=lease.token), lease.role)
+                        )
+                        self._executor.sync_and_publish()
+                except LedgerError as error:
+                    self._executor.report_ledger_failure(error)
 
     def expire_overdue_leases(self) -> None:
         """Start an expiry task for each overdue lease that has none."""

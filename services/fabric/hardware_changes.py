@@ -105,7 +105,7 @@ class HardwareChangeHandler:
 
     async def clear_pending_masks(self) -> None:
         """Try the pending masks again. A port can respond again without any event."""
-        roots = {record.path[0].address for record in self._executor.state.list_pending_masks()}
+        roots = {record.path[0].address for record in self._executor.state.list_unwanted_masks()}
         for root in sorted(roots):
             async with self._locks.lock_subtree_of(root):
                 await self._executor.run_command(clear_pending_masks(self._executor.state, {root}.__contains__))

@@ -125,13 +125,13 @@ class HoldClientTracker:
         except OSError:
             return None
         self._stop_watching(lease.id)
-        self._processes_by_lease[lease.id] = HoldProcesses(lease.client_key_digest, probe.uid, probe)
+        self._processes_by_lease[lease.id] = HoldProcesses(lease.client_key_digest, probe.uid, (lease.port,), probe)
         return probe.uid
 
     def _has_live_processes(self, lease: Lease) -> bool:
         if lease.id not in self._processes_by_lease:
             assert lease.client_uid is not None, "the client is on this host"
-            self._processes_by_lease[lease.id] = HoldProcesses(lease.client_key_digest, lease.client_uid)
+            self._processes_by_lease[lease.id] = HoldProcesses(lease.client_key_digest, lease.client_uid, (lease.port,))
         return self._processes_by_lease[lease.id].are_running()
 
     def _stop_watching(self, lease: str) -> None:

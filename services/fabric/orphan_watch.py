@@ -42,6 +42,8 @@ async def _find_masked_without_lease(state: FabricState) -> frozenset[Address]:
 
 
 async def _is_orphan_mask(state: FabricState, slot: Function) -> bool:
+    if state.topology.control(slot.address).is_protected:  # it is polled, and has no event enabled
+        return False
     view = await read_port_view(slot)
     if state.topology.control(slot.address).hotplug is Owner.HOLDFAST:
         return is_orphan_mask(view, has_lease_or_quarantine=False)

@@ -186,6 +186,7 @@ class PortOwnershipReconciler:
         # The renewals do not wait for the other work, which may wait for a reset.
         renewals = asyncio.create_task(self._renew_watchdog_periodically(hardware_available), name="watchdog")
         renewals.add_done_callback(lambda _: self._protection_work_due.set())
+        suspends = asyncio.create_task(self._watch_suspends(hardware_available), name="suspends")
         try:
             while not renewals.done():
                 await self._protection_work_due.wait()
@@ -196,7 +197,12 @@ class PortOwnershipReconciler:
                 self._protection_work_due.clear()
             renewals.result()
         finally:
-            await cancel_and_wait(renewals)
+            await cancel_and_wait(renewals, suspends)
+
+    async def _watch_suspends(self, hardware_available: asyncio.Event) -> None:
+        await hardware_available.wait()
+        if self._executor.state.mode is Mode.PROTECT:
+            await self._executor.kernel.watch_suspends(self.protection.lending_all_slots)
 
     async def _renew_watchdog_periodically(self, hardware_available: asyncio.Event) -> None:
         while True:

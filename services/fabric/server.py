@@ -176,6 +176,7 @@ class FabricServer(Actor[FabricMessage]):
         for key in heartbeat_keys_in_use(self._executor.state):
             self._activity.record_heartbeat(key, now)
         await self.receive(HardwareAvailable())
+        await self._expiry.close_unguarded_leases()
         if (failure := self._executor.ledger.failure) is not None:
             self._executor.report_ledger_failure(failure)
         self._started.set()
@@ -259,6 +260,8 @@ class FabricServer(Actor[FabricMessage]):
             await role_request.request.respond(_USE_CHECK_REFUSAL)
 
     async def _handle_hardware_event(self, event: HardwareEvent) -> None:
+        if isinstance(event, DriverChanged | FunctionsChanged):
+            await self._executor.release_spent_claims()
         match event:
             case InterruptRaised():
                 async with self._locks.lock_subtree_of(event.function):

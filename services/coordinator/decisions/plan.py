@@ -19,6 +19,7 @@ import msgspec
 from holdfast.shared.health.device_state import Condition
 from holdfast.shared.pcie import Address, Function, Topology, is_same_device
 from holdfast.shared.pcie.registers import VENDOR_ID, DeviceType
+from holdfast.shared.pcie.reset_bans import find_bus_reset_ban, is_flr_banned, is_pm_reset_banned
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.config_access import (
     decode_port_view,
@@ -114,7 +115,9 @@ def choose_reset(
     is_switch = function.kind.is_bridge and not function.is_port and not topology.locked_down
     allows_bus_reset = requested is None or requested in _BUS_RESET_METHODS
     if is_switch and allow_subtree and allows_bus_reset:
-        return _try_bus_reset(requested or ResetMethod.BUS, function, topology)
+        if requested is None:
+            return _try_default_method(ResetMethod.BUS, function, topology, supported)
+        return _try_bus_reset(requested, function, topology)
     refused = _find_unresettable_refusal(function)
     if refused is not None:
         return refused
@@ -132,6 +135,13 @@ def choose_reset(
             best_refusal = refusal  # a policy refusal is more useful than "not supported"
     assert best_refusal is not None
     return best_refusal
+
+
+def drop_banned_methods(supported: frozenset[ResetMethod], function: Function) -> frozenset[ResetMethod]:
+    """Return the function resets that the kernel allows for this device."""
+    if is_flr_banned(function.identity):
+        supported -= {ResetMethod.FLR, ResetMethod.AF_FLR}
+    return supported - {ResetMethod.PM} if is_pm_reset_banned(function.identity) else supported
 
 
 def limit_to_kernel_methods(
@@ -259,14 +269,13 @@ def _try_default_method(
 ) -> ChosenReset | Refused:
     """Try a method that the user did not request explicitly. It must be safe for every affected function."""
     result = _choose_method_if_supported(method, function, topology, supported)
-    if method in _BUS_RESET_METHODS and isinstance(result, ChosenReset):
-        for affected_function in result.affected:
-            if affected_function.address in topology.no_bus_reset:
-                explanation = (
-                    f"the kernel disables bus reset for {affected_function.address} because it may break the device; "
-                    "use --method bus to force it"
-                )
-                return make_refusal(Reason.POLICY, explanation)
+    if method not in _BUS_RESET_METHODS or not isinstance(result, ChosenReset):
+        return result
+    if banned := find_bus_reset_ban(result.reset_address, topology):
+        explanation = (
+            f"the kernel disables bus reset for {banned} because it may break the device; use --method bus to force it"
+        )
+        return make_refusal(Reason.POLICY, explanation)
     return result
 
 

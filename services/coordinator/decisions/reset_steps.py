@@ -12,15 +12,15 @@ import msgspec
 from holdfast.shared.pcie import Function, Topology, is_answered, is_same_device
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.pcie.card_switch import find_card_switch
+from holdfast.shared.pcie.reset_bans import find_bus_reset_ban
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.config_access import read_port_view, run_operations
-from holdfast.shared.protocol.fabric import Operation, ReactionKind, Verb
+from holdfast.shared.protocol.fabric import Operation, Verb
 from holdfast.shared.protocol.requests import ResetKind, ResetMethod, ResetStep
 from holdfast.shared.recovery import (
     LOCKDOWN_REASON,
     has_native_hotplug,
     is_bus_reset_blocked_by_cxl,
-    read_link_down_reactions,
 )
 
 from .plan import ChosenReset
@@ -42,7 +42,7 @@ def choose_function_reset(default: ChosenReset | Refused, *, has_failed: bool) -
 
 
 async def choose_port_step(
-    step: ResetStep, target: Function, topology: Topology, overrides: Collection[str], *, allow_subtree: bool
+    step: ResetStep, target: Function, topology: Topology, *, allow_subtree: bool
 ) -> ChosenReset | Refused:
     """Return the functions that a step on the port of `target` affects, or a refusal. `target` may be that port."""
     port = topology.lease_port(target.address)
@@ -59,9 +59,9 @@ async def choose_port_step(
             refusal = await _find_removal_refusal(card)
             return refusal or msgspec.structs.replace(chosen, affected=card, functions_of_other_devices=())
         case ResetStep.SLOT_POWER:
-            refusal = await _find_power_refusal(port, topology, overrides)
+            refusal = await _find_power_refusal(port, topology)
         case ResetStep.BUS_RESET | ResetStep.FUNCTION_RESET:
-            refusal = await _find_bus_reset_refusal(port, below, topology)
+            refusal = await _find_bus_reset_refusal(port, topology)
         case _:
             assert_never(step)
     if refusal is None and others and not allow_subtree:
@@ -84,18 +84,17 @@ def _find_target_refusal(step: ResetStep, target: Function, port: Function, *, i
     return _unsupported(f"{target.address} is a bridge: name a function below it")
 
 
-async def _find_bus_reset_refusal(port: Function, below: Collection[Function], topology: Topology) -> Refused | None:
+async def _find_bus_reset_refusal(port: Function, topology: Topology) -> Refused | None:
     if topology.locked_down:
         return _unsafe(LOCKDOWN_REASON)
     if await is_bus_reset_blocked_by_cxl(port):
         return _unsupported(f"the CXL port {port.address} masks Secondary Bus Reset")
-    for function in below:
-        if function.address in topology.no_bus_reset:
-            return _unsafe(f"the kernel disables it for {function.address}, because it may break the device")
+    if banned := find_bus_reset_ban(port.address, topology):
+        return _unsafe(f"the kernel disables it for {banned}, because it may break the device")
     return None
 
 
-async def _find_power_refusal(port: Function, topology: Topology, overrides: Collection[str]) -> Refused | None:
+async def _find_power_refusal(port: Function, topology: Topology) -> Refused | None:
     slot = f"slot {port.slot_number}"
     capabilities = port.slot_capabilities
     if capabilities is None or reg.SlotCapabilities.POWER_CONTROLLER not in capabilities:
@@ -115,15 +114,6 @@ async def _find_power_refusal(port: Function, topology: Topology, overrides: Col
     has_latch = reg.SlotCapabilities.MRL_SENSOR in capabilities
     if has_latch and view.register_value(reg.SLOT_STATUS) & reg.SlotStatus.MRL_OPEN:
         return _unsafe(f"the latch (MRL) of {slot} is open; close it first")
-    # The specification rules out a Surprise Down here. A hold does not rely on ports to obey it either.
-    kind = ReactionKind.SURPRISE_DOWN
-    reactions = await read_link_down_reactions(topology, (port,), firmware_owned=topology.firmware_first)
-    may_report_power_loss = any(item.kind == kind and item.why and not item.unlikely for item in reactions)
-    if may_report_power_loss and kind not in overrides:
-        return _unsafe(
-            f"the firmware owns the errors of {slot}, and may restart the host if the port reports the loss of power; "
-            f"to accept that, add --override {kind}"
-        )
     return None
 
 

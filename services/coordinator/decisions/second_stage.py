@@ -3,6 +3,7 @@
 from collections.abc import Collection
 
 from holdfast.shared.pcie import Address, Function, Topology
+from holdfast.shared.pcie.reset_bans import find_bus_reset_ban
 from holdfast.shared.protocol.config_access import run_operation_groups
 from holdfast.shared.recovery import configuration_read_ops, is_unconfigured
 
@@ -23,8 +24,7 @@ async def find_unconfigured_functions(
 def is_bus_reset_safe(port: Address, topology: Topology, failed: Collection[Address]) -> bool:
     """Return whether a bus reset would hit only failed functions, all of which survive one, and is allowed."""
     affected = {function.address for function in _physical_children(port, topology)}
-    below = {function.address for function in topology.descendants(port)}
-    is_allowed = not topology.locked_down and below.isdisjoint(topology.no_bus_reset)
+    is_allowed = not topology.locked_down and find_bus_reset_ban(port, topology) is None
     return is_allowed and bool(affected) and affected.issubset(failed)
 
 

@@ -25,15 +25,14 @@ from holdfast.shared.protocol.fabric import (
     Priority,
     RetiredLease,
     Scope,
-    kernel_reset_override,
 )
 from holdfast.shared.protocol.records import BROKEN_BY_HOLDFAST, RecoveryRecord, RecoveryState, Step
-from holdfast.shared.protocol.requests import Accepted, Cause, DriverStep, ResetMethod, ResetStep
+from holdfast.shared.protocol.requests import Accepted, Cause, DriverStep, ResetStep
 from holdfast.shared.runtime.ports import LeaseHandle, RefusedError
 
 from .devices import read_device_state, record_device_states
 from .enumeration import EnumerationSession
-from .hold import HELD_STEP, HoldSession, ResetSession
+from .hold import HELD_STEP, HoldSession, ResetSession, describe_reset_intent
 from .journal import Journal, new_journal_record
 from .recovery import RecoverySession
 from .registry import SessionTable
@@ -136,8 +135,9 @@ async def resume_under_new_lease(sessions: SessionTable, record: RecoveryRecord,
     if _needs_new_lease(record, retired):
         lease_id = sessions.new_lease_id(_ID_PREFIX_BY_PRIORITY[record.priority], record.port)
         command = sessions.make_open_command(lease_id, record.port, record.priority, record.cause, record.scope)
-        if record.details.method is ResetMethod.KERNEL and record.details.function is not None:
-            command = msgspec.structs.replace(command, overrides=(kernel_reset_override(record.details.function),))
+        if record.cause == Cause.USER_RESET:
+            intent = msgspec.structs.replace(describe_reset_intent(record.details), is_continuation=True)
+            command = msgspec.structs.replace(command, overrides=record.details.overrides, intent=intent)
         reply = await sessions.fabric.open_lease(command)
         if isinstance(reply, Opened):
             closed_event = RecoveryClosed(verdicts={}, preempted_by=lease_id)

@@ -9,6 +9,7 @@ that an interrupt is delivered, or that any function exists. A read that is not 
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import msgspec
@@ -16,7 +17,7 @@ import msgspec
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.handover.reading import Symptom
 from holdfast.shared.pcie import Address, Function, Identity, Topology
-from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, Mode, PortService, Use
+from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, Mode, NodeAccess, PortService, Use
 from holdfast.shared.recovery.injection import AerError
 
 
@@ -124,6 +125,7 @@ class ResetMechanisms(msgspec.Struct, frozen=True):
     reset_methods: str = msgspec.field(default="", name="methods")  # the content of its `reset_method` file: flr pm bus
     # Its VFIO driver, which resets it when the last user closes it.
     vfio_driver: str = msgspec.field(default="", name="driver")
+    vfio_access: tuple[NodeAccess, ...] = ()  # to the nodes of that driver
 
 
 class WatchdogStatus(NamedTuple):
@@ -186,6 +188,10 @@ class ServiceProgress(NamedTuple):
 
     is_hotplug_late: bool = False
     recovering_slots: frozenset[Address] = frozenset()  # by the leases of the kernel service
+
+
+# Returns a context that lasts from before a suspend until after the resume. It yields whether the host may sleep.
+SuspendPreparation: TypeAlias = Callable[[], AbstractAsyncContextManager[bool]]
 
 
 class Kernel(Protocol):
@@ -289,6 +295,15 @@ class Kernel(Protocol):
     def forget_watchdog_removal(self, port: Address) -> None:
         """Stop reporting that removal."""
 
+    def mark_removed_card(self, port: Address, *, is_removed: bool) -> None:
+        """Record whether root has removed a protected slot's card, which a hand-over must then not add again."""
+
+    def lock_misnamed_slot(self, port: Address) -> None:
+        """Keep other programs from switching a slot that has another's name. This lasts until its next hand-over."""
+
+    async def watch_suspends(self, preparing: SuspendPreparation) -> None:
+        """Run each suspend of the host inside `preparing`, until cancelled. It may return if it cannot see them."""
+
     def has_resumed_since_unbind(self, port: Address) -> bool:
         """Return whether the host has been suspended since pciehp was last unbound from a slot."""
 
@@ -314,8 +329,17 @@ class Kernel(Protocol):
     async def find_slow_operations(self, kernel_operations: Mapping[Address, float]) -> tuple[KernelDelay, ...]:
         """Return the slow operations, the fabric's and the kernel's own, with the programs that they wait for."""
 
-    async def find_device_uses(self, functions: Iterable[Address]) -> tuple[Use, ...]:
-        """Return how these functions are in use."""
+    async def find_device_uses(self, functions: Iterable[Address], *, keeps_claims: bool = False) -> tuple[Use, ...]:
+        """Return how these functions are in use. `keeps_claims`: their unused disks stay claimed exclusively."""
+
+    def list_claimed_functions(self) -> frozenset[Address]:
+        """Return the functions with a disk that `find_device_uses` has kept claimed."""
+
+    async def release_disk_claims(self, needed: frozenset[Address]) -> None:
+        """End the claims on the disks that have gone, or that are not attached through one of these functions."""
+
+    def read_binding(self, function: Address) -> int:
+        """Return a number that changes whenever a driver is bound to a function; 0 if none is."""
 
     async def find_former_members(self, functions: Iterable[Address]) -> dict[str, str]:
         """Return the disks of these working functions that belong in a degraded md array, each with that array."""

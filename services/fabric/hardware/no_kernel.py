@@ -10,7 +10,7 @@ from holdfast.shared.pcie import Address, Function, Identity, Topology
 from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, PortService, Use
 from holdfast.shared.recovery.injection import AerError
 
-from .interface import ServiceProgress, SlotName, WatchdogStatus
+from .interface import ServiceProgress, SlotName, SuspendPreparation, WatchdogStatus
 
 
 class NoKernel:
@@ -104,6 +104,15 @@ class NoKernel:
     def forget_watchdog_removal(self, port: Address) -> None:
         pass
 
+    def mark_removed_card(self, port: Address, *, is_removed: bool) -> None:
+        pass
+
+    def lock_misnamed_slot(self, port: Address) -> None:
+        pass
+
+    async def watch_suspends(self, preparing: SuspendPreparation) -> None:
+        pass
+
     def has_resumed_since_unbind(self, port: Address) -> bool:
         return False
 
@@ -125,8 +134,17 @@ class NoKernel:
     async def find_slow_operations(self, kernel_operations: Mapping[Address, float]) -> tuple[KernelDelay, ...]:
         return ()
 
-    async def find_device_uses(self, functions: Iterable[Address]) -> tuple[Use, ...]:
+    async def find_device_uses(self, functions: Iterable[Address], *, keeps_claims: bool = False) -> tuple[Use, ...]:
         return ()
+
+    def list_claimed_functions(self) -> frozenset[Address]:
+        return frozenset()
+
+    async def release_disk_claims(self, needed: frozenset[Address]) -> None:
+        pass
+
+    def read_binding(self, function: Address) -> int:
+        return 0
 
     async def find_former_members(self, functions: Iterable[Address]) -> dict[str, str]:
         return {}

@@ -10,19 +10,37 @@ from typing import Final
 
 import msgspec
 
-from holdfast.services.fabric.ledger.effects import QueryBlockedFunctions
+from holdfast.services.fabric.ledger.effects import KeepDiskClaims, QueryBlockedFunctions, QueryOtherEscalation
 from holdfast.services.fabric.ledger.state import FabricState
-from holdfast.services.fabric.rules.admission import AdmissionDecision, decide_admission
-from holdfast.services.fabric.rules.coverage import find_coverage_refusal
+from holdfast.services.fabric.rules.admission import AdmissionDecision, Contender, decide_admission
 from holdfast.services.fabric.rules.firmware import find_error_reporting_refusal
-from holdfast.services.fabric.rules.in_use import find_endangered_uses, find_in_use_refusal, find_matching_overrides
+from holdfast.services.fabric.rules.gate import (
+    GatedOperation,
+    Risk,
+    RiskKind,
+    classify_operation,
+    list_refusing_risks,
+    list_unmatched_overrides,
+)
+from holdfast.services.fabric.rules.gate_refusals import describe_system_risk, make_gate_refusal
 from holdfast.services.fabric.rules.masking import find_power_transition_refusal
 from holdfast.services.fabric.rules.modes import find_kernel_busy_refusal, find_mode_refusal, find_second_stage_refusal
 from holdfast.services.fabric.rules.quarantine import find_quarantine_refusal
 from holdfast.services.fabric.rules.recovery_needed import find_needless_recovery_refusal
+from holdfast.services.fabric.rules.risks import find_risks, keeps_driver, list_affected_functions, would_break_mounts
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Reason, Refused, make_refusal
-from holdfast.shared.protocol.fabric import Lease, Mode, Open, Priority, Role, Scope, Use
+from holdfast.shared.protocol.fabric import (
+    Lease,
+    Mode,
+    Open,
+    Priority,
+    Role,
+    Scope,
+    Use,
+    UseKind,
+    make_unmatched_refusal,
+)
 from holdfast.shared.protocol.requests import Cause
 
 from .kernel_recoveries import find_link_recovery_refusal
@@ -37,8 +55,51 @@ class Candidate:
     state: FabricState
     request: Open
     role: Role
-    used_overrides: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET  # set by `check_not_in_use`
-    uses: tuple[Use, ...] = ()  # likewise
+    is_dry_run: bool = False
+    has_reached_gate: bool = False  # set by `check_gate`
+    risks: tuple[Risk, ...] = ()  # likewise
+    guarded_bindings: tuple[tuple[Address, int], ...] = ()  # likewise
+
+    @property
+    def contender(self) -> Contender:
+        """The request, for a comparison with other leases."""
+        first = self.existing or self.request
+        requested_by = self.request.intent.requested_by
+        return Contender(first.priority, self.role, first.cause, requested_by)
+
+    @property
+    def overrides(self) -> tuple[str, ...]:
+        """The request's overrides, and those of the hold inside which it runs."""
+        hold = self.existing if self.request.intent.enclosing_hold else None
+        return self.request.overrides if hold is None else (*self.request.overrides, *hold.overrides)
+
+    @property
+    def uses(self) -> tuple[Use, ...]:
+        """The uses that the operation would break, whether or not they are overridden."""
+        operation = classify_operation(self.request)
+        broken = list_refusing_risks(operation, self.risks, ()) if operation else ()
+        return tuple(risk.use for risk in broken if risk.use is not None)
+
+    @property
+    def used_overrides(self) -> tuple[str, ...]:
+        """The overrides that name one of `uses`. The choice of `--drivers` counts as the override `driver`."""
+        used = [name for name in self.overrides if any(name in {use.name, use.kind} for use in self.uses)]
+        has_driver = any(risk.kind is RiskKind.BOUND_DRIVER for risk in self.risks)
+        if has_driver and self.request.priority is Priority.HOLD and UseKind.DRIVER_BOUND not in used:
+            used.insert(0, UseKind.DRIVER_BOUND)
+        return tuple(used)
+
+    @property
+    def unmatched_overrides(self) -> tuple[str, ...]:
+        """The overrides that name nothing. At a port without a device they cannot be checked, and do no harm."""
+        has_device = any(not function.kind.is_bridge for function in self.state.topology.subtree(self.port))
+        if self.request.intent.is_continuation or not has_device:
+            return ()
+        return list_unmatched_overrides(self.risks, self.request.overrides)
+
+    def describe_overridden_risks(self) -> tuple[str, ...]:
+        """Return the warnings about what the user has overridden."""
+        return describe_system_risk([use for use in self.uses if {use.name, use.kind} & {*self.overrides}])
 
     @cached_property
     def existing(self) -> Lease | None:
@@ -65,8 +126,7 @@ class Candidate:
         others = [lease_state.lease for lease_state in self.state.leases if lease_state.lease.id != request.id]
         taken_over = tuple(lease for lease in others if lease.id == request.kernel_lease and lease.role is Role.KERNEL)
         rest = tuple(lease for lease in others if lease not in taken_over)
-        priority = request.priority if self.existing is None else self.existing.priority
-        decision = decide_admission(self.port, priority, request.scope, rest, self.state.topology, self.role)
+        decision = decide_admission(self.port, self.contender, request.scope, rest, self.state.topology)
         return msgspec.structs.replace(decision, preempted=(*taken_over, *decision.preempted))
 
 
@@ -83,7 +143,8 @@ async def check_request(candidate: Candidate) -> Refused | None:
             Reason.ROLE_NOT_ALLOWED, f"role {role} may not open a lease with priority {request.priority.name.lower()}"
         )
     refusal = find_mode_refusal(state, role, request.port)
-    if refusal is not None:
+    # Whichever driver has a slot, its user should learn what a power-off would break.
+    if refusal is not None and not (candidate.is_dry_run and is_slot_operation):
         return refusal
     if state.topology.find(request.port) is None:
         return make_refusal(Reason.UNKNOWN_PORT, f"no function at {request.port}")
@@ -126,15 +187,13 @@ async def check_quarantine(candidate: Candidate) -> Refused | None:
 
 async def check_maskable(candidate: Candidate) -> Refused | None:
     """Refuse a hold that needs registers which Holdfast may not write."""
-    state = candidate.state
-    request = candidate.request
-    return find_error_reporting_refusal(state, request) or await find_coverage_refusal(state, request, candidate.port)
+    return find_error_reporting_refusal(candidate.state, candidate.request)
 
 
 _ACTIVITY_BY_PRIORITY: Final = {
     Priority.RECOVERY: "a recovery by {holder}",
     Priority.HOLD: "a hold of {holder}",
-    Priority.USER: "a reset",
+    Priority.USER: "a reset by {holder}",
     Priority.SLOT_OPERATION: "a slot operation by {holder}",
 }
 
@@ -144,9 +203,23 @@ async def check_other_leases(candidate: Candidate) -> Refused | None:
     other = candidate.overlap.waits_for
     if other is None:
         return None
-    activity = _ACTIVITY_BY_PRIORITY[other.priority].format(holder=other.holder.removeprefix("hold "))
+    activity = _ACTIVITY_BY_PRIORITY[other.priority].format(
+        holder=other.requested_by or other.holder.removeprefix("hold ")
+    )
     message = f"{other.port} is busy with {activity} (lease {other.id})"
     return make_refusal(Reason.LEASE_CONFLICT, message, other.ref)
+
+
+async def check_escalations(candidate: Candidate) -> Refused | None:
+    """Refuse a user's new operation between the steps of another user's escalation."""
+    if candidate.existing is not None or not candidate.contender.is_requested:
+        return None
+    escalation = candidate.request.intent.escalation
+    conflict = await QueryOtherEscalation(candidate.port, escalation)
+    if conflict is None:
+        return None
+    # An escalation must not wait for the other one, because its choice of the step would be outdated.
+    return make_refusal(Reason.LEASE_CONFLICT if escalation is None else Reason.FENCED, conflict)
 
 
 async def check_kernel_idle(candidate: Candidate) -> Refused | None:
@@ -182,18 +255,31 @@ async def check_config_accessible(candidate: Candidate) -> Refused | None:
     return make_refusal(Reason.LEASE_CONFLICT, message)
 
 
-async def check_not_in_use(candidate: Candidate) -> Refused | None:
-    """Refuse a new hold, user reset or second stage that would break a use of a device."""
-    if candidate.existing is not None:
+async def check_gate(candidate: Candidate) -> Refused | None:
+    """Refuse a new operation with a risk that is not overridden. Keep its unused disks from being mounted."""
+    request = candidate.request
+    intent = request.intent
+    operation = classify_operation(request)
+    if operation is None or (candidate.existing is not None and operation is not GatedOperation.RESET_IN_HOLD):
         return None
-    overrides = candidate.request.overrides
-    candidate.uses = await find_endangered_uses(candidate.state, candidate.request, candidate.port)
-    if overrides:
-        candidate.used_overrides = find_matching_overrides(candidate.uses, overrides)
-    return find_in_use_refusal(candidate.uses, overrides, candidate.port)
+    port = candidate.port
+    claims_disks = (intent.unbinds_drivers or intent.cuts_power) and not candidate.is_dry_run
+    candidate.risks = await find_risks(candidate.state, request, port, operation, claims_disks=claims_disks)
+    candidate.has_reached_gate = True
+    if refusing := list_refusing_risks(operation, candidate.risks, candidate.overrides):
+        return make_gate_refusal(operation, port, refusing)
+    if unmatched := candidate.unmatched_overrides:
+        return make_unmatched_refusal((port,), unmatched)
+    if claims_disks:
+        affected = list_affected_functions(candidate.state.topology, request, port)
+        unbound = affected if would_break_mounts(candidate.risks, intent, affected) else frozenset()
+        bindings = await KeepDiskClaims(request.id, unbound)
+        # A binding that stays cannot show the next fabric whether the reset has begun.
+        candidate.guarded_bindings = () if keeps_driver(candidate.risks, intent) else bindings
+    return None
 
 
-# The first refusal counts. Those that waiting cannot cure come before those that it can. The check for uses is last,
+# The first refusal counts. Those that waiting cannot cure come before those that it can. The gate is last,
 # because it is slow, and because the tool of another hold has its device open: that is a reason to wait, not to refuse.
 ADMISSION_CHECKS: Final[tuple[Callable[[Candidate], Awaitable[Refused | None]], ...]] = (
     check_request,
@@ -201,14 +287,17 @@ ADMISSION_CHECKS: Final[tuple[Callable[[Candidate], Awaitable[Refused | None]], 
     check_quarantine,
     check_maskable,
     check_other_leases,
+    check_escalations,
     check_kernel_idle,
     check_config_accessible,
-    check_not_in_use,
+    check_gate,
 )
 
 
 async def find_admission_refusal(candidate: Candidate) -> Refused | None:
     """Run the checks in order, and return the first refusal."""
+    if candidate.request.intent.enclosing_hold is not None:  # that hold has passed the other checks
+        return await check_gate(candidate)
     for check in ADMISSION_CHECKS:
         if (refusal := await check(candidate)) is not None:
             return refusal

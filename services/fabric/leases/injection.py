@@ -9,10 +9,11 @@ from typing import Final
 
 from holdfast.services.fabric.ledger.effects import InjectAerError, QueryAerInjector, SyncLedger, record_event
 from holdfast.services.fabric.ledger.state import FabricState
-from holdfast.services.fabric.rules.in_use import find_endangered_uses
+from holdfast.services.fabric.rules.gate import INJECTION_CAUSE
 from holdfast.shared.pcie import Address, AddressError, Function, Topology, is_answered, parse_slot_number
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.pcie.errors import Severity, parse_error_names
+from holdfast.shared.pcie.reset_bans import find_bus_reset_ban
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.config_access import read_op, run_operations, set_bit
 from holdfast.shared.protocol.events import LeaseExecuted
@@ -29,7 +30,15 @@ from holdfast.shared.recovery.injection import (
     find_error_obstacle,
 )
 
-from .admission_checks import Candidate, check_config_accessible, check_kernel_idle, check_quarantine, check_request
+from .admission_checks import (
+    Candidate,
+    check_config_accessible,
+    check_escalations,
+    check_gate,
+    check_kernel_idle,
+    check_quarantine,
+    check_request,
+)
 
 _FIELDS_BY_INJECTION: Final = {
     Injection.DPC: {"what", "target", "overrides", "dry_run", "reason"},
@@ -67,7 +76,8 @@ async def inject(state: FabricState, request: InjectRequest, allowed: Collection
             Reason.POLICY, f"injection is off for {port.address}; to allow it, add it to HOLDFAST_INJECT"
         )
     error = AerError(target.address, *parse_error_names(request.names), request.header)
-    refusal = await _find_port_refusal(state, request, port, error) or await _find_use_refusal(state, port)
+    candidate = Candidate(state, _make_reset_request(port), Role.COORDINATOR)
+    refusal = await _find_port_refusal(candidate, request, port, error) or await check_gate(candidate)
     if refusal is not None:
         return refusal
     if request.dry_run:
@@ -108,22 +118,24 @@ def _find_request_problem(request: InjectRequest) -> str:
 
 
 def _make_reset_request(port: Function) -> Open:
-    return Open(id="", port=port.address, priority=Priority.USER, scope=Scope.LINK_RESET, cause="inject", holder="")
+    return Open(
+        id="", port=port.address, priority=Priority.USER, scope=Scope.LINK_RESET, cause=INJECTION_CAUSE, holder=""
+    )
 
 
 async def _find_port_refusal(
-    state: FabricState, request: InjectRequest, port: Function, error: AerError
+    candidate: Candidate, request: InjectRequest, port: Function, error: AerError
 ) -> Refused | None:
+    state = candidate.state
     topology = state.topology
-    candidate = Candidate(state, _make_reset_request(port), Role.COORDINATOR)
-    for check in (check_request, check_quarantine, check_kernel_idle, check_config_accessible):
+    for check in (check_request, check_quarantine, check_escalations, check_kernel_idle, check_config_accessible):
         if (refusal := await check(candidate)) is not None:
             return refusal
     related = set(topology.path_to_root(port.address))
     related.update(below.address for below in topology.descendants(port.address))
     if lease := next((item.lease for item in state.leases if item.lease.port in related), None):
         return make_refusal(Reason.LEASE_CONFLICT, f"lease {lease.id} is open on {lease.port}", lease.ref)
-    if fragile := next((address for address in topology.no_bus_reset if address in related), None):
+    if fragile := find_bus_reset_ban(port.address, topology):
         return make_refusal(Reason.POLICY, f"the kernel marks {fragile} as not surviving a bus reset")
     if (readers := await _read_path(topology, error.function)) is None:
         return make_refusal(Reason.ABSENT, f"{error.function} does not respond")
@@ -191,10 +203,3 @@ async def _read_path(topology: Topology, function: Address) -> tuple[RegisterRea
         return PortService(services.get(port, 0))
 
     return read_register, read_services
-
-
-async def _find_use_refusal(state: FabricState, port: Function) -> Refused | None:
-    if not (uses := await find_endangered_uses(state, _make_reset_request(port), port.address)):
-        return None
-    named = "; ".join(f"{use.function}: {use.detail or use.name}" for use in uses)
-    return make_refusal(Reason.IN_USE, f"in use below {port.address}: {named}. Stop using it first")

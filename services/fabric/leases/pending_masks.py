@@ -50,14 +50,14 @@ async def find_still_masked(state: FabricState, lease: Lease) -> tuple[Address, 
 
 async def clear_pending_masks(state: FabricState, selects_root: Callable[[Address], bool]) -> FabricState:
     """Clear the pending masks below the selected root ports, whose locks the caller holds. Idempotent."""
-    for record in state.list_pending_masks():
+    for record in state.list_unwanted_masks():
         if selects_root(record.path[0].address):
             state = await _clear_mask(state, record)
     return state
 
 
 async def _clear_mask(state: FabricState, record: RecordedMask) -> FabricState:
-    """Restore one port if it is the same device, and drop its record if it is restored or another device is there."""
+    """Restore one port if it is the same device. Its mask stops being pending then, or if another device is there."""
     forget = FunctionsUpdated(unmasked=(record.port,))
     path = record.locate(state.topology)
     if record.is_replaced_by(function.identity for function in path):
@@ -75,14 +75,20 @@ async def _clear_mask(state: FabricState, record: RecordedMask) -> FabricState:
         return await PersistEntry(forget)
     writes = _list_restoring_writes(record, port)
     events = []
-    if not await _has_original_values(writes):
+    if await _has_original_values(writes):
+        if record in state.cleared_masks:
+            return state
+    else:
         if owns_error_registers(state.topology, state.open_edr_ports, port.address):
             await RunOperations(writes)
         if not await _has_original_values(writes):
             return state
         events.append(make_event(describe_late_unmask(_to_saved_slot(record)), port.address))
     snapshots = tuple(_without_mask(snapshot, writes) for snapshot in filter(None, (state.snapshot_of(port.address),)))
-    return await PersistEntry(msgspec.structs.replace(forget, updated=snapshots), events=tuple(events))
+    # Linux saves a port's registers when it enumerates or suspends it, and user space cannot correct that copy.
+    watched = (record,) if events else tuple(item for item in state.cleared_masks if item.port == record.port)
+    entry = msgspec.structs.replace(forget, updated=snapshots, cleared=watched if state.topology.has_kernel else ())
+    return await PersistEntry(entry, events=tuple(events))
 
 
 def _to_saved_slot(record: RecordedMask) -> SavedSlot:

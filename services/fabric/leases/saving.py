@@ -118,7 +118,10 @@ async def build_lease(state: FabricState, candidate: Candidate) -> Lease:
         quarantine_lease=None if released is None else released.lease,
         client_key_digest=request.client_key_digest,
         unmasked_reactions=_unmaskable_reactions(reactions, predecessors),
-        used_overrides=candidate.used_overrides,
+        used_overrides=candidate.used_overrides if candidate.has_reached_gate else msgspec.UNSET,
+        overrides=request.overrides,
+        requested_by=request.intent.requested_by,
+        guarded_bindings=candidate.guarded_bindings,
     )
     if existing is not None:
         kept = {name: getattr(existing, name) for name in _FIELDS_KEPT_WHEN_WIDENED}

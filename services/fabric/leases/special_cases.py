@@ -10,7 +10,7 @@ difference in three other places:
 
 import msgspec
 
-from holdfast.services.fabric.ledger.effects import EnumerateFunctions, QueryResources
+from holdfast.services.fabric.ledger.effects import EnumerateFunctions, QueryPendingChanges, QueryResources
 from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.services.fabric.rules.coverage import find_still_armed
 from holdfast.services.fabric.rules.driver_resets import list_postponed_slots
@@ -21,7 +21,7 @@ from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.config_access import read_port_view
 from holdfast.shared.protocol.fabric import Lease, Open, Priority, Role
 from holdfast.shared.protocol.requests import Cause
-from holdfast.shared.recovery import find_unmaskable_reaction_refusal
+from holdfast.shared.recovery import describe_link_down_effect, is_link_down_risk
 
 from .refresh import list_unknown_functions
 
@@ -72,9 +72,21 @@ async def check_mask_before_reply(state: FabricState, request: Open, lease: Leas
         why = f"{uncovered} has a driver, but could not be read; try again, or remove it through sysfs"
         return make_refusal(Reason.NOT_MASKED, why, lease.ref)
     armed = await find_still_armed(state, lease)
-    if (refusal := find_unmaskable_reaction_refusal(armed, request.overrides)) is not None:
-        return make_refusal(Reason.NOT_MASKED, refusal.message, lease.ref)
+    for reaction in armed:
+        if is_link_down_risk(reaction) and reaction.kind not in request.overrides:
+            advice = f"{describe_link_down_effect(reaction)}. To accept the risk, add --override {reaction.kind}"
+            return make_refusal(Reason.NOT_MASKED, f"{reaction.description}. {advice}", lease.ref)
     return msgspec.structs.replace(lease, unmasked_reactions=(*lease.unmasked_reactions, *armed))
+
+
+async def find_lent_slot_refusal(state: FabricState, lease: Lease) -> Refused | None:
+    """Refuse a hold if pciehp has got one of its slots after all, for the name of a slot with the same number."""
+    if lease.priority is not Priority.HOLD or not state.topology.kernel_recovers:
+        return None
+    changing = (await QueryPendingChanges()).keys() & {saved.port for saved in lease.slots}
+    if changing or await _find_slot_with_pciehp(state, lease) is not None:
+        return make_refusal(Reason.NOT_MASKED, f"a slot at or below {lease.port} is changing hands; try again")
+    return None
 
 
 async def is_pciehp_active(state: FabricState, slot: Function) -> bool:

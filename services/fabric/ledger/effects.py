@@ -75,9 +75,30 @@ class QueryResources(msgspec.Struct, Effect[Resources], frozen=True):
 
 
 class QueryDeviceUses(msgspec.Struct, Effect[tuple[Use, ...]], frozen=True):
-    """Query how the host's operating system uses these functions."""
+    """Query how the host's operating system uses these functions.
+
+    `claim_for`: the id of a lease, for which the unused disks then stay claimed until their drivers are unbound.
+    """
 
     functions: tuple[Address, ...]
+    claim_for: str | None = None
+
+
+class KeepDiskClaims(msgspec.Struct, Effect[tuple[tuple[Address, int], ...]], frozen=True):
+    """Keep the claims of a lease on the disks of these functions, and end its others.
+
+    The result is `Lease.guarded_bindings`.
+    """
+
+    lease: str
+    functions: frozenset[Address]
+
+
+class QueryOtherEscalation(msgspec.Struct, Effect[str | None], frozen=True):
+    """Query for an escalation that has claimed a port; see `EscalationClaims.find_conflict`."""
+
+    port: Address
+    escalation: str | None
 
 
 class QueryPendingChanges(msgspec.Struct, Effect[Mapping[Address, float]], frozen=True):

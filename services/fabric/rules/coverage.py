@@ -1,4 +1,4 @@
-"""Decide which ports a lease masks, and refuse a hold that would leave a reaction to the loss of the link armed.
+"""Decide which ports a lease masks, and find the reactions to the loss of a link that stay armed.
 
 Every lease that may take a link down masks the hotplug slots of its subtree. A hold also masks Surprise Down and
 disables DPC on every port there. `shared/recovery/_reactions.py` has the rules for a single port.
@@ -10,43 +10,40 @@ import msgspec
 
 from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.shared.pcie import Address, Function
-from holdfast.shared.protocol import Refused
 from holdfast.shared.protocol.config_access import read_port_view, run_in_lockstep
 from holdfast.shared.protocol.fabric import Lease, Open, Priority, Reaction, ReactionKind, SavedSlot, Scope
-from holdfast.shared.recovery import find_unmaskable_reaction_refusal, read_link_down_reactions
+from holdfast.shared.recovery import read_link_down_reactions
 
 from .firmware import owns_error_registers
 from .quarantine import functions_outside_quarantine, quarantined_ports_in
 
 
-async def find_link_down_reactions(state: FabricState, request: Open, port: Address) -> tuple[Reaction, ...]:
-    """Return the armed reactions that concern a hold or a user's reset. Quarantined links are down already."""
-    if request.scope is not Scope.LINK_RESET or request.priority not in {Priority.HOLD, Priority.USER}:
-        return ()
+async def read_subtree_reactions(state: FabricState, port: Address) -> tuple[Reaction, ...]:
+    """Return the armed reactions at and below a port. Quarantined links are down already."""
     topology = state.topology
     quarantined = quarantined_ports_in(topology, state.quarantines, port)
     outside = functions_outside_quarantine(topology, port, quarantined)
-    reactions = await read_link_down_reactions(
+    return await read_link_down_reactions(
         topology,
         (function for function in outside if function.address not in quarantined),
         firmware_owned=not owns_error_registers(topology, state.open_edr_ports, port),
         parameter=state.blocking_parameter,
     )
+
+
+async def find_link_down_reactions(state: FabricState, request: Open, port: Address) -> tuple[Reaction, ...]:
+    """Return the armed reactions that concern a hold or a user's reset."""
+    if request.scope is not Scope.LINK_RESET or request.priority not in {Priority.HOLD, Priority.USER}:
+        return ()
+    reactions = await read_subtree_reactions(state, port)
     if request.priority is Priority.HOLD:
-        return tuple(reactions)
+        return reactions
     return tuple(reaction for reaction in reactions if reaction.kind is ReactionKind.HOTPLUG)
 
 
-async def find_coverage_refusal(state: FabricState, request: Open, port: Address) -> Refused | None:
-    """Refuse a hold that cannot mask a reaction. A reset is admitted: Linux resets such a port without a mask, too."""
-    if request.priority is not Priority.HOLD:
-        return None
-    reactions = await find_link_down_reactions(state, request, port)
-    topology = state.topology
-    is_firmware_first = topology.firmware_first and not owns_error_registers(topology, state.open_edr_ports, port)
-    return find_unmaskable_reaction_refusal(
-        reactions, request.overrides, kernel_handles_errors=topology.locked_down and not is_firmware_first
-    )
+def is_firmware_first_at(state: FabricState, port: Address) -> bool:
+    """Return whether the firmware handles a port's errors at present."""
+    return state.topology.firmware_first and not owns_error_registers(state.topology, state.open_edr_ports, port)
 
 
 def ports_to_mask(

@@ -157,7 +157,9 @@ async def mask_slots(saved: tuple[SavedSlot, ...], topology: Topology) -> tuple[
     if topology.kernel_recovers:
         # pciehp has a chosen slot while its card changes. The lease leaves it unbound, and hotplug decides afterwards.
         present = [(await _with_bound_pciehp(saved_state, slot), slot) for saved_state, slot in present]
-    responded = await run_in_lockstep(*(mask_slot(slot, saved_state) for saved_state, slot in present))
+    responded = await run_in_lockstep(
+        *(mask_slot(slot, saved_state, is_protected=topology.kernel_recovers) for saved_state, slot in present)
+    )
     return tuple(slot.address for (_, slot), did_respond in zip(present, responded, strict=True) if did_respond)
 
 
@@ -167,13 +169,15 @@ async def _with_bound_pciehp(saved: SavedSlot, slot: Function) -> SavedSlot:
     return msgspec.structs.replace(saved, services=await _read_hotplug_service(slot, include_unbound=False))
 
 
-async def mask_slot(slot: Function, saved: SavedSlot, *, keep_enabled: int = 0) -> bool:
+async def mask_slot(slot: Function, saved: SavedSlot, *, keep_enabled: int = 0, is_protected: bool = False) -> bool:
     """Clear a slot's enables except `keep_enabled`, mask Surprise Down and disable DPC. Return False on failure.
 
     Surprise Down is not touched if its state was not saved, because no close would restore it. A slot that is already
     masked is not written, because each write to Slot Control is a command that must complete.
 
     pciehp is unbound, because it would set the enables again, and it runs at every interrupt of a shared vector.
+    `is_protected`: the fabric may have set Hot-Plug Interrupt Enable, from which mlxfwreset would conclude that pciehp
+    is going to restore its card.
     """
     if saved.services:
         if await is_slot_power_changing(slot):
@@ -187,8 +191,9 @@ async def mask_slot(slot: Function, saved: SavedSlot, *, keep_enabled: int = 0) 
         operations.append(modify_op(slot, reg.UNCORRECTABLE_MASK, mask=_SURPRISE_DOWN, value=_SURPRISE_DOWN))
     if saved.dpc_triggers and slot.capabilities.dpc:
         operations.append(modify_op(slot, reg.DPC_CONTROL, mask=DPC_TRIGGER_ENABLES, value=0))
-    if saved.native_hotplug and control & _MASKED_ENABLES != keep_enabled:
-        operations.append(modify_op(slot, reg.SLOT_CONTROL, mask=_MASKED_ENABLES, value=keep_enabled))
+    enables = _MASKED_ENABLES | (reg.SlotControl.HOTPLUG_INTERRUPT_ENABLE.value if is_protected else 0)
+    if saved.native_hotplug and control & enables != keep_enabled:
+        operations.append(modify_op(slot, reg.SLOT_CONTROL, mask=enables, value=keep_enabled))
     if operations:
         await RunOperations(tuple(operations))
     return True

@@ -40,7 +40,9 @@ async def find_kernel_busy_refusal(state: FabricState, request: Open, role: Role
     needs_certainty = state.topology.control(port).hotplug is Owner.HOLDFAST or request.kernel_lease
     if activity is KernelActivity.POSSIBLY_RECOVERING and needs_certainty:
         return make_refusal(Reason.LEASE_CONFLICT, f"the kernel may be recovering or resetting {port}")
-    changing = (await QueryPendingChanges()).keys() & {slot.address for slot in state.topology.hotplug_slots(port)}
+    # A slot above may be about to lose its power, or its card.
+    slots = {*state.topology.path_to_root(port), *(slot.address for slot in state.topology.hotplug_slots(port))}
+    changing = (await QueryPendingChanges()).keys() & slots
     if changing:
         return make_refusal(Reason.LEASE_CONFLICT, f"{min(changing)} is changing hands")
     return await find_watchdog_refusal(state, port, Reason.LEASE_CONFLICT)
@@ -79,4 +81,4 @@ def has_changes_to_undo(state: FabricState) -> bool:
 
 def may_undo(state: FabricState) -> bool:
     """Return whether mode observe may write. Nothing waits for a pending mask, because its port may never return."""
-    return has_changes_to_undo(state) or bool(state.masks)
+    return has_changes_to_undo(state) or bool(state.masks or state.cleared_masks)

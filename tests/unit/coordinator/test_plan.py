@@ -9,6 +9,7 @@ from holdfast.services.coordinator.decisions.plan import (
     ChosenReset,
     choose_reset,
     choose_restarting_reset,
+    drop_banned_methods,
 )
 from holdfast.shared.health.device_state import Condition
 from holdfast.shared.pcie import Address, Capabilities, Function, Identity, Topology
@@ -249,3 +250,29 @@ def test_default_reset_of_a_failed_function_can_restart_it(condition, sibling, s
 def test_failed_virtual_function_gets_no_bus_reset() -> None:
     tree = topology(function(CARD), function(SECOND, physical_function=CARD))
     assert not choose_restarting_reset(tree.get(SECOND), tree, frozenset({FLR}), Condition.SILENT, allow_subtree=True)
+
+
+@pytest.mark.parametrize("banned", [PORT, CARD, SECOND], ids=["bridge", "function", "other function"])
+def test_a_bus_reset_that_linux_forbids_is_made_only_on_request(banned: Address) -> None:
+    """Sysfs shows no ban for a bridge, or for a card with several functions."""
+    atheros = msgspec.structs.replace(IDENTITY, vendor=0x168C, device=0x003C)
+    functions = topology(function(CARD), function(SECOND)).functions
+    tree = Topology(
+        functions=tuple(
+            msgspec.structs.replace(item, identity=atheros) if item.address == banned else item for item in functions
+        )
+    )
+    refused = expect_refused(tree.get(CARD), tree, allow_subtree=True)
+    assert f"disables bus reset for {banned}" in refused.message
+    assert expect_chosen(tree.get(CARD), tree, ResetMethod.BUS, allow_subtree=True).method is ResetMethod.BUS
+
+
+@pytest.mark.parametrize(
+    ("vendor", "device", "class_code", "left"),
+    [(0x1022, 0x149C, 0x0C0330, {PM}), (0x1002, 0x73BF, 0x030000, {FLR, AF_FLR}), (0x1002, 0xAB28, 0x040300, None)],
+    ids=["no flr", "no pm reset", "no ban"],
+)
+def test_function_resets_that_linux_forbids_are_left_out(vendor, device, class_code, left) -> None:
+    identity = msgspec.structs.replace(IDENTITY, vendor=vendor, device=device, class_code=class_code)
+    methods = frozenset({FLR, AF_FLR, PM})
+    assert drop_banned_methods(methods, function(CARD, identity=identity)) == (left or methods)

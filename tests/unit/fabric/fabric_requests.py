@@ -5,11 +5,15 @@ from typing import Any
 
 import msgspec
 
+from holdfast.services.fabric.rules import risks
+from holdfast.services.fabric.rules.gate import GatedOperation, list_refusing_risks
+from holdfast.services.fabric.rules.gate_refusals import make_gate_refusal
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol import Reason, Refused
 from holdfast.shared.protocol.fabric import (  # fmt: skip
     Execute,
+    Intent,
     Lease,
     Open,
     Opened,
@@ -72,3 +76,10 @@ def make_hold_request(port: Address = ROOT, **fields: object) -> Open:
     return msgspec.structs.replace(
         Open(id="x-1", port=port, priority=Priority.HOLD, cause="hold", holder="h"), **fields
     )
+
+
+def find_in_use_refusal(uses, overrides, port, *, unbinds_drivers=False):
+    """Return what the gate answers to a hold of a card with these uses."""
+    found = risks._list_use_risks(uses, Intent(unbinds_drivers=unbinds_drivers), {use.function for use in uses})
+    refusing = list_refusing_risks(GatedOperation.HOLD, found, overrides)
+    return make_gate_refusal(GatedOperation.HOLD, port, refusing) if refusing else None

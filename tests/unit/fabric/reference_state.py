@@ -22,6 +22,8 @@ def must_wait(priority: Priority, scope: Scope, port: Address, other_priority: P
     """Return whether a new lease waits for an overlapping one. Otherwise it preempts that lease."""
     if priority is Priority.SLOT_OPERATION:
         return True
+    if other_priority in {Priority.USER, Priority.HOLD} and priority is not Priority.RECOVERY:
+        return True
     if other_priority is Priority.SLOT_OPERATION:
         return False
     if port == other_port:

@@ -5,6 +5,7 @@ from itertools import product
 from holdfast.services.fabric.rules.admission import (
     ADMISSION_TABLE,
     AdmissionVerdict,
+    Contender,
     RelativePosition,
     RelativePriority,
     compare_priority,
@@ -46,6 +47,8 @@ def _reference_verdict(priority: Priority, scope: Scope, other: Priority, other_
         return "nothing"
     if priority is Priority.SLOT_OPERATION:
         return "waits"  # refused if any lease overlaps
+    if other in {Priority.USER, Priority.HOLD} and priority is not Priority.RECOVERY:
+        return "waits"  # only an error recovery preempts a user's operation
     if other is Priority.SLOT_OPERATION:
         return "absorbs"  # any higher priority preempts an overlapping slot operation
     if other_port == ABOVE or (other_port == PORT and other >= priority):
@@ -59,7 +62,7 @@ def test_p6_one_owner_per_subtree() -> None:
     for priority, scope, other, other_port in product(Priority, Scope, Priority, (ABOVE, PORT, BELOW, ASIDE)):
         if priority is Priority.SLOT_OPERATION and scope is not Scope.NO_MASK:
             continue  # refused before admission
-        admission = decide_admission(PORT, priority, scope, (make_lease(other_port, other),), TOPOLOGY)
+        admission = decide_admission(PORT, Contender(priority), scope, (make_lease(other_port, other),), TOPOLOGY)
         verdict = "waits" if admission.waits_for else "absorbs" if admission.preempted else "nothing"
         assert verdict == _reference_verdict(priority, scope, other, other_port), (priority, scope, other, other_port)
 
@@ -74,7 +77,7 @@ def test_lease_with_higher_priority_is_never_preempted() -> None:
 
 def test_one_blocking_lease_prevents_all_preemption() -> None:
     leases = (make_lease(BELOW, Priority.SLOT_OPERATION, "slot"), make_lease(ABOVE, Priority.RECOVERY, "recovery"))
-    admission = decide_admission(PORT, Priority.RECOVERY, Scope.LINK_RESET, leases, TOPOLOGY)
+    admission = decide_admission(PORT, Contender(Priority.RECOVERY), Scope.LINK_RESET, leases, TOPOLOGY)
     assert admission.preempted == ()
     assert admission.waits_for is leases[1]
 
@@ -86,15 +89,10 @@ def test_relative_position_and_priority_order() -> None:
         RelativePosition.BELOW,
         None,
     ]
-    assert (
-        compare_priority(Priority.SLOT_OPERATION, Role.HOTPLUG, make_lease(PORT, Priority.SLOT_OPERATION))
-        is RelativePriority.EQUAL
-    )
-    assert (
-        compare_priority(Priority.USER, Role.COORDINATOR, make_lease(PORT, Priority.RECOVERY))
-        is RelativePriority.HIGHER
-    )
-    assert (
-        compare_priority(Priority.RECOVERY, Role.KERNEL, make_lease(PORT, Priority.USER))
-        is RelativePriority.KERNEL_LEASE
-    )
+    slot_operation, recovery = Contender(Priority.SLOT_OPERATION, Role.HOTPLUG), Contender(Priority.RECOVERY)
+    assert compare_priority(slot_operation, slot_operation) is RelativePriority.EQUAL
+    assert compare_priority(Contender(Priority.USER), recovery) is RelativePriority.HIGHER
+    assert compare_priority(Contender(Priority.RECOVERY, Role.KERNEL), recovery) is RelativePriority.KERNEL_LEASE
+    power_off = slot_operation._replace(requested_by="ann")
+    assert compare_priority(Contender(Priority.HOLD), power_off) is RelativePriority.OTHER_IS_REQUESTED
+    assert compare_priority(recovery, power_off) is RelativePriority.OTHER_IS_SLOT_OPERATION

@@ -226,8 +226,9 @@ async def test_p4_recovery_above_accepts_changes_only_of_held_functions(rig: Fab
 
 async def test_accepted_fields_pass_through_two_preemptions(rig: FabricRig) -> None:
     await open_hold(rig, DOWN, accepted_fields=(IdentityField.SERIAL,))
-    for lease in (await open_hold(rig, ROOT), await acquire_lease(rig, ROOT)):
-        assert {item.address for item in lease.functions if item.accepted_fields} == {DOWN, CARD, NESTED}
+    assert (await acquire_lease(rig, DOWN)).accepted_fields == (IdentityField.SERIAL,)
+    lease = await acquire_lease(rig, ROOT)
+    assert {item.address for item in lease.functions if item.accepted_fields} == {DOWN, CARD, NESTED}
 
 
 async def test_an_accepted_identity_is_kept_wherever_the_fabric_crashes(tmp_path: Path) -> None:

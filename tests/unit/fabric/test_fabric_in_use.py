@@ -13,13 +13,13 @@ from holdfast.shared.protocol import Reason
 from holdfast.shared.protocol.fabric import (
     Heartbeat,
     HeartbeatAck,
+    Intent,
     Open,
     Opened,
     Priority,
     Role,
     Use,
     UseKind,
-    kernel_reset_override,
 )
 
 from .fabric_requests import make_hold_request
@@ -35,38 +35,46 @@ def slow_down(kernel) -> list[object]:
     """Make each check take SCAN_S. Returns the list of checks that were started."""
     started, uses = [], kernel.find_device_uses
 
-    async def slow_uses(functions):
+    async def slow_uses(functions, **options):
         started.append(functions)
         await asyncio.sleep(SCAN_S)
-        return await uses(functions)
+        return await uses(functions, **options)
 
     kernel.find_device_uses = slow_uses
     return started
 
 
 @pytest.mark.parametrize(
-    ("driver", "kind", "overrides", "admitted"),
+    ("driver", "kind", "kernel_reset", "overrides", "admitted"),
     [
-        ("nvme", UseKind.MOUNTED, (kernel_reset_override(CARD),), True),
-        ("nvme", UseKind.MOUNTED, (), False),
-        ("nvme", UseKind.MOUNTED, ("it",), True),
-        ("ahci", UseKind.MOUNTED, (kernel_reset_override(CARD),), False),
-        ("nvidia", UseKind.OPEN_IN_PROCESS, (kernel_reset_override(CARD),), False),
-        ("vfio-pci", UseKind.VFIO, (kernel_reset_override(CARD),), False),
-        ("ice", UseKind.NETWORK_INTERFACE, (kernel_reset_override(CARD),), True),
-        ("ice", UseKind.OPEN_IN_PROCESS, (kernel_reset_override(CARD),), False),
-        ("ahci", UseKind.MOUNTED, (kernel_reset_override(NESTED),), True),
+        ("nvme", UseKind.MOUNTED, CARD, (), True),
+        ("nvme", UseKind.MOUNTED, None, (), False),
+        ("nvme", UseKind.MOUNTED, None, ("it",), True),
+        ("ahci", UseKind.MOUNTED, CARD, (), False),
+        ("nvidia", UseKind.OPEN_IN_PROCESS, CARD, (), False),
+        ("vfio-pci", UseKind.VFIO, CARD, (), False),
+        ("ice", UseKind.NETWORK_INTERFACE, CARD, (), True),
+        ("ice", UseKind.OPEN_IN_PROCESS, CARD, (), False),
+        ("ahci", UseKind.MOUNTED, NESTED, (), True),
     ],
 )
 async def test_only_a_reset_that_breaks_a_use_needs_an_override(
-    tmp_path: Path, driver: str, kind: UseKind, overrides: tuple[str, ...], admitted: bool
+    tmp_path: Path, driver: str, kind: UseKind, kernel_reset, overrides: tuple[str, ...], admitted: bool
 ) -> None:
     hardware = KernelHost()
     await hardware.bind_driver(CARD, driver)
     hardware.uses = (Use(function=CARD, kind=kind, name="it"),)
     rig = await FabricRig(tmp_path / "ledger", hardware).start()
     reply = await rig.send(
-        Open(id="u-1", port=DOWN, priority=Priority.USER, cause="user_reset", holder="c", overrides=overrides)
+        Open(
+            id="u-1",
+            port=DOWN,
+            priority=Priority.USER,
+            cause="user_reset",
+            holder="c",
+            overrides=overrides,
+            intent=Intent(kernel_reset=kernel_reset),
+        )
     )
     assert isinstance(reply, Opened) if admitted else reply.reason is Reason.IN_USE
 
@@ -123,8 +131,11 @@ async def test_lease_names_the_overrides_that_matched_a_use(tmp_path: Path) -> N
     hardware = KernelHost()
     hardware.uses = (JOB,)
     rig = await FabricRig(tmp_path / "ledger", hardware).start()
-    opened = await rig.send(make_hold_request(overrides=("nvidia0", "nvidia1", "open", "network")))
-    assert opened.lease.used_overrides == ("nvidia0", "open")
+    refused = await rig.send(make_hold_request(overrides=("nvidia0", "nvidia1", "open", "network")))
+    assert refused.reason is Reason.MALFORMED
+    assert "--override nvidia1 --override network matches no use" in refused.message
+    opened = await rig.send(make_hold_request(id="x-2", overrides=("nvidia0", "open")))
+    assert opened.lease.used_overrides[-2:] == ("nvidia0", "open")
 
 
 @pytest.mark.parametrize(("last_program", "admitted"), [("fio", True), ("nvme", False)])
@@ -138,8 +149,8 @@ async def test_nvme_cli_blocks_a_reset_by_the_kernel_among_many_processes(tmp_pa
     await hardware.bind_driver(CARD, "nvme")
     hardware.uses = list_uses(HostUses(devices=(opened,)), DiskClaims(), frozenset({CARD}))
     rig = await FabricRig(tmp_path / "ledger", hardware).start()
-    overrides = (kernel_reset_override(CARD),)
+    intent = Intent(kernel_reset=CARD)
     reply = await rig.send(
-        Open(id="u-1", port=DOWN, priority=Priority.USER, cause="user_reset", holder="c", overrides=overrides)
+        Open(id="u-1", port=DOWN, priority=Priority.USER, cause="user_reset", holder="c", intent=intent)
     )
     assert isinstance(reply, Opened) is admitted

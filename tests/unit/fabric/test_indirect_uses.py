@@ -8,9 +8,9 @@ import pytest
 
 from holdfast.services.fabric.linux import nvidia
 from holdfast.services.fabric.linux.linux_hardware import LinuxHardware
-from holdfast.services.fabric.rules.in_use import find_in_use_refusal
 from holdfast.shared.health.remedies import RemedyTarget
 from holdfast.shared.protocol.fabric import Mode
+from tests.unit.fabric.fabric_requests import find_in_use_refusal
 from tests.unit.fabric.fake_hardware import CARD, OTHER_CARD, ROOT
 from tests.unit.fabric.linux_tree import add_disk, device_path, set_mounts
 

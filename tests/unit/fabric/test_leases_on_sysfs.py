@@ -66,7 +66,7 @@ async def test_p2_mode_observe_clears_the_mask_of_an_earlier_boot(tree, tmp_path
     rig.hardware = LinuxHardware(Mode.OBSERVE, lambda: may_undo(rig.ledger.state), tree.root)
     await rig.restart()
     assert not is_masked()
-    assert not may_undo(rig.ledger.state)
+    assert not rig.ledger.state.masks
 
 
 def test_wait_for_resets_outlasts_the_pulse_of_a_bus_reset(tree, monkeypatch):

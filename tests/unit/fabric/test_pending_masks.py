@@ -105,3 +105,15 @@ async def test_mask_is_cleared_after_a_kexec_only_on_the_same_port(tmp_path, dev
     await run_for_a_while(await rig.restart())
     assert bool(hardware.get(DOWN, reg.UNCORRECTABLE_MASK) & SURPRISE_DOWN) == stays_masked
     assert not await list_pending(rig)
+
+
+async def test_cleared_mask_is_cleared_again_if_linux_has_saved_and_restored_it(tmp_path):
+    rig = await FabricRig(tmp_path / "ledger", KernelHost()).start()
+    await acquire_lease(rig, DOWN, Priority.HOLD)
+    saved_by_linux = rig.hardware.get(DOWN, reg.UNCORRECTABLE_MASK)
+    rig.hardware = hardware = KernelHost(boot_id="after a kexec")
+    for _ in range(2):
+        hardware.set(DOWN, reg.UNCORRECTABLE_MASK, saved_by_linux)
+        await run_for_a_while(await rig.restart())
+        assert not hardware.get(DOWN, reg.UNCORRECTABLE_MASK) & SURPRISE_DOWN
+        assert not await list_pending(rig)

@@ -4,11 +4,11 @@ import pytest
 
 from holdfast.services.fabric.linux import use_readers
 from holdfast.services.fabric.linux.kernel import LinuxKernel
-from holdfast.services.fabric.rules.in_use import find_in_use_refusal
 from holdfast.shared.client import flatten_device_names
 from holdfast.shared.linux import PciSysfs
 from holdfast.shared.protocol.fabric import UseKind, join_stop_commands
 from tests.large_host.fabrics import add_namespaces
+from tests.unit.fabric.fabric_requests import find_in_use_refusal
 
 from .fake_hardware import CARD, OTHER_CARD, ROOT
 from .linux_tree import add_disk, device_path, set_mounts

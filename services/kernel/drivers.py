@@ -34,13 +34,15 @@ from holdfast.shared.linux import (
     link_target_name,
     read_device_facts,
     read_text,
+    read_vfio_access,
     resolve_links,
+    restore_vfio_access,
     retry_while_unreadable,
     write_text,
 )
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Reason, Refused
-from holdfast.shared.protocol.fabric import Mode
+from holdfast.shared.protocol.fabric import Mode, NodeAccess
 from holdfast.shared.protocol.requests import DriverCall, DriverReply, DriverResult, DriverStep, Vote
 
 from .call_locks import CallLocks
@@ -77,6 +79,8 @@ class UnboundDriver(msgspec.Struct, frozen=True, omit_defaults=True):
     only_for_reset: bool = msgspec.field(default=False, name="for_reset")
     ids: str = ""  # of an offline function. With others, the kernel chooses its driver.
     vf_overrides: tuple[str, ...] = ()  # the driver_override of each virtual function
+    vfio_access: tuple[NodeAccess, ...] = ()
+    vf_vfio_access: tuple[tuple[NodeAccess, ...], ...] = ()  # that of each virtual function
 
 
 class SysfsDriverBinder:
@@ -264,7 +268,15 @@ class SysfsDriverBinder:
             tuple(map(self._current_or_unbound_driver, vfs)),
             self._files.function_directory(function).stat().st_ino,
             vf_overrides=tuple(map(self._read_override, vfs)),
+            vfio_access=self._read_vfio_access(function),
+            vf_vfio_access=tuple(map(self._read_vfio_access, vfs)),
         )
+
+    def _read_vfio_access(self, function: Address) -> tuple[NodeAccess, ...]:
+        """Return the access to a function's VFIO nodes, or to those that it had before its unbind."""
+        if "vfio" in (self._files.driver_name(function) or ""):
+            return read_vfio_access(self._files, function)
+        return self._unbound.get(function, UnboundDriver("")).vfio_access
 
     def _read_override(self, function: Address) -> str:
         override = read_text(self._files.function_directory(function) / "driver_override")
@@ -365,7 +377,14 @@ class SysfsDriverBinder:
         if (probed := self._files.driver_name(function)) not in {None, record.driver}:
             write_text(self._files.root / _DRIVERS_DIR / str(probed) / "unbind", str(function))
         assert inode is not None
-        online = UnboundDriver(record.driver, record.vf_drivers, inode, vf_overrides=record.vf_overrides)
+        online = UnboundDriver(
+            record.driver,
+            record.vf_drivers,
+            inode,
+            vf_overrides=record.vf_overrides,
+            vfio_access=record.vfio_access,
+            vf_vfio_access=record.vf_vfio_access,
+        )
         self._store_unbound_record(function, online if record.driver else None)
 
     def _enumerate_below(self, port: Address) -> None:
@@ -433,9 +452,12 @@ class SysfsDriverBinder:
             return DriverResult(vote=Vote.NONE, driver=bound)
         if bound is None:
             write_text(self._files.root / _DRIVERS_DIR / record.driver / "bind", str(function))
+        restore_vfio_access(self._files, function, record.vfio_access)
         is_same = record.vf_drivers and self._files.function_directory(function).stat().st_ino == record.device_inode
         if is_same and not self._enabled_vfs(function):
             self._restore_vfs(function, record)
+            for address, access in zip(self._enabled_vfs(function), record.vf_vfio_access, strict=False):
+                restore_vfio_access(self._files, address, access)
         self._store_unbound_record(function, None)
         if self._files.driver_name(function) != record.driver:
             raise SysfsError(f"{record.driver} failed to rebind to {function}")

@@ -3,11 +3,12 @@
 import asyncio
 import contextlib
 import shlex
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from holdfast.shared.health.device_state import DeviceFacts
 from holdfast.shared.pcie import Address, AddressError
 from holdfast.shared.protocol import Message, Reason, Refused, subjects
+from holdfast.shared.protocol.fabric import PreviewLease
 from holdfast.shared.protocol.requests import (
     DriverCall,
     DriverReply,
@@ -20,7 +21,7 @@ from holdfast.shared.protocol.requests import (
     Vote,
 )
 from holdfast.shared.runtime import BusError, Request, Subscription, cancel_and_wait, start_tracked_task
-from holdfast.shared.runtime.ports import DriverCallServer, RefusedError
+from holdfast.shared.runtime.ports import DriverCallServer, FabricReader, RefusedError
 from holdfast.shared.runtime.service import ServiceContext
 
 from .interface import HostKernel
@@ -39,6 +40,7 @@ class KernelEndpoints:
     ) -> None:
         self._context = context
         self._host = router.actor
+        self._fabric = FabricReader(context.bus, context.host)
         self._kernel = kernel
         self._drivers = kernel.drivers
         self._rebinds = rebinds
@@ -100,7 +102,7 @@ class KernelEndpoints:
             if self._host.is_taken_from_kernel(Address.parse(token)):
                 request.leave_to_other_service()
                 return
-        await request.respond(await self._make_slot_reply(token, verb))
+        await request.respond(await self._make_slot_reply(token, verb, cast("SlotRequest", request.message)))
 
     async def _report_all_slots(self) -> Message:
         try:
@@ -108,7 +110,7 @@ class KernelEndpoints:
         except (BusError, RefusedError) as error:
             return Refused(reason=Reason.STOPPING, message=f"cannot read the slots: {error}")
 
-    async def _make_slot_reply(self, token: str, verb: str) -> Message:
+    async def _make_slot_reply(self, token: str, verb: str, request: SlotRequest) -> Message:
         try:
             report = await self._host.read_slot_report(Address.parse(token))
         except (AddressError, BusError, RefusedError) as error:
@@ -121,8 +123,20 @@ class KernelEndpoints:
             with contextlib.suppress(BusError, RefusedError):  # only the alarm is left to switch off
                 if await self._host.dismiss_lost_card(report.port):
                     return report
+        if verb == "power_off" and (refusal := await self._find_power_off_refusal(report.port, request)):
+            return refusal
         if (name := self._kernel.find_slot_name(report.port)) is None:
             why = "the kernel controls this slot, but no hotplug driver is bound to it now; see `holdfast status`"
             return Refused(reason=Reason.POLICY, message=why)
         command = f"echo {int(verb == 'power_on')} > {shlex.quote(f'/sys/bus/pci/slots/{name}/power')}"
         return Refused(reason=Reason.POLICY, message=f"the kernel controls this slot; as root, run: {command}")
+
+    async def _find_power_off_refusal(self, port: Address, request: SlotRequest) -> Refused | None:
+        """Ask the fabric's gate. The command that the reply would suggest checks nothing."""
+        try:
+            preview = await self._fabric.preview_lease(
+                PreviewLease.for_power_off(port, request.overrides, request.requested_by)
+            )
+        except BusError as error:
+            return Refused(reason=Reason.STOPPING, message=f"cannot find the users of {port}: {error}")
+        return preview if isinstance(preview, Refused) else preview.refused

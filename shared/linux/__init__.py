@@ -44,11 +44,13 @@ if TYPE_CHECKING:
         read_pending_uevents,
         receive_uevents,
     )
+    from ._vfio_access import read_vfio_access, restore_vfio_access
 else:  # `holdfast check` needs only the sysfs readers, and must start without importing asyncio
     __getattr__ = make_lazy_getattr(
         __name__,
         {
             "._calls": ("BlockingCallRunner", "CallTimeoutError", "retry_while_unreadable"),
+            "._vfio_access": ("read_vfio_access", "restore_vfio_access"),
             "._device_users": ("describe_vfio_users", "describe_vfio_users_by_slot", "find_open_nodes", "vfio_nodes"),
             "._removals": ("RemovalBlocker", "RemovalInspector"),
             "._subprocess": ("run_in_subprocess", "run_with_confirmation", "write_in_subprocess"),

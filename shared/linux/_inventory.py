@@ -30,6 +30,7 @@ from holdfast.shared.health_rules.inventory import (
 from holdfast.shared.pcie import Address
 
 _FILE_NAME: Final = "cards.json"
+_FILE_MODE: Final = 0o600  # it has serial numbers, which Linux shows only to root
 _LOCK_ATTEMPTS = 40
 _LOCK_RETRY_S = 0.05
 # Below /sys. A machine that has none of them cannot be distinguished from another.
@@ -163,7 +164,7 @@ class InventoryFile:
         )
         inventory = msgspec.structs.replace(inventory, cards=cards, bridges=bridges)
         # The next thing that happens to a host with a lost card is often a power cycle.
-        replace_file(self.path, msgspec.json.encode(inventory, enc_hook=str), mode=0o644, sync=True)
+        replace_file(self.path, msgspec.json.encode(inventory, enc_hook=str), mode=_FILE_MODE, sync=True)
         sync_directory(self.path.parent)
 
     @contextlib.contextmanager
@@ -180,6 +181,9 @@ class InventoryFile:
                     if attempt == _LOCK_ATTEMPTS:
                         raise
                     time.sleep(_LOCK_RETRY_S)
+            for file in (self.path, Path(f"{self.path}.old")):  # 0.10.0 and earlier have left them readable
+                with contextlib.suppress(OSError):
+                    file.chmod(_FILE_MODE)
             yield
         finally:
             os.close(lock)

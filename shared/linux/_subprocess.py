@@ -36,18 +36,18 @@ async def run_in_subprocess(*command: str, text: str = "") -> bool:
     return await _wait_for_result(command, process)
 
 
-async def run_with_confirmation(*command: str, confirm: Callable[[], Awaitable[bool]]) -> bool:
+async def run_with_confirmation(*command: str, confirm: Callable[[], Awaitable[str | None]]) -> bool:
     """Like `run_in_subprocess`, for a command that prints a line and then reads one before its last step.
 
-    It gets that line only if `confirm` returns True. Otherwise, also if this process dies, it reads end of file.
+    It gets the line that `confirm` returns. If that is None, or this process dies, it reads end of file.
     """
     with _as_sysfs_error(command):
         process = await _start_process(command, asyncio.subprocess.PIPE)
     assert process.stdin is not None
     assert process.stdout is not None
     with contextlib.closing(process.stdin):
-        if await process.stdout.readline() and await confirm():
-            process.stdin.write(b"\n")
+        if await process.stdout.readline() and (line := await confirm()) is not None:
+            process.stdin.write(f"{line}\n".encode())
     return await _wait_for_result(command, process)
 
 

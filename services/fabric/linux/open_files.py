@@ -32,6 +32,11 @@ class OpenDeviceFile(msgspec.Struct, frozen=True):
     path: str  # as the process sees it
     major_minor: str  # `c195:0` or `b259:0`; empty if unknown
 
+    @property
+    def is_own_disk_claim(self) -> bool:
+        """Whether this process has opened a block device, which it does only to claim it."""
+        return self.pid == os.getpid() and self.major_minor.startswith("b")
+
 
 ScanResult: TypeAlias = tuple[OpenDeviceFile, ...]
 

@@ -30,7 +30,16 @@ from typing import Final, TypeAlias
 import structlog
 
 from holdfast.services.fabric.hardware.interface import ResetMechanisms
-from holdfast.shared.linux import PciSysfs, SysfsError, list_directory, parse_address_or_none, read_text, write_text
+from holdfast.shared.linux import (
+    PciSysfs,
+    SysfsError,
+    list_directory,
+    parse_address_or_none,
+    read_text,
+    read_vfio_access,
+    restore_vfio_access,
+    write_text,
+)
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.fabric import PortService
 
@@ -153,7 +162,10 @@ def _read_reset_mechanisms(
             files.function_directory(below), shares_bus=count_by_bus[below.bus] > 1
         )
         vfio_driver = driver if "vfio" in driver and below not in with_kept_driver else ""
-        mechanisms.append(ResetMechanisms(below, earlier.reset_methods or methods, earlier.vfio_driver or vfio_driver))
+        access = read_vfio_access(files, below) if vfio_driver else earlier.vfio_access
+        mechanisms.append(
+            ResetMechanisms(below, earlier.reset_methods or methods, earlier.vfio_driver or vfio_driver, access)
+        )
     return tuple(mechanisms)
 
 
@@ -180,6 +192,8 @@ async def _restore_reset_mechanisms(files: PciSysfs, mechanisms: ResetMechanisms
         _try_reset_methods(file, accepted)
     if mechanisms.vfio_driver and files.driver_name(mechanisms.function) is None:
         await bind_or_unbind_driver(files, mechanisms.vfio_driver, "bind", mechanisms.function)
+    if mechanisms.vfio_access:
+        await asyncio.to_thread(restore_vfio_access, files, mechanisms.function, mechanisms.vfio_access)
     return accepted == methods
 
 

@@ -21,6 +21,7 @@ from holdfast.shared.linux import (
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.fabric import UseKind
 
+from .interface_settings import describe_interface_settings, describe_virtual_functions
 from .md_arrays import list_degraded_arrays, read_array_uuid, read_members
 from .uses import BlockDevice, DeviceInUse, HostUses, Mount, functions_of_disks
 
@@ -50,7 +51,8 @@ def read_host_uses(files: PciSysfs, functions: Iterable[Address]) -> HostUses:
         swaps=tuple(name for path in swaps if (name := Path(path).name) in disks),
         swap_paths=swaps,
         devices=(
-            *_read_active_interfaces(files.root, selected),
+            *_read_interfaces(files.root, selected),
+            *describe_virtual_functions(files, selected),
             *_read_foreign_interfaces(files, selected),
             *_read_nvmet_exports(files.root, disks),
             *_read_consoles(files, selected),
@@ -220,12 +222,14 @@ def _class_entries_below(directory: Path, functions: Iterable[Address]) -> Itera
             yield name
 
 
-def _read_active_interfaces(root: Path, selected: Iterable[Address]) -> Iterator[DeviceInUse]:
+def _read_interfaces(root: Path, selected: Iterable[Address]) -> Iterator[DeviceInUse]:
     interfaces = root / "sys/class/net"
     for name in _class_entries_below(interfaces, selected):
+        functions = find_parent_functions(resolve_links(interfaces / name))
         if int(read_text(interfaces / name / "flags") or "0", 16) & _IFF_UP:
-            functions = find_parent_functions(resolve_links(interfaces / name))
             yield DeviceInUse(UseKind.NETWORK_INTERFACE, name, functions, f"{name} is up")
+        else:
+            yield from describe_interface_settings(interfaces / name, functions)
 
 
 def _read_foreign_interfaces(files: PciSysfs, functions: Iterable[Address]) -> Iterator[DeviceInUse]:

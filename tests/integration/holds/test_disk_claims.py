@@ -1,5 +1,6 @@
 """Check whether the running kernel reports a disk as in use, on loop devices made for the test."""
 
+import errno
 import os
 import shutil
 import subprocess
@@ -9,7 +10,9 @@ from typing import Final, TypeAlias
 
 import pytest
 
-from holdfast.services.fabric.linux.disk_claims import is_claimed
+from holdfast.services.fabric.linux.disk_claims import DiskClaimProbe, claim_block_device
+from holdfast.services.fabric.linux.uses import BlockDevice
+from holdfast.shared.pcie import Address
 
 DEV: Final = Path("/dev")
 SIZE: Final = 16 << 20
@@ -21,11 +24,20 @@ def run(*command: str | Path) -> str:
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout.strip()
 
 
+def device_number(node: Path) -> str:
+    return f"{os.major(node.stat().st_rdev)}:{os.minor(node.stat().st_rdev)}"
+
+
+def is_claimed(node: Path) -> bool:
+    try:
+        os.close(claim_block_device(node, device_number(node)))
+    except OSError as error:
+        return error.errno == errno.EBUSY
+    return False
+
+
 def claimed(*nodes: Path) -> list[bool]:
-    numbers = [node.stat().st_rdev for node in nodes]
-    return [
-        is_claimed(node, f"{os.major(number)}:{os.minor(number)}") for node, number in zip(nodes, numbers, strict=True)
-    ]
+    return [is_claimed(node) for node in nodes]
 
 
 @pytest.fixture
@@ -81,3 +93,20 @@ def test_external_journal_device_is_claimed(make_disk: MakeDisk, tmp_path: Path)
         assert claimed(data, log) == [True, True]
     finally:
         run("umount", tmp_path)
+
+
+async def test_a_disk_that_was_found_unused_cannot_be_mounted_until_it_is_released(make_disk, tmp_path):
+    disk, card = make_disk(), frozenset({Address.parse("0000:01:00.0")})
+    run("mkfs.ext4", "-q", disk)
+    disks = {
+        disk.name: BlockDevice(name=disk.name, functions=card, major_minor=device_number(disk), dev_node=disk.name)
+    }
+    probe = DiskClaimProbe(Path("/"))
+    assert not (await probe.find_claims(disks, card, keeps_claims=True)).claimed
+    assert not (await probe.find_claims(disks, card)).claimed, "its own claim is no use"
+    await probe.release(needed=card)
+    with pytest.raises(subprocess.CalledProcessError):
+        run("mount", disk, tmp_path)
+    await probe.release(needed=frozenset())
+    run("mount", disk, tmp_path)
+    run("umount", tmp_path)

@@ -84,7 +84,7 @@ class KernelHost(HardwareWithKernel):
     def _add_unsimulated_answers(self):
         kernel, find_drivers = self.kernel, self.kernel.find_device_uses
 
-        async def find_device_uses(functions):
+        async def find_device_uses(functions, **_options):
             selected = set(functions)
             return (*await find_drivers(selected), *(use for use in self.uses if use.function in selected))
 

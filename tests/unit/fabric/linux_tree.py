@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import errno
 import os
 import tempfile
 from collections.abc import Iterator
@@ -147,7 +148,7 @@ class LinuxTree:
         monkeypatch.setattr(kernel, "run_in_own_thread", self.run_hand_over)
         monkeypatch.setattr(execute, "write_in_order", self.write_hand_over)
         monkeypatch.setattr(reset_inhibit, "write_text", self.apply_write)
-        monkeypatch.setattr(disk_claims, "is_claimed", lambda node, _number: node.name in self.claimed)
+        monkeypatch.setattr(disk_claims, "claim_block_device", self._claim)
 
     async def write_in_order(self, *writes: tuple[Path, str]) -> None:
         """Handle several writes of a writer process."""
@@ -159,6 +160,11 @@ class LinuxTree:
         with contextlib.suppress(_WriterBlockedError):
             return await sysfs_changes.run_in_own_thread(call)
         return await asyncio.Event().wait()
+
+    def _claim(self, node, _number):
+        if node.name in self.claimed:
+            raise OSError(errno.EBUSY, "claimed")
+        return os.open(os.devnull, os.O_RDONLY)
 
     def write_hand_over(self, _slot, writes) -> None:
         """Handle the writes of a hand-over."""

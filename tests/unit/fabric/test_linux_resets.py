@@ -150,11 +150,10 @@ async def test_resets_disabled_by_an_operator_stay_disabled(host: LinuxTree) -> 
 @pytest.mark.parametrize(
     "writer",
     [
-        ("sh", "-c", sysfs_changes._UNBIND_WHEN_CONFIRMED_SCRIPT, "sh"),
-        ("sh", "-c", """\nput() { read -r _; printf '%s\\n' "$1"; }\nput "$2" < /proc/self/comm""", "sh"),
+        ("python", "-I", "-S", "-c", sysfs_changes._UNBIND_AFTER_READ_SCRIPT),
         ("sh", "-c", sysfs_changes._WRITE_IN_ORDER_SCRIPT, "sh"),
     ],
-    ids=["this release", "0.9.0", "0.5.0"],
+    ids=["unbind", "write"],
 )
 async def test_resets_stay_disabled_until_a_dead_fabrics_unbind_finishes(
     host: LinuxTree, monkeypatch: pytest.MonkeyPatch, writer

@@ -1,5 +1,7 @@
 """Test the detection of device uses that a reset would break, through any number of block device layers."""
 
+import os
+import socket
 import threading
 from pathlib import Path
 
@@ -107,7 +109,9 @@ async def test_disk_that_cannot_be_probed_counts_as_in_use(tree: LinuxTree, monk
 async def test_unresponsive_disk_counts_as_in_use(tree: LinuxTree, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its driver is recovering from an error, so opening the disk blocks."""
     unblocked = threading.Event()
-    monkeypatch.setattr(disk_claims, "is_claimed", lambda *_: unblocked.wait() and False)
+    monkeypatch.setattr(
+        disk_claims, "claim_block_device", lambda *_: unblocked.wait() and os.open(os.devnull, os.O_RDONLY)
+    )
     monkeypatch.setattr(timeouts, "HARDWARE_TIMEOUT_S", 0.01)
     add_disk(tree, f"{device_path(CARD)}/ata1/block/sda", "8:0")
     try:
@@ -165,3 +169,23 @@ async def test_bound_driver_is_a_use_except_for_pcieport(tree: LinuxTree) -> Non
     tree.add(CARD, b"", driver="nvme")
     uses = await LinuxHardware(Mode.GUARD, lambda: False, tree.root).kernel.find_device_uses((ROOT, CARD))
     assert uses == (Use(function=CARD, kind=UseKind.DRIVER_BOUND, name="nvme"),)
+
+
+@pytest.mark.parametrize(
+    ("attribute", "value", "setting"),
+    [
+        ("mtu", "1500", None),
+        ("mtu", "9000", "an MTU of 9000"),
+        ("addr_assign_type", "3", "the MAC address 02:00:00:00:00:01"),
+        ("ifindex", str(socket.if_nametoindex("lo")), "an IP address"),
+        ("upper_bond0", "", "the upper interface bond0"),
+    ],
+)
+async def test_settings_of_an_interface_that_is_down_are_a_use(tree: LinuxTree, attribute, value, setting) -> None:
+    directory = f"sys/devices/{device_path(CARD)}/net/ens9"
+    fresh = {"flags": "0x1002", "type": "1", "mtu": "1500", "addr_assign_type": "0", "address": "02:00:00:00:00:01"}
+    for name, text in (fresh | {attribute: value}).items():
+        tree.file(f"{directory}/{name}", f"{text}\n")
+    tree.link("sys/class/net/ens9", tree.root / directory)
+    expected = [(CARD, UseKind.SETTINGS, "ens9", f"ens9 has {setting}")] if setting else []
+    assert await find_uses(tree, CARD) == expected

@@ -94,6 +94,11 @@ async def test_name_that_comes_and_goes_does_not_rewrite_the_list(rig):
         assert (rig.root / "written").samefile(rig.root / "cards.json")
 
 
+async def test_only_its_owner_can_read_the_list_with_its_serial_numbers(rig):
+    await add_card(rig, CARD, "net/eth2")
+    assert (rig.root / "cards.json").stat().st_mode & 0o777 == 0o600
+
+
 async def test_gpu_is_found_by_the_uuid_in_the_log(rig):
     await add_card(rig, CARD, vendor="0x10de")
     rig.messages.printk(f"NVRM: GPU at PCI:0000:01:00: {UUID}")

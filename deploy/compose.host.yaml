@@ -30,7 +30,8 @@ services:
     network_mode: host
     pid: host
     # IPC_LOCK: the watchdog locks its memory. With `ulimits`, the container would not start if Docker cannot raise them.
-    cap_add: [SYS_ADMIN, SYS_PTRACE, DAC_READ_SEARCH, IPC_LOCK]
+    # CHOWN: a VFIO node gets its owner back after an unbind.
+    cap_add: [SYS_ADMIN, SYS_PTRACE, DAC_READ_SEARCH, IPC_LOCK, CHOWN]
     security_opt: ["apparmor:unconfined"] # Docker's profile forbids writes to /sys
     environment: &on-the-host
       HOLDFAST_NATS_URL: nats://127.0.0.1:${HOLDFAST_PORT:-4222}
@@ -47,6 +48,7 @@ services:
     device_cgroup_rules: ["b *:* r"]
     volumes:
       - /dev:/dev:ro
+      - /dev/vfio:/dev/vfio
       - /sys:/sys
       - /run/holdfast:/run/holdfast
       - /lib/modules:/lib/modules:ro # shows which drivers can reset their slot
@@ -64,7 +66,7 @@ services:
     user: "0:0"
     network_mode: host
     pid: host
-    cap_add: [SYS_ADMIN, SYSLOG, SYS_PTRACE, DAC_READ_SEARCH]
+    cap_add: [SYS_ADMIN, SYSLOG, SYS_PTRACE, DAC_READ_SEARCH, CHOWN]
     security_opt: ["apparmor:unconfined"]
     environment:
       <<: *on-the-host
@@ -72,6 +74,7 @@ services:
       HOLDFAST_HEALTH: 127.0.0.1:9466
     devices: [/dev/kmsg]
     volumes:
+      - /dev/vfio:/dev/vfio
       - /sys:/sys
       - /run/holdfast:/run/holdfast
       - fabric:/state # for the list of cards
@@ -100,6 +103,25 @@ services:
       HOLDFAST_HEALTH: 0.0.0.0:9462
     ports: ["127.0.0.1:9462:9462"]
     secrets: [ca, {source: hotplug-host, target: credential}]
+    depends_on: *above-the-fabric
+
+  # Returns the slots to pciehp if the fabric's container dies, and the fabric's own watchdog with it.
+  watchdog:
+    extends: {file: common.yaml, service: container}
+    pull_policy: never
+    restart: unless-stopped
+    logging: {driver: json-file, options: {max-size: 1m}}
+    profiles: [protect]
+    command: [python, -m, holdfast.services.fabric.linux.protect.standby, /run/holdfast]
+    user: "0:0"
+    network_mode: none
+    pid: host
+    cap_add: [SYS_ADMIN, SYS_PTRACE, IPC_LOCK]
+    security_opt: ["apparmor:unconfined"]
+    environment: {LC_ALL: C, MALLOC_ARENA_MAX: 1}  # all of its memory is locked
+    volumes:
+      - /sys:/sys
+      - /run/holdfast:/run/holdfast
     depends_on: *above-the-fabric
 
   aer:

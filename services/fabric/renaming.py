@@ -1,8 +1,9 @@
 """Give slots that share a number their first names back.
 
-A slot that gets pciehp takes the first free name, which may be that of a protected or held slot. A pulled card cannot
-wait for that other slot, so the name is corrected afterwards: pciehp is unbound from the slots that have a wrong name,
-and is then bound in the order of the names. A protected slot is lent to pciehp for that moment, and is taken again.
+A slot that gets pciehp takes the first free name. A hand-over therefore binds the protected slots with the earlier
+names first (`takeovers`). That is impossible while such a slot is busy, or if the kernel adds the slot itself, as with
+a new switch. The slot with the wrong name is then locked against scripts, and is corrected later: pciehp is unbound
+from it, and is bound in the order of the names. A protected slot is lent to pciehp for that moment, and is taken again.
 
 The ledger lists each slot before pciehp is unbound from it, so the next fabric completes an interrupted correction.
 """
@@ -18,8 +19,6 @@ import structlog
 from holdfast.shared.base.backoff import Backoff
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.pcie import Address, timing
-from holdfast.shared.pcie import registers as reg
-from holdfast.shared.protocol.config_access import read_port_view
 from holdfast.shared.protocol.fabric import Mode, PortService
 
 from .executor import EffectExecutor
@@ -78,6 +77,8 @@ class SlotRenamer:
     async def rename_slots(self) -> None:
         """Perform the renamings that are possible now. The caller must hold the host lock."""
         for renaming in self.list_renamings():
+            for slot in renaming.unbind:
+                self._kernel.lock_misnamed_slot(slot)
             is_possible = [await self._is_ready(slot, is_wrong=slot in renaming.unbind) for slot in renaming.bind]
             if all(is_possible) and self._executor.ledger.failure is None:
                 self._attempts[renaming] += 1
@@ -87,22 +88,10 @@ class SlotRenamer:
 
     async def _is_ready(self, slot: Address, *, is_wrong: bool) -> bool:
         """Return whether pciehp can be bound to a slot, after an unbind if `is_wrong`, without acting on its card."""
-        state = self._executor.state
         takeovers = self._protection.takeovers
-        function = state.topology.find(slot)
-        card = state.topology.children(slot)
-        if function is None or await takeovers.find_activity(slot):
+        if not await takeovers.can_bind_unnoticed(slot):
             return False
-        # The slot of a VFIO card could not be taken again, and a protected card may be switched off by its driver.
-        if self._kernel.filter_passthrough(below.address for below in card) or slot in self._kernel.ignored_ports():
-            return False
-        view = await self._executor.run_command(read_port_view(function))
-        if view is None or view.contained or view.latched_changes or state.find_quarantine(slot):
-            return False
-        indicator = (view.register_value(reg.SLOT_CONTROL) & reg.POWER_INDICATOR) >> reg.POWER_INDICATOR_SHIFT
-        # pciehp would switch a card on that has no devices, and remove devices that have no card.
-        if indicator == reg.Indicator.BLINK or bool(card) != bool(view.presence_detected or view.link_up):
-            return False
+        card = self._executor.state.topology.children(slot)
         if is_wrong:
             return not (card and slot in takeovers.slots)  # it is about to be protected, and then has no name
         return await takeovers.check_protection(slot) is not None

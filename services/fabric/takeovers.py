@@ -19,8 +19,9 @@ from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.handover.protect_risks import Overrides, RiskKind
 from holdfast.shared.handover.verdict import MAX_UNATTRIBUTED_WAIT_S
 from holdfast.shared.pcie import Address, Function, Topology, is_answered
+from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol import Reason, Refused, make_refusal
-from holdfast.shared.protocol.config_access import read_port_view, run_operation_groups
+from holdfast.shared.protocol.config_access import RunOperations, modify_op, read_port_view, run_operation_groups
 from holdfast.shared.protocol.fabric import HandOver, HeartbeatAck, KernelActivity, PortService, Role
 from holdfast.shared.recovery import configuration_read_ops, is_unconfigured
 from holdfast.shared.runtime import random_id
@@ -39,6 +40,7 @@ _TAKEOVER_ID_BYTES: Final = 4
 _REASON_SETTLING: Final = "its card has just changed, and is getting its drivers and names"
 _REASON_BLINKING: Final = "pciehp is powering it on or off"
 _REASON_BUSY: Final = "a lease or a kernel operation is using it"
+_REASON_TWIN: Final = "a slot with the same number is returning to pciehp, and would take its name"
 _REASON_UNRECORDED: Final = "the hotplug service has yet to record the loss of its previous device"
 _REASON_NO_WATCHDOG: Final = "the watchdog has not started yet"
 _REASON_NOT_RELEASED: Final = "pciehp has not released it"
@@ -72,6 +74,7 @@ class SlotTakeovers:
         self._kernel = executor.kernel
         self._overrides = overrides
         self._id_by_slot: dict[Address, str] = {}
+        self._last_interrupt_enable: dict[Address, tuple[str, int]] = {}  # by slot: its takeover and last lease then
         self._delay_by_slot: dict[Address, TakeoverDelay] = {}
         self._started_at = asyncio.get_running_loop().time()
         self._changed_at: dict[Address, float] = {}  # by slot, in loop time
@@ -100,8 +103,19 @@ class SlotTakeovers:
             if any(function == slot.address or slot.routes_to(function) for function in functions):
                 self._changed_at[slot.address] = now
                 self._delay_by_slot.pop(slot.address, None)
-                if slot.address not in self.slots and topology.children(slot.address):
-                    self._kernel.forget_watchdog_removal(slot.address)  # the kernel service records the next card
+                self._record_card_change(slot.address)
+
+    def _record_card_change(self, slot: Address) -> None:
+        state = self._executor.state
+        if state.topology.children(slot):
+            self._kernel.mark_removed_card(slot, is_removed=False)
+            if slot not in self.slots:
+                self._kernel.forget_watchdog_removal(slot)  # the kernel service records the next card
+        elif self.is_protected(slot) and not (state.leases_covering(slot) or self._is_changing_hands(slot)):
+            self._kernel.mark_removed_card(slot, is_removed=True)
+
+    def _is_changing_hands(self, slot: Address) -> bool:
+        return slot in self._kernel.pending_change_ages() or self._kernel.is_watchdog_handing_over(slot)
 
     async def check_protection(self, slot: Address) -> str | None:
         """Check whether a slot is protected, and return the id of its takeover; None if pciehp has it.
@@ -127,8 +141,10 @@ class SlotTakeovers:
 
     async def describe_port(self, port: Address) -> dict[str, Any]:
         """Return the fields that mode protect adds to the leases in a port's state."""
+        takeover_id = await self.check_protection(port)
+        await self._enable_interrupt(port)
         fields = {
-            "takeover_id": await self.check_protection(port),
+            "takeover_id": takeover_id,
             "watchdog_removal": self._kernel.find_watchdog_removal(port),
             "failed_recovery_age_s": self._kernel.get_failed_recovery_age(port, self._executor.state.topology),
             "kernel_reset_at": self._kernel.find_last_reset(port, self._executor.state.topology),
@@ -137,6 +153,22 @@ class SlotTakeovers:
             else self._kernel.has_kept_card(port) or None,
         }
         return {name: value for name, value in fields.items() if value is not None}
+
+    async def _enable_interrupt(self, slot: Address) -> None:
+        """Set Hot-Plug Interrupt Enable after a takeover, and after each lease that may have reset the port.
+
+        No event is enabled, so no interrupt follows. A program that resets the card clears that bit first, to keep
+        pciehp away. Hotplug and the watchdog then keep away too (row K26).
+        """
+        state = self._executor.state
+        port = state.topology.find(slot)
+        if port is None or not self.is_protected(slot) or state.locked_down or state.leases_covering(slot):
+            return
+        path = state.topology.path_to_root(slot)
+        tokens = (lease.token for lease in state.ended_leases if lease.port in path and lease.role is not Role.HOTPLUG)
+        occasion = self._id_by_slot[slot], next(tokens, 0)
+        if self._last_interrupt_enable.get(slot) != occasion and await self._executor.run_command(_set_enable(port)):
+            self._last_interrupt_enable[slot] = occasion
 
     # --- From pciehp ---
 
@@ -167,6 +199,7 @@ class SlotTakeovers:
         if not reason or (reason == _REASON_BLINKING and is_left_blinking):
             await self._kernel.unbind_services(slot, PortService.HOTPLUG)
             if await self.check_protection(slot) is not None:
+                await self._enable_interrupt(slot)
                 return True
         if delay is None or delay.reason != (reason or _REASON_NOT_RELEASED):
             self._delay_by_slot[slot] = TakeoverDelay(reason or _REASON_NOT_RELEASED, now)
@@ -188,6 +221,8 @@ class SlotTakeovers:
         is_unrecorded = self._kernel.find_watchdog_removal(address) is not None
         if activity := await self.find_activity(address):
             return activity
+        if any(map(self._is_changing_hands, self._list_twins(address))):
+            return _REASON_TWIN
         if is_unrecorded:
             delay = self._delay_by_slot.get(address)
             if delay is None or asyncio.get_running_loop().time() - delay.since < _MAX_RECORD_WAIT_S:
@@ -201,6 +236,49 @@ class SlotTakeovers:
         if (address, RiskKind.VFIO) not in self._overrides and self._kernel.filter_passthrough(card):
             return "its card has just been bound to a VFIO driver"  # the unbind would recreate its node
         return _REASON_BLINKING if await self._executor.run_command(is_slot_power_changing(slot)) else ""
+
+    # --- Slots that share a number ---
+
+    def _list_twins(self, slot: Address, *, only_earlier: bool = False) -> list[Address]:
+        """Return the other slots with the same number, in the order of their first names."""
+        names = self._kernel.read_slot_names()
+        if slot not in names:
+            return []
+        group = sorted(
+            (item for item in names if names[item].number == names[slot].number), key=lambda s: names[s].rank
+        )
+        return group[: group.index(slot)] if only_earlier else [other for other in group if other != slot]
+
+    async def can_bind_unnoticed(self, slot: Address) -> bool:
+        """Return whether pciehp could be bound to a slot now without acting on its card, and be unbound again."""
+        state = self._executor.state
+        function = state.topology.find(slot)
+        card = state.topology.children(slot)
+        if function is None or await self.find_activity(slot):
+            return False
+        # The slot of a VFIO card could not be taken again, and a protected card may be switched off by its driver.
+        if self._kernel.filter_passthrough(below.address for below in card) or slot in self._kernel.ignored_ports():
+            return False
+        view = await self._executor.run_command(read_port_view(function))
+        if view is None or view.contained or view.latched_changes or state.find_quarantine(slot):
+            return False
+        indicator = (view.register_value(reg.SLOT_CONTROL) & reg.POWER_INDICATOR) >> reg.POWER_INDICATOR_SHIFT
+        # pciehp would switch a card on that has no devices, and remove devices that have no card.
+        return indicator != reg.Indicator.BLINK and bool(card) == bool(view.presence_detected or view.link_up)
+
+    async def _lend_earlier_twins(self, slot: Address) -> None:
+        """Bind pciehp to the protected slots whose names this one would take. They are taken again afterwards.
+
+        Their locks are not held. A lease that opens meanwhile checks for pciehp before it is granted.
+        """
+        for twin in self._list_twins(slot, only_earlier=True):
+            topology = self._executor.state.topology
+            is_nested = twin in topology.path_to_root(slot) or slot in topology.path_to_root(twin)
+            may_lend = self.is_protected(twin) and not is_nested and await self.can_bind_unnoticed(twin)
+            if may_lend and not self._executor.state.leases_covering(twin):
+                self._id_by_slot.pop(twin, None)
+                self._changed_at[twin] = asyncio.get_running_loop().time()
+                await self._kernel.hand_over(twin, HandOverAction.KEEP, topology.children(twin))
 
     # --- To pciehp ---
 
@@ -220,6 +298,9 @@ class SlotTakeovers:
             or await self.check_protection(slot) != request.takeover_id
         ):
             return make_refusal(Reason.PRECONDITION_FAILED, f"{slot} has changed hands since it was read")
+        self._kernel.mark_removed_card(slot, is_removed=False)  # hotplug leaves the slot of such a card alone
+        if request.takeover_id is not None:
+            await self._lend_earlier_twins(slot)
         self._id_by_slot.pop(slot, None)
         if request.action is HandOverAction.KEEP:
             self._kernel.forget_watchdog_removal(slot)
@@ -265,7 +346,16 @@ class SlotTakeovers:
         if view is None or activity is KernelActivity.RECOVERING:
             return
         if is_overdue or activity is KernelActivity.IDLE:
+            await self._lend_earlier_twins(slot)
             await self._kernel.hand_over(slot, HandOverAction.KEEP, card)
+
+
+async def _set_enable(port: Function) -> bool:
+    """Set Hot-Plug Interrupt Enable, and return whether the port has responded."""
+    if (view := await read_port_view(port)) is not None and not view.has_interrupt_enable:
+        enable = int(reg.SlotControl.HOTPLUG_INTERRUPT_ENABLE)
+        await RunOperations((modify_op(port, reg.SLOT_CONTROL, mask=enable, value=enable),))
+    return view is not None
 
 
 async def _is_card_switched_on(card: Collection[Function], topology: Topology) -> bool:

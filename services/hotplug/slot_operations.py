@@ -17,7 +17,7 @@ from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol import Refused
 from holdfast.shared.protocol.config_access import EmitEvent, Pause, RunOperations, modify_op
 from holdfast.shared.protocol.events import SlotNotReady
-from holdfast.shared.protocol.fabric import Lease, LeaseList, Open, Operation, Precondition, Priority, Scope
+from holdfast.shared.protocol.fabric import Intent, Lease, LeaseList, Open, Operation, Precondition, Priority, Scope
 from holdfast.shared.protocol.records import Device
 from holdfast.shared.protocol.requests import Cause, ChannelState
 from holdfast.shared.runtime import BusError, cancel_and_wait, run_until_stopped
@@ -31,6 +31,7 @@ from .host_resources import SharedHostState
 
 _PRESENCE_POLL_S: Final = 1.0  # between presence checks while a slow driver binds
 _COMMAND_BITS_TO_CLEAR: Final = reg.Command.BUS_MASTER | reg.Command.SERR  # on a safe removal, as in Linux
+_UNREQUESTED: Final = Intent()
 
 R = TypeVar("R")
 
@@ -88,7 +89,9 @@ class SlotOperationLease(LeaseHandle):
 
 
 @contextlib.asynccontextmanager
-async def open_slot_lease(host: SharedHostState, port: Address) -> AsyncIterator[SlotOperationLease]:
+async def open_slot_lease(
+    host: SharedHostState, port: Address, intent: Intent = _UNREQUESTED, overrides: tuple[str, ...] = ()
+) -> AsyncIterator[SlotOperationLease]:
     """Open a slot operation on `port`, send heartbeats, and close it on exit. Raises LeaseRefusedError."""
     settings = host.context.settings
     opened = await host.fabric.open_lease(
@@ -100,6 +103,8 @@ async def open_slot_lease(host: SharedHostState, port: Address) -> AsyncIterator
             holder=settings.instance,
             scope=Scope.NO_MASK,
             heartbeat_timeout_s=settings.allowed_s,
+            overrides=overrides,
+            intent=intent,
         )
     )
     if isinstance(opened, Refused):

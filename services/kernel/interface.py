@@ -99,6 +99,9 @@ class HostKernel(Protocol):
     def has_function(self, function: Address) -> bool:
         """Return whether the kernel has enumerated this function."""
 
+    def has_watchdog_removed_card(self, port: Address) -> bool:
+        """Return whether the fabric's watchdog has begun to remove a slot's card, and no other has replaced it yet."""
+
     def driver_name(self, function: Address) -> str | None:
         """Return the name of the driver that is bound to a function."""
 

@@ -15,6 +15,7 @@ import structlog
 
 from holdfast.shared.files.atomic_file import replace_file
 from holdfast.shared.files.file_format import read_stored
+from holdfast.shared.handover.disks import read_removal_reason
 from holdfast.shared.handover.slot import SysfsSlot
 from holdfast.shared.health_rules.cards import Card, Evidence
 from holdfast.shared.health_rules.device_states import FunctionReading
@@ -115,6 +116,9 @@ class LinuxHost:
 
     def has_function(self, function: Address) -> bool:
         return self._files.device_inode(function) is not None
+
+    def has_watchdog_removed_card(self, port: Address) -> bool:
+        return read_removal_reason(port, self._run_dir) is not None
 
     def driver_name(self, function: Address) -> str | None:
         return self._files.driver_name(function)

@@ -175,6 +175,8 @@ class RecoveryPublisher:
             recovery = self._recoveries.state.find(progress.sequence) or recovery
             if recovery.cause is Cause.DPC and recovery.result is Verdict.KEPT:
                 self._publish(recovery, ContainmentReleased(released="dpc"))
+            if self._kernel.has_watchdog_removed_card(recovery.port):  # the kernel logs a success all the same
+                recovery = replace(recovery, verdicts=dict.fromkeys(recovery.functions, Verdict.REMOVED))
             failures = recovery.driver_failures
             if failures is None:  # a successor must publish the same result, whatever the drivers have done since
                 failures = await self._find_failed_drivers(recovery, may_unbind)

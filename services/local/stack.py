@@ -247,5 +247,5 @@ def _describe_leftovers(state: FabricState) -> list[str]:
 def _has_running_tool(lease: Lease) -> bool:
     if not lease.client_key_digest or lease.client_uid is None:
         return False
-    with contextlib.closing(HoldProcesses(lease.client_key_digest, lease.client_uid)) as processes:
+    with contextlib.closing(HoldProcesses(lease.client_key_digest, lease.client_uid, (lease.port,))) as processes:
         return processes.are_running()

@@ -6,6 +6,7 @@ from typing import Final
 from holdfast.shared.config_space.guard import Response
 from holdfast.shared.config_space.layout import SERIAL_NUMBER
 
+from .drive_place import DrivePlace
 from .reading import CardReading, FunctionReading, Recovery, SlotReading, describe_card
 from .slot import NO_RESPONSE, RRS_VENDOR_ID, Identities, SysfsFunction, SysfsSlot, has_kept_address
 
@@ -31,6 +32,7 @@ def read_card(
     if registers is None or not card:
         return None
     is_held_down = slot.is_link_held_down()
+    is_held_by_software = is_held_down and slot.is_link_held_by_software()
     recovery = Recovery.POSSIBLE if find_recovery is None else find_recovery()
     if find_recovery is None or recovery is Recovery.NONE:
         ignored = {} if slot.has_resumed else _FIRMWARE_BITS
@@ -40,6 +42,9 @@ def read_card(
     reading = SlotReading(
         is_link_up=registers.is_link_up,
         is_held_down=is_held_down,
+        is_held_by_software=is_held_by_software,
+        is_hotplug_disabled=slot.had_interrupt_enable and not registers.has_interrupt_enable,
+        has_presence_event=registers.has_presence_event,
         is_present=registers.has_card,
         have_pins_shown_card=registers.declares_pins and slot.have_pins_shown_card,
         was_reseated=registers.was_reseated and slot.trusts_presence_event,
@@ -49,6 +54,7 @@ def read_card(
         is_left_by_lease=slot.follows_lease,
         follows_kernel_reset=slot.follows_kernel_reset,
         carries_disk=carries_disk,
+        drives=slot.locate_drives() if carries_disk else DrivePlace.NONE,
         recovery=recovery,
     )
     return describe_card(reading, functions)

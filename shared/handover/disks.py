@@ -76,7 +76,13 @@ def _walk(slot: SysfsSlot) -> Iterator[Path]:
     return (below for top in slot.list_functions() for below in walk_functions(top))
 
 
-def remove_failed_disk(slot: SysfsSlot, why: str, identities: Identities, run_dir: Path) -> tuple[HandOverStep, ...]:
+def remove_failed_disk(
+    slot: SysfsSlot,
+    why: str,
+    identities: Identities,
+    run_dir: Path,
+    write: execute.Writer = execute.write_in_this_thread,
+) -> tuple[HandOverStep, ...]:
     """Fail the card's I/O and hand its slot over, without starting a process. Return the steps. Raises OSError."""
     marker = run_dir / f"{_REMOVAL_PREFIX}{slot.directory.name}"
     with contextlib.suppress(OSError):  # a full /run must not cost the host its disk
@@ -86,7 +92,7 @@ def remove_failed_disk(slot: SysfsSlot, why: str, identities: Identities, run_di
         _fail_pending_io(slot, run_dir)
         if slot.has_pciehp:
             return ()
-        return execute.hand_over(slot, HandOverAction.REPLACE, identities, write=execute.write_in_this_thread)
+        return execute.hand_over(slot, HandOverAction.REPLACE, identities, write=write)
     finally:
         with contextlib.suppress(OSError):
             marker.unlink()

@@ -32,6 +32,7 @@ Writer: TypeAlias = Callable[[SysfsSlot, Sequence[SysfsWrite]], None]
 POWER_FILE: Final = Path("power")  # stands for the slot's power file, which exists only while pciehp is bound
 _BIND_FILE: Final = "sys/bus/pci_express/drivers/pciehp/bind"
 _STORAGE_CLASS: Final = "0x01"
+_FUNCTIONS_PER_BUS: Final = 256
 _ENUMERATION_TIMEOUT_S: Final = 70.0  # the kernel waits up to 60 s for a device to become ready
 _COMMAND_TIMEOUT_S: Final = 1.0  # PCIe r6.2 §6.7.3.2
 _COMMAND_POLL_S: Final = 0.002
@@ -117,7 +118,7 @@ def enumerate_again(slot: SysfsSlot, functions: Collection[Path], *, may_bind_pc
     facts = slot.read_facts() if may_bind_pciehp and slot.service is not None else None
     is_whole_card = {function.name for function in slot.list_functions()} <= {function.name for function in functions}
     if can_pciehp_enumerate(facts, is_whole_card=is_whole_card):
-        write_in_order(slot, [*_removal_writes(functions), *_bind_writes(slot)])
+        write_in_order(slot, [*_removal_writes(functions), *bind_writes(slot)])
         _wait_for_pciehp(slot)
         return
     if functions and not slot.can_match_payload_size():
@@ -127,6 +128,24 @@ def enumerate_again(slot: SysfsSlot, functions: Collection[Path], *, may_bind_pc
         )
     with _prepared_for_rescan(slot) as (before, after):
         write_in_order(slot, [*before, *_removal_writes(functions), *_rescan_writes(slot), *after])
+
+
+def bind_without_devices(slot: SysfsSlot, write: Writer) -> None:
+    """Bind pciehp to a slot whose card is to stay without devices. Raises OSError.
+
+    With a power controller, pciehp takes the card for enabled. Without one, it enumerates the card unless the bus has a
+    device at the moment of the bind. So the card is added for that moment.
+    """
+    facts = slot.read_facts()
+    bus = slot.bus
+    if facts is None or bus is None or facts.has_power_controller:
+        write(slot, list(bind_writes(slot)))
+        return
+    # Only the rescan shows which of these exist. A missing file is skipped.
+    names = (f"{bus.name}:{number >> 3:02x}.{number & 7}" for number in reversed(range(_FUNCTIONS_PER_BUS)))
+    removals = [(slot.directory / name / "remove", "1") for name in names]
+    with _prepared_for_rescan(slot) as (before, after):
+        write(slot, [*before, *_rescan_writes(slot), *bind_writes(slot), *removals, *after])
 
 
 def can_pciehp_enumerate(facts: SlotFacts | None, *, is_whole_card: bool) -> bool:
@@ -201,7 +220,7 @@ def _writes_for_steps(slot: SysfsSlot, steps: tuple[HandOverStep, ...]) -> Itera
     for step in steps:
         match step:
             case HandOverStep.BIND:
-                yield from _bind_writes(slot)
+                yield from bind_writes(slot)
             case HandOverStep.POWER_OFF:
                 yield from _driver_unbind_writes(slot.list_functions())
                 yield POWER_FILE, "0"
@@ -225,7 +244,8 @@ def _lost_command_writes(slot: SysfsSlot) -> Iterator[SysfsWrite]:
             yield from ((file, "1") for file in function.glob("nvme/*/reset_controller"))
 
 
-def _bind_writes(slot: SysfsSlot) -> Iterator[SysfsWrite]:
+def bind_writes(slot: SysfsSlot) -> Iterator[SysfsWrite]:
+    """Yield the write that binds pciehp, unless the port is gone."""
     if (service := slot.service) is not None:
         yield slot.root / _BIND_FILE, service.name
 

@@ -8,7 +8,8 @@ from typing import Final, NamedTuple
 
 from holdfast.shared.decisions.tables import DecisionRow
 
-from .reading import CardReading, Recovery, Symptom
+from .drive_place import DrivePlace
+from .reading import CardKind, CardReading, Recovery, Symptom
 from .verdict import (
     CARD_TABLE,
     DRIVER_RESET_S,
@@ -24,6 +25,7 @@ from .verdict import (
     Plus,
     Ruling,
     Since,
+    SwapEvidence,
     WaitConditions,
 )
 
@@ -39,6 +41,7 @@ class _Outage(NamedTuple):
     symptom_s: float = 0.0  # with the present symptom
     failing_s: float = 0.0  # with any symptom but Request Retry Status, while the kernel was idle
     has_lost_link: bool = False  # since the kernel was last busy
+    was_held_by_software: bool = False  # rule 8
 
 
 class _Absence(NamedTuple):
@@ -47,6 +50,18 @@ class _Absence(NamedTuple):
     observed_s: float = 0.0
     empty_releases: int = 0  # how often the slot has been found empty after a recovery released its link
     first_recovery_id: str = ""
+
+
+class _Hold(NamedTuple):
+    """The time for which a drive's link has been held down since it was last up (rule 9)."""
+
+    held_s: float = 0.0
+    absent_s: float = 0.0  # without presence, up to the last reading
+    is_long: bool = False  # pciehp would have stopped waiting for the recovery
+
+    def after_link_up(self) -> "_Hold":
+        """Return what still counts. In-band presence may drop only at the release, so the next reading may show it."""
+        return _Hold(is_long=self.is_long)
 
 
 class CardHistory(NamedTuple):
@@ -61,6 +76,7 @@ class CardHistory(NamedTuple):
     # All readings
     outage: _Outage = _Outage()
     absence: _Absence = _Absence()
+    hold: _Hold = _Hold()
     recovering_at: float = -inf  # the last reading at which the kernel was busy
     unready_s: float = 0.0  # for how long the card may have been in a reset, since it last worked or lost its link
 
@@ -92,7 +108,7 @@ class CardHistory(NamedTuple):
         """For how long the verdict has been final; negative if it is not."""
         if not self.verdict.removes_card:
             return -inf
-        if self.verdict is CardVerdict.LEFT:
+        if self.verdict is CardVerdict.LEFT or self.may_be_other_drive:
             return self.outage.symptom_s - self.delay_s
         observed_s = max(self.outage.symptom_s, self.outage.failing_s - FLAPPING_S)  # rule 4
         settled_s = self.read_at - self.recovering_at - SETTLE_S  # rule 5
@@ -106,7 +122,12 @@ class CardHistory(NamedTuple):
     @property
     def is_certain(self) -> bool:
         """Whether the card has left by evidence that a hand-over lacks, which therefore must not judge it again."""
-        return self.symptom is Symptom.PULLED or self.conditions.stays_unseen
+        return self.symptom is Symptom.PULLED or self.conditions.stays_unseen or self.may_be_other_drive
+
+    @property
+    def may_be_other_drive(self) -> bool:
+        """Whether the driver must be unbound before the kernel resumes it (rule 9)."""
+        return self.conditions.swap is not SwapEvidence.NONE
 
     def has_waited(self, conditions: WaitConditions, lease_ended_at: float = -inf) -> bool:
         """Return whether the verdict is final, and the wait of `WAIT_TABLE` is over."""
@@ -120,7 +141,7 @@ class CardHistory(NamedTuple):
                 waited_s = self.read_at - lease_ended_at
             case Since.LEASE_OR_RECOVERY:
                 waited_s = self.read_at - max(lease_ended_at, self.recovering_at)
-        return self.is_final and waited_s >= wait.seconds
+        return self.is_final and (waited_s >= wait.seconds or self.may_be_other_drive)
 
     def has_outwaited_recovery(self, now: float) -> bool:
         """Return whether a recovery that may be at another port no longer explains the symptom (row K3)."""
@@ -128,7 +149,9 @@ class CardHistory(NamedTuple):
 
     @property
     def needs_fast_poll(self) -> bool:
-        """Whether to read the port every `ABSENT_POLL_S` (rule 3)."""
+        """Whether to read the port every `ABSENT_POLL_S` (rules 3 and 9)."""
+        if self.hold.is_long or (self.hold.held_s and self.symptom is Symptom.HELD_DOWN):
+            return True
         if not _is_busy(self.conditions.recovery):
             return False
         if self.absence.empty_releases:
@@ -141,7 +164,7 @@ class CardHistory(NamedTuple):
     def after_link_up(self) -> "CardHistory":
         """Return the history, given that the link has been up since the last reading."""
         outage = self.outage._replace(symptom_s=0.0) if self.symptom is Symptom.ABSENT else self.outage
-        return self._replace(outage=outage, absence=_Absence())
+        return self._replace(outage=outage, absence=_Absence(), hold=self.hold.after_link_up())
 
     def after(self, reading: CardReading, now: float, grace_s: float = 0.0) -> "CardHistory":
         """Return the history with one more reading."""
@@ -156,7 +179,10 @@ class CardHistory(NamedTuple):
         absence = self._extend_absence(reading, gap_s)
         if may_have_missed_link:
             absence = absence._replace(empty_releases=0)
-        conditions = self._describe(reading, absence)
+        if self.outage.was_held_by_software:  # rule 8
+            reading = reading._replace(kind=CardKind.ACCELERATOR)
+        hold = self._extend_hold(reading, gap_s, grace_s, is_stall=is_stall)
+        conditions = self._describe(reading, absence)._replace(swap=self._find_swap(reading, hold, is_stall=is_stall))
         row = CARD_TABLE.evaluate(conditions)
 
         verdict = row.result.verdict
@@ -177,6 +203,7 @@ class CardHistory(NamedTuple):
             grace_s=grace_s,
             outage=outage,
             absence=absence,
+            hold=_Hold() if verdict is CardVerdict.KEEP else hold,
             recovering_at=recovering_at,
             unready_s=0.0 if verdict is CardVerdict.KEEP else self._extend_unready_s(reading, gap_s),
         )
@@ -197,11 +224,35 @@ class CardHistory(NamedTuple):
             recovery=reading.recovery,
             has_event=reading.has_event,
             kind=reading.kind,
+            is_hotplug_disabled=reading.is_hotplug_disabled,
             may_have_worked=may_have_worked and reading.has_event,
             has_lost_link=self.outage.has_lost_link,
             is_empty_since_release=absence.empty_releases > 0,
             stays_unseen=stays_contained or stays_empty,
         )
+
+    def _extend_hold(self, reading: CardReading, gap_s: float, grace_s: float, *, is_stall: bool) -> _Hold:
+        if reading.drives is DrivePlace.NONE or reading.is_hotplug_disabled:
+            return _Hold()
+        if reading.is_link_up:
+            return _Hold()
+        if not (reading.is_held_down and self.symptom is Symptom.HELD_DOWN):
+            return self.hold._replace(absent_s=0.0)
+        is_still_absent = not (reading.is_present or is_stall)
+        held_s = self.hold.held_s + gap_s
+        absent_s = self.hold.absent_s + gap_s if is_still_absent else 0.0
+        return _Hold(held_s, absent_s, is_long=held_s >= LINK_RECOVERY_S + grace_s)
+
+    def _find_swap(self, reading: CardReading, hold: _Hold, *, is_stall: bool) -> SwapEvidence:
+        if self.may_be_other_drive:
+            return self.conditions.swap
+        # A shorter absence, or a stall, may belong to the release between two recoveries.
+        has_returned = reading.is_present and reading.is_held_down and not (reading.is_link_up or is_stall)
+        if has_returned and self.hold.absent_s >= SETTLE_S:
+            return SwapEvidence.RETURNED
+        # The reset of a switch erases every sign of a swap in its bays.
+        may_hide_swap = reading.has_presence_event or not reading.is_present or reading.drives is DrivePlace.IN_BAYS
+        return SwapEvidence.AMBIGUOUS if (hold.is_long or self.hold.is_long) and may_hide_swap else SwapEvidence.NONE
 
     def _extend_absence(self, reading: CardReading, gap_s: float) -> _Absence:
         if reading.is_present or reading.symptom not in {Symptom.ABSENT, Symptom.HELD_DOWN}:
@@ -243,6 +294,7 @@ class CardHistory(NamedTuple):
             symptom_s=symptom_s,
             failing_s=failing_s,
             has_lost_link=is_idle and (outage.has_lost_link or symptom is Symptom.LINK_DOWN),
+            was_held_by_software=is_idle and (outage.was_held_by_software or reading.is_held_by_software),
         )
 
 

@@ -17,6 +17,7 @@ class RiskKind(StrEnum):
     """The name of a risk in HOLDFAST_OVERRIDE."""
 
     ATS = "ats"
+    DRIVER_RESETS = "driver-resets"
     IGNORE_HOTPLUG = "ignore-hotplug"
     INTERFACE_NAMES = "interface-names"
     LOCKDOWN = "lockdown"
@@ -97,9 +98,18 @@ def find_function_risks(function: FunctionTraits) -> Iterator[Risk]:
 def make_vfio_risk(function: Address) -> Risk:
     """Return the risk of unbinding pciehp from the slot of a function that has a VFIO driver.
 
-    Only unbinding that driver keeps a VM from resetting the card, and /dev/vfio/N would lose its owner by that.
+    Only unbinding that driver keeps a VM from resetting the card, and a VM may be about to open it.
     """
     return Risk(RiskKind.VFIO, f"{function} is bound to a VFIO driver, whose resets are safe only with pciehp")
+
+
+def make_driver_reset_risk(function: Address, driver: str) -> Risk:
+    """Return the risk of unbinding pciehp from the slot of a function whose driver calls pci_reset_bus()."""
+    why = (
+        f"{driver} can reset {function} by itself. Protection would keep the card through a slow recovery, but a reset "
+        "in the moment in which pciehp is unbound can hang the card or crash the kernel"
+    )
+    return Risk(RiskKind.DRIVER_RESETS, why)
 
 
 def describe_first_risk(slot: Address, risks: Iterable[Risk], overrides: Overrides = ()) -> str:

@@ -11,8 +11,10 @@ from typing import Final, NamedTuple
 from holdfast.shared.config_space.guard import Response
 from holdfast.shared.decisions.tables import DecisionRow, DecisionTable, when
 
+from .drive_place import DrivePlace
+
 DRIVERS_WHOSE_UNBIND_MAY_HANG: Final = frozenset({"nvidia", "nvidia-nvswitch"})  # if the device is open
-_DISK_CLASSES: Final = frozenset({0x01, 0x06})  # storage, bridge
+_DISK_CLASSES: Final = frozenset({0x01, 0x06})  # mass storage, and bridges
 _ADAPTER_CLASSES: Final = frozenset({0x02, 0x0C})  # network; serial bus, such as USB and Fibre Channel
 
 
@@ -47,8 +49,7 @@ class CardKind(Enum):
 
     DISK = auto()  # I/O stalls until it is removed
     ADAPTER = auto()  # its driver may restart its firmware, which leaves the link up
-    # Its driver may also reset the bus. It disables pciehp's interrupt for that, so Holdfast cannot detect the reset.
-    ACCELERATOR = auto()
+    ACCELERATOR = auto()  # its driver may also reset the bus, without the kernel's knowledge
 
 
 def classify_card(class_codes: Collection[int], *, may_reset_bus: bool, carries_disk: bool = False) -> CardKind:
@@ -87,6 +88,9 @@ class SlotReading(NamedTuple):
 
     is_link_up: bool = True
     is_held_down: bool = False
+    is_held_by_software: bool = False  # see `CardReading`, also for the next two
+    is_hotplug_disabled: bool = False
+    has_presence_event: bool = False
     is_present: bool = True  # presence is detected, or the link is up
     have_pins_shown_card: bool = False  # see `CardReading`
     was_reseated: bool = False
@@ -98,6 +102,7 @@ class SlotReading(NamedTuple):
     follows_kernel_reset: bool = False  # the kernel has reset the bus, or has recovered the port
     has_failed_recovery: bool = False
     carries_disk: bool = False  # see `classify_card`
+    drives: DrivePlace = DrivePlace.NONE  # see `CardReading`
     recovery: Recovery = Recovery.POSSIBLE
     recovery_id: str = ""
 
@@ -116,6 +121,11 @@ class CardReading(NamedTuple):
     recovery: Recovery = Recovery.POSSIBLE
     recovery_id: str = ""  # the lease of the running recovery, if the observer knows it
     kind: CardKind = CardKind.DISK
+    is_held_by_software: bool = False  # by a bus reset or Link Disable
+    # The fabric sets Hot-Plug Interrupt Enable, and another program has cleared it. pciehp would ignore the slot now.
+    is_hotplug_disabled: bool = False
+    has_presence_event: bool = False  # Presence Detect Changed is latched
+    drives: DrivePlace = DrivePlace.NONE  # only the watchdog knows that
 
     @property
     def symptom(self) -> Symptom:
@@ -157,6 +167,10 @@ def describe_card(slot: SlotReading, functions: Sequence[FunctionReading]) -> Ca
         recovery=slot.recovery,
         recovery_id=slot.recovery_id,
         kind=kind,
+        is_held_by_software=slot.is_held_by_software,
+        is_hotplug_disabled=slot.is_hotplug_disabled,
+        has_presence_event=slot.has_presence_event,
+        drives=slot.drives,
     )
 
 

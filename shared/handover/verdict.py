@@ -23,6 +23,11 @@ A row describes one reading. These rules are about a series of readings, and `Ca
 6. An observer that starts while a card is silent or not ready assumes that its driver began a reset `DRIVER_RESET_S`
    earlier.
 7. No card is read during a recovery, so up to `DRIVER_RESET_S` of that time count as if it had not been ready.
+8. A card gets an accelerator's time if a bus reset or Link Disable was seen outside any recovery, because a program
+   that does that may also restore the card.
+9. At the end of a recovery, the old driver resumes its writes on whichever drive is in the slot. nvme does so before a
+   reader in user space has compared the identity. So only the port can give `SwapEvidence`. The watchdog reads it every
+   `ABSENT_POLL_S`, and acts without any delay or wait.
 
 Decisions outside the tables
 ----------------------------
@@ -111,13 +116,23 @@ class Ruling(NamedTuple):
     plus: Plus = Plus.NOTHING
 
 
+class SwapEvidence(Enum):
+    """The evidence that a drive was swapped while its link was held down."""
+
+    NONE = auto()
+    RETURNED = auto()  # presence has dropped and returned, which in-band presence cannot do without a link
+    # The link was held down for LINK_RECOVERY_S and the grace, and presence has dropped. In-band presence hides a swap.
+    AMBIGUOUS = auto()
+
+
 class CardConditions(NamedTuple):
-    """The inputs of `CARD_TABLE`. The last four come from earlier readings."""
+    """The inputs of `CARD_TABLE`. Those from `may_have_worked` on come from earlier readings."""
 
     symptom: Symptom
     recovery: Recovery
     has_event: bool = True
     kind: CardKind = CardKind.DISK
+    is_hotplug_disabled: bool = False  # as in `CardReading`
     # Since the latched event, the card has worked or the kernel has run a recovery, and the link has stayed up.
     may_have_worked: bool = False
     has_lost_link: bool = False  # while the kernel was idle
@@ -125,14 +140,19 @@ class CardConditions(NamedTuple):
     # Recoveries follow each other without link or presence: for LINK_RECOVERY_S, with more than MAX_EMPTY_RELEASES
     # releases in that time, or else for MAX_UNATTRIBUTED_WAIT_S.
     stays_unseen: bool = False
+    swap: SwapEvidence = SwapEvidence.NONE
 
 
 _GONE: Final = frozenset({Symptom.PULLED, Symptom.ABSENT})
 _NOT_GONE: Final = frozenset(Symptom) - _GONE
 _FAULTS_WITH_LINK: Final = frozenset({Symptom.OTHER_CARD, Symptom.UNCONFIGURED, Symptom.NOT_READY, Symptom.SILENT})
+_NOT_PULLED: Final = frozenset(Symptom) - {Symptom.PULLED}
+_NO_FAULT: Final = frozenset({Symptom.WORKING, Symptom.NOT_READ})
 
-_BUSY: Final = when(recovery={Recovery.POSSIBLE, Recovery.RUNNING})
-_IDLE: Final = when(recovery={Recovery.NONE, Recovery.OUTWAITED})
+_NO_SWAP: Final = when(swap=SwapEvidence.NONE)
+_BUSY: Final = _NO_SWAP | when(recovery={Recovery.POSSIBLE, Recovery.RUNNING})
+_NO_RECOVERY: Final = _NO_SWAP | when(recovery={Recovery.NONE, Recovery.OUTWAITED})
+_IDLE: Final = _NO_RECOVERY | when(is_hotplug_disabled=False)
 _AFTER_EVENT: Final = _IDLE | when(has_event=True)
 _DISK: Final = when(kind=CardKind.DISK)
 _NO_DISK: Final = when(kind={CardKind.ADAPTER, CardKind.ACCELERATOR})
@@ -146,21 +166,36 @@ CARD_TABLE: Final = DecisionTable[CardConditions, Ruling](
     DecisionRow("K1", when(symptom=Symptom.PULLED),
         Ruling(CardVerdict.LEFT, 0.0), "the card was removed"),
 
+    # --- A drive that may have been swapped (rule 9) ---
+    DecisionRow("K24", when(symptom=_NOT_PULLED, swap=SwapEvidence.RETURNED),
+        Ruling(CardVerdict.SWAPPED, 0.0), "the drive was replaced or reseated while its link was held down"),
+    # Nothing can show that it is the same drive, and pciehp gives it no more time either.
+    DecisionRow("K25", when(symptom=_NOT_PULLED, swap=SwapEvidence.AMBIGUOUS),
+        Ruling(CardVerdict.SWAPPED, 0.0), "a drive may have been swapped unseen during a long outage"),
+
     # --- During a recovery ---
     # A driver's callback may take any time.
-    DecisionRow("K2", when(symptom=_NOT_GONE, recovery=Recovery.RUNNING, stays_unseen=False),
+    DecisionRow("K2", _NO_SWAP | when(symptom=_NOT_GONE, recovery=Recovery.RUNNING, stays_unseen=False),
         Ruling(CardVerdict.RECOVERING), "the kernel is recovering the port"),
     # Errors at other ports must not keep a dead card indefinitely. After this delay the recovery is OUTWAITED.
-    DecisionRow("K3", when(symptom=_NOT_GONE - {Symptom.WORKING}, recovery=Recovery.POSSIBLE, stays_unseen=False),
+    DecisionRow("K3",
+        _NO_SWAP | when(symptom=_NOT_GONE - {Symptom.WORKING}, recovery=Recovery.POSSIBLE, stays_unseen=False),
         Ruling(CardVerdict.MAY_BE_RECOVERING, MAX_UNATTRIBUTED_WAIT_S), "the kernel may be recovering the port"),
-    DecisionRow("K18", when(symptom=Symptom.WORKING, recovery=Recovery.POSSIBLE, stays_unseen=False),
+    DecisionRow("K18", _NO_SWAP | when(symptom=Symptom.WORKING, recovery=Recovery.POSSIBLE, stays_unseen=False),
         Ruling(CardVerdict.RECOVERING), "the kernel may be recovering the port"),
     # In-band presence may be clear while the link trains. But the kernel may wait a minute for a card that was pulled.
     DecisionRow("K5", _BUSY | when(symptom=Symptom.ABSENT, stays_unseen=False),
         Ruling(CardVerdict.LEFT, LINK_RECOVERY_S), "the card was removed"),
     # Each recovery restarts the delay of K5, and a driver that accesses a pulled card can cause them without end.
-    DecisionRow("K19", _BUSY | when(symptom=frozenset(Symptom) - {Symptom.PULLED}, stays_unseen=True),
+    DecisionRow("K19", _BUSY | when(symptom=_NOT_PULLED, stays_unseen=True),
         Ruling(CardVerdict.LEFT, 0.0), "no recovery has found a card"),
+
+    # --- Another program has disabled the hotplug interrupt, as a vendor's script does for its reset ---
+    # pciehp would wait for ever. But the program may have died, and I/O may be waiting.
+    DecisionRow("K26", _NO_RECOVERY | when(symptom=_NOT_PULLED - _NO_FAULT, is_hotplug_disabled=True, has_event=True),
+        Ruling(CardVerdict.FAILED, READY_S, Plus.GRACE), "the card has not returned from another program's reset"),
+    DecisionRow("K27", _NO_RECOVERY | when(symptom=_NOT_PULLED - _NO_FAULT, is_hotplug_disabled=True, has_event=False),
+        Ruling(CardVerdict.KEEP), "another program has disabled hotplug, and has cleared the event"),
 
     # --- The link is down ---
     # A containment precedes its recovery, for which pciehp waits as long.
@@ -184,7 +219,7 @@ CARD_TABLE: Final = DecisionTable[CardConditions, Ruling](
         Ruling(CardVerdict.FAILED, SETTLE_S, Plus.GRACE), "the link is down"),
 
     # --- The link is up ---
-    DecisionRow("K10", _IDLE | when(symptom={Symptom.WORKING, Symptom.NOT_READ}),
+    DecisionRow("K10", _NO_RECOVERY | when(symptom=_NO_FAULT),
         Ruling(CardVerdict.KEEP), "the same device responds"),
     # pciehp would not act either. The card is left to its driver.
     DecisionRow("K11", _IDLE | when(symptom=_FAULTS_WITH_LINK, has_event=False),

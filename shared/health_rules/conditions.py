@@ -18,13 +18,28 @@ _SUBTRACTIVE_BRIDGE: Final = 0x060401
 
 # --- Slots ---
 
+_SLOT_ENABLES: Final = 0x103F  # in Slot Control: those of all events, and of the interrupt
+
 
 def _has_hotplug_driver(view: FunctionView) -> bool:
     return view.is_live or view.image.has_hotplug_driver is True
 
 
 def _is_hotplug_interrupt_off(view: FunctionView, control: int) -> bool:
-    return view.function.hotplug_capable and not control & reg.SlotControl.HOTPLUG_INTERRUPT_ENABLE
+    is_off = not control & reg.SlotControl.HOTPLUG_INTERRUPT_ENABLE or _may_be_protected(view, control)
+    return view.function.hotplug_capable and is_off
+
+
+def _may_be_protected(view: FunctionView, control: int) -> bool:
+    """Return whether the enables are as mode protect sets them, and not as a tool that has masked pciehp leaves them.
+
+    A dump can show that only if Linux drives the port, and it reports Command Completed: pciehp enables that.
+    """
+    if _has_hotplug_driver(view) or control & _SLOT_ENABLES != reg.SlotControl.HOTPLUG_INTERRUPT_ENABLE:
+        return False
+    capabilities = view.function.slot_capabilities
+    reports_completion = capabilities is not None and reg.SlotCapabilities.NO_COMMAND_COMPLETED not in capabilities
+    return view.image.has_hotplug_driver is False or (reports_completion and view.image.driver == "pcieport")
 
 
 def _lacks_only_link_enable(view: FunctionView, control: int) -> bool:
@@ -35,6 +50,8 @@ def _lacks_only_link_enable(view: FunctionView, control: int) -> bool:
 def _is_masked(view: FunctionView, control: int) -> bool:
     """Return whether the slot is masked as for a reset. A lease may account for that."""
     port = PortView(view.function, {reg.SLOT_CONTROL: control})
+    if _may_be_protected(view, control) and not view.image.hotplug_driver_unbound:
+        return False
     return is_orphan_mask(
         port,
         has_lease_or_quarantine=False,

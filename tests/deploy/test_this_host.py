@@ -5,9 +5,13 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.services.fabric.linux.protect import standby
+from holdfast.services.fabric.linux.protect.orders import STATUS_FILE_NAME
 from tests.deploy import engine
 from tests.deploy.conftest import THIS_HOST, Deployments, _free_port
 from tests.deploy.host import Host
+from tests.unit.fabric.fake_hardware import ROOT
+from tests.unit.fabric.linux_tree import PCIEHP_BIND, LinuxTree, populate_slot
 
 pytestmark = [pytest.mark.deploy, pytest.mark.timeout(900)]
 
@@ -49,6 +53,32 @@ def test_p11_the_watchdog_can_lock_its_memory_in_the_container_of_the_fabric(dep
     deployment = deploy("compose.host.yaml", HOLDFAST_HOST=THIS_HOST)
     output = deployment.compose("run", "--rm", "--no-deps", "-T", "fabric", "python", "-c", START_WATCHDOG)
     assert "is_running=True, defect=''" in output, output
+
+
+# Files stand in for sysfs, because a test may not take a slot of this host from its pciehp.
+PROTECT_SLOT = f"""
+import pathlib, time
+from holdfast.services.fabric.linux.protect.watchdog_control import WatchdogController
+controller = WatchdogController(pathlib.Path("/host/run"), pathlib.Path("/host"))
+controller.arm(["{ROOT}"], 5, {{}})
+while True:
+    time.sleep(0.1)
+    controller.renew(5)
+"""
+
+
+def test_slots_return_to_pciehp_if_the_container_of_the_fabric_is_killed(deploy: Deployments, tmp_path: Path) -> None:
+    populate_slot(LinuxTree(tmp_path))
+    (tmp_path / "run").mkdir()
+    deployment = deploy("compose.host.yaml", HOLDFAST_HOST=THIS_HOST, COMPOSE_PROFILES="protect")
+    run = ("run", "-d", "--no-deps", "-v", f"{tmp_path}:/host")
+    deployment.compose(*run, "fabric", "python", "-c", PROTECT_SLOT)
+    deployment.compose(*run, "watchdog", "python", "-m", standby.__name__, "/host/run", "/host")
+    deployment.eventually(lambda: (tmp_path / "run" / STATUS_FILE_NAME).exists() or None, "the first watchdog runs")
+    assert not (tmp_path / PCIEHP_BIND).read_text()
+    engine.docker("kill", deployment.container("fabric"))
+    assert str(ROOT) in deployment.eventually(lambda: (tmp_path / PCIEHP_BIND).read_text() or None, "pciehp is bound")
+    assert not deployment.state("fabric")["Running"]
 
 
 def test_monitor_serves_and_is_probed_at_the_configured_address(deploy: Deployments) -> None:

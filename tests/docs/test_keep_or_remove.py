@@ -48,6 +48,7 @@ READINGS = {
     "The port stays contained": [CONTAINED],
     "The card returns Request Retry Status": [NOT_READY],
     "The card has lost its link": [LINK_DOWN, NOT_READY],
+    "Another program has disabled": [UNCONFIGURED._replace(is_hotplug_disabled=True)],
 }
 
 
@@ -87,5 +88,5 @@ def test_the_delays_are_those_of_the_code_and_no_row_is_missing():
             history, seconds = judge(look_up(READINGS, text), kind)
             assert delay == (f"{seconds:g} s" if seconds else "at once"), (text, kind)
             shown.add(history.row.name)
-    in_prose = {"K19"}  # errors without end
+    in_prose = {"K19", "K24", "K25"}  # errors without end, and a swapped drive
     assert shown | in_prose == {row.name for row in CARD_TABLE.rows if row.result.verdict.removes_card}

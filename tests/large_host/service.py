@@ -56,7 +56,8 @@ def _use_root(root: Path) -> None:
         return listener
 
     _replace(_uevents.open_uevent_socket, uevent_socket)
-    _replace(disk_claims.is_claimed, lambda _node, _number: False)  # the disks have no device nodes
+    # The disks have no device nodes.
+    _replace(disk_claims.claim_block_device, lambda _node, _number: os.open(os.devnull, os.O_RDONLY))
 
 
 def _trace_reads(kernel: StandInKernel, trace: int) -> None:
@@ -107,7 +108,7 @@ def _wrap_attributes(kernel: StandInKernel) -> None:
             case ("sh", "-c", script, _, *words) if "while" in script:
                 for file, line in zip(words[::2], words[1::2], strict=True):
                     kernel.attribute_written(Path(file), line)
-            case ("sh", "-c", _, _, file, service):
+            case (_, "-I", "-S", "-c", _, file, service):
                 kernel.attribute_written(Path(file), service)
             case ("dd", _, operand, *_) if succeeded:
                 kernel.attribute_written(Path(operand.removeprefix("of=")), text)

@@ -14,6 +14,7 @@ from holdfast.shared.handover.protect_risks import (
     describe_first_risk,
     find_function_risks,
     find_lockdown_risks,
+    make_driver_reset_risk,
     make_vfio_risk,
 )
 from holdfast.shared.health_rules.image import ConfigImage
@@ -60,6 +61,9 @@ def _find_risks(
         image = images[function.address]
         if function.parent == slot.address and "vfio" in (image.driver or ""):
             yield make_vfio_risk(function.address)
+        is_on_card = function.parent == slot.address and function.physical_function is None
+        if is_on_card and image.driver is not None and image.driver in DRIVERS_BY_KERNEL_CALL[KernelCall.RESET_BUS]:
+            yield make_driver_reset_risk(function.address, image.driver)
         if not function.kind.is_bridge and function.physical_function is None:
             ats = read_from_image(image.config, function.capabilities, reg.ATS_CONTROL) or 0
             traits = FunctionTraits(

@@ -10,12 +10,13 @@ from typing import Any, Final
 import msgspec
 import structlog
 
-from holdfast.services.fabric.hardware.interface import ServiceProgress, SlotName, WatchdogStatus
+from holdfast.services.fabric.hardware.interface import ServiceProgress, SlotName, SuspendPreparation, WatchdogStatus
 from holdfast.shared.handover.disks import forget_removal, may_have_failed, read_removal_reason
-from holdfast.shared.handover.execute import hand_over
+from holdfast.shared.handover.execute import hand_over, write_in_order
 from holdfast.shared.handover.plan import HandOverAction, SlotFacts
 from holdfast.shared.handover.protect_risks import Overrides, RiskKind
 from holdfast.shared.handover.reading import Symptom
+from holdfast.shared.handover.removed_cards import mark_removed_card, return_slot_of_removed_card
 from holdfast.shared.handover.slot import Identities, SysfsSlot, read_attribute
 from holdfast.shared.handover.verdict import UNJUDGED_RESET_S
 from holdfast.shared.linux import (
@@ -56,6 +57,7 @@ from .port_services import (
 )
 from .protect.activity import RecoveryMonitor
 from .protect.support import SlotInspector, may_be_passed_through
+from .protect.suspend import watch_suspends
 from .protect.watchdog_control import WatchdogController
 from .reset_inhibit import DisabledResetMap, allow_resets, inhibit_resets
 from .slot_names import SlotNameRecords
@@ -334,6 +336,19 @@ class LinuxKernel:
         if self._run_dir is not None:
             forget_removal(port, self._run_dir)
 
+    def mark_removed_card(self, port: Address, *, is_removed: bool) -> None:
+        """Record whether root has removed a protected slot's card, which a hand-over must then not add again."""
+        if self._run_dir is not None:
+            mark_removed_card(port, self._run_dir, is_removed=is_removed)
+
+    def lock_misnamed_slot(self, port: Address) -> None:
+        """Keep other programs from switching a slot that has another's name. This lasts until its next hand-over."""
+        self._slot_names.set_writable(port, is_writable=False)
+
+    async def watch_suspends(self, preparing: SuspendPreparation) -> None:
+        """Run each suspend of the host inside `preparing`, until cancelled."""
+        await watch_suspends(self._files.root, preparing)
+
     def has_resumed_since_unbind(self, port: Address) -> bool:
         """Return whether the host has been suspended since pciehp was last unbound from a slot."""
         count = read_attribute(self._files.root / _SUSPEND_COUNT_FILE)
@@ -358,8 +373,7 @@ class LinuxKernel:
             self._leased_slots = frozenset(leased)
             self._have_names_changed = False
             identities = {function.address: function.identity_dwords for card in slots.values() for function in card}
-            ranks = {slot: name.rank for slot, name in self.read_slot_names().items()}
-            self._watchdog.arm(slots, timeout_s, identities, ranks, leased, progress)
+            self._watchdog.arm(slots, timeout_s, identities, self.read_slot_names(), leased, progress)
         return self._watchdog.status
 
     def blocked_functions(self) -> frozenset[Address]:
@@ -427,7 +441,7 @@ class LinuxKernel:
                     port=slot, seconds=seconds, program="; ".join(programs), prerequisite_commands=commands
                 )
 
-    async def find_device_uses(self, functions: Iterable[Address]) -> tuple[Use, ...]:
+    async def find_device_uses(self, functions: Iterable[Address], *, keeps_claims: bool = False) -> tuple[Use, ...]:
         """Return how these functions are in use. This can take many seconds: do not hold a lock."""
         selected = frozenset(functions)
         try:
@@ -435,7 +449,8 @@ class LinuxKernel:
             opened = await self._find_process_uses(selected)  # first, so that the rest is current when the scan ends
             host_uses = await asyncio.to_thread(read_host_uses, self._files, selected)
             host_uses = msgspec.structs.replace(host_uses, devices=(*host_uses.devices, *opened))
-            uses = list_uses(host_uses, await self._claims.find_claims(host_uses.disks, selected), selected)
+            claims = await self._claims.find_claims(host_uses.disks, selected, keeps_claims=keeps_claims)
+            uses = list_uses(host_uses, claims, selected)
             return await asyncio.to_thread(self._system_disks.mark_uses, uses, host_uses, selected)
         except Exception as error:  # noqa: BLE001 - the requester must get a refusal, whatever the host's files contain
             _log.warning(
@@ -447,10 +462,25 @@ class LinuxKernel:
                 for address in sorted(selected)
             )
 
+    def list_claimed_functions(self) -> frozenset[Address]:
+        """Return the functions with a disk that `find_device_uses` has kept claimed."""
+        return self._claims.claimed_functions
+
+    async def release_disk_claims(self, needed: frozenset[Address]) -> None:
+        """End the claims on the disks that have gone, or that are not attached through one of these functions."""
+        await self._claims.release(needed)
+
+    def read_binding(self, function: Address) -> int:
+        """Return a number that changes whenever a driver is bound to a function; 0 if none is."""
+        try:
+            return (self._files.function_directory(function) / "driver").lstat().st_ino
+        except OSError:
+            return 0
+
     async def _find_process_uses(self, functions: frozenset[Address]) -> tuple[DeviceInUse, ...]:
         """Return the device nodes and BARs of these functions that processes have open or mapped."""
         try:
-            open_files = await self._open_files.scan()
+            open_files = [file for file in await self._open_files.scan() if not file.is_own_disk_claim]
             nodes = await asyncio.to_thread(read_device_nodes, self._files, functions)
             nodes += tuple(await self._nvidia.read_nodes(functions))
             opened = await asyncio.to_thread(find_open_uses, self._files.root, nodes, open_files)
@@ -564,6 +594,10 @@ class LinuxKernel:
         slot = SysfsSlot(self._files.root, str(port), has_resumed=has_resumed, follows_lease=follows_lease)
         slot.follows_kernel_reset = action is HandOverAction.KEEP and self._was_just_reset(slot, card)
         identities = {str(function.address): function.identity_dwords for function in card}
+        self._slot_names.set_writable(port, is_writable=True)
+        if action is HandOverAction.KEEP and not card and await self._return_slot_of_removed_card(slot):
+            _log.info("slot handed to pciehp; its card stays removed", port=str(port))
+            return
         if await self._leave_to_watchdog(port, action, slot, identities):
             _log.info("slot handed to pciehp", port=str(port), action=action, by="watchdog")
             return
@@ -594,6 +628,11 @@ class LinuxKernel:
             _log.info("slot handed to pciehp", port=str(port), action=action, steps=steps)
         if port in self._disabled_resets:  # some methods cannot be restored without pciehp
             await allow_resets(self._files, port, self._disabled_resets)
+
+    async def _return_slot_of_removed_card(self, slot: SysfsSlot) -> bool:
+        if self._run_dir is None:
+            return False
+        return await run_in_own_thread(partial(return_slot_of_removed_card, slot, self._run_dir, write_in_order))
 
     async def _leave_to_watchdog(
         self, port: Address, action: HandOverAction, slot: SysfsSlot, identities: Identities

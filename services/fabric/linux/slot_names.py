@@ -7,6 +7,7 @@ lack pciehp. Number 0 names no bay, and is not tracked.
 The names are kept in the run directory, so that they outlast the fabric but not the boot.
 """
 
+import contextlib
 import itertools
 from collections import Counter
 from pathlib import Path
@@ -18,6 +19,7 @@ import structlog
 from holdfast.services.fabric.hardware.interface import SlotName
 from holdfast.shared.files.atomic_file import replace_file
 from holdfast.shared.files.file_format import FILE_FORMAT, read_stored
+from holdfast.shared.handover.slot import SysfsSlot
 from holdfast.shared.linux import PciSysfs, list_directory, parse_address_or_none, read_text, resolve_links
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.fabric import PortService
@@ -72,6 +74,14 @@ class SlotNameRecords:
             for port, name in names.items()
             if sharers[_number_of(name)] > 1 or current.get(port, name) != name
         }
+
+    def set_writable(self, port: Address, *, is_writable: bool) -> None:
+        """Set the mode of a slot's `power` and `attention` files. sysfs enforces it even against root."""
+        entry = SysfsSlot(self._files.root, str(port)).find_entry() if port in self._first_names else None
+        if entry is not None:
+            for name in ("power", "attention"):
+                with contextlib.suppress(OSError):  # a slot need not have the second
+                    (entry / name).chmod(0o644 if is_writable else 0o444)
 
     def _with_new_slots(self, names: dict[Address, str], current: dict[Address, str]) -> dict[Address, str]:
         """Add pciehp's other slots. One that has taken a recorded name gets the name that Linux alone would give it."""

@@ -255,6 +255,12 @@ class SlotDecision(msgspec.Struct, frozen=True):
         return self.reason is SwitchReason.ON_REQUEST or self.reason is SwitchReason.OFF_REQUEST
 
     @property
+    def is_requested_power_off(self) -> bool:
+        """Whether the slot is powered off on request, which must pass the fabric's gate."""
+        is_power_off = self.operation is SlotOperationKind.DISABLE or self.hand_over is HandOverAction.POWER_OFF
+        return is_power_off and self.reason is SwitchReason.OFF_REQUEST
+
+    @property
     def is_resumed(self) -> bool:
         """Whether the slot is powered off for an earlier request."""
         return self.reason is SwitchReason.OFF_REQUEST and not self.power_replies
@@ -273,4 +279,5 @@ class SlotDecision(msgspec.Struct, frozen=True):
             bool(self.writes or self.stores_firmware)
             or self.operation is not None
             or self.record_switched_off is not None
+            or self.is_requested_power_off
         )

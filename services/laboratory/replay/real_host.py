@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 
 from holdfast.services.laboratory.stack.device_results import DeviceResult
+from holdfast.shared.handover.protect_risks import DRIVERS_BY_KERNEL_CALL, KernelCall, RiskKind
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.events import ContainmentEntered, Event, RecoveryClosed, RecoveryVote
 from holdfast.shared.protocol.fabric import Mode
@@ -51,7 +52,7 @@ class _SurvivorConditions(msgspec.Struct, frozen=True):
     is_rebound: bool
     was_recovered: bool
     was_reset: bool
-    has_driver: bool
+    driver: str | None
     sibling_blocks_recovery: bool
     is_contained_surprise_down: bool
 
@@ -121,11 +122,15 @@ def _classify_survivor(device: _SurvivorConditions) -> tuple[tuple[Mode, ...], s
         (logged.result is DeviceResult.FAILED, (),
             (f"{_SIMULATOR_ONLY_TEXT}: the kernel's recovery failed although hotplug removed nothing, and mode "
             "protect runs the same recovery.")),
-        (not device.has_driver, (),
+        (device.driver is None, (),
             ("the log does not name its driver. If that has error callbacks, mode protect keeps the device; "
             "otherwise the kernel's recovery fails.")),
         (not device.was_reset, _KERNEL_MODES,
             "Linux alone gives this result too: the kernel recovers from a non-fatal error without a link reset."),
+        (device.driver in DRIVERS_BY_KERNEL_CALL[KernelCall.RESET_BUS], (Mode.PROTECT,),
+            (f"mode protect gives this result with HOLDFAST_OVERRIDE=PORT={RiskKind.DRIVER_RESETS}. Otherwise it "
+            f"leaves the slot to pciehp, because {device.driver} can reset its own card just as pciehp is unbound, "
+            "which can crash the kernel. `make demo-guest` shows such a recovery on a real kernel in QEMU.")),
         (True, (Mode.PROTECT,),
             ("mode protect gives this result: the kernel calls the driver's error callbacks, and Holdfast defers "
             "hotplug. Without it, pciehp may remove the card. `make demo-guest` shows this on a real kernel in QEMU.")),
@@ -149,7 +154,7 @@ def _read_conditions(
         is_rebound=result is DeviceResult.REBOUND,
         was_recovered=bool(recoveries),
         was_reset=any(event.cause in _CAUSES_WITH_RESET for event, _ in recoveries),
-        has_driver=_has_driver(function, events),
+        driver=_find_driver(function, events),
         sibling_blocks_recovery=any(
             verdict in _FAILED_VERDICTS or name in without_callbacks for name, verdict in verdicts
         ),
@@ -157,9 +162,9 @@ def _read_conditions(
     )
 
 
-def _has_driver(function: Address, events: Sequence[Event]) -> bool:
+def _find_driver(function: Address, events: Sequence[Event]) -> str | None:
     votes = (event.read(RecoveryVote) for event in events)
-    return any(vote is not None and vote.function == function and vote.driver is not None for vote in votes)
+    return next((vote.driver for vote in votes if vote is not None and vote.function == function and vote.driver), None)
 
 
 def _is_contained_surprise_down(event: Event) -> bool:

@@ -107,7 +107,8 @@ def up(
     mode = _resolve_mode(mode, own, real=real)
     environment = {"HOLDFAST_MODE": mode, "HOLDFAST_OWN": ",".join(own or ())} if real else {}
     state = state or (_REAL_HOST_STATE_DIR if real else None)
-    keys = ensure_keys(state / "keys", host) if state is not None and mode is not Mode.OBSERVE else None
+    # Even in mode observe, the services show what Linux shows only to root, such as all of config space.
+    keys = ensure_keys(state / "keys", host) if real and state is not None else None
     print_readable_line = print_text_line if verbose else print_problem_line
     print_log_line = print_json_line if as_json else print_readable_line
     simulated = None if real else topology

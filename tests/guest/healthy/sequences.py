@@ -37,9 +37,12 @@ def generate(seed):
 
 def _generate_step(rng):
     bays = rng.sample(("plain", "data", rng.choice(("switched", "switch"))), rng.choice((1, 2, 2, 3)))
+    events = tuple(_generate_event(rng, bay) for bay in bays)
+    # Without pins, a drive that stays contained for 4 s is removed, because it could have been swapped.
+    is_brief = sum(event.callback_ms + event.training_ms + event.ready_ms + 500 for event in events) < 3500
     return Step(
-        tuple(_generate_event(rng, bay) for bay in bays),
-        is_in_band=rng.random() < 0.6,
+        events,
+        is_in_band=rng.random() < 0.6 and is_brief,
         timeout_ms=rng.choice((0, 0, 65)),
         frozen=rng.choice(("", "", "", "fabric", "hotplug")),
         frozen_s=rng.choice((3, 7, 14)),

@@ -1,4 +1,8 @@
-"""Play a life on the simulated kernel. Any removal, power cycle or lost driver is a violation, without exemption.
+"""Play a life on the simulated kernel. Any removal, power cycle or lost driver is a violation.
+
+There is one exemption. A drive in a slot without pins is removed if its port stays contained for 4 s, as pciehp removes
+it, because it could have been swapped (row K25). So is a switch with drives in its bays. Such a life must pass with
+pins and without the rule for bays, and have such a containment.
 
 Two things are never played, because Linux alone would lose the card and Holdfast does not claim to keep it: two resets
 of one card at once, and an error in a slot that is not protected. A happening waits until neither applies.
@@ -8,14 +12,18 @@ import asyncio
 import contextlib
 from functools import partial
 from itertools import count
+from unittest import mock
 
 import msgspec
 
 from holdfast.services.laboratory.simulation.generator.kernel_run import KernelModeRun
 from holdfast.services.laboratory.simulation.generator.plan import OperatorRequest
 from holdfast.services.laboratory.simulation.kernel.devices import wait_until
+from holdfast.services.laboratory.simulation.kernel.sysfs import SimulatedSysfsSlot
 from holdfast.services.laboratory.simulation.simulate import fails_run, run_in_virtual_time
 from holdfast.services.machine.functions.hang import Cure, Hang, HangSymptom
+from holdfast.shared.handover.drive_place import DrivePlace
+from holdfast.shared.handover.verdict import CARD_TABLE, LINK_RECOVERY_S
 from holdfast.shared.pcie import registers as r
 from holdfast.shared.protocol.events import DeviceRemoved, RecoveryClosed
 from holdfast.shared.protocol.records import Verdict
@@ -27,6 +35,19 @@ from .life import ACCELERATOR, ERRORS, NIC, Happening, Kind
 _LINK_TIMEOUT_S = 2.0  # pcie_wait_for_link_delay() waits 1 s, and pcie_failed_link_retrain() another
 _INITIALIZATION_S = 0.3  # of a card by its driver, as in the kernel model
 _MAX_WAIT_S = 100.0
+_SAMPLE_S = 0.05
+_MAY_BE_SWAPPED = next(row.explanation for row in CARD_TABLE.rows if row.name == "K25")
+
+
+class _RecordedRemovals(dict):
+    """The watchdog's reasons for its removals. `reasons` also has those that the fabric has deleted."""
+
+    def __init__(self):
+        self.reasons = []
+
+    def __setitem__(self, port, reason):
+        super().__setitem__(port, reason)
+        self.reasons.append(reason)
 
 
 class HealthyRun(KernelModeRun):
@@ -39,10 +60,26 @@ class HealthyRun(KernelModeRun):
         self._busy, self._rebound_on_request = set(), set()
         self._restart_lock = asyncio.Lock()
         self.played = []
+        self._removals = self._kernel._watchdog.removals = _RecordedRemovals()
 
     async def run(self):
         others = await super().run()
-        return [*self._list_losses(), *others]
+        return [*self._list_losses(), *self._removals.reasons, *others]
+
+    async def run_with_long_containment(self):
+        """Like `run`, but it is also a violation if no port stays contained for as long as pciehp waits."""
+        ports = [item.function for item in self._first_devices.values() if item.function.caps.dpc]
+
+        async def wait_for_long_containment():
+            released_at = dict.fromkeys(ports, self.loop.now)
+            while self.loop.now - min(released_at.values()) < LINK_RECOVERY_S - 2 * _SAMPLE_S:
+                await asyncio.sleep(_SAMPLE_S)
+                released = (port for port in ports if not port.get_register(r.DPC_STATUS) & r.DpcStatus.TRIGGER)
+                released_at |= dict.fromkeys(released, self.loop.now)
+
+        watch = asyncio.create_task(wait_for_long_containment())
+        violations = await self.run()
+        return violations + ["row K25 has removed a drive without a long containment"] * watch.cancel()
 
     def _list_losses(self):
         for address, device in self._first_devices.items():
@@ -209,13 +246,26 @@ async def _activate_at_next_reset(devices, share):
 
 def live(life, on_end=lambda _: None):
     """Return the violations. `on_end` is called with the run."""
+    violations = _live_once(life, on_end, HealthyRun.run)
+    if _MAY_BE_SWAPPED not in violations:
+        return violations
+    tables = [
+        table | {"slot": table["slot"] | {"presence_pins": True}} if "slot" in table else table
+        for table in life.plan.topology
+    ]
+    with_pins = msgspec.structs.replace(life, plan=msgspec.structs.replace(life.plan, topology=tuple(tables)))
+    with mock.patch.object(SimulatedSysfsSlot, "locate_drives", return_value=DrivePlace.ON_CARD):
+        return _live_once(with_pins, on_end, HealthyRun.run_with_long_containment)
+
+
+def _live_once(life, on_end, play):
     lines = []
 
     async def run(loop):
         healthy = HealthyRun(loop, life)
         with contextlib.ExitStack() as stack:
             stack.callback(on_end, healthy)
-            return await healthy.run()
+            return await play(healthy)
 
     violations = run_in_virtual_time(run, seed=life.plan.seed, on_line=lambda _, line: lines.append(line))
     return [*violations, *(line for line in lines if fails_run(line))]

@@ -125,7 +125,7 @@ def test_every_device_node_in_the_source_of_a_service_is_listed(service):
 def test_a_privileged_service_can_neither_set_the_clock_nor_load_a_module(name):
     unit = read_unit(name, VERSIONS[-1])
     assert {"CAP_SYS_TIME", "CAP_SYS_MODULE"}.isdisjoint(" ".join(unit["CapabilityBoundingSet"]).split())
-    assert unit["SystemCallFilter"] == ["@system-service"]
+    assert unit["SystemCallFilter"] in (["@system-service"], ["@system-service", "fanotify_init fanotify_mark"])
 
 
 @pytest.mark.parametrize("version", VERSIONS)

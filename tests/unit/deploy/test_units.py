@@ -39,7 +39,7 @@ def test_systemd_239_knows_every_directive_and_specifier_or_can_ignore_it(file):
     assert "Type=exec" not in text
 
 
-@pytest.mark.parametrize("unit", [f for f in UNITS if "SystemCallFilter" in read(f)], ids=lambda file: file.name)
+@pytest.mark.parametrize("unit", [f for f in UNITS if "SystemCallFilter=@" in read(f)], ids=lambda file: file.name)
 def test_a_system_call_that_systemd_does_not_know_fails_as_on_an_old_kernel(unit):
     assert "\nSystemCallErrorNumber=ENOSYS\n" in read(unit)
 

@@ -119,7 +119,8 @@ def use_driver(tree, driver, *, imports=None, suffix=".ko", taint=""):
         ("tenstorrent", None, "on", True),
         ("new_accelerator", ["pci_ignore_hotplug"], "on", True),
         ("new_accelerator", [], "auto", False),
-        ("mlx5_core", ["pci_reset_bus"], "auto", False),
+        ("mlx5_core", ["pci_reset_bus"], "auto", True),
+        ("mlx5_core", [], "auto", False),
     ],
 )
 def test_a_card_whose_driver_silences_pciehp_stays_with_the_kernel(tree, driver, imports, control, stays) -> None:
@@ -170,6 +171,8 @@ def add_risk(tree, kind):
             tree.link(f"sys/bus/pci/devices/{UP}/iommu", tree.root / "sys/devices/virtual/iommu/dmar0")
         case RiskKind.IGNORE_HOTPLUG | RiskKind.VFIO:
             use_driver(tree, "vfio-pci" if kind is RiskKind.VFIO else "tenstorrent")
+        case RiskKind.DRIVER_RESETS:
+            use_driver(tree, "mlx5_core")
         case RiskKind.INTERFACE_NAMES:
             tree.file(f"sys/bus/pci/devices/{UP}/class", "0x020000\n")
             tree.file("run/udev/control")

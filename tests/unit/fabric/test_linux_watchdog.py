@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from holdfast.services.fabric.hardware.interface import ServiceProgress
+from holdfast.services.fabric.hardware.interface import ServiceProgress, SlotName
 from holdfast.services.fabric.linux.protect.watchdog_control import WatchdogController
 from holdfast.shared.handover.slot import SysfsSlot
 from holdfast.shared.pcie import registers as reg
@@ -17,6 +17,7 @@ from .fake_hardware import (
     HOTPLUG,
     LINK_STATUS,
     OTHER,
+    OTHER_CARD,
     ROOT,
     SLOT_CONTROL,
     SLOT_STATUS,
@@ -196,14 +197,25 @@ def test_an_unwritable_run_directory_is_reported_even_without_slots(tree) -> Non
 def test_slots_that_share_a_number_return_in_the_order_of_their_names(tree, stepped) -> None:
     tree.add(OTHER, make_config_space(reg.DeviceType.ROOT_PORT, bus=(5, 5), slot=HOTPLUG).to_bytes())
     tree.add_service(OTHER, PCIEHP, bound=False)
-    stepped.arm((ROOT, OTHER), 0.0, {}, {ROOT: 0, OTHER: 1})
+    stepped.arm((ROOT, OTHER), 0.0, {}, {ROOT: SlotName("5", None, False), OTHER: SlotName("5-1", None, False)})
     stepped.poll(10)
     assert tree.written == [BIND, (PCIEHP_BIND, f"{OTHER}:{PCIEHP}")]
 
 
+def test_a_slot_of_a_pulled_card_does_not_take_the_name_of_a_protected_one(tree, stepped) -> None:
+    tree.add(OTHER, (tree.directory(ROOT) / "config").read_bytes())
+    tree.add(OTHER_CARD, (tree.directory(UP) / "config").read_bytes(), above=OTHER)
+    tree.add_service(OTHER, PCIEHP, bound=False)
+    stepped.arm((ROOT, OTHER), FAR_S, {}, {OTHER: SlotName("5", None, False), ROOT: SlotName("5-1", None, False)})
+    stepped.poll(1)
+    tree.pull_card(ROOT)
+    stepped.poll(10)
+    assert tree.written == [(PCIEHP_BIND, f"{OTHER}:{PCIEHP}"), BIND]
+
+
 def test_orders_of_a_later_format_are_left_to_the_watchdog_of_that_release(tree, stepped) -> None:
     stepped.poll(1)
-    (tree.root / "watchdog.json").write_text(f'{{"format": 6, "deadline": 0, "slots": ["{ROOT}"], "identities": {{}}}}')
+    (tree.root / "watchdog.json").write_text(f'{{"format": 7, "deadline": 0, "slots": ["{ROOT}"], "identities": {{}}}}')
     stepped.poll(20)
     assert tree.written == []
     assert not stepped._watchdog._poll(0.0, lambda _: True)  # so the process exits, and frees the lock

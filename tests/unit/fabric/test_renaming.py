@@ -55,20 +55,19 @@ async def host(tmp_path):
 
 
 async def pull_second_card(host):
-    """Pull the card of slot 5-1. Its slot gets the name of the protected slot 5."""
     host.bench.inject(Injection.REMOVE, OTHER)
     await host.hand_over(OTHER, await host.read_takeover_id(OTHER))
     await host.run(2)
-    assert host.names == {OTHER: "5"}
 
 
 async def report_removal(host):
     await host.rig.fabric.receive(FunctionsChanged(frozenset({OTHER_CARD})))
 
 
-async def test_an_emptied_slot_gets_its_name_back_and_its_twin_keeps_its_card(host):
+async def test_an_emptied_slot_never_takes_the_name_of_its_twin_which_keeps_its_card(host):
     card = host.kernel.devices.by_address[CARD]
     await pull_second_card(host)
+    assert host.names[OTHER] == "5-1"
     await report_removal(host)
     await host.run(3)
     assert (host.names, host.slots_with_pciehp()) == ({OTHER: "5-1"}, {OTHER})
@@ -77,10 +76,12 @@ async def test_an_emptied_slot_gets_its_name_back_and_its_twin_keeps_its_card(ho
 
 async def test_p1_a_held_twin_is_not_given_to_pciehp_until_its_hold_ends(host):
     lease = await acquire_lease(host.rig, DOWN, Priority.HOLD, heartbeat_timeout_s=1000.0)
+    locked = set()
+    host.kernel.lock_misnamed_slot = locked.add
     await pull_second_card(host)
     await report_removal(host)
     await host.run(10)
-    assert (host.names, host.slots_with_pciehp()) == ({OTHER: "5"}, {OTHER})
+    assert (host.names, host.slots_with_pciehp(), locked) == ({OTHER: "5"}, {OTHER}, {OTHER})
     assert (await host.read_support(OTHER)).wrong_name == "5 instead of 5-1"
     await host.rig.send(Close(token=lease.token))
     await host.run(20)
@@ -88,8 +89,8 @@ async def test_p1_a_held_twin_is_not_given_to_pciehp_until_its_hold_ends(host):
 
 
 async def test_p3_a_twin_is_not_given_to_pciehp_during_its_recovery(host):
-    await pull_second_card(host)
     async with host.bench.recovering(CARD, contained=True):
+        await pull_second_card(host)
         await report_removal(host)
         await host.run(10)
         assert host.slots_with_pciehp() == {OTHER}
@@ -97,8 +98,10 @@ async def test_p3_a_twin_is_not_given_to_pciehp_during_its_recovery(host):
 
 async def test_a_slot_that_is_switched_off_is_not_switched_on_for_its_name(host):
     request = HandOver(port=OTHER, action=HandOverAction.POWER_OFF, takeover_id=await host.read_takeover_id(OTHER))
+    lease = await acquire_lease(host.rig, DOWN, Priority.HOLD, heartbeat_timeout_s=1000.0)
     await host.rig.send(request, Role.HOTPLUG)
     await host.run(3)
+    await host.rig.send(Close(token=lease.token))
     await report_removal(host)
     await host.run(10)
     assert (host.names, host.kernel.devices.devices_below(OTHER)) == ({OTHER: "5"}, [])

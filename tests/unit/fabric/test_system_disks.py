@@ -4,11 +4,10 @@ import pytest
 
 from holdfast.services.fabric.hardware.interface import WatchdogStatus
 from holdfast.services.fabric.linux.kernel import LinuxKernel
-from holdfast.services.fabric.rules.in_use import find_in_use_refusal
 from holdfast.shared.linux import PciSysfs
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie.registers import DeviceType
-from holdfast.shared.protocol.fabric import UNBINDS_DRIVERS_OVERRIDE
+from tests.unit.fabric.fabric_requests import find_in_use_refusal
 
 from .fake_hardware import HOTPLUG, make_config_space
 from .linux_tree import PCIEHP
@@ -70,4 +69,4 @@ async def test_no_override_unbinds_the_last_copy(tree, kernel, level, second_mem
     tree.file(f"{ARRAY}/md/dev-disk2/state", second_member)
     uses, overrides = await kernel.find_device_uses(drives), ("/", "claimed")
     assert find_in_use_refusal(uses, overrides, PORTS[0]) is None
-    assert (find_in_use_refusal(uses, (*overrides, UNBINDS_DRIVERS_OVERRIDE), PORTS[0]) is not None) == is_refused
+    assert (find_in_use_refusal(uses, overrides, PORTS[0], unbinds_drivers=True) is not None) == is_refused

@@ -18,11 +18,12 @@ from holdfast.services.fabric.linux.protect.watchdog_control import WatchdogCont
 from holdfast.shared.config_space import sysfs
 from holdfast.shared.handover import disks, execute
 from holdfast.shared.handover.disks import read_removal_reason
+from holdfast.shared.handover.drive_place import DrivePlace
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.handover.slot import ConfigSpace, SysfsSlot
 
-from .fake_hardware import ACTIVE, DSN, LINK_STATUS, ROOT, SLOT_STATUS, UP
-from .linux_tree import PCIEHP_BIND, POWER, RECOVERY_STACK, populate_slot
+from .fake_hardware import ACTIVE, CARD, DOWN, DSN, LINK_STATUS, ROOT, SLOT_STATUS, UP
+from .linux_tree import PCIEHP, PCIEHP_BIND, POWER, RECOVERY_STACK, populate_slot
 from .watchdog_rig import BIND, FAR_S, SteppedWatchdog, add_disk, fail_card, set_fabric_state, set_recovering
 
 POLLS_BY_FAILURE = {"link down": 4, "reset": 4, "silent": 8, "contained": 22}
@@ -363,3 +364,16 @@ def test_p2_a_killed_process_is_replaced_and_leaves_no_link_disabled(tree, start
 )
 def test_the_fabric_learns_that_the_guarantee_cannot_be_given(start, code, defect):
     assert defect in start(code).status.defect
+
+
+@pytest.mark.parametrize(("has_bay", "place"), [(False, DrivePlace.ON_CARD), (True, DrivePlace.IN_BAYS)])
+def test_a_drive_is_found_behind_a_switch(tree, has_bay, place):
+    populate_slot(tree)
+    slot = SysfsSlot(tree.root, str(ROOT))
+    tree.add(DOWN, b"", above=UP)
+    drive = tree.add(CARD, b"", above=DOWN)
+    if has_bay:
+        tree.add_service(DOWN, PCIEHP)
+    assert slot.locate_drives() is DrivePlace.NONE
+    (drive / "class").write_text("0x010802\n")
+    assert slot.locate_drives() is place

@@ -9,6 +9,7 @@ import pytest
 
 from holdfast.services.fabric.linux.protect import watch
 from holdfast.services.fabric.linux.protect.orders import Orders
+from holdfast.shared.handover.drive_place import DrivePlace
 from holdfast.shared.handover.reading import BLANK_FUNCTION_TABLE, Recovery, Symptom
 from holdfast.shared.handover.verdict import CARD_TABLE, WAIT_TABLE, CardVerdict, Ruling, Wait
 from holdfast.shared.pcie import Address, Topology
@@ -50,6 +51,10 @@ def show_pins(bench):
     bench.registers[PORT, EXPRESS + r.SLOT_CONTROL.offset] |= r.SlotControl.IN_BAND_PRESENCE_DISABLE
 
 
+def disable_interrupt(bench):
+    bench.registers[PORT, EXPRESS + r.SLOT_CONTROL.offset] &= ~r.SlotControl.HOTPLUG_INTERRUPT_ENABLE
+
+
 def clear_events(bench):
     bench.status &= PRESENT
 
@@ -77,6 +82,7 @@ STEPS = {
     "return": return_not_ready,
     "reset": reset,
     "above": latch_above,
+    "disable": disable_interrupt,
     "recover": set_fields(activity=KernelActivity.RECOVERING),
     "elsewhere": set_fields(activity=KernelActivity.POSSIBLY_RECOVERING),
     "idle": set_fields(activity=KernelActivity.IDLE),
@@ -102,6 +108,8 @@ HOTPLUG_CASES = [
     (CARD_IDENTITY, "swap above"),
     (CARD_IDENTITY, "reset"),
     (CARD_IDENTITY, "reset failed"),
+    (CARD_IDENTITY, "disable reset"),
+    (CARD_IDENTITY, "disable silent clear"),
     (CARD_IDENTITY, "retry"),
     (CARD_IDENTITY, "silent"),
     (CARD_IDENTITY, "silent clear"),
@@ -130,7 +138,7 @@ async def play_hotplug(identity, script):
     await slot.reconcile()
     started_at, rounds = loop.time(), iter(script.split(","))
     slot.bench.on_read = lambda: [STEPS[step](slot.bench) for step in next(rounds, "").split()]
-    while loop.time() < started_at + (70 if "retry" in script else 8):
+    while loop.time() < started_at + (70 if "retry" in script or "disable" in script else 8):
         await slot.reconcile()
         if slot.bench.hand_overs:
             return round(loop.time() - started_at, 1)
@@ -138,6 +146,7 @@ async def play_hotplug(identity, script):
     return inf
 
 
+CONTAINED_DRIVE = readings.CONTAINED._replace(drives=DrivePlace.ON_CARD, is_present=False)
 # What the watchdog reads, the card's driver, and whether the fabric is late.
 WATCHDOG_CASES = [
     (readings.ABSENT, "nvme", False),
@@ -145,19 +154,23 @@ WATCHDOG_CASES = [
     (readings.UNCONFIGURED, "ahci", False),
     (readings.LINK_DOWN, "nvme", False),
     (readings.LINK_DOWN, "nvme", True),
+    (CONTAINED_DRIVE, "nvme", False),
+    ([CONTAINED_DRIVE] * 5 + [CONTAINED_DRIVE._replace(is_present=True)], "nvme", False),
 ]
 
 
 async def play_watchdog(reading, driver, is_late):
     """Return the number of polls until the watchdog removes the card."""
     now = 1000.0
-    slot = SimpleNamespace(list_card=lambda: [SimpleNamespace(driver=driver)])
+    series = reading if isinstance(reading, list) else [reading]
+    slot = SimpleNamespace(is_link_up=bool, list_card=lambda: [SimpleNamespace(driver=driver)])
     slots = watch.SlotWatch(lambda _: slot, lambda _: True, lambda _: False, lambda: now)
     orders = Orders(slots=("port",), renewed_at=0.0 if is_late else inf)
     slots.follow_orders(orders, is_stalled=False)
     with pytest.MonkeyPatch.context() as patches:
-        patches.setattr(watch, "read_card", lambda *_, **__: reading._replace(recovery=Recovery.NONE))
         for polls in range(50):
+            current = series[min(polls, len(series) - 1)]._replace(recovery=Recovery.NONE)
+            patches.setattr(watch, "read_card", lambda *_, current=current, **__: current)
             now += watch.POLL_INTERVAL_S
             if slots.examine("port", slot, orders) is not None:
                 return polls

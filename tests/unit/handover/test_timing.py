@@ -34,7 +34,7 @@ def calls(monkeypatch):
 @pytest.mark.parametrize(("slow_reads", "reads"), [(0, 1), (1, 2), (3, 4), (1000, sysfs._MAX_RESET_READS)])
 def test_a_bind_follows_a_prompt_read_of_the_card(slot, calls, slow_reads, reads):
     calls.slow_reads = slow_reads
-    execute.write_in_order(slot, list(execute._bind_writes(slot)))
+    execute.write_in_order(slot, list(execute.bind_writes(slot)))
     assert calls.made == ["read"] * reads + ["write"]
 
 

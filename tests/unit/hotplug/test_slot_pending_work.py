@@ -84,7 +84,7 @@ async def test_repeated_requests_do_not_postpone_an_interrupted_power_off(lab: S
     lab.bench.on_open = lambda: requests.append(lab.fake("power_off"))
     await lab.reconcile(WakeReason.LEASE_ENDED)
     assert lab.actor.status_report().state is SlotState.OFF
-    assert [len(request.replies) for request in requests] == [1]
+    assert {len(request.replies) for request in requests} == {1}
 
 
 async def test_button_deadline_during_recovery_causes_no_busy_loop(

@@ -10,13 +10,11 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from holdfast.shared.handover.slot import Identities
+from holdfast.shared.procfs.proc_stat import parse_proc_stat
 
-# Formats 2 and 3 only add members, and the later ones add none. A higher number makes an earlier watchdog exit, so that
-# the fabric can start its own. That is needed because the watchdog of 0.6.0 depends on the disk, that of 0.7.0 mistakes
-# new firmware for a swapped card, that of 0.8.0 mistakes in-band presence for the presence pins, and that of 0.9.0
-# reads cards that are not ready.
-# A watchdog of 0.5.0 or earlier ignores the number, so never change or remove a member.
-ORDERS_FORMAT: Final = 5
+# A higher number makes the watchdog of an earlier release exit, so that the fabric can start its own. So it also grows
+# when the watchdog must decide differently. One of 0.5.0 or earlier ignores it, so never change or remove a member.
+ORDERS_FORMAT: Final = 6
 ORDERS_FILE_NAME: Final = "watchdog.json"
 STATUS_FILE_NAME: Final = "watchdog.status"  # its process id, and why its memory is not locked if it is not
 HAND_OVER_PREFIX: Final = "watchdog-hands-over-"  # followed by the port
@@ -32,6 +30,7 @@ class Orders(NamedTuple):
     slots: tuple[str, ...] = ()
     encoded_identities: Mapping[str, Mapping[str, int]] = {}
     ranks: Mapping[str, int] = {}  # for slots that share a number: the order in which they must get pciehp
+    numbers: Mapping[str, int] = {}  # of the same slots
     # 0 for each slot under a second stage. Release 0.7.0 also lists the slots under a hold, with 30.
     leased: Mapping[str, float] = {}
     renewed_at: float = inf
@@ -60,6 +59,21 @@ def parse_orders(data: bytes) -> Orders:
         return Orders()
     content |= {"slots": tuple(content["slots"]), "encoded_identities": content["identities"]}
     return Orders(**{name: content[name] for name in Orders._fields if name in content})
+
+
+def is_watchdog_running(stat_file: Path) -> bool:
+    """Return whether a process is a live watchdog. Its id may have gone to another program while no fabric ran."""
+    try:
+        stat = parse_proc_stat(stat_file.read_bytes().decode(errors="replace"))
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+    return stat is not None and stat.state not in "ZX" and stat.name == PROCESS_NAME
+
+
+def forget_hand_overs(run_dir: Path) -> None:
+    """Delete the announcements of a watchdog that was killed."""
+    for marker in run_dir.glob(f"{HAND_OVER_PREFIX}*"):
+        marker.unlink(missing_ok=True)
 
 
 @contextlib.contextmanager

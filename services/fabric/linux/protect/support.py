@@ -19,6 +19,7 @@ from holdfast.shared.handover.protect_risks import (
     describe_first_risk,
     find_function_risks,
     find_lockdown_risks,
+    make_driver_reset_risk,
     make_vfio_risk,
 )
 from holdfast.shared.handover.slot import is_locked_down, uses_ats_with_intel_iommu
@@ -68,6 +69,8 @@ class SlotInspector:
         if PortService.HOTPLUG in read_services(files, slot.address, bound=True):
             card = (function.address for function in topology.children(slot.address))
             yield from (make_vfio_risk(function) for function in card if may_be_passed_through(files, function))
+            for driver in self._list_known_resetting_drivers(slot.address, topology):
+                yield make_driver_reset_risk(driver.function, driver.driver)
             if why := find_naming_obstacle(files, slot.address):
                 yield Risk(RiskKind.INTERFACE_NAMES, why)
 
@@ -131,16 +134,23 @@ class SlotInspector:
             ),
         )
 
-    def _list_colliding_drivers(self, slot: Address, topology: Topology) -> Iterator[ResettingDriver]:
-        """Yield the drivers that are known to be able to reset a slot while pciehp is being unbound from it."""
-        card = [function.address for function in topology.children(slot) if function.physical_function is None]
-        for function, (driver, is_known) in self.find_resetting_drivers(card).items():
+    def _list_known_resetting_drivers(self, slot: Address, topology: Topology) -> Iterator[ResettingDriver]:
+        for function, (driver, is_known) in self.find_resetting_drivers(_list_card(slot, topology)).items():
             if is_known:
                 yield ResettingDriver(function=function, driver=driver)
+
+    def _list_colliding_drivers(self, slot: Address, topology: Topology) -> Iterator[ResettingDriver]:
+        """Yield the drivers that are known to be able to reset a slot while pciehp is being unbound from it."""
+        card = _list_card(slot, topology)
+        yield from self._list_known_resetting_drivers(slot, topology)
         # Only in these cases is pciehp unbound while a program may have the card open.
         if (slot, RiskKind.VFIO) in self._overrides or topology.control(slot).errors is Owner.HOLDFAST:
             for function in (function for function in card if may_be_passed_through(self._files, function)):
                 yield ResettingDriver(function=function, driver=self._files.driver_name(function) or "VFIO")
+
+
+def _list_card(slot: Address, topology: Topology) -> list[Address]:
+    return [function.address for function in topology.children(slot) if function.physical_function is None]
 
 
 def may_be_passed_through(files: PciSysfs, function: Address) -> bool:

@@ -116,6 +116,8 @@ class SlotWatch:
         if port in self._ports_seen_with_link:
             self._ports_seen_with_link.discard(port)
             history = history.after_link_up()
+        if port in orders.recovering:
+            slot.had_interrupt_enable = False  # the recovery may reset the port
         has_disk = self._may_carry_disk(slot)
         is_fabric_late = orders.is_fabric_late(self._clock())
         are_services_late = is_fabric_late or orders.is_hotplug_late
@@ -164,11 +166,26 @@ class SlotWatch:
         self._silent_ports.discard(port)
         if history is None:
             return self._clock() >= orders.deadline
-        reading = read_card(slot, orders.identities)
-        is_due = reading is not None and reading.symptom is history.symptom
+        is_due = history.may_be_other_drive
+        if not is_due and (reading := read_card(slot, orders.identities)) is not None:
+            is_due = reading.symptom is history.symptom
         if is_due:
             self._histories.pop(port, None)
         return is_due
+
+    # --- Slots that share a number ---
+
+    def list_earlier_twins(self, port: str, orders: Orders) -> list[str]:
+        """Return the protected slots whose names a slot would take if it got pciehp before them, in their order."""
+        number = orders.numbers.get(port)
+        twins = (other for other in orders.slots if number is not None and orders.numbers.get(other) == number)
+        return sorted((twin for twin in twins if orders.ranks[twin] < orders.ranks[port]), key=orders.ranks.__getitem__)
+
+    def can_bind_unnoticed(self, port: str, slot: SysfsSlot, orders: Orders) -> bool:
+        """Return whether pciehp could be bound to a protected slot now without acting on its card."""
+        if port not in orders.slots or not slot.lacks_pciehp or not slot.list_functions():
+            return False
+        return not self._is_any_recovering(slot.list_interrupts()) and slot.config.responds and slot.is_undisturbed()
 
     # --- After the deadline ---
 

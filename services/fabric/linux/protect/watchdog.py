@@ -15,11 +15,12 @@ imports nothing and opens only files in /sys, /proc and /run. It imports only th
 the same, so that it stays small.
 """
 
+import contextlib
 import os
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from syslog import LOG_ERR, LOG_WARNING
@@ -30,7 +31,9 @@ from holdfast.shared.files.atomic_file import replace_file
 from holdfast.shared.handover import execute
 from holdfast.shared.handover.disks import may_carry_disk, remove_failed_disk
 from holdfast.shared.handover.history import CardHistory
+from holdfast.shared.handover.plan import HandOverStep
 from holdfast.shared.handover.reading import Symptom
+from holdfast.shared.handover.removed_cards import return_slot_of_removed_card
 from holdfast.shared.handover.slot import SysfsSlot, read_attribute
 from holdfast.shared.handover.verdict import CardVerdict
 from holdfast.shared.procfs.kernel_threads import KernelThreads, Root
@@ -143,7 +146,7 @@ class Watchdog:
         try:
             # During a reset the card may come back, or the fabric may, or a lease may take the slot.
             # A silent card is not waited for, because each read of it takes a completion timeout.
-            if history is None or history.symptom is not Symptom.SILENT:
+            if history is None or not (history.symptom is Symptom.SILENT or history.may_be_other_drive):
                 slot.wait_for_resets()
             with announce_hand_over(port, self._run_dir):  # first, so that no hold or reset can begin unnoticed
                 self._file.refresh()
@@ -157,15 +160,39 @@ class Watchdog:
         # Unlike an examination, this trusts a latched presence change: the bind is about to discard it (P4).
         slot = SysfsSlot(self._root, port)
         orders = self._file.orders
-        hand_over = partial(execute.hand_over, write=execute.write_in_this_thread, grace_s=orders.grace_s)
+        write = self._write_in_order_of_names
+        hand_over = partial(execute.hand_over, write=write, grace_s=orders.grace_s)
         why = _REASON_OVERDUE if history is None else history.row.explanation
-        if history is None or history.verdict is CardVerdict.LEFT:
+        if history is None and return_slot_of_removed_card(slot, self._run_dir, write):
+            steps: tuple[HandOverStep, ...] = (HandOverStep.BIND,)
+        elif history is None or history.verdict is CardVerdict.LEFT:
             action, symptom = choose_hand_over(history)
             steps = hand_over(slot, action, orders.identities, symptom=symptom)
         else:
-            steps = remove_failed_disk(slot, why, orders.identities, self._run_dir)
+            steps = remove_failed_disk(slot, why, orders.identities, self._run_dir, write)
         if steps:
             self._log(LOG_WARNING, f"{port}: returned the slot to pciehp: {why}")
+
+    def _write_in_order_of_names(self, slot: SysfsSlot, writes: Sequence[execute.SysfsWrite]) -> None:
+        """Perform the writes of a hand-over. Before a bind, bind the idle slots whose names this one would take."""
+        bind = next((index for index, (file, _) in enumerate(writes) if file.name == "bind"), len(writes))
+        execute.write_in_this_thread(slot, writes[:bind])
+        for port in self._watch.list_earlier_twins(slot.directory.name, self._file.orders) if writes[bind:] else ():
+            twin = SysfsSlot(self._root, port)
+            paths = twin.device_path, slot.device_path
+            if port in self._threads or paths[0].is_relative_to(paths[1]) or paths[1].is_relative_to(paths[0]):
+                continue
+            with announce_hand_over(port, self._run_dir), contextlib.suppress(OSError):
+                self._file.refresh()
+                if self._watch.can_bind_unnoticed(port, twin, self._file.orders):
+                    execute.write_in_this_thread(twin, list(execute.bind_writes(twin)))
+        execute.write_in_this_thread(slot, writes[bind:])
+
+
+def report_status(run_dir: Path, lock_failure: str) -> None:
+    """Show the fabric that this process is the watchdog. `lock_failure`: the result of `lock_memory`."""
+    status = f"{os.getpid()} {lock_failure}"
+    replace_file(run_dir / STATUS_FILE_NAME, status.encode(), draft=run_dir / f"{STATUS_FILE_NAME}.new")
 
 
 def main() -> None:
@@ -175,6 +202,5 @@ def main() -> None:
     Path("/proc/self/comm").write_text(PROCESS_NAME)
     run_dir = pin_directory(orders.parent)
     watchdog = Watchdog(run_dir / orders.name, PinnedRoot(root), SystemLog(root).write)
-    status = f"{os.getpid()} {lock_memory()}"
-    replace_file(run_dir / STATUS_FILE_NAME, status.encode(), draft=run_dir / f"{STATUS_FILE_NAME}.new")
+    report_status(run_dir, lock_memory())
     watchdog.run()

@@ -12,7 +12,7 @@ from math import inf
 from pathlib import Path
 from typing import Any, Final
 
-from holdfast.services.fabric.hardware.interface import ServiceProgress, WatchdogStatus
+from holdfast.services.fabric.hardware.interface import ServiceProgress, SlotName, WatchdogStatus
 from holdfast.services.fabric.linux.sysfs_changes import run_in_own_thread
 from holdfast.shared.files.atomic_file import replace_file
 from holdfast.shared.handover.disks import (
@@ -24,14 +24,21 @@ from holdfast.shared.handover.disks import (
 )
 from holdfast.shared.handover.slot import Identities, SysfsSlot, read_attribute
 from holdfast.shared.pcie import timing
-from holdfast.shared.procfs.proc_stat import parse_proc_stat
 
-from .orders import HAND_OVER_PREFIX, ORDERS_FILE_NAME, ORDERS_FORMAT, PROCESS_NAME, STATUS_FILE_NAME
+from .orders import (
+    HAND_OVER_PREFIX,
+    ORDERS_FILE_NAME,
+    ORDERS_FORMAT,
+    STATUS_FILE_NAME,
+    forget_hand_overs,
+    is_watchdog_running,
+)
 
 _LOCK_FILE_NAME: Final = "watchdog.lock"
 _PROGRAM: Final = f"import sys; sys.path.append(sys.argv[1]); from {__package__}.watchdog import main; main()"
 # Every mapping of the process is locked. A locale archive can have 200 MB, and each further malloc arena takes 64 MB.
 _ENVIRONMENT: Final = {"LC_ALL": "C", "MALLOC_ARENA_MAX": "1"}
+_ORDERS_MODE: Final = 0o600  # they have serial numbers
 _REMOVAL_POLL_S: Final = 0.1
 _MAX_FOREIGN_START_S: Final = 10.0
 _RETRY_WITHOUT_SLOTS_S: Final = 60.0
@@ -58,7 +65,7 @@ class WatchdogController:
         slots: Collection[object],
         timeout_s: float,
         identities: Mapping[Any, Mapping[int, int]],
-        ranks: Mapping[Any, int] | None = None,
+        names: Mapping[Any, SlotName] | None = None,
         leased: Collection[Any] = (),
         progress: ServiceProgress | None = None,
     ) -> None:
@@ -68,7 +75,8 @@ class WatchdogController:
             "format": ORDERS_FORMAT,
             "slots": sorted(map(str, slots)),
             "identities": {str(function): dwords for function, dwords in identities.items()},
-            "ranks": {str(slot): rank for slot, rank in (ranks or {}).items()},
+            "ranks": {str(slot): name.rank for slot, name in (names or {}).items()},
+            "numbers": {str(slot): name.number for slot, name in (names or {}).items()},
             "leased": dict.fromkeys(map(str, leased), 0.0),
             "fabric_pid": os.getpid(),
             "grace_s": self._grace_s,
@@ -83,9 +91,9 @@ class WatchdogController:
         now = time.monotonic()
         content = f'{{"deadline": {now + timeout_s}, "renewed_at": {now}, {self._encoded_slots}}}'.encode()
         if self._encoded_slots:
-            replace_file(self._orders, content, draft=self._draft)
+            replace_file(self._orders, content, mode=_ORDERS_MODE, draft=self._draft)
         else:
-            self._draft.write_bytes(content)  # shows whether the watchdog could be armed
+            self._draft.write_bytes(b"\n")  # shows whether the watchdog could be armed
             self._draft.unlink()
             self._orders.unlink(missing_ok=True)  # the process exits
         self._update_status()
@@ -141,12 +149,11 @@ class WatchdogController:
             defect = f"the watchdog cannot lock its memory ({why}); {advice}" if why else ""
         elif self._stat_file is None and exit_code:
             defect = f"the watchdog does not start (exit code {exit_code}); restart the fabric"
-        if self._stat_file is not None and not _is_running(self._stat_file):
+        if self._stat_file is not None and not is_watchdog_running(self._stat_file):
             self._stat_file = None
             file.unlink(missing_ok=True)
             clean_up_removals(self._root, self._run_dir)
-            for marker in self._run_dir.glob(f"{HAND_OVER_PREFIX}*"):
-                marker.unlink(missing_ok=True)
+            forget_hand_overs(self._run_dir)
             # A killed process keeps its lock for as long as one of its threads waits for a driver.
             (self._run_dir / _LOCK_FILE_NAME).unlink(missing_ok=True)
             exit_code = 0
@@ -178,12 +185,3 @@ class WatchdogController:
                 pass_fds=(lock.fileno(),),
                 start_new_session=True,
             )
-
-
-def _is_running(stat_file: Path) -> bool:
-    """Return whether the process is a live watchdog. Its id may have gone to another program while no fabric ran."""
-    try:
-        stat = parse_proc_stat(stat_file.read_bytes().decode(errors="replace"))
-    except (FileNotFoundError, ProcessLookupError):
-        return False
-    return stat is not None and stat.state not in "ZX" and stat.name == PROCESS_NAME

@@ -177,7 +177,8 @@ class WatchdogModel:
     async def _examine(self, port: str, files: SimulatedSysfsSlot, *, is_overdue: bool) -> None:
         await self._hand_overs.wait_for_reads(files)
         history = None if is_overdue else self._watch.examine(port, files, self.orders)
-        await self._hand_overs.wait_for_reads(files)
+        if not (history and history.may_be_other_drive):
+            await self._hand_overs.wait_for_reads(files)
         if (is_overdue or history) and self._watch.is_still_due(port, files, self.orders, history):
             if history and history.verdict is not CardVerdict.LEFT:
                 self.removals[files.address] = history.row.explanation

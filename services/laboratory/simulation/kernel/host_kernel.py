@@ -78,6 +78,10 @@ class SimulatedHostKernel:
     def has_function(self, function: Address) -> bool:
         return function in self._devices.by_address
 
+    def has_watchdog_removed_card(self, port: Address) -> bool:
+        del port  # the simulated watchdog has pciehp remove a card, which the log shows
+        return False
+
     def driver_name(self, function: Address) -> str | None:
         device = self._devices.by_address.get(function)
         return None if device is None else device.driver

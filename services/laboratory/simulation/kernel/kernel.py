@@ -8,7 +8,7 @@ from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
-from holdfast.services.fabric.hardware.interface import ServiceProgress, SlotName, WatchdogStatus
+from holdfast.services.fabric.hardware.interface import ServiceProgress, SlotName, SuspendPreparation, WatchdogStatus
 from holdfast.services.laboratory.simulation.loop import SimulatedLoop
 from holdfast.services.machine.machine import Machine
 from holdfast.shared.handover.disks import REMOVAL_START_S, may_have_failed
@@ -403,6 +403,15 @@ class SimulatedKernel:
         """Stop reporting that removal."""
         self._watchdog.removals.pop(port, None)
 
+    def mark_removed_card(self, port: Address, *, is_removed: bool) -> None:
+        """Do nothing: no simulated user removes a card through sysfs."""
+
+    def lock_misnamed_slot(self, port: Address) -> None:
+        """Do nothing: the simulated slots have no files."""
+
+    async def watch_suspends(self, preparing: SuspendPreparation) -> None:
+        """Return at once: a simulated suspend comes without notice."""
+
     def has_resumed_since_unbind(self, port: Address) -> bool:
         """Return whether the host has been suspended since pciehp was last unbound from a slot."""
         return port in self.hand_overs.resumed_ports
@@ -433,12 +442,23 @@ class SimulatedKernel:
         """Return the unfinished changes. No program ever has a simulated device open."""
         return tuple(KernelDelay(port=slot, seconds=seconds) for slot, seconds in self.pending_change_ages().items())
 
-    async def find_device_uses(self, functions: Iterable[Address]) -> tuple[Use, ...]:
+    async def find_device_uses(self, functions: Iterable[Address], *, keeps_claims: bool = False) -> tuple[Use, ...]:  # noqa: ARG002
         """Return the bound drivers, and those of `uses` that go through them."""
         devices = filter(None, map(self.devices.by_address.get, sorted(functions)))
         drivers = {device.address: device.driver for device in devices if device.driver is not None}
         bound = (Use(function=address, kind=UseKind.DRIVER_BOUND, name=name) for address, name in drivers.items())
         return *bound, *(use for use in self.uses if use.function in drivers)
+
+    def list_claimed_functions(self) -> frozenset[Address]:
+        """Return no functions: the model has no disks."""
+        return frozenset()
+
+    async def release_disk_claims(self, needed: frozenset[Address]) -> None:
+        """Do nothing: the model has no disks."""
+
+    def read_binding(self, function: Address) -> int:  # noqa: ARG002
+        """Return 0. Only a function with a claimed disk is asked for."""
+        return 0
 
     def can_inject_errors(self) -> bool:
         """Return False: a simulation injects its errors into the board."""

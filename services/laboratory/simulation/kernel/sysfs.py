@@ -5,7 +5,7 @@
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import Final, TypeVar, cast
 
 import msgspec
 
@@ -14,6 +14,7 @@ from holdfast.services.fabric.hardware.interface import ConfigSpan
 from holdfast.services.machine.monitor.monitor import Accessor
 from holdfast.shared.config_space.guard import Steps
 from holdfast.shared.config_space.layout import EXTENDED
+from holdfast.shared.handover.drive_place import DrivePlace
 from holdfast.shared.handover.slot import SysfsFunction, SysfsSlot, is_unconfigured
 from holdfast.shared.health.device_state import DeviceFacts
 from holdfast.shared.linux import HEADER_BYTES, has_cleared_bars, shows_response
@@ -23,6 +24,7 @@ from holdfast.shared.pcie import registers as reg
 from .devices import KernelDeviceList, KernelPciDevice
 from .pciehp import PciehpModel
 
+_STORAGE_CLASS: Final = 0x01
 T = TypeVar("T")
 
 
@@ -175,6 +177,14 @@ class SimulatedSysfsSlot(SysfsSlot):
     def has_disk(self) -> bool:
         """Whether an NVMe drive is below the slot."""
         return any(device.driver == "nvme" for device in self._devices.devices_below(self.address))
+
+    def locate_drives(self) -> DrivePlace:
+        below = self._devices.devices_below(self.address)
+        drives = {device.address for device in below if device.class_code >> 16 == _STORAGE_CLASS}
+        bays = (self._devices.devices_below(device.address) for device in below if device.address in self._slots)
+        if any(device.address in drives for bay in bays for device in bay):
+            return DrivePlace.IN_BAYS
+        return DrivePlace.ON_CARD if drives else DrivePlace.NONE
 
     def list_devices(self) -> list[KernelPciDevice]:
         """Return the kernel's devices for the card."""

@@ -39,7 +39,7 @@ def run_plan(tmp_path, capsys, dump, **options):
     ("port", "driver", "extra", "why_not", "unless"),
     [
         ({}, "nvme", "", None, []),
-        ({}, "mlx5_core", "", None, []),
+        ({}, "mlx5_core", "", "=driver-resets", []),
         ({}, "nvidia", "", None, []),
         ({}, "xe", "", None, ["ignore-hotplug"]),
         ({}, "tenstorrent", "", "=ignore-hotplug", []),

@@ -19,6 +19,7 @@ import sys
 import time
 from typing import Any, Final
 
+from .card_users import may_use_card
 from .messages import (
     LEASE_SESSION_ENV_VARIABLE,
     HoldStep,
@@ -190,19 +191,26 @@ class ToolKeeper:
                     os.killpg(client, stop_signal)
 
     def _await_background_processes(self, deadline: float) -> StepResult:
-        """Wait for the command's other processes. A daemon may never exit, so the wait for those alone is limited."""
+        """Wait for the command's other processes. A daemon may never exit, so it counts only for a limited time.
+
+        After that, it counts for as long as it uses a card.
+        """
         exited_at = time.monotonic()
         reported = False
+        has_reported_users = False
         session = os.getsid(0)
         while running := self._running_processes():
             if self._must_kill(deadline):
                 return self._kill_step_processes(HoldStep.COMMAND)
             waited_s = time.monotonic() - exited_at
-            if all(process.session_id != session for process in running):
-                if self._forwarded_signal:
-                    break
-                if waited_s >= max(self._plan.detached_wait_s, _POLL_INTERVAL_S):
-                    return StepResult.LEFT_DAEMON_RUNNING
+            is_wait_over = self._forwarded_signal or waited_s >= max(self._plan.detached_wait_s, _POLL_INTERVAL_S)
+            if is_wait_over and all(process.session_id != session for process in running):
+                users = [(item.pid, item.name) for item in running if may_use_card(item.pid, self._plan.ports)]
+                if not users:
+                    return StepResult.EXITED if self._forwarded_signal else StepResult.LEFT_DAEMON_RUNNING
+                if not has_reported_users:
+                    self._client.send_report(KeeperReport.CARD_IN_USE, HoldStep.COMMAND, users)
+                has_reported_users = reported = True
             if not reported and waited_s >= _REPORT_PROCESSES_AFTER_S:
                 self._client.send_report(
                     KeeperReport.BACKGROUND_PROCESSES,

@@ -16,7 +16,8 @@ class KeeperPlan(NamedTuple):
     command: list[str]
     after: list[str] | None
     max_s: float | None  # for each of the three steps
-    detached_wait_s: float  # for processes of the command that have left its session
+    detached_wait_s: float  # for processes of the command that have left its session, and do not use the cards
+    ports: list[str]  # those that are held
     kill_after_s: float | None  # without an acknowledged heartbeat; None: the tool outlives its lease and its client
     client_process_group: int  # gets the terminal back
     inherited_sockets: tuple[str, int, int] | None  # the arguments of LivenessAndStopSockets.inherit
@@ -48,6 +49,7 @@ class KeeperReport(StrEnum):
     READY_TO_START = "ready"  # may the step start?
     STARTED = "started"  # with its PID, which is also its process group
     BACKGROUND_PROCESSES = "background"  # with the processes that are still running after the command has exited
+    CARD_IN_USE = "card_in_use"  # with the daemons for which the hold lasts longer, because they use a card
     BLOCKED_IN_KERNEL = "blocked"  # killed, but still in a system call
     KILL_NOT_PERMITTED = "not_permitted"  # cannot be killed
     ENDED = "ended"  # with a StepResult, the exit code, and an error text

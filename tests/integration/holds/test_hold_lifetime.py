@@ -197,6 +197,33 @@ async def test_daemons_do_not_keep_the_mask_without_client_and_keeper(bench, tmp
             (tmp_path / "pid").unlink()
 
 
+# The simulated card has no node. A file in /proc/bus/pci counts as a use of every card.
+CARD_USER = f"exec 7</proc/bus/pci/devices; {TOOL}; exec sleep 60 7<&-"
+DAEMON = f"{CLOSE_SOCKET} setsid sh -c '{CARD_USER}' & until [ -e pid ]; do sleep 0.05; done"
+DAEMON_IN_SCRIPT = SCRIPT.replace(f"'sh', '-c', {TOOL!r}", f"'bash', '-c', {DAEMON!r}")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "kills"),
+    [
+        ((*HOLD, "--daemon-wait", "0", "--", "bash", "-c", DAEMON), False),
+        ((*HOLD, "--", "bash", "-c", DAEMON), True),
+        ((sys.executable, "-c", DAEMON_IN_SCRIPT), False),
+    ],
+    ids=["command", "without client and keeper", "script"],
+)
+async def test_a_daemon_keeps_the_mask_for_as_long_as_it_has_the_card_open(bench, tmp_path, arguments, kills):
+    async with start_hold(bench, tmp_path, *arguments) as hold:
+        try:
+            for process in (hold.keeper, hold.client) if kills else ():
+                process.kill()
+            await hold.assert_stays_held()
+            await hold.finish()
+            assert hold.is_running()
+        finally:
+            hold.tool.kill()
+
+
 async def test_client_waits_for_tool_whose_keeper_was_killed(bench, tmp_path):
     async with start_hold(bench, tmp_path, *command()) as hold:
         hold.tool.parent().kill()

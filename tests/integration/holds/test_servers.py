@@ -248,17 +248,10 @@ async def test_dry_run_reports_the_conflicting_lease_and_changes_nothing(start_s
 
 @pytest.mark.parametrize("command", ["hold", "hold --dry-run", "reset --yes", "reset --dry-run"])
 @simulated()
-async def test_only_an_override_that_matches_nothing_gets_a_warning(start_stack: StartStack, command: str) -> None:
+async def test_an_override_that_matches_nothing_is_an_error(start_stack: StartStack, command: str) -> None:
     bench = await start_stack(SERVERS["ASRock Rack ALTRAD8UD"].topology)
-    if command == "hold":
-        warnings: list[str] = []
-        client = HostClient(bench.bus, BusTarget("", bench.host, 60.0), on_warning=warnings.append)
-        async with client.hold(CARD, override=["hotplug", "/mnt/dta"]):
-            err = "\n".join(warnings)
-    else:
-        method = ("--method", "bus") if "reset" in command else ()
-        code, _, err = await Cli(bench).run(
-            *command.split(), CARD, *method, "--override", "hotplug", "--override", "/mnt/dta"
-        )
-        assert code == ExitCode.OK, err
-    assert (err.count("has no effect"), "--override /mnt/dta has no effect" in err) == (1, True)
+    options = ("--override", "hotplug", "--override", "/mnt/dta")
+    options += ("--method", "bus") if "reset" in command else ("--", "true")
+    code, _, err = await Cli(bench).run(*command.split(), CARD, *options)
+    assert (code, "--override /mnt/dta matches no use" in err, "--override hotplug" in err) == (2, True, False), err
+    assert not bench.events(EventType.LEASE_MASKED)

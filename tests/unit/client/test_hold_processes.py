@@ -22,6 +22,6 @@ def test_kill_spares_a_daemon_of_after():
         subprocess.Popen(["cat"], stdin=subprocess.PIPE, env=of_after, start_new_session=True) as daemon,
         subprocess.Popen(["cat"], stdin=subprocess.PIPE, env=of_tool) as tool,
     ):
-        HoldProcesses(hash_client_key(key), os.getuid()).kill()
+        HoldProcesses(hash_client_key(key), os.getuid(), ()).kill()
         assert tool.wait(60) == -signal.SIGKILL
     assert daemon.returncode == 0

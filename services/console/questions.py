@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from holdfast.shared.client import Session, parse_literal_address, preview_port, reset_target_of
+from holdfast.shared.client import Session, parse_literal_address, plan_reset, reset_target_of
 from holdfast.shared.pcie import Address, Topology, class_name
 from holdfast.shared.protocol.requests import PlanReset, ResetMethod, ResetPlan
 
@@ -30,11 +30,6 @@ async def describe_endpoints_below(session: Session, topology: Topology, port: A
     return await describe_functions(session, topology, below)
 
 
-def add_risks(question: str, risks: Iterable[str]) -> str:
-    """Put the warnings of the fabric's interlock before a question."""
-    return "".join(f"Warning: {risk}. " for risk in risks) + question
-
-
 async def ask_about_reset(
     session: Session, device: str, method: ResetMethod | None, *, subtree: bool, wait_s: float
 ) -> str:
@@ -42,15 +37,11 @@ async def ask_about_reset(
     resolved, topology = await session.resolve(device, wait_s=wait_s, nearby=True)
     address = reset_target_of(resolved, topology) if parse_literal_address(device) is None else resolved
     request = PlanReset(function=address, method=method, whole_subtree=subtree)
-    plan = await session.request("plan", request, what=f"reset {address}")
+    plan = await plan_reset(session, request, what=f"reset {address}")
     affected = (address, *plan.affected) if isinstance(plan, ResetPlan) else (address,)
     target, *others = await describe_functions(session, topology, dict.fromkeys(affected))
     how = f", method: {plan.method.label}" if isinstance(plan, ResetPlan) else ""
-    question = (
-        f"Reset {target}{session.remedy_target.on_host}{how}{', and with it ' if others else ''}{', '.join(others)}?"
-    )
-    preview = await preview_port(session, address)
-    return add_risks(question, (preview and preview.risks) or ())
+    return f"Reset {target}{session.remedy_target.on_host}{how}{', and with it ' if others else ''}{', '.join(others)}?"
 
 
 async def ask_about_port(session: Session, action: str, device: str, effect: str) -> str:

@@ -8,6 +8,8 @@ import msgspec
 
 from holdfast.shared.pcie import Address, Function
 from holdfast.shared.pcie import registers as reg
+from holdfast.shared.pcie.peers import find_peer_link
+from holdfast.shared.pcie.reset_bans import find_bus_reset_ban
 from holdfast.shared.protocol.fabric import DRIVERS_WITH_RESET_CALLBACKS, HostSupport, Mode, Use, UseKind
 from holdfast.shared.recovery.injection import AerError, find_dpc_obstacle, find_error_obstacle
 
@@ -80,21 +82,25 @@ def find_protect_obstacle(state: HostState, port: Function, conditions: Conditio
 
 
 def find_refusal(state: HostState, port: Function, uses: Iterable[Use]) -> str:
-    """Return why a port must not be tested at all; an empty string if it may."""
+    """Return why a port must not be tested at all, which no service is needed for; an empty string if it may."""
     below = {function.address for function in state.topology.descendants(port.address)}
     busy = (use for use in uses if use.function in below and use.kind is not UseKind.DRIVER_BOUND)
-    fragile = sorted({port.address, *below} & {*state.topology.no_bus_reset})
+    fragile = find_bus_reset_ban(port.address, state.topology)
     if port.address.is_behind_vmd:
         return "it is behind Intel VMD"
     if not below:
         return "no device responds below the port"
     if described := "; ".join(dict.fromkeys(use.detail or use.name for use in busy)):
         return f"in use: {described}"
+    others = [function for function in state.topology if function.address not in below]
+    for function in state.topology.descendants(port.address):
+        if link := find_peer_link(function.identity, others):
+            return f"{function.address}: {link.risk}"
     # Unbinding the driver of a physical function removes its virtual functions, and their settings do not return.
     physical = (function.physical_function for function in state.topology.descendants(port.address))
     if state.topology.has_kernel and (owner := next(filter(None, physical), None)):
         return f"the virtual functions of {owner} would lose their settings; write 0 to its sriov_numvfs"
-    return f"the kernel marks {fragile[0]} as not surviving a bus reset" if fragile else ""
+    return f"the kernel marks {fragile} as not surviving a bus reset" if fragile else ""
 
 
 def choose_fatal_error(state: HostState, port: Function) -> reg.Uncorrectable | None:

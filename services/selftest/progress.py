@@ -100,7 +100,7 @@ class ProgressFile:
             if progress is None:
                 self._file.unlink(missing_ok=True)
             else:
-                replace_file(self._file, msgspec.json.encode(progress), sync=True)
+                replace_file(self._file, msgspec.json.encode(progress), mode=0o600, sync=True)
             sync_directory(self._file.parent)
         except OSError as error:
             raise UsageError(f"cannot record the step in {self._file}: {error.strerror}") from error

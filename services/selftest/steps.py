@@ -15,13 +15,21 @@ from holdfast.shared.pcie import SLOT_CHANGE_BITS, Address, Function
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.events import Event, RecoveryClosed
-from holdfast.shared.protocol.fabric import LeasePreview, Mode, PortService, PreviewLease, ReactionKind
+from holdfast.shared.protocol.fabric import (
+    Intent,
+    LeasePreview,
+    Mode,
+    PortService,
+    PreviewLease,
+    Priority,
+    ReactionKind,
+)
 from holdfast.shared.protocol.records import Verdict
 from holdfast.shared.protocol.requests import Cause, HoldDriverPolicy
 from holdfast.shared.recovery.injection import FIRMWARE_FIRST_OVERRIDE
 
 from .host import StepFailed, StepSkipped, TestedHost
-from .plan import TRACED_STEPS, Conditions, Step, choose_fatal_error, find_protect_obstacle, find_refusal
+from .plan import TRACED_STEPS, Conditions, Step, choose_fatal_error, find_protect_obstacle
 from .port_trace import TraceRecorder
 from .report import WITHOUT_QUICK_RESEAT, Result, StepResult
 from .state import Differences, HostState, Survival, compare, compare_binding, was_removed
@@ -190,13 +198,14 @@ class StepRunner:
                 f"the services do not protect this slot: {next(reasons, '') or 'they have not taken it yet'}"
             )
 
-    async def _require_unused(self, state: HostState) -> None:
-        """Skip a step on a device that has come into use. A step that takes a lease leaves that to the fabric."""
+    async def _pass_gate(self, session: HostClient) -> None:
+        """Skip a step that takes no lease, if the fabric would refuse a bus reset."""
 
         async def check() -> None:
-            below = tuple(function.address for function in state.topology.descendants(self._address))
-            if why := find_refusal(state, self._port, await self._host.find_uses(below)):
-                raise Failure(ExitCode.POLICY, why)
+            query = PreviewLease(port=self._address, priority=Priority.USER, intent=Intent(unbinds_drivers=True))
+            preview = await session.call("fabric.preview", query, LeasePreview, repeats=True)
+            if preview.refused is not None:
+                raise Failure(ExitCode.POLICY, preview.refused.message)
 
         await _skip_if_refused(check)
 
@@ -218,7 +227,7 @@ class StepRunner:
         The hotplug service must keep the card.
         """
         await self._require_protection(session)
-        await self._require_unused(before)
+        await self._pass_gate(session)
         await self._host.reset_bus_by_kernel(before.topology.children(self._address)[0].address)
 
         async def has_decided() -> bool:  # until then, it may still have the card removed
@@ -371,7 +380,7 @@ class StepRunner:
         async def is_removed() -> bool:
             return was_removed(before, await self._host.read_state(self._address), self._address)
 
-        await self._require_unused(before)
+        await self._pass_gate(session)
         await self._host.request_card_move(self._address, insert=False)
         if not await _poll(is_removed, self._timeout_s):
             if (await self._host.read_state(self._address)).topology.children(self._address):
@@ -383,7 +392,7 @@ class StepRunner:
             raise StepFailed("; ".join(faults))
         await self._wait_for_protection(session)
         try:
-            await self._require_unused(before)  # it may have been mounted or configured on its return
+            await self._pass_gate(session)  # it may have been mounted or configured on its return
         except StepSkipped:
             return observed
         if not await self._reseat_quickly():

@@ -40,11 +40,12 @@ from ._outcome import (
     RecoveryEventBuffer,
     determine_outcome,
     enclosing_leases,
+    find_enclosing_hold,
     run_recovery_request,
     wait_for_outcome,
 )
-from ._previews import list_power_risks, preview_port
-from ._refusals import RequestRefused, describe_unused_overrides, exit_code_of_verdicts, refusal_to_failure
+from ._previews import plan_reset, preview_hold, preview_port, preview_power_off, split_overrides
+from ._refusals import RequestRefused, exit_code_of_verdicts, refusal_to_failure
 from ._root_keys import advertise_root_keys
 from ._services import ServicesReport, ServiceState, assess_services, list_instances, report_services
 from ._session import Session, requester_name

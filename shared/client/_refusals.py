@@ -1,13 +1,10 @@
 """Map refusals and verdicts to exit codes and messages."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from typing import Final
-
-import msgspec
 
 from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.protocol import Reason, Refused
-from holdfast.shared.protocol.fabric import Lease, LeasePreview, RetiredLease
 from holdfast.shared.protocol.records import Verdict
 
 _REASONS_BY_EXIT_CODE: Final = {
@@ -47,21 +44,6 @@ def refusal_to_failure(refused: Refused, action: str) -> Failure:
     if refused.lease is not None and refused.lease.id not in refused.message:
         message += f"; lease {refused.lease.description}"
     return RequestRefused(refused, message)
-
-
-def describe_unused_overrides(
-    overrides: Iterable[str], leases: Sequence[Lease | RetiredLease | LeasePreview]
-) -> Iterator[str]:
-    """Yield a warning for each override that none of a command's leases needed, if the fabric has reported that."""
-    used: set[str] = set()
-    for lease in leases:
-        if lease.used_overrides is msgspec.UNSET:
-            return
-        reactions = lease.unmasked if isinstance(lease, LeasePreview) else lease.unmasked_reactions
-        used.update(lease.used_overrides, (reaction.kind for reaction in reactions))
-    for name in dict.fromkeys(overrides) if leases else ():
-        if name not in used:
-            yield f"--override {name} has no effect: it matches no use or reaction that needs an override"
 
 
 def describe_lost_functions(verdicts: Mapping[str, str]) -> str:

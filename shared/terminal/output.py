@@ -132,15 +132,17 @@ def write_output_file(path: Path, text: str) -> None:
         raise UsageError(f"{path} cannot be written: {error.strerror}") from error
 
 
-def confirm(question: str | Callable[[], str], *, yes: bool) -> None:
+def confirm(question: str | Callable[[], str], *, yes: bool, is_required: bool = False) -> None:
     """Prompt on stderr before a change. Raises UsageError if the user declines.
 
     A function is called for the question only if there is a prompt. Without a terminal the command proceeds and prints
-    a notice, because released scripts rely on that, unless HOLDFAST_REQUIRE_YES is set.
+    a notice, unless HOLDFAST_REQUIRE_YES is set. `is_required`: it never proceeds, because no gate checks the change.
     """
     if yes:
         return
     if sys.stdin is None or not sys.stdin.isatty():
+        if is_required:
+            raise UsageError("stdin is not a terminal, so this cannot be confirmed: add --yes; nothing was changed")
         if os.environ.get("HOLDFAST_REQUIRE_YES", "").lower() not in _OFF_VALUES:
             raise UsageError("stdin is not a terminal and HOLDFAST_REQUIRE_YES is set: add --yes; nothing was changed")
         print_status("stdin is not a terminal: proceeding without confirmation (--yes hides this notice)")

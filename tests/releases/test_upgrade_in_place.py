@@ -13,7 +13,7 @@ from tests.docs.simulator_shell import bench as bench  # noqa: PLC0414 - a fixtu
 
 HERE = Path(__file__).parent
 # From 0.3.0 on. The code of earlier releases was in other top-level packages, which an upgrade deletes.
-RELEASES = ("1116da47", "e08ca924", "6e0e2e97", "dd729025", "7a81651d", "fb62c4cb", "da09724b")
+RELEASES = ("1116da47", "e08ca924", "6e0e2e97", "dd729025", "7a81651d", "fb62c4cb", "da09724b", "51d733a1")
 API, CHECK, FABRIC = "holdfast", "holdfast.services.console.check.command", "holdfast.services.fabric.__main__"
 IMPORTED, NOT_YET_CONNECTED = "pass", "holdfast.hold"  # what the program has run before the upgrade
 PROGRAMS_IN_CI = {(RELEASES[0], NOT_YET_CONNECTED), ("fb62c4cb", IMPORTED), (RELEASES[-1], NOT_YET_CONNECTED)}

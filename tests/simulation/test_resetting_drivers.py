@@ -56,7 +56,9 @@ class Host:
 
     async def hold(self, drivers):
         """Return the lease, and whether its client would start the tool."""
-        lease = await self.request("hold", Hold(port=PORT, client=hash_client_key("key"), drivers=drivers))
+        overrides = ("driver-resets",) if drivers == "keep" else ()
+        request = Hold(port=PORT, client=hash_client_key("key"), drivers=drivers, overrides=overrides)
+        lease = await self.request("hold", request)
         heartbeat = ClientHeartbeat(lease=lease, key="key", timeout_s=300.0)
         await self.bus.request("pcie.lab.fabric.operator.beat", heartbeat, HeartbeatReply, timeout_s=5.0)
         await asyncio.sleep(30)

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from typing import Final
 
 from holdfast.services.console.outcome import make_step_printer
-from holdfast.services.console.questions import add_risks
 from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.client import (
     CardState,
@@ -16,7 +15,6 @@ from holdfast.shared.client import (
     StepReport,
     StepResult,
     find_card,
-    list_power_risks,
 )
 from holdfast.shared.health.remedies import current_remedy_target
 from holdfast.shared.protocol.records import Verdict
@@ -31,11 +29,10 @@ async def ask_about_escalation(session: HostClient, device: str, *, wait_s: floa
     card = await find_card(session, device, wait_s=wait_s)
     kind = "" if card.identity is None else f" ({card.identity})"
     below = " with all devices below it" if card.is_switch else ""
-    question = (
+    return (
         f"Reset {card}{kind}{below}{session.remedy_target.on_host}, "
         "and cut the power of its slot if nothing milder helps?"
     )
-    return add_risks(question, await list_power_risks(session, card.port))
 
 
 async def make_escalator(

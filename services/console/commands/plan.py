@@ -22,7 +22,12 @@ from holdfast.shared.pcie import (
 )
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.fabric import Reaction, ReactionKind
-from holdfast.shared.recovery import PortControlOwners, armed_link_down_reactions, find_unmaskable_reaction_refusal
+from holdfast.shared.recovery import (
+    PortControlOwners,
+    armed_link_down_reactions,
+    describe_link_down_effect,
+    is_link_down_risk,
+)
 from holdfast.shared.terminal.options import JsonOption
 from holdfast.shared.terminal.output import print_json, print_status
 from holdfast.shared.terminal.rich_output import print_table
@@ -148,11 +153,14 @@ def _cxl_port_blocks_bus_reset(port: Function, image: ConfigImage) -> bool:
 
 
 def _hold_mask_coverage(reactions: tuple[Reaction, ...]) -> MaskCoverage:
-    refusal = find_unmaskable_reaction_refusal(reactions, ())
+    refusals = [
+        f"{item.description}. {describe_link_down_effect(item)}. To accept the risk, add --override {item.kind}"
+        for item in filter(is_link_down_risk, reactions)
+    ]
     return MaskCoverage(
         masked=tuple(reaction for reaction in reactions if not reaction.why),
         unmasked=tuple(reaction for reaction in reactions if reaction.why),
-        refused=None if refusal is None else refusal.message,
+        refused=". ".join(refusals) or None,
     )
 
 

@@ -31,8 +31,8 @@ def host(bench):
     "line",
     [
         "lease list",
-        "reset 01:00.0 --method BUS --subtree --override eth0 --wait 1m --timeout 2m --yes",
-        "reset 01:00.0 --method bus --domain --despite eth0 --wait 60 --yes",
+        "reset 01:00.0 --method BUS --subtree --override open --wait 1m --timeout 2m --yes",
+        "reset 01:00.0 --method bus --domain --despite open --wait 60 --yes",
         "power ON slot:1",
     ],
 )
@@ -93,8 +93,8 @@ async def test_events_are_selected_by_any_device_name(host):
     "terms",
     [
         {"accept": "device"},
-        {"accept": ["device,revision"], "override": "eth0", "disable_error_reporting": True},
-        {"despite": ["eth0"], "quiet_errors": True, "drivers": "keep"},
+        {"accept": ["device,revision"], "override": "open", "disable_error_reporting": True},
+        {"despite": ["open"], "quiet_errors": True, "drivers": "keep"},
     ],
 )
 async def test_hold_takes_strings_and_lists(bench, host, terms):

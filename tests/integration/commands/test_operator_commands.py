@@ -62,7 +62,7 @@ async def test_p2_breaking_a_recovery_with_a_hung_driver_exits_as_failed(
     await bench.inject("dpc", HUNG_PORT, reason="uncorrectable")
     started = await bench.wait_event(EventType.RECOVERY_STARTED, HUNG_PORT, since=since)
     assert started.lease is not None
-    code, out, err = await Cli(bench).run("lease", "break", started.lease, "--json")
+    code, out, err = await Cli(bench).run("lease", "break", started.lease, "--json", "--yes")
     assert code == ExitCode.FAILED, err
     assert json.loads(out)["verdicts"][HUNG_CARD] == "failed"
     await bench.inject("driver", HUNG_CARD, driver={"name": "nvme"})

@@ -5,8 +5,8 @@ from typing import Final
 
 import pytest
 
+from holdfast.services.fabric.hardware.no_kernel import NoKernel
 from holdfast.services.selftest import command
-from holdfast.services.selftest.simulator import SimulatorHost
 from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.client import HostClient
 from holdfast.shared.protocol.events import EventType
@@ -102,15 +102,13 @@ async def test_a_quarantine_that_the_test_causes_is_named_with_its_release(start
 
 
 async def test_it_does_not_ask_for_a_card_that_has_come_into_use(bench, monkeypatch):
-    uses = iter([()])
+    async def find_uses(_kernel, functions, **_options):
+        return (Use(function=max(functions), kind=UseKind.MOUNTED, name="/data"),)
 
-    async def find_uses(_host, functions):
-        return next(uses, (Use(function=functions[0], kind=UseKind.MOUNTED, name="/data"),))
-
-    monkeypatch.setattr(SimulatorHost, "find_uses", find_uses)
+    monkeypatch.setattr(NoKernel, "find_device_uses", find_uses)  # the check before the first step has found none
     since = bench.mark()
     _, _, steps = await selftest(bench, CARD, "--pull")
-    assert steps["pull"] == ("skipped", "in use: /data")
+    assert (steps["pull"][0], "--override /data" in steps["pull"][1]) == ("skipped", True)
     assert not bench.events(EventType.DEVICE_REMOVED, since=since)
 
 

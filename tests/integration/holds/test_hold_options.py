@@ -236,18 +236,14 @@ async def test_p7_kill_on_lease_loss_kills_command_when_one_port_is_lost(bench: 
     assert (await bench.leases()).leases == ()
 
 
-async def test_interrupted_wait_releases_the_ports_already_taken(bench: Bench, tmp_path: Path) -> None:
+async def test_hold_that_waits_for_one_port_takes_no_other(bench: Bench, tmp_path: Path) -> None:
     async with assert_kept(bench, PORT, resets=False), assert_kept(bench, OTHER, resets=False):
         first = await start_hold(bench, tmp_path, port=OTHER)
         second = await Cli(bench).start("hold", PORT, OTHER, "--wait", "600", "--", "touch", f"{tmp_path}/ran")
-
-        async def waits() -> bool | None:
-            return len((await bench.leases()).leases) > 1 or None
-
-        await bench.eventually(waits, "the second hold has one of its ports")
+        assert b"waiting" in await second.stderr.readline()
+        assert [str(item.port) for item in (await bench.leases()).leases] == [OTHER]
         second.terminate()
         assert (await wait_for_command(second))[0] == 128 + signal.SIGTERM
-        assert [str(item.port) for item in (await bench.leases()).leases] == [OTHER]
         (tmp_path / "finish").touch()
         assert (await wait_for_command(first))[0] == 0
     assert not (tmp_path / "ran").exists()

@@ -57,6 +57,6 @@ async def test_switching_its_slot_off_ends_the_failure_of_a_drive(mode, is_pulle
             if pulls:
                 rig.inject("remove", rig.seat.port)
             else:
-                await _set_power(rig.connect(), "off", rig.seat.port, as_json=False)
+                await _set_power(rig.connect(), "off", rig.seat.port, (), as_json=False)
             await asyncio.sleep(5)
         assert await rig.list_problems() == []

@@ -6,6 +6,7 @@ import pytest
 
 from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.pcie import Address
+from holdfast.shared.protocol.events import EventType
 from holdfast.shared.protocol.fabric import Mode, UseKind
 from holdfast.shared.protocol.requests import Accepted, Reset, ResetStep
 from tests.simulated import simulated
@@ -26,20 +27,18 @@ def seat_of(own, other, **slot):
 
 
 @pytest.mark.parametrize("pair", [(H100, NVSWITCH), (NVSWITCH, H100), (B200, B200)])
-async def test_peers_refuse_a_step_in_the_services_and_are_a_warning_otherwise(pair):
+async def test_peers_refuse_every_reset_and_a_power_off_but_not_the_hold_for_the_vendors_tool(pair):
     async with start_rig(seat_of(*pair, slot=POWERED), Mode.PROTECT) as rig:
         step = Reset(function=Address.parse(CARD), step=ResetStep.BUS_RESET, escalation="any")
         with pytest.raises(Failure, match="--override peers"):
             await rig.connect().call("reset", step, Accepted)
         assert (await rig.stack.run_cli("reset", CARD, "--escalate", "--yes"))[0] == ExitCode.POLICY
-        for command in (
-            "reset {} --dry-run",
-            "reset {} --yes",
-            "hold {} --drivers keep --dry-run",
-            "power off {} --yes",
-        ):
+        for command in ("reset {} --dry-run", "reset {} --yes", "power off {} --dry-run", "power off {} --yes"):
             code, _, err = await rig.stack.run_cli(*command.format(CARD).split())
-            assert (code, "NVLink" in err) == (0, True), (command, err)
+            assert (code, "NVLink" in err, "nvidia-smi --gpu-reset" in err) == (ExitCode.POLICY, True, True), err
+        assert not rig.bench.events(EventType.LEASE_MASKED)
+        assert (await rig.stack.run_cli("hold", CARD, "--drivers", "keep", "--dry-run"))[0] == 0
+        assert (await rig.stack.run_cli("reset", CARD, "--yes", "--override", "peers"))[0] == 0
 
 
 @pytest.mark.parametrize("slot", [{}, {"slot": {"number": 3}}, {"slot": POWERED}], ids=["fixed", "slot", "power"])
@@ -55,16 +54,21 @@ async def test_gpu_is_unbound_unasked_only_if_it_is_idle_and_has_no_peers(slot, 
         assert (counts[Address.parse(CARD)] - before, bool(await rig.list_problems())) == (rebinds, not rebinds)
 
 
-async def test_power_off_names_the_mount_and_the_other_half_of_the_card():
+async def test_power_off_is_refused_for_the_mount_and_the_other_half_of_the_card():
     serial = "00-11-22-33-44-55-66-77"
     async with start_rig(
         Seat(port(3, slot=POWERED) + card(3, serial=serial) + port(4) + card(4, serial=serial)), Mode.PROTECT
     ) as rig:
-        assert "same serial number" in (await rig.stack.run_cli("reset", CARD, "--escalate", "--dry-run"))[2]
+        plan = (await rig.stack.run_cli("reset", CARD, "--escalate", "--dry-run"))[1]
+        assert "--override other-half" in " ".join(plan.split())
         rig.add_use(kind=UseKind.MOUNTED, name="/data")
         for option in ("--dry-run", "--yes"):
             code, _, err = await rig.stack.run_cli("power", "off", CARD, option)
-            assert (code, "in use: /data" in err, "same serial number" in err) == (0, True, True), err
+            assert (code, "--override /data" in err, "--override other-half" in err) == (3, True, True), err
+        assert rig.is_powered
+        overrides = ("--override", "/data", "--override", "other-half")
+        assert (await rig.stack.run_cli("power", "off", CARD, "--yes", *overrides))[0] == 0
+        assert not rig.is_powered
 
 
 @pytest.mark.parametrize(

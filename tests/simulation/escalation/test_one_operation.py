@@ -35,7 +35,7 @@ async def test_second_escalation_is_refused_or_waits_and_then_resets_nothing(mod
         first = asyncio.create_task(rig.connect().reset(CARD, escalate=True))
         await asyncio.sleep(1)
         patient = asyncio.create_task(rig.connect().reset(CARD, escalate=True, wait_s=300))
-        with pytest.raises(Failure, match="another escalation") as refusal:
+        with pytest.raises(Failure, match="busy with an escalation by") as refusal:
             await rig.connect().reset(CARD, escalate=True)
         assert (refusal.value.code, (await first).exit_code) == (ExitCode.HELD, 0)
         assert ((await patient).steps, (await patient).verdicts) == ((), {CARD: "rebound"})
@@ -54,7 +54,7 @@ async def test_step_of_a_client_without_the_claim_is_refused():
     async with start_rig("power", Mode.GUARD) as rig:
         await claim(rig)
         step = Reset(function=Address.parse(CARD), step=ResetStep.BUS_RESET, escalation="of release 0.6.0")
-        with pytest.raises(Failure, match="another escalation"):
+        with pytest.raises(Failure, match="busy with an escalation by"):
             await rig.connect().call("reset", step, Accepted)
 
 

@@ -1,11 +1,12 @@
 """An escalation acts only on the card that was named, and only while nobody else has taken charge of its slot."""
 
 import asyncio
+from functools import partial
 
 import pytest
 
 from holdfast.services.machine.functions.hang import Cure
-from holdfast.shared.base.errors import ExitCode
+from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.protocol.events import EventType
 from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.protocol.requests import Accepted, BreakLease, Reset, ResetStep, SlotReport, SlotRequest
@@ -58,14 +59,19 @@ async def test_address_that_no_device_ever_had_is_not_found(address):
         assert ((await escalate(rig, address))[0], rig.steps) == (ExitCode.ABSENT, [])
 
 
-async def test_slot_that_is_switched_off_between_two_steps_stays_off():
+async def test_slot_is_not_switched_off_between_two_steps_and_no_step_switches_it_on_afterwards():
     async with start_rig("power", Mode.OWN) as rig:
         await rig.hang("driver", "slot_power")
         running = escalate(rig)
         await wait_for(lambda: rig.bench.events(EventType.RECOVERY_CLOSED))
-        await rig.connect().call("slot.power_off", SlotRequest(), SlotReport, port=rig.port.function.address)
-        code, _, err = await running
-        assert (code, "switched off on request" in err, len(list_reset_ports(rig))) == (ExitCode.ABSENT, True, 1), err
+        power_off = partial(
+            rig.connect().call, "slot.power_off", SlotRequest(), SlotReport, port=rig.port.function.address
+        )
+        with pytest.raises(Failure, match="busy with an escalation") as refusal:
+            await power_off()
+        assert (refusal.value.code, (await running)[0]) == (ExitCode.HELD, 0)
+        await power_off()
+        await asyncio.sleep(SETTLE_S)
 
         # The fabric has the last word, because a request may have waited behind the power-off.
         powered = []
@@ -97,11 +103,12 @@ async def test_reset_that_the_kernel_refuses_is_no_cure_for_a_card_that_shows_no
         assert (code, rig.steps.count(Cure.BUS_RESET)) == (ExitCode.OK, 1), out + err
 
 
-async def test_logs_show_the_power_cycle_and_a_mistyped_override_gets_a_warning():
+async def test_logs_show_the_power_cycle_and_a_mistyped_override_is_an_error():
     async with start_rig("power", Mode.OWN) as rig:
         await rig.hang("driver", "slot_power")
         code, _, err = await escalate(rig, CARD, "--override", "pears")
-        assert (code, "--override pears has no effect" in err) == (ExitCode.OK, True), err
+        assert (code, "--override pears matches no use" in err) == (ExitCode.USAGE, True), err
+        assert (await escalate(rig, CARD))[0] == ExitCode.OK
         _, out, _ = await rig.stack.run_cli("logs", CARD)
         assert 0 < out.index("slot power switched off") < out.index("slot power switched on")
         assert (await rig.stack.run_cli("timeline", CARD))[0] == ExitCode.OK

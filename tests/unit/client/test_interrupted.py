@@ -5,7 +5,7 @@ from typing import Any, cast
 
 import pytest
 
-from holdfast.shared.client import HoldClient, HoldOptions, RecoveryEventBuffer, Session
+from holdfast.shared.client import HoldClient, RecoveryEventBuffer, Session
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import LeaseRef, Message, Reason, make_refusal
 from holdfast.shared.protocol.fabric import LeaseList, RetiredLease
@@ -69,20 +69,4 @@ async def test_timeout_around_a_hold_raises_only_timeout_error(refuses: bool) ->
         async with asyncio.timeout(0.5):
             await make_hold_client(host).acquire([PORT])
     await asyncio.sleep(1)  # no leftover task may cancel this
-    assert not host.open
-
-
-async def test_hold_works_with_a_coordinator_that_refuses_the_command_and_its_exit_code() -> None:
-    class EarlyHost(SlowHost):
-        async def request(self, subject: str, message: Message, *_: Any, **_kwargs: Any) -> Message:
-            if getattr(message, "command", None) or getattr(message, "exit_code", None):
-                return make_refusal(Reason.MALFORMED, "unknown field")
-            return await super().request(subject, message)
-
-    host = EarlyHost()
-    client = make_hold_client(host)
-    client.join = client.wait_for_ack = lambda *_, **__: asyncio.sleep(0)
-    await client.acquire([PORT], HoldOptions(command="flash"))
-    assert host.open
-    await client.release(3)
     assert not host.open

@@ -12,6 +12,10 @@ from typing import Final
 
 import pytest
 
+from holdfast.services.fabric.ledger.state import FabricState
+from holdfast.services.fabric.rules.modes import find_mode_refusal
+from holdfast.shared.pcie import Address
+from holdfast.shared.protocol.fabric import Mode, Role
 from tests.unit.console.audit.audit_images import DRIVE, drive, port
 from tests.unit.console.sysfs_tree import add_function
 
@@ -314,6 +318,11 @@ def test_slurm_health_check_reports_its_own_failure(tmp_path: Path, programs: di
 HOLD: Final = 'while [ "$1" != -- ]; do printf "%s " "$1"; shift; done; shift; '
 
 
+OBSERVE_REFUSAL: Final = find_mode_refusal(
+    FabricState(mode=Mode.OBSERVE), Role.COORDINATOR, Address.parse("00:01.0")
+).message
+
+
 def start_gpu_reset(folder: Path, reset: str, gpus: str = "GPU-a", **programs: str) -> subprocess.Popen[str]:
     """Start the Job's command from values.yaml, with `folder` as both the host's root and the container's."""
     script = Path(
@@ -341,16 +350,24 @@ def test_a_gpu_reset_runs_once_under_a_hold_even_if_it_fails(tmp_path: Path, nam
 
 
 @pytest.mark.parametrize(
-    "programs", [{"holdfast": "exit 3"}, {"other": "true"}, {}], ids=["refused", "no command", "no package"]
+    "programs",
+    [{"holdfast": "exit 8"}, {"holdfast": f'echo "{OBSERVE_REFUSAL}"; exit 3'}, {"other": "true"}, {}],
+    ids=["unreachable", "mode observe", "no command", "no package"],
 )
 def test_a_gpu_is_reset_with_a_warning_if_there_is_no_hold(tmp_path: Path, programs: dict[str, str]) -> None:
     job = start_gpu_reset(tmp_path, "echo reset; exit 9", **programs)
     output, warning = job.communicate()
-    assert (job.returncode, output) == (9, "reset\n")
+    assert (job.returncode, output.splitlines()[-1]) == (9, "reset")
     assert "without a hold" in warning
 
 
-@pytest.mark.parametrize("holdfast", [f'{HOLD} exec "$@"', "exit 3"], ids=["held", "refused"])
+@pytest.mark.parametrize("code", [3, 4], ids=["in use", "held"])
+def test_no_gpu_is_reset_after_a_refusal(tmp_path: Path, code: int) -> None:
+    job = start_gpu_reset(tmp_path, "echo reset", holdfast=f"exit {code}")
+    assert (job.communicate()[0], job.returncode) == ("", code)
+
+
+@pytest.mark.parametrize("holdfast", [f'{HOLD} exec "$@"', "exit 8"], ids=["held", "unreachable"])
 def test_sigterm_reaches_the_gpu_reset(tmp_path: Path, holdfast: str) -> None:
     reset = "trap 'sleep 0.2; exit 9' TERM; echo running; for _ in $(seq 300); do sleep 0.1; done"
     job = start_gpu_reset(tmp_path, reset, holdfast=holdfast)

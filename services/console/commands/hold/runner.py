@@ -93,6 +93,7 @@ class HoldRunner:
             after=None if after is None else ["sh", "-c", after],
             max_s=self._max_s,
             detached_wait_s=self._detached_wait_s,
+            ports=[str(port) for port in self._client.leases.values()],
             kill_after_s=self._client.kill_timeout_s if self._client.kills_on_lease_loss else None,
             client_process_group=os.getpgrp(),
             inherited_sockets=None if sockets is None else (sockets.secret, *sockets.descriptors),
@@ -133,6 +134,17 @@ class HoldRunner:
             elif not self._pending_signal.done():
                 self._pending_signal.set_result(signal_number)
 
+    def _describe_wait(self, report: KeeperReport, tool: str, processes: str) -> str:
+        if report is KeeperReport.CARD_IN_USE:
+            return (
+                f"{processes} may be using the card, so the hold continues; to end it, stop that process or run "
+                "`holdfast lease break`"
+            )
+        return (
+            f"{tool} has exited but left {processes} running; the hold lasts until that exits, or "
+            f"{self._detached_wait_s:g} s if it is a daemon (--daemon-wait) that does not use the card"
+        )
+
     async def _on_report(
         self, keeper: KeeperProcess, report: KeeperReport, step: HoldStep, arguments: list[Any]
     ) -> None:
@@ -148,12 +160,8 @@ class HoldRunner:
                 self._step_process_group = arguments[0]
                 if self._pending_signal.done():
                     keeper.send_command(KeeperCommand.FORWARD_SIGNAL, self._take_pending_signal())
-            case KeeperReport.BACKGROUND_PROCESSES:
-                print_status(
-                    f"{name} has exited but left {_format_processes(arguments[0])} running; "
-                    "the hold lasts until that exits, or "
-                    f"{self._detached_wait_s:g} s if it is a daemon (--daemon-wait)"
-                )
+            case KeeperReport.BACKGROUND_PROCESSES | KeeperReport.CARD_IN_USE:
+                print_status(self._describe_wait(report, name, _format_processes(arguments[0])))
             case KeeperReport.BLOCKED_IN_KERNEL:
                 print_error(f"{name} was killed but is blocked in a system call; waiting until it exits")
             case KeeperReport.KILL_NOT_PERMITTED:

@@ -23,6 +23,7 @@ _INTERRUPTS: Final = r.MASKED_SLOT_ENABLES | r.SlotControl.HOTPLUG_INTERRUPT_ENA
 _HOLD_PARSER: Final = argparse.ArgumentParser()
 _HOLD_PARSER.add_argument("devices", nargs="+")
 _HOLD_PARSER.add_argument("--drivers")
+_HOLD_PARSER.add_argument("--override", default=())
 _HOLD_PARSER.add_argument("--accept", default=())
 
 

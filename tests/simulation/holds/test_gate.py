@@ -1,0 +1,113 @@
+"""Unused cards need no override, and a refusal changes nothing."""
+
+import asyncio
+import json
+
+import pytest
+
+from holdfast.shared.base.errors import ExitCode, Failure
+from holdfast.shared.client._claim import CardClaim
+from holdfast.shared.pcie import Address
+from holdfast.shared.protocol.events import EventType
+from holdfast.shared.protocol.fabric import Mode, Use, UseKind
+from tests.simulated import simulated
+from tests.topologies import card, port
+
+from .host import start_host
+from .shapes import Shape
+
+pytestmark = simulated()
+PORT, CARD = "0000:00:01.0", "0000:01:00.0"
+_H100_SXM, _RTX_3090, _L4 = 0x2330, 0x2204, 0x27B8
+
+
+def make_shape(count, driver, vendor, device, device_class):
+    fields = {"vendor": vendor, "device": device, "class": device_class, "flr": True}
+    slots = (
+        port(number, dpc=True, slot={"number": number, "power_controller": True}) + card(number, driver, **fields)
+        for number in range(1, count + 1)
+    )
+    return Shape("".join(slots), PORT, CARD)
+
+
+def make_gpus(count, device):
+    return make_shape(count, "nvidia", 0x10DE, device, 0x030200)
+
+
+_HARMLESS = {
+    "drive": make_shape(2, "nvme", 0x144D, 0xA824, 0x010802),
+    "NIC": make_shape(2, "ice", 0x8086, 0x1592, 0x020000),
+    "FPGA": make_shape(2, "xclmgmt", 0x10EE, 0x5004, 0x120000),
+    "single GPU": make_gpus(1, _H100_SXM),
+    "GPUs without a bridge connector": make_gpus(2, _L4),
+}
+
+
+async def do_nothing():
+    pass
+
+
+@pytest.mark.parametrize("kind", _HARMLESS)
+async def test_an_unused_card_is_held_reset_and_switched_off_without_an_override(kind):
+    async with start_host(_HARMLESS[kind], Mode.PROTECT) as host:
+        for drivers in ("keep", "unbind"):
+            result = await host.hold([CARD, "--drivers", drivers], do_nothing)
+            assert result.exit_code == 0, result.output
+        for command in (("reset",), ("reset", "--method", "bus"), ("power", "off")):
+            result = await host.run(*command, CARD, "--yes")
+            assert result.exit_code == 0, result.output
+        assert not host.find(PORT).port.slot.is_powered
+
+
+@pytest.mark.parametrize("device", [_H100_SXM, _RTX_3090], ids=["modules", "cards with a bridge connector"])
+@pytest.mark.parametrize("command", ["reset", "power off"])
+async def test_a_gpu_that_may_be_linked_needs_the_override_that_the_refusal_names(device, command):
+    async with start_host(make_gpus(2, device), Mode.PROTECT) as host:
+        resets = host.find(CARD).config_space.reset_count
+        for option in ("--dry-run", "--yes"):
+            code, output = await host.run(*command.split(), CARD, option)
+            assert code == ExitCode.POLICY
+            assert "nvidia-smi --gpu-reset" in output
+            assert "--override peers" in output
+        assert (host.find(CARD).config_space.reset_count, host.list_readded()) == (resets, set())
+        code, output = await host.run(*command.split(), CARD, "--yes", "--override", "peers")
+        assert code == 0, output
+
+
+@pytest.mark.parametrize("target", ["0000:01:00.0", "0000:01:00.1"])
+@pytest.mark.parametrize("other", ["port", "virtual function"])
+async def test_one_function_of_a_card_whose_driver_resets_its_slot_is_reset_without_an_unbind_of_pciehp(target, other):
+    fields = {"vendor": 0x15B3, "device": 0x101D, "class": 0x020000, "flr": True}
+    if other == "port":
+        functions = card(1, "mlx5_core", **fields) + card("0000:01:00.1", "mlx5_core", **fields)
+    else:
+        functions = card(1, "mlx5_core", ari=True, sriov={"total": 2, "enabled": 2, "device": 0x101E}, **fields)
+    async with start_host(Shape(port(1, dpc=True, slot={"number": 1}) + functions, PORT, CARD), Mode.GUARD) as host:
+        plan = json.loads((await host.run("reset", target, "--dry-run", "--json")).output)
+        is_only_driver = (other, target) == ("virtual function", CARD)  # it is unbound before pciehp
+        assert (plan["method"], bool(plan["masked"]), plan.get("refused")) == ("kernel", is_only_driver, None)
+        if other == "port":  # the kernel model cannot reset virtual functions
+            resets = host.find(target).config_space.reset_count
+            assert (await host.run("reset", target, "--yes")).exit_code == 0
+            assert host.find(target).config_space.reset_count == resets + 1
+            assert not host.bench.events(EventType.LEASE_MASKED)
+
+
+async def test_a_hold_that_is_refused_at_its_second_device_has_not_unbound_the_first():
+    async with start_host(_HARMLESS["drive"], Mode.PROTECT) as host:
+        host.kernel.uses.append(Use(function=Address.parse("02:00.0"), kind=UseKind.MOUNTED, name="/data"))
+        binds = dict(host.devices.bind_count_by_address)
+        with pytest.raises(Failure, match="--override /data"):
+            await host.hold([CARD, "02:00.0", "--drivers", "unbind"], do_nothing)
+        await asyncio.sleep(20)
+        assert host.devices.bind_count_by_address == binds
+
+
+async def test_an_escalation_keeps_its_card_between_two_steps_after_a_restart_of_the_fabric():
+    async with start_host(_HARMLESS["drive"], Mode.PROTECT) as host:
+        async with CardClaim(host.connect(), Address.parse(PORT), 0, has_begun=lambda: True):
+            host.stack.kill("fabric")
+            await host.stack.restart("fabric")
+            await asyncio.sleep(20)
+            assert (await host.run("power", "off", CARD, "--yes")).exit_code == ExitCode.HELD
+        assert (await host.run("power", "off", CARD, "--yes")).exit_code == 0

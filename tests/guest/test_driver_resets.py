@@ -12,6 +12,7 @@ from contextlib import contextmanager
 import pytest
 
 import holdfast as api
+from holdfast.shared.base.errors import ExitCode
 from holdfast.shared.protocol.fabric import Mode
 
 from .holdfast import run_holdfast
@@ -20,7 +21,7 @@ from .links import MODULES, LinkPorts, load_modules, set_parameters
 ROUNDS = int(os.environ.get("ROUNDS", "20"))
 MAX_COLLISIONS = max(2, ROUNDS // 50)
 pytestmark = [pytest.mark.long_guest, pytest.mark.timeout(600 + 30 * ROUNDS)]
-PORT, CARD, OTHER_CARD = "0000:00:08.0", "0000:01:00.0", "0000:02:00.0"
+PORT, OTHER_PORT, CARD, OTHER_CARD = "0000:00:08.0", "0000:00:09.0", "0000:01:00.0", "0000:02:00.0"
 DEVICES = (
     "pcie-root-port,id=slot1,addr=0x8,chassis=1,slot=1",
     "i6300esb,bus=slot1",
@@ -66,11 +67,11 @@ def guard(guest, nats_server, tmp_path_factory):
         running.kill("fabric")
 
 
-def hold_repeatedly(running, drivers):
+def hold_repeatedly(running, drivers, *overrides):
     async def run():
         async with api.connect(url=running.url, host=running.host) as host:
             for _ in range(ROUNDS):
-                async with host.hold(PORT, drivers=drivers, wait_s=60) as lease:
+                async with host.hold(PORT, drivers=drivers, wait_s=60, override=overrides) as lease:
                     pass
                 outcomes[lease.outcomes[CARD]] += 1
 
@@ -106,9 +107,17 @@ class TestGuard:
 
     def test_a_driver_that_stays_bound_rarely_collides(self, guest, guard):
         with counting(guest, "--drivers keep") as counts:
-            outcomes = hold_repeatedly(guard, "keep")
+            outcomes = hold_repeatedly(guard, "keep", "driver-resets")
         print(outcomes)  # noqa: T201
         assert counts["use_after_free"] <= MAX_COLLISIONS
+
+
+def test_its_slot_stays_with_pciehp_by_default(guest, nats_server, tmp_path):
+    with run_holdfast(guest, nats_server, Mode.PROTECT, "default", tmp_path) as running:
+        running.wait_for_slots(OTHER_PORT)
+        assert PORT in guest.pciehp_ports()
+        assert f"HOLDFAST_OVERRIDE={PORT}=driver-resets" in " ".join(running.run("doctor")[1].split())
+        assert running.run("hold", CARD, "--drivers", "keep", "--", "true")[0] == ExitCode.POLICY
 
 
 def test_a_takeover_rarely_collides(guest, nats_server, tmp_path):
@@ -116,8 +125,9 @@ def test_a_takeover_rarely_collides(guest, nats_server, tmp_path):
     bind = (
         f"{{ dd bs=1 skip=255 count=0; read -r _; echo {SERVICE} > {PCIEHP}/bind; }} < {config}"  # between two resets
     )
+    settings = {"HOLDFAST_OVERRIDE": f"{PORT}=driver-resets"}
     with (
-        run_holdfast(guest, nats_server, Mode.PROTECT, "protect", tmp_path, (PORT,)),
+        run_holdfast(guest, nats_server, Mode.PROTECT, "protect", tmp_path, (PORT,), settings),
         counting(guest, "takeovers") as counts,
     ):
         for _ in range(ROUNDS):

@@ -1,7 +1,7 @@
 """Run random events on the test server with Linux alone and in mode protect.
 
-The exit code is 1 if protect ends worse. A sequence that does is shrunk, and saved beside the logs. Give such files as
-arguments to replay them.
+Then reset and swap a mounted drive (`drive_data`). The exit code is 1 if protect ends worse.
+A sequence that does is shrunk, and saved beside the logs. Give such files as arguments to replay them.
 """
 
 import argparse
@@ -17,6 +17,7 @@ from tests.guest.packages import UnavailableError
 from tests.guest.recovery.command import argument_parser, report
 
 from .campaign import Campaign
+from .drive_data import compare_drive_data
 from .sequences import Sequence, generate
 
 
@@ -38,9 +39,10 @@ def _parse_options() -> argparse.Namespace:
     parser.add_argument("--only", type=int, nargs="+", metavar="SEED", help="run these seeds instead of a range")
     parser.add_argument("--native", action="store_true", help="native DPC and AER in place of EDR and GHES")
     parser.add_argument("--no-shrink", action="store_true", help="save the sequences as they are")
+    parser.add_argument("--drive-seeds", type=int, default=1, help="runs of the mounted drive (default: %(default)s)")
     options = parser.parse_args()
-    if min(options.seeds, options.at_once) < 1:
-        parser.error("--seeds and --at-once must be at least 1")
+    if options.at_once < 1 or min(options.seeds, options.drive_seeds) < 0:
+        parser.error("--at-once must be at least 1, and a number of seeds at least 0")
     return options
 
 
@@ -64,10 +66,15 @@ def main() -> None:
                 shortest = sequence if options.no_shrink else campaign.shrink(sequence)
                 (file := directory / f"seed-{sequence.seed}.json").write_bytes(msgspec.json.encode(shortest))
                 report(f"saved {file}: {shortest}")
+        harmful = []
+        for seed in range(options.drive_seeds) if not (options.files or options.only) else ():
+            harmful += compare_drive_data(Kernel(options.kernel), directory, options.first_seed + seed, report)
     except UnavailableError as missing:
         sys.exit(str(missing))
     report(f"{len(found)} of {len(sequences)} sequences ended worse in mode protect than with Linux alone")
-    sys.exit(bool(found))
+    for case in harmful:
+        report(f"WORSE: {case} harms data that Linux alone keeps")
+    sys.exit(bool(found or harmful))
 
 
 if __name__ == "__main__":

@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from holdfast.shared.base.errors import ExitCode
+from tests.guest.holdfast import Holdfast
 from tests.guest.server.layout import PROTECTED_SLOTS, Card, Slot
 from tests.guest.server.programs import mdadm_command
 
@@ -26,7 +27,7 @@ _REPAIR_WAIT_S: Final = 15.0
 _MAX_REPAIRS: Final = 2
 _LONGEST_CANCEL_S: Final = 1.5
 _MALFORMED_TLP: Final = 0x40000
-_HOLD_OPTIONS: Final = ("--drivers", "keep", *(f"--override={use}" for use in ("member", "network", "open", "claimed")))
+_USES: Final = ("member", "network", "open", "claimed", "settings")
 
 
 class SlotLostError(OSError):
@@ -145,7 +146,7 @@ class Player:
             self._drop_link(length_s)
             return
         try:
-            with self._bed.hold_lock, holdfast.hold(self._slot.port, *_HOLD_OPTIONS) as hold:
+            with self._bed.hold_lock, holdfast.hold(self._slot.port, *self._list_hold_options(holdfast)) as hold:
                 started = time.monotonic()
                 self._drop_link(length_s)
                 time.sleep(0.2)  # a tool waits for its card
@@ -157,6 +158,12 @@ class Player:
             if hold.code == ExitCode.UNREACHABLE:  # its client has stopped waiting
                 self._end_hung_hold()
         self._held_s += time.monotonic() - started
+
+    def _list_hold_options(self, holdfast: Holdfast) -> list[str]:
+        """Override the uses that the card has now. Any other override would be an error."""
+        options = ["--drivers=keep", *(f"--override={use}" for use in _USES)]
+        _, output = holdfast.run("hold", self._slot.port, "--dry-run", *options)
+        return [option for option in options if f"{option.replace('=', ' ')} " not in output]
 
     def _end_hung_hold(self) -> None:
         """Count the hold as a finding, and break it. Its mask would otherwise spoil the slot's next sequences."""

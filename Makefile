@@ -29,7 +29,8 @@ test-system: setup
 		docker-compose,docker=docker-compose rpmbuild=rpm rpmlint=rpmlint lintian=lintian
 	$(BIN)/pytest --tier system -n 4 --dist loadfile --no-loadscope-reorder
 
-LONE_GUESTS := tests/guest/test_server.py tests/guest/test_differential.py tests/guest/test_system_disk.py
+LONE_GUESTS := tests/guest/test_server.py tests/guest/test_differential.py tests/guest/test_system_disk.py \
+	tests/guest/test_drive_data.py
 
 # A real Linux kernel with hotplug slots, emulated by QEMU; GUEST_KERNEL=7.3 selects another. GUEST_TESTS=short: as in CI.
 test-guest: setup

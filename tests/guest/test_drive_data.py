@@ -9,6 +9,7 @@ import pytest
 from holdfast.shared.base.errors import ExitCode
 
 from .differential.drive_data import BAYS, PINS, PLAIN, PRESENCES, Harm, boot_drive_bed
+from .kernels import Kernel
 from .packages import UnavailableError
 
 pytestmark = pytest.mark.timeout(900)
@@ -16,8 +17,9 @@ repeated = pytest.mark.parametrize("_round", range(int(os.environ.get("ROUNDS", 
 
 
 @pytest.fixture(scope="module")
-def drives(kernel, tmp_path_factory):
+def drives(tmp_path_factory):
     try:
+        kernel = Kernel(os.environ.get("GUEST_KERNEL", "6.12"))
         with boot_drive_bed(kernel, tmp_path_factory.mktemp("drives")) as bed, bed.protected():
             yield bed
     except UnavailableError as missing:
@@ -141,4 +143,8 @@ def test_a_suspend_waits_for_pciehp_and_a_read_of_its_file_does_not(drives):
 
 
 def test_a_drive_that_is_swapped_during_a_suspend_gets_no_write(drives):
-    assert drives.swap_in_suspend() == Harm()
+    harm = drives.swap_in_suspend()
+    assert '"failures": 20' in drives.guest.console_log(), "the old file system was not cut off"
+    # Before Linux 6.11, pciehp compares no card, so only the fabric ends the writes.
+    if drives.kernel.version not in {"5.10", "6.1"}:
+        assert harm == Harm()

@@ -116,6 +116,7 @@ class LinuxKernel:
         self._system_disks = SystemDisks(files, files.root / ledger.absolute().relative_to("/"))
         self._leased_slots: frozenset[Address] = frozenset()
         self._suspend_count_by_slot: dict[Address, str] = {}  # at the last unbind of pciehp
+        self._slots_lent_for_suspend: set[Address] = set()
         self._watched_slots: Mapping[Address, Collection[Function]] = {}
         self._progress = ServiceProgress()
         self._slots_with_kept_card: set[Address] = set()
@@ -166,7 +167,9 @@ class LinuxKernel:
         if PortService.HOTPLUG not in read_services(self._files, port, bound=True):
             return
         name = self._slot_names.record(port)
-        self._suspend_count_by_slot[port] = read_attribute(self._files.root / _SUSPEND_COUNT_FILE)
+        if port not in self._slots_lent_for_suspend:
+            self._suspend_count_by_slot[port] = read_attribute(self._files.root / _SUSPEND_COUNT_FILE)
+        self._slots_lent_for_suspend.discard(port)
         self._have_names_changed = True  # the watchdog needs the order of the names
         try:
             await preserve_interface_names(self._files, port, name)
@@ -346,8 +349,16 @@ class LinuxKernel:
         self._slot_names.set_writable(port, is_writable=False)
 
     async def watch_suspends(self, preparing: SuspendPreparation) -> None:
-        """Run each suspend of the host inside `preparing`, until cancelled."""
-        await watch_suspends(self._files.root, preparing)
+        """Run each suspend of the host inside `preparing`, until cancelled.
+
+        Before Linux 6.11, pciehp compares no card at the resume. So the suspend still counts at the next takeover.
+        """
+
+        def prepare() -> contextlib.AbstractAsyncContextManager[bool]:
+            self._slots_lent_for_suspend.update(self._watched_slots)
+            return preparing()
+
+        await watch_suspends(self._files.root, prepare)
 
     def has_resumed_since_unbind(self, port: Address) -> bool:
         """Return whether the host has been suspended since pciehp was last unbound from a slot."""

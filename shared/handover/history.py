@@ -181,7 +181,7 @@ class CardHistory(NamedTuple):
             absence = absence._replace(empty_releases=0)
         if self.outage.was_held_by_software:  # rule 8
             reading = reading._replace(kind=CardKind.ACCELERATOR)
-        hold = self._extend_hold(reading, gap_s, grace_s, is_stall=is_stall)
+        hold = self._extend_hold(reading, max(now - self.read_at, 0.0), grace_s, is_stall=is_stall)  # rule 9
         conditions = self._describe(reading, absence)._replace(swap=self._find_swap(reading, hold, is_stall=is_stall))
         row = CARD_TABLE.evaluate(conditions)
 

@@ -27,7 +27,7 @@ A row describes one reading. These rules are about a series of readings, and `Ca
    that does that may also restore the card.
 9. At the end of a recovery, the old driver resumes its writes on whichever drive is in the slot. nvme does so before a
    reader in user space has compared the identity. So only the port can give `SwapEvidence`. The watchdog reads it every
-   `ABSENT_POLL_S`, and acts without any delay or wait.
+   `ABSENT_POLL_S`, and acts without any delay or wait. A stall counts in full here, because the recovery does not wait.
 
 Decisions outside the tables
 ----------------------------

@@ -111,3 +111,32 @@ async def test_an_escalation_keeps_its_card_between_two_steps_after_a_restart_of
             await asyncio.sleep(20)
             assert (await host.run("power", "off", CARD, "--yes")).exit_code == ExitCode.HELD
         assert (await host.run("power", "off", CARD, "--yes")).exit_code == 0
+
+
+async def test_an_escalation_does_not_take_a_held_card_for_a_dead_one():
+    async with start_host(_HARMLESS["drive"], Mode.PROTECT) as host:
+        escalate = ("reset", CARD, "--escalate")
+        patient = []
+
+        async def tool():
+            for option in ("--dry-run", "--yes"):
+                code, output = await host.run(*escalate, option)
+                assert (code, "does not respond" in output) == (ExitCode.HELD, False), output
+            patient.append(asyncio.create_task(host.run(*escalate, "--yes", "--wait", "60")))
+            await asyncio.sleep(5)
+
+        assert (await host.hold([CARD, "--drivers", "keep"], tool)).exit_code == 0
+        code, output = await patient[0]
+        assert (code, "does not respond" in output, "bus reset" in output) == (0, False, False), output
+
+
+async def test_the_dry_run_of_a_power_on_under_a_hold_is_refused_like_the_real_run():
+    async with start_host(_HARMLESS["drive"], Mode.PROTECT) as host:
+        assert (await host.run("power", "off", PORT, "--yes")).exit_code == 0
+
+        async def tool():
+            for option in ("--dry-run", "--yes"):
+                code, output = await host.run("power", "on", PORT, option)
+                assert code == ExitCode.HELD, output
+
+        assert (await host.hold([PORT], tool)).exit_code == 0

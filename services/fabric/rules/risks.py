@@ -151,7 +151,7 @@ def _list_peer_risks(topology: Topology, port: Address, affected: Collection[Add
     for function in own:
         if (link := find_peer_link(function.identity, others)) is not None:
             hold = ("holdfast", "hold", *map(str, (function.address, *link.peers)), "--drivers", "keep", "--")
-            advice = f"Stop all GPU jobs, and reset the GPUs together with `{shlex.join((*hold, *link.tool))}`"
+            advice = f"Stop all GPU jobs. To reset the GPUs together, run `{shlex.join((*hold, *link.tool))}`"
             yield Risk(RiskKind.PEERS, f"{function.address}: {link.risk}", function.address in affected, advice=advice)
 
 
@@ -162,7 +162,7 @@ def _list_other_halves(topology: Topology, port: Address, intent: Intent) -> Ite
             why = (
                 f"{half} has the same serial number as the card below {port}, so it may also lose power with that slot"
             )
-            yield Risk(RiskKind.OTHER_HALF, why, intent.cuts_power, advice=f"Stop using {half} first")
+            yield Risk(RiskKind.OTHER_HALF, why, intent.cuts_power, advice=f"Make sure that nothing uses {half}")
 
 
 # --- The card and its port ---
@@ -195,6 +195,8 @@ async def _find_driver_reset_risks(state: FabricState, request: Open, port: Addr
     colliding = await find_colliding_drivers(state, request, port)
     # Whether pciehp has the slot at this moment must not decide whether the override matches.
     is_overridden = RiskKind.DRIVER_RESETS in request.overrides
+    if is_overridden and not state.topology.has_kernel:  # a recipe for a real host must run there too
+        return [Risk(RiskKind.DRIVER_RESETS, "the simulator's drivers reset no slot", applies=False)]
     drivers = await find_known_resetting_drivers(state.topology, port) if is_overridden else colliding
     advice = "If the tool works without the driver, use --drivers unbind" if request.priority is Priority.HOLD else ""
     return [Risk(RiskKind.DRIVER_RESETS, item.description, item in colliding, advice=advice) for item in drivers]

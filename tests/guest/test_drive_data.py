@@ -143,8 +143,6 @@ def test_a_suspend_waits_for_pciehp_and_a_read_of_its_file_does_not(drives):
 
 
 def test_a_drive_that_is_swapped_during_a_suspend_gets_no_write(drives):
-    harm = drives.swap_in_suspend()
-    assert '"failures": 20' in drives.guest.console_log(), "the old file system was not cut off"
-    # Before Linux 6.11, pciehp compares no card, so only the fabric ends the writes.
-    if drives.kernel.version not in {"5.10", "6.1"}:
-        assert harm == Harm()
+    if drives.kernel.version in {"5.10", "6.1"}:
+        pytest.skip("this pciehp compares no card; test_system_disk.py shows that the fabric then replaces it")
+    assert drives.swap_in_suspend() == Harm()

@@ -160,8 +160,7 @@ class DriveBed:
         guest.start(f"exec {_WRITER} block /mnt/data > /run/writer.json")
         guest.run("until [ -e /run/writer.ready ]; do sleep 0.2; done")
         script = f"""cd /run; exec > /dev/ttyS0 2>&1; printf {actions!r} > /sys/module/while_asleep/parameters/actions
-            echo platform > /sys/power/pm_test; echo freeze > /sys/power/state
-            for _ in $(./busybox seq 30); do [ -s writer.json ] || ./busybox sleep 1; done; : > writer.stop
+            echo platform > /sys/power/pm_test; echo freeze > /sys/power/state; ./busybox sleep 3; : > writer.stop
             until [ -s writer.json ]; do ./busybox sleep 1; done
             ./busybox dmesg | ./busybox grep 'while_asleep.*swap'; ./busybox cat writer.json; echo resumed"""
         guest.start('exec /run/busybox sh -c "$SCRIPT"', SCRIPT=script)

@@ -48,7 +48,6 @@ GROUPS: Final[dict[str, str]] = _COMMANDS_FILE_CONTENT["groups"]
 HELP_SECTIONS: Final[dict[str, list[str]]] = _COMMANDS_FILE_CONTENT["sections"]
 EXAMPLES: Final[dict[str, list[str]]] = _COMMANDS_FILE_CONTENT["examples"]
 DEVELOPMENT_COMMANDS: Final[list[str]] = _COMMANDS_FILE_CONTENT["development"]
-_ALIASES: Final[dict[str, str]] = _COMMANDS_FILE_CONTENT["aliases"]
 _CREDENTIAL_FIELD_BY_OPTION: Final = {"credential": "seed_file", "ca": "ca_file", "tls": "tls"}
 _SHARED_FLAGS: Final = frozenset({"--json", "--verbose", "--yes", "-y", "--dry-run", "--local"})
 _SHARED_OPTIONS_WITH_VALUE: Final = frozenset({"--nats", "--host", "--timeout", "--credential", "--ca", "--tls"})
@@ -60,8 +59,7 @@ def get_examples(context: Any) -> list[str]:
     while context.parent is not None:
         words.append(context.command.name)
         context = context.parent
-    name = " ".join(reversed(words))
-    return EXAMPLES.get(_ALIASES.get(name, name), [])
+    return EXAMPLES.get(" ".join(reversed(words)), [])
 
 
 class LoadedCliCommand(click.Command):
@@ -176,15 +174,12 @@ class RootCommand(CommandGroup):
     def __init__(self, **settings: Any) -> None:
         super().__init__(**settings)
         groups = {name: CommandGroup(name=name, help=summary, no_args_is_help=True) for name, summary in GROUPS.items()}
-        for name in (*COMMANDS, *_ALIASES):
-            import_path, summary = COMMANDS[_ALIASES.get(name, name)]
+        for name, (import_path, summary) in COMMANDS.items():
             first, _, second = name.partition(" ")
             if second:
                 self.add_command(groups[first])
             groups.get(first, self).add_command(
-                LazyCommand(
-                    second or first, import_path, summary, hidden=name in _ALIASES or name in DEVELOPMENT_COMMANDS
-                )
+                LazyCommand(second or first, import_path, summary, hidden=name in DEVELOPMENT_COMMANDS)
             )
 
     def format_options(self, ctx: Any, formatter: Any) -> None:

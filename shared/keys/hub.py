@@ -28,7 +28,7 @@ from typing import Any, Final
 
 import msgspec
 
-from holdfast.shared.protocol import nats_names, permissions, subjects
+from holdfast.shared.protocol import permissions, subjects
 from holdfast.shared.protocol.permissions import Permissions
 from holdfast.shared.protocol.routes import HUMAN_USERS, ROUTES, User
 from holdfast.shared.runtime import new_seed, public_key
@@ -167,13 +167,13 @@ def _list_host_requests(role: User, host: str) -> Iterator[str]:
             subject = permissions.fill_subject(route, host, "*")
             yield subjects.relayed(host, subject) if subject == link.LOG_LEVEL_SUBJECT else subject
     yield subjects.relayed(host, link.PING_SUBJECT)
-    yield from (f"{nats_names.jetstream_api(host)}.{api}" for api in link.RECORD_READ_API)
+    yield from (f"{subjects.jetstream_api(host)}.{api}" for api in link.RECORD_READ_API)
 
 
 def _render_accounts(hub: Hub, people: Mapping[str, str]) -> dict[str, Any]:
     operator, viewer = (set(_list_host_requests(role, "*")) for role in (User.OPERATOR, User.VIEWER))
     events = permissions.build_account_exports().event_subjects
-    sources = (f"{nats_names.jetstream_api('*')}.{link.SOURCE_API}", _FLOW_CONTROL_SUBJECTS)
+    sources = (f"{subjects.jetstream_api('*')}.{link.SOURCE_API}", _FLOW_CONTROL_SUBJECTS)
     sourced = f"{_SOURCED_PREFIX}.>"
     summaries = subjects.summary("*")
     last_summaries = f"{_STREAM_READ_API}.{subjects.SUMMARY_STREAM_NAME}.{summaries}"
@@ -215,7 +215,7 @@ def _render_accounts(hub: Hub, people: Mapping[str, str]) -> dict[str, Any]:
 
 
 def _render_inbox_account(hub: Hub, host: str) -> dict[str, Any]:
-    source = (f"{nats_names.jetstream_api(host)}.{link.SOURCE_API}", _FLOW_CONTROL_SUBJECTS)
+    source = (f"{subjects.jetstream_api(host)}.{link.SOURCE_API}", _FLOW_CONTROL_SUBJECTS)
     return {
         "jetstream": "enabled",
         "users": [{"nkey": public_key(hub.derive_seed(inbox_name(host)))}],
@@ -283,7 +283,7 @@ def _render_link_user(hub: Hub, host: str) -> dict[str, Any]:
     requests = {subject for role in HUMAN_USERS for subject in _list_host_requests(role, host)}
     granted = Permissions(
         publish=(f"pcie.{host}.>", f"{_SOURCED_PREFIX}.{host}.>", *_REPLY_SUBJECTS),
-        subscribe=(*sorted(requests), f"{nats_names.jetstream_api(host)}.{link.SOURCE_API}", _FLOW_CONTROL_SUBJECTS),
+        subscribe=(*sorted(requests), f"{subjects.jetstream_api(host)}.{link.SOURCE_API}", _FLOW_CONTROL_SUBJECTS),
     )
     return users.render_user(public_key(hub.derive_seed("link", host)), granted) | {
         "allowed_connection_types": ["LEAFNODE"]
@@ -293,7 +293,7 @@ def _render_link_user(hub: Hub, host: str) -> dict[str, Any]:
 def _render_check_user(hub: Hub, host: str) -> dict[str, Any]:
     key = public_key(hub.derive_seed("check", host))
     granted = Permissions(
-        publish=(last_summary_subject(host), subjects.summary(host)), subscribe=(f"{nats_names.inbox_prefix(key)}.>",)
+        publish=(last_summary_subject(host), subjects.summary(host)), subscribe=(f"{subjects.inbox_prefix(key)}.>",)
     )
     return users.render_user(key, granted) | {"allowed_connection_types": ["STANDARD"]}
 
@@ -306,7 +306,7 @@ def build_inbox_config(hub: Hub, host: str, first_sequence: int) -> dict[str, An
     """Return the configuration of an inbox. `first_sequence`: in the host's stream, while the inbox is empty."""
     source = {
         "name": subjects.EVENT_STREAM_NAME,
-        "external": {"api": nats_names.jetstream_api(host), "deliver": f"{_SOURCED_PREFIX}.{host}"},
+        "external": {"api": subjects.jetstream_api(host), "deliver": f"{_SOURCED_PREFIX}.{host}"},
         "opt_start_seq": first_sequence,
         # The subject of a sourced message is not checked against the link's permissions.
         "subject_transforms": [{"src": "pcie.*.>", "dest": f"pcie.{host}.>"}],
@@ -336,7 +336,7 @@ def build_stream_configs(hub: Hub) -> dict[str, dict[str, Any]]:
     ]
     events = {
         "name": subjects.EVENT_STREAM_NAME,
-        "metadata": {nats_names.HUB_METADATA_KEY: "1", SHARE_METADATA_KEY: str(hub.share_bytes)},
+        "metadata": {subjects.HUB_METADATA_KEY: "1", SHARE_METADATA_KEY: str(hub.share_bytes)},
         "sources": sources,
         "max_bytes": hub.history_gb * BYTES_PER_GB,
         "max_age": hub.history_days * NANOSECONDS_PER_DAY,

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import msgspec
 
-from holdfast.shared.protocol import nats_names, permissions, subjects
+from holdfast.shared.protocol import permissions, subjects
 
 from .formats import FORMAT
 
@@ -90,7 +90,7 @@ class HubLink(msgspec.Struct, frozen=True, kw_only=True):
         """The subjects that name this host on the hub, each with its meaning on the host."""
         host = self.credential.host
         return {
-            **{f"{nats_names.jetstream_api(host)}.{api}": f"$JS.API.{api}" for api in (*RECORD_READ_API, SOURCE_API)},
+            **{f"{subjects.jetstream_api(host)}.{api}": f"$JS.API.{api}" for api in (*RECORD_READ_API, SOURCE_API)},
             subjects.relayed(host, PING_SUBJECT): PING_SUBJECT.replace("*", "$1"),
             subjects.relayed(host, LOG_LEVEL_SUBJECT): subjects.log_level("$1", "$2"),
         }

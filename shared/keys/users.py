@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from holdfast.shared.protocol import nats_names, permissions, subjects
+from holdfast.shared.protocol import permissions, subjects
 from holdfast.shared.protocol.hub_link import STATE_SUBJECT, STATISTICS_API
 from holdfast.shared.protocol.permissions import Permissions
 from holdfast.shared.protocol.routes import SERVICE_USERS, User
@@ -23,7 +23,7 @@ _USERS_CONFIG_HEADER: Final = """\
 # account to the services, and under systemd or in a container the server reads a copy of this file.
 """
 _ACCOUNT_BY_SHARED_USER: Final = {
-    User.OPERATOR: nats_names.OPERATORS_ACCOUNT,
+    User.OPERATOR: subjects.OPERATORS_ACCOUNT,
     User.VIEWER: permissions.VIEWERS_ACCOUNT,
     User.MONITOR: permissions.MONITOR_ACCOUNT,
 }
@@ -88,11 +88,9 @@ def list_users(hosts: Iterable[str], key_names: Iterable[str] = ()) -> dict[str,
 def get_permissions(name: str, hosts: Iterable[str], public_keys: Mapping[str, str]) -> Permissions:
     """Return the permissions of the user with this key name. `public_keys` is keyed like `list_users`."""
     user, user_hosts = list_users(hosts, public_keys)[name]
-    inboxes = [
-        (role, nats_names.inbox_prefix(public_keys[other])) for other, (role, _) in list_users(user_hosts).items()
-    ]
+    inboxes = [(role, subjects.inbox_prefix(public_keys[other])) for other, (role, _) in list_users(user_hosts).items()]
     granted = permissions.build_permissions(
-        user, user_hosts, own_inbox=nats_names.inbox_prefix(public_keys[name]), inboxes=inboxes
+        user, user_hosts, own_inbox=subjects.inbox_prefix(public_keys[name]), inboxes=inboxes
     )
     if user not in SERVICE_USERS:
         requests = tuple(sorted((*granted.publish, STATE_SUBJECT)))

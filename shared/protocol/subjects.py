@@ -1,4 +1,4 @@
-"""Build all NATS subjects and key-value keys. Only `nats_names` spells out others.
+"""Build all NATS subjects and key-value keys. No other module spells them out.
 
 A port or function appears as `Address.token`, its address with dashes. Callers may pass `*` or a placeholder for it,
 and for the host.
@@ -15,6 +15,7 @@ from .fabric import Role
 
 EVENT_STREAM_NAME: Final = "PCIE_FACTS"
 SUMMARY_STREAM_NAME: Final = "PCIE_HOSTS"  # only on a hub
+HUB_METADATA_KEY: Final = "holdfast_hub"  # in the metadata of a hub's event stream
 KV_BUCKET_NAME: Final = "PCIE"
 KV_SUBJECT_PREFIX: Final = f"$KV.{KV_BUCKET_NAME}."  # the subject of a record is this prefix and its key
 EVENT_CATEGORIES: Final = tuple(dict.fromkeys(event_type.partition(".")[0] for event_type in EventType))
@@ -22,10 +23,17 @@ EVENT_CATEGORIES: Final = tuple(dict.fromkeys(event_type.partition(".")[0] for e
 # `slot.status`.
 EVENT_SUBJECTS: Final = tuple(f"pcie.*.*.{event_type}" for event_type in EventType)
 ALL_SLOTS_WILDCARD: Final = "all"  # replaces the port in a request for the status of all slots
+INBOX_PREFIX: Final = "_INBOX"  # the default of the client library
+OPERATORS_ACCOUNT: Final = "PEOPLE"  # the NATS account of the shared operator key
 _URGENT_SEGMENT: Final = "urgent"
 _MATCH_CACHE_SIZE: Final = 16384  # pairs of a pattern and a subject
 _HOST_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
 _QUALIFIED_NAME_PATTERN: Final = re.compile(r"[\w-]+(\.[\w-]+)*\.[A-Za-z][\w-]*\.?")  # not an IP address
+
+
+def inbox_prefix(public_key: str) -> str:
+    """Return the inbox prefix of the user with this nkey. A credential reveals only its own prefix."""
+    return f"{INBOX_PREFIX}.{public_key}"
 
 
 @lru_cache(maxsize=_MATCH_CACHE_SIZE)
@@ -158,6 +166,11 @@ def summary(host: str) -> str:
 def relayed(host: str, subject: str) -> str:
     """Return the name on a hub of a subject that names no host. The host's own server maps it back."""
     return f"pcie.{host}.relay.{subject.removeprefix('$')}"
+
+
+def jetstream_api(host: str) -> str:
+    """Return the prefix under which a hub reaches the JetStream API of a host: that of a domain with its name."""
+    return f"$JS.{host}.API"
 
 
 def owner_key(host: str, service: str) -> str:

@@ -39,10 +39,10 @@ from ._tasks import (
     cancel_and_wait,
     run_uncancellable,
     run_until_stopped,
+    sleep_until_tick,
     start_tracked_task,
     wait_for_first,
 )
-from ._ticks import sleep_until_tick
 from .bus import (
     UNAUTHENTICATED_SERVER_WARNING,
     Bus,

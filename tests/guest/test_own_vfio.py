@@ -19,7 +19,7 @@ MODE: Final = Mode.OWN
 OWN: Final = (SLOT_1, SLOT_2)
 DEVICES: Final = ("intel-iommu", *SLOTS)
 PARAMETERS: Final = "intel_iommu=on iommu=pt"
-STATUS_COMMANDS: Final = ("status", "leases", "doctor")
+STATUS_COMMANDS: Final = ("status", "lease list", "doctor")
 
 
 @pytest.fixture
@@ -35,12 +35,12 @@ def program(guest: Guest, holdfast: Holdfast) -> Iterator[Process]:  # noqa: ARG
 
 def is_process_reported(holdfast: Holdfast, program: Process) -> bool:
     """Return whether every status command names the blocking process."""
-    return all(f"({program.pid})" in holdfast.run(command)[1] for command in STATUS_COMMANDS)
+    return all(f"({program.pid})" in holdfast.run(*command.split())[1] for command in STATUS_COMMANDS)
 
 
 def is_off(holdfast: Holdfast) -> bool:
     """Return whether the first slot is off and no kernel delay is reported."""
-    outputs = [holdfast.run(command)[1] for command in STATUS_COMMANDS]
+    outputs = [holdfast.run(*command.split())[1] for command in STATUS_COMMANDS]
     return f"{SLOT_1}  1     off" in outputs[0] and not any("the kernel has been busy" in output for output in outputs)
 
 

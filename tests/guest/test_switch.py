@@ -74,6 +74,6 @@ def test_p2_port_removed_during_a_hold_leaves_no_lease_and_is_reported(guest: Gu
         guest.eventually(lambda: CARDS[1] not in guest.functions(), "the removal of the switch")
 
     assert hold.code == ExitCode.ABSENT, hold.output
-    assert holdfast.run_json("leases") == []
+    assert holdfast.run_json("lease", "list") == []
     code, output = holdfast.run("doctor")
     assert code == 0, output

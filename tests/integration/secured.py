@@ -15,7 +15,7 @@ from nats.aio.msg import Msg
 from holdfast.services.laboratory.stack import nats_server
 from holdfast.shared.keys import store as _key_store
 from holdfast.shared.processes.process import ChildProcess
-from holdfast.shared.protocol import nats_names
+from holdfast.shared.protocol import subjects
 from holdfast.shared.runtime import public_key
 
 START_TIMEOUT_S: Final = 60.0
@@ -86,7 +86,7 @@ class SecuredServer:
     def inbox(self, user: str) -> str:
         """Return the inbox prefix of `user`."""
         assert self.keys is not None
-        return nats_names.inbox_prefix(public_key((self.keys / f"{user}.nk").read_bytes().strip()))
+        return subjects.inbox_prefix(public_key((self.keys / f"{user}.nk").read_bytes().strip()))
 
 
 class PlainClient:
@@ -149,7 +149,7 @@ async def connect_as(server: SecuredServer, user: str) -> AsyncIterator[PlainCli
 async def connect_to(url: str, keys: Path, user: str) -> AsyncIterator[PlainClient]:
     """Connect as one of the users of these keys."""
     seed = (keys / f"{user}.nk").read_bytes().strip()
-    connected = PlainClient(Client(), nats_names.inbox_prefix(public_key(seed)))
+    connected = PlainClient(Client(), subjects.inbox_prefix(public_key(seed)))
     await connected.client.connect(
         url,
         nkeys_seed_str=seed.decode(),

@@ -26,7 +26,7 @@ FAULTS = {
     HELD: ("functions", "link_up", CARD, {}),
 }
 _COMMANDS = (
-    "status", "hosts", "doctor", "audit", "topology", "leases", "quarantine list",
+    "status", "hosts", "doctor", "audit", "topology", "lease list", "quarantine list",
     f"reset {CARD} --dry-run", f"reset {CARD} --escalate --dry-run", f"hold {CARD} --dry-run",
 )  # fmt: skip
 _IDENTIFYING_KEYS = ("name", "component", "function", "address", "port", "service", "check", "step")

@@ -65,7 +65,7 @@ class ReleaseStack:
 
     def open_lease_causes(self) -> set[str]:
         """Return the causes of the open leases."""
-        return {json.loads(line)["cause"] for line in self.run("leases", "--json").splitlines()}
+        return {json.loads(line)["cause"] for line in self.run("lease", "list", "--json").splitlines()}
 
     def kill(self) -> None:
         """Kill all commands at once. Their child processes die with them."""

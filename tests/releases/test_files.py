@@ -15,7 +15,6 @@ from holdfast.services.machine.topology.loader import load_topology
 from holdfast.services.selftest.progress import ProgressFile
 from holdfast.shared.base.errors import UsageError
 from holdfast.shared.examples import DATA_DIRECTORY
-from tests.docs.blocks import ROOT
 
 OLD_RECORD = Path(__file__).parent / "selftest" / "e08ca924.json"
 NEWER = '{"format": 2, "steps": []}'
@@ -58,11 +57,6 @@ def test_state_of_a_later_check_is_reported_and_set_aside(name, load, tmp_path, 
     assert load() == ()
     assert "has format 2" in capsys.readouterr().err
     assert (tmp_path / f"{name}.v2").read_text() == NEWER
-
-
-@pytest.mark.parametrize("name", ["01.txt", "03.txt", "everything.toml", "lab.toml", "load-bitstream.sh"])
-def test_examples_are_where_the_manual_of_0_3_0_names_them(name):
-    assert (ROOT / "services/console/data" / name).read_text() == (DATA_DIRECTORY / name).read_text()
 
 
 def test_the_default_machine_has_the_id_under_which_releases_store_its_devices_and_quarantines():

@@ -20,11 +20,11 @@ NOTE = " (log in to host node2 for this)"
         ("run `holdfast reset 0000:03:00.0`", "run `holdfast reset --host node2 0000:03:00.0`"),
         ("`holdfast audit --fix` clears it", "`holdfast audit --host node2 --fix` clears it"),
         (
-            "(`holdfast leases; holdfast status | less`)",
-            "(`holdfast leases --host node2; holdfast status --host node2 | less`)",
+            "(`holdfast lease list; holdfast status | less`)",
+            "(`holdfast lease list --host node2; holdfast status --host node2 | less`)",
         ),
         ("`umount /a && holdfast reset 03:00.0`", "`umount /a && holdfast reset --host node2 03:00.0`" + NOTE),
-        ("/mnt/a`b is busy; see `holdfast leases`", "/mnt/a`b is busy; see `holdfast leases --host node2`"),
+        ("/mnt/a`b is busy; see `holdfast lease list`", "/mnt/a`b is busy; see `holdfast lease list --host node2`"),
         (
             "`holdfast hold 5e:00.0 -- tool --host bmc`",
             "`holdfast hold --host node2 5e:00.0 -- tool --host bmc`" + NOTE,
@@ -34,8 +34,8 @@ NOTE = " (log in to host node2 for this)"
             "to release it, run: `holdfast quarantine release --host node2 00:01.0`",
         ),
         (
-            "see `holdfast doctor` and `holdfast leases`",
-            "see `holdfast doctor --host node2` and `holdfast leases --host node2`",
+            "see `holdfast doctor` and `holdfast lease list`",
+            "see `holdfast doctor --host node2` and `holdfast lease list --host node2`",
         ),
         ("`holdfast hold 5e:00.0 -- ./load.sh`", "`holdfast hold --host node2 5e:00.0 -- ./load.sh`" + NOTE),
         ("run `holdfast audit --fix --local`", "run `holdfast audit --fix --local`" + NOTE),

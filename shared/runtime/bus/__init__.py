@@ -13,12 +13,14 @@ from ._bus import (
     Bus,
     BusAuthError,
     BusError,
+    BusStatistics,
     BusUnreachable,
     EndpointTable,
     KvRecordEntry,
     NoReply,
     NoResponders,
     NotPermitted,
+    ReceivedSummary,
     Request,
     Requester,
     StoreRejected,
@@ -26,7 +28,6 @@ from ._bus import (
     WriteIgnored,
     WrongRevision,
 )
-from ._reports import BusStatistics, ReceivedSummary
 
 if TYPE_CHECKING:
     from ._nats import NatsBus, connect

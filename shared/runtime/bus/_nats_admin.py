@@ -8,7 +8,7 @@ from typing import Final
 import nats.errors
 from nats.aio.client import Client
 
-from holdfast.shared.protocol import nats_names
+from holdfast.shared.protocol import subjects
 from holdfast.shared.runtime._exit_codes import EXIT_BAD_CREDENTIAL, EXIT_UNTRUSTED
 
 from ._bus import BusAuthError, BusUnreachable, NoReply
@@ -53,7 +53,7 @@ async def connect_admin(url: str, tls: ssl.SSLContext, seed: bytes) -> AsyncIter
         await client.connect(
             url,
             nkeys_seed_str=seed.decode(),
-            inbox_prefix=nats_names.inbox_prefix(public_key(seed)),
+            inbox_prefix=subjects.inbox_prefix(public_key(seed)),
             tls=tls,
             allow_reconnect=False,
             max_reconnect_attempts=1,

@@ -36,7 +36,7 @@ from holdfast.shared.protocol.subjects import is_urgent
 from holdfast.shared.runtime._crashes import report_crash
 from holdfast.shared.runtime._library_log import library_log
 from holdfast.shared.runtime._settings import Settings, TlsMode
-from holdfast.shared.runtime._ticks import sleep_until_tick
+from holdfast.shared.runtime._tasks import sleep_until_tick
 
 from . import _nats_security as security
 from ._bus import UNAUTHENTICATED_SERVER_WARNING, BusAuthError

@@ -10,11 +10,10 @@ from holdfast.shared.protocol import ProtocolError, decode, subjects
 from holdfast.shared.protocol.hosts import HostSummary
 from holdfast.shared.runtime import timeouts
 
-from ._bus import BusError
+from ._bus import BusError, ReceivedSummary
 from ._nats_errors import translate_errors
 from ._nats_fetch import BatchFetcher, stored_at, stream_sequence
 from ._nats_streams import StreamManager
-from ._reports import ReceivedSummary
 
 
 class _StreamInfo(msgspec.Struct):

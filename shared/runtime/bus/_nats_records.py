@@ -18,8 +18,7 @@ import nats.js.errors
 from nats.js import JetStreamContext, api
 
 from holdfast.shared.protocol import Message, encode
-from holdfast.shared.protocol.nats_names import jetstream_api
-from holdfast.shared.protocol.subjects import KV_SUBJECT_PREFIX
+from holdfast.shared.protocol.subjects import KV_SUBJECT_PREFIX, jetstream_api
 from holdfast.shared.runtime import timeouts
 
 from ._bus import KvRecordEntry, NoResponders, WrongRevision, write_and_confirm

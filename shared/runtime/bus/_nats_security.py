@@ -17,7 +17,7 @@ import msgspec
 from nats.errors import SecureConnWantedError
 
 from holdfast.shared.files.limits import decode_text
-from holdfast.shared.protocol import nats_names
+from holdfast.shared.protocol import subjects
 from holdfast.shared.runtime._exit_codes import EXIT_BAD_CREDENTIAL, EXIT_UNTRUSTED
 from holdfast.shared.runtime._settings import Settings, TlsMode
 
@@ -57,7 +57,7 @@ class TlsMissingError(ssl.SSLError):
 def load_security_config(settings: Settings) -> SecurityConfig:
     """Read the credential and the CA file. Raises BusAuthError, naming the file and a remedy."""
     seed = None
-    inbox = nats_names.INBOX_PREFIX
+    inbox = subjects.INBOX_PREFIX
     if settings.nats_credential is not None:
         seed, inbox = _read_credential(settings.nats_credential)
     security = SecurityConfig(seed, inbox, settings.nats_ca, is_tls_required(settings))
@@ -124,7 +124,7 @@ def _read_credential(file: Path) -> tuple[str, str]:
         raise BusAuthError(
             f"the credential {file} is not an NKey user seed; {_CREDENTIAL_ADVICE}", EXIT_BAD_CREDENTIAL
         ) from error
-    return seed.decode("ascii"), nats_names.inbox_prefix(public)
+    return seed.decode("ascii"), subjects.inbox_prefix(public)
 
 
 def _create_ssl_context(ca_file: Path | None) -> ssl.SSLContext:

@@ -15,7 +15,7 @@ from typing import Final
 import nats.js.errors
 from nats.js import JetStreamContext, api
 
-from holdfast.shared.protocol import nats_names, subjects
+from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.subjects import matches
 from holdfast.shared.runtime._library_log import library_log
 from holdfast.shared.runtime._settings import Settings
@@ -153,7 +153,7 @@ class StreamManager:
                     raise
                 info = await self._create_stream(stream)
         if stream == subjects.EVENT_STREAM_NAME:
-            self.is_hub = nats_names.HUB_METADATA_KEY in (info.config.metadata or {})
+            self.is_hub = subjects.HUB_METADATA_KEY in (info.config.metadata or {})
             self._stored_subjects = await self._add_missing_subjects(info.config)
             self.clustered = bool(info.cluster and info.cluster.name)
         if self._create_streams:

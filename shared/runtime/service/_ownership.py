@@ -34,7 +34,7 @@ import structlog
 from holdfast.shared.protocol import Message
 from holdfast.shared.protocol.records import OwnershipRecord
 from holdfast.shared.runtime._nondeterminism import random_id
-from holdfast.shared.runtime._ticks import sleep_until_tick
+from holdfast.shared.runtime._tasks import sleep_until_tick
 from holdfast.shared.runtime.bus import (
     Bus,
     BusError,

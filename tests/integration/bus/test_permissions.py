@@ -15,7 +15,7 @@ import pytest
 import pytest_asyncio
 
 from holdfast.shared.pcie import Address
-from holdfast.shared.protocol import nats_names
+from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.protocol.fabric import OpenReply, ReadRegisters, ReadReply
 from holdfast.shared.protocol.records import OwnershipRecord
@@ -135,7 +135,7 @@ async def test_each_user_may_publish_exactly_its_routes(server: SecuredServer, n
 async def test_each_service_may_subscribe_only_to_its_subjects(server: SecuredServer, name: str) -> None:
     expected = {subject: allowed for subject, (_, allowed) in route_permissions(name).items()}
     async with connect_as(server, name) as user:
-        expected |= {f"{user.inbox}.x": True, f"{nats_names.INBOX_PREFIX}.UANOTHER.x": False}
+        expected |= {f"{user.inbox}.x": True, f"{subjects.INBOX_PREFIX}.UANOTHER.x": False}
         expected |= dict.fromkeys((">", "*.>", "pcie.>", "_INBOX.>", "_R_.>", "$JS.>", "$KV.>", "$SYS.>"), False)
         expected |= {"$SRV.PING": True}
         assert await user.permitted_subscriptions(expected) == {

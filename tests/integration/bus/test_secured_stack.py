@@ -20,7 +20,7 @@ from holdfast.services.laboratory.stack.subprocess_stack import WEB_UI_PROCESS
 from holdfast.shared.base.errors import ExitCode
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as r
-from holdfast.shared.protocol import Reason, Refused, nats_names, subjects
+from holdfast.shared.protocol import Reason, Refused, subjects
 from holdfast.shared.protocol.events import EventType
 from holdfast.shared.protocol.fabric import (
     Close,
@@ -99,7 +99,7 @@ async def test_p3_device_is_kept_and_viewer_may_read_its_history(secured: Bench)
         "doctor",
         "status",
         "topology",
-        "leases",
+        "lease list",
         "history",
         "audit",
         "quarantine list",
@@ -132,7 +132,7 @@ async def test_an_operator_may_reset_hold_and_switch_slots(secured: Bench) -> No
         ["reset", "03:00.0", "--dry-run"],
         ["reset", "03:00.0", "--yes"],
         ["hold", "00:03.0", "--", "true"],
-        ["hold", "00:03.0", "--accept", "revision", "--quiet-errors", "--", "true"],
+        ["hold", "00:03.0", "--accept", "revision", "--disable-error-reporting", "--", "true"],
         ["power", "off", "00:05.0", "--yes"],
         ["power", "on", "00:05.0"],
         ["dump", "03:00.0"],
@@ -190,7 +190,7 @@ async def trigger_containment(secured: Bench) -> str:
         ["inject", "remove", "00:05.0"],
         ["reset", "03:00.0", "--yes"],
         ["hold", "00:03.0", "--", "true"],
-        ["hold", "00:03.0", "--accept", "revision", "--quiet-errors", "--", "true"],
+        ["hold", "00:03.0", "--accept", "revision", "--disable-error-reporting", "--", "true"],
         ["log-level", "dpc", "debug"],
         ["power", "off", "00:04.0", "--yes"],
     ],
@@ -285,7 +285,7 @@ async def test_p1_a_stolen_hotplug_key_cannot_write_a_reset_bit(
 
 def inbox(secured: Bench, user: str) -> str:
     seed = Path(secured.stack.credential_environment(user)["HOLDFAST_NATS_CREDENTIAL"]).read_bytes().strip()
-    return nats_names.inbox_prefix(public_key(seed))
+    return subjects.inbox_prefix(public_key(seed))
 
 
 @pytest.mark.parametrize("asker", ["coordinator", "aer", "dpc"])

@@ -32,7 +32,6 @@ def host(bench):
     [
         "lease list",
         "reset 01:00.0 --method BUS --subtree --override open --wait 1m --timeout 2m --yes",
-        "reset 01:00.0 --method bus --domain --despite open --wait 60 --yes",
         "power ON slot:1",
     ],
 )
@@ -80,13 +79,13 @@ async def test_status_json_always_has_switched_off(bench):
 
 async def test_events_are_selected_by_any_device_name(host):
     await host.reset(CARD, method="bus", check=True)
-    expected = [event async for event in host.facts(await host.related_addresses(CARD))]
+    expected = [event async for event in host.read_events(await host.related_addresses(CARD))]
     assert EventType.RECOVERY_CLOSED in {event.what for event in expected}
-    for events in (host.events("01:00.0"), host.events(["slot:1"]), host.facts("01:00.0"), host.facts([CARD])):
+    for events in (host.events("01:00.0"), host.events(["slot:1"])):
         assert [event async for event in events][: len(expected)] == expected
     assert {str(event.port) for event in [event async for event in host.events(CARD)]} <= {PORT, CARD}
     with pytest.raises(holdfast.UsageError):
-        await anext(host.facts("01:00"))
+        await anext(host.events("01:00"))
 
 
 @pytest.mark.parametrize(
@@ -94,7 +93,7 @@ async def test_events_are_selected_by_any_device_name(host):
     [
         {"accept": "device"},
         {"accept": ["device,revision"], "override": "open", "disable_error_reporting": True},
-        {"despite": ["open"], "quiet_errors": True, "drivers": "keep"},
+        {"override": ["open"], "disable_error_reporting": True, "drivers": "keep"},
     ],
 )
 async def test_hold_takes_strings_and_lists(bench, host, terms):

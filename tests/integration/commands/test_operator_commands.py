@@ -126,7 +126,7 @@ async def dry_run_reset(bench: Bench, function: str, *options: str) -> tuple[int
         pytest.param(SOLDERED, (), "bus", {SOLDERED: "igb"}, [], id="a slotless root port"),
         pytest.param(INTEGRATED, (), "flr", {INTEGRATED: "ioatdma"}, [], id="an integrated endpoint"),
         pytest.param(
-            BUS_DEVICES[0], ("--domain",), "bus", dict.fromkeys(BUS_DEVICES, "8139too"), [], id="a conventional bus"
+            BUS_DEVICES[0], ("--subtree",), "bus", dict.fromkeys(BUS_DEVICES, "8139too"), [], id="a conventional bus"
         ),
     ],
 )
@@ -173,7 +173,7 @@ async def test_whole_bus_is_reset_on_request(bench: Bench) -> None:
     code, _, err = await Cli(bench).run("reset", BUS_DEVICES[2])
     assert code == ExitCode.POLICY
     async with assert_invariants(bench):
-        code, out, err = await Cli(bench).run("reset", BUS_DEVICES[2], "--domain", "--json")
+        code, out, err = await Cli(bench).run("reset", BUS_DEVICES[2], "--subtree", "--json")
         assert code == ExitCode.OK, err
     verdicts = json.loads(out)["verdicts"]
     assert {item: verdicts[item] for item in BUS_DEVICES} == dict.fromkeys(BUS_DEVICES, "kept")

@@ -22,7 +22,7 @@ UNIT_TEST_DIR: Final = Path(__file__).parents[2] / "unit" / "console"
 ARGUMENTS: Final[dict[str, tuple[str, ...]]] = {
     "status": (),
     "topology": (),
-    "leases": (),
+    "lease list": (),
     "quarantine list": (),
     "doctor": (),
     "audit": ("--lspci", str(UNIT_TEST_DIR / "audit" / "dumps" / "server-slot-off.txt")),

@@ -11,7 +11,7 @@ import pytest
 import pytest_asyncio
 
 from holdfast.shared.base.errors import ExitCode
-from holdfast.shared.protocol import nats_names, subjects
+from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.events import EventType
 from holdfast.shared.runtime import wall_clock
 
@@ -62,9 +62,9 @@ async def test_a_lost_card_is_brought_back_through_the_hub(fleet):
     await fleet.on_hub("doctor", "--host", "a", key="viewer")
 
 
-@pytest.mark.parametrize("command", ["status", "doctor", "history", "leases"])
+@pytest.mark.parametrize("command", ["status", "doctor", "history", "lease list"])
 async def test_a_missing_host_option_names_the_hosts(fleet, command):
-    _, err = await fleet.on_hub(command, code=None)
+    _, err = await fleet.on_hub(*command.split(), code=None)
     assert "there is no host 'lab'; use --host with a" in err
 
 
@@ -138,7 +138,7 @@ async def test_the_credential_of_one_host_cannot_read_forge_or_command_another(f
                 subjects.inject("a"),
                 subjects.slot("a", PORT.replace(":", "-").replace(".", "-"), "power_off"),
                 subjects.relayed("a", "$SRV.PING.fabric"),
-                f"{nats_names.jetstream_api('a')}.STREAM.INFO.KV_PCIE",
+                f"{subjects.jetstream_api('a')}.STREAM.INFO.KV_PCIE",
                 "$JS._hub.API.DIRECT.GET.PCIE_FACTS",
             ):
                 with pytest.raises((nats.errors.NoRespondersError, nats.errors.TimeoutError)):

@@ -94,8 +94,8 @@ async def test_a_key_for_many_hosts_of_a_hub(tmp_path):
         hub_store.write_hub(hub, msgspec.structs.replace(hub_store.read_hub(hub), hosts=hosts), wall_clock())
         await run("keys", "add", hub, "alice", "--hosts", ",".join(RACK[:14]))
         (file,) = hub.glob("viewer-alice*.nk")
-        await fleet.on_hub("leases", "--host", RACK[13], key=file.stem, code=ExitCode.UNREACHABLE)
-        await fleet.on_hub("leases", "--host", RACK[14], key=file.stem, code=ExitCode.DENIED)
+        await fleet.on_hub("lease", "list", "--host", RACK[13], key=file.stem, code=ExitCode.UNREACHABLE)
+        await fleet.on_hub("lease", "list", "--host", RACK[14], key=file.stem, code=ExitCode.DENIED)
         await run("keys", "revoke", hub, "alice")
         assert not list(hub.glob("viewer-alice*"))
 

@@ -179,7 +179,7 @@ async def test_p2_error_reporting_is_disabled_only_during_the_hold(bench: Bench,
 
     async with assert_kept(bench, PORT, resets=False):
         assert await read_reporting_enables() == (True, True, True)
-        process = await start_hold(bench, tmp_path, "--quiet-errors")
+        process = await start_hold(bench, tmp_path, "--disable-error-reporting")
         assert await read_reporting_enables() == (False, False, False)
         _, out, _ = await Cli(bench).run("lease", "show", (await bench.leases()).leases[0].id)
         assert "SERR# (Command)" in out

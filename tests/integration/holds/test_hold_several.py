@@ -7,7 +7,6 @@ from typing import Final
 
 import pytest
 
-import holdfast
 from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.client import HoldClient, HoldOptions, RecoveryEventBuffer, Session, ports_to_hold
 from holdfast.shared.pcie import Address
@@ -67,13 +66,3 @@ async def test_no_port_is_held_if_one_is_taken(bench: Bench) -> None:
         assert failed.value.code is ExitCode.HELD
         assert await held_ports(bench) == {lease: str(port) for lease, port in other.leases.items()}
         await other.release()
-
-
-async def test_begin_takes_its_released_keyword_arguments(bench: Bench) -> None:
-    session = Session(bench.bus, BusTarget("memory", bench.host))
-    async with RecoveryEventBuffer(session) as steps:
-        client = holdfast.HoldClient(session, steps)
-        await client.begin(devices=CARDS[:1], wait_s=1.0, quiet_errors=True, accept=("revision",))
-        (lease,) = (await bench.leases()).leases
-        assert (lease.accepted_fields, len(lease.saved_reporting)) == (("revision",), 1)
-        await client.release()

@@ -124,7 +124,7 @@ async def test_service_without_nats_logs_retries_and_can_be_stopped(start: Start
     assert await service.wait_exited() == 0
 
 
-async def test_service_that_cannot_reach_nats_names_the_url_and_exits(start: StartService) -> None:
+async def test_service_that_cannot_reach_subjects_the_url_and_exits(start: StartService) -> None:
     service = await start(HOLDFAST_NATS_URL=UNREACHABLE_URL)
     fatal = await service.wait_for_log("fatal, exiting")
     assert UNREACHABLE_URL in fatal["error"]

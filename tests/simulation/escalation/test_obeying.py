@@ -146,7 +146,7 @@ async def test_linked_gpu_that_a_tool_has_not_revived_gets_a_reboot(driver, firs
         operator = ObedientOperator(rig, [])
         await rig.hang("driver", "never")
         assert first in str(await operator.read_advice())
-        async with rig.connect().hold(CARD, drivers="keep", despite=["peers"]):
+        async with rig.connect().hold(CARD, drivers="keep", override=["peers"]):
             pass
         await asyncio.sleep(SETTLE_S)
         assert "reboot" in str(await operator.read_advice())

@@ -124,9 +124,21 @@ def test_help_command_is_the_same_as_the_option(words):
     assert (command.exit_code, command.stdout) == (0, option.stdout)
 
 
-def test_alias_works_and_is_not_listed():
-    assert CliRunner().invoke(app, ["quarantine", "lift", "--help"]).exit_code == 0
-    assert "lift" not in CliRunner().invoke(app, ["quarantine", "--help"]).stdout
+@pytest.mark.parametrize(
+    "line",
+    [
+        "leases",
+        "keys show keys",
+        "quarantine lift slot:1",
+        "reset slot:1 --domain",
+        "reset slot:1 --despite open",
+        "hold slot:1 --quiet-errors -- true",
+        "hold slot:1 --despite open true",
+    ],
+)
+def test_a_deleted_name_is_a_usage_error(line):
+    result = CliRunner().invoke(app, line.split())
+    assert (result.exit_code, "unknown" in result.stderr) == (2, True)
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ def settings_of(line):
     return raised.value.args[0]
 
 
-@pytest.mark.parametrize("command", ["status", "lease list", "leases", "history"])
+@pytest.mark.parametrize("command", ["status", "lease list", "history"])
 @pytest.mark.parametrize(
     "layout",
     ["{keys} {command} {rest}", "{keys} {rest} {command}", "{command} {rest} {keys}", "{rest} {command} {keys}"],
@@ -115,7 +115,7 @@ def test_a_setting_requires_yes_without_a_terminal(line, monkeypatch):
         CliRunner().invoke(app, line.split(), catch_exceptions=False)
 
 
-@pytest.mark.parametrize("line", [*DEVELOPMENT_COMMANDS, "leases", "keys show"])
+@pytest.mark.parametrize("line", DEVELOPMENT_COMMANDS)
 def test_unlisted_command_still_works(line):
     *group, name = line.split()
     assert CliRunner().invoke(app, [*group, name, "--help"]).exit_code == 0

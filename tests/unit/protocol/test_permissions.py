@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
-from holdfast.shared.protocol import nats_names, permissions
+from holdfast.shared.protocol import permissions, subjects
 from holdfast.shared.protocol.permissions import Permissions
 from holdfast.shared.protocol.routes import HUMAN_USERS, ROUTES, SERVICE_USERS, Route, User
 
@@ -359,7 +359,7 @@ def test_no_service_may_subscribe_to_everything_or_to_the_replies_for_others() -
         assert not [
             subject for subject in subscribable if subject == ">" or subject.startswith(("*", "$JS", "$KV", "$SYS"))
         ]
-        assert [subject for subject in subscribable if subject.startswith(nats_names.INBOX_PREFIX)] == [
+        assert [subject for subject in subscribable if subject.startswith(subjects.INBOX_PREFIX)] == [
             f"{INBOX[user]}.>"
         ]
 

@@ -24,11 +24,13 @@ from holdfast.shared.runtime import timeouts
 from holdfast.shared.runtime._library_log import library_log
 from holdfast.shared.runtime._tasks import cancel_and_wait, wait_for_first
 from holdfast.shared.runtime.bus._bus import (
+    BusStatistics,
     BusUnreachable,
     EndpointTable,
     KvRecordEntry,
     NoReply,
     NoResponders,
+    ReceivedSummary,
     Request,
     Requester,
     RequestType,
@@ -37,7 +39,6 @@ from holdfast.shared.runtime.bus._bus import (
     write_and_confirm,
 )
 from holdfast.shared.runtime.bus._outbox import EncodedEvent, EventOutbox
-from holdfast.shared.runtime.bus._reports import BusStatistics, ReceivedSummary
 
 from ._server import DeliveredMessage, MemoryServer, SubjectListener
 

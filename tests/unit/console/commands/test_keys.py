@@ -189,9 +189,9 @@ def test_adding_a_server_name_keeps_the_ca(keys: Path) -> None:
 def test_if_missing_completes_an_interrupted_init(keys: Path, lost: str) -> None:
     init_keys(keys)
     (keys / lost).unlink()
-    assert "--if-missing" in expect_refusal("show", keys)
+    assert "--if-missing" in expect_refusal("list", keys)
     init_keys(keys, "--if-missing")
-    assert run("show", keys).exit_code == 0
+    assert run("list", keys).exit_code == 0
 
 
 @pytest.mark.parametrize("lost", ["ca.pem", "ca-key.pem"])
@@ -276,7 +276,7 @@ def test_unwritable_path_is_named(tmp_path: Path) -> None:
 
 def test_show_lists_users_and_never_a_seed(keys: Path) -> None:
     init_keys(keys)
-    output = run("show", keys, "--json").output
+    output = run("list", keys, "--json").output
     rows = [json.loads(line) for line in output.splitlines()]
     assert {row["user"] for row in rows[:-1]} == SEED_NAMES
     public_keys = {row["user"]: row["public_key"] for row in rows[:-1]}
@@ -290,10 +290,10 @@ def test_show_lists_users_and_never_a_seed(keys: Path) -> None:
 
 
 def test_show_reports_a_missing_or_modified_directory(keys: Path) -> None:
-    assert "keys init" in expect_refusal("show", keys)
+    assert "keys init" in expect_refusal("list", keys)
     init_keys(keys)
     (keys / "users.conf").write_text("accounts {}")
-    assert "users.conf" in expect_refusal("show", keys)
+    assert "users.conf" in expect_refusal("list", keys)
 
 
 def test_user_config_is_deterministic() -> None:
@@ -314,7 +314,7 @@ def test_add_and_revoke_leave_all_other_keys_unchanged(keys: Path) -> None:
     assert set(after) - set(before) == {"operator-alice@b.nk", "viewer-bob.nk"}
     output = {
         row["user"]: row["may"]["publish"]
-        for row in map(json.loads, run("show", keys, "--json").output.splitlines()[:-1])
+        for row in map(json.loads, run("list", keys, "--json").output.splitlines()[:-1])
     }
     assert "pcie.b.reset" in output["operator-alice@b"]
     assert not {"pcie.a.reset", "holdfast.service.*.*.log"} & {*output["operator-alice@b"]}

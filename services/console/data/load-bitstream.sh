@@ -1,1 +1,0 @@
-../../../shared/examples/load-bitstream.sh

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from holdfast.services.console.app import COMMANDS, HELP_SECTIONS, app, get_examples
-from holdfast.services.console.completion import SCRIPT_BY_SHELL
+from holdfast.services.console.completion import build_script
 from holdfast.services.console.help import EXIT_CODE_DESCRIPTIONS, EXIT_CODE_NOTE, argument_rows, option_rows
 
 # Where each shell looks, below /usr/share.
@@ -100,7 +100,7 @@ def main(share: Path) -> None:
     context = app.make_context("holdfast", [], resilient_parsing=True)
     files = {f"man/man{_SECTION}/{name}.{_SECTION}": text for name, text in render_pages(context)}
     for shell, place in _COMPLETION.items():
-        files[place] = SCRIPT_BY_SHELL[shell]
+        files[place] = build_script(app, shell)
     for place, text in files.items():
         (share / place).parent.mkdir(parents=True, exist_ok=True)
         (share / place).write_text(text)

@@ -205,14 +205,6 @@ class RootCommand(CommandGroup):
         with _signal_exit_codes(), reword_parser_errors():
             return super().invoke(ctx)
 
-    def main(self, *args: Any, **settings: Any) -> Any:
-        """Run the command line, or reply to a completion script."""
-        if request := os.environ.get("_HOLDFAST_COMPLETE"):
-            from .completion import reply_to_shell  # noqa: PLC0415 - commands do not need it
-
-            sys.exit(reply_to_shell(self, request))
-        return super().main(*args, **settings)
-
 
 @contextmanager
 def _signal_exit_codes() -> Iterator[None]:
@@ -242,13 +234,13 @@ def _make_action_flag(name: str, action: Callable[[], None], summary: str) -> cl
 def _install_completion() -> None:
     from .completion import install_completion  # noqa: PLC0415 - commands do not need it
 
-    install_completion()
+    install_completion(app)
 
 
 def _show_completion() -> None:
     from .completion import show_completion  # noqa: PLC0415 - commands do not need it
 
-    show_completion()
+    show_completion(app)
 
 
 def global_options(

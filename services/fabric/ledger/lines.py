@@ -78,7 +78,7 @@ def _read_version(path: Path, line: bytes) -> int:
         raise NewerVersionError(
             f"ledger {path} has version {version}, but this release supports only up to version {LEDGER_VERSION}: a "
             "later release wrote it. Nothing was changed. Start that release or a newer one. To downgrade anyway, "
-            "wait under the later release until `holdfast lease list` shows no leases, stop it, move the file away, and "
+            "wait under the later release until `holdfast lease list` shows none, stop it, move the file away, and "
             "start this release. The record of powered-off slots and quarantined ports will be lost.",
             EXIT_CORRUPT,
         )

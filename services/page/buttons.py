@@ -48,8 +48,8 @@ class ButtonResult(msgspec.Struct, frozen=True):
     """The command line that a button ran, its exit code and its output."""
 
     command: str
-    exit_code: int = msgspec.field(name="code")
-    output: tuple[str, ...] = msgspec.field(name="said")
+    exit_code: int
+    output: tuple[str, ...]
 
 
 class ButtonRunner:

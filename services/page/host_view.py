@@ -31,8 +31,8 @@ class HostView(msgspec.Struct, frozen=True):
     health: Health
     problems: tuple[Assessment, ...]  # the worst first
     services: tuple[Assessment, ...]
-    stale_reason: str | None = msgspec.field(name="trouble")
-    description: str = msgspec.field(name="about")  # of its mode
+    stale_reason: str | None
+    description: str  # of its mode
     simulated: bool
     read_at: datetime | None  # of the port rows
     counting_since: datetime | None  # the oldest event in the error counters

@@ -36,7 +36,7 @@ class CardView(msgspec.Struct, frozen=True):
     function: Address
     kind: str
     driver: str | None
-    removed: bool = msgspec.field(name="gone")
+    removed: bool
     names: tuple[str, ...] = ()  # its Linux interface or disk names
     ids: str = ""  # vendor:device, as `lspci -n` prints them
 
@@ -45,7 +45,7 @@ class LeaseView(msgspec.Struct, frozen=True):
     """The lease that covers a port. `since` is its opening time, in Unix seconds."""
 
     lease: str
-    label: str = msgspec.field(name="what")
+    label: str
     holder: str
     since: float
     is_recovery: bool = False
@@ -56,15 +56,15 @@ class PortRowView(msgspec.Struct, frozen=True):
 
     port: Address
     slot: int | None
-    parent_port: Address | None = msgspec.field(name="above")
+    parent_port: Address | None
     link: str | None
-    link_up: bool = msgspec.field(name="up")
+    link_up: bool
     masked: bool
     health: Health
-    activity: PortActivity = msgspec.field(name="mood")
-    status_text: str = msgspec.field(name="says")
+    activity: PortActivity
+    status_text: str
     cards: tuple[CardView, ...]
-    lease: LeaseView | None = msgspec.field(default=None, name="held")
+    lease: LeaseView | None = None
     quarantined: bool = False
 
     @property

@@ -17,8 +17,8 @@ NO_HOST: Final = ""  # in the names of the overview's items: `summary//host-a`
 class ViewUpdate(msgspec.Struct, frozen=True, omit_defaults=True):
     """The items that a browser has to replace in, or remove from, its copy of the view state."""
 
-    changed: dict[str, msgspec.Raw] = msgspec.field(default={}, name="set")
-    removed: tuple[str, ...] = msgspec.field(default=(), name="gone")
+    changed: dict[str, msgspec.Raw] = {}
+    removed: tuple[str, ...] = ()
 
 
 class ViewState:

@@ -89,16 +89,16 @@ class LeaseSummary(msgspec.Struct, frozen=True):
     lease: str
     port: Address
     cause: str
-    requested_by: str | None = msgspec.field(name="by")  # of a reset or a hold
-    started_at: datetime = msgspec.field(name="at")
-    duration_s: float = msgspec.field(name="took_s")
-    is_closed: bool = msgspec.field(name="over")
-    milestones: tuple[Milestone, ...] = msgspec.field(name="marks")
-    outcome: str | None = msgspec.field(default=None, name="fate")
-    succeeded: bool | None = msgspec.field(default=None, name="good")
+    requested_by: str | None  # of a reset or a hold
+    started_at: datetime
+    duration_s: float
+    is_closed: bool
+    milestones: tuple[Milestone, ...]
+    outcome: str | None = None
+    succeeded: bool | None = None
     masked: bool = False  # according to the events so far
-    link_down: bool = msgspec.field(default=False, name="down")
-    event_count: int = msgspec.field(default=0, name="facts")
+    link_down: bool = False
+    event_count: int = 0
 
 
 class RecentActivity:

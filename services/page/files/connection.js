@@ -26,14 +26,14 @@ function onHello(event) {
 }
 
 function onUpdate(event) {
-  const { set: changed = {}, gone: removed = [] } = JSON.parse(event.data);
+  const { changed = {}, removed = [] } = JSON.parse(event.data);
   for (const [name, item] of Object.entries(changed)) {
     storeItem(name, item);
     unconfirmed.delete(name);
   }
   // Once a host's data are current, the server has sent all of its items.
   const currentHosts = Object.keys(changed)
-    .filter((name) => name.startsWith("host/") && items.get(name).staleReason === null)
+    .filter((name) => name.startsWith("host/") && items.get(name).stale_reason === null)
     .map((name) => items.get(name).host);
   // Until then its last ports and events are kept, and shown as stale. Its health is not kept.
   const obsolete = [...unconfirmed].filter((name) => {

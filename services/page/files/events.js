@@ -30,7 +30,7 @@ export function renderEvents({ host, port }, shownLease) {
 
 export function describeOutcome(host, lease) {
   if (lease.outcome) return lease.outcome;
-  if (lease.closed) return lease.milestones.at(-1)?.text ?? "Closed";
+  if (lease.is_closed) return lease.milestones.at(-1)?.text ?? "Closed";
   return isLeaseOpen(host, lease) && !arePortsStale(host) ? "In progress" : "Unknown: no end was recorded";
 }
 
@@ -53,7 +53,7 @@ function buildEventModel(host, row, shownLease) {
       row.error || operation,
       row.error ? operation : "",
       lease ? describeOutcome(host, lease) : row.outcome,
-      lease?.closed ? `after ${formatDuration(lease.duration_s)}` : "",
+      lease?.is_closed ? `after ${formatDuration(lease.duration_s)}` : "",
     ],
   };
 }

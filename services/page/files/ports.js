@@ -20,7 +20,7 @@ export function buildPortModels({ host, port: selected }) {
   const addresses = new Set(ports.map((port) => port.port));
   const children = new Map();
   for (const port of ports) {
-    const parent = addresses.has(port.parent) ? port.parent : null;
+    const parent = addresses.has(port.parent_port) ? port.parent_port : null;
     children.set(parent, [...(children.get(parent) ?? []), port]);
   }
   const flatten = (parent, depth) => {
@@ -58,15 +58,15 @@ function staleStatus(port) {
 
 // Combine the last read of the port with the events since: a recovery may take less time than a read.
 function currentStatus(port, openLease) {
-  const status = { health: port.health, style: port.health, label: capitalize(port.health), reason: port.reason };
+  const status = { health: port.health, style: port.health, label: capitalize(port.health), reason: port.status_text };
   if (port.quarantined) status.label = "Quarantined";
   else if (port.health === "failed") status.label = "Failed";
   else if (openLease ? isRecovery(openLease) : port.lease?.is_recovery)
     Object.assign(status, { health: "degraded", style: "degraded", label: "Recovering", reason: "recovery in progress", isRecovering: true });
-  else if (port.lease) Object.assign(status, { style: "busy", label: port.lease.what });
+  else if (port.lease) Object.assign(status, { style: "busy", label: port.lease.label });
   else if (port.activity === "empty" && port.health === "healthy")
-    Object.assign(status, { style: "idle", label: capitalize(port.reason), reason: "" });
-  const isDown = !port.linkUp || openLease?.linkDown;
+    Object.assign(status, { style: "idle", label: capitalize(port.status_text), reason: "" });
+  const isDown = !port.link_up || openLease?.link_down;
   if (port.link === null) status.link = "no response";
   else if (!isDown) status.link = port.link;
   else status.link = port.activity === "empty" ? "none" : "down";
@@ -89,7 +89,7 @@ function keepVisible(href, status) {
 function groupFunctions(cards) {
   const devices = new Map();
   for (const card of cards) {
-    const key = `${card.function.slice(0, -2)} ${card.gone}`;
+    const key = `${card.function.slice(0, -2)} ${card.removed}`;
     devices.set(key, [...(devices.get(key) ?? []), card]);
   }
   return [...devices.values()].map((functions) => {
@@ -97,9 +97,9 @@ function groupFunctions(cards) {
     const addresses = functions.map((card, index) => (index ? card.function.slice(-2) : card.function)).join(" ");
     const names = functions.flatMap((card) => card.names).join(", ");
     return {
-      title: `${capitalize(first.kind)}${names && ` ${names}`}${first.gone ? " (removed)" : ""}`,
+      title: `${capitalize(first.kind)}${names && ` ${names}`}${first.removed ? " (removed)" : ""}`,
       details: [addresses, first.ids, first.driver].filter(Boolean).join(" · "),
-      isRemoved: first.gone,
+      isRemoved: first.removed,
     };
   });
 }

@@ -60,7 +60,7 @@ export function renderSimulator({ host, port: selected }) {
 
 function isApplicable(name, port, card) {
   if (port.quarantined) return name === "release";
-  return card.gone ? name === "insert" : name !== "release" && name !== "insert";
+  return card.removed ? name === "insert" : name !== "release" && name !== "insert";
 }
 
 async function press(button, request) {
@@ -72,7 +72,7 @@ async function press(button, request) {
       body: JSON.stringify(request),
       headers: { "X-Holdfast-Token": server.token, "Content-Type": "application/json" },
     });
-    const { command, code, said: output, error } = await response.json();
+    const { command, exit_code: code, output, error } = await response.json();
     setText(byId("button-result"), response.ok ? `$ ${command}: ${output.at(-1) ?? `exit code ${code}`}` : error);
   } catch (error) {
     setText(byId("button-result"), error.message);

@@ -14,21 +14,6 @@ const CAUSE_LABELS = {
   second_stage: "Second-stage recovery",
 };
 const RECOVERY_CAUSES = ["dpc", "edr", "aer_fatal", "aer_nonfatal", "second_stage"];
-// The released JSON keys that the code knows by another name, by kind of item.
-const RENAMED_KEYS = {
-  host: { trouble: "staleReason", about: "description" },
-  port: { above: "parent", mood: "activity", says: "reason", held: "lease", up: "linkUp" },
-  story: {
-    by: "requestedBy",
-    took_s: "duration_s",
-    over: "closed",
-    marks: "milestones",
-    fate: "outcome",
-    good: "succeeded",
-    down: "linkDown",
-    facts: "eventCount",
-  },
-};
 
 export const HEALTH_BEST_TO_WORST = ["healthy", "degraded", "unknown", "failed"];
 export const items = new Map(); // "kind/host/name" → item
@@ -36,9 +21,7 @@ export const items = new Map(); // "kind/host/name" → item
 export const server = { hosts: [], token: "", buttons: [], connected: false, lastMessageAt: null, loadingUntil: 0 };
 
 export function storeItem(name, item) {
-  const renamed = RENAMED_KEYS[name.split("/")[0]] ?? {};
-  const entries = Object.entries(item).map(([key, value]) => [renamed[key] ?? key, value]);
-  items.set(name, { ...Object.fromEntries(entries), receivedAt: Date.now() });
+  items.set(name, { ...item, receivedAt: Date.now() });
 }
 
 export const listItems = (kind, host) =>
@@ -48,11 +31,12 @@ export const getPort = (host, port) => items.get(`port/${host}/${port}`);
 export const getLease = (host, lease) => items.get(`story/${host}/${lease}`);
 export const listPorts = (host) => listItems("port", host).sort((a, b) => (a.port < b.port ? -1 : 1));
 export const newestFirst = (a, b) => new Date(b.at) - new Date(a.at);
-export const listLeases = (host) => listItems("story", host).sort(newestFirst);
+export const listLeases = (host) =>
+  listItems("story", host).sort((a, b) => new Date(b.started_at) - new Date(a.started_at));
 
 // Without a connection, nothing that the server last sent is known to be true.
 export const hostHealth = (host) => (server.connected && getHost(host)?.health) || "unknown";
-export const arePortsStale = (host) => !server.connected || getHost(host)?.staleReason !== null;
+export const arePortsStale = (host) => !server.connected || getHost(host)?.stale_reason !== null;
 
 // The status of the overview, whose items have no host in their names. Undefined if the server has only one host.
 export const getOverview = () => items.get("overview//");
@@ -112,7 +96,7 @@ export const isRecovery = (lease) => RECOVERY_CAUSES.includes(lease.cause);
 
 // A service that died may never publish the end of a lease, so the port's own state decides after a while.
 export const isLeaseOpen = (host, lease) =>
-  !lease.closed && (Boolean(getPort(host, lease.port)?.lease) || Date.now() - lease.receivedAt < EVENTS_AHEAD_OF_PORTS_MS);
+  !lease.is_closed && (Boolean(getPort(host, lease.port)?.lease) || Date.now() - lease.receivedAt < EVENTS_AHEAD_OF_PORTS_MS);
 
 // Any number of requests between two frames cause one render.
 export const requestRender = () => dispatchEvent(new Event("render"));

@@ -50,7 +50,7 @@ export function renderTimeline({ host }, lease) {
   byId("timeline").hidden = !lease;
   if (!lease) return;
   const key = `${host}/${lease.lease}`;
-  if (requested !== `${key}/${lease.eventCount}`) fetchDetails(host, lease, key);
+  if (requested !== `${key}/${lease.event_count}`) fetchDetails(host, lease, key);
   const current = details?.key === key ? details : null;
   const history = current?.lanes ? current : null;
   // A lease that is too old to have a summary is described by its history alone.
@@ -58,10 +58,10 @@ export function renderTimeline({ host }, lease) {
   const title = described ? `${causeLabel(described)} at ${portName(host, described.port)}` : lease.lease;
   setText(byId("timeline-title"), `Timeline: ${title}`);
   const notes = [
-    described && formatDate(described.at),
+    described && formatDate(described.started_at ?? described.at),
     lease.port && describeOutcome(host, lease),
     `lease ${lease.lease}`,
-    lease.requestedBy && `requested by ${lease.requestedBy.replace(/^hold /, "")}`,
+    lease.requested_by && `requested by ${lease.requested_by.replace(/^hold /, "")}`,
     current?.error && `cannot load the details: ${current.error}`,
   ];
   setText(byId("timeline-note"), notes.filter(Boolean).join(" · "));
@@ -76,7 +76,7 @@ export function renderTimeline({ host }, lease) {
 async function fetchDetails(host, lease, key) {
   if (isFetching) return;
   isFetching = true;
-  requested = `${key}/${lease.eventCount}`;
+  requested = `${key}/${lease.event_count}`;
   try {
     const response = await fetch(`${location.origin}/story?${new URLSearchParams({ host, lease: lease.lease })}`);
     const body = await response.json();
@@ -145,7 +145,7 @@ export function renderFindings({ host, port }, shownLease) {
   const leases = listLeases(host);
   const findings = new Map();
   for (const finding of listItems("finding", host)) {
-    const lease = leases.find((summary) => summary.port === finding.port && summary.at <= finding.at);
+    const lease = leases.find((summary) => summary.port === finding.port && summary.started_at <= finding.at);
     if (lease ? lease.lease === shownLease?.lease : !port || port === finding.port)
       findings.set(`${finding.port} ${finding.title}`, finding);
   }

@@ -104,7 +104,7 @@ async def test_buttons_require_same_origin_and_token(site: Site) -> None:
     assert (await site.request("/press", "POST", press, origin))[0] == 403
     assert (await site.request("/press", "POST", press, origin | {"X-Holdfast-Token": "guessed"}))[0] == 403
     status, _, body = await site.request("/press", "POST", press, origin | token)
-    assert (status, json.loads(body)["code"]) == (200, 0), body
+    assert (status, json.loads(body)["exit_code"]) == (200, 0), body
     await site.bench.wait_event(EventType.DEVICE_KEPT, PORTS[4])
 
 

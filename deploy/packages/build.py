@@ -41,7 +41,7 @@ def pack_deb(root: Path, architecture: str, options: argparse.Namespace) -> Path
     )
 
     files = sorted(path.relative_to(root) for path in root.rglob("*") if path.is_file() and not path.is_symlink())
-    install(control, *(source / name for name in ("postinst", "prerm", "postrm", "triggers")))
+    install(control, *(source / name for name in ("preinst", "postinst", "prerm", "postrm", "triggers")))
     (control / "conffiles").write_text("".join(f"/{file}\n" for file in files if file.is_relative_to("etc")))
     (control / "md5sums").write_text(
         "".join(

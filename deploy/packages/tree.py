@@ -14,8 +14,7 @@ from .wheels import PYTHONS, REPOSITORY
 DEPLOY: Final = REPOSITORY / "deploy"
 HOME: Final = "usr/lib/holdfast"
 _PROGRAMS: Final = "usr/libexec/holdfast"
-# Commands of release 0.3.0 that outlive an upgrade, such as `holdfast hold`, still import from this directory.
-_LIBRARIES: Final = "lib/python3.11/site-packages"
+_LIBRARIES: Final = "lib/python3.11/site-packages"  # the directories of later Pythons are links to it
 _ELF_MAGIC: Final = b"\x7fELF"
 
 
@@ -35,10 +34,8 @@ def assemble(root: Path, wheels: Iterable[Path], machine: str) -> None:
     shutil.copytree(DEPLOY / "integrations", home / "integrations", ignore=shutil.ignore_patterns("__pycache__"))
     install(root / "etc/nhc/scripts", DEPLOY / "integrations/nhc/holdfast.nhc")
     # libvirtd's AppArmor profile runs programs in /usr/bin but not in /usr/lib/holdfast.
-    # Existing links use the old path.
-    hook = home / "integrations/libvirt/holdfast"
-    hook.rename(root / "usr/bin/holdfast-libvirt-hook")
-    hook.symlink_to("../../../../bin/holdfast-libvirt-hook")
+    (home / "integrations/libvirt/holdfast").rename(root / "usr/bin/holdfast-libvirt-hook")
+    (home / "integrations/libvirt").rmdir()
 
     share = root / "usr/share"
     install(share / "holdfast/prometheus", DEPLOY / "observability/alerts.yml")

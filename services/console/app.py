@@ -6,9 +6,7 @@ A command's module is imported only when the command is called, so no command pa
 import gc
 import importlib
 import inspect
-import os
 import signal
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -52,7 +52,7 @@ def read_web_ui(stack):
     with open_web_ui(stack, "events?host=lab") as stream:
         for line in (line for line in stream if line.startswith(b"data:")):
             items |= json.loads(line[5:]).get("set", {})
-            if items.get("host/lab/", {}).get("trouble", "unread") is None:
+            if items.get("host/lab/", {}).get("stale_reason", "unread") is None:
                 break
     return items
 

@@ -3,27 +3,19 @@
 import shutil
 import subprocess
 import sys
-import tempfile
 from pathlib import Path
 from typing import Final
 
 from holdfast.shared.protocol.fabric import Mode
+from tests.releases import PREVIOUS_COMMIT
 
 from .guest import Guest
-from .packages import CACHE, UnavailableError
+from .packages import UnavailableError
 
 UNITS: Final = ("holdfast-nats", *(f"holdfast@{name}" for name in ("fabric", "kernel", "coordinator")))
 _REPOSITORY: Final = Path(__file__).parents[2]
 _INSTALL_S: Final = 1500.0  # an emulated CPU needs minutes to compile the bytecode
 _START_S: Final = 400
-_BUILD_RELEASE: Final = """
-tar -xf tree.tar
-"$0" -m pip download --quiet --dest installer pip
-mount --bind "$1/usr" /usr
-/usr/bin/python3 -m venv --without-pip .venv
-.venv/bin/python "$(echo installer/*.whl)/pip" install --quiet --no-compile --constraint constraints.txt pip .
-DPKG_DEB_COMPRESSOR_TYPE=none deploy/deb/build .venv/bin/pip
-"""
 
 
 def build_packages(directory: Path, *options: str, checkout: Path = _REPOSITORY) -> list[Path]:
@@ -32,33 +24,13 @@ def build_packages(directory: Path, *options: str, checkout: Path = _REPOSITORY)
     return list(map(Path, subprocess.check_output(command, cwd=checkout, text=True).splitlines()))
 
 
-def build_release(commit: str, root: Path) -> Path:
-    """Return the package of a release before 0.4.0, built by its own script with the Python of a root from roots.py.
-
-    Raises UnavailableError.
-    """
-    package = CACHE / "releases" / f"{commit}-{root.name}.deb"
-    if not package.exists():
-        package.parent.mkdir(exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=package.parent) as scratch:
-            _archive(commit, Path(scratch))
-            subprocess.run(
-                ["unshare", "--mount", "sh", "-ec", _BUILD_RELEASE, sys.executable, root], cwd=scratch, check=True
-            )
-            next(Path(scratch, "dist").glob("*.deb")).rename(package)
-    return package
-
-
-def build_0_4_0(directory: Path) -> Path:
-    """Return the package of release 0.4.0, built by its own script. Raises UnavailableError."""
-    _archive("e08ca924", directory)
+def build_previous_release(directory: Path) -> Path:
+    """Return the package of the previous release, built by its own script. Raises UnavailableError."""
+    archive = ["git", "archive", f"-o{directory}/tree.tar", PREVIOUS_COMMIT]
+    if subprocess.run(archive, cwd=_REPOSITORY, check=False).returncode:
+        raise UnavailableError(f"there is no commit {PREVIOUS_COMMIT} here; `git fetch --unshallow` gets it")
     subprocess.run(["tar", "-xf", "tree.tar"], cwd=directory, check=True)
     return build_packages(directory, "--format=deb", "--architecture=amd64", checkout=directory)[0]
-
-
-def _archive(commit: str, directory: Path) -> None:
-    if subprocess.run(["git", "archive", f"-o{directory}/tree.tar", commit], cwd=_REPOSITORY, check=False).returncode:
-        raise UnavailableError(f"there is no commit {commit} here; `git fetch --unshallow` gets it")
 
 
 def build(directory: Path) -> Path:

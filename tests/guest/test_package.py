@@ -64,14 +64,11 @@ def test_the_package_has_checksums_and_a_changelog(package: Path) -> None:
     assert paths >= {"usr/bin/holdfast", *(f"usr/share/doc/holdfast/changelog{kind}.gz" for kind in ("", ".Debian"))}
 
 
-@pytest.mark.parametrize(
-    "target", ["/usr/bin/holdfast-libvirt-hook", "/usr/lib/holdfast/integrations/libvirt/holdfast"]
-)
-def test_the_linked_libvirt_hook_runs_under_debians_apparmor_profile(installed: Guest, target: str) -> None:
+def test_the_linked_libvirt_hook_runs_under_debians_apparmor_profile(installed: Guest) -> None:
     apparmor, libvirt = map(Suite("bookworm").unpack, ("apparmor", "libvirt-daemon-system"))
     hook = "/etc/libvirt/hooks/qemu.d/holdfast"
     installed.run(
-        f"mkdir -p /run/libvirt /run/aa/local {Path(hook).parent}; ln -sf {target} {hook}; "
+        f"mkdir -p /run/libvirt /run/aa/local {Path(hook).parent}; ln -sf /usr/bin/holdfast-libvirt-hook {hook}; "
         "touch /run/aa/local/usr.sbin.libvirtd; "
         f"grep -q ^libvirtd /sys/kernel/security/apparmor/profiles || {apparmor}/sbin/apparmor_parser --skip-cache "
         f"--base {apparmor}/etc/apparmor.d -I /run/aa {libvirt}/etc/apparmor.d/usr.sbin.libvirtd"
@@ -100,7 +97,7 @@ def test_policy_rc_d_can_forbid_the_restart_and_the_stop(installed: Guest) -> No
     before = debian.main_pids(installed)
     installed.run("printf '#!/bin/sh\\nexit 101\\n' > /usr/sbin/policy-rc.d; chmod +x /usr/sbin/policy-rc.d")
     try:
-        debian.run_slow_command(installed, "/var/lib/dpkg/info/holdfast.postinst configure 0.2.0")
+        debian.run_slow_command(installed, "/var/lib/dpkg/info/holdfast.postinst configure 0.10.0")
         assert installed.start("/var/lib/dpkg/info/holdfast.prerm remove").wait()[0] == 1
     finally:
         installed.run("rm /usr/sbin/policy-rc.d")

@@ -1,12 +1,9 @@
 """The .deb from installation to removal, on minimal Debian 12 and 13 systems. A system's tests run in order."""
 
-import json
 from typing import Final
 
 import pytest
 
-from holdfast import __version__
-from holdfast.shared.protocol.fabric import Mode
 from tests.integration.secured import make_keys
 
 from . import debian, installed
@@ -19,10 +16,10 @@ from .recovery.model import Card
 from .roots import build_root
 
 pytestmark = [pytest.mark.long_guest, pytest.mark.campaign, pytest.mark.timeout(3600)]
-RELEASE_0_3_0: Final = "1116da47"
 # The versions of Linux, systemd and Python.
 VERSIONS: Final = {"debian-12": ("6.1", "252", "3.11"), "debian-13": ("6.12", "257", "3.13")}
 CONFIGURATION: Final = f"cat {SETTINGS} /etc/holdfast/nats.conf /etc/holdfast/keys/operator.nk"
+WATCHDOG: Final = "cut -d ' ' -f 1 /run/holdfast/watchdog.status"
 
 
 @pytest.fixture(scope="module")
@@ -31,9 +28,9 @@ def package(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def package_0_4_0(tmp_path_factory):
+def old_package(tmp_path_factory):
     try:
-        return debian.build_0_4_0(tmp_path_factory.mktemp("0.4.0"))
+        return debian.build_previous_release(tmp_path_factory.mktemp("previous"))
     except UnavailableError as missing:
         pytest.skip(str(missing))
 
@@ -41,14 +38,6 @@ def package_0_4_0(tmp_path_factory):
 @pytest.fixture(scope="module", params=VERSIONS)
 def system(request):
     return request.param
-
-
-@pytest.fixture(scope="module")
-def old_package(system):
-    try:
-        return debian.build_release(RELEASE_0_3_0, build_root(system))
-    except UnavailableError as missing:
-        pytest.skip(str(missing))
 
 
 @pytest.fixture(scope="module")
@@ -66,54 +55,27 @@ def bed(system, tmp_path_factory):
 
 
 @pytest.fixture
-def guest(package, old_package, package_0_4_0, bed):  # noqa: ARG001 - the guest caches directories, so build before it boots
+def guest(package, old_package, bed):  # noqa: ARG001 - the guest caches directories, so build before it boots
     return bed.guest
 
 
-def test_an_upgrade_from_0_3_0_keeps_changed_settings_and_an_open_hold(guest, package, old_package):
+def test_an_upgrade_and_a_rollback_keep_changed_settings_and_an_open_hold(guest, package, old_package):
     debian.install(guest, old_package)
     guest.run("sed -i '1i max_connections: 500' /etc/holdfast/nats.conf")
-    debian.start(guest, Mode.GUARD)
-    tool = HeldTool(guest, Card.NIC.port, Card.NIC.function)
-    configuration, pids = guest.run(CONFIGURATION), debian.main_pids(guest)
-
-    debian.install(guest, package)  # without a terminal, so a question about a conffile would fail
-    debian.wait_for_services(guest)
-    assert not pids & debian.main_pids(guest)
-    assert guest.run(CONFIGURATION) == configuration
-    assert debian.is_active(guest, "holdfast-monitor")
-    tool.finish()
-    assert tool.client.wait()[0] == 0, tool.output()
-    status = guest.run("holdfast status --json")
-    assert (f'"{__version__}"' in status, '"0.3.0"' in status) == (True, False), status
-
-
-def test_a_rollback_to_0_3_0_runs_with_the_same_settings(guest, old_package):
+    installed.start_protecting(guest)
     configuration = guest.run(CONFIGURATION)
-    guest.run("systemctl disable --now holdfast-monitor.service holdfast-hub.service holdfast-check.timer")
-    debian.install(guest, old_package)
-    debian.wait_for_services(guest)
-    assert guest.run(CONFIGURATION) == configuration
-    assert '"0.3.0"' in guest.run("holdfast status --json")
-
-
-def test_an_upgrade_from_0_4_0_works_with_its_permissions(guest, package, package_0_4_0):
-    debian.install(guest, package_0_4_0)
-    debian.start(guest, Mode.GUARD)
-    assert '"0.4.0"' in run_slow(guest, "holdfast status --json")
-    drop_in = "/run/systemd/system/holdfast-keys.service.d"  # as if the NATS server were another machine's
-    guest.run(f"mkdir {drop_in}; printf '[Service]\\nExecStart=\\nExecStart=/bin/true\\n' > {drop_in}/keep.conf")
-    permissions = guest.run("cat /etc/holdfast/keys/users.conf")
-    try:
-        debian.install(guest, package)
+    for following in (package, old_package):
+        tool = HeldTool(guest, Card.NIC.port, Card.NIC.function)
+        pids, watchdog = debian.main_pids(guest), guest.run(WATCHDOG)
+        debian.install(guest, following)  # without a terminal, so a question about a conffile would fail
         debian.wait_for_services(guest)
-        assert guest.run("cat /etc/holdfast/keys/users.conf") == permissions
+        assert not pids & debian.main_pids(guest)
+        assert guest.run(CONFIGURATION) == configuration
+        tool.finish()
+        assert tool.client.wait()[0] == 0, tool.output()
+        guest.eventually(lambda old=watchdog: guest.run(WATCHDOG) not in {old, ""}, "the watchdog of this release")
+        guest.eventually(lambda: not guest.pciehp_ports(), "the protection of the slots")
         run_slow(guest, f"holdfast hold {Card.NIC.function} --drivers unbind --wait 60 -- true")
-        checks = map(json.loads, run_slow(guest, "holdfast doctor --json 2>/dev/null || true").splitlines())
-        assert {check["grade"] for check in checks if check["name"].startswith("service ")} == {"ok"}
-        assert '"0.4.0"' not in run_slow(guest, "holdfast status --json")
-    finally:
-        guest.run(f"rm -r {drop_in}; systemctl daemon-reload")
 
 
 def test_a_new_installation_starts_nothing(guest, package):

@@ -6,6 +6,7 @@ import tarfile
 from pathlib import Path
 from typing import Any, Final
 
+PREVIOUS_COMMIT: Final = "51d733a1"  # 0.10.0, the only release whose programs must keep working
 STATES: Final = {file.name.partition(".")[0]: file for file in sorted((Path(__file__).parent / "states").iterdir())}
 
 

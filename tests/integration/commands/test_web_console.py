@@ -214,9 +214,9 @@ async def test_recovery_whose_end_was_never_published_does_not_keep_a_port_busy(
         "lease": "r-0",
         "port": port(6),
         "cause": "dpc",
-        "at": "2026-01-01T00:00:00Z",
-        "marks": [],
-        "over": False,
+        "started_at": "2026-01-01T00:00:00Z",
+        "milestones": [],
+        "is_closed": False,
     }
     await console.tab.evaluate(
         f"import('/state.js').then((state) => state.storeItem('story/lab/r-0', {json.dumps(summary)}))"

@@ -160,6 +160,14 @@ def test_upgrade_keeps_the_keys_of_a_remote_nats_server(tmp_path: Path, *, elsew
         assert not elsewhere or key_file.read_bytes() == before[f"{service}.nk"]
 
 
+@pytest.mark.parametrize(
+    ("arguments", "is_refused"), [("upgrade 0.3.0", True), ("upgrade 0.4.0", False), ("install 0.3.0", False)]
+)
+def test_the_package_names_the_release_to_install_first(arguments, is_refused):
+    result = subprocess.run((DEPLOY / "deb/preinst", *arguments.split()), capture_output=True, text=True, check=False)
+    assert (result.returncode, "Install 0.10.0 first" in result.stderr) == (int(is_refused), is_refused)
+
+
 @pytest.mark.parametrize("unit", ["holdfast@.service", "holdfast-monitor.service", "holdfast-page.service"])
 def test_service_is_restarted_after_a_rejected_certificate_or_credential(unit: str) -> None:
     drop_ins = (file.read_text() for file in Path(__file__).parents[3].glob("deploy/systemd/*.d/*"))

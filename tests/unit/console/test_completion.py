@@ -5,18 +5,14 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-from click.testing import CliRunner
-
-from holdfast.services.console.app import app
-
 
 def test_installed_bash_script_completes_commands_options_and_choices(tmp_path):
     (tmp_path / ".bashrc").write_text("alias ll=ls")
     script = """
         holdfast --install-completion >&2; holdfast --install-completion >&2; source ~/.bashrc
         try() {
-            COMPREPLY=(); COMP_WORDS=(holdfast "$@"); COMP_CWORD=$#; _holdfast_completion holdfast; echo "${COMPREPLY[@]}"
+            COMPREPLY=(); COMP_WORDS=(holdfast "$@"); COMP_CWORD=$#
+            _holdfast_completion holdfast; echo "${COMPREPLY[@]}"
         }
         try quar; try hold --dr; try reset 3b:00.0 --method fl; try check --log /et
     """

@@ -187,19 +187,6 @@ groups:
 
       # --- Services that run, but cannot work ---
 
-      # The only second page for a cause: before 0.5.0 this name was the page for a full disk, and HoldfastDiskFault did
-      # not exist. 15 s outlast the restart of NATS on its reserve.
-      - alert: HoldfastCannotRecover
-        expr: |
-          group by (host) (holdfast_health{state=~"failed|unknown", component!~"cards|.*:.*"} == 1)
-          and on (host) holdfast:cause{component="disk"}
-        for: 15s
-        labels: {severity: critical, component: disk}
-        annotations:
-          summary: "{{ $labels.host }}: a service cannot work, and the disk is full or cannot be written"
-          description: Free space on {{ $labels.host }}, and run `holdfast doctor --host {{ $labels.host }}`.
-          runbook_url: file:///usr/share/doc/holdfast/docs/alerts.md#holdfastcannotrecover
-
       - alert: HoldfastCannotRecover
         expr: |
           group by (host) (

@@ -682,7 +682,6 @@ tests:
         eval_time: 5m
         exp_samples:
           - {labels: '{alertname="HoldfastDiskFault",host="a"}', value: 1}
-          - {labels: '{alertname="HoldfastCannotRecover",host="a",component="disk"}', value: 1}
 
   - name: the coordinator is down during a recovery
     interval: 5s

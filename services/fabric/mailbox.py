@@ -78,8 +78,7 @@ FabricMessage: TypeAlias = RequestWithRole | PortReadBatch | HardwareEvent
 def build_endpoints(host: str, receive: Callable[[RequestWithRole], None], *, injects: bool = False) -> EndpointTable:
     """Return every subject of the fabric, with its request type and a handler that calls `receive`.
 
-    The subject for injections is served only with `injects`: on the simulator it is the machine's, and the keys of an
-    earlier release do not permit it.
+    The subject for injections is served only with `injects`, because on the simulator it is the machine's.
     """
     by_subject: dict[str, tuple[type[Message], Callable[[Request], object]]] = {}
     if injects:

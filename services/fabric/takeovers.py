@@ -33,7 +33,7 @@ from .rules.masking import is_slot_power_changing
 _SETTLE_S: Final = 1.0  # without a change of its functions; a card that bounces in its slot stays with pciehp
 _MAX_UDEV_WAIT_S: Final = 30.0  # udev may be busy with other devices for good
 _MAX_BLINK_S: Final = 10.0  # pciehp blinks for 5 s; an indicator that does so for longer was left by a dead service
-_MAX_RECORD_WAIT_S: Final = 10.0  # a hotplug service of 0.6.0 confirms no removal
+_MAX_RECORD_WAIT_S: Final = 10.0  # a hotplug service that has stalled confirms no removal
 _USUAL_DELAY_S: Final = 3.0
 _OVERDUE_AFTER_S: Final = 60.0
 _TAKEOVER_ID_BYTES: Final = 4

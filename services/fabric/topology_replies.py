@@ -34,7 +34,7 @@ class TopologyReplyFilter:
 def _filter_to_trees(reply: HostTopology, devices: Collection[str]) -> HostTopology:
     """Keep the trees that contain these devices. Keep everything if one of them is not a known address or name."""
     topology = reply.topology
-    names = reply.names or {}
+    names = reply.names
     addresses_by_device = {device: _resolve_device(device, names) for device in devices}
     if not all(addresses and all(map(topology.find, addresses)) for addresses in addresses_by_device.values()):
         return reply
@@ -48,7 +48,7 @@ def _filter_to_trees(reply: HostTopology, devices: Collection[str]) -> HostTopol
     return msgspec.structs.replace(
         reply,
         topology=msgspec.structs.replace(topology, functions=tuple(functions)),
-        names=requested_names or msgspec.UNSET,
+        names=requested_names,
     )
 
 

@@ -320,7 +320,7 @@ class DeviceTrackingActor(PortActor):
     async def _follow_drivers(self, observation: PortObservation) -> None:
         """Record the drivers that the kernel has now. A rebind by a lease is counted when that lease closes."""
         for device in self.managed_devices:
-            driver = (observation.lease_list.drivers or {}).get(device.function)
+            driver = observation.lease_list.drivers.get(device.function)
             if driver is None or driver == (device.driver or ""):
                 continue
             is_by_lease = observation.covering_lease(device.function) or observation.causes_since_comparison

@@ -53,7 +53,7 @@ class SharedHostState:
         topology = self.topology
         devices = self.registry.records
         if self._known_devices.devices is not devices or self._cached_topology is not topology:
-            self._known_devices = RegistryView(devices, (), self.registry.legacy_switched_off)
+            self._known_devices = RegistryView(devices, ())
             self._cached_topology = topology
             self._cached_record_count = 0
         if self._cached_record_count != len(devices):
@@ -62,7 +62,7 @@ class SharedHostState:
                 *self._known_devices.missing_from_topology,
                 *(address for address in new_addresses if topology.find(address) is None),
             )
-            self._known_devices = RegistryView(devices, lost, self.registry.legacy_switched_off)
+            self._known_devices = RegistryView(devices, lost)
             self._cached_record_count = len(devices)
         return self._known_devices
 

@@ -3,8 +3,6 @@
 import asyncio
 from typing import Final
 
-import msgspec
-
 from holdfast.shared.handover.reading import Symptom
 from holdfast.shared.pcie import Address, is_answered, timing
 from holdfast.shared.pcie.registers import LinkStatus
@@ -107,7 +105,7 @@ class ProtectedSlotActor(SlotActor):
                         port=self.port,
                         action=decision.hand_over,
                         takeover_id=takeover_id,
-                        symptom=symptom or msgspec.UNSET,
+                        symptom=symptom,
                     )
                 )
             except RefusedError as error:

@@ -105,7 +105,6 @@ class KernelEventRouter:
 
     def _add_faults(self, findings: Collection[AuditFinding]) -> DriverStates:
         states = self._read_recovery_results()
-        # Earlier releases read only `failed`.
         dead = (Address.parse(item.function) for item in findings if item.check == DRIVER_FAILED_CHECK)
         return msgspec.structs.replace(
             states,
@@ -202,7 +201,7 @@ class KernelEventRouter:
 
 
 def _to_faults(findings: Collection[AuditFinding]) -> tuple[DeviceFault, ...]:
-    """Only clients of release 0.6.0 print this advice. Later ones choose the remedy with more knowledge."""
+    """Add advice for a plain NATS client. The command chooses the remedy with more knowledge."""
     findings = advise(findings, HostObservation())
     return tuple(
         DeviceFault(item.function, item.check, item.health, item.description, item.advice) for item in findings

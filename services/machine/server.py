@@ -3,16 +3,15 @@
     [id, "enumerate"]                       -> [id, [address, ...]]
     [id, "read", [address, offset, length], ...]   -> [id, [bytes, ...]]   all ones if there is no completion
     [id, "write", [address, offset, bytes], ...]   -> [id, true]
-    [id, "resources", address]              -> [id, [[start, size], ...]]   of its BARs; since 0.8.0
-    [id, "placements"]                      -> [id, [[address, bridge above, is virtual], ...]]   since 0.10.0
+    [id, "resources", address]              -> [id, [[start, size], ...]]   of its BARs
+    [id, "placements"]                      -> [id, [[address, bridge above, is virtual], ...]]
     [id, "host"]                            -> [id, {"firmware_first": bool, "boot": ID of this power-on}]
     [id, "ost", address, status]            -> [id, true]            firmware first: the response to "edr"
     anything else                           -> [id, null, "error message"]
     ["irq", address, vector]                pushed to every client
     ["edr", address]                        firmware first: likewise, and to each new client until answered
 
-Requests may be pipelined and are answered in order. Invalid msgpack closes the connection. The fabric may be of another
-release, so it must work without any request that an earlier simulator lacks.
+Requests may be pipelined and are answered in order. Invalid msgpack closes the connection.
 """
 
 import asyncio

@@ -78,7 +78,7 @@ def build_port_rows(
 ) -> dict[str, PortRowView]:
     """Return the rows by port. `opened_at`: the opening time of each lease."""
     names: dict[Address, list[str]] = {}
-    for name, functions in (host.names or {}).items():
+    for name, functions in (host.names).items():
         for function in functions:
             names.setdefault(function, []).append(name)
 

@@ -31,7 +31,7 @@ def main() -> int:
                     "may_stay_contained": False,
                     "is_cleaned_up": True,
                 }
-                record.store(msgspec.structs.replace(progress, reset_methods=msgspec.UNSET, **cleaned))
+                record.store(msgspec.structs.replace(progress, reset_methods={}, **cleaned))
                 return ExitCode.OK
     except Failure as failure:
         if failure.code is ExitCode.HELD:

@@ -48,7 +48,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     boot_id: str
     injector_was_loaded: bool | None = None  # None: this step has not touched the module
     may_stay_contained: bool = False
-    reset_methods: dict[str, str] | msgspec.UnsetType = msgspec.UNSET  # by function, before the step
+    reset_methods: dict[str, str] = msgspec.field(default_factory=dict)  # by function, before the step
     is_cleaned_up: bool = False
 
     @property
@@ -151,7 +151,7 @@ def undo_injections(progress: Progress) -> str:
 
 def restore_reset_methods(progress: Progress) -> str:
     """Give each function the reset methods that it had. Return what could not be restored."""
-    for function, methods in (progress.reset_methods or {}).items():
+    for function, methods in progress.reset_methods.items():
         file = PciSysfs().function_directory(Address.parse(function)) / "reset_method"
         try:
             if read_text(file) != methods:

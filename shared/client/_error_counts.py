@@ -6,7 +6,6 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from holdfast.shared.base.errors import ExitCode, Failure
-from holdfast.shared.health import DEFAULT_ERROR_LIMITS
 from holdfast.shared.health_rules.error_history import (
     CONTEXT_PATTERNS,
     OUTAGE_START_TYPES,
@@ -28,7 +27,6 @@ from holdfast.shared.protocol.config_access import read_op
 from holdfast.shared.protocol.events import DeviceAdded, Event, EventType
 from holdfast.shared.protocol.fabric import HostTopology
 from holdfast.shared.runtime import wall_clock
-from holdfast.shared.settings.ranges import MAX_DURATION_S
 
 from ._session import Session
 
@@ -38,7 +36,7 @@ _MAX_DISORDER: Final = timedelta(seconds=60)  # among the events of one type and
 
 async def read_error_counts(session: Session, host: HostTopology) -> ErrorCounts:
     """Count the errors. A host on which no card can have reached a limit takes only two queries. Raises BusError."""
-    limits = host.error_limits or DEFAULT_ERROR_LIMITS
+    limits = host.error_limits
     starts = await _read_recent(session, OUTAGE_START_TYPES, limits.period_s)
     correctable = await _read_recent(session, (EventType.ERROR_CORRECTABLE,), CORRECTABLE_PERIOD_S)
     topology = host.topology
@@ -95,9 +93,8 @@ async def _read_recent(
 
     A service may store its events much later than the others, but those of one type are in order.
     """
-    # an older fabric accepts any
     now = wall_clock()
-    period = timedelta(seconds=min(period_s, MAX_DURATION_S))
+    period = timedelta(seconds=period_s)
     oldest = now - 2 * period
     recent: dict[int, Event] = {}
     later_by_source: dict[tuple[str, str], datetime] = {}

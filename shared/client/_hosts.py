@@ -29,9 +29,7 @@ _MAX_CLOCK_OFFSET_S: Final = 60.0
 _MAX_CONCURRENT_HOSTS: Final = 16
 _MAX_HOSTS_LISTED: Final = 8  # in an error message
 _HOST_COMPONENT: Final = "host"
-_NEVER_HEARD_REASON: Final = (
-    "no summary has arrived: the host has not run `holdfast join`, or runs a release before 0.4.0"
-)
+_NEVER_HEARD_REASON: Final = "no summary has arrived: the host has not run `holdfast join`"
 
 
 class HostRow(msgspec.Struct, frozen=True, kw_only=True):

@@ -52,7 +52,7 @@ async def find_array_remedy(session: Session, identities: Mapping[Address, Ident
     if drives:
         with contextlib.suppress(Failure):  # `not_restored` names the arrays in general
             request = GetTopology(only_trees_of=(), former_members_of=drives)
-            members = (await session.call("fabric.topology", request, HostTopology)).former_members or {}
+            members = (await session.call("fabric.topology", request, HostTopology)).former_members
     if not members:
         return None
     commands = (

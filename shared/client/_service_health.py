@@ -7,7 +7,7 @@ from holdfast.shared.health import NOT_RESPONDING, Health, InstanceHealth, healt
 
 
 class PingedInstance(NamedTuple):
-    """An instance that has replied to a ping. `health` is None if it reports none, as releases before 0.3.0."""
+    """An instance that has replied to a ping. `health` is None if it reports none."""
 
     version: str
     health: InstanceHealth | None
@@ -49,6 +49,6 @@ def evaluate_service(service: str, owner: str | None, instances: Mapping[str, Pi
         if item.component == service
     ]
     if not reports:
-        return Health.UNKNOWN, f"running, but release {active[0].version} does not report its health"
+        return Health.UNKNOWN, "running, but it does not report its health"
     worst = worst_assessment(reports)
     return worst.health, worst.reason

@@ -79,7 +79,7 @@ async def read_host_status(session: Session) -> HostStatus:
 
 
 async def _query_slots(session: Session, ports: Iterable[Function]) -> dict[Address, SlotReport]:
-    """Query all slots at once, then each slot that the reply lacks: those of another service or an older release."""
+    """Query all slots at once, then each slot that the reply lacks: those of another service."""
     all_slots: tuple[SlotReport, ...] = ()
     try:
         all_slots = (

@@ -46,7 +46,7 @@ class ErrorLimits(msgspec.Struct, frozen=True):
     outages: int = 3
     period_s: float = 3600.0
     correctable_per_minute: int = 8  # with `follows_link`, only for a function that has no link
-    follows_link: bool = False  # earlier releases neither send nor read this
+    follows_link: bool = False
 
     @classmethod
     def from_settings(cls, outages: int, period_s: float, correctable_per_minute: int) -> "ErrorLimits":

@@ -20,8 +20,6 @@ import msgspec
 from holdfast.shared.settings.target import DEFAULT_HOST, DEFAULT_NATS_URL, LOCAL_MODE_HOST_NAME
 
 _QUOTED_COMMAND: Final = re.compile(r"(?<![^\s(])`([^`]+)`")
-# A fabric up to 0.8.0 ends one refusal with a command that has no backticks.
-_RELEASED_BARE_COMMAND: Final = re.compile(r"(?<=to release it, run: )holdfast quarantine release [\w:.]+$")
 # One command of a shell's list or pipeline. A separator within quotes belongs to an argument.
 _SIMPLE_COMMAND: Final = re.compile(r"""(?:'[^']*'|"[^"]*"|[^;&|])+""")
 _REMOTE_COMMAND: Final = re.compile(
@@ -113,7 +111,6 @@ class RemedyTarget(NamedTuple):
 
     def qualify(self, text: str) -> str:
         """Add the host to the commands in a message or a stored event, and say where to run the others. Idempotent."""
-        text = _RELEASED_BARE_COMMAND.sub(r"`\g<0>`", text)
         text = _QUOTED_COMMAND.sub(lambda quoted: f"`{self._qualify_command_line(quoted[1])}`", text)
         log_in = f"log in to host {self.host}"
         if self.host and log_in not in text and _LOCAL_COMMAND.search(text):

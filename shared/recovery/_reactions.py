@@ -117,7 +117,7 @@ def _surprise_down_reaction(port: Function, obstacle: str, *, has_dpc: bool) -> 
         yield Reaction(port.address, ReactionKind.SURPRISE_DOWN, obstacle)
     elif obstacle:
         why = f"{obstacle}; {_SUPPRESSED_NOTE}"
-        yield Reaction(port.address, ReactionKind.SURPRISE_DOWN, why, unlikely=msgspec.UNSET if has_dpc else True)
+        yield Reaction(port.address, ReactionKind.SURPRISE_DOWN, why, unlikely=not has_dpc)
 
 
 async def has_native_hotplug(topology: Topology, port: Function) -> bool:

@@ -23,7 +23,9 @@ from tests.topologies import card, port
 from tests.unit.console.audit import audit_images
 from tests.unit.console.sysfs_tree import add_function
 
-RELEASES = {file.stem: json.loads(file.read_text()) for file in (Path(__file__).parent / "exit_codes").iterdir()}
+from . import PREVIOUS_COMMIT
+
+RECORDED = json.loads((Path(__file__).parent / f"exit_codes/{PREVIOUS_COMMIT}.json").read_text())
 STATES: Final = ("pulled", "dead", "busy", "unknown")
 CHECK: Final = "check --for slurm"
 PORT, DRIVE = "0000:00:03.0", "0000:03:00.0"

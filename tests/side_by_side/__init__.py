@@ -1,6 +1,6 @@
-"""Compatibility tests: services of two releases on one NATS server, and clients written for an earlier release.
+"""Tests with the previous release: its clients keep working, and its services are refused.
 
-Each JSON file is a recording of one release. Record the next release before it is published:
+The JSON file is a recording of that release. Record the next release before it is published:
 
     .venv/bin/python -m tests.side_by_side.record .venv/bin/python tests/side_by_side/NAME.json
 """

@@ -23,10 +23,6 @@ class MixedStack(SubprocessStack):
         """Return the interpreter for a service."""
         return str(self._python) if name in self.old else sys.executable
 
-    def services_package(self, name: str) -> str:
-        """Return the package for a service. Checkouts of earlier releases have only the top-level `services`."""
-        return "services" if name in self.old else super().services_package(name)
-
 
 def start_mixed_stack(
     topology: str, directory: Path, python: Path, old: Iterable[str] = SIMULATOR_SERVICES, **options: Any

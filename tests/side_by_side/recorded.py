@@ -1,6 +1,7 @@
 """The recording of a release: its requests and replies, its stored messages, and its message schemas."""
 
 from collections.abc import Iterator
+from functools import reduce
 from pathlib import Path
 from typing import Any, Final
 
@@ -34,14 +35,37 @@ def load_recording(release: str) -> Recording:
 
 
 def schema_fields(document: dict[str, Any]) -> dict[str, dict[str, Any]]:
-    """Return the fields that an AsyncAPI document names."""
-    schemas = document["components"]["schemas"]
+    """Return the fields of the events, and of the requests that people may send, with their replies."""
+    schemas = {name: document["components"]["schemas"][name] for name in _list_public_schemas(document)}
     return {
         name: {field: _strip_annotations(kind) for field, kind in schema["properties"].items()}
         if "properties" in schema
         else {str(value): None for value in schema.get("enum", ())}
         for name, schema in schemas.items()
     }
+
+
+def _list_public_schemas(document: dict[str, Any]) -> set[str]:
+    def list_targets(part):
+        if isinstance(part, dict) and "$ref" in part:
+            yield part["$ref"]
+        for item in part.values() if isinstance(part, dict) else part if isinstance(part, list) else ():
+            yield from list_targets(item)
+
+    channels = document["channels"]
+    public = {
+        f"#/channels/{name}"
+        for name, channel in channels.items()
+        if {"operator", "viewer"} & {*channel.get("x-senders", ()), *channel.get("x-takers", ())}
+    }
+    operations = (item for item in document["operations"].values() if item["channel"]["$ref"] in public)
+    pending = [*list_targets([[item["messages"], item.get("reply", {}).get("messages")] for item in operations])]
+    found = set()
+    while pending:
+        if (target := pending.pop()) not in found:
+            found.add(target)
+            pending += list_targets(reduce(dict.__getitem__, target.split("/")[1:], document))
+    return {target.rpartition("/")[2] for target in found if target.startswith("#/components/schemas/")}
 
 
 def _strip_annotations(schema: Any) -> Any:

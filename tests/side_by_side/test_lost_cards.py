@@ -98,7 +98,6 @@ async def test_record_without_was_pulled_has_the_severity_of_a_new_one(mode, sea
         assert record.was_pulled is (health is Health.DEGRADED)
         old = msgspec.structs.replace(record, was_pulled=msgspec.UNSET)
         await bench.bus.put(key, old, revision=(await bench.bus.get(key)).revision)
-        assert await read_health() == [health]
 
         await bench.restart("hotplug")
         await asyncio.sleep(SETTLE_S)

@@ -1,14 +1,10 @@
 """Install an earlier release, whose services a test then upgrades."""
 
 from pathlib import Path
-from typing import Final
 
 import pytest
 
 from tests.integration.wheels import INSTALL_S, ROOT, install, require_registry, run, run_checked
-
-# Without the simulator, whose restart powers its machine off and on.
-UPGRADE_ORDER: Final = ("coordinator", "hotplug", "aer", "dpc", "fabric")
 
 
 def install_release(release: str, folder: Path) -> Path:

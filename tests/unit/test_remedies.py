@@ -30,10 +30,6 @@ NOTE = " (log in to host node2 for this)"
             "`holdfast hold --host node2 5e:00.0 -- tool --host bmc`" + NOTE,
         ),
         (
-            "to release it, run: holdfast quarantine release 00:01.0",
-            "to release it, run: `holdfast quarantine release --host node2 00:01.0`",
-        ),
-        (
             "see `holdfast doctor` and `holdfast lease list`",
             "see `holdfast doctor --host node2` and `holdfast lease list --host node2`",
         ),

@@ -79,7 +79,7 @@ def record_device_states(journal: Journal, context: ServiceContext, states: Mapp
 
 
 async def _request(context: ServiceContext, request: ReadDevice, retry_s: float) -> DeviceReport | None:
-    """Return None if no service replies within about `retry_s`, or if one of an earlier release refuses."""
+    """Return None if no service replies within about `retry_s`, or if it refuses."""
     loop = asyncio.get_running_loop()
     subject = subjects.driver(context.host, request.device)
     deadline = loop.time() + retry_s
@@ -97,5 +97,5 @@ async def _request(context: ServiceContext, request: ReadDevice, retry_s: float)
 def _to_state(report: DeviceReport | None) -> DeviceState:
     if report is None:
         return _NO_REPLY
-    is_known = report.condition in set(Condition)  # a later release may have more
+    is_known = report.condition in set(Condition)
     return DeviceState(Condition(report.condition) if is_known else Condition.UNKNOWN, report.why)

@@ -103,7 +103,7 @@ def _find_request_problem(request: InjectRequest) -> str:
             return f"`{name}` does not apply to {request.what} on a real host"
     if request.reason not in {None, reg.DpcReason.SOFTWARE.name.lower()}:
         return "on a real host the only DPC reason is software"
-    if unknown := set(request.overrides or ()) - {FIRMWARE_FIRST_OVERRIDE}:
+    if unknown := set(request.overrides) - {FIRMWARE_FIRST_OVERRIDE}:
         return f"{min(unknown)} cannot be overridden for an injection; only {FIRMWARE_FIRST_OVERRIDE} can"
     are_dwords = all(0 <= value <= _DWORD_MAX for value in request.header)
     if len(request.header) not in {0, _TLP_HEADER_DWORDS} or not are_dwords:

@@ -118,7 +118,7 @@ async def build_lease(state: FabricState, candidate: Candidate) -> Lease:
         quarantine_lease=None if released is None else released.lease,
         client_key_digest=request.client_key_digest,
         unmasked_reactions=_unmaskable_reactions(reactions, predecessors),
-        used_overrides=candidate.used_overrides if candidate.has_reached_gate else msgspec.UNSET,
+        used_overrides=candidate.used_overrides,
         overrides=request.overrides,
         requested_by=request.intent.requested_by,
         guarded_bindings=candidate.guarded_bindings,

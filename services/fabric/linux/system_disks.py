@@ -52,7 +52,7 @@ class SystemDisks:
             is_suspect = use.kind in suspects and (use.kind is UseKind.NETWORK_INTERFACE or use.function in disks)
             is_system = use.function in system and use.kind is not UseKind.DRIVER_BOUND
             return msgspec.structs.replace(
-                use, is_vital=use.name in vital, is_system=is_system or (None if is_suspect else msgspec.UNSET)
+                use, is_vital=use.name in vital, is_system=is_system or (None if is_suspect else False)
             )
 
         return tuple(map(mark, uses))

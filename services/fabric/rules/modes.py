@@ -3,8 +3,6 @@
 On the simulator Holdfast owns every port. On a real host `Mode` determines each port's owner.
 """
 
-import msgspec
-
 from holdfast.services.fabric.ledger.effects import QueryKernelActivity, QueryPendingChanges, QueryWatchdogHandOvers
 from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.shared.pcie import Address, Owner
@@ -56,7 +54,7 @@ async def find_watchdog_refusal(state: FabricState, port: Address, reason: Reaso
 
 def find_second_stage_refusal(state: FabricState, request: Open, port: Address) -> Refused | None:
     """Refuse a second stage whose kernel lease has ended, or whose reset would make pciehp remove a card."""
-    if request.kernel_lease is msgspec.UNSET:
+    if request.kernel_lease is None:
         return None
     topology = state.topology
     failed = state.lease_by_id(request.kernel_lease)

@@ -1,7 +1,5 @@
 """Check whether there is anything to recover. The registers decide (P9), in the same step that masks them."""
 
-import msgspec
-
 from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.shared.pcie import Address, Topology, aer_registers, decode_aer, is_answered
 from holdfast.shared.pcie.registers import ROOT_ERROR_STATUS, RootErrorStatus
@@ -28,7 +26,7 @@ async def find_needless_recovery_refusal(state: FabricState, request: Open, port
 
 async def find_needless_second_stage_refusal(state: FabricState, request: Open, port: Address) -> Refused | None:
     """Refuse a second stage if no function is unconfigured any more: pciehp may have replaced the card meanwhile."""
-    if request.kernel_lease is msgspec.UNSET:
+    if request.kernel_lease is None:
         return None
     topology = state.topology
     physical = (function for function in topology.children(port) if function.physical_function is None)

@@ -215,7 +215,6 @@ class SlotOperationKind(StrEnum):
     ENABLE = "enable"
     DISABLE = "disable"  # unbind drivers first, while their devices still respond
     REMOVE = "remove"  # the card is gone, about to be replaced, or without power
-    MIGRATE_POWER_STATE = "hand_over"  # move an earlier release's record of the slot to the fabric
 
 
 class SlotDecision(msgspec.Struct, frozen=True):

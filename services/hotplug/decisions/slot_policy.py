@@ -68,8 +68,6 @@ def decide_slot(
         release_requested_in_quarantine=None,
         unconfirmed_enables=unconfirmed,
     )
-    if observation.legacy_switched_off:
-        return SlotDecision(context.slot, operation=SlotOperationKind.MIGRATE_POWER_STATE)
     if not context.slot.has_been_evaluated:
         if (decision := _register_card_at_startup(context)) is not None:
             return decision

@@ -29,7 +29,6 @@ from .compare import compare_policies
 
 _MAX_EVENTS_PRINTED: Final = 30
 _DEFAULT_DIRECTORY: Final = Path("failed-runs")
-_RELEASED_DIRECTORY: Final = Path("failed-worlds")  # scripts may look for the runs under this name
 _SECONDS_PER_HOUR: Final = 3600.0
 
 
@@ -130,13 +129,9 @@ def _save_failure(outcome: RunOutcome, directory: Path, *, as_json: bool) -> Non
     """Minimize a failing run, save it, and print it."""
     print_status(f"seed {outcome.plan.seed}: {outcome.violations[0]}; minimizing the failing run")
     smallest = minimize_failure(outcome, report=print_status)
-    if directory == _DEFAULT_DIRECTORY and _RELEASED_DIRECTORY.is_dir() and not _RELEASED_DIRECTORY.is_symlink():
-        directory = _RELEASED_DIRECTORY
     path = directory / f"seed-{outcome.plan.seed}.json"
     try:
         directory.mkdir(parents=True, exist_ok=True)
-        if directory == _DEFAULT_DIRECTORY and not _RELEASED_DIRECTORY.exists():
-            _RELEASED_DIRECTORY.symlink_to(directory)
     except OSError as error:
         raise UsageError(f"cannot create the --keep directory {directory}: {error.strerror}") from error
     write_output_file(path, encode_plan(smallest.plan))

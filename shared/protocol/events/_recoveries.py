@@ -25,9 +25,9 @@ class RecoveryStarted(EventData, frozen=True):
     method: ResetMethod | None = None
     holder: str | None = None
     enclosing_lease: str | None = msgspec.field(default=None, name="inside")
-    command: str | msgspec.UnsetType = msgspec.UNSET
-    escalation: str | msgspec.UnsetType = msgspec.UNSET
-    step: ResetStep | msgspec.UnsetType = msgspec.UNSET
+    command: str | None = None
+    escalation: str | None = None
+    step: ResetStep | None = None
 
 
 class RecoveryJoined(EventData, frozen=True):
@@ -81,7 +81,7 @@ class RecoveryProgress(EventData, frozen=True):
     taken_over: bool | None = None
     why: str | None = None
     heartbeat_age_s: float | None = msgspec.field(default=None, name="silent_s")
-    exit_code: int | msgspec.UnsetType = msgspec.UNSET  # of a hold's command, or of a failed --before or --after
+    exit_code: int | None = None  # of a hold's command, or of a failed --before or --after
     is_state_unknown: bool = False  # step verify could not determine whether the function works
     has_new_layout: bool = False  # `why` says what has changed
     conclusion: Conclusion | None = None  # of an escalation, after the end of its last lease

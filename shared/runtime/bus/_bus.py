@@ -75,11 +75,10 @@ class WrongRevision(BusError):
 class Requester(msgspec.Struct, frozen=True):
     """The user who sent a request, as reported by the NATS server and not by the client itself.
 
-    Users who share a key have that key's name. `connection` is empty if the server does not report it.
+    Users who share a key have that key's name.
     """
 
     name: str
-    connection: str = ""
 
 
 class Request(Protocol):
@@ -117,7 +116,7 @@ EndpointTable: TypeAlias = Mapping[str, tuple[RequestType, Callable[[Request], o
 class KvRecordEntry(msgspec.Struct, frozen=True):
     """A key-value record and its revision, which the next conditional write must name.
 
-    `note` is a header that the writer leaves for the next writer. Readers of earlier releases do not see it.
+    `note` is a header that the writer leaves for the next writer.
     """
 
     key: str

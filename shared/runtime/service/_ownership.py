@@ -14,8 +14,7 @@ Each heartbeat is a synced write, which is wasted if no standby reads it. With `
 therefore marks its record, and renews by reading that the record is still its own last write. A standby never counts
 the timeout on a marked record: it first removes the mark with a conditional write. Every read that renewed the
 ownership was sent before that write, so the timeout expires for the owner first, as it does after a written heartbeat.
-The owner sees the change and writes every heartbeat from then on. Releases up to 0.3.0 ignore the mark, and as a new
-standby take over once from a live owner, which is fenced as usual.
+The owner sees the change and writes every heartbeat from then on.
 
 Several hosts are distributed by one rule: an unowned host is taken at once by the instance that lists it first, and by
 the others only at their second poll, so that the first has its chance if it is alive. With HOLDFAST_HOSTS=a,b on one
@@ -137,7 +136,7 @@ class HostOwnership:
                     last_revision = revision
                     unchanged_since = loop.time()
                 if entry and record and record.renews_by_reading and not self._is_ours(record):
-                    unmarked = msgspec.structs.replace(record, renews_by_reading=msgspec.UNSET)
+                    unmarked = msgspec.structs.replace(record, renews_by_reading=False)
                     last_revision = await self._put_record(unmarked, revision, entry.note)
                     unchanged_since = loop.time()
                 free = entry is None or (record is not None and record.released)
@@ -309,7 +308,7 @@ class HostOwnership:
             and not self._bus.statistics().events_pending
         ):
             self.published_revision = self._queued_revision
-        mark = True if self.may_renew_by_reading and not released else msgspec.UNSET
+        mark = self.may_renew_by_reading and not released
         record = OwnershipRecord(self.owner, self._heartbeat_count, released, renews_by_reading=mark)
         note = "" if self.published_revision is None else str(self.published_revision)
         return await self._put_record(record, self._revision, note)

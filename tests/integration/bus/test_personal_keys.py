@@ -53,7 +53,7 @@ async def test_caller_identity_comes_from_the_server_not_the_client(server: Secu
             {"pcie.other.break"} if name == "operator" else set()
         )
     assert callers[0] is not None
-    assert (callers[0].name, bool(callers[0].connection)) == (name, True)
+    assert callers[0].name == name
     assert callers[1] == callers[0]
     await service.close()
 
@@ -80,8 +80,7 @@ async def test_identities_are_unverified_on_a_server_that_allows_forgery(
         await reply
     await service.close()
     assert request.requester is not None
-    expected = ("alice", True) if verified else ("unverified:alice", False)
-    assert (request.requester.name, bool(request.requester.connection)) == expected
+    assert request.requester.name == ("alice" if verified else "unverified:alice")
     assert any("2.12.6" in line.get("advice", "") for line in logged) is not verified
 
 

@@ -74,40 +74,22 @@ async def test_p6_reset_inside_hold_uses_its_lease_and_has_own_outcome() -> None
     await rig.wait_for_sessions()
 
 
-ALICE = Requester("alice", "server/7")
+ALICE = Requester("alice")
 
 
 @pytest.mark.parametrize(
     ("key", "asker"),
-    [("", None), ("of another hold", ALICE), (msgspec.UNSET, Requester("alice", "server/8")), (msgspec.UNSET, None)],
+    [("", None), ("of another hold", ALICE), ("", ALICE)],
 )
-async def test_reset_inside_hold_without_its_key_is_refused(
-    key: str | msgspec.UnsetType, asker: Requester | None
-) -> None:
+async def test_reset_inside_hold_without_its_key_is_refused(key: str, asker: Requester | None) -> None:
     rig = CommandBench(cause=Cause.HOLD)
     hold = hold_session(rig)
-    hold.requester = ALICE
     rig.sessions.start_session_task(hold)
     await asyncio.sleep(0.1)
     reply = await start_reset(rig.sessions, ROOT, Reset(function=CARD, lease=hold.id, key=key), asker)
     assert isinstance(reply, Refused)
     assert (reply.reason, reply.lease) == (Reason.FENCED, rig.lease.ref)
     assert not wrote_bus_reset(rig)
-    hold.release()
-    await rig.wait_for_sessions()
-
-
-@pytest.mark.parametrize("asker", [None, ALICE])
-async def test_keyless_old_client_may_reset_inside_its_own_hold(asker: Requester | None) -> None:
-    rig = CommandBench(cause=Cause.HOLD)
-    hold = hold_session(rig)
-    hold.requester = asker
-    rig.sessions.start_session_task(hold)
-    await asyncio.sleep(0.1)
-    assert isinstance(
-        await start_reset(rig.sessions, ROOT, Reset(function=CARD, method=ResetMethod.BUS, lease=hold.id), asker),
-        Accepted,
-    )
     hold.release()
     await rig.wait_for_sessions()
 

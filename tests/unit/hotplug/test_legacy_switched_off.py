@@ -41,7 +41,7 @@ async def test_slot_switched_off_by_old_release_stays_off_after_reboot(
     await lab.reconcile(WakeReason.START)
     assert lab.bench.switched_off
     assert lab.state() is SlotState.OFF
-    assert lab.device() == msgspec.structs.replace(LEGACY_RECORD, switched_off=msgspec.UNSET, is_dismissed=True)
+    assert lab.device() == msgspec.structs.replace(LEGACY_RECORD, switched_off=False, is_dismissed=True)
     assert DriverStep.BIND not in {call.step for call in lab.bus.calls}
 
 

@@ -196,7 +196,7 @@ def report_status(run_dir: Path, lock_failure: str) -> None:
 
 
 def main() -> None:
-    """Run the process that `WatchdogController` starts. A fabric of an earlier release passes the same arguments."""
+    """Run the process that `WatchdogController` starts."""
     orders = Path(sys.argv[2]).absolute()
     root = Path(sys.argv[3]).absolute()
     Path("/proc/self/comm").write_text(PROCESS_NAME)

@@ -165,7 +165,7 @@ class WatchdogController:
         """Start the process, which inherits the lock. Do nothing while that of an earlier fabric may be starting."""
         file = self._run_dir / _LOCK_FILE_NAME
         now = time.monotonic()
-        if now - self._locked_out_since > _MAX_FOREIGN_START_S:  # a watchdog of 0.5.0 neither reports nor gives way
+        if now - self._locked_out_since > _MAX_FOREIGN_START_S:  # that one has hung, and will never give way
             file.unlink(missing_ok=True)
         with file.open("w") as lock:
             try:

@@ -54,7 +54,8 @@ from .sessions.start import finish_pending_callbacks, restore_storm_count, resum
 # Keyed by the last token of the subject, as in `pcie.<host>.recover`. `port_actor` handles the first request type, and
 # `commands` all others.
 _REQUEST_TYPE_BY_SUBJECT_TOKEN: Final[dict[str, type[Message] | tuple[type[Message], ...]]] = {
-    "recover": Recover,
+    Recover.subject: Recover,
+    SecondStage.subject: SecondStage,
     "reset": (ClaimCard, Reset),
     "plan": (ReadCard, PlanReset),
     "hold": Hold,
@@ -143,17 +144,11 @@ class HostCoordinator(Actor[Request]):
             subjects.coordinator(name, request): (kind, self.enqueue)
             for request, kind in _REQUEST_TYPE_BY_SUBJECT_TOKEN.items()
         }
-        from_kernel = {subjects.kernel_requests(name): ((DiagnoseLog, SecondStage), self._on_kernel_request)}
+        endpoints[subjects.coordinator(name, DiagnoseLog.subject)] = (DiagnoseLog, self._diagnosis.enqueue)
         return (
-            await bus.serve(f"coordinator-{name}", {**endpoints, **from_kernel}),
+            await bus.serve(f"coordinator-{name}", endpoints),
             await bus.watch_events(subjects.event(name, "*", EventType.LEASE_CLOSED), self._on_lease_closed),
         )
-
-    def _on_kernel_request(self, request: Request) -> None:
-        if isinstance(request.message, DiagnoseLog):
-            self._diagnosis.enqueue(request)
-        else:
-            self.enqueue(request)
 
     def _on_lease_closed(self, event: Event) -> None:
         """Note that a closed lease may have left an open journal. `_on_session_ended` covers our own leases."""

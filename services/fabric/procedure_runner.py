@@ -20,7 +20,7 @@ from holdfast.shared.pcie import RegisterValue
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.config_access import AnnounceRestore, EmitEvent, Pause, RunOperations, run_in_lockstep
 from holdfast.shared.protocol.fabric import Lease, Role
-from holdfast.shared.protocol.procedures import SKIPPED_UNDER_DRIVER, ApplyReset, ResetApplied
+from holdfast.shared.protocol.procedures import ApplyReset, ResetApplied
 from holdfast.shared.protocol.requests import Cause
 from holdfast.shared.runtime import Request, cancel_and_wait, report_crash
 
@@ -195,7 +195,8 @@ class ProcedureRunner:
         if any(
             not function.kind.is_bridge and self._executor.kernel.has_driver(function.address) for function in below
         ):
-            return ResetApplied(skipped=dict.fromkeys(targets, SKIPPED_UNDER_DRIVER))
+            why = "a driver has been bound meanwhile; repeat the reset"
+            return ResetApplied(skipped=dict.fromkeys(targets, why), has_found_driver=True)
         return None
 
     async def _run_command_step(

@@ -14,8 +14,9 @@ from holdfast.shared.health_rules.device_states import FunctionReading
 from holdfast.shared.kernel_log import PCI_CORE_PREFIXES
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import ProtocolError, subjects
-from holdfast.shared.protocol.log_diagnosis import DiagnoseLog, DiagnoseLogReply, LogDiagnosed, LogEpisode
+from holdfast.shared.protocol.log_diagnosis import DiagnoseLog, LogDiagnosed, LogEpisode
 from holdfast.shared.runtime import BusError
+from holdfast.shared.runtime.ports import send_request
 from holdfast.shared.runtime.service import ServiceContext
 
 from .events import parse_kmsg_record
@@ -94,8 +95,8 @@ class ProbeLog:
             lines += ((lines[-1][0], f"Kernel command line: {' '.join(options)}"),)
         request = DiagnoseLog(lines=lines, episode=LogEpisode(), only_probes=True)
         try:
-            subject = subjects.diagnose_log(self._context.host)
-            reply = await self._context.bus.request(subject, request, DiagnoseLogReply, timeout_s=_TIMEOUT_S)
+            subject = subjects.coordinator(self._context.host, request.subject)
+            reply = await send_request(self._context.bus, subject, request, timeout_s=_TIMEOUT_S)
         except (BusError, ProtocolError):
             return None
         return reply.failed_probes if isinstance(reply, LogDiagnosed) else None

@@ -6,8 +6,9 @@ from typing import Final
 
 from holdfast.shared.base.backoff import Backoff
 from holdfast.shared.protocol import ProtocolError, Refused, subjects
-from holdfast.shared.protocol.log_diagnosis import DiagnoseLog, DiagnoseLogReply, LogDiagnosed, LogEpisode
+from holdfast.shared.protocol.log_diagnosis import DiagnoseLog, LogDiagnosed, LogEpisode
 from holdfast.shared.runtime import BusError, timeouts
+from holdfast.shared.runtime.ports import send_request
 from holdfast.shared.runtime.service import ServiceContext
 
 MAX_QUEUED_LINES: Final = 10_000
@@ -80,13 +81,10 @@ class LogForwarder:
 
     async def _request_diagnosis(self, lines: tuple[tuple[float, str], ...], timeout_s: float) -> LogDiagnosed | str:
         """Return the coordinator's diagnosis, or the reason why there is none."""
+        request = DiagnoseLog(lines=lines, episode=self._episode)
+        subject = subjects.coordinator(self._context.host, request.subject)
         try:
-            reply: LogDiagnosed | Refused = await self._context.bus.request(
-                subjects.diagnose_log(self._context.host),
-                DiagnoseLog(lines=lines, episode=self._episode),
-                DiagnoseLogReply,
-                timeout_s=timeout_s,
-            )
+            reply = await send_request(self._context.bus, subject, request, timeout_s=timeout_s)
         except (BusError, ProtocolError) as error:
             return str(error) or repr(error)
         return reply.message if isinstance(reply, Refused) else reply

@@ -6,10 +6,10 @@ from typing import Final
 
 from holdfast.shared.base.backoff import Backoff
 from holdfast.shared.pcie import Address
-from holdfast.shared.protocol import Reason, Refused, subjects
-from holdfast.shared.protocol.requests import Accepted, AcceptReply, SecondStage
+from holdfast.shared.protocol import Reason, subjects
+from holdfast.shared.protocol.requests import Accepted, SecondStage
 from holdfast.shared.runtime import BusError, timeouts
-from holdfast.shared.runtime.ports import FabricReader, LeaseHandle
+from holdfast.shared.runtime.ports import FabricReader, LeaseHandle, send_request
 from holdfast.shared.runtime.service import ServiceContext
 
 _MAX_UNANSWERED_ATTEMPTS: Final = 3  # the lease keeps hotplug from enumerating the card again, as pciehp would
@@ -27,16 +27,14 @@ async def request_second_stage(context: ServiceContext, lease: LeaseHandle, is_d
     if context.settings.own and not await _is_port_selected(context, port):
         return True
     request = SecondStage(port=port, lease=lease.id)
-    subject = subjects.kernel_requests(context.host)
+    subject = subjects.coordinator(context.host, request.subject)
     backoff = Backoff(max_s=_MAX_RETRY_DELAY_S)
     unanswered = 0
     is_decided = False
     why = "the kernel has started another recovery, or enumerated the card again"
     while unanswered < _MAX_UNANSWERED_ATTEMPTS and is_due() and not lease.lost.is_set():
         try:
-            reply: Accepted | Refused = await context.bus.request(
-                subject, request, AcceptReply, timeout_s=timeouts.COORDINATOR_REPLY_TIMEOUT_S
-            )
+            reply = await send_request(context.bus, subject, request, timeout_s=timeouts.COORDINATOR_REPLY_TIMEOUT_S)
         except BusError as error:
             unanswered += 1
             why = f"no reply from the coordinator: {error}"

@@ -11,8 +11,11 @@ from ._base import (
     REQUEST_TIMEOUT_HEADER,
     LeaseRef,
     Message,
+    Query,
     Reason,
     Refused,
+    RoutedRequest,
+    ServiceRequest,
     make_refusal,
 )
 from ._codec import ProtocolError, VersionError, decode, encode, from_builtins, is_json, to_builtins

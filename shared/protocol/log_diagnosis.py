@@ -4,13 +4,11 @@ The coordinator keeps no state between requests, so a request can be repeated, a
 are seconds of the sender's monotonic clock.
 """
 
-from typing import TypeAlias
-
 import msgspec
 
 from holdfast.shared.pcie import Address
 
-from ._base import Message, Refused
+from ._base import Message, ServiceRequest
 from .events import FindingMade
 
 
@@ -20,14 +18,6 @@ class LogEpisode(msgspec.Struct, frozen=True):
     lines: tuple[str, ...] = ()
     reported: tuple[tuple[str, str], ...] = ()
     last_line_time: float = 0.0
-
-
-class DiagnoseLog(Message, frozen=True):
-    """Diagnose new kernel log lines, each with its time. `episode` is that of the previous reply."""
-
-    lines: tuple[tuple[float, str], ...]
-    episode: LogEpisode = LogEpisode()
-    only_probes: bool = False  # the lines are those of a whole boot about some functions; return `failed_probes`
 
 
 class LogDiagnosed(Message, frozen=True, tag="log_diagnosed"):
@@ -43,4 +33,11 @@ class LogDiagnosed(Message, frozen=True, tag="log_diagnosed"):
     failed_probes: tuple[Address, ...] | None = None  # the functions whose last probe has ended with an error
 
 
-DiagnoseLogReply: TypeAlias = LogDiagnosed | Refused
+class DiagnoseLog(ServiceRequest[LogDiagnosed], frozen=True):
+    """Diagnose new kernel log lines, each with its time. `episode` is that of the previous reply."""
+
+    subject = "diagnose_log"
+
+    lines: tuple[tuple[float, str], ...]
+    episode: LogEpisode = LogEpisode()
+    only_probes: bool = False  # the lines are those of a whole boot about some functions; return `failed_probes`

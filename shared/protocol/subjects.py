@@ -119,20 +119,6 @@ def coordinator(host: str, request: str) -> str:
     return f"pcie.{host}.{request}"
 
 
-def kernel_requests(host: str) -> str:
-    """Return the subject of the kernel service's requests to the coordinator: `SecondStage` and `DiagnoseLog`.
-
-    On the wire it is named after the first. The NATS permissions of earlier releases allow the kernel service no other
-    subject of the coordinator, and an upgrade does not always regenerate them.
-    """
-    return coordinator(host, "second_stage")
-
-
-def diagnose_log(host: str) -> str:
-    """Return the subject for the diagnosis of the kernel log."""
-    return kernel_requests(host)
-
-
 def slot(host: str, port: Address | str, request: str) -> str:
     """Return the subject of a slot request: `power_on`, `power_off` or `status`."""
     return f"pcie.{host}.{_address_token(port)}.slot.{request}"
@@ -143,9 +129,9 @@ def drivers(host: str) -> str:
     return f"pcie.{host}.drivers"
 
 
-def driver(host: str, function: Address | str) -> str:
-    """Return the subject for the callbacks of a function's driver."""
-    return f"pcie.{host}.{_address_token(function)}.driver"
+def driver(host: str, function: Address | str, request: str = "driver") -> str:
+    """Return the subject of a request to a function's driver: by default, that of its callbacks."""
+    return f"pcie.{host}.{_address_token(function)}.{request}"
 
 
 def inject(host: str) -> str:

@@ -1,4 +1,4 @@
-"""A script finds the exit codes, output streams and JSON entries of the previous release. `make_outputs` records them."""
+"""A script finds the exit codes, output streams and JSON entries of the previous release; see `make_outputs`."""
 
 import re
 

@@ -13,8 +13,9 @@ from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import ProtocolError, subjects
 from holdfast.shared.protocol.events import RecoveryProgress
 from holdfast.shared.protocol.records import Step
-from holdfast.shared.protocol.requests import DeviceReply, DeviceReport, ReadDevice
+from holdfast.shared.protocol.requests import DeviceReport, ReadDevice
 from holdfast.shared.runtime import BusError, timeouts
+from holdfast.shared.runtime.ports import send_request
 from holdfast.shared.runtime.service import ServiceContext
 
 from .journal import Journal
@@ -81,13 +82,11 @@ def record_device_states(journal: Journal, context: ServiceContext, states: Mapp
 async def _request(context: ServiceContext, request: ReadDevice, retry_s: float) -> DeviceReport | None:
     """Return None if no service replies within about `retry_s`, or if it refuses."""
     loop = asyncio.get_running_loop()
-    subject = subjects.driver(context.host, request.device)
+    subject = subjects.driver(context.host, request.device, request.subject)
     deadline = loop.time() + retry_s
     while True:
         with contextlib.suppress(BusError, ProtocolError):
-            reply: DeviceReply = await context.bus.request(
-                subject, request, DeviceReply, timeout_s=timeouts.DRIVER_CALL_RESEND_S
-            )
+            reply = await send_request(context.bus, subject, request, timeout_s=timeouts.DRIVER_CALL_RESEND_S)
             return reply if isinstance(reply, DeviceReport) else None
         if loop.time() >= deadline:
             return None

@@ -179,7 +179,7 @@ class SubprocessStack:
         name = name or service
         process = await ChildProcess.start(
             name,
-            (self.python_executable(name), *_RUN_MODULE_FLAGS, f"{self.services_package(name)}.{service}"),
+            (self.python_executable(name), *_RUN_MODULE_FLAGS, f"holdfast.services.{service}"),
             self._process_environment(service, name),
             on_line=self._on_line,
             is_ready=_is_ready_line,
@@ -191,11 +191,6 @@ class SubprocessStack:
         """Return the interpreter for a process. A subclass overrides this to run another release."""
         del name
         return sys.executable
-
-    def services_package(self, name: str) -> str:
-        """Return the package that contains a process's service. A subclass overrides this to run another release."""
-        del name
-        return "holdfast.services"
 
     def kill(self, name: str, signal_number: int = signal.SIGKILL) -> None:
         """Send a signal to a process of the stack."""

@@ -12,6 +12,7 @@ from ._driver_calls import DriverCallServer
 from ._fabric_client import FabricClient, FencedError, LeaseHandle, keep_alive
 from ._fabric_reader import FabricReader, RefusedError
 from ._registry import DeviceRegistry
+from ._send import send_request
 
 if TYPE_CHECKING:
     from ._driver import call_driver

@@ -19,6 +19,8 @@ from holdfast.shared.runtime._nondeterminism import random_id
 from holdfast.shared.runtime.bus import BusUnreachable, NoReply, NoResponders
 from holdfast.shared.runtime.service import ServiceContext
 
+from ._send import send_request
+
 _NONCE_BYTES: Final = 8
 
 
@@ -44,9 +46,7 @@ async def call_driver(
     async with asyncio.timeout(context.settings.driver_s):
         while True:
             try:
-                reply: DriverReply = await context.bus.request(
-                    subject, call, DriverReply, timeout_s=timeouts.DRIVER_CALL_RESEND_S
-                )
+                reply = await send_request(context.bus, subject, call, timeout_s=timeouts.DRIVER_CALL_RESEND_S)
             except NoResponders:
                 absent_since = loop.time() if absent_since is None else absent_since
                 if not awaits_service and loop.time() - absent_since > timeouts.DRIVER_ABSENT_AFTER_S:

@@ -72,7 +72,8 @@ class DriverCallServer:
     def endpoints(self) -> EndpointTable:
         """The endpoints to pass to `Bus.serve`."""
         return {
-            subjects.driver(self._host, "*"): ((ReadDevice, DriverCall), self._on_request),
+            subjects.driver(self._host, "*"): (DriverCall, self._on_call),
+            subjects.driver(self._host, "*", ReadDevice.subject): (ReadDevice, self._on_device_request),
             subjects.drivers(self._host): (ListDrivers, self._on_states_request),
         }
 
@@ -84,8 +85,14 @@ class DriverCallServer:
         """Cancel all running calls, including hung ones. They stay unanswered, as with a dead kernel."""
         await cancel_and_wait(*self._tasks)
 
-    def _on_request(self, request: Request) -> None:
-        start_tracked_task(self._tasks, self._handle_request(request))
+    def _on_call(self, request: Request) -> None:
+        start_tracked_task(self._tasks, self._handle_call(request))
+
+    def _on_device_request(self, request: Request) -> None:
+        async def respond() -> None:
+            await request.respond(_make_report(await self._read_device(cast("ReadDevice", request.message))))
+
+        start_tracked_task(self._tasks, respond())
 
     def _on_states_request(self, request: Request) -> None:
         async def respond() -> None:
@@ -94,10 +101,7 @@ class DriverCallServer:
 
         start_tracked_task(self._tasks, respond())
 
-    async def _handle_request(self, request: Request) -> None:
-        if isinstance(request.message, ReadDevice):
-            await request.respond(_make_report(await self._read_device(request.message)))
-            return
+    async def _handle_call(self, request: Request) -> None:
         call = cast("DriverCall", request.message)
         if request.subject != subjects.driver(self._host, call.function):
             message = f"the subject {request.subject} does not match function {call.function}"

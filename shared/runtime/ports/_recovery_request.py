@@ -4,11 +4,13 @@ from collections.abc import Sequence
 from typing import Final
 
 from holdfast.shared.protocol import Reason, Refused, subjects
-from holdfast.shared.protocol.requests import Accepted, AcceptReply, Recover
+from holdfast.shared.protocol.requests import Accepted, Recover
 from holdfast.shared.runtime import timeouts
 from holdfast.shared.runtime.bus import NoReply
 from holdfast.shared.runtime.logs import RECOVERY_REQUESTED_LOG_EVENT
 from holdfast.shared.runtime.service import ServiceContext
+
+from ._send import send_request
 
 # Refusals that a retry does not change: a quarantine, a function without any reset method, an absent card.
 _PERMANENT_REFUSALS: Final = frozenset({Reason.POLICY, Reason.UNSUPPORTED, Reason.ABSENT, Reason.QUARANTINED})
@@ -21,13 +23,9 @@ async def request_recovery(
 
     The error is published before it has a lease. So its `text` is logged again here, with the lease id.
     """
+    subject = subjects.coordinator(context.host, request.subject)
     try:
-        reply: Accepted | Refused = await context.bus.request(
-            subjects.coordinator(context.host, "recover"),
-            request,
-            AcceptReply,
-            timeout_s=timeouts.COORDINATOR_REPLY_TIMEOUT_S,
-        )
+        reply = await send_request(context.bus, subject, request, timeout_s=timeouts.COORDINATOR_REPLY_TIMEOUT_S)
     except NoReply:
         why = "the coordinator did not reply"
     else:

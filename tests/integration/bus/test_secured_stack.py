@@ -223,7 +223,7 @@ async def send_command(bus: Bus, role: Role, name: str, message: Any, reply: Any
     [
         ("open", open_request("stolen", Priority.RECOVERY, Scope.LINK_RESET), OpenReply),
         ("execute", Execute(token=1, sequence=1, operations=()), ExecuteReply),
-        ("adopt", TakeOver(id="stolen", holder="thief"), TakeOverReply),
+        ("take_over", TakeOver(id="stolen", holder="thief"), TakeOverReply),
         ("close", Close(token=1), CloseReply),
     ],
 )

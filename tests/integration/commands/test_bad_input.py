@@ -29,7 +29,7 @@ ABSENT: Final = "0000:77:00.0"
 REQUESTS: Final = (
     "inject", "recover", "reset", "hold", "release", "break", "lift",
     "fabric.read", "fabric.look", "fabric.dump", "fabric.leases", "fabric.topology",
-    "fabric.coordinator.open", "fabric.coordinator.roll", "fabric.coordinator.beat", "fabric.coordinator.adopt",
+    "fabric.coordinator.open", "fabric.coordinator.roll", "fabric.coordinator.beat", "fabric.coordinator.take_over",
     "fabric.coordinator.close", "fabric.hotplug.open", "fabric.aer.acknowledge",
     f"{PORT.token}.slot.power_off", f"{PORT.token}.slot.power_on", f"{PORT.token}.slot.status", f"{DRIVE.token}.driver",
 )  # fmt: skip

@@ -151,7 +151,9 @@ async def test_p2_lease_taken_over_repeatedly_still_ends_unmasked(quick: Bench) 
 
         await bench.eventually(is_taken_over, f"takeover {number + 1}")
         takeover = TakeOver(id="x-robbed", holder="robber")
-        reply = await bench.request(subjects.command(bench.host, Role.COORDINATOR, "adopt"), takeover, TakeOverReply)
+        reply = await bench.request(
+            subjects.command(bench.host, Role.COORDINATOR, "take_over"), takeover, TakeOverReply
+        )
         assert isinstance(reply, TakenOver)
     await wait_for_no_lease(bench)
     assert await read_enables(bench, [PORT]) == before

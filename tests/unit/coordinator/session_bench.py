@@ -174,13 +174,13 @@ class SessionBench:
         *,
         after_s: float = 0.0,
         **flags: bool,
-    ) -> dict[Address, str]:
+    ) -> ResetApplied:
         command = ApplyReset(
             token=handle.token, sequence=1, targets=tuple(targets), method=method, delay_s=after_s, **flags
         )
         result = await self._procedure(handle, command)
         assert isinstance(result, ResetApplied)
-        return result.skipped
+        return result
 
     async def roll_forward(self, handle: LeaseHandle, **bounds: Any) -> RollForwardResult:
         result = await self._procedure(handle, RollForward(token=handle.token, sequence=1, **bounds))

@@ -15,14 +15,14 @@ STREAMS = ("PCIE_FACTS", "KV_PCIE")
 INBOX: Final = {user: f"_INBOX.U{user.upper()}" for user in User}
 COMMANDS: Final = tuple(
     f"pcie.lab.fabric.coordinator.{verb}"
-    for verb in ("open", "beat", "owe", "revoke", "adopt", "close", "reset", "roll", "claim")
+    for verb in ("open", "beat", "set_callbacks", "revoke", "take_over", "close", "reset", "roll", "claim")
 )
 SLOT_COMMANDS: Final = tuple(
     f"pcie.lab.fabric.hotplug.{verb}"
-    for verb in ("open", "execute", "heartbeat", "progress", "hand_over", "beat", "adopt", "close")
+    for verb in ("open", "execute", "progress", "hand_over", "beat", "take_over", "close")
 )
 KERNEL_COMMANDS: Final = (
-    *(f"pcie.lab.fabric.kernel.{verb}" for verb in ("open", "beat", "adopt", "close")),
+    *(f"pcie.lab.fabric.kernel.{verb}" for verb in ("open", "beat", "take_over", "close")),
     "pcie.lab.second_stage",
 )
 ACKNOWLEDGE: Final = "pcie.lab.fabric.aer.acknowledge"

@@ -19,7 +19,7 @@ from typing import Annotated, Any, Final, TypeVar, get_args
 import msgspec
 
 from holdfast.shared.pcie import Address
-from holdfast.shared.protocol import PROTOCOL_VERSION, Message
+from holdfast.shared.protocol import PROTOCOL_VERSION, SERVICE_PROTOCOL_VERSION, Message, Query, ServiceRequest
 from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event, EventType
 from holdfast.shared.protocol.released_names import RELEASED_NAMES, released_name
 from holdfast.shared.protocol.routes import HUMAN_USERS, ROUTES, Route
@@ -191,12 +191,13 @@ def _build_schemas(routes: Sequence[Route]) -> JsonObject:
     components = {RELEASED_NAMES.get(name, name): _use_released_names(schema) for name, schema in components.items()}
     schemas = {name: _convert_to_draft_7(components[name]) for name in sorted(components)}
     for kind in types:
-        if issubclass(kind, Message):
-            schemas[released_name(kind)]["properties"]["v"] = {
-                "type": "integer",
-                "const": PROTOCOL_VERSION,
-                "default": PROTOCOL_VERSION,
-            }
+        properties = schemas[released_name(kind)]["properties"]
+        if issubclass(kind, ServiceRequest):
+            properties |= {"v": {"type": "integer", "const": SERVICE_PROTOCOL_VERSION}, "release": {"type": "string"}}
+        elif issubclass(kind, Message):
+            properties["v"] = {"type": "integer", "const": PROTOCOL_VERSION, "default": PROTOCOL_VERSION}
+        if issubclass(kind, Query):
+            del properties["release"]  # a user's client must not send it
     for route in routes:
         # `decode` rejects unknown fields in JSON requests. Replies and events may gain fields.
         if route.reply is not None:

@@ -9,6 +9,8 @@ from ._base import (
     CHUNK_CURSOR_HEADER,
     PROTOCOL_VERSION,
     REQUEST_TIMEOUT_HEADER,
+    RESTART_ADVICE,
+    SERVICE_PROTOCOL_VERSION,
     LeaseRef,
     Message,
     Query,

@@ -8,10 +8,11 @@ from typing import Any, Final, TypeGuard, TypeVar, cast, get_args
 
 import msgspec
 
+from holdfast.shared.base.version import __version__
 from holdfast.shared.pcie import Address, AddressError
 from holdfast.shared.text.spelling import is_likely_typo, unknown_name_message
 
-from ._base import PROTOCOL_VERSION, Message
+from ._base import PROTOCOL_VERSION, RESTART_ADVICE, SERVICE_PROTOCOL_VERSION, Message, Query, ServiceRequest
 from ._validation_text import reword_validation_error
 
 _JSON_OPENING_BRACE: Final = b"{"
@@ -26,11 +27,12 @@ class ProtocolError(ValueError):
 
 
 class VersionError(ProtocolError):
-    """The message has a protocol version that this release does not support."""
+    """The message has a protocol version that this release does not support, or is from another release's service."""
 
 
-class _VersionField(msgspec.Struct):
+class _VersionFields(msgspec.Struct):
     v: int = PROTOCOL_VERSION
+    release: Any = None  # it is a string only in the requests of services
 
 
 def _encode_custom_type(value: Any) -> Any:
@@ -69,12 +71,25 @@ def _get_decoders(message_type: Hashable) -> tuple[msgspec.msgpack.Decoder[Any],
     )
 
 
-_VERSION_DECODERS: Final = (msgspec.msgpack.Decoder(_VersionField), msgspec.json.Decoder(_VersionField))
+_VERSION_DECODERS: Final = (msgspec.msgpack.Decoder(_VersionFields), msgspec.json.Decoder(_VersionFields))
 
 
 def _is_message_type(message_type: Any) -> TypeGuard[type[Message]]:
     """Return whether this is a single message type. Unions are replies and records, which only services write."""
     return isinstance(message_type, type) and issubclass(message_type, Message)
+
+
+def _check_version(sent: _VersionFields, message_type: Any) -> None:
+    """Raise VersionError unless a message has the public version, or is from a service of this release."""
+    is_from_service = isinstance(message_type, type) and (
+        issubclass(message_type, ServiceRequest) or (issubclass(message_type, Query) and bool(sent.release))
+    )
+    if not is_from_service:
+        if sent.v != PROTOCOL_VERSION:
+            raise VersionError(f"message version {sent.v} is not supported; send version {PROTOCOL_VERSION}")
+    elif (sent.v, sent.release) != (SERVICE_PROTOCOL_VERSION, __version__):
+        sender = f"release {sent.release!r:.40}" if sent.release else "an earlier release"
+        raise VersionError(f"the sender runs {sender}, and the receiver runs {__version__}; {RESTART_ADVICE}")
 
 
 def _validate_fields(
@@ -150,9 +165,7 @@ def decode(data: bytes, message_type: type[M] | Any, *, strict: bool = False) ->
     cache_key: Any = message_type  # types and their unions are hashable, which mypy cannot know
     format_name = "JSON" if format_index else "msgpack"
     try:
-        version = _VERSION_DECODERS[format_index].decode(data).v
-        if version != PROTOCOL_VERSION:
-            raise VersionError(f"message version {version} is not supported; send version {PROTOCOL_VERSION}")
+        _check_version(_VERSION_DECODERS[format_index].decode(data), message_type)
         if _is_message_type(message_type) and (format_index or strict or message_type.always_strict):
             codec: Any = msgspec.json if format_index else msgspec.msgpack
             raw_fields = codec.decode(data, type=dict[str, Any])

@@ -73,7 +73,8 @@ def test_an_upgrade_and_a_rollback_keep_changed_settings_and_an_open_hold(guest,
         assert guest.run(CONFIGURATION) == configuration
         tool.finish()
         assert tool.client.wait()[0] == 0, tool.output()
-        guest.eventually(lambda old=watchdog: guest.run(WATCHDOG) not in {old, ""}, "the watchdog of this release")
+        if following is package:  # the orders of 0.10.0 name no release, so a watchdog outlasts the rollback
+            guest.eventually(lambda old=watchdog: guest.run(WATCHDOG) not in {old, ""}, "the new watchdog")
         guest.eventually(lambda: not guest.pciehp_ports(), "the protection of the slots")
         run_slow(guest, f"holdfast hold {Card.NIC.function} --drivers unbind --wait 60 -- true")
 

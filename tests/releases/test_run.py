@@ -6,6 +6,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from holdfast import __version__
 from holdfast.services.console.check import acknowledgements, bindings, error_scan, lost_devices, state_files
 from holdfast.services.fabric.linux.protect.orders import ORDERS_FORMAT, parse_orders
 from holdfast.services.kernel import drivers
@@ -78,7 +79,7 @@ async def test_the_files_that_are_new_in_0_7_0_open_whole(run):
     assert contains(orders | {"format": 2, "identities": orders["encoded_identities"]}, old)
 
 
-@pytest.mark.parametrize("number", [3, 4], ids=["0.8.0", "0.9.0"])
+@pytest.mark.parametrize("number", [3, 4, 5], ids=["0.8.0", "0.9.0", "0.10.0"])
 async def test_earlier_orders_open_whole_and_new_ones_disarm_their_watchdog(number):
     """A watchdog exits when it reads a format above its own."""
     old = {
@@ -89,6 +90,12 @@ async def test_earlier_orders_open_whole_and_new_ones_disarm_their_watchdog(numb
     orders = json.loads(json.dumps(parse_orders(json.dumps(old).encode())._asdict()))
     assert contains(orders | {"format": number, "identities": orders["encoded_identities"]}, old)
     assert old["format"] < ORDERS_FORMAT
+
+
+@pytest.mark.parametrize(("release", "slots"), [(__version__, (str(PORT),)), ("99.0.0", ())])
+async def test_the_orders_of_another_release_disarm_the_watchdog(release, slots):
+    orders = {"format": ORDERS_FORMAT, "release": release, "slots": [str(PORT)], "identities": {}}
+    assert parse_orders(json.dumps(orders).encode()).slots == slots
 
 
 @pytest.mark.parametrize(

@@ -9,11 +9,10 @@ from math import inf
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from holdfast.shared.base.version import __version__
 from holdfast.shared.handover.slot import Identities
 from holdfast.shared.procfs.proc_stat import parse_proc_stat
 
-# A higher number makes the watchdog of an earlier release exit, so that the fabric can start its own. So it also grows
-# when the watchdog must decide differently. One of 0.5.0 or earlier ignores it, so never change or remove a member.
 ORDERS_FORMAT: Final = 6
 ORDERS_FILE_NAME: Final = "watchdog.json"
 STATUS_FILE_NAME: Final = "watchdog.status"  # its process id, and why its memory is not locked if it is not
@@ -31,7 +30,7 @@ class Orders(NamedTuple):
     encoded_identities: Mapping[str, Mapping[str, int]] = {}
     ranks: Mapping[str, int] = {}  # for slots that share a number: the order in which they must get pciehp
     numbers: Mapping[str, int] = {}  # of the same slots
-    # 0 for each slot under a second stage. Release 0.7.0 also lists the slots under a hold, with 30.
+    # For each slot under a second stage: 0. Stored orders of format 2 also have the slots under a hold, with 30.
     leased: Mapping[str, float] = {}
     renewed_at: float = inf
     fabric_pid: int = 0
@@ -53,9 +52,9 @@ class Orders(NamedTuple):
 
 
 def parse_orders(data: bytes) -> Orders:
-    """Decode the file. A later format disarms this process, so that the fabric that wrote it can start its own."""
+    """Decode the file. Another release's orders disarm this process, so that their fabric can start its own."""
     content = json.loads(data) if data else None
-    if content is None or content.get("format", 1) > ORDERS_FORMAT:
+    if content is None or content.get("format", 1) > ORDERS_FORMAT or content.get("release") not in {None, __version__}:
         return Orders()
     content |= {"slots": tuple(content["slots"]), "encoded_identities": content["identities"]}
     return Orders(**{name: content[name] for name in Orders._fields if name in content})

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from holdfast.services.fabric.hardware.interface import ServiceProgress, SlotName, WatchdogStatus
 from holdfast.services.fabric.linux.sysfs_changes import run_in_own_thread
+from holdfast.shared.base.version import __version__
 from holdfast.shared.files.atomic_file import replace_file
 from holdfast.shared.handover.disks import (
     REMOVAL_START_S,
@@ -73,6 +74,7 @@ class WatchdogController:
         progress = progress or ServiceProgress()
         content = {
             "format": ORDERS_FORMAT,
+            "release": __version__,
             "slots": sorted(map(str, slots)),
             "identities": {str(function): dwords for function, dwords in identities.items()},
             "ranks": {str(slot): name.rank for slot, name in (names or {}).items()},

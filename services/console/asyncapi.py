@@ -191,13 +191,7 @@ def _build_schemas(routes: Sequence[Route]) -> JsonObject:
     components = {RELEASED_NAMES.get(name, name): _use_released_names(schema) for name, schema in components.items()}
     schemas = {name: _convert_to_draft_7(components[name]) for name in sorted(components)}
     for kind in types:
-        properties = schemas[released_name(kind)]["properties"]
-        if issubclass(kind, ServiceRequest):
-            properties |= {"v": {"type": "integer", "const": SERVICE_PROTOCOL_VERSION}, "release": {"type": "string"}}
-        elif issubclass(kind, Message):
-            properties["v"] = {"type": "integer", "const": PROTOCOL_VERSION, "default": PROTOCOL_VERSION}
-        if issubclass(kind, Query):
-            del properties["release"]  # a user's client must not send it
+        _describe_version(kind, schemas[released_name(kind)]["properties"])
     for route in routes:
         # `decode` rejects unknown fields in JSON requests. Replies and events may gain fields.
         if route.reply is not None:
@@ -208,6 +202,15 @@ def _build_schemas(routes: Sequence[Route]) -> JsonObject:
             if issubclass(enum_type, enum.Flag):
                 del schemas[released_name(enum_type)]["enum"]  # any combination of flags is valid
     return schemas
+
+
+def _describe_version(kind: type, properties: JsonObject) -> None:
+    if issubclass(kind, ServiceRequest):
+        properties |= {"v": {"type": "integer", "const": SERVICE_PROTOCOL_VERSION}, "release": {"type": "string"}}
+    elif issubclass(kind, Message):
+        properties["v"] = {"type": "integer", "const": PROTOCOL_VERSION, "default": PROTOCOL_VERSION}
+    if issubclass(kind, Query):
+        del properties["release"]  # a user's client must not send it
 
 
 def _list_wire_names() -> dict[str, str]:

@@ -22,15 +22,9 @@ from holdfast.shared.recovery import IdentityCheckResult
 from holdfast.shared.runtime.ports import FencedError, PortActor, RefusedError, WakeReason
 
 from .decisions.lease_results import was_kept
-from .decisions.observation import (
-    CardMemory,
-    PortObservation,
-    ReadPortGroups,
-    list_closed_leases,
-    managed_devices,
-    observe_port,
-    path_to_root,
-)
+from .decisions.managed import list_closed_leases, managed_devices, path_to_root
+from .decisions.observation import CardMemory, PortObservation
+from .decisions.observing import ReadPortGroups, observe_port
 from .decisions.slot_policy import DEFERRED_RECONCILE_INTERVAL_S
 from .host_resources import SharedHostState
 

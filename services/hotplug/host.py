@@ -17,7 +17,7 @@ from holdfast.shared.runtime.metrics import GaugeSample
 from holdfast.shared.runtime.ports import FabricClient, PortActor, PortActorSupervisor, RefusedError
 from holdfast.shared.runtime.service import ServiceContext
 
-from .decisions.observation import managing_port
+from .decisions.managed import managing_port
 from .devices import NonHotplugPortActor
 from .host_resources import SharedHostState
 from .protected_slot_actor import ProtectedSlotActor

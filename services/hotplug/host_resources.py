@@ -13,7 +13,7 @@ from holdfast.shared.runtime import BusError
 from holdfast.shared.runtime.ports import DeviceRegistry, FabricClient, PortActorSupervisor, call_driver
 from holdfast.shared.runtime.service import ServiceContext
 
-from .decisions.observation import RegistryView
+from .decisions.managed import RegistryView
 
 # If all slots of a large host opened a lease at once, their heartbeats could not be sent in time.
 _MAX_CONCURRENT_OPERATION_STARTS: Final = 16

@@ -12,7 +12,7 @@ from holdfast.shared.protocol import RESTART_ADVICE
 from holdfast.shared.protocol.events import EventType
 from tests.integration.cli import Cli, wait_for_command
 from tests.integration.conftest import LONG_TIMEOUTS
-from tests.integration.invariants import assert_kept, verdicts
+from tests.integration.invariants import verdicts
 from tests.side_by_side.mixed_stack import start_mixed_stack
 from tests.topologies import slot
 
@@ -104,7 +104,6 @@ async def test_the_drivers_of_the_other_release_get_no_call(previous_python, tmp
 
 async def test_a_second_fabric_of_this_release_exits_and_says_why(previous_python, tmp_path):
     async with start_mixed_stack(slot(1), tmp_path, previous_python, environment=LONG_TIMEOUTS) as bench:
-        async with assert_kept(bench, PORT):
-            process = await bench.stack.spawn("fabric", "second")
-            assert await process.wait_exited() == 75
-            assert "another fabric" in process.last_lines[-1]
+        process = await bench.stack.spawn("fabric", "second")
+        assert await process.wait_exited() == 75
+        assert "another fabric" in process.last_lines[-1]

@@ -18,7 +18,7 @@ with_real_changes = mutant(faults=True, mode=Mode.PROTECT)
 @on_healthy_host
 def hotplug_takes_firmware_for_a_swap():
     """For hotplug, a new revision or subsystem alone is new firmware (P3)."""
-    patch(load("services.hotplug.decisions.observation"), "FIRMWARE_FIELDS", frozenset())
+    patch(load("services.hotplug.decisions.observing"), "FIRMWARE_FIELDS", frozenset())
 
 
 @on_healthy_host

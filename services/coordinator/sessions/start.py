@@ -32,10 +32,11 @@ from holdfast.shared.runtime.ports import LeaseHandle, RefusedError
 
 from .devices import read_device_state, record_device_states
 from .enumeration import EnumerationSession
-from .hold import HELD_STEP, HoldSession, ResetSession, describe_reset_intent
+from .hold import HELD_STEP, HoldSession
 from .journal import Journal, new_journal_record
 from .recovery import RecoverySession
 from .registry import SessionTable
+from .reset import ResetSession, describe_reset_intent
 from .second_stage import SecondStageSession
 from .session import HostAccess, LeaseSession
 

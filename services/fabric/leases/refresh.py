@@ -1,12 +1,10 @@
 """Refresh the fabric's snapshots from the registers, except where a lease or quarantine makes them unreliable.
 
-This happens at startup and when the hardware returns. On a real host it also happens before a lease masks, because the
-kernel and its drivers write config space without the fabric.
+This happens at startup, when the hardware returns, and when functions are added or removed.
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from itertools import chain
-from typing import Final
 
 import msgspec
 
@@ -15,26 +13,16 @@ from holdfast.services.fabric.ledger.effects import (
     EnumerateFunctions,
     ListKernelFunctions,
     PersistEntry,
-    QueryResources,
 )
-from holdfast.services.fabric.ledger.entries import FunctionsEnumerated, FunctionsUpdated, LeaseGranted
+from holdfast.services.fabric.ledger.entries import FunctionsEnumerated, FunctionsUpdated
 from holdfast.services.fabric.ledger.snapshot import FunctionSnapshot
 from holdfast.services.fabric.ledger.state import FabricState
-from holdfast.shared.pcie import FIRMWARE_FIELDS, SLOT_CHANGE_BITS, Address, Function, Owner, all_ones, is_answered
+from holdfast.shared.pcie import SLOT_CHANGE_BITS, Address, Function, Owner, is_answered
 from holdfast.shared.pcie.registers import (
-    BAR,
-    COMMAND,
     SECONDARY_BUS,
     SLOT_STATUS,
-    SRIOV_CONTROL,
-    Command,
-    SriovControl,
 )
 from holdfast.shared.protocol.config_access import read_op, read_port_view, run_operations
-from holdfast.shared.protocol.fabric import Lease, Open, Priority, SavedFunction, SavedRegister, Scope
-from holdfast.shared.protocol.requests import Cause
-
-_RESETS_AND_SLOT_OPERATIONS: Final = frozenset({Priority.USER, Priority.SLOT_OPERATION})
 
 
 async def find_hidden_functions(state: FabricState, scanned: Sequence[Function]) -> frozenset[Address]:
@@ -123,7 +111,7 @@ def _snapshots_of(state: FabricState, functions: Iterable[Function]) -> tuple[Fu
     return tuple(snapshot for function in functions if (snapshot := state.snapshot_of(function.address)) is not None)
 
 
-async def _persist_snapshots(
+async def persist_snapshots(
     state: FabricState, functions: Iterable[Function], snapshots: tuple[FunctionSnapshot, ...]
 ) -> FabricState:
     """Replace the snapshots of these functions. Only the differences are written to the ledger."""
@@ -168,7 +156,7 @@ async def rescan_functions(
     snapshots = merge_enumeration(state, discovered, hidden, scanned, enumeration.snapshots)
     snapshots = await _add_stand_ins(state, snapshots, enumeration, driven)
     if root is not None:
-        return await _persist_snapshots(state, scanned, snapshots)
+        return await persist_snapshots(state, scanned, snapshots)
     is_current = snapshots == state.snapshots and not state.snapshots_predate_boot
     return state if is_current else await PersistEntry(FunctionsEnumerated(snapshots=snapshots))
 
@@ -240,127 +228,3 @@ async def list_unknown_functions(state: FabricState, address: Address) -> list[A
         return []
     below = filter(port.routes_to, await ListKernelFunctions(address))
     return [function for function in below if state.topology.find(function) is None]
-
-
-async def scan_before_hold(state: FabricState, request: Open) -> FabricState:
-    """Add the functions that only the kernel knows, because a new hold would overlook their drivers and users.
-
-    Their uevent is still on its way, or their link is down and no hotplug driver has removed them.
-    """
-    if request.priority is not Priority.HOLD or state.lease_by_id(request.id) is not None:
-        return state
-    unknown = await list_unknown_functions(state, request.port)
-    if not unknown:
-        return state
-    driven = [address for address in unknown if not (await QueryResources(address)).is_driverless]
-    return await rescan_functions(state, request.port, driven=driven) or state
-
-
-async def refresh_subtree_snapshots(state: FabricState, request: Open, port: Address) -> FabricState:
-    """Snapshot a subtree as its drivers have configured it by now, so that a reset restores exactly that."""
-    may_reset = request.scope is not Scope.NO_MASK or request.priority is Priority.USER
-    if not (state.topology.has_kernel and may_reset):
-        return state
-    subtree = {function.address: function for function in state.topology.subtree(port)}
-    enumeration = await EnumerateFunctions(port)
-    discovered = []
-    for newer in enumeration.snapshots:
-        known = subtree.get(newer.function.address)
-        if known is None:
-            continue
-        identity = newer.function.identity
-        is_same_card = known.identity.differences(identity) <= FIRMWARE_FIELDS
-        if is_same_card:
-            function = msgspec.structs.replace(known, identity=identity)
-            discovered.append(msgspec.structs.replace(newer, function=function))
-    functions = tuple(subtree.values())
-    snapshots = merge_enumeration(state, tuple(discovered), frozenset(subtree), functions, enumeration.snapshots)
-    return await _persist_snapshots(state, functions, await _follow_moved_bars(state, port, snapshots))
-
-
-async def _follow_moved_bars(
-    state: FabricState, port: Address, snapshots: tuple[FunctionSnapshot, ...]
-) -> tuple[FunctionSnapshot, ...]:
-    """Update the snapshots of endpoints whose driver has moved a BAR, although a lease keeps their old registers.
-
-    A restore enables decoding last, so the registers of a function that decodes are not those of a reset.
-    """
-    by_address = {snapshot.function.address: snapshot for snapshot in snapshots}
-    covering = (lease for address in by_address for lease in state.leases_covering(address))
-    for lease_id in sorted({lease.id for lease in covering if lease.priority in _RESETS_AND_SLOT_OPERATIONS}):
-        enumeration: EnumerationResult = await EnumerateFunctions(port, lease_id)
-        for new in enumeration.snapshots:
-            old = by_address.get(new.function.address)
-            if old is None or old.function.kind.is_bridge:
-                continue
-            is_same_card = old.function.identity.differences(new.function.identity) <= FIRMWARE_FIELDS
-            is_decoding = (new.saved_value_of(COMMAND) or 0) & Command.MEMORY_SPACE
-            has_moved = _memory_decode_state(new.registers) != _memory_decode_state(old.registers)
-            if is_same_card and is_decoding and has_moved:
-                by_address[old.function.address] = msgspec.structs.replace(old, registers=new.registers)
-    return tuple(by_address.values())
-
-
-async def resave_after_unbind(state: FabricState, lease: Lease) -> Lease:
-    """Save a lease's endpoints again, because their drivers have been unbound since it was opened.
-
-    A driver disables the features that it enabled, including virtual functions, and enables them again when it is
-    bound. If a restore enabled them first, the driver's probe would fail on them.
-    """
-    if not state.topology.has_kernel or lease.cause == Cause.SECOND_STAGE:
-        return lease
-    enumeration: EnumerationResult = await EnumerateFunctions(lease.port, lease.id)
-    current = {snapshot.function.address: snapshot for snapshot in enumeration.snapshots}
-    resaved = (_snapshot_after_unbind(state, saved, current) for saved in lease.functions)
-    renewed = msgspec.structs.replace(lease, functions=tuple(saved for saved in resaved if saved is not None))
-    if renewed != lease:
-        await PersistEntry(LeaseGranted(lease=renewed))
-    return renewed
-
-
-def _snapshot_after_unbind(
-    state: FabricState, saved: SavedFunction, snapshots: Mapping[Address, FunctionSnapshot]
-) -> SavedFunction | None:
-    """Return a function's state after its driver was unbound, or None for a virtual function that was disabled."""
-    function = state.topology.find(saved.address)
-    current = snapshots.get(saved.address)
-    if function is None or function.kind.is_bridge:
-        return saved
-    if saved.layout_change and saved.layout_change.is_stale:
-        return saved
-    if current is None and function.physical_function is not None:
-        return None
-    if current is None:
-        # A contained card does not respond, so its driver could not disable the virtual functions.
-        return _with_vfs_disabled(function, saved)
-    if current.function.identity != saved.identity:
-        return saved
-    # If the kernel has enumerated the function again, it may have given it other addresses.
-    is_new_device = saved.inode and current.inode and current.inode != saved.inode
-    is_configured_anew = is_new_device and (current.saved_value_of(COMMAND) or 0) & Command.MEMORY_SPACE
-    if _memory_decode_state(current.registers) != _memory_decode_state(saved.registers) and not is_configured_anew:
-        # An unbind neither moves a BAR nor disables decoding. So there was a reset, and the earlier state is right.
-        was_unbound = saved.address in state.pending_callbacks.unbind
-        return _with_vfs_disabled(function, saved) if was_unbound else saved
-    return msgspec.structs.replace(saved, registers=current.registers)
-
-
-def _with_vfs_disabled(function: Function, saved: SavedFunction) -> SavedFunction:
-    """Return the saved state of a physical function with VF Enable cleared."""
-    if not function.has_register(SRIOV_CONTROL):
-        return saved
-    offset = function.register_offset(SRIOV_CONTROL)
-    enable = int(SriovControl.VF_ENABLE)
-    registers = (
-        SavedRegister(register.offset, register.width, register.value & ~enable)
-        if register.offset == offset
-        else register
-        for register in saved.registers
-    )
-    return msgspec.structs.replace(saved, registers=tuple(registers))
-
-
-def _memory_decode_state(registers: tuple[SavedRegister, ...]) -> tuple[int, ...]:
-    """Return the Memory Space Enable bit and the BAR values among the saved registers."""
-    bits = {COMMAND.offset: int(Command.MEMORY_SPACE)} | {bar.offset: all_ones(bar.width) for bar in BAR}
-    return tuple(register.value & bits[register.offset] for register in registers if register.offset in bits)

@@ -2,12 +2,11 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-import msgspec
 import structlog
 
 from holdfast.services.fabric.hardware.interface import ServiceProgress, SlotName, SuspendPreparation, WatchdogStatus
@@ -20,32 +19,23 @@ from holdfast.shared.handover.removed_cards import mark_removed_card, return_slo
 from holdfast.shared.handover.slot import Identities, SysfsSlot, read_attribute
 from holdfast.shared.handover.verdict import UNJUDGED_RESET_S
 from holdfast.shared.linux import (
-    BlockingCallRunner,
-    CallTimeoutError,
     HostUnreadableError,
     PciSysfs,
-    RemovalBlocker,
     RemovalInspector,
     SysfsError,
-    describe_vfio_users,
-    describe_vfio_users_by_slot,
     has_hotplug_service,
     parse_address_or_none,
     read_text,
     retry_while_unreadable,
 )
 from holdfast.shared.pcie import Address, Function, Identity, Topology, timing
-from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, PortService, Use, UseKind
+from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, PortService, Use
 from holdfast.shared.recovery.injection import AerError
 from holdfast.shared.runtime import timeouts
 from holdfast.shared.settings.target import HOST_LEDGER_PATH
 
 from .aer_injector import has_aer_injector, write_aer_error
-from .device_nodes import find_open_uses, read_device_nodes
-from .disk_claims import DiskClaimProbe
 from .interface_names import is_udev_busy, preserve_interface_names
-from .nvidia import NvidiaReader
-from .open_files import OpenFileScanner
 from .port_services import (
     bind_services,
     find_slot_port,
@@ -61,25 +51,21 @@ from .protect.suspend import watch_suspends
 from .protect.watchdog_control import WatchdogController
 from .reset_inhibit import DisabledResetMap, allow_resets, inhibit_resets
 from .slot_names import SlotNameRecords
+from .slow_operations import SlowOperationFinder
 from .sysfs_changes import (
     SlotChangeQueue,
-    driver_file,
     find_orphaned_writers,
+    list_unbind_writes,
     run_in_own_thread,
     unbind_and_remove,
     wait_for_writer,
 )
-from .system_disks import SystemDisks
-from .use_readers import find_former_members, read_device_names, read_host_uses
-from .uses import DeviceInUse, list_uses
+from .use_finder import UseFinder
 
-_PCIEPORT_DRIVER: Final = "pcieport"  # bound to the ports themselves; its unbind never blocks
-_PROGRAM_SEARCH_WAIT_S: Final = timeouts.FABRIC_ATTEMPT_TIMEOUT_S / 2
 _RESCAN_WAIT_S: Final = 0.1  # the caller polls until the rescan has finished
 _SUSPEND_COUNT_FILE: Final = "sys/power/suspend_stats/success"
 _IDENTITY_FILES: Final = ("vendor", "device", "class", "revision", "subsystem_vendor", "subsystem_device")
 
-_SUPERBLOCK_TIMEOUT_S: Final = 6.0
 
 _log = structlog.get_logger()
 
@@ -113,7 +99,7 @@ class LinuxKernel:
         self._inspector = SlotInspector(files, self.recoveries, overrides)
         self._slot_names = SlotNameRecords(files, run_dir)
         self._watchdog = None if run_dir is None else WatchdogController(run_dir, files.root, removal_grace_s)
-        self._system_disks = SystemDisks(files, files.root / ledger.absolute().relative_to("/"))
+        self._uses = UseFinder(files, self._inspector, ledger)
         self._leased_slots: frozenset[Address] = frozenset()
         self._suspend_count_by_slot: dict[Address, str] = {}  # at the last unbind of pciehp
         self._slots_lent_for_suspend: set[Address] = set()
@@ -123,15 +109,10 @@ class LinuxKernel:
         self._have_names_changed = False
         self._run_dir = run_dir
         self._files = files
-        self._claims = DiskClaimProbe(files.root)
-        self._nvidia = NvidiaReader(files)
-        self._disk_reads = BlockingCallRunner()
-        self._open_files = OpenFileScanner(files.root)
         self._disabled_resets = disabled_resets
         self._changes: Final = SlotChangeQueue()
         self._removals = RemovalInspector(files)
-        self._kernel_delay_by_slot: dict[Address, KernelDelay] = {}  # the result of the last search for programs
-        self._search_task: asyncio.Task[None] | None = None
+        self._slow_operations = SlowOperationFinder(files, self._removals)
         self._rescan_tasks: dict[Address, asyncio.Task[None]] = {}  # by port, until a caller has seen the result
 
     def resume_interrupted_changes(self) -> None:
@@ -311,7 +292,7 @@ class LinuxKernel:
         obstacles = await asyncio.to_thread(self._inspector.find_protect_obstacles, slots, topology)
         if self._watchdog is None or not (defect := self._watchdog.status.defect):
             return obstacles
-        own = await asyncio.to_thread(self._system_disks.select_slots, slots)
+        own = await asyncio.to_thread(self._uses.system_disks.select_slots, slots)
         return dict.fromkeys(own, f"the system may run from this card, and {defect}") | obstacles
 
     async def get_mode_support(self, topology: Topology) -> HostSupport:
@@ -396,90 +377,28 @@ class LinuxKernel:
         return self._changes.pending_ages()
 
     async def find_slow_operations(self, kernel_operations: Mapping[Address, float]) -> tuple[KernelDelay, ...]:
-        """Return the slots with overdue changes, and the programs that have one of their devices open.
-
-        `kernel_operations`: the age in seconds of the kernel's own operation at each port. The search for programs can
-        take many seconds, and the caller may be waiting for another port. So a slow search yields its result to a later
-        call.
-        """
-        own_overdue = _filter_overdue(self.pending_change_ages())
-        kernel_overdue = _filter_overdue(kernel_operations)
-        if not own_overdue and not kernel_overdue:
-            self._kernel_delay_by_slot = {}
-            return ()
-        if self._search_task is None or self._search_task.done():
-            self._search_task = asyncio.create_task(
-                self._find_programs_blocking_changes(own_overdue, kernel_overdue), name="programs of slow slots"
-            )
-        await asyncio.wait({self._search_task}, timeout=_PROGRAM_SEARCH_WAIT_S)
-        delays = {port: KernelDelay(port=port, seconds=0.0) for port in own_overdue} | self._kernel_delay_by_slot
-        ages = kernel_overdue | own_overdue
-        return tuple(msgspec.structs.replace(delays[port], seconds=ages[port]) for port in ages if port in delays)
-
-    async def _find_programs_blocking_changes(
-        self, own_overdue: Mapping[Address, float], kernel_overdue: Mapping[Address, float]
-    ) -> None:
-        delays = await asyncio.to_thread(
-            lambda: (*self._find_own_delays(own_overdue), *self._find_kernel_delays(kernel_overdue))
-        )
-        self._kernel_delay_by_slot = {delay.port: delay for delay in delays}
-
-    def _find_own_delays(self, ages: Mapping[Address, float]) -> Iterator[KernelDelay]:
-        programs: Mapping[Address, tuple[str, ...]] = {}
-        with contextlib.suppress(HostUnreadableError):
-            programs = describe_vfio_users_by_slot(self._files, ages)
-        for slot, seconds in ages.items():
-            yield KernelDelay(port=slot, seconds=seconds, program="; ".join(programs.get(slot, ())))
-
-    def _find_kernel_delays(self, ages: Mapping[Address, float]) -> Iterator[KernelDelay]:
-        for slot, seconds in ages.items():
-            try:
-                removal = self._removals.find_blocker(slot)
-                functions = self._files.list_subtree(slot)
-                programs = () if removal is None else describe_vfio_users(self._files, functions)
-            except HostUnreadableError:
-                continue
-            if programs:
-                # A function that waits for another removal still has its driver, and the reset at the program's exit
-                # would wait for it.
-                drivers = (
-                    _driver_unbind_writes(self._files, functions)
-                    if removal is RemovalBlocker.RESCAN_REMOVE_LOCK
-                    else ()
-                )
-                commands = tuple(f"echo {function} > {file}" for file, function in drivers)
-                yield KernelDelay(
-                    port=slot, seconds=seconds, program="; ".join(programs), prerequisite_commands=commands
-                )
+        """Return the slots with overdue changes. `kernel_operations`: the age of the kernel's own at each port."""
+        return await self._slow_operations.find_delays(self.pending_change_ages(), kernel_operations)
 
     async def find_device_uses(self, functions: Iterable[Address], *, keeps_claims: bool = False) -> tuple[Use, ...]:
         """Return how these functions are in use. This can take many seconds: do not hold a lock."""
-        selected = frozenset(functions)
-        try:
-            await self.find_resetting_drivers(selected)  # reads their modules now, and not later with a lock held
-            opened = await self._find_process_uses(selected)  # first, so that the rest is current when the scan ends
-            host_uses = await asyncio.to_thread(read_host_uses, self._files, selected)
-            host_uses = msgspec.structs.replace(host_uses, devices=(*host_uses.devices, *opened))
-            claims = await self._claims.find_claims(host_uses.disks, selected, keeps_claims=keeps_claims)
-            uses = list_uses(host_uses, claims, selected)
-            return await asyncio.to_thread(self._system_disks.mark_uses, uses, host_uses, selected)
-        except Exception as error:  # noqa: BLE001 - the requester must get a refusal, whatever the host's files contain
-            _log.warning(
-                "the use check has failed", exc_info=not isinstance(error, HostUnreadableError), why=str(error)
-            )
-            detail = f"cannot determine whether it is in use ({error})"
-            return tuple(
-                Use(function=address, kind=UseKind.EXCLUSIVELY_CLAIMED, name=str(address), detail=detail)
-                for address in sorted(selected)
-            )
+        return await self._uses.find_device_uses(functions, keeps_claims=keeps_claims)
+
+    async def find_former_members(self, functions: Iterable[Address]) -> dict[str, str]:
+        """Return the disks of these working functions that belong in a degraded md array, each with that array."""
+        return await self._uses.find_former_members(functions)
+
+    async def read_device_names(self) -> dict[str, tuple[Address, ...]]:
+        """Return the functions of each interface, disk and GPU name."""
+        return await self._uses.read_device_names()
 
     def list_claimed_functions(self) -> frozenset[Address]:
         """Return the functions with a disk that `find_device_uses` has kept claimed."""
-        return self._claims.claimed_functions
+        return self._uses.claims.claimed_functions
 
     async def release_disk_claims(self, needed: frozenset[Address]) -> None:
         """End the claims on the disks that have gone, or that are not attached through one of these functions."""
-        await self._claims.release(needed)
+        await self._uses.claims.release(needed)
 
     def read_binding(self, function: Address) -> int:
         """Return a number that changes whenever a driver is bound to a function; 0 if none is."""
@@ -487,39 +406,6 @@ class LinuxKernel:
             return (self._files.function_directory(function) / "driver").lstat().st_ino
         except OSError:
             return 0
-
-    async def _find_process_uses(self, functions: frozenset[Address]) -> tuple[DeviceInUse, ...]:
-        """Return the device nodes and BARs of these functions that processes have open or mapped."""
-        try:
-            open_files = [file for file in await self._open_files.scan() if not file.is_own_disk_claim]
-            nodes = await asyncio.to_thread(read_device_nodes, self._files, functions)
-            nodes += tuple(await self._nvidia.read_nodes(functions))
-            opened = await asyncio.to_thread(find_open_uses, self._files.root, nodes, open_files)
-            return *opened, *self._nvidia.find_kernel_uses(functions)
-        except HostUnreadableError as error:
-            detail = f"cannot determine whether a process is using it ({error})"
-            return tuple(
-                DeviceInUse(UseKind.OPEN_IN_PROCESS, str(address), frozenset({address}), detail)
-                for address in sorted(functions)
-            )
-
-    async def find_former_members(self, functions: Iterable[Address]) -> dict[str, str]:
-        """Return the disks of these working functions that belong in a degraded md array, each with that array."""
-        selected = frozenset(functions)
-        try:
-            read = partial(find_former_members, self._files.root, selected)
-            return await self._disk_reads.run(selected, read, timeout_s=_SUPERBLOCK_TIMEOUT_S)
-        except (CallTimeoutError, HostUnreadableError) as error:
-            _log.warning("cannot read the md superblocks", why=str(error))
-            return {}
-
-    async def read_device_names(self) -> dict[str, tuple[Address, ...]]:
-        """Return the functions of each interface, disk and GPU name; none if sysfs cannot be read."""
-        try:
-            return await asyncio.to_thread(read_device_names, self._files) | await self._nvidia.read_uuids()
-        except HostUnreadableError as error:
-            _log.warning("cannot read device names", why=str(error))
-            return {}
 
     def can_inject_errors(self) -> bool:
         """Return whether the kernel has aer_inject."""
@@ -543,7 +429,7 @@ class LinuxKernel:
             await wait_for_parent_removal(self._files, function)
             return self._files.device_inode(function) == registration
 
-        unbind_writes = _driver_unbind_writes(self._files, self._files.list_subtree(function))
+        unbind_writes = list_unbind_writes(self._files, self._files.list_subtree(function))
         await unbind_and_remove(unbind_writes, self._files.function_directory(function), may_remove)
 
     async def _unbind_with_resets_inhibited(self, port: Address, services: PortService) -> None:
@@ -555,7 +441,7 @@ class LinuxKernel:
         # Taking all services (mode own) is permanent, so it does not wait for a virtual machine that may run
         # for days. A lease is refused unless the unbind finishes within seconds, so it must not repeat the scan of its
         # use check.
-        recent = self._open_files.recent_result()
+        recent = self._uses.open_files.recent_result()
         async with inhibit_resets(
             self._files,
             port,
@@ -665,15 +551,3 @@ class LinuxKernel:
 def _read_if_card_stays(slot: SysfsSlot, identities: Identities) -> SlotFacts | None:
     facts = None if may_have_failed(slot, identities) else slot.read_facts()
     return facts if facts is not None and facts.has_card and not facts.has_pciehp else None
-
-
-def _filter_overdue(ages: Mapping[Address, float]) -> dict[Address, float]:
-    return {port: age_s for port, age_s in ages.items() if age_s > timeouts.HARDWARE_TIMEOUT_S}
-
-
-def _driver_unbind_writes(files: PciSysfs, functions: Iterable[Address]) -> Iterator[tuple[Path, str]]:
-    """Yield the sysfs file and the text that unbind the driver of each function."""
-    for function in functions:
-        name = files.driver_name(function)
-        if name is not None and name != _PCIEPORT_DRIVER:
-            yield driver_file(files, name, "unbind"), str(function)

@@ -61,13 +61,7 @@ def decide_slot(
     if (decision := decide_blocked_slot(context)) is not None:
         return decision
     unconfirmed = slot.unconfirmed_enables & ~observation.slot_view.register_value(reg.SLOT_CONTROL)
-    context = context.with_slot_fields(
-        deferral_published=False,
-        last_ignored_bits=None,
-        seen_empty_in_quarantine=None,
-        release_requested_in_quarantine=None,
-        unconfirmed_enables=unconfirmed,
-    )
+    context = end_blocked_period(context).with_slot_fields(unconfirmed_enables=unconfirmed)
     if not context.slot.has_been_evaluated:
         if (decision := _register_card_at_startup(context)) is not None:
             return decision
@@ -86,6 +80,16 @@ def decide_slot(
         if (decision := handler(context)) is not None:
             return decision
     return _handle_link_and_presence(context)
+
+
+def end_blocked_period(context: SlotDecisionInputs) -> SlotDecisionInputs:
+    """Forget what was reported or requested while a lease, a recovery or a quarantine blocked the slot."""
+    return context.with_slot_fields(
+        deferral_published=False,
+        last_ignored_bits=None,
+        seen_empty_in_quarantine=None,
+        release_requested_in_quarantine=None,
+    )
 
 
 def evaluate_slot(

@@ -8,9 +8,10 @@ from typing import Any
 import msgspec
 
 from holdfast.services.coordinator.commands import break_lease
-from holdfast.services.coordinator.sessions.hold import HoldSession, ResetSession
+from holdfast.services.coordinator.sessions.hold import HoldSession
 from holdfast.services.coordinator.sessions.journal import new_journal_record
 from holdfast.services.coordinator.sessions.registry import SessionTable
+from holdfast.services.coordinator.sessions.reset import ResetSession
 from holdfast.services.coordinator.sessions.start import take_over_lease as resume_lease
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Message, Refused, encode

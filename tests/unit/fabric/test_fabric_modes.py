@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from holdfast.services.fabric.hardware.interface import HardwareAvailable
-from holdfast.services.fabric.leases.refresh import _snapshot_after_unbind
+from holdfast.services.fabric.leases.resaving import _snapshot_after_unbind
 from holdfast.services.fabric.ledger.snapshot import FunctionSnapshot
 from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.shared.handover.plan import HandOverAction

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from holdfast.services.fabric.hardware.interface import Resources
-from holdfast.services.fabric.leases.refresh import _snapshot_after_unbind
+from holdfast.services.fabric.leases.resaving import _snapshot_after_unbind
 from holdfast.services.fabric.ledger.snapshot import FunctionSnapshot
 from holdfast.services.fabric.rules.layout import FIRST_VF_BAR, ROM, EnumeratedLayout, Impact, list_resizable_bars
 from holdfast.shared.pcie import Capabilities, Function, Identity, Topology

@@ -5,7 +5,9 @@ from collections.abc import Mapping
 import msgspec
 import pytest
 
-from holdfast.services.hotplug.decisions.observation import PortObservation, ReadPortGroups, RegistryView, observe_port
+from holdfast.services.hotplug.decisions.managed import RegistryView
+from holdfast.services.hotplug.decisions.observation import PortObservation
+from holdfast.services.hotplug.decisions.observing import ReadPortGroups, observe_port
 from holdfast.services.hotplug.decisions.slot import OutOfBandPresence
 from holdfast.services.hotplug.decisions.slot_tables import IdentityMatch
 from holdfast.shared.pcie import NO_ANSWER, Address, IdentityField, PortView, RegisterValue, Topology

@@ -1,0 +1,51 @@
+"""Requests to services other than the fabric. `routes` lists their subjects and permitted senders."""
+
+from ._coordinator import (
+    CLAIM_TTL_S,
+    MAX_COMMAND_CHARS,
+    UNKNOWN_CAUSE,
+    Accepted,
+    AcceptReply,
+    BreakLease,
+    Cause,
+    ClaimCard,
+    Conclusion,
+    Hold,
+    HoldDriverPolicy,
+    PlanReply,
+    PlanReset,
+    ReadCard,
+    Recover,
+    ReleaseHold,
+    ReleaseQuarantine,
+    Repair,
+    Reset,
+    ResetKind,
+    ResetMethod,
+    ResetMethodName,
+    ResetPlan,
+    ResetStep,
+    SecondStage,
+    list_reset_methods,
+)
+from ._drivers import (
+    BlockedDriver,
+    CardReply,
+    CardReport,
+    ChannelState,
+    DeviceFault,
+    DeviceReport,
+    DriverCall,
+    DriverReply,
+    DriverResult,
+    DriverStates,
+    DriverStatesReply,
+    DriverStep,
+    ListDrivers,
+    ReadDevice,
+    UnknownDriver,
+    Vote,
+)
+from ._injection import INJECTION_HELP, Inject, Injected, Injection, InjectReply, InjectRequest
+from ._log_level import Level, LogLevel, LogLevelReply, SetLogLevel
+from ._slots import SlotReply, SlotReport, SlotReports, SlotRequest, SlotState, SlotStatusReply

@@ -3,6 +3,7 @@
 import bz2
 import gzip
 import io
+import json
 import lzma
 import re
 import tarfile
@@ -17,7 +18,7 @@ from typing import IO, Any, Final, NamedTuple
 import zstandard
 
 from holdfast.shared.files import limits
-from holdfast.shared.text.pasted import LEGACY_BYTES, detect_encoding
+from holdfast.shared.text.pasted import LEGACY_BYTES
 from holdfast.shared.text.printable import escape_undecodable
 
 _BUFFER_BYTES: Final = 1 << 16
@@ -50,8 +51,10 @@ def open_log_sources(stream: IO[bytes], name: str) -> Iterator[LogSource]:
         _check_unpacking_limits(seekable)
         seekable.seek(start)
         for log_name, content in _Unpacker().unpack(seekable, name):
-            encoding = detect_encoding(content.peek(_SNIFF_BYTES)[:_SNIFF_BYTES])
-            text = io.TextIOWrapper(content, encoding=encoding, errors=LEGACY_BYTES)
+            peeked = content.peek(_SNIFF_BYTES)
+            first_bytes = peeked.lstrip(b"\0")  # as after a crash; they would pass for UTF-32
+            content.read(len(peeked) - len(first_bytes))
+            text = io.TextIOWrapper(content, encoding=json.detect_encoding(first_bytes), errors=LEGACY_BYTES)
             yield LogSource(escape_undecodable(log_name), _read_lines(text))
 
 

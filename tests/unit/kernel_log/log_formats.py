@@ -116,6 +116,9 @@ FILE_FORMS: Final[dict[str, bytes]] = {
     "a byte order mark": b"\xef\xbb\xbf" + PLAIN.encode(),
     "UTF-16": PLAIN.encode("utf-16"),
     "UTF-16 without a mark": PLAIN.encode("utf-16-le"),
+    "UTF-16 without a mark, big-endian": PLAIN.encode("utf-16-be"),
+    "after the NULs of a crash": bytes(100) + PLAIN.encode(),
+    "after a NUL of a serial console": bytes(1) + PLAIN.encode(),
     "Markdown": f"My card is gone:\n\n```text\n{PLAIN}```\n\nThank you!\n".encode(),
     "quoted-printable": quopri.encodestring(PLAIN.encode()),
     "wrapped by a mail program": "\n".join(

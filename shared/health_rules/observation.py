@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -21,6 +22,14 @@ if TYPE_CHECKING:
     from holdfast.shared.protocol.requests import DriverStates
 
 
+class PciehpState(Enum):
+    """Whether the kernel's hotplug driver has a port."""
+
+    BOUND = auto()
+    UNBOUND = auto()
+    NO_KERNEL = auto()  # on the simulator
+
+
 class HostPort(msgspec.Struct, frozen=True):
     """The current state of one port. `view` is None if it does not respond.
 
@@ -31,7 +40,7 @@ class HostPort(msgspec.Struct, frozen=True):
     view: PortView | None
     lease: Lease | None
     quarantine: Quarantine | None
-    has_pciehp: bool | None = None  # None on the simulator
+    pciehp: PciehpState = PciehpState.NO_KERNEL
     is_owned: bool = True  # Holdfast handles its slot, not the kernel
     device_responds: bool | None = None  # the function at the other end of its link; None if there is none
     is_switched_off: bool = False  # Holdfast has powered its slot, or one above it, off on request
@@ -45,14 +54,14 @@ class HostPort(msgspec.Struct, frozen=True):
             return None
         if self.is_protected:
             return self.lease is not None and not self.lease.is_passive
-        if self.has_pciehp is not None and not self.is_owned:
-            return not self.has_pciehp
+        if self.pciehp is not PciehpState.NO_KERNEL and not self.is_owned:
+            return self.pciehp is PciehpState.UNBOUND
         if self.view is None:
             return None
         # A real port may lack one of the enable bits without reporting that: QEMU's has none for link changes.
         return (
             is_hotplug_masked(self.view)
-            if self.has_pciehp is None
+            if self.pciehp is PciehpState.NO_KERNEL
             else not self.view.register_value(SLOT_CONTROL) & MASKED_SLOT_ENABLES
         )
 

@@ -17,7 +17,7 @@ from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event, EventType
 from holdfast.shared.protocol.records import Step
 from holdfast.shared.protocol.requests import ChannelState
 
-from .text import format_event
+from .text import describe_event, format_event
 
 _MAX_DETECTION_SKEW: Final = timedelta(seconds=1)  # between two services that were woken by the same change
 _SURPRISE_DOWN_NAME: Final = "SDES"
@@ -81,7 +81,7 @@ class SentenceBuilder:
         match event.read(EVENT_DATA_CLASSES[event.what]):
             case events.RecoveryStep(step=Step.READY):
                 self._lease_by_restored_port[port] = event.lease
-                return text.replace(": ", ": link up; ", 1) if port in self._down_ports else text
+                return f"{port}: link up; {describe_event(event)}" if port in self._down_ports else text
             case events.LeaseUnmasked(verdict="restore", latched=0):  # steps are published only for the lease's port
                 self._lease_by_restored_port[port] = event.lease
             case events.LinkDown() | events.RecoveryStep(step=Step.LINK) | events.RecoveryProgress(state=str()):

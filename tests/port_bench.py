@@ -179,9 +179,9 @@ class PortBench:
             return fabric.RegisterValues(values=tuple(self._read(item) for item in message.operations))
         if isinstance(message, fabric.ReadPortState):
             self.reads.extend(message.operations)
-            return fabric.PortState(
-                values=tuple(self._read(item) for item in message.operations), related_leases=self._lease_list()
-            )
+            values, leases = tuple(self._read(item) for item in message.operations), self._lease_list()
+            retired_ids = tuple(retired.lease.id for retired in leases.retired)
+            return fabric.PortState(values=values, related_leases=leases, retired_ids=retired_ids)
         if isinstance(message, fabric.ListLeases):
             return self._lease_list()
         if isinstance(message, fabric.GetTopology):

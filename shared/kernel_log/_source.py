@@ -25,6 +25,8 @@ _BUFFER_BYTES: Final = 1 << 16
 _MAX_LINE_CHARS: Final = 1 << 20  # a whole log may have been pasted as one line
 _MAX_SPOOL_MEMORY_BYTES: Final = 64 << 20  # a longer pipe is copied to a temporary file
 _MAX_NAME_CHARS: Final = 255
+# A crash or a serial console leaves these, which would pass for UTF-16. Real UTF-16 shows in the bytes that follow.
+_LEADING_NOISE: Final = b"\0\xfe\xff"
 _SNIFF_BYTES: Final = 512  # read to detect the format
 _TAR_MAGIC_SLICE: Final = slice(257, 262)
 _LOG_NAME_REGEX: Final = re.compile(
@@ -52,7 +54,7 @@ def open_log_sources(stream: IO[bytes], name: str) -> Iterator[LogSource]:
         seekable.seek(start)
         for log_name, content in _Unpacker().unpack(seekable, name):
             peeked = content.peek(_SNIFF_BYTES)
-            first_bytes = peeked.lstrip(b"\0")  # as after a crash; they would pass for UTF-32
+            first_bytes = peeked.lstrip(_LEADING_NOISE)
             content.read(len(peeked) - len(first_bytes))
             text = io.TextIOWrapper(content, encoding=json.detect_encoding(first_bytes), errors=LEGACY_BYTES)
             yield LogSource(escape_undecodable(log_name), _read_lines(text))

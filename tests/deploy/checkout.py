@@ -33,8 +33,10 @@ def extract_release(commit: str, folder: Path) -> None:
     archive = subprocess.run(["git", "-C", ROOT, "archive", commit], capture_output=True, check=False)
     if archive.returncode != 0:
         pytest.skip(f"there is no {commit} here; `git fetch --unshallow` gets the whole history")
+    for name in _DIRECTORIES:
+        shutil.rmtree(folder / name, ignore_errors=True)
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
-    (command := folder / ".venv/bin/holdfast").parent.mkdir(parents=True)
+    (command := folder / ".venv/bin/holdfast").parent.mkdir(parents=True, exist_ok=True)
     command.write_text(
         f'#!/bin/sh\nPYTHONPATH={folder} exec {shlex.quote(sys.executable)} -m holdfast.services.console "$@"\n'
     )

@@ -14,6 +14,7 @@ from tests.deploy.checkout import copy_checkout, extract_release
 from tests.deploy.conftest import free_ports
 from tests.docs.blocks import ROOT, Command, commands_that_need
 from tests.docs.shell import DocShell
+from tests.releases import PREVIOUS_COMMIT
 
 pytestmark = [pytest.mark.deploy, pytest.mark.timeout(1500)]
 
@@ -124,6 +125,23 @@ def test_the_manual_upgrades_a_running_stack_with_its_history(checkout, variable
     assert (name, image != old_image, list_objects("volume")) == (project, True, volumes)
     user.run(f"{WRAPPER} down")
     assert (list_running(), list_objects("volume")) == (set(), volumes)
+
+
+def test_a_hold_survives_an_upgrade_and_a_rollback(checkout, variables):
+    user = checkout("user", PREVIOUS_COMMIT)
+    user.start(WRAPPER)
+    tool = "echo started; until [ -e /tmp/finish ]; do sleep 1; done"
+    user.run(f"{WRAPPER} run -d --name holdfast-test-hold holdfast hold slot:42 -- sh -c '{tool}'")
+    user.run("until docker logs holdfast-test-hold | grep started; do sleep 1; done")
+    for replace_files in (lambda: update(user, variables), lambda: extract_release(PREVIOUS_COMMIT, user.folder)):
+        before = list_running()
+        replace_files()
+        user.run(f"{WRAPPER} up")
+        assert list_running() != before
+        user.wait_for(WRAPPER, "status slot:42 | grep 'hotplug masked by lease'")
+    user.run("docker exec holdfast-test-hold touch /tmp/finish")
+    user.run("docker wait holdfast-test-hold", "0")
+    user.wait_for(WRAPPER, "status slot:42 --json | grep '\"masked\":false'")
 
 
 def test_data_under_both_names_needs_a_choice_and_both_are_kept(checkout, variables):

@@ -22,7 +22,7 @@ NEWER = '{"format": 2, "steps": []}'
 
 def test_selftest_record_without_a_format_opens_whole_and_gets_one(tmp_path):
     file, record = Path(shutil.copy(OLD_RECORD, tmp_path / "selftest.json")), ProgressFile(tmp_path)
-    expected = json.loads(OLD_RECORD.read_text()) | {"format": 1}
+    expected = json.loads(OLD_RECORD.read_text()) | {"format": 1, "reset_methods": {}}
     assert msgspec.to_builtins(record.load()) == expected
     record.store(record.load())
     assert json.loads(file.read_text()) == expected

@@ -46,19 +46,19 @@ _REQUESTS: Final[tuple[tuple[str, dict[str, Any], EventType | None], ...]] = (
     ("reset", {"function": DRIVE}, EventType.RECOVERY_CLOSED),
     (
         "reset",
-        {"function": DRIVE, "method": "bus", "domain": True, "lease": None, "despite": ["nvme"]},
+        {"function": DRIVE, "method": "bus", "domain": True, "lease": None, "despite": ["open"]},
         EventType.RECOVERY_CLOSED,
     ),
     ("hold", {"port": PORT, "client": _CLIENT}, None),
     ("fabric.operator.beat", {"lease": _LEASE, "key": _KEY}, None),
     ("fabric.leases", {"port": PORT}, None),
-    ("reset", {"function": DRIVE, "lease": _LEASE}, EventType.RECOVERY_CLOSED),
+    ("reset", {"function": DRIVE, "lease": _LEASE, "key": _KEY}, EventType.RECOVERY_CLOSED),
     ("release", {"lease": _LEASE, "key": _KEY}, EventType.RECOVERY_CLOSED),
     (
         "hold",
         {
             "port": PORT, "client": _CLIENT, "holder": "fwupd", "accept": ["revision"], "quiet_errors": True,
-            "drivers": "keep", "despite": ["nvme"],
+            "drivers": "keep", "despite": ["open"],
         },
         None,
     ),

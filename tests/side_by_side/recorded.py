@@ -70,6 +70,8 @@ def _list_public_schemas(document: dict[str, Any]) -> set[str]:
 
 def _strip_annotations(schema: Any) -> Any:
     """Return a schema without its defaults, descriptions and examples."""
+    if isinstance(schema, dict) and len(schema.get("allOf", ())) == 1:  # how draft 7 gives a reference a default
+        return _strip_annotations(schema["allOf"][0])
     if isinstance(schema, dict):
         return {key: _strip_annotations(value) for key, value in schema.items() if key not in _ANNOTATION_KEYS}
     return [_strip_annotations(item) for item in schema] if isinstance(schema, list) else schema

@@ -10,6 +10,7 @@ import pytest
 from holdfast.services.laboratory.stack.subprocess_stack import SIMULATOR_SERVICES
 from holdfast.shared.protocol import RESTART_ADVICE
 from holdfast.shared.protocol.events import EventType
+from holdfast.shared.protocol.requests import Cause
 from tests.integration.cli import Cli, wait_for_command
 from tests.integration.conftest import LONG_TIMEOUTS
 from tests.integration.invariants import verdicts
@@ -28,7 +29,7 @@ CLIENTS = {
         f"import holdfast, os\nwith holdfast.hold({PORT!r}, check=True):\n assert not os.system({TOOL!r})",
     ),
 }
-# For each service, an injection that makes it send a request, and the receivers of its requests.
+# For each service, an injection that makes it send a request.
 FAULTS = {
     "dpc": ("dpc", PORT, {"reason": "uncorrectable"}),
     "aer": ("error", DRIVE, {"names": ["RxErr"]}),
@@ -91,7 +92,9 @@ async def test_a_service_of_the_other_release_is_refused(previous_python, tmp_pa
         await bench.inject(what, target, **fields)
         await wait_for_advice(bench, service, *(() if is_rest_old else SERVICES))
         writes = {EventType.LEASE_OPENED, EventType.LEASE_EXECUTED, EventType.LEASE_ACKNOWLEDGED}
-        assert not [event for event in bench.events(since=since) if event.what in writes]
+        events = [event for event in bench.events(since=since) if event.what in writes]
+        # A pull also causes an error, which the other services recover without hotplug.
+        assert not [event for event in events if service != "hotplug" or event.cause == Cause.SLOT_OPERATION]
 
 
 @pytest.mark.parametrize("is_rest_old", [True, False], ids=["new among old", "old among new"])

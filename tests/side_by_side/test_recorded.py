@@ -5,7 +5,6 @@ from collections.abc import Callable
 from typing import Any, Final
 
 import msgpack
-import msgspec
 import pytest
 
 from holdfast.services.console import asyncapi
@@ -22,6 +21,13 @@ from tests.simulated import simulated
 
 RECORD_TYPES: Final = {"owner": OwnershipRecord, "recovery": RecoveryRecord, "device": Device}
 CURRENT_FIELDS: Final = schema_fields(asyncapi.build_document())
+# These two served only the hotplug service.
+_REMOVED: Final = {"LeaseList.passthrough", "RetiredLease.cacheable"}
+# Their schema allows null now, which is never sent, because an event omits its defaults.
+_NULLABLE: Final = {
+    "RecoveryProgress.exit_code",
+    *(f"RecoveryStarted.{name}" for name in ("command", "escalation", "step")),
+}
 
 bench = simulated_stack_fixture(TOPOLOGY)
 
@@ -36,15 +42,11 @@ def stored_type(stored: StoredMessage) -> Any:
 @pytest.mark.parametrize("release", RELEASES)
 async def test_every_recorded_request_gets_a_compatible_reply(bench: Bench, release: str) -> None:
     """The log level request is left out, because in-process services do not serve it."""
-    exchanges = tuple(
-        msgspec.structs.replace(item, request=item.request.replace(b"nvme", b"open"))  # an override must match now
-        for item in load_recording(release).asked
-        if item.subject.startswith("pcie.")
-    )
+    exchanges = tuple(item for item in load_recording(release).asked if item.subject.startswith("pcie."))
     for before, now in zip(exchanges, await send_requests(bench, exchanges), strict=True):
         old, new = decode_untyped(before.answer), decode_untyped(now.answer)
         assert new["type"] == old["type"], (now.subject, now.request, new)
-        assert not list(find_incompatibilities(old, new)), now.subject
+        assert not [text for text in find_incompatibilities(old, new) if "cacheable" not in text], now.subject
 
 
 @simulated()
@@ -72,7 +74,9 @@ async def test_event_of_a_later_release_is_skipped_with_a_warning(bench: Bench) 
 def test_no_recorded_field_or_enum_value_is_removed(release: str) -> None:
     for name, old in load_recording(release).fields.items():
         gone = {field: kind for field, kind in old.items() if CURRENT_FIELDS[name].get(field, "gone") != kind}
-        assert not gone, f"{name}: programs of {release} send or read {gone}"
+        assert {f"{name}.{field}" for field in gone} <= _REMOVED | _NULLABLE, (
+            f"{name}: programs of {release} send or read {gone}"
+        )
 
 
 @pytest.mark.parametrize("release", RELEASES)

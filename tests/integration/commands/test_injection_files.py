@@ -6,8 +6,6 @@ import pytest
 from holdfast.services.machine.machine import Machine
 from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.client import HostClient, build_injection
-from holdfast.shared.client._refusals import refusal_to_failure
-from holdfast.shared.protocol import Reason, make_refusal
 from holdfast.shared.runtime import MemoryBus
 from holdfast.shared.settings.target import BusTarget
 from tests.integration.bench import simulated_stack_fixture
@@ -128,20 +126,6 @@ async def test_a_field_of_another_event_is_a_warning(bench, tmp_path, injected):
     code, _, err = await run_file(bench, tmp_path / "mine.toml", HARMLESS, f"{HARMLESS}\nspeed = 1")
     assert (code, len(injected), err.count("warning")) == (0, 2, 1)
     assert "mine.toml, table 2: `speed` does not apply" in err
-
-
-@pytest.mark.parametrize("refuses", [True, False], ids=["0.8.0", "0.2.0"])
-async def test_a_simulator_without_dry_runs_gets_each_injection_once(bench, tmp_path, injected, monkeypatch, refuses):
-    send = HostClient.send_injection
-
-    async def send_to_old_release(client, injection):
-        if injection.dry_run and refuses:
-            raise refusal_to_failure(make_refusal(Reason.MALFORMED, "unknown field"), "inject")
-        return await send(client, msgspec.structs.replace(injection, dry_run=msgspec.UNSET))
-
-    monkeypatch.setattr(HostClient, "send_injection", send_to_old_release)
-    code, _, err = await run_file(bench, tmp_path / "mine.toml", HARMLESS, 'what = "link_up"\ntarget = "slot:1"')
-    assert (code, injected, err.count("injected")) == (0, ["interrupt", "link_up"], 2)
 
 
 async def test_a_file_is_preferred_to_the_race_of_its_name(bench, tmp_path, injected, monkeypatch):

@@ -203,10 +203,10 @@ class Fleet:
             "join", credential, "--keys", self.keys(machine or host), "--json", code=code, HOLDFAST_HOST=host
         )
 
-    async def start_host(self, host, machine=None, *, is_linked=True):
+    async def start_host(self, host, machine=None, *, is_linked=True, make_stack=SubprocessStack):
         """Start the NATS server and the services of a host that has joined, and wait until the hub reaches them."""
         machine = machine or host
-        self.stacks[host] = stack = SubprocessStack(
+        self.stacks[host] = stack = make_stack(
             self._topology,
             state_dir=self.directory / machine / "state",
             host=host,

@@ -23,7 +23,7 @@ def received(age_s=1.0, offset_s=0.0, **fields):
 @pytest.mark.parametrize(
     ("summaries", "health", "reason"),
     [
-        ([], Health.UNKNOWN, "release before 0.4.0"),
+        ([], Health.UNKNOWN, "has not run"),
         ([received(age_s=91)], Health.UNKNOWN, "silent; it was healthy"),
         ([ReceivedSummary("a", NOW, 1.0, None)], Health.UNKNOWN, "cannot be read"),
         ([received(installation="x"), received(installation="y")], Health.UNKNOWN, "two machines"),

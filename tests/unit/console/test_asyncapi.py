@@ -12,7 +12,7 @@ import pytest
 
 from holdfast.services.console import asyncapi
 from holdfast.shared.base.errors import ExitCode
-from holdfast.shared.protocol import CHUNK_CURSOR_HEADER, REQUEST_TIMEOUT_HEADER, Message
+from holdfast.shared.protocol import CHUNK_CURSOR_HEADER, REQUEST_TIMEOUT_HEADER, Message, ServiceRequest
 from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.protocol.released_names import RELEASED_NAMES, released_name
 from holdfast.shared.protocol.requests import Accepted
@@ -88,9 +88,9 @@ def test_changed_field_type_is_detected(monkeypatch: pytest.MonkeyPatch) -> None
         if field.default is not msgspec.NODEFAULT
         else (field.encode_name, int if field.name == "holder" else field.type)
         for field in msgspec.structs.fields(row.message)
-        if field.name != "v"
+        if field.name not in {"v", "release"}
     ]
-    other = msgspec.defstruct("Open", fields, bases=(Message,), frozen=True, kw_only=True)
+    other = msgspec.defstruct("Open", fields, bases=(ServiceRequest,), frozen=True, kw_only=True)
     monkeypatch.setattr(other, "__doc__", row.message.__doc__)
     generated = asyncapi.build_document(tuple(
         msgspec.structs.replace(route, message=other) if route.message is row.message else route for route in ROUTES
@@ -217,8 +217,11 @@ def test_messages_have_the_current_protocol_version() -> None:
         schema["properties"]["v"] for schema in DOCUMENT["components"]["schemas"].values()
         if "v" in schema.get("properties", {})
     ]  # fmt: skip
-    assert versions
-    assert all(version["const"] == 1 for version in versions)
+    assert {version["const"] for version in versions} == {1, 2}
+    schemas = DOCUMENT["components"]["schemas"]
+    for route in (route for route in ROUTES if route.reply is not None):
+        expected = 1 if route.senders & HUMAN_USERS else 2
+        assert schemas[released_name(route.message)]["properties"]["v"]["const"] == expected, route.name
 
 
 def test_only_requests_forbid_unknown_fields() -> None:

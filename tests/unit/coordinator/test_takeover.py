@@ -125,24 +125,6 @@ async def test_preempting_a_hold_stops_its_inner_reset_and_inherits_callbacks(*,
     assert {data["absorbed_by"] for data in rig.events_of("recovery.closed")} == {"r-2"}
 
 
-async def test_p3_with_old_fabric_successor_inherits_callbacks_from_session() -> None:
-    rig = HostBench(cause=Cause.USER_RESET)
-    rig.lease = msgspec.structs.replace(rig.lease, priority=Priority.USER, pending_callbacks=None)
-    rig.votes = {(NESTED, DriverStep.RESET_PREPARE): HANGS}
-    rig.sessions.start_session_task(reset_session(rig))
-    await asyncio.sleep(1.0)
-    opened = preempting_lease(rig)
-    rig.lease = opened.lease
-    await start_session(
-        rig.sessions,
-        opened,
-        new_journal_record(opened.lease),
-        RecoveryStarted(functions=(CARD,), scope=Scope.LINK_RESET),
-    )
-    await rig.wait_for_sessions()
-    assert rig.called(DriverStep.RESET_DONE) == [CARD, NESTED]
-
-
 async def test_p3_second_of_two_concurrent_grants_stops_the_first_session() -> None:
     """The first session is still waiting for one that it has preempted itself."""
     rig = HostBench()

@@ -1,6 +1,5 @@
 """Closing a lease, queries, and the acknowledgement of errors."""
 
-import msgspec
 import pytest
 
 from holdfast.services.fabric.leases.queries import related_ports_filter
@@ -210,9 +209,7 @@ async def test_port_state_omits_closed_leases_that_the_sender_has(rig: FabricRig
     ):
         reply = await rig.send(ReadPortState(port=ROOT, operations=(), **known), None)
         assert [retired.lease.id for retired in reply.related_leases.retired] == sent
-        assert all(retired.cacheable is True for retired in reply.related_leases.retired)
-        # Release 0.1.1 sends no `known_retired`, and would refuse `retired_ids`.
-        assert reply.retired_ids == ((lease.id,) if known else msgspec.UNSET)
+        assert reply.retired_ids == (lease.id,)
 
 
 def test_event_collector_is_related_to_its_endpoints() -> None:

@@ -5,7 +5,7 @@ import msgpack
 import pytest
 import uvloop
 
-from holdfast.services.fabric.hardware.interface import ConfigSpan, Resources
+from holdfast.services.fabric.hardware.interface import ConfigSpan
 from holdfast.services.fabric.hardware.simulator_client import SimulatorClient, SimulatorRequestError
 from holdfast.shared.pcie import Address
 from holdfast.shared.runtime import timeouts
@@ -44,7 +44,7 @@ def test_p9_hung_simulator_reads_all_ones_without_a_crash(tmp_path: Path, monkey
     assert results == [ALL_ONES] * 6
 
 
-async def test_rejected_request_suggests_a_release_mismatch_unless_it_is_optional(tmp_path: Path) -> None:
+async def test_rejected_request_suggests_a_release_mismatch(tmp_path: Path) -> None:
     async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while request := await reader.read(1 << 16):
             writer.write(msgpack.packb([msgpack.unpackb(request)[0], None, "not a request"]))
@@ -58,6 +58,5 @@ async def test_rejected_request_suggests_a_release_mismatch_unless_it_is_optiona
         await connected.wait()
         with pytest.raises(SimulatorRequestError, match=r"not a request\. .* from the same release"):
             await hardware.read(VENDOR)
-        assert await hardware.read_resources(Address.parse("01:00.0")) == Resources()
         running.cancel()
         await asyncio.wait((running,))

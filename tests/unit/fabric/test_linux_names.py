@@ -39,4 +39,4 @@ async def test_names_are_sent_only_on_request(rig: FabricRig) -> None:
     reply = await rig.send(GetTopology(include_names=True), None)
     assert isinstance(reply, HostTopology)
     assert reply.names == {}  # the fake hardware has no operating system
-    assert not isinstance((await rig.send(GetTopology(), None)).names, dict)
+    assert not (await rig.send(GetTopology(), None)).names

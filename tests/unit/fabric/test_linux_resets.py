@@ -8,7 +8,6 @@ from typing import Any, cast
 from unittest.mock import Mock
 
 import pytest
-from msgspec import UNSET
 
 from holdfast.services.fabric.hardware.interface import ResetMechanisms
 from holdfast.services.fabric.ledger.ledger import Ledger
@@ -205,7 +204,7 @@ async def test_kernel_delay_is_reported_with_the_blocking_process(
     open_card(host)
     rig = HostRig(tmp_path / "ledger", host)
     await rig.start()
-    assert (await rig.send(ListLeases(), None)).delays is UNSET, "an earlier release could not read it"
+    assert (await rig.send(ListLeases(), None)).delays == ()
     host.block_after_writes = 0
     hardware: Any = rig.hardware
     await hardware.kernel.remove_function(UP)

@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from msgspec import UNSET
 
 from holdfast.services.fabric.hardware.interface import FunctionsChanged, HotplugIgnored
 from holdfast.services.fabric.ledger.storage import LedgerError, LedgerFile
@@ -20,7 +19,6 @@ from holdfast.shared.protocol.fabric import (
     Close,
     GetTopology,
     HeartbeatAck,
-    HotplugHeartbeat,
     KernelActivity,
     Mode,
     PortService,
@@ -104,7 +102,7 @@ async def test_a_slot_that_pciehp_has_not_released_is_not_reported_as_protected(
     """`LinuxKernel` only logs an unbind that fails. The model has no such failure."""
     monkeypatch.setattr(host.kernel, "unbind_services", lambda *_: asyncio.sleep(0))
     await host.run(2)
-    assert await host.read_takeover_id(OTHER) is UNSET
+    assert await host.read_takeover_id(OTHER) == ""
     assert "not released" in (await host.read_support(OTHER)).unprotected_reason
     await host.run(70)
     assert "not released" in host.rig.fabric.port_owner.protection.describe_missing_protection()
@@ -113,7 +111,7 @@ async def test_a_slot_that_pciehp_has_not_released_is_not_reported_as_protected(
 async def test_a_slot_with_a_busy_pciehp_is_protected_only_once_the_unbind_completes(host: ProtectedHost) -> None:
     async with host.bench.pciehp_busy(OTHER):
         await host.run(5)
-        assert await host.read_takeover_id(OTHER) is UNSET
+        assert await host.read_takeover_id(OTHER) == ""
         assert "kernel operation" in (await host.read_support(OTHER)).unprotected_reason
     assert await host.read_takeover_id(OTHER)
 
@@ -293,16 +291,14 @@ async def test_a_change_below_protected_slots_does_not_wait_for_another_subtree(
 # --- Progress and the watchdog ---
 
 
-@pytest.mark.parametrize("heartbeat", [ReadPortState(port=OTHER, operations=()), HotplugHeartbeat()])
-async def test_a_hotplug_service_that_is_alive_without_progress_loses_its_slots(host, heartbeat) -> None:
+async def test_a_hotplug_service_that_is_alive_without_progress_loses_its_slots(host) -> None:
     await host.run(2)
     for _ in range(TIMEOUT_S):
-        await host.rig.send(heartbeat, Role.HOTPLUG)
+        await host.rig.send(ReadPortState(port=OTHER, operations=()), Role.HOTPLUG)
         await host.run(2, hotplug=False)
     assert host.slots_with_pciehp() == SLOTS
     assert {slot for slot, _ in host.bench.handed_over} == SLOTS, "by the fabric, and not by the watchdog"
     assert not host.rig.ledger.state.taken_ports
-    assert ("upgrade" in (await host.read_support(OTHER)).unprotected_reason) is isinstance(heartbeat, HotplugHeartbeat)
 
 
 @pytest.mark.parametrize("runs_first", [0, 2])
@@ -396,7 +392,7 @@ async def test_p7_a_hand_over_is_not_repeated_while_the_first_is_pending(host: P
     takeover_id = await host.read_takeover_id(OTHER)
     async with host.bench.changes_blocked(OTHER):
         await host.hand_over(OTHER, takeover_id)
-        assert await host.read_takeover_id(OTHER) is UNSET
+        assert await host.read_takeover_id(OTHER) == ""
         assert refusal_reason(await host.hand_over(OTHER, takeover_id)) is Reason.PRECONDITION_FAILED
         assert refusal_reason(await host.rig.send(make_open_request(OTHER, Priority.HOLD))) is Reason.LEASE_CONFLICT
     assert len(host.bench.handed_over) == 1

@@ -164,7 +164,7 @@ async def test_a_blank_vfio_card_stays_only_after_a_reset_by_the_kernel(slot, is
 
 
 async def test_a_reset_that_has_left_the_link_alone_explains_no_later_link_drop(slot):
-    slot.bench.passthrough = (CARD,)  # as a fabric before 0.10.0 reports it
+    slot.bench.drivers[CARD] = "vfio-pci"
     slot.bench.kernel_reset_at = 1.0
     assert await is_kept_for(slot, 1)
     reset_card(slot)
@@ -241,7 +241,7 @@ async def test_p8_pull_is_handed_over_without_a_lease_while_the_registry_hangs(s
 
 async def test_card_that_the_watchdog_has_handed_over_is_recorded_as_lost(slot):
     slot.bench.pull()
-    slot.bench.takeover_id = msgspec.UNSET
+    slot.bench.takeover_id = ""
     slot.finish_pciehp(None)
     await slot.reconcile()
     assert (slot.state(), slot.device().present, slot.bench.request_counts["hand_over"]) == (SlotState.OFF, False, 0)

@@ -7,12 +7,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from holdfast import __version__
 from holdfast.services.machine.topology.specs import DriverSpec
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import (
     ProtocolError,
     Reason,
     Refused,
+    ServiceRequest,
     VersionError,
     decode,
     encode,
@@ -21,6 +23,7 @@ from holdfast.shared.protocol import (
     is_json,
     requests,
 )
+from holdfast.shared.protocol.routes import HUMAN_USERS, ROUTES
 
 PORT = Address.parse("0000:3b:00.0")
 OPEN = fabric.Open(id="r-1", port=PORT, priority=fabric.Priority.RECOVERY, cause="dpc", holder="coordinator-1")
@@ -148,3 +151,22 @@ def test_a_wrong_name_for_the_device_gets_the_right_one(kind, wrong, right):
 def test_the_python_name_of_a_field_gets_its_name_on_the_wire():
     with pytest.raises(ProtocolError, match="did you mean `domain`"):
         decode(b'{"function": "03:00.0", "whole_subtree": true}', requests.Reset)
+
+
+@pytest.mark.parametrize("as_json", [False, True])
+@pytest.mark.parametrize(
+    ("request_", "sender"),
+    [
+        (fabric.Heartbeat(token=1, v=1, release=""), "an earlier release"),
+        (fabric.Heartbeat(token=1, release="99.0.0"), "release '99.0.0'"),
+        (fabric.ListLeases(v=2, release="99.0.0"), "release '99.0.0'"),
+    ],
+)
+def test_a_service_of_another_release_is_refused_by_name(request_, sender, as_json):
+    with pytest.raises(VersionError, match=f"the sender runs {sender}, and the receiver runs {__version__}; restart"):
+        decode(encode(request_, as_json=as_json), type(request_))
+
+
+def test_every_request_that_no_person_may_send_names_its_release():
+    internal = (route for route in ROUTES if route.reply is not None and not route.senders & HUMAN_USERS)
+    assert [route.name for route in internal if not issubclass(route.message, ServiceRequest)] == []

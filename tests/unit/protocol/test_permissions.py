@@ -24,10 +24,11 @@ SLOT_COMMANDS: Final = tuple(
 KERNEL_COMMANDS: Final = (
     *(f"pcie.lab.fabric.kernel.{verb}" for verb in ("open", "beat", "take_over", "close")),
     "pcie.lab.second_stage",
+    "pcie.lab.diagnose_log",
 )
 ACKNOWLEDGE: Final = "pcie.lab.fabric.aer.acknowledge"
 RECOVER: Final = "pcie.lab.recover"
-DRIVER: Final = f"pcie.lab.{PORT}.driver"
+DRIVER: Final = (f"pcie.lab.{PORT}.driver", f"pcie.lab.{PORT}.read_device")
 INJECT: Final = "pcie.lab.inject"
 SUMMARY: Final = "pcie.lab.summary"
 RELEASE_QUARANTINE: Final = "pcie.lab.lift"
@@ -90,7 +91,7 @@ FORBIDDEN: Final[dict[User, tuple[str, ...]]] = {
             RELEASE_QUARANTINE,
             LOG_LEVEL,
             RECOVER,
-            DRIVER,
+            *DRIVER,
             *COMMANDS,
             *SLOT_COMMANDS,
             *KERNEL_COMMANDS,
@@ -105,7 +106,7 @@ FORBIDDEN: Final[dict[User, tuple[str, ...]]] = {
             RELEASE_QUARANTINE,
             LOG_LEVEL,
             RECOVER,
-            DRIVER,
+            *DRIVER,
             *COMMANDS,
             *SLOT_COMMANDS,
             *KERNEL_COMMANDS,
@@ -129,7 +130,7 @@ FORBIDDEN: Final[dict[User, tuple[str, ...]]] = {
             RELEASE_QUARANTINE,
             LOG_LEVEL,
             RECOVER,
-            DRIVER,
+            *DRIVER,
             *COMMANDS,
             *SLOT_COMMANDS,
             ACKNOWLEDGE,
@@ -156,7 +157,7 @@ FORBIDDEN: Final[dict[User, tuple[str, ...]]] = {
             *POWER,
             RELEASE_QUARANTINE,
             LOG_LEVEL,
-            DRIVER,
+            *DRIVER,
             *COMMANDS,
             *SLOT_COMMANDS,
             *KERNEL_COMMANDS,
@@ -179,7 +180,7 @@ FORBIDDEN: Final[dict[User, tuple[str, ...]]] = {
             *POWER,
             RELEASE_QUARANTINE,
             LOG_LEVEL,
-            DRIVER,
+            *DRIVER,
             *COMMANDS,
             *SLOT_COMMANDS,
             *KERNEL_COMMANDS,
@@ -211,7 +212,7 @@ FORBIDDEN: Final[dict[User, tuple[str, ...]]] = {
         *(*FABRIC_EVENTS, *SLOT_EVENTS, *AER_EVENTS, *ERROR_EVENTS, *DPC_EVENTS, *DEVICES),
     ),
     User.OPERATOR: (
-        *(RECOVER, DRIVER, *COMMANDS, *SLOT_COMMANDS, *KERNEL_COMMANDS, ACKNOWLEDGE),
+        *(RECOVER, *DRIVER, *COMMANDS, *SLOT_COMMANDS, *KERNEL_COMMANDS, ACKNOWLEDGE),
         *(*ALL_EVENTS, *JOURNAL, *DEVICES),
     ),
     User.VIEWER: (
@@ -223,7 +224,7 @@ FORBIDDEN: Final[dict[User, tuple[str, ...]]] = {
             RELEASE_QUARANTINE,
             LOG_LEVEL,
             RECOVER,
-            DRIVER,
+            *DRIVER,
             *COMMANDS,
             *SLOT_COMMANDS,
             *KERNEL_COMMANDS,

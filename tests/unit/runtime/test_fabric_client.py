@@ -81,11 +81,6 @@ async def test_unanswered_request_fails_within_its_timeout(trouble: type[Excepti
     assert asyncio.get_running_loop().time() - started <= 3.0
 
 
-async def test_fabric_too_old_for_port_state_reads_gives_upgrade_advice() -> None:
-    with pytest.raises(NoResponders, match="stop all services and start them from this release"):
-        await make_client(ScriptedBus(NoResponders)).read_port_state(PORT, READ)
-
-
 async def test_refused_request_raises_with_the_reason() -> None:
     refused = Refused(reason=Reason.UNKNOWN_PORT, message="no such function")
     with pytest.raises(RefusedError, match="unknown_port: no such function") as caught:
@@ -267,15 +262,11 @@ async def test_p7_holder_confirms_its_lease_only_after_the_heartbeat_timeout() -
         await make_client(bus).confirm_lease(handle)
 
 
-def make_port_state(sent: str, ids: str | None, *, cacheable: Any = True) -> fabric.PortState:
-    """Return a reply with one closed lease for each letter of `sent`. Earlier releases set no `cacheable`."""
-    retired = tuple(
-        fabric.RetiredLease(lease=msgspec.structs.replace(LEASE.ref, id=letter), cacheable=cacheable) for letter in sent
-    )
+def make_port_state(sent: str, ids: str) -> fabric.PortState:
+    """Return a reply with one closed lease for each letter of `sent`."""
+    retired = tuple(fabric.RetiredLease(lease=msgspec.structs.replace(LEASE.ref, id=letter)) for letter in sent)
     lease_list = fabric.LeaseList(leases=(), retired=retired)
-    return fabric.PortState(
-        values=(), related_leases=lease_list, retired_ids=msgspec.UNSET if ids is None else tuple(ids)
-    )
+    return fabric.PortState(values=(), related_leases=lease_list, retired_ids=tuple(ids))
 
 
 async def read_retired_ids(reader: FabricReader) -> str:
@@ -284,22 +275,11 @@ async def read_retired_ids(reader: FabricReader) -> str:
 
 async def test_closed_leases_are_fetched_once_and_callers_get_the_whole_list() -> None:
     bus = ScriptedBus(
-        make_port_state("ba", None), make_port_state("", "ba"), make_port_state("c", "cb"), make_port_state("", "cb")
+        make_port_state("ba", "ba"), make_port_state("", "ba"), make_port_state("c", "cb"), make_port_state("", "cb")
     )
     reader = make_client(bus)
     assert [await read_retired_ids(reader) for _ in range(4)] == ["ba", "ba", "cb", "cb"]
-    assert [request.known_retired for _, request in bus.requests] == [msgspec.UNSET, ("b", "a"), ("b", "a"), ("c", "b")]
-
-
-async def test_known_leases_are_not_sent_to_an_earlier_fabric_again() -> None:
-    malformed = Refused(reason=Reason.MALFORMED, message="unknown field")
-    bus = ScriptedBus(make_port_state("a", None), malformed, make_port_state("ba", None, cacheable=msgspec.UNSET))
-    reader = make_client(bus)
-    await read_retired_ids(reader)
-    with pytest.raises(RefusedError):
-        await read_retired_ids(reader)
-    assert [await read_retired_ids(reader) for _ in range(2)] == ["ba", "ba"]
-    assert [request.known_retired for _, request in bus.requests[2:]] == [msgspec.UNSET] * 2
+    assert [request.known_retired for _, request in bus.requests] == [(), ("b", "a"), ("b", "a"), ("c", "b")]
 
 
 class SlowFabricBus:

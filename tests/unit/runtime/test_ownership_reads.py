@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast.shared.protocol import encode, subjects
+from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.records import OwnershipRecord
 from holdfast.shared.runtime import NoReply, OwnerRenewal, Settings, WrongRevision
 from holdfast.shared.runtime.bus import MemoryBus, MemoryServer, StoreRejected
@@ -185,7 +185,7 @@ async def test_former_standby_writes_every_heartbeat(run):
     await asyncio.sleep(POLL_S + 0.5)
     assert second.is_held
     assert await count_writes(bucket, 10 * POLL_S) == 10
-    assert b"renews_by_reading" not in bucket.entries[KEY].value + encode(record("a"))
+    assert not bucket.entries[KEY].decode_as(OwnershipRecord).renews_by_reading
 
 
 @pytest.mark.parametrize(
@@ -223,6 +223,6 @@ async def test_a_service_that_has_had_a_standby_still_writes_after_an_outage():
     await asyncio.sleep(3 * OWNER_TIMEOUT_S)
     second = process.health.hosts[process.settings.hosts[0]].ownership
     assert (second is not first, second.is_held) == (True, True)
-    assert b"renews_by_reading" not in (await bus.get(key)).value
+    assert not (await bus.get(key)).decode_as(OwnershipRecord).renews_by_reading
     process.stopping.set()
     await service

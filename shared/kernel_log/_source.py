@@ -3,7 +3,6 @@
 import bz2
 import gzip
 import io
-import json
 import lzma
 import re
 import tarfile
@@ -18,15 +17,13 @@ from typing import IO, Any, Final, NamedTuple
 import zstandard
 
 from holdfast.shared.files import limits
-from holdfast.shared.text.pasted import LEGACY_BYTES
+from holdfast.shared.text.pasted import LEGACY_BYTES, detect_encoding
 from holdfast.shared.text.printable import escape_undecodable
 
 _BUFFER_BYTES: Final = 1 << 16
 _MAX_LINE_CHARS: Final = 1 << 20  # a whole log may have been pasted as one line
 _MAX_SPOOL_MEMORY_BYTES: Final = 64 << 20  # a longer pipe is copied to a temporary file
 _MAX_NAME_CHARS: Final = 255
-# A crash or a serial console leaves these, which would pass for UTF-16. Real UTF-16 shows in the bytes that follow.
-_LEADING_NOISE: Final = b"\0\xfe\xff"
 _SNIFF_BYTES: Final = 512  # read to detect the format
 _TAR_MAGIC_SLICE: Final = slice(257, 262)
 _LOG_NAME_REGEX: Final = re.compile(
@@ -53,10 +50,8 @@ def open_log_sources(stream: IO[bytes], name: str) -> Iterator[LogSource]:
         _check_unpacking_limits(seekable)
         seekable.seek(start)
         for log_name, content in _Unpacker().unpack(seekable, name):
-            peeked = content.peek(_SNIFF_BYTES)
-            first_bytes = peeked.lstrip(_LEADING_NOISE)
-            content.read(len(peeked) - len(first_bytes))
-            text = io.TextIOWrapper(content, encoding=json.detect_encoding(first_bytes), errors=LEGACY_BYTES)
+            encoding = detect_encoding(content.peek(_SNIFF_BYTES)[:_SNIFF_BYTES])
+            text = io.TextIOWrapper(content, encoding=encoding, errors=LEGACY_BYTES)
             yield LogSource(escape_undecodable(log_name), _read_lines(text))
 
 

@@ -64,6 +64,17 @@ def is_section_rule(line: str) -> bool:
     return line.startswith(("__", "#==")) and _SECTION_RULE_REGEX.fullmatch(line.rstrip()) is not None
 
 
+def detect_encoding(start: bytes) -> str:
+    """Detect a text's encoding from its first bytes. PowerShell writes UTF-16, with or without a BOM.
+
+    `json.detect_encoding` reads only four bytes, and so takes the noise of a serial console or a crash for UTF-16.
+    """
+    for encoding, high in (("utf-16-le", start[1::2]), ("utf-16-be", start[0::2])):
+        if len(high) > 1 and high.count(0) > len(high) // 2 and high.count(0) > start.count(0) // 2:
+            return encoding
+    return "utf-8"
+
+
 def _decode_as_windows_1252(error: UnicodeError) -> tuple[str, int]:
     assert isinstance(error, UnicodeDecodeError)
     return error.object[error.start : error.end].decode("cp1252", errors="replace"), error.end

@@ -19,7 +19,7 @@ from holdfast.shared.files import limits
 from holdfast.shared.health_rules.image import ConfigImage, DumpError, HostDump
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie.registers import CONFIG_SPACE_SIZE
-from holdfast.shared.text.pasted import LEGACY_BYTES, clean_line, is_cut_by_pager, is_section_rule
+from holdfast.shared.text.pasted import LEGACY_BYTES, clean_line, detect_encoding, is_cut_by_pager, is_section_rule
 
 from .lspci_decoded import CUT_MARK, image_from_decoded_text
 
@@ -35,6 +35,7 @@ MAX_LINE_CHARS: Final = 4096
 _LINE_BREAKS: Final = "\n\r\v\f\x1c\x1d\x1e\x85\u2028\u2029"  # those of str.splitlines
 _PACKED_REGEX: Final = re.compile(rb"\x1f\x8b|\xfd7zXZ|BZh|\x28\xb5\x2f\xfd|.{257}ustar", re.DOTALL)
 _DUMP_NAME_REGEX: Final = re.compile(r"(?:lspci|bug-report|hardware\.txt|\bpci\.txt)[^/]*$", re.IGNORECASE)
+_SNIFF_BYTES: Final = 512
 _COMMAND_LINE_PREFIX: Final = "Control: I/O"  # once for each function
 _REGISTER_LINE_REGEX: Final = re.compile(r"Control: I/O|(?:Dev|Lnk|Slt|UE|CE|Dpc)(?:Sta|Ctl):")
 _FLAG_REGEX: Final = re.compile(r"\w[+-] ")
@@ -95,7 +96,7 @@ def _parse_archive_member(name: str, content: bytes) -> list[HostDump]:
 def _decode(content: bytes) -> str:
     if b"primary=3D" in content:  # an e-mail in its transfer encoding
         content = quopri.decodestring(content)
-    return limits.decode_text(content.lstrip(b"\0"), LEGACY_BYTES)  # a serial console starts with noise
+    return content.decode(detect_encoding(content[:_SNIFF_BYTES]), errors=LEGACY_BYTES)
 
 
 def parse_lspci_text(text: str) -> HostDump:

@@ -119,6 +119,8 @@ FILE_FORMS: Final[dict[str, bytes]] = {
     "UTF-16 without a mark, big-endian": PLAIN.encode("utf-16-be"),
     "after the NULs of a crash": bytes(100) + PLAIN.encode(),
     "after a NUL of a serial console": bytes(1) + PLAIN.encode(),
+    "after the noise of a serial console": b"\r\0\n" + PLAIN.encode(),
+    "UTF-16 that begins with a prompt": f"\u276f dmesg\n{PLAIN}".encode("utf-16"),
     "Markdown": f"My card is gone:\n\n```text\n{PLAIN}```\n\nThank you!\n".encode(),
     "quoted-printable": quopri.encodestring(PLAIN.encode()),
     "wrapped by a mail program": "\n".join(

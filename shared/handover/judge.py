@@ -1,4 +1,4 @@
-"""Decide whose verdict on a slot's card a hand-over to pciehp follows: its caller's, or its own. No I/O.
+"""Decide whose verdict on a slot's card a hand-over to pciehp follows: its caller's, or its own.
 
 A hand-over can wait in a queue, and the card can recover meanwhile. Following an old verdict would then remove a card
 that works. So the hand-over reads the card again before its first step. If that refutes the caller's verdict, it starts
@@ -51,9 +51,10 @@ _State: TypeAlias = _Certain | _Suspected | _LeftByLease | _OwnVerdict
 
 def _choose_first_state(action: HandOverAction, symptom: Symptom | None) -> _State:
     if action is HandOverAction.KEEP:
-        return _OwnVerdict(CardHistory(is_late_start=True))
+        return _OwnVerdict(CardHistory(is_late_start=True))  # it has not seen how the card got into its state
     if symptom is not None:
         return _Suspected(symptom)
+    # Only the end of a lease asks for a replacement without a power cycle and gives no symptom.
     return _LeftByLease() if action is HandOverAction.REPLACE_POWERED else _Certain()
 
 
@@ -127,7 +128,8 @@ class CardJudge:
 
         following = history.after(reading._replace(recovery=Recovery.NONE), now, self._grace_s)
         if following.verdict is not CardVerdict.KEEP:
-            # A recovery may have restored the card and ended since that reading, so the card is read again.
+            # A recovery may have restored the card and ended since that reading, so the card is read again. A
+            # broken card counts as having an event, because pciehp would never get the one that the bind discards.
             reading = read(find_recovery) or reading
             following = history.after(reading._replace(has_event=True), now, self._grace_s)
         self._state = _OwnVerdict(following, state.may_have_lost_event)

@@ -18,8 +18,6 @@ _DISK_CLASSES: Final = frozenset({0x01, 0x06})  # mass storage, and bridges
 _ADAPTER_CLASSES: Final = frozenset({0x02, 0x0C})  # network; serial bus, such as USB and Fibre Channel
 
 
-# The values are on the wire, in `HandOver.symptom`. Do not change one. Do not add one either: an earlier fabric would
-# reject the request.
 class Symptom(StrEnum):
     """What one reading shows of a card."""
 

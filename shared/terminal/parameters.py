@@ -105,6 +105,8 @@ def _make_click_parameter(parameter: inspect.Parameter) -> click.Parameter:
         settings |= {"required": False, "default": default}
     if value_type is not bool:
         settings["type"] = _click_type(value_type, declared)
+    if value_type is str:
+        settings["shell_complete"] = _complete_file_name
     if isinstance(declared, Option):
         names = declared.names or (f"--{parameter.name.replace('_', '-')}",)
         settings |= {"is_flag": True} if value_type is bool else {"multiple": is_list}
@@ -112,6 +114,13 @@ def _make_click_parameter(parameter: inspect.Parameter) -> click.Parameter:
     argument = _DescribedArgument([parameter.name], nargs=-1 if is_list else 1, **settings)
     argument.help = declared.help
     return argument
+
+
+def _complete_file_name(_context: click.Context, _parameter: click.Parameter, typed: str) -> list[Any]:
+    """Let the shell complete a file name, because a word may be a program or its argument."""
+    from click.shell_completion import CompletionItem  # noqa: PLC0415 - commands do not need it
+
+    return [CompletionItem(typed, type="file")]
 
 
 def _click_type(value_type: Any, declared: Argument) -> Any:

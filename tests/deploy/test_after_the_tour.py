@@ -51,7 +51,7 @@ def read_web_ui(stack):
     items = {}
     with open_web_ui(stack, "events?host=lab") as stream:
         for line in (line for line in stream if line.startswith(b"data:")):
-            items |= json.loads(line[5:]).get("set", {})
+            items |= json.loads(line[5:]).get("changed", {})
             if items.get("host/lab/", {}).get("stale_reason", "unread") is None:
                 break
     return items

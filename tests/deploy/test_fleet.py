@@ -62,7 +62,7 @@ def test_hub_and_its_web_ui_list_three_healthy_hosts(fleet):
     )
     with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=30) as stream:
         update = json.loads(next(line for line in stream if b"summary//" in line).removeprefix(b"data:"))
-    assert {f"summary//{host}" for host in HOSTS} <= update["set"].keys()
+    assert {f"summary//{host}" for host in HOSTS} <= update["changed"].keys()
 
 
 def test_host_recovers_while_the_hub_is_stopped_and_the_hub_gets_its_events(fleet):

@@ -8,8 +8,10 @@ import msgpack
 import pytest
 
 from holdfast.services.console import asyncapi
+from holdfast.shared.pcie import Topology
 from holdfast.shared.protocol import decode, encode, subjects, to_builtins
 from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event, EventType
+from holdfast.shared.protocol.fabric import HostTopology, LeaseList
 from holdfast.shared.protocol.records import Device, OwnershipRecord, RecoveryRecord
 from tests.integration.bench import Bench, simulated_stack_fixture
 from tests.integration.cli import Cli
@@ -90,3 +92,9 @@ def test_stored_messages_open_whole(release: str) -> None:
             data = message.read(EVENT_DATA_CLASSES[message.what])
             assert data is not None, item.subject
             assert contains(json.loads(json.dumps(to_builtins(data))), message.data), item.subject
+
+
+def test_a_reply_omits_the_fields_whose_presence_alone_has_a_meaning() -> None:
+    """A service of the previous release reads as a viewer does, and would take an empty reason for a removal."""
+    assert not {"takeover_id", "watchdog_removal", "is_card_kept"} & to_builtins(LeaseList(leases=())).keys()
+    assert "version" not in to_builtins(HostTopology(topology=Topology()))

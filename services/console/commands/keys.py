@@ -33,7 +33,7 @@ _NAMES_HELP: Final = (
 )
 _SERVER_NAME_REGEX: Final = re.compile(r"[A-Za-z0-9:][A-Za-z0-9.:_-]*")
 
-_ROLE_BY_ACCESS: Final = {"operate": User.OPERATOR, "view": User.VIEWER, "look": User.VIEWER}
+_ROLE_BY_ACCESS: Final = {"operate": User.OPERATOR, "view": User.VIEWER}
 _RESTART_ADVICE: Final = (
     "restart the NATS server (`systemctl restart holdfast-nats`, or its container; or stop and start `holdfast up`)"
 )
@@ -91,7 +91,7 @@ def add_key(
     directory: DirectoryArgument,
     name: UserNameArgument,
     may: Annotated[
-        Literal["operate", "view", "look"], Option(metavar="operate|view", help="Full or read-only access.")
+        Literal["operate", "view"], Option(metavar="operate|view", help="Full or read-only access.")
     ] = "view",
     hosts: Annotated[str | None, Option(help="Comma-separated hosts that the key is valid for. Default: all.")] = None,
 ) -> None:

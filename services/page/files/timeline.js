@@ -42,7 +42,7 @@ addEventListener("reconnect", () => {
 
 // Return the lease in the URL, or else the newest one of the selected port or of the host.
 export function findShownLease({ host, port, lease }) {
-  if (lease) return getLease(host, lease) ?? { lease, eventCount: 0 };
+  if (lease) return getLease(host, lease) ?? { lease, event_count: 0 };
   return listLeases(host).find((summary) => !port || summary.port === port);
 }
 

@@ -102,7 +102,7 @@ async def test_a_slot_that_pciehp_has_not_released_is_not_reported_as_protected(
     """`LinuxKernel` only logs an unbind that fails. The model has no such failure."""
     monkeypatch.setattr(host.kernel, "unbind_services", lambda *_: asyncio.sleep(0))
     await host.run(2)
-    assert await host.read_takeover_id(OTHER) == ""
+    assert not await host.read_takeover_id(OTHER)
     assert "not released" in (await host.read_support(OTHER)).unprotected_reason
     await host.run(70)
     assert "not released" in host.rig.fabric.port_owner.protection.describe_missing_protection()
@@ -111,7 +111,7 @@ async def test_a_slot_that_pciehp_has_not_released_is_not_reported_as_protected(
 async def test_a_slot_with_a_busy_pciehp_is_protected_only_once_the_unbind_completes(host: ProtectedHost) -> None:
     async with host.bench.pciehp_busy(OTHER):
         await host.run(5)
-        assert await host.read_takeover_id(OTHER) == ""
+        assert not await host.read_takeover_id(OTHER)
         assert "kernel operation" in (await host.read_support(OTHER)).unprotected_reason
     assert await host.read_takeover_id(OTHER)
 
@@ -392,7 +392,7 @@ async def test_p7_a_hand_over_is_not_repeated_while_the_first_is_pending(host: P
     takeover_id = await host.read_takeover_id(OTHER)
     async with host.bench.changes_blocked(OTHER):
         await host.hand_over(OTHER, takeover_id)
-        assert await host.read_takeover_id(OTHER) == ""
+        assert not await host.read_takeover_id(OTHER)
         assert refusal_reason(await host.hand_over(OTHER, takeover_id)) is Reason.PRECONDITION_FAILED
         assert refusal_reason(await host.rig.send(make_open_request(OTHER, Priority.HOLD))) is Reason.LEASE_CONFLICT
     assert len(host.bench.handed_over) == 1

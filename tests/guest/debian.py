@@ -1,5 +1,6 @@
 """Build the Debian package, and install and start it in a guest that runs systemd."""
 
+import os
 import shutil
 import subprocess
 import sys
@@ -21,7 +22,8 @@ _START_S: Final = 400
 def build_packages(directory: Path, *options: str, checkout: Path = _REPOSITORY) -> list[Path]:
     """Build uncompressed packages with these options of deploy/packages/build.py, and return them."""
     command = [sys.executable, "-m", "deploy.packages.build", "--uncompressed", f"--output={directory}", *options]
-    return list(map(Path, subprocess.check_output(command, cwd=checkout, text=True).splitlines()))
+    environment = os.environ | {"PYTHONPATH": str(checkout)}  # the build imports the package, for its manual pages
+    return list(map(Path, subprocess.check_output(command, cwd=checkout, env=environment, text=True).splitlines()))
 
 
 def build_previous_release(directory: Path) -> Path:

@@ -41,7 +41,7 @@ _OPTION_BY_FIELD: Final = {field: f"--{field}" for field in Inject.__struct_fiel
     "overrides": "--override",
     "state": "--open or --closed",
 }
-_DEFAULTS: Final = {"after_s": (0.0,), "count": (1,)}
+_DEFAULTS: Final = {"after_s": (0.0,), "count": (1,), "dry_run": (False,)}
 _HELP_TEMPLATE: Final = """Inject a fault or hotplug event.
 
 The simulator accepts every event. A real host accepts dpc and error, for a device that is not in use, at the ports in

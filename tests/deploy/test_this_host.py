@@ -1,5 +1,6 @@
 """Observe the real host from containers. Its kernel drives the ports, and nothing is written."""
 
+import os
 import urllib.request
 from pathlib import Path
 
@@ -72,13 +73,14 @@ def test_slots_return_to_pciehp_if_the_container_of_the_fabric_is_killed(deploy:
     (tmp_path / "run").mkdir()
     deployment = deploy("compose.host.yaml", HOLDFAST_HOST=THIS_HOST, COMPOSE_PROFILES="protect")
     run = ("run", "-d", "--no-deps", "-v", f"{tmp_path}:/host")
-    deployment.compose(*run, "fabric", "python", "-c", PROTECT_SLOT)
+    fabric = f"holdfast-test-fabric-{os.getpid()}"
+    deployment.compose(*run, "--name", fabric, "fabric", "python", "-c", PROTECT_SLOT)
     deployment.compose(*run, "watchdog", "python", "-m", standby.__name__, "/host/run", "/host")
     deployment.eventually(lambda: (tmp_path / "run" / STATUS_FILE_NAME).exists() or None, "the first watchdog runs")
     assert not (tmp_path / PCIEHP_BIND).read_text()
-    engine.docker("kill", deployment.container("fabric"))
+    engine.docker("kill", fabric)
     assert str(ROOT) in deployment.eventually(lambda: (tmp_path / PCIEHP_BIND).read_text() or None, "pciehp is bound")
-    assert not deployment.state("fabric")["Running"]
+    assert not engine.inspect(fabric)["State"]["Running"]
 
 
 def test_monitor_serves_and_is_probed_at_the_configured_address(deploy: Deployments) -> None:

@@ -50,4 +50,5 @@ class HeldTool:
         enables = int(guest.run(f"setpci -s {self._port} CAP_EXP+18.w"), 16) & _ENABLES
         bar = guest.run(f"setpci -s {self._card} BASE_ADDRESS_0")
         hotplug = guest.service_driver(f"{self._port}:pcie004")
-        return enables, hotplug, guest.inode(self._card), bar
+        # Without pciehp, only the events matter. Releases differ in the interrupt's own enable bit.
+        return enables if hotplug else enables & _EVENT_ENABLES, hotplug, guest.inode(self._card), bar

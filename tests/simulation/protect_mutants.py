@@ -36,7 +36,7 @@ def reset_refuses_new_firmware():
 @on_healthy_host
 def hold_saves_a_stale_identity():
     """A hold compares a card with the firmware that it had at the start of that hold (P3)."""
-    patch(load("services.fabric.leases.refresh"), "FIRMWARE_FIELDS", frozenset())
+    patch(load("services.fabric.leases.before_mask"), "FIRMWARE_FIELDS", frozenset())
 
 
 @on_healthy_host

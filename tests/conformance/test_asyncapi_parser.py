@@ -66,14 +66,14 @@ SAMPLES: Final[tuple[Message, ...]] = (
 )
 # One invalid field for each sample, to show that the schemas do not accept everything.
 INVALID_CHANGES: Final[tuple[tuple[str, dict[str, Any]], ...]] = (
-    ("Open", {"rank": 9}),
+    ("Open", {"priority": 9}),
     ("Opened", {"type": "refused"}),
     ("LeaseList", {"leases": [1]}),
     ("Executed", {"values": ["one"]}),
     ("Enumerated", {"topology": {"functions": [{}]}}),
     ("Refused", {"reason": "because"}),
     ("Inject", {"count": None}),
-    ("DriverCall", {"v": 2}),
+    ("DriverCall", {"v": 1}),
     ("Fact", {"what": "link.sideways"}),
 )
 

@@ -11,7 +11,7 @@ from nats.aio.msg import Msg
 from nats.errors import NoRespondersError
 from nats.errors import TimeoutError as NatsTimeoutError
 
-from holdfast.shared.protocol import Message, Reason, Refused, decode, encode, fabric
+from holdfast.shared.protocol import Reason, Refused, decode, fabric
 from holdfast.shared.protocol.fabric import Role
 from holdfast.shared.protocol.subjects import command
 from holdfast.shared.protocol.subjects import fabric as query_subject
@@ -142,13 +142,3 @@ async def test_query_without_a_reply_subject_is_dropped_and_counted(
     assert service.bus.statistics().dropped_messages == 1
     await service.queries[0].respond(REFUSAL)  # its sender is gone
     assert len(service.queries) == 1
-
-
-async def test_old_service_without_urgent_subjects_is_still_reached(bus: Bus, raw_client: Client, host: str) -> None:
-    async def answer(message: Msg) -> None:
-        await message.respond(encode(REFUSAL))
-
-    await raw_client.subscribe(query_subject(host, "leases"), cb=answer)
-    await raw_client.flush()
-    query: Message = fabric.ListLeases()
-    assert await bus.request(query_subject(host, "leases"), query, fabric.LeasesReply, timeout_s=TIMEOUT_S) == REFUSAL

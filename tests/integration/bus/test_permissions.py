@@ -278,7 +278,7 @@ async def test_reply_subjects_are_unpredictable(server: SecuredServer) -> None:
     bus = await connect_user(server, "coordinator")
     try:
         async with connect_as(server, "fabric-lab") as fabric:
-            requests = await subscribe_queue(fabric, "pcie.lab.fabric.read")
+            requests = await subscribe_queue(fabric, "pcie.lab.urgent.fabric.read")
             tokens = []
             for _ in range(2):
                 request_task = asyncio.create_task(

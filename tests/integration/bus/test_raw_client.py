@@ -132,7 +132,6 @@ async def test_every_json_query_is_answered_in_json(bench: Bench) -> None:
             ("fabric.dump", {"function": str(DRIVE)}, "dumped"),
             (f"{PORT.token}.slot.status", {}, "slot"),
             ("all.slot.status", {}, "slots"),
-            (f"{DRIVE.token}.driver", {"function": str(DRIVE), "step": "mmio_enabled"}, "answer"),
         ):
             answer = await client.request(f"pcie.{bench.host}.{subject}", request)
             assert answer is not None, subject

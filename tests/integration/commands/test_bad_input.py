@@ -6,9 +6,10 @@ from typing import Any, Final
 import msgspec
 import pytest
 
+from holdfast import __version__
 from holdfast.shared.base.errors import ExitCode
 from holdfast.shared.pcie import Address
-from holdfast.shared.protocol import subjects, to_builtins
+from holdfast.shared.protocol import RESTART_ADVICE, SERVICE_PROTOCOL_VERSION, subjects, to_builtins
 from holdfast.shared.protocol.fabric import ConfigSpaceDump, DumpConfigSpace, DumpReply
 from tests.integration.bench import Bench, simulated_stack_fixture
 from tests.integration.campaign import some_of
@@ -26,12 +27,16 @@ PORT: Final = Address.parse("0000:00:0d.0")
 DRIVE: Final = Address.parse("0000:0d:00.0")
 ABSENT: Final = "0000:77:00.0"
 
-REQUESTS: Final = (
-    "inject", "recover", "reset", "hold", "release", "break", "lift",
-    "fabric.read", "fabric.look", "fabric.dump", "fabric.leases", "fabric.topology",
+FROM_SERVICE: Final = {"v": SERVICE_PROTOCOL_VERSION, "release": __version__}
+INTERNAL_REQUESTS: Final = (
+    "recover", f"{DRIVE.token}.driver",
     "fabric.coordinator.open", "fabric.coordinator.roll", "fabric.coordinator.beat", "fabric.coordinator.take_over",
     "fabric.coordinator.close", "fabric.hotplug.open", "fabric.aer.acknowledge",
-    f"{PORT.token}.slot.power_off", f"{PORT.token}.slot.power_on", f"{PORT.token}.slot.status", f"{DRIVE.token}.driver",
+)  # fmt: skip
+REQUESTS: Final = (
+    "inject", "reset", "hold", "release", "break", "lift",
+    "fabric.read", "fabric.look", "fabric.dump", "fabric.leases", "fabric.topology",
+    f"{PORT.token}.slot.power_off", f"{PORT.token}.slot.power_on", f"{PORT.token}.slot.status", *INTERNAL_REQUESTS,
 )  # fmt: skip
 MALFORMED: Final = (
     (b"", "malformed"),
@@ -76,14 +81,19 @@ def assert_error_mentions(err: str, *fragments: str) -> None:
 async def test_malformed_request_is_refused_and_changes_nothing(bench: Bench, subject: str) -> None:
     before = await snapshot(bench)
     async with raw_client_for(bench) as client:
+        is_internal = subject in INTERNAL_REQUESTS
         for payload, reason in MALFORMED:
+            if is_internal and b"nobody_knows" in payload:
+                payload = json.dumps(json.loads(payload) | FROM_SERVICE).encode()  # noqa: PLW2901
             reply = await client.request(f"pcie.{bench.host}.{subject}", payload)
             assert reply, f"{subject} {payload!r}: no answer"
             as_json = payload.startswith(b"{")
             refused = json.loads(reply) if as_json else msgspec.msgpack.decode(reply)
             assert (refused["type"], refused["reason"]) == ("refused", reason), (payload, refused)
             assert refused["message"], payload
-            if reason == "version":
+            if reason == "version" and is_internal:
+                assert RESTART_ADVICE in refused["message"], refused
+            elif reason == "version":
                 assert "99" in refused["message"], refused
                 assert "version 1" in refused["message"], refused
     assert await snapshot(bench) == before
@@ -179,13 +189,13 @@ async def test_request_for_unknown_host_has_no_responders(bench: Bench) -> None:
         ("inject", {"what": "remove", "target": ABSENT}),
         ("reset", {"function": ABSENT}),
         ("hold", {"port": ABSENT, "client": "0" * 64}),
-        ("recover", {"port": ABSENT, "cause": "dpc"}),
+        ("recover", {"port": ABSENT, "cause": "dpc", **FROM_SERVICE}),
         ("fabric.dump", {"function": ABSENT}),
         ("fabric.read", {"operations": [{"verb": "read", "function": ABSENT}]}),
         ("fabric.look", {"port": ABSENT, "operations": []}),
         (
             "fabric.coordinator.open",
-            {"id": "r-x", "port": ABSENT, "rank": 3, "cause": "dpc", "holder": "nobody", "reach": "reset"},
+            {"id": "r-x", "port": ABSENT, "priority": 3, "cause": "dpc", "holder": "nobody", **FROM_SERVICE},
         ),
         ("0000-77-00-0.slot.power_off", {}),
         ("0000-0d-00-0.slot.power_off", {}),  # a function, not a slot

@@ -11,13 +11,11 @@ from holdfast.services.coordinator.diagnosis import DiagnosisActor
 from holdfast.services.kernel.findings import LogForwarder
 from holdfast.shared.protocol.events import Event
 from holdfast.shared.protocol.log_diagnosis import DiagnoseLog
-from holdfast.shared.protocol.requests import SecondStage
 from holdfast.shared.runtime import Settings, cancel_and_wait, connect, timeouts
 from holdfast.shared.runtime.metrics import Metrics
 from holdfast.shared.runtime.service import ServiceContext
 from tests.integration.secured import SecuredServer, make_keys
 
-RELEASED_SUBJECT = "pcie.lab.second_stage"  # the permissions of earlier releases allow no other
 XID = "NVRM: Xid (PCI:0000:{:02x}:00): 79, pid=1, name=x, GPU has fallen off the bus."
 
 
@@ -37,7 +35,7 @@ async def find_ports(tmp_path, actor, lines, count):
         kernel = await connect(settings, "kernel")
         stack.push_async_callback(kernel.close)
         findings = asyncio.Queue[Event]()
-        await coordinator.serve("coordinator-lab", {RELEASED_SUBJECT: ((DiagnoseLog, SecondStage), actor.enqueue)})
+        await coordinator.serve("coordinator-lab", {"pcie.lab.diagnose_log": (DiagnoseLog, actor.enqueue)})
         await coordinator.watch_events("pcie.lab.*.finding.made", findings.put_nowait)
         forwarder = LogForwarder(
             ServiceContext("kernel", "lab", kernel, settings, None, asyncio.Event(), Metrics("kernel"))
@@ -51,7 +49,7 @@ async def find_ports(tmp_path, actor, lines, count):
             return [str((await findings.get()).port) for _ in range(count)]
 
 
-async def test_flood_of_long_lines_fits_in_messages_on_a_released_subject(tmp_path):
+async def test_flood_of_long_lines_fits_in_messages(tmp_path):
     lines = [f"{XID.format(1)} {'x ' * 1000}"] * 800 + [XID.format(2)]
     assert await find_ports(tmp_path, DiagnosisActor("lab"), lines, 2) == ["0000:01:00.0", "0000:02:00.0"]
 

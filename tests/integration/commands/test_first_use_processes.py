@@ -35,10 +35,10 @@ async def test_hold_still_reports_a_mistyped_second_device(bench):
     assert (code, out) == (5, ""), err
 
 
-@pytest.mark.parametrize(("env", "expected"), [(("-u", "HOLDFAST_LEASE_KEY"), 0), (("HOLDFAST_LEASE_KEY=wrong",), 4)])
-async def test_reset_inside_a_hold_needs_no_key_on_nats_without_users(bench, env, expected):
+@pytest.mark.parametrize("env", [("-u", "HOLDFAST_LEASE_KEY"), ("HOLDFAST_LEASE_KEY=wrong",)])
+async def test_reset_inside_a_hold_needs_its_key_also_on_nats_without_users(bench, env):
     code, _, err = await Cli(bench).run("hold", CARD, "--", "env", *env, *HOLDFAST, "reset", CARD, "--yes")
-    assert code == expected, err
+    assert code == 4, err
 
 
 @pytest.mark.parametrize("yes", [(), ("--yes",)])

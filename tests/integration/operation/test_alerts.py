@@ -37,7 +37,7 @@ def expected_alerts(cause, way):
     if cause == "monitor" and way == "services":
         return set()  # the monitor is no target there
     if cause == "disk":
-        return {("HoldfastDiskFault", ""), ("HoldfastCannotRecover", "disk")}  # each was the page of a release
+        return {("HoldfastDiskFault", "")}
     special = {
         "nats": ("HoldfastCannotRecover", "NATS"),
         "host": ("HoldfastServiceDown", "all" if way == "services" else "monitor"),

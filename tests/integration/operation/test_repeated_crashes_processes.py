@@ -26,7 +26,7 @@ async def handle_inject(self, request):
 
 FabricServer.submit = submit
 MachineEndpoints._handle_inject = handle_inject
-runpy.run_module("holdfast." + sys.argv.pop(), run_name="__main__")
+runpy.run_module(sys.argv.pop(), run_name="__main__")
 """
 
 

@@ -58,6 +58,7 @@ class SimulatedHardware:
         `on_write` is called before each write, and `on_access` once for each batch of reads or writes.
         """
         self.kernel: Final = NoKernel()
+        self.on_step: Callable[[str], None] = lambda _: None  # called before each batch of writes
         self._on_access = on_access
         self._on_write = on_write
         self._machine = machine
@@ -99,6 +100,8 @@ class SimulatedHardware:
     async def write(self, *writes: ConfigWrite) -> None:
         """Perform the writes in order. The writer may be killed before each one."""
         self._on_access()
+        if writes:
+            self.on_step(f"write {writes[0].address}+{writes[0].offset:#x}")
         for write in writes:
             await asyncio.sleep(0)
             if not self._owner.killed:

@@ -24,7 +24,7 @@ from holdfast.services.machine.machine import Machine
 from holdfast.services.machine.topology.loader import parse_topology
 from holdfast.shared.health import Assessment, Health, InstanceHealth, health_metadata_key
 from holdfast.shared.pcie import Address
-from holdfast.shared.protocol.fabric import Mode
+from holdfast.shared.protocol.fabric import Lease, Mode
 from holdfast.shared.protocol.requests import Inject
 from holdfast.shared.runtime import HardwareKind, MemoryBus, MemoryServer, OwnerRenewal, Settings
 from holdfast.shared.runtime.service import HostRunner, ServiceContext
@@ -63,6 +63,8 @@ class SimulatedHost:
         (self.name,) = settings.hosts
         # Called before each write to config space.
         self.on_write: Callable[[Address, int, bytes], None] = lambda *_: None
+        # Called before each batch of writes, and before each driver call on the simulated kernel.
+        self.on_step: Callable[[str], None] = lambda _: None
         self.processes: dict[str, SimulatedProcess] = {}
         self.disk = SimulatedDisk(loop, rng)
         self.hardware_round_trips = 0  # one round trip may access many registers
@@ -86,6 +88,7 @@ class SimulatedHost:
         self.kernel = SimulatedKernel(
             self.machine, self._loop.context_for(self._board), has_new_uevents=has_new_uevents
         )
+        self.kernel.on_step = self._notify_step
         self.kernel.hand_overs.grace_s = self._settings.removal_grace_s
         return self.kernel
 
@@ -115,8 +118,14 @@ class SimulatedHost:
 
     def leased_ports(self) -> frozenset[Address]:
         """Return the ports of the leases that mask or reset, according to the newest fabric, also if it is dead."""
-        leases = () if self._ledger is None else self._ledger.state.leases
-        return frozenset(entry.lease.port for entry in leases if not entry.lease.is_passive)
+        return frozenset(lease.port for lease in self.list_leases() if not lease.is_passive)
+
+    def list_leases(self) -> list[Lease]:
+        """Return the open leases, according to the newest fabric, also if it is dead."""
+        return [] if self._ledger is None else [entry.lease for entry in self._ledger.state.leases]
+
+    def _notify_step(self, name: str) -> None:
+        self.on_step(name)
 
     def _notify_write(self, address: Address, offset: int, data: bytes) -> None:
         self.on_write(address, offset, data)
@@ -133,6 +142,7 @@ class SimulatedHost:
 
     async def _run_fabric(self, context: ServiceContext) -> None:
         hardware = SimulatedHardware(self.machine, self._board, self._loop, self._notify_write, self._count_round_trip)
+        hardware.on_step = self._notify_step
         visible: Hardware = GuardedHardware(hardware)
         if self.kernel is not None:
             visible = HardwareWithKernel(hardware, self.kernel, self._settings.mode)

@@ -40,6 +40,7 @@ class SimulatedDrivers:
         self._failed_functions: set[Address] = set()  # and will not without a restart
         self._unassigned_functions: set[Address] = set()  # their last enumeration found no room for a BAR
         self._unbound_for_reset: set[Address] = set()  # until RESET_DONE
+        self.on_call: Callable[[DriverCall], None] = lambda _: None  # for a checker
         self._replaced_events: dict[Address, asyncio.Event] = {}  # set if the driver is replaced during a callback
 
     def replace_driver(self, function: Address, driver: DriverSpec | None) -> None:
@@ -66,6 +67,7 @@ class SimulatedDrivers:
 
     async def run_callback(self, call: DriverCall) -> DriverResult:
         """Run one callback. A driver that hangs never returns."""
+        self.on_call(call)
         if call.step is DriverStep.ENUMERATE:
             if (bridge := self._find_function(call.function)) is not None and bridge.port is not None:
                 bridge.port.apply_cure(Cure.ENUMERATION)

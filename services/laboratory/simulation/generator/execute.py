@@ -41,6 +41,7 @@ def run_plan(plan: SimulationPlan) -> RunOutcome:
         state_before=simulation_run.before,
         state_after=simulation_run.after,
         reset_count=simulation_run.reset_count,
+        steps=tuple(simulation_run.steps),
         callback_count=simulation_run.loop.callback_count,
         simulated_s=simulation_run.loop.now,
         digest=simulation_run.loop.digest,

@@ -9,6 +9,7 @@ import msgspec
 
 from holdfast.services.kernel.recovery_store import CHECKPOINT_FILE, Checkpoint
 from holdfast.services.laboratory.simulation.invariants.final_state import list_open_work
+from holdfast.services.laboratory.simulation.invariants.incarnations import IncarnationMonitor
 from holdfast.services.laboratory.simulation.invariants.kernel import (
     SlotMonitor,
     check_drivers_unbound,
@@ -35,9 +36,11 @@ from holdfast.shared.protocol.fabric import Mode, Use, UseKind
 from holdfast.shared.protocol.requests import HoldDriverPolicy, Inject, Injection
 from holdfast.shared.runtime import cancel_and_wait
 
+from .enumerations import enumerate_again
 from .plan import (
     ClockRateFault,
     DriverChange,
+    Enumeration,
     HardwareInjection,
     OperatorRequest,
     PlannedAction,
@@ -69,14 +72,15 @@ class KernelModeRun(SimulationRun):
         )
         self._monitor = SlotMonitor(self._kernel, faults=self._has_faults)
         self._hold_violations: list[str] = []
+        self._incarnations = IncarnationMonitor(self._kernel.devices, self._host.list_leases)
+        self._kernel.devices.on_action = self._incarnations.check_action
 
     @property
     def reset_count(self) -> int:
         """How many resets the kernel and the fabric have started."""
         return self._kernel.recovery.reset_count + self._kernel.driver_core.reset_count + super().reset_count
 
-    async def run(self) -> list[str]:
-        """Run the plan, and return the violations."""
+    async def _run_and_check(self) -> list[str]:
         await self._host.start()
         unsettled = await self._wait_until_consistent()
         if unsettled:
@@ -88,7 +92,7 @@ class KernelModeRun(SimulationRun):
         )
         self._host.on_write = self._inspect_write
         sampling = asyncio.create_task(self._watch_slot_deadlines())
-        self._kernel.devices.on_added = self._note_addition
+        self._kernel.devices.on_added = self._on_device_added
         async with self._monitoring_health(topology) as of_health:
             await self._run_actions()
             if self._plan.has_hang:
@@ -102,6 +106,7 @@ class KernelModeRun(SimulationRun):
             *self._check_safety(topology),
             *await self._check_views(),
             *self._hold_violations,
+            *self._incarnations.violations,
             *self._monitor.violations.values(),
         ]
         if self._plan.has_hang:
@@ -110,8 +115,17 @@ class KernelModeRun(SimulationRun):
             *violations,
             *check_no_needless_removal(self._kernel, self._list_history()),
             *self._check_dead_drivers(),
+            *await self._check_results(),
             *(unsettled or await self._check_health(self._kernel, self._list_inconclusive_functions())),
         ]
+
+    def _on_failpoint(self, failpoint: str) -> None:
+        self._incarnations.follow_leases(failpoint)
+        super()._on_failpoint(failpoint)
+
+    def _inspect_write(self, address: Address, offset: int, data: bytes) -> None:
+        super()._inspect_write(address, offset, data)
+        self._incarnations.check_write(address, offset, data)
 
     def _list_history(self) -> list[Event]:
         return list(self.iter_events())
@@ -143,6 +157,8 @@ class KernelModeRun(SimulationRun):
 
     async def _perform_request(self, action: OperatorRequest) -> None:
         """Carry out a request. A link that a tool drops counts as a disturbance only if its hold was lost."""
+        if action.operation == "power_off":
+            self._kernel.switched_off.add(action.target)
         if action.operation != "hold":
             await super()._perform_request(action)
             return
@@ -180,6 +196,9 @@ class KernelModeRun(SimulationRun):
             case DriverChange():
                 await asyncio.sleep(action.at)
                 self._change_driver(action)
+            case Enumeration():
+                await asyncio.sleep(action.at)
+                await enumerate_again(self._kernel, action, self._inject)
             case StreamFault():
                 await asyncio.sleep(action.at)
                 await self._disturb_stream(action)
@@ -206,6 +225,10 @@ class KernelModeRun(SimulationRun):
             await asyncio.sleep(_NOISE_INTERVAL_S)
         await asyncio.sleep(end - self.loop.now)
         buffer.wakeup_delay_s = 0.0
+
+    def _on_device_added(self, device: KernelPciDevice) -> None:
+        self._incarnations.note_addition(device)
+        self._note_addition(device)
 
     def _note_addition(self, device: KernelPciDevice) -> None:
         path = (above.address for above in self._kernel.devices.path_to_root(device))

@@ -6,6 +6,7 @@ list, so a failure can be minimized by removing some and running the rest again.
 
 import random
 from collections.abc import Callable, Iterator
+from enum import StrEnum
 from typing import Final, Literal, TypeAlias
 
 import msgspec
@@ -40,6 +41,8 @@ _AER_ERROR_NAMES: Final = ("MalfTLP", "CmpltTO", "UnsupReq", "BadTLP", "Timeout"
 
 class _TimedAction(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag_field="type"):
     at: float  # seconds after everything was ready
+    # If set, `at` counts from this step of the services instead: a failpoint, a batch of writes or a driver call.
+    step: int = 0
 
 
 class HardwareInjection(_TimedAction, frozen=True, tag="inject"):
@@ -125,8 +128,26 @@ class DriverChange(_TimedAction, frozen=True, tag="driver"):
     driver: str
 
 
+class EnumerationCause(StrEnum):
+    """Why the kernel enumerates a card again."""
+
+    RESCAN = "rescan"  # a script removes it through sysfs, and rescans until it is back
+    MOVED = "moved"  # likewise, and the kernel assigns other addresses
+    SLOW = "slow"  # likewise, and the kernel lists the card well before it assigns them
+    LINK_ABOVE = "link_above"  # the link of its root port drops, so pciehp adds everything below that port again
+
+
+class Enumeration(_TimedAction, frozen=True, tag="enumeration"):
+    """The kernel removes the card below a port, and adds it again after `for_s` seconds. Holdfast has not asked."""
+
+    port: Address
+    cause: EnumerationCause = EnumerationCause.RESCAN
+    for_s: float = 0.05
+
+
 PlannedAction: TypeAlias = (
     HardwareInjection
+    | Enumeration
     | OperatorRequest
     | DriverChange
     | ServiceFault

@@ -34,7 +34,11 @@ from holdfast.services.laboratory.simulation.invariants.health_monitor import He
 from holdfast.services.laboratory.simulation.invariants.history import check_history
 from holdfast.services.laboratory.simulation.invariants.masks import MaskMonitor
 from holdfast.services.laboratory.simulation.invariants.registers import ConfigWriteMonitor
-from holdfast.services.laboratory.simulation.invariants.results import check_generations_published_once
+from holdfast.services.laboratory.simulation.invariants.resets import ResetMonitor
+from holdfast.services.laboratory.simulation.invariants.results import (
+    check_generations_published_once,
+    check_one_result_each,
+)
 from holdfast.services.laboratory.simulation.invariants.views import check_history_rows, check_lease_views
 from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
 from holdfast.services.laboratory.simulation.loop import SimulatedLoop
@@ -79,6 +83,7 @@ class RunOutcome(msgspec.Struct, frozen=True, kw_only=True):
     state_before: HostState | None = None  # before the first action
     state_after: HostState | None = None  # at the last poll
     reset_count: int = 0  # writes that set a reset bit
+    steps: tuple[tuple[str, str], ...] = ()  # of the services during the actions: each service and its step
     callback_count: int = 0
     simulated_s: float = 0.0
     digest: int = 0
@@ -94,7 +99,10 @@ class SimulationRun:
         self.functions: tuple[Function, ...] = ()
         self.before: HostState | None = None
         self.after: HostState | None = None
+        self.steps: list[tuple[str, str]] = []
         self._plan = plan
+        self._is_counting_steps = False
+        self._last_step_callback = -1
         self._message_faults = plan_types.MessageFaults(at=0.0)
         self._network_rng = random.Random(f"{plan.seed} travel")  # noqa: S311 - reproducibility, not secrecy
         self._server = MemoryServer(self._delivery_delays)
@@ -107,6 +115,9 @@ class SimulationRun:
         topology = tomli_w.dumps({"firmware_first": plan.firmware_first, "function": list(plan.topology)})
         self._host = SimulatedHost(loop, topology, self._server, settings, rng)
         self._masks = MaskMonitor(self._host.machine)
+        self._resets = ResetMonitor(self._host.machine, self._host.list_leases)
+        self._host.machine.board.drivers.on_call = self._resets.note_driver_call
+        self._host.on_step = self._on_step
         self._operator = SimulatedOperator(MemoryBus(self._server), _HOST_NAME)
         self._armed_faults: list[tuple[ServiceFault, list[int]]] = []
         self._expiry_violations: list[str] = []  # leases that never expired
@@ -124,6 +135,10 @@ class SimulationRun:
 
     async def run(self) -> list[str]:
         """Run the plan, and return the violations."""
+        with observe_failpoints(self._on_failpoint):
+            return await self._run_and_check()
+
+    async def _run_and_check(self) -> list[str]:
         await self._host.start()
         before = await self._wait_until_settled(None)
         if isinstance(before, str):
@@ -168,6 +183,7 @@ class SimulationRun:
                 registry_lost=bool(self._server.incarnation),
             ),
             *self._check_dead_drivers(),
+            *await self._check_results(),
             *of_health,
             *await self._check_health(None),
         ]
@@ -184,7 +200,20 @@ class SimulationRun:
             *self.write_monitor.violations,
             *check_history(self._list_history(), topology),
             *self._check_generations(),
+            *self._resets.check_resets_happened(self._list_history()),
             *self._expiry_violations,
+        ]
+
+    async def _check_results(self) -> list[str]:
+        """Return the violations of the rules for results, on a host that has settled."""
+        registry = (await self._read_host_state()).registry
+
+        def is_shown_failed(function: Address) -> bool:
+            return function not in registry or not registry[function].present or registry[function].has_failed
+
+        return [
+            *check_one_result_each(self._list_history()),
+            *self._resets.check_drivers_told(self._host.kernel, is_shown_failed),
         ]
 
     async def _check_views(self) -> list[str]:
@@ -275,11 +304,13 @@ class SimulationRun:
 
     async def _run_actions(self) -> None:
         """Run the workload and the faults, then end every fault."""
-        with observe_failpoints(self._on_failpoint):
-            async with asyncio.TaskGroup() as group:
-                for action in self._plan.actions:
+        self._is_counting_steps = True
+        async with asyncio.TaskGroup() as group:
+            for action in self._plan.actions:
+                if not action.step:
                     group.create_task(self._perform_action(action))
-                group.create_task(asyncio.sleep(plan_types.ACTION_WINDOW_S))
+            group.create_task(asyncio.sleep(plan_types.ACTION_WINDOW_S))
+        self._is_counting_steps = False
         await self._end_all_faults()
 
     async def _perform_action(self, action: plan_types.PlannedAction) -> None:
@@ -384,8 +415,26 @@ class SimulationRun:
         for number in swap.card:
             yield wall_clock(), Address(swap.target.domain, bus, 0, int(number))
 
+    def _on_step(self, name: str) -> None:
+        """Start the actions that the plan has for this step. No fault can fall between the steps of one callback."""
+        self._resets.sample()
+        if not self._is_counting_steps or self.loop.callback_count == self._last_step_callback:
+            return
+        self._last_step_callback = self.loop.callback_count
+        processes = self._host.processes
+        self.steps.append((next((key for key in processes if processes[key].node is self.loop.current_node), ""), name))
+        for action in self._plan.actions:
+            if action.step != len(self.steps):
+                continue
+            if isinstance(action, ServiceFault) and not action.at:
+                self._begin_fault(action)
+                self._operator.spawn_task(self._end_fault_later(action))
+            else:
+                self._operator.spawn_task(self._perform_action(action))
+
     def _on_failpoint(self, failpoint: str) -> None:
         """Kill or freeze the current service if the plan has a fault for this failpoint."""
+        self._on_step(failpoint)
         if self._health is not None and failpoint == EventType.LEASE_CLOSED:
             self._health.sample_truth()
         for entry in tuple(self._armed_faults):

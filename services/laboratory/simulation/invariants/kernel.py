@@ -273,7 +273,9 @@ def check_kernel_matches_hardware(kernel: SimulatedKernel) -> Iterator[str]:
             if not (slot.is_bound and slot.had_card_at_bind and known[gone].recovery_failed):
                 yield f"P4: the kernel still has {gone}, which was pulled"
         # Only the kernel may release containment.
-        if not (hardware.get_register(reg.DPC_STATUS) & reg.DpcStatus.TRIGGER or slot.has_given_up):
+        is_contained = hardware.get_register(reg.DPC_STATUS) & reg.DpcStatus.TRIGGER
+        is_off = hardware.get_register(reg.SLOT_CONTROL) & reg.SlotControl.POWER_OFF and address in kernel.switched_off
+        if not (is_contained or is_off or slot.has_given_up):
             for card in cards.values():
                 yield from _compare_device_with_card(kernel, card, known.get(card.address))
 

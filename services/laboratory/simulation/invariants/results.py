@@ -1,15 +1,16 @@
-"""Check that each result is published once, and that `device.kept` is true (P10). No I/O.
+"""Check that each operation has exactly one result, and that `device.kept` is true (P10). No I/O.
 
 A history has each id once, as the stream does. So two equal results in it were published under different ids.
 """
 
 from collections import Counter, defaultdict
 from collections.abc import Hashable, Iterator, Sequence
+from datetime import datetime
 
 from holdfast.shared.history.outage import find_final_verdicts
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import events
-from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event
+from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event, EventType
 from holdfast.shared.protocol.fabric import FunctionResult
 from holdfast.shared.protocol.records import Verdict
 
@@ -37,6 +38,31 @@ def _identify_result(event: Event) -> Hashable | None:
         case events.LeaseClosed() | events.LeasePreempted() | events.QuarantineEntered() | events.QuarantineReleased():
             return occasion
     return None
+
+
+def check_one_result_each(history: Sequence[Event]) -> Iterator[str]:
+    """Yield each operation of the coordinator that has started, and has no result or several. For a finished run."""
+    results = Counter(event.lease for event in history if event.what is EventType.RECOVERY_CLOSED)
+    for event in history:
+        if event.what is EventType.RECOVERY_STARTED and event.service != "kernel" and results[event.lease] != 1:
+            yield f"P13: {event.lease} ({event.cause}) has started, and has {results[event.lease]} results"
+
+
+def list_successful_resets(history: Sequence[Event]) -> Iterator[tuple[Address, str | None, datetime, datetime]]:
+    """Yield the target, the id, the start and the end of each reset whose user gets a good verdict for that target."""
+    closings = {event.lease: (event, closed) for event in history if (closed := event.read(events.RecoveryClosed))}
+    for event in history:
+        started = event.read(events.RecoveryStarted)
+        if started is None or started.method is None or event.service == "kernel":
+            continue
+        lease = event.lease
+        while lease in closings and closings[lease][1].preempted_by:
+            lease = closings[lease][1].preempted_by
+        if lease in closings:
+            end, closed = closings[lease]
+            for function in started.functions:
+                if closed.verdicts.get(str(function)) in {Verdict.KEPT, Verdict.REBOUND}:
+                    yield function, event.lease, event.at, end.at
 
 
 def check_generations_published_once(history: Sequence[Event]) -> Iterator[str]:

@@ -7,7 +7,7 @@ import asyncio
 import contextlib
 from collections import defaultdict
 from collections.abc import AsyncIterator, Coroutine
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -24,6 +24,16 @@ from holdfast.shared.protocol.requests import DriverCall, DriverReply, DriverRes
 from .devices import KernelPciDevice, wait_until
 from .kernel import SimulatedKernel, UnboundDriver
 from .sysfs import SimulatedSysfsFunction, SysfsReader
+
+_DISRUPTIVE_ACTIONS: Final = frozenset(
+    {
+        DriverAction.UNBIND,
+        DriverAction.UNBIND_OFFLINE,
+        DriverAction.RESET,
+        DriverAction.RESTART_CONTROLLER,
+        DriverAction.RESET_FOR_CALLBACKS,
+    }
+)
 
 
 class _WriteFailedError(Exception):
@@ -61,6 +71,8 @@ class DriverBinderModel:
 
     async def handle_call(self, call: DriverCall) -> DriverReply:
         """Execute the equivalent of one callback. A driver that rejects its device votes DISCONNECT."""
+        self._kernel.on_step(f"call {call.step}")
+        await asyncio.sleep(0)  # the call runs in a thread
         async with self._lock_by_function[call.function]:
             try:
                 return await self._execute_call(call)
@@ -87,7 +99,9 @@ class DriverBinderModel:
         driver = self._driver_name(call.function)
         core = self._kernel.driver_core
         vote = Vote.NONE
-        match choose_driver_action(call, driver, was_unbound=function in self._unbound):
+        action = choose_driver_action(call, driver, was_unbound=function in self._unbound)
+        self._report_action(call, action)
+        match action:
             case DriverAction.REBIND:
                 return await self._restore_function(function)
             case DriverAction.RESET:
@@ -114,6 +128,10 @@ class DriverBinderModel:
             case DriverAction.RESET_FOR_CALLBACKS | DriverAction.DECLINE:
                 vote = Vote.NO_HANDLER
         return DriverResult(vote=vote, driver=driver)
+
+    def _report_action(self, call: DriverCall, action: DriverAction) -> None:
+        if action in _DISRUPTIVE_ACTIONS and call.function in self._devices.by_address:
+            self._devices.on_action(f"the driver call {call.step}", self._get_device(call.function), call.lease)
 
     @contextlib.asynccontextmanager
     async def _absent_if_allowed(self, call: DriverCall) -> AsyncIterator[None]:
@@ -212,11 +230,13 @@ class DriverBinderModel:
         for device in stale:
             await devices.remove_device(device, by_holdfast=True)
         files = self._kernel.hand_overs.open_slot(str(bridge), reader=self._reader)
+        devices.own_scans += 1
         if slot is not None and can_pciehp_enumerate(files.read_facts(), is_whole_card=not files.list_devices()):
             await self._kernel.hand_overs.run(files, HandOverAction.KEEP, {})
             await slot.wait_until_idle()
         elif (port := devices.by_address.get(bridge)) is not None:
             await devices.scan_bus(port)
+        devices.own_scans -= 1
         return True
 
     async def _rebind_driver(self, function: Address) -> DriverResult:

@@ -5,6 +5,7 @@ import contextvars
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from itertools import product
 from math import inf
 from typing import Final, NamedTuple
 
@@ -116,6 +117,9 @@ class KernelDeviceList:
         self.needless_removals: list[NeedlessRemoval] = []
         self.justified_removals: list[tuple[float, KernelPciDevice]] = []  # the others, each with its time
         self.on_added: Callable[[KernelPciDevice], None] = lambda _: None  # for the checker; a uevent can be late
+        # Also for the checker: Holdfast acts on a device, under the lease with this id if the action names one.
+        self.on_action: Callable[[str, KernelPciDevice, str | None], None] = lambda *_: None
+        self.own_scans = 0  # running, at Holdfast's request
         self.link_timeout_s = timing.LINK_ACTIVE_MAX_S  # newer kernels then retrain the link, and wait again
         self.completion_timeout_s = 0.0
         self.in_reset: set[Address] = set()  # their config space is locked
@@ -216,6 +220,18 @@ class KernelDeviceList:
             self.save_register(device.address, reg.BAR[0], start)
             device.resources = self.list_resources(function)
 
+    def choose_other_address(self, device: KernelPciDevice) -> None:
+        """Have the next enumeration of a removed device give its first BAR another address, if it is alone."""
+        function = device.function
+        is_alone = function.parent is not None and len(function.parent.children) == 1
+        fits = len(function.spec.bars) == 1 and function.spec.bars[0] <= _BAR_MOVE_BIT
+        if is_alone and fits and not function.spec.is_bridge and device.address not in self.by_address:
+            self._saved_config[device.address][reg.BAR[0]] ^= _BAR_MOVE_BIT
+
+    def get_assigned_bar(self, address: Address) -> int | None:
+        """Return the value that the kernel has chosen for an endpoint's first BAR."""
+        return self._saved_config[address].get(reg.BAR[0])
+
     def _list_saved_bars(self, function: SimulatedFunction) -> list[tuple[int, int]]:
         saved = self._saved_config.get(function.address, {})
         return [(saved.get(bar, 0), size) for bar, size in zip(reg.BAR, function.spec.bars, strict=False)]
@@ -301,11 +317,21 @@ class KernelDeviceList:
         await asyncio.sleep(_BUS_RESET_DURATION_S)
         self.modify_register(bridge, reg.BRIDGE_CONTROL, reset, 0)
 
-    async def scan_bus(self, bridge: KernelPciDevice) -> None:
-        """Add the functions below a bridge that respond and are not known yet. Then probe their drivers."""
+    async def scan_bus(self, bridge: KernelPciDevice, assignment_delay_s: float = 0.0) -> None:
+        """Add the functions below a bridge that respond and are not known yet. Then probe their drivers.
+
+        Linux lists an endpoint before it assigns its addresses. `assignment_delay_s` is the time in between.
+        """
         async with self._rescan_remove_lock:
             added: list[KernelPciDevice] = []
             await self._scan_below(bridge, added)
+            if assignment_delay_s:
+                endpoints = [device.address for device in added if not device.function.spec.is_bridge]
+                for address, register in product(endpoints, (reg.COMMAND, *reg.BAR)):
+                    self.write_register(address, register, 0)
+                await asyncio.sleep(assignment_delay_s)
+                for address in endpoints:
+                    self.restore_config_space(address)
             for device in added:
                 _probe(device)
                 if device.driver is not None:
@@ -351,6 +377,8 @@ class KernelDeviceList:
         if not self.is_registered(top):
             return
         devices = [top, *self.devices_below(top.address)]
+        if by_holdfast and not (top.was_disturbed or top.recovery_failed or top.removing):
+            self.on_action("a removal", top, None)
         now = asyncio.get_running_loop().time()
         for device in devices:
             if not (device.removing or device.was_disturbed or device.recovery_failed):

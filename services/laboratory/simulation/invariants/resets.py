@@ -1,0 +1,70 @@
+"""Check the results of resets, and that drivers learn of them, against the resets that the hardware has had (P13)."""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from datetime import datetime
+from typing import Final
+
+from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
+from holdfast.services.machine.functions.function import SimulatedFunction
+from holdfast.services.machine.machine import Machine
+from holdfast.shared.pcie import Address
+from holdfast.shared.protocol.events import Event
+from holdfast.shared.protocol.fabric import Lease
+from holdfast.shared.protocol.requests import DriverCall, DriverStep
+from holdfast.shared.runtime import wall_clock
+
+from .results import list_successful_resets
+
+_INITIALIZING_STEPS: Final = frozenset({DriverStep.SLOT_RESET, DriverStep.RESET_DONE, DriverStep.BIND})
+
+
+class ResetMonitor:
+    """Samples each function's count of resets. A function that has lost its power is a new object."""
+
+    def __init__(self, machine: Machine, list_leases: Callable[[], list[Lease]]) -> None:
+        self._machine = machine
+        self._list_leases = list_leases
+        self._counts = {item.address: (item, item.config_space.reset_count) for item in machine.board.iter_functions()}
+        self._reset_times: defaultdict[Address, list[datetime]] = defaultdict(list)
+        self._reset_under_lease: dict[Address, SimulatedFunction] = {}
+
+    def sample(self) -> None:
+        """Record the resets since the last call. Call this at every step of the services."""
+        for function in self._machine.board.iter_functions():
+            count = function, function.config_space.reset_count
+            if self._counts.get(function.address) == count:
+                continue
+            self._counts[function.address] = count
+            self._reset_times[function.address].append(wall_clock())
+            if any(lease.has_function(function.address) and not lease.is_passive for lease in self._list_leases()):
+                self._reset_under_lease[function.address] = function
+
+    def note_driver_call(self, call: DriverCall) -> None:
+        """Record a call to a driver of the simulator."""
+        self.sample()
+        if call.step in _INITIALIZING_STEPS:
+            self._reset_under_lease.pop(call.function, None)
+
+    def check_resets_happened(self, history: Sequence[Event]) -> Iterator[str]:
+        """Yield each reset that reports success for a function which has not been reset meanwhile."""
+        for function, lease, start, end in list_successful_resets(history):
+            is_port = function in self._counts and self._counts[function][0].spec.is_port  # of a lost card
+            if not is_port and not any(start <= at <= end for at in self._reset_times[function]):
+                yield f"P13: {lease} reports success, but {function} was not reset"
+
+    def check_drivers_told(
+        self, kernel: SimulatedKernel | None, is_shown_failed: Callable[[Address], bool]
+    ) -> Iterator[str]:
+        """Yield each running driver whose function has lost its state under a lease, and that does not know."""
+        drivers = self._machine.board.drivers
+        for address, function in self._reset_under_lease.items():
+            if self._machine.find_reachable(address) is not function or is_shown_failed(address):
+                continue
+            if kernel is None:
+                is_unaware = drivers.bound_drivers.get(address) is not None and not drivers.has_failed(address)
+            else:
+                device = kernel.devices.by_address.get(address)
+                is_unaware = device is not None and device.has_missed_reset and not device.is_dead
+            if is_unaware:
+                yield f"P13: {address} was reset under a lease, but its driver was not told"

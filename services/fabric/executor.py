@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from holdfast.shared.decisions.effects import Effect, EffectCoroutine, run_with_effects
-from holdfast.shared.pcie import Address, Function, Owner, is_answered
+from holdfast.shared.pcie import NO_DEVICE, Address, Function, Owner, is_answered
 from holdfast.shared.pcie.registers import DPC_STATUS, DpcStatus
 from holdfast.shared.protocol.config_access import RunOperations
 from holdfast.shared.protocol.fabric import KernelActivity, LeaseList, Mode, Role
@@ -36,6 +36,7 @@ from .ledger.effects import (
     QueryBlockedFunctions,
     QueryDeviceUses,
     QueryDrivers,
+    QueryIncarnations,
     QueryKernelActivity,
     QueryOtherEscalation,
     QueryPendingChanges,
@@ -110,15 +111,12 @@ class EffectExecutor:
         """End the claims on disks that no operation needs any more."""
         await self.use_checks.release_spent_claims(self.state)
 
-    async def list_kernel_functions(self, behind: Address | None) -> tuple[Address, ...]:
-        """Execute `ListKernelFunctions`, which needs no lock."""
-        return await self._hardware.enumerate(behind)
-
     async def run_command(self, command: EffectCoroutine[R]) -> R:
         """Execute a command's effects in order, and return its result."""
-        return await run_with_effects(command, self._execute_effect)
+        return await run_with_effects(command, self.execute_effect)
 
-    async def _execute_effect(self, effect: Effect[Any]) -> Any:
+    async def execute_effect(self, effect: Effect[Any]) -> Any:
+        """Execute one effect."""
         match effect:
             case PersistEntry():
                 self.append_entries(effect.entry, *map(_with_id_and_time, effect.events), sync=effect.sync)
@@ -152,7 +150,7 @@ class EffectExecutor:
             case EnumerateFunctions():
                 return await self.enumerate_functions(effect.behind, effect.owner_of)
             case ListKernelFunctions():
-                return await self.list_kernel_functions(effect.behind)
+                return await self._hardware.enumerate(effect.behind)
             case QueryResources():
                 return await self._hardware.read_resources(effect.function)
             case QueryDrivers():
@@ -160,12 +158,15 @@ class EffectExecutor:
             case AnswerEdr():
                 return await self._hardware.answer_edr(effect.port, effect.status)
             case RunOperations():
-                return await self.registers.execute_operations(effect.operations, self.state.topology)
+                expected = {} if effect.is_read_only else self.state.expected_incarnations
+                return await self.registers.execute_operations(effect.operations, self.state.topology, expected)
         return await self._execute_kernel_query(effect)
 
     async def _execute_kernel_query(self, effect: Effect[Any]) -> Any:
         topology = self.state.topology
         match effect:
+            case QueryIncarnations():
+                return dict.fromkeys(effect.functions, NO_DEVICE) | self.kernel.read_inodes(effect.functions)
             case QueryVfioFunctions():
                 return self.kernel.filter_passthrough(effect.functions)
             case QueryResettingDrivers():

@@ -20,8 +20,6 @@ from holdfast.shared.pcie import RegisterValue
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.config_access import AnnounceRestore, EmitEvent, Pause, RunOperations, run_in_lockstep
 from holdfast.shared.protocol.fabric import Lease, Role
-from holdfast.shared.protocol.procedures import ApplyReset, ResetApplied
-from holdfast.shared.protocol.requests import Cause
 from holdfast.shared.runtime import Request, cancel_and_wait, report_crash
 
 from .executor import EffectExecutor
@@ -39,7 +37,7 @@ from .leases.procedures import (
     run_procedure_step,
     with_earlier_restores,
 )
-from .ledger.effects import ListKernelFunctions, QueryKernelActivity, make_event
+from .ledger.effects import ListKernelFunctions, QueryIncarnations, QueryKernelActivity, make_event
 from .ledger.state import FABRIC_HOLDER_NAME
 from .ledger.storage import LedgerError
 from .locks import SubtreeKey
@@ -78,7 +76,7 @@ class ProcedureRunner:
         lease_or_reply = check_procedure_may_run(self._executor.state, procedure, role)
         if not isinstance(lease_or_reply, Lease):
             return lease_or_reply
-        (await self._start_or_join(lease_or_reply, procedure)).waiting_requests.append(request)
+        (await self._start_or_join(procedure)).waiting_requests.append(request)
         return None
 
     async def run_to_completion(self, lease: Lease, procedure: Procedure) -> ProcedureResult | Refused:
@@ -87,7 +85,7 @@ class ProcedureRunner:
             lease_or_reply = check_procedure_may_run(self._executor.state, procedure, lease.role)
             if not isinstance(lease_or_reply, Lease):
                 return lease_or_reply
-            running = await self._start_or_join(lease_or_reply, procedure)
+            running = await self._start_or_join(procedure)
         return await running.task
 
     async def stop(self) -> None:
@@ -97,11 +95,12 @@ class ProcedureRunner:
         )
         self._queued_reads.clear()
 
-    async def _start_or_join(self, lease: Lease, procedure: Procedure) -> _RunningProcedure:
+    async def _start_or_join(self, procedure: Procedure) -> _RunningProcedure:
         running = self._running_by_token_and_sequence.get((procedure.token, procedure.sequence))
         if running is not None:
             return running
         await self._executor.run_command(record_procedure_start(self._executor.state, procedure))
+        lease = get_open_lease(self._executor.state, procedure)  # a hold may have adopted devices
         running = self._running_by_token_and_sequence[procedure.token, procedure.sequence] = _RunningProcedure()
         running.task = asyncio.create_task(
             self._run_and_reply(running, lease, procedure), name=f"procedure {lease.id} {procedure.sequence}"
@@ -140,6 +139,7 @@ class ProcedureRunner:
             | AnnounceRestore
             | QueryKernelActivity
             | ListKernelFunctions
+            | QueryIncarnations
             | RunLeaseCommand,
         ) -> Any:
             match effect:
@@ -160,44 +160,18 @@ class ProcedureRunner:
                     return None
                 case QueryKernelActivity():
                     return await self._executor.get_recovery_activity(effect.ports)
-                case ListKernelFunctions():
-                    return await self._executor.list_kernel_functions(effect.behind)
+                case ListKernelFunctions() | QueryIncarnations():  # neither needs the lock
+                    return await self._executor.execute_effect(effect)
                 case AnnounceRestore() | RunLeaseCommand():
                     return await self._run_command_step(lease, procedure, effect)
 
-        result: ProcedureResult | None = self._skip_outdated_reset(lease, procedure)
-        if result is None:
-            logic = make_procedure_logic(lease, self._executor.state.topology, procedure)
-            result = await run_with_effects(logic, execute_effect)
+        logic = make_procedure_logic(lease, self._executor.state.topology, procedure)
+        result = await run_with_effects(logic, execute_effect)
         async with self._executor.locks.lock_subtree_of(lease.port):
             result = with_earlier_restores(self._executor.state, lease, result)
             await self._executor.run_command(record_procedure_result(self._executor.state, procedure, result))
             self._executor.sync_and_publish()
         return result
-
-    def _skip_outdated_reset(self, lease: Lease, procedure: Procedure) -> ResetApplied | None:
-        """Skip a reset if pciehp has added a card, with its driver, since the holder unbound the drivers.
-
-        Also skip the power cycle of a slot that an operator has switched off, who may be pulling its card.
-        """
-        if (
-            isinstance(procedure, ApplyReset)
-            and procedure.cuts_power
-            and lease.port in self._executor.state.switched_off_ports
-        ):
-            return ResetApplied(skipped=dict.fromkeys(procedure.targets, "the slot was switched off on request"))
-        has_unbound_drivers = lease.cause in {Cause.USER_RESET, Cause.SECOND_STAGE}
-        targets = procedure.targets if isinstance(procedure, ApplyReset) and has_unbound_drivers else ()
-        topology = self._executor.state.topology
-        # A second stage unbinds only the functions on the port's link. The drivers below a switch have failed with it.
-        list_unbound = topology.children if lease.cause == Cause.SECOND_STAGE else topology.subtree
-        below = (function for target in targets for function in list_unbound(target))
-        if any(
-            not function.kind.is_bridge and self._executor.kernel.has_driver(function.address) for function in below
-        ):
-            why = "a driver has been bound meanwhile; repeat the reset"
-            return ResetApplied(skipped=dict.fromkeys(targets, why), has_found_driver=True)
-        return None
 
     async def _run_command_step(
         self, lease: Lease, procedure: Procedure, effect: AnnounceRestore | RunLeaseCommand

@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from holdfast.shared.pcie import Address
+from holdfast.shared.pcie import Address, Incarnation
 from holdfast.shared.protocol.fabric import Use
 from holdfast.shared.runtime import cancel_and_wait
 
@@ -36,6 +36,7 @@ class UseCheckPendingError(Exception):
 class _Query(NamedTuple):
     functions: frozenset[Address]
     keeps_claims: bool
+    incarnations: frozenset[tuple[Address, Incarnation]]  # a result says nothing about a later device
 
 
 class DeviceUseChecks:
@@ -52,7 +53,8 @@ class DeviceUseChecks:
 
         Without a result, make sure that a check runs, and raise UseCheckPendingError.
         """
-        query = _Query(frozenset(functions), keeps_claims=claim_for is not None)
+        checked = frozenset(functions)
+        query = _Query(checked, claim_for is not None, frozenset(self._kernel.read_inodes(checked).items()))
         loop = asyncio.get_running_loop()
         if query not in self._check_and_start_by_query:
             search = self._kernel.find_device_uses(query.functions, keeps_claims=query.keeps_claims)

@@ -26,6 +26,17 @@ class DriverAction(Enum):
     RESET_FOR_CALLBACKS = auto()  # the only way to have the driver's reset callbacks called; declined if impossible
 
 
+# They stop, reset or restart a device, so they reach only the incarnation that the call names (P12).
+FENCED_ACTIONS: Final = frozenset(
+    {
+        DriverAction.UNBIND,
+        DriverAction.UNBIND_OFFLINE,
+        DriverAction.RESET,
+        DriverAction.ENUMERATE,
+        DriverAction.RESTART_CONTROLLER,
+        DriverAction.RESET_FOR_CALLBACKS,
+    }
+)
 _ACTION_BY_KERNEL_STEP: Final = {
     DriverStep.RESET: DriverAction.RESET,
     DriverStep.ENUMERATE: DriverAction.ENUMERATE,

@@ -12,7 +12,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -40,13 +40,13 @@ from holdfast.shared.linux import (
     retry_while_unreadable,
     write_text,
 )
-from holdfast.shared.pcie import Address
+from holdfast.shared.pcie import NO_DEVICE, Address, StaleDevice, check_incarnation
 from holdfast.shared.protocol import Reason, Refused
 from holdfast.shared.protocol.fabric import Mode, NodeAccess
 from holdfast.shared.protocol.requests import DriverCall, DriverReply, DriverResult, DriverStep, Vote
 
 from .call_locks import CallLocks
-from .driver_actions import REBIND_STEPS, DriverAction, choose_driver_action, survives_reset
+from .driver_actions import FENCED_ACTIONS, REBIND_STEPS, DriverAction, choose_driver_action, survives_reset
 from .nvme import restart_controller, wait_until_resettable
 
 _DRIVERS_DIR: Final = "sys/bus/pci/drivers"
@@ -134,6 +134,8 @@ class SysfsDriverBinder:
             return Refused(reason=Reason.POLICY, message=message)
         try:
             return await self._run_in_thread(call)
+        except StaleDevice as stale:
+            return Refused(reason=Reason.STALE_DEVICE, message=str(stale))
         except (CallTimeoutError, SysfsError, OSError) as error:
             _log.warning("driver", function=str(call.function), step=call.step, why=str(error))
             return DriverResult(vote=Vote.DISCONNECT, driver=self._files.driver_name(call.function))
@@ -173,13 +175,27 @@ class SysfsDriverBinder:
     def _execute_call(self, call: DriverCall) -> DriverResult:
         """Execute one call. Runs in the function's own thread, because sysfs blocks until the driver returns."""
         function = call.function
-        driver = self._files.driver_name(call.function)
+        driver = self._files.driver_name(function)
+        action = choose_driver_action(call, driver, was_unbound=function in self._unbound)
+        incarnation = call.incarnation if action in FENCED_ACTIONS else None
+        with self._files.open_device(function, incarnation) as device:
+            try:
+                return self._perform_action(action, call, driver, device)
+            finally:
+                # `unbind` takes a name, so it is also checked afterwards. And a removal explains any failure.
+                check_incarnation(function, incarnation, self._files.device_inode(function) or NO_DEVICE)
+
+    def _perform_action(self, action: DriverAction, call: DriverCall, driver: str | None, device: Path) -> DriverResult:
+        """`device` leads only to the kernel device that the call names."""
+        function = call.function
         vote = Vote.NONE
-        match choose_driver_action(call, driver, was_unbound=function in self._unbound):
+        match action:
             case DriverAction.REBIND:
-                return self._restore_function(function, was_reset=call.step is DriverStep.RESET_DONE and driver is None)
+                is_same = call.incarnation in {None, self._files.device_inode(function)}
+                was_reset = is_same and call.step is DriverStep.RESET_DONE and driver is None
+                return self._restore_function(function, was_reset=was_reset)
             case DriverAction.RESET:
-                return self._reset_function(function, driver)
+                return self._reset_function(function, driver, device)
             case DriverAction.ENUMERATE:
                 self._enumerate_below(function)
                 driver = None  # that of the port is of no interest
@@ -196,10 +212,10 @@ class SysfsDriverBinder:
                     self._unbind_driver(function, str(driver))
                 vote = Vote.UNBOUND if call.step is DriverStep.RESET_PREPARE else Vote.NONE
             case DriverAction.RESTART_CONTROLLER:
-                restart_controller(self._files.function_directory(function), self._timeout_s)
+                restart_controller(self._files.function_directory(function), self._timeout_s, device)
                 vote = Vote.RECOVERED
             case DriverAction.RESET_FOR_CALLBACKS if self._can_reset_while_bound(function, str(driver)):
-                self._write_sysfs_reset(function)
+                self._write_sysfs_reset(function, device)
                 vote = Vote.RECOVERED
             case DriverAction.RESET_FOR_CALLBACKS | DriverAction.DECLINE:
                 vote = Vote.NO_HANDLER
@@ -219,19 +235,19 @@ class SysfsDriverBinder:
         with self._link_lock_by_port[port], made_absent(SysfsSlot(self._files.root, str(port)), [directory]):
             yield
 
-    def _reset_function(self, function: Address, driver: str | None) -> DriverResult:
+    def _reset_function(self, function: Address, driver: str | None, device: Path) -> DriverResult:
         """Have the kernel reset a function, unbinding a driver that may not survive that. Idempotent."""
         deadline = time.monotonic() + self._timeout_s
         if driver is not None and not self._driver_survives_reset(function, driver):
             self._unbind_driver(function, driver, for_reset=True)
         # A function that is still unbound for a reset means that an earlier call crashed, and skips this branch.
         elif driver is not None or not self._unbound.get(function, UnboundDriver("")).only_for_reset:
-            self._write_sysfs_reset(function)
+            self._write_sysfs_reset(function, device)
             return DriverResult(vote=Vote.RECOVERED, driver=driver)
         try:
             if time.monotonic() > deadline:  # the failure has been reported, and the lease may have been closed
                 raise SysfsError(f"{function} was not reset: its driver took too long to unbind")
-            self._write_sysfs_reset(function)
+            self._write_sysfs_reset(function, device)
         finally:
             rebound = self._rebind_driver(function, self._files.driver_name(function))
         return DriverResult(vote=Vote.UNBOUND, driver=rebound.driver)
@@ -241,9 +257,9 @@ class SysfsDriverBinder:
         has_vf_drivers = any(map(self._files.driver_name, self._enabled_vfs(function)))
         return not has_vf_drivers and survives_reset(driver, self._read_facts(function))
 
-    def _write_sysfs_reset(self, function: Address) -> None:
+    def _write_sysfs_reset(self, function: Address, device: Path) -> None:
         wait_until_resettable(self._files.function_directory(function), self._timeout_s / 2)
-        if not write_text(self._files.function_directory(function) / "reset", "1"):
+        if not write_text(device / "reset", "1"):
             raise SysfsError(f"the kernel has no reset method for {function}, or the device was removed")
 
     def _can_reset_while_bound(self, function: Address, driver: str) -> bool:
@@ -418,9 +434,14 @@ class SysfsDriverBinder:
                 self._store_unbound_record(function, msgspec.structs.replace(record, removing=True))
                 stale[function] = previous
         try:
-            enumerate_again(
-                slot, [self._files.function_directory(function) for function in stale], may_bind_pciehp=may_bind_pciehp
-            )
+            with ExitStack() as stack:
+                opened = {
+                    self._files.function_directory(function): stack.enter_context(
+                        self._files.open_device(function, self._unbound[function].device_inode)
+                    )
+                    for function in stale
+                }
+                enumerate_again(slot, opened, may_bind_pciehp=may_bind_pciehp)
         finally:
             # A record that nobody completes, or of a function that was not removed, would be applied to the next card.
             for function, previous in stale.items():

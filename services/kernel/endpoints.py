@@ -12,13 +12,10 @@ from holdfast.shared.protocol.fabric import PreviewLease
 from holdfast.shared.protocol.requests import (
     DriverCall,
     DriverReply,
-    DriverResult,
-    DriverStep,
     ReadDevice,
     SlotReports,
     SlotRequest,
     SlotState,
-    Vote,
 )
 from holdfast.shared.runtime import BusError, Request, Subscription, cancel_and_wait, start_tracked_task
 from holdfast.shared.runtime.ports import DriverCallServer, FabricReader, RefusedError
@@ -50,7 +47,6 @@ class KernelEndpoints:
             self._handle_driver_call,
             router.read_driver_states,
             self._read_device,
-            self._is_undone,
             lambda _: router.refresh_driver_states(),
         )
         self._reply_tasks: set[asyncio.Task[Any]] = set()
@@ -72,9 +68,7 @@ class KernelEndpoints:
         if self._context.ownership is not None and not self._context.ownership.is_held:
             # The process was frozen, so the call may be that of a lease that has ended. Its caller would repeat it.
             await asyncio.Event().wait()
-        reply = await self._router.record_call(call, self._rebinds.handle_call)
-        is_outdated = isinstance(reply, DriverResult) and reply.vote is Vote.UNBOUND and self._is_undone(call)
-        return await self._handle_driver_call(call) if is_outdated else reply
+        return await self._router.record_call(call, self._rebinds.handle_call)
 
     async def _read_device(self, request: ReadDevice) -> DeviceFacts | None:
         if request.driver_only:
@@ -84,10 +78,6 @@ class KernelEndpoints:
         # The reset of a recovery by the kernel leaves every card silent, and then unconfigured, for a while.
         looks_reset = facts is not None and (facts.responds is False or facts.is_unconfigured)
         return None if looks_reset and (was_recovering or self._router.is_recovering(request.device)) else facts
-
-    def _is_undone(self, call: DriverCall) -> bool:
-        """Return whether the kernel may have bound a driver again, to a card that it has enumerated since the call."""
-        return call.step is DriverStep.RESET_PREPARE and call.function not in self._drivers.stopped_functions
 
     def _on_slot_request(self, request: Request) -> None:
         start_tracked_task(self._reply_tasks, self._handle_slot_request(request))

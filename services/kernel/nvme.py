@@ -19,10 +19,13 @@ from holdfast.shared.linux import (
 _STATE_POLL_INTERVAL_S: Final = 0.05
 
 
-def restart_controller(function: Path, timeout_s: float) -> None:
-    """Have the driver reinitialise the controller of a function, and block until it works. Raises SysfsError."""
+def restart_controller(function: Path, timeout_s: float, opened: Path) -> None:
+    """Have the driver reinitialise the controller of a function, and block until it works. Raises SysfsError.
+
+    `opened`: the function's result of `open_device`.
+    """
     deadline = time.monotonic() + timeout_s
-    controllers = [function / "nvme" / name for name in list_directory(function / "nvme")]
+    controllers = [opened / "nvme" / name for name in list_directory(opened / "nvme")]
     if not controllers:
         raise SysfsError(f"{function.name} has no NVMe controller")
     for controller in controllers:

@@ -16,7 +16,7 @@ _REASONS_BY_EXIT_CODE: Final = {
         Reason.QUARANTINED, Reason.POLICY,
         Reason.UNSUPPORTED, Reason.IN_USE,
     ),
-    ExitCode.FAILED: (Reason.IN_RESET,),
+    ExitCode.FAILED: (Reason.IN_RESET, Reason.STALE_DEVICE),
     ExitCode.UNREACHABLE: (Reason.NOT_OWNER, Reason.STOPPING, Reason.USE_CHECK_PENDING),
 }  # fmt: skip
 _EXIT_CODE_BY_REASON: Final = {reason: code for code, reasons in _REASONS_BY_EXIT_CODE.items() for reason in reasons}

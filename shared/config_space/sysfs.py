@@ -212,9 +212,12 @@ def wait_for_resets(directories: Sequence[Path]) -> bool:
     return all(item is Response.READY for item in responses.values())
 
 
-def write_config(directory: Path, offset: int, data: bytes) -> None:
-    """Write to a function that has just been read. Raises OSError, also under kernel lockdown or if it is gone."""
-    descriptor = os.open(directory / "config", os.O_WRONLY | os.O_CLOEXEC)
+def write_config(directory: Path, offset: int, data: bytes, opened: Path | None = None) -> None:
+    """Write to a function that has just been read. Raises OSError, also under kernel lockdown or if it is gone.
+
+    `opened`: another path to its directory, which leads only to one kernel device.
+    """
+    descriptor = os.open((opened or directory) / "config", os.O_WRONLY | os.O_CLOEXEC)
     try:
         os.pwrite(descriptor, data, offset)
     finally:

@@ -43,8 +43,12 @@ def advance_to_next_effect(logic: EffectCoroutine[R], previous_result: Any = Non
     `previous_result` is the result of the previous effect, or None at the start. Raises TypeError if the logic awaits
     anything but an effect.
     """
+    return _resume(logic, logic.send, previous_result)
+
+
+def _resume(logic: EffectCoroutine[R], send_or_throw: Callable[[Any], Any], value: Any) -> Effect[Any]:
     try:
-        effect = logic.send(previous_result)
+        effect = send_or_throw(value)
     except StopIteration as stop:
         raise LogicFinished(stop.value) from None
     if not isinstance(effect, Effect):
@@ -54,20 +58,20 @@ def advance_to_next_effect(logic: EffectCoroutine[R], previous_result: Any = Non
 
 
 async def run_with_effects(logic: EffectCoroutine[R], execute: Callable[[Any], Awaitable[Any]]) -> R:
-    """Run `logic` to completion, executing each effect with `execute`. An error there ends the logic.
+    """Run `logic` to completion, executing each effect with `execute`.
 
     `execute` must accept the effects that this logic may await, and raise for others. An error is thrown into the
-    logic, so its traceback shows the line that requested the effect.
+    logic, which may handle it. Its traceback shows the line that requested the effect.
     """
-    last_result: Any = None
     try:
+        effect = advance_to_next_effect(logic)
         while True:
-            effect = advance_to_next_effect(logic, last_result)
             try:
                 last_result = await execute(effect)
-            except Exception as error:
-                logic.throw(error)
-                raise
+            except Exception as error:  # noqa: BLE001 - the logic raises it again
+                effect = _resume(logic, logic.throw, error)
+            else:
+                effect = advance_to_next_effect(logic, last_result)
     except LogicFinished as finished:
         result: R = finished.result
         return result

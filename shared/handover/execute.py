@@ -4,7 +4,7 @@ import contextlib
 import os
 import subprocess
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final, TypeAlias
@@ -110,15 +110,17 @@ def _is_kernel_recovering(slot: SysfsSlot, *, if_unknown: bool) -> bool:
     return if_unknown
 
 
-def enumerate_again(slot: SysfsSlot, functions: Collection[Path], *, may_bind_pciehp: bool = True) -> None:
+def enumerate_again(slot: SysfsSlot, functions: Mapping[Path, Path], *, may_bind_pciehp: bool = True) -> None:
     """Remove functions below a port and have them enumerated again, without a power cycle. Raises OSError.
 
     pciehp does so if they are the whole card of its slot. Without `functions`, this completes an interrupted call.
+    Each function's directory comes with its result of `open_device`, so that no later device is removed.
     """
+    removals = [*_driver_unbind_writes(functions), *((opened / "remove", "1") for opened in functions.values())]
     facts = slot.read_facts() if may_bind_pciehp and slot.service is not None else None
     is_whole_card = {function.name for function in slot.list_functions()} <= {function.name for function in functions}
     if can_pciehp_enumerate(facts, is_whole_card=is_whole_card):
-        write_in_order(slot, [*_removal_writes(functions), *bind_writes(slot)])
+        write_in_order(slot, [*removals, *bind_writes(slot)])
         _wait_for_pciehp(slot)
         return
     if functions and not slot.can_match_payload_size():
@@ -127,7 +129,7 @@ def enumerate_again(slot: SysfsSlot, functions: Collection[Path], *, may_bind_pc
             "power-cycle or reseat it"
         )
     with _prepared_for_rescan(slot) as (before, after):
-        write_in_order(slot, [*before, *_removal_writes(functions), *_rescan_writes(slot), *after])
+        write_in_order(slot, [*before, *removals, *_rescan_writes(slot), *after])
 
 
 def bind_without_devices(slot: SysfsSlot, write: Writer) -> None:
@@ -326,6 +328,7 @@ def write_in_order(slot: SysfsSlot, writes: Sequence[SysfsWrite]) -> None:
     arguments = (slot.directory.name, bind_file, slot.root / "sys/bus/pci/slots", slot_address)
     command = ["/bin/sh", "-c", HAND_OVER_SCRIPT, "sh", *arguments, *(part for write in writes for part in write)]
     quiet = subprocess.DEVNULL
+    opened = [int(file.parent.name) for file in files if file.parent.parent == Path("/proc/self/fd")]
     # The arguments are sysfs paths and device names.
-    if subprocess.call(command, stdin=quiet, stdout=quiet, stderr=quiet, start_new_session=True):  # noqa: S603
+    if subprocess.call(command, stdin=quiet, stdout=quiet, stderr=quiet, start_new_session=True, pass_fds=opened):  # noqa: S603
         raise HandOverError(f"cannot bind pciehp to {slot.directory.name}; another process may have done so")

@@ -7,11 +7,12 @@ import errno
 import os
 import re
 from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from functools import lru_cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from holdfast.shared.pcie import Address, AddressError
+from holdfast.shared.pcie import NO_DEVICE, Address, AddressError, Incarnation, check_incarnation
 
 # The file is gone, or the object behind it: a device was removed, or a driver is not bound.
 GONE_ERRNOS: Final = frozenset({errno.ENOENT, errno.ENODEV, errno.ENXIO, errno.ENOTDIR})
@@ -71,6 +72,27 @@ class PciSysfs:
         except OSError as error:
             raise_if_local_error(error, self.function_directory(function))
             return None
+
+    @contextmanager
+    def open_device(self, function: Address, incarnation: Incarnation | None) -> Iterator[Path]:
+        """Yield a path that leads only to this incarnation of a function. Raises StaleDevice if it has another.
+
+        Once the kernel has removed that device, a file below the path cannot be opened, and an open one fails with
+        ENODEV. Without an incarnation, the path is the ordinary one.
+        """
+        directory = self.function_directory(function)
+        with ExitStack() as stack:
+            current = NO_DEVICE
+            try:
+                if incarnation is not None:
+                    descriptor = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+                    stack.callback(os.close, descriptor)
+                    current = os.fstat(descriptor).st_ino
+                    directory = Path(f"/proc/self/fd/{descriptor}")
+            except OSError as error:
+                raise_if_local_error(error, directory)
+            check_incarnation(function, incarnation, current)
+            yield directory
 
     def parent_bridge(self, function: Address) -> Address | None:
         """Return the bridge above a function; None if it is on a root bus or gone."""

@@ -37,6 +37,7 @@ from ._cxl import (
     find_cxl_port_dvsec,
 )
 from ._identity import FIRMWARE_FIELDS, Identity, IdentityField
+from ._incarnation import NO_DEVICE, Fence, Incarnation, StaleDevice, check_incarnation
 from ._port_view import (
     GT_PER_S_BY_SPEED_CODE,
     SLOT_CHANGE_BITS,

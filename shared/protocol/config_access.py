@@ -70,6 +70,11 @@ def modify_op(function: Function, register: Register, *, mask: int, value: int) 
     return modify_op_at(function.address, function.register_offset(register), register.width, mask=mask, value=value)
 
 
+def incarnation_op(function: Address) -> Operation:
+    """Return the query of a function's kernel device."""
+    return Operation(verb=Verb.INCARNATION, function=function)
+
+
 def read_op_at(function: Address, offset: int, width: int) -> Operation:
     """Return a read of `width` bytes at an offset."""
     return Operation(verb=Verb.READ, function=function, offset=offset, width=width)
@@ -85,9 +90,10 @@ def modify_op_at(function: Address, offset: int, width: int, *, mask: int, value
     return Operation(verb=Verb.READ_MODIFY_WRITE, function=function, offset=offset, width=width, mask=mask, value=value)
 
 
-async def set_bit(function: Function, register: Register, bit: int) -> None:
-    """Set one bit of a register, as a step of its own."""
-    await RunOperations((modify_op(function, register, mask=int(bit), value=int(bit)),))
+async def set_bit(function: Function, register: Register, bit: int) -> bool:
+    """Set one bit of a register, as a step of its own. Return False if the function has not responded."""
+    (written,) = await RunOperations((modify_op(function, register, mask=int(bit), value=int(bit)),))
+    return is_answered(written)
 
 
 async def clear_bit(function: Function, register: Register, bit: int) -> None:

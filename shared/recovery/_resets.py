@@ -69,23 +69,27 @@ async def apply_reset(function: Function, method: ResetMethod, *, is_card_lost: 
     match method:
         case ResetMethod.FLR:
             await _stop_function(function, reg.DEVICE_STATUS, reg.DeviceStatus.TRANSACTIONS_PENDING)
-            await set_bit(function, reg.DEVICE_CONTROL, reg.DeviceControl.INITIATE_FLR)
+            is_written = await set_bit(function, reg.DEVICE_CONTROL, reg.DeviceControl.INITIATE_FLR)
             await Pause(timing.FLR_COMPLETION_S)
         case ResetMethod.AF_FLR:
             await _stop_function(function, reg.AF_STATUS, reg.AF_TRANSACTIONS_PENDING)
-            await set_bit(function, reg.AF_CONTROL, reg.AF_INITIATE_FLR)
+            is_written = await set_bit(function, reg.AF_CONTROL, reg.AF_INITIATE_FLR)
             await Pause(timing.FLR_COMPLETION_S)
         case ResetMethod.PM:
-            for state in (reg.PM_D3HOT, 0):
-                await RunOperations((modify_op(function, reg.PM_CONTROL, mask=reg.PM_POWER_STATE, value=state),))
-                await Pause(timing.PM_D3HOT_TO_D0_S)
+            is_written = await _set_power_state(function, reg.PM_D3HOT) and await _set_power_state(function, 0)
         case ResetMethod.SLOT | ResetMethod.BUS:
             return await _reset_bus(function, is_card_lost=is_card_lost)
         case ResetMethod.KERNEL | ResetMethod.DEVICE_SPECIFIC:
             return "the kernel performs this reset"
         case _:
             assert_never(method)
-    return None
+    return None if is_written else "the function does not respond"
+
+
+async def _set_power_state(function: Function, state: int) -> bool:
+    (written,) = await RunOperations((modify_op(function, reg.PM_CONTROL, mask=reg.PM_POWER_STATE, value=state),))
+    await Pause(timing.PM_D3HOT_TO_D0_S)
+    return is_answered(written)
 
 
 async def _stop_function(function: Function, status: reg.Register, pending_bit: int) -> None:
@@ -108,8 +112,7 @@ async def cut_slot_power(port: Function) -> str | None:
         return "no card is present"
     await set_bit(port, reg.BRIDGE_CONTROL, reg.BridgeControl.SECONDARY_BUS_RESET)
     await Pause(timing.SECONDARY_BUS_RESET_HOLD_S)
-    await set_bit(port, reg.SLOT_CONTROL, reg.SlotControl.POWER_OFF)
-    return None
+    return None if await set_bit(port, reg.SLOT_CONTROL, reg.SlotControl.POWER_OFF) else "the port does not respond"
 
 
 async def wait_unless_removed(ports: tuple[Function, ...], seconds: float) -> None:

@@ -2,23 +2,30 @@
 
 from collections.abc import Collection
 
-from holdfast.shared.pcie import Address, Function, Topology
+from holdfast.shared.pcie import Address, Function, Incarnation, Topology, is_answered
 from holdfast.shared.pcie.reset_bans import find_bus_reset_ban
-from holdfast.shared.protocol.config_access import run_operation_groups
+from holdfast.shared.protocol.config_access import incarnation_op, run_operation_groups
 from holdfast.shared.recovery import configuration_read_ops, is_unconfigured
 
 
 async def find_unconfigured_functions(
     port: Address, topology: Topology, resumed: Collection[Address]
-) -> tuple[Address, ...]:
-    """Return the functions on the port's link that respond but were reset and never restored.
+) -> dict[Address, Incarnation]:
+    """Return the functions on the port's link that respond but were reset and never restored, with their incarnations.
 
     A function that has kept its configuration may be working: after a non-fatal error the kernel reports failure
     without having reset anything. One that does not respond is left to hotplug.
     """
     candidates = [function for function in _physical_children(port, topology) if function.address not in resumed]
-    values = await run_operation_groups(configuration_read_ops(function, topology) for function in candidates)
-    return tuple(function.address for function, read in zip(candidates, values, strict=True) if is_unconfigured(read))
+    # The incarnation comes first, so that the registers of one device never condemn the next.
+    values = await run_operation_groups(
+        (incarnation_op(function.address), *configuration_read_ops(function, topology)) for function in candidates
+    )
+    return {
+        function.address: incarnation
+        for function, (incarnation, *registers) in zip(candidates, values, strict=True)
+        if is_answered(incarnation) and is_unconfigured(registers)
+    }
 
 
 def is_bus_reset_safe(port: Address, topology: Topology, failed: Collection[Address]) -> bool:

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from holdfast.shared.pcie import Address
-from holdfast.shared.protocol import ProtocolError, Refused
+from holdfast.shared.protocol import ProtocolError, Reason, Refused
 from holdfast.shared.protocol.events import RecoveryVote
 from holdfast.shared.protocol.requests import DriverCall, DriverResult, Vote
 from holdfast.shared.runtime import NoResponders, cancel_and_wait
@@ -92,6 +92,8 @@ class DriverCaller:
                 answered = False
             self.in_callback.discard(call.function)
             took_s = round(loop.time() - started, 3)
+        is_stale = answer is None
+        answer = answer or DriverResult(vote=Vote.DISCONNECT)  # which keeps the session from resetting the function
         # Like the kernel, skip a driver that has error handlers but lacks this one.
         skipped = answer.vote is Vote.NO_HANDLER and answer.has_callbacks
         vote = Vote.NONE if skipped else answer.vote
@@ -102,9 +104,11 @@ class DriverCaller:
             driver=answer.driver,
             duration_s=took_s,
             answered=answered,
+            is_stale=is_stale,
         )
 
-    async def _send_call(self, call: DriverCall, absent_vote: Vote | None) -> DriverResult:
+    async def _send_call(self, call: DriverCall, absent_vote: Vote | None) -> DriverResult | None:
+        """Return None if the kernel has another device than the one that the call names."""
         try:
             reply = await call_driver(
                 self._context, call, awaits_service=absent_vote is None, before_resend=self._confirm_lease
@@ -118,5 +122,5 @@ class DriverCaller:
             self._context.log.warning(
                 "driver callback refused", port=str(call.function), step=call.step, why=reply.message
             )
-            return DriverResult(vote=Vote.NONE)
+            return None if reply.reason is Reason.STALE_DEVICE else DriverResult(vote=Vote.NONE)
         return reply

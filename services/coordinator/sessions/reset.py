@@ -128,7 +128,7 @@ class ResetSession(LeaseSession):
             self.publish_event(RecoveryProgress(step=Step.RESET, skipped=explanation), bound[0])
             return
         applied = await self.request_reset((chosen.reset_address,), chosen.method)
-        if applied.has_found_driver:
+        if applied.is_outdated:
             for function in affected:  # it fails, like a reset whose driver could not be unbound
                 self.journal.record_vote(DriverStep.RESET_PREPARE, function, Vote.DISCONNECT)
 

@@ -22,10 +22,11 @@ class SecondStageSession(LeaseSession):
         """Run the second stage, or continue it from the step in a predecessor's journal."""
         record = self.journal.record
         failed = record.details.failed_functions
-        if not failed:  # the predecessor died before its first journal entry, or has lost its lease
+        if not failed:  # the predecessor died before its first journal entry
             search = find_unconfigured_functions(self.port, self.topology, ())
-            failed = await self.host.run_read_only(search, self.handle.lease.id)
-            self.journal.update_record_details(failed_functions=failed)
+            incarnations = await self.host.run_read_only(search, self.handle.lease.id)
+            failed = tuple(incarnations)
+            self.journal.update_record_details(failed_functions=failed, incarnations=incarnations)
         if record.step in _STEPS_BEFORE_REBIND and record.broken_by is None:
             await self.begin_step(Step.RESET)
             await self.call_drivers(DriverStep.UNBIND, failed, ChannelState.FROZEN)

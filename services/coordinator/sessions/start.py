@@ -139,6 +139,7 @@ async def resume_under_new_lease(sessions: SessionTable, record: RecoveryRecord,
         if record.cause == Cause.USER_RESET:
             intent = msgspec.structs.replace(describe_reset_intent(record.details), is_continuation=True)
             command = msgspec.structs.replace(command, overrides=record.details.overrides, intent=intent)
+        command = msgspec.structs.replace(command, incarnations=record.details.incarnations)
         reply = await sessions.fabric.open_lease(command)
         if isinstance(reply, Opened):
             closed_event = RecoveryClosed(verdicts={}, preempted_by=lease_id)
@@ -148,7 +149,10 @@ async def resume_under_new_lease(sessions: SessionTable, record: RecoveryRecord,
                 resumed_record = _without_stale_preparation(resumed_record, retired)
             await start_session(sessions, reply, resumed_record, RecoveryProgress(taken_over=True, step=record.step))
             return
-        if reply.reason is not Reason.UNKNOWN_PORT:  # otherwise the card was removed, along with its drivers
+        if reply.reason not in {
+            Reason.UNKNOWN_PORT,
+            Reason.STALE_DEVICE,
+        }:  # otherwise the card was removed, along with its drivers
             return  # another lease covers the port: the next scan retries, or finds a new journal
     journal = Journal(sessions.context, record)
     if retired is not None and _has_unfinished_work(record, retired):

@@ -70,7 +70,7 @@ class GuardedReader:
 
     def note_writes(self, writes: Sequence[ConfigWrite]) -> None:
         """Record writes that have just been made."""
-        for address, offset, data in writes:
+        for address, offset, data, _ in writes:
             self.guard.note_write(self.find_function(address), offset, data)
 
     async def run(self, steps: Steps[PlacedFunction, T]) -> T:

@@ -16,7 +16,7 @@ import msgspec
 
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.handover.reading import Symptom
-from holdfast.shared.pcie import Address, Function, Identity, Topology
+from holdfast.shared.pcie import Address, Fence, Function, Identity, Incarnation, Topology
 from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, Mode, NodeAccess, PortService, Use
 from holdfast.shared.recovery.injection import AerError
 
@@ -93,11 +93,12 @@ class ConfigSpan(NamedTuple):
 
 
 class ConfigWrite(NamedTuple):
-    """A write of `data` to a function's config space."""
+    """A write of `data` to a function's config space, if the kernel still has the devices of `fence`."""
 
     address: Address
     offset: int
     data: bytes
+    fence: Fence = ()
 
 
 class Placement(NamedTuple):
@@ -220,11 +221,13 @@ class Kernel(Protocol):
         *,
         wait: bool = True,
         symptom: Symptom | None = None,
+        incarnations: Collection[Incarnation] = (),
     ) -> None:
         """Bind pciehp to a slot, and have it act. `card`: the functions that are expected there.
 
         With `wait`, wait briefly for the result. Unless the card is to be kept, this waits for no disk.
         `symptom`: the reason for replacing the card. If that has passed, the card is judged again.
+        `incarnations`: the devices for which the action was decided, by default the present ones. A later card is kept.
         """
 
     def has_kept_card(self, port: Address) -> bool:
@@ -233,8 +236,11 @@ class Kernel(Protocol):
     def has_running_recovery(self) -> bool:
         """Return whether the last `get_recovery_activity` has found a recovery at a known port, whichever that is."""
 
-    async def remove_function(self, function: Address) -> bool:
-        """Remove a function and its subtree from the kernel. Return False if a driver has not finished unbinding."""
+    async def remove_function(self, function: Address, incarnation: Incarnation | None = None) -> bool:
+        """Remove a function and its subtree from the kernel. Return False if a driver has not finished unbinding.
+
+        Raises StaleDevice if the kernel has another incarnation of it.
+        """
 
     async def rescan(self, port: Address) -> bool:
         """Rescan the bus below a port, and bind drivers. Return False if the scan is still running."""
@@ -382,7 +388,7 @@ class Hardware(Protocol):
         """
 
     async def write(self, *writes: ConfigWrite) -> None:
-        """Perform the writes in order, as one step."""
+        """Perform the writes in order, as one step. Raises StaleDevice at the first whose fence does not hold."""
 
     async def read_host_info(self) -> HostInfo | None:
         """Return the properties of the host, or None while the hardware is unavailable."""

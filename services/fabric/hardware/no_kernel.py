@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Mapping
 
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.handover.reading import Symptom
-from holdfast.shared.pcie import Address, Function, Identity, Topology
+from holdfast.shared.pcie import Address, Function, Identity, Incarnation, Topology
 from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, PortService, Use
 from holdfast.shared.recovery.injection import AerError
 
@@ -36,6 +36,7 @@ class NoKernel:
         *,
         wait: bool = True,
         symptom: Symptom | None = None,
+        incarnations: Collection[Incarnation] = (),
     ) -> None:
         pass
 
@@ -45,7 +46,7 @@ class NoKernel:
     def has_running_recovery(self) -> bool:
         return False
 
-    async def remove_function(self, function: Address) -> bool:
+    async def remove_function(self, function: Address, incarnation: Incarnation | None = None) -> bool:
         return True
 
     async def rescan(self, port: Address) -> bool:

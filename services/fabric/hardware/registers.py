@@ -16,8 +16,11 @@ from holdfast.shared.base.backoff import Backoff
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.pcie import (
     NO_ANSWER,
+    NO_DEVICE,
     Address,
+    Fence,
     Function,
+    Incarnation,
     RegisterValue,
     Topology,
     all_ones,
@@ -30,6 +33,7 @@ from holdfast.shared.pcie.registers import HEADER_TYPE, SLOT_STATUS, VENDOR_ID, 
 from holdfast.shared.protocol.fabric import KERNEL_VERBS, WRITE_VERBS, Operation, PortService, Verb
 from holdfast.shared.recovery import is_ready_response
 
+from .fence import make_fence
 from .interface import ConfigSpan, ConfigWrite, Hardware
 from .register_bits import affects_only_reporting, clears_slot_events, rw1c_bits_at, writes_slot_control
 from .vectors import STATUS_REGISTER_BY_SERVICE
@@ -39,6 +43,7 @@ _SINGLE_BYTE: Final = 1
 _ALL_ONES: Final = b"\xff"
 _DWORD_BYTES: Final = 4  # no access crosses a dword boundary (§2.2.7)
 _PORT_SERVICE_VERBS: Final = KERNEL_VERBS - {Verb.REMOVE, Verb.RESCAN}
+_NOT_FENCED: Final[Mapping[Address, Incarnation]] = {}
 
 _log = structlog.get_logger()
 
@@ -56,9 +61,12 @@ class RegisterAccessor:
         self._started_at = asyncio.get_running_loop().time()
 
     async def execute_operations(
-        self, operations: Iterable[Operation], topology: Topology
+        self, operations: Iterable[Operation], topology: Topology, expected: Mapping[Address, Incarnation] = _NOT_FENCED
     ) -> tuple[RegisterValue, ...]:
-        """Execute operations other than ENUMERATE in order. Return each value read or written, or NO_ANSWER."""
+        """Execute operations other than ENUMERATE in order. Return each value read or written, or NO_ANSWER.
+
+        `expected`: the incarnations of the open leases. Raises StaleDevice at an operation that would reach another.
+        """
         values: list[RegisterValue] = []
         for batch in _batch_operations(operations, topology):
             first = batch[0]
@@ -67,14 +75,26 @@ class RegisterAccessor:
                     ConfigSpan(access.function, access.offset, access.width) for access in batch
                 )
             elif first.verb in KERNEL_VERBS:
-                values += await asyncio.gather(*(self._execute_kernel_operation(step, topology) for step in batch))
+                values += await asyncio.gather(
+                    *(self._execute_kernel_operation(step, topology, expected) for step in batch)
+                )
             elif topology.locked_down:  # the kernel would refuse each write, and log that
                 values += [NO_ANSWER] * len(batch)
             else:
-                values += await self._write_batch([(topology.get(access.function), access) for access in batch])
+                fences = [self._allow_for_removals(make_fence(access, topology, expected)) for access in batch]
+                values += await self._write_batch([(topology.get(access.function), access) for access in batch], fences)
         return tuple(values)
 
-    async def _write_batch(self, writes: Sequence[tuple[Function, Operation]]) -> list[RegisterValue]:
+    def _allow_for_removals(self, fence: Fence) -> Fence:
+        """Return the fence of a link reset, in which a function that the kernel has removed only has to stay absent."""
+        if len(fence) <= 1:
+            return fence
+        listed = self._hardware.kernel.read_inodes(function for function, _ in fence)
+        return (fence[0], *((function, inode if function in listed else NO_DEVICE) for function, inode in fence[1:]))
+
+    async def _write_batch(
+        self, writes: Sequence[tuple[Function, Operation]], fences: Sequence[Fence]
+    ) -> list[RegisterValue]:
         """Write to distinct registers. Return each value passed to the hardware, which may drop it, or NO_ANSWER."""
         functions = tuple({function.address: function for function, _ in writes}.values())
         for slot in {port.address: port for port, write in writes if writes_slot_control(port, write)}.values():
@@ -96,8 +116,8 @@ class RegisterAccessor:
             for (function, write), before in zip(writes, read_values[len(functions) :], strict=True)
         ]
         raw_writes = [
-            ConfigWrite(write.function, write.offset, value.to_bytes(write.width, "little"))
-            for (_, write), value in zip(writes, values, strict=True)
+            ConfigWrite(write.function, write.offset, value.to_bytes(write.width, "little"), fence)
+            for (_, write), value, fence in zip(writes, values, fences, strict=True)
             if is_answered(value)
         ]
         if raw_writes:
@@ -116,11 +136,15 @@ class RegisterAccessor:
         for slot in {port.address: port for port, write in writes if clears_slot_events(port, write)}.values():
             await self.clear_command_completed(slot)
 
-    async def _execute_kernel_operation(self, operation: Operation, topology: Topology) -> RegisterValue:
+    async def _execute_kernel_operation(
+        self, operation: Operation, topology: Topology, expected: Mapping[Address, Incarnation]
+    ) -> RegisterValue:
         kernel = self._hardware.kernel
         port = operation.function
         services = PortService(operation.value)
         match operation.verb:
+            case Verb.INCARNATION:
+                return kernel.read_inodes((port,)).get(port, NO_DEVICE)
             case Verb.BOUND_SERVICES:
                 return await kernel.bound_services(port)
             case Verb.UNBOUND_SERVICES:
@@ -131,9 +155,11 @@ class RegisterAccessor:
             case Verb.BIND:
                 await kernel.bind_services(port, services)
             case Verb.BIND_AND_REPLACE:
-                await kernel.hand_over(port, HandOverAction.REPLACE_POWERED, topology.children(port))
+                card = topology.children(port)
+                incarnations = [expected[function.address] for function in card if function.address in expected]
+                await kernel.hand_over(port, HandOverAction.REPLACE_POWERED, card, incarnations=incarnations)
             case Verb.REMOVE:
-                return 0 if await kernel.remove_function(port) else NO_ANSWER
+                return 0 if await kernel.remove_function(port, expected.get(port)) else NO_ANSWER
             case Verb.RESCAN:
                 return int(await kernel.rescan(port))
         return services

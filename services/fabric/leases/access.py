@@ -37,6 +37,7 @@ from holdfast.shared.protocol.events import LeaseExecuted, LeaseMasked, Quaranti
 from holdfast.shared.protocol.fabric import WRITE_VERBS, Lease, Operation, Precondition, Priority, SavedSlot, Verb
 from holdfast.shared.recovery import DISABLED_COMMAND
 
+from .incarnations import adopt_kernel_devices
 from .pending_masks import record_outdated_identities
 
 
@@ -180,6 +181,7 @@ async def _enumerate_below(state: FabricState, lease: Lease, operation: Operatio
         (has_finished,) = values_to_wire(await run_operations((Operation(verb=Verb.RESCAN, function=bridge),)))
         if not has_finished:
             return NO_ANSWER, state  # the kernel is still scanning, or binding drivers
+        await adopt_kernel_devices(state, lease)
     root = state.topology.root_port(bridge)
     enumeration: EnumerationResult = await EnumerateFunctions(None if root is None else root.address)
     snapshots = enumeration.snapshots

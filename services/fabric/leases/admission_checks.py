@@ -4,7 +4,7 @@ A check reads the state and the registers, and changes neither. `commands` has t
 """
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final
 
@@ -28,7 +28,7 @@ from holdfast.services.fabric.rules.modes import find_kernel_busy_refusal, find_
 from holdfast.services.fabric.rules.quarantine import find_quarantine_refusal
 from holdfast.services.fabric.rules.recovery_needed import find_needless_recovery_refusal
 from holdfast.services.fabric.rules.risks import find_risks, keeps_driver, list_affected_functions, would_break_mounts
-from holdfast.shared.pcie import Address
+from holdfast.shared.pcie import NO_DEVICE, Address, Incarnation, StaleDevice, check_incarnation
 from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.fabric import (
     Lease,
@@ -43,6 +43,7 @@ from holdfast.shared.protocol.fabric import (
 )
 from holdfast.shared.protocol.requests import Cause
 
+from .incarnations import read_incarnations
 from .kernel_recoveries import find_link_recovery_refusal
 
 _RANK_BY_SCOPE: Final = {Scope.NO_MASK: 0, Scope.DRIVER_CALLBACKS: 1, Scope.LINK_RESET: 2}
@@ -56,6 +57,7 @@ class Candidate:
     request: Open
     role: Role
     is_dry_run: bool = False
+    incarnations: dict[Address, Incarnation] = field(default_factory=dict)  # set before the first check reads a device
     has_reached_gate: bool = False  # set by `check_gate`
     risks: tuple[Risk, ...] = ()  # likewise
     guarded_bindings: tuple[tuple[Address, int], ...] = ()  # likewise
@@ -167,6 +169,22 @@ async def check_request(candidate: Candidate) -> Refused | None:
         )
     if request.scope is Scope.LINK_RESET and state.topology.lease_port(request.port) is None:
         return make_refusal(Reason.UNSUPPORTED, f"{request.port} has no port above it whose link could be reset")
+    return None
+
+
+async def check_incarnations(candidate: Candidate) -> Refused | None:
+    """Record the devices that the lease is for. Refuse if the operation was decided for others."""
+    state = candidate.state
+    request = candidate.request
+    candidate.incarnations = await read_incarnations(state.topology.subtree(candidate.port), state.topology)
+    failed_recovery = state.lease_by_id(request.kernel_lease) if request.kernel_lease else None
+    saved = {} if failed_recovery is None else failed_recovery.lease.incarnations
+    recovered = {function: saved[function] for function in request.incarnations if function in saved}
+    try:
+        for function, expected in (*request.incarnations.items(), *recovered.items()):
+            check_incarnation(function, expected, candidate.incarnations.get(function, NO_DEVICE))
+    except StaleDevice as stale:
+        return make_refusal(Reason.STALE_DEVICE, str(stale))
     return None
 
 
@@ -283,6 +301,7 @@ async def check_gate(candidate: Candidate) -> Refused | None:
 # because it is slow, and because the tool of another hold has its device open: that is a reason to wait, not to refuse.
 ADMISSION_CHECKS: Final[tuple[Callable[[Candidate], Awaitable[Refused | None]], ...]] = (
     check_request,
+    check_incarnations,
     check_recovery_needed,
     check_quarantine,
     check_maskable,

@@ -7,6 +7,7 @@ roll forward continues, so that no later holder restores the registers of the ol
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from holdfast.services.fabric.hardware.interface import Resources
@@ -29,7 +30,16 @@ from holdfast.services.fabric.rules.layout import (
     list_unassigned,
 )
 from holdfast.shared.handover.config_loss import ValidAddresses
-from holdfast.shared.pcie import FIRMWARE_FIELDS, Address, Function, IdentityField, Topology, is_answered
+from holdfast.shared.pcie import (
+    FIRMWARE_FIELDS,
+    NO_DEVICE,
+    Address,
+    Function,
+    IdentityField,
+    Topology,
+    check_incarnation,
+    is_answered,
+)
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.pcie.bars import Bar
 from holdfast.shared.protocol.config_access import (
@@ -86,7 +96,7 @@ async def save_layouts(
         saved.address: saved
         for lease in predecessors
         for saved in lease.functions
-        if saved.fixed_fields or saved.layout_change or saved.inode
+        if saved.fixed_fields or saved.layout_change or saved.bar_starts
     }
 
     async def save(saved: SavedFunction) -> SavedFunction:
@@ -94,7 +104,6 @@ async def save_layouts(
             return replace(
                 saved,
                 fixed_fields=old.fixed_fields,
-                inode=old.inode,
                 bar_starts=old.bar_starts,
                 unlisted_bar_sizes=old.unlisted_bar_sizes,
                 layout_change=old.layout_change,
@@ -102,12 +111,11 @@ async def save_layouts(
         if cause not in _CAUSES or (function := topology.get(saved.address)).physical_function is not None:
             return saved
         if topology.has_kernel:
-            resources: Resources = await QueryResources(saved.address)
-            saved = replace(saved, inode=resources.inode, bar_starts=list_starts(resources))
+            saved = replace(saved, bar_starts=list_starts(await QueryResources(saved.address)))
         if not _is_on_card(function):
             return saved
         fields = await _read_fixed_fields(function)
-        return replace(saved, fixed_fields=tuple(fields.items()), inode=saved.inode or 0)  # 0 without a kernel
+        return replace(saved, fixed_fields=tuple(fields.items()), inode=saved.inode or NO_DEVICE)
 
     return await run_in_lockstep(*map(save, functions))
 
@@ -142,6 +150,8 @@ async def check_card(state: FabricState, lease: Lease, addresses: Collection[Add
     enumeration: EnumerationResult = await EnumerateFunctions(port.address, lease.id)
     found = {now.function.address: now for now in enumeration.snapshots if _is_on_card(now.function)}
     present = [saved for saved in card if saved.address in found]
+    for saved in present if topology.has_kernel else ():  # a change that is recorded here would have the card removed
+        check_incarnation(saved.address, saved.incarnation, found[saved.address].inode or NO_DEVICE)
     if not present or _is_other_card(lease, present, found):
         return CheckedCard(lease, topology)  # it must not be written
 
@@ -325,7 +335,8 @@ async def _record_change(
         changed.append(replace(saved, layout_change=change, registers=registers))
         known = state.topology.get(saved.address)
         function = found[saved.address].function if saved.address in found else known
-        snapshots.append(FunctionSnapshot(replace(function, identity=known.identity), registers))
+        inode = found[saved.address].inode if check.is_enumerated else saved.inode or UNSET
+        snapshots.append(FunctionSnapshot(replace(function, identity=known.identity), registers, inode=inode))
     lease = await store_functions(lease, changed, sync=False)
     state = await PersistEntry(FunctionsUpdated(updated=tuple(snapshots)))
     return lease, state.topology
@@ -388,17 +399,19 @@ async def _save_anew(
     function = now.function
     bars = _decode_saved_bars(now)
     resources: Resources = await QueryResources(function.address)
+    inode = now.inode if function.physical_function is None else UNSET
     if saved is None:
         sizes = list_needed_sizes(await find_forgotten_bars(function, bars, resources), resources)
         added = LayoutChange(text=_ADDED_TEXT, is_added=True, bar_sizes=sizes if any(sizes) else ())
         if list_starts(resources) and not list_addresses(bars, await _read_valid_addresses(function, topology)):
             # The tool of a hold has had it added, and has then reset it. Only the kernel knows its registers.
             stale = replace(added, is_stale=True)
-            return SavedFunction(address=function.address, identity=function.identity, layout_change=stale)
+            return SavedFunction(address=function.address, identity=function.identity, layout_change=stale, inode=inode)
         saved = SavedFunction(address=function.address, identity=function.identity, layout_change=added)
     change = saved.layout_change or LayoutChange()
     unassigned = tuple(list_unassigned(bars, change.bar_sizes, resources.ranges))
     change = replace(change, is_stale=False, is_gone=False, is_enumerated=is_enumerated, unassigned=unassigned)
     # Another reset inside a hold compares with these.
     known_sizes = tuple((index, size) for index, size in enumerate(change.bar_sizes) if size)
+    saved = replace(saved, inode=inode, adopted_inode=NO_DEVICE)
     return replace(saved, registers=now.registers, layout_change=change, unlisted_bar_sizes=known_sizes)

@@ -83,11 +83,12 @@ def merge_enumeration(
 
 
 def _follow_kernel_device(old: FunctionSnapshot, new: FunctionSnapshot | None) -> FunctionSnapshot:
-    """Drop the snapshot of a card that the kernel has replaced. Otherwise a later lease would replace the new one."""
-    if new is None or new.inode == old.inode:
+    """Return the snapshot of the kernel's current device. Registers never pass from one device to the next."""
+    if new is None or not new.inode or new.inode == old.inode:
         return old
-    is_replaced = old.inode and new.inode and new.function.identity != old.function.identity
-    return new if is_replaced else msgspec.structs.replace(old, inode=new.inode)
+    if not old.inode:  # a stand-in, or from a ledger without inodes
+        return msgspec.structs.replace(old, inode=new.inode)
+    return old if new.is_blank and new.function.identity == old.function.identity else new
 
 
 def _with_new_firmware(old: FunctionSnapshot, new: Function | None) -> FunctionSnapshot:

@@ -89,8 +89,8 @@ def mark_added_again(outcomes: Iterable[FunctionOutcome], added: Collection[Addr
     )
 
 
-async def remove_gone_functions(lease: Lease, topology: Topology) -> None:
+async def remove_gone_functions(lease: Lease, topology: Topology, stale: Collection[Address]) -> None:
     """Remove from the kernel the functions that no longer respond. pciehp could only remove their whole card."""
-    gone = [saved.address for saved in lease.functions if saved.is_gone]
+    gone = [saved.address for saved in lease.functions if saved.is_gone and saved.address not in stale]
     if gone and topology.has_kernel:
         await run_operations(Operation(verb=Verb.REMOVE, function=function) for function in reversed(gone))

@@ -14,9 +14,7 @@ from holdfast.services.fabric.ledger.snapshot import FunctionSnapshot
 from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.shared.pcie import Address, Function
 from holdfast.shared.pcie.registers import (
-    COMMAND,
     SRIOV_CONTROL,
-    Command,
     SriovControl,
 )
 from holdfast.shared.protocol.fabric import Lease, SavedFunction, SavedRegister
@@ -59,10 +57,7 @@ def _snapshot_after_unbind(
         return _with_vfs_disabled(function, saved)
     if current.function.identity != saved.identity:
         return saved
-    # If the kernel has enumerated the function again, it may have given it other addresses.
-    is_new_device = saved.inode and current.inode and current.inode != saved.inode
-    is_configured_anew = is_new_device and (current.saved_value_of(COMMAND) or 0) & Command.MEMORY_SPACE
-    if memory_decode_state(current.registers) != memory_decode_state(saved.registers) and not is_configured_anew:
+    if memory_decode_state(current.registers) != memory_decode_state(saved.registers):
         # An unbind neither moves a BAR nor disables decoding. So there was a reset, and the earlier state is right.
         was_unbound = saved.address in state.pending_callbacks.unbind
         return _with_vfs_disabled(function, saved) if was_unbound else saved

@@ -4,7 +4,7 @@ A lease inherits saved state from the leases that it preempts and the quarantine
 precedence over the registers, which show the changes made under those leases and not the original values (P2).
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 import msgspec
@@ -20,7 +20,7 @@ from holdfast.services.fabric.rules.quarantine import (
     quarantined_ports_in,
     quarantined_slot_state,
 )
-from holdfast.shared.pcie import FIRMWARE_FIELDS, NO_ANSWER, Address, Function, IdentityField, is_answered
+from holdfast.shared.pcie import FIRMWARE_FIELDS, NO_ANSWER, NO_DEVICE, Address, Function, IdentityField, is_answered
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.config_access import (
     decode_link_rate,
@@ -95,7 +95,10 @@ async def build_lease(state: FabricState, candidate: Candidate) -> Lease:
         _save_function_states(state, subtree, inherited_state, interrupted, masked=masked),
         _save_link_rates(state, subtree, inherited_state.links),
     )
-    functions = await save_layouts(functions, topology, request.cause, predecessors)
+    active = [lease for lease in predecessors if not lease.is_passive]
+    functions = await save_layouts(
+        _add_incarnations(state, candidate, functions, active), topology, request.cause, active
+    )
     if not rules.saves_registers:
         functions = tuple(msgspec.structs.replace(saved, registers=()) for saved in functions)
     lease = Lease(
@@ -131,6 +134,31 @@ async def build_lease(state: FabricState, candidate: Candidate) -> Lease:
         pending.append(PendingCleanup(link_disabled=(port,)))
     pending_cleanup = await cleanup.read_pending_cleanup(lease, cleanup.merge_cleanups(pending), topology)
     return msgspec.structs.replace(lease, pending_cleanup=pending_cleanup)
+
+
+def _add_incarnations(
+    state: FabricState, candidate: Candidate, functions: Iterable[SavedFunction], predecessors: Iterable[Lease]
+) -> Iterator[SavedFunction]:
+    """Yield the functions, each with the kernel device that was admitted.
+
+    A device of which there is no snapshot, because it is silent or not configured yet, gets no registers. The kernel
+    service has it enumerated again after a reset.
+    """
+    earlier = {saved.address: saved for lease in predecessors for saved in lease.functions if saved.inode}
+    for saved in functions:
+        admitted = candidate.incarnations.get(saved.address)
+        snapshot = state.snapshot_of(saved.address)
+        if (old := earlier.get(saved.address)) is not None:
+            keeps_fence = candidate.existing is not None or admitted == old.inode
+            adopted = old.adopted_inode if keeps_fence else admitted or NO_DEVICE
+            yield msgspec.structs.replace(saved, inode=old.inode, adopted_inode=adopted)
+        elif admitted is None:
+            yield saved
+        else:
+            is_of_other_device = admitted and snapshot and snapshot.inode and snapshot.inode != admitted
+            yield msgspec.structs.replace(
+                saved, inode=admitted, registers=() if is_of_other_device else saved.registers
+            )
 
 
 class _InheritedSavedState(msgspec.Struct, frozen=True):

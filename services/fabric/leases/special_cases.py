@@ -107,12 +107,8 @@ async def _find_slot_with_pciehp(state: FabricState, lease: Lease) -> Function |
 async def _find_added_function(state: FabricState, lease: Lease) -> Address | None:
     """Return a function that pciehp has enumerated just before its unbind.
 
-    The lease has not checked its users, would not unbind its driver, and would not mask it if it is a port. If the
-    lease has saved a removed function at that address, it would restore that function's BARs.
+    The lease has not checked its users, would not unbind its driver, and would not mask it if it is a port.
     """
-    for saved in lease.functions:
-        if saved.inode == 0 and (await QueryResources(saved.address)).inode:
-            return saved.address
     unknown = await list_unknown_functions(state, lease.port)
     if not unknown:
         return None

@@ -11,7 +11,7 @@ import msgspec
 
 from holdfast.services.fabric.hardware.interface import Resources
 from holdfast.shared.decisions.effects import Effect
-from holdfast.shared.pcie import Address
+from holdfast.shared.pcie import Address, Incarnation
 from holdfast.shared.protocol import to_builtins
 from holdfast.shared.protocol.events import EventData
 from holdfast.shared.protocol.fabric import KernelActivity, Use
@@ -72,6 +72,12 @@ class QueryResources(msgspec.Struct, Effect[Resources], frozen=True):
     """Query the resources of a function."""
 
     function: Address
+
+
+class QueryIncarnations(msgspec.Struct, Effect[dict[Address, Incarnation]], frozen=True):
+    """Query the kernel's device of each of these functions."""
+
+    functions: tuple[Address, ...]
 
 
 class QueryDeviceUses(msgspec.Struct, Effect[tuple[Use, ...]], frozen=True):

@@ -13,12 +13,14 @@ from typing import Final
 import msgspec
 
 from holdfast.services.fabric.hardware.register_bits import written_bits_at
-from holdfast.shared.pcie import NEVER_RESTORED_BITS, Function, list_restore_writes, read_from_image
+from holdfast.shared.handover.config_loss import has_address
+from holdfast.shared.pcie import NEVER_RESTORED_BITS, Function, Incarnation, list_restore_writes, read_from_image
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.config_access import decode_link_rate
 from holdfast.shared.protocol.fabric import Operation, SavedLink, SavedRegister, SavedReporting, SavedSlot, Verb
 from holdfast.shared.recovery import DPC_TRIGGER_ENABLES, disabled_reporting_bits
 
+_COMMAND_ENABLES: Final = int(reg.Command.IO_SPACE | reg.Command.MEMORY_SPACE | reg.Command.BUS_MASTER)
 _SURPRISE_DOWN: Final = int(reg.Uncorrectable.SURPRISE_DOWN)
 # The bits that a mask changes.
 _MASK_BITS_BY_REGISTER: Final = {reg.SLOT_CONTROL: int(reg.MASKED_SLOT_ENABLES), reg.UNCORRECTABLE_MASK: _SURPRISE_DOWN}
@@ -34,7 +36,7 @@ class FunctionSnapshot(msgspec.Struct, frozen=True):
     function: Function
     registers: tuple[SavedRegister, ...] = ()
     link: SavedLink | None = None  # of a port: its speed and width when it was last seen up
-    inode: int | msgspec.UnsetType = msgspec.UNSET  # of the kernel's device, which changes with each enumeration
+    inode: Incarnation | msgspec.UnsetType = msgspec.UNSET  # the kernel device that had these registers
 
     def saved_value_of(self, register: reg.Register, base: int = 0) -> int | None:
         """Return the snapshot's value of a register; None if it is not restorable."""
@@ -42,6 +44,14 @@ class FunctionSnapshot(msgspec.Struct, frozen=True):
         return next(
             (saved.value for saved in self.registers if saved.offset == offset and saved.width == register.width), None
         )
+
+    @property
+    def is_blank(self) -> bool:
+        """Whether nothing has configured the function. Linux lists a device before it assigns its addresses."""
+        if self.function.kind.is_bridge:
+            return not self.function.secondary_bus
+        is_enabled = (self.saved_value_of(reg.COMMAND) or 0) & _COMMAND_ENABLES
+        return not is_enabled and not has_address([self.saved_value_of(bar) or 0 for bar in reg.BAR])
 
 
 @lru_cache(maxsize=1024)  # most functions are unchanged since the last enumeration

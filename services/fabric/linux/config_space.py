@@ -66,23 +66,25 @@ def _has_capabilities(image: bytes) -> bool:
     return bool(status and status[0] & Status.CAPABILITIES_LIST)
 
 
-def write_config(file: Path, offset: int, data: bytes) -> None:
-    """Write to config space. A write to a missing function is dropped.
+def write_config(file: Path, offset: int, data: bytes, opened: Path | None = None) -> bool:
+    """Write to config space, and return False if the function is gone. `opened`: its result of `open_device`.
 
     Raises PermissionError under kernel lockdown, ConfigAccessError or HostUnreadableError. Nothing was written then.
     """
     with _keep_resumed(file.parent):
         if offset >= CONFIG_SPACE_SIZE:
-            _write_msix_table(file, offset, data)
-            return
+            _write_msix_table(file, offset, data, opened)
+            return True
         try:
-            sysfs.write_config(file.parent, offset, data)
+            sysfs.write_config(file.parent, offset, data, opened)
         except PermissionError:
             raise
         except OSError as error:
             if error.errno not in GONE_ERRNOS:
                 raise_if_local_error(error, file)
                 raise ConfigAccessError(f"{file}: {error.strerror}") from error
+            return False
+    return True
 
 
 @contextlib.contextmanager
@@ -100,8 +102,8 @@ def _keep_resumed(port: Path) -> Iterator[None]:
             write_text(port / "power/control", "auto")  # with any other value it would not have been suspended
 
 
-def _write_msix_table(config: Path, offset: int, data: bytes) -> None:
-    with _map_msix_table(config, mmap.PROT_READ | mmap.PROT_WRITE) as table:
+def _write_msix_table(config: Path, offset: int, data: bytes, opened: Path | None) -> None:
+    with _map_msix_table(config, mmap.PROT_READ | mmap.PROT_WRITE, opened) as table:
         if table:
             table[(offset - CONFIG_SPACE_SIZE) // _DWORD_BYTES] = int.from_bytes(data, sys.byteorder)
 
@@ -119,7 +121,7 @@ def _read_msix_table(config: Path, offset: int, length: int) -> bytes:
 
 
 @contextlib.contextmanager
-def _map_msix_table(config: Path, access: int) -> Iterator[memoryview]:
+def _map_msix_table(config: Path, access: int, directory: Path | None = None) -> Iterator[memoryview]:
     """Map a function's MSI-X table as dwords. Yield an empty view if its memory is not accessible now.
 
     Raises PermissionError under kernel lockdown, and ConfigAccessError and HostUnreadableError.
@@ -129,7 +131,7 @@ def _map_msix_table(config: Path, access: int) -> Iterator[memoryview]:
     if table is None:
         yield memoryview(b"")
         return
-    file = config.parent / f"resource{table.bar}"
+    file = (directory or config.parent) / f"resource{table.bar}"
     page_offset = table.offset % mmap.PAGESIZE
     bar = int.from_bytes(image[BAR[table.bar].offset :][:_DWORD_BYTES], "little")
     if bar % mmap.PAGESIZE & ~_BAR_FLAG_BITS:

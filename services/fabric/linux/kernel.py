@@ -28,7 +28,7 @@ from holdfast.shared.linux import (
     read_text,
     retry_while_unreadable,
 )
-from holdfast.shared.pcie import Address, Function, Identity, Topology, timing
+from holdfast.shared.pcie import Address, Function, Identity, Incarnation, Topology, check_incarnation, timing
 from holdfast.shared.protocol.fabric import HostSupport, KernelActivity, KernelDelay, PortService, Use
 from holdfast.shared.recovery.injection import AerError
 from holdfast.shared.runtime import timeouts
@@ -174,9 +174,10 @@ class LinuxKernel:
         *,
         wait: bool = True,
         symptom: Symptom | None = None,
+        incarnations: Collection[Incarnation] = (),
     ) -> None:
         """Bind pciehp to a slot, and have it act. `card`: the functions that are expected there."""
-        inodes = self._read_card_inodes(port)
+        inodes: set[int | None] | None = {*incarnations} or self._read_card_inodes(port)
         if symptom is not None:
             self._slots_with_kept_card.discard(port)
 
@@ -193,10 +194,11 @@ class LinuxKernel:
             self._changes.enqueue_change(port, change)
 
     @retry_while_unreadable
-    async def remove_function(self, function: Address) -> bool:
+    async def remove_function(self, function: Address, incarnation: Incarnation | None = None) -> bool:
         """Remove a function and its subtree from the kernel. Return False if a driver has not finished unbinding."""
         device = self._files.device_inode(function)
         if device is not None:
+            check_incarnation(function, incarnation, device)
             slot = find_slot_port(self._files, function)
             await self._run_sysfs_change(slot, self._unbind_and_remove(function, device))
         return not self._files.function_directory(function).exists()

@@ -46,7 +46,7 @@ from holdfast.shared.linux import (
     resolve_links,
     retry_while_unreadable,
 )
-from holdfast.shared.pcie import Address, timing
+from holdfast.shared.pcie import Address, Fence, StaleDevice, timing
 from holdfast.shared.pcie.registers import CONFIG_SPACE_SIZE
 from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.runtime import cancel_and_wait, wait_for_first
@@ -232,18 +232,27 @@ class LinuxHardware:
         return [_ALL_ONES * span.length for span in spans]
 
     async def write(self, *writes: ConfigWrite) -> None:
-        """Perform the writes. They are dropped if the function is missing, or the mode or the kernel forbids them."""
+        """Perform the writes. They are dropped if the function is missing, or the mode or the kernel forbids them.
+
+        Raises StaleDevice. The fence is checked in the thread that writes.
+        """
         for write in writes:
             await self._write(*write)
 
     @retry_while_unreadable
-    async def _write(self, address: Address, offset: int, data: bytes) -> None:
+    async def _write(self, address: Address, offset: int, data: bytes, fence: Fence) -> None:
+        def write() -> None:
+            with contextlib.ExitStack() as stack:
+                opened = {item: stack.enter_context(self._files.open_device(item, inode)) for item, inode in fence}
+                if not write_config(self._config_path(address), offset, data, opened.get(address)) and fence:
+                    raise StaleDevice(address)
+
         log_fields = {"function": str(address), "offset": offset}
         if self._is_read_only():
             _log.error("dropped a config space write: this mode is read-only", mode=self._mode, **log_fields)
             return
         try:
-            await self._accesses.run((address, partial(write_config, self._config_path(address), offset, data)))
+            await self._accesses.run((address, write))
         except PermissionError:
             self._write_forbidden = True  # locked down since the start; the rescan reports it
             self._request_full_rescan()

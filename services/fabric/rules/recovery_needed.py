@@ -7,7 +7,6 @@ from holdfast.shared.protocol import Reason, Refused, make_refusal
 from holdfast.shared.protocol.config_access import read_op, read_port_view, run_operation_groups
 from holdfast.shared.protocol.fabric import Open
 from holdfast.shared.protocol.requests import Cause
-from holdfast.shared.recovery import configuration_read_ops, is_unconfigured
 
 
 async def find_needless_recovery_refusal(state: FabricState, request: Open, port: Address) -> Refused | None:
@@ -22,18 +21,6 @@ async def find_needless_recovery_refusal(state: FabricState, request: Open, port
     else:
         needed = await needs_recovery(port, request.cause, state.topology)
     return None if needed else make_refusal(Reason.PRECONDITION_FAILED, "no error is pending; nothing to recover")
-
-
-async def find_needless_second_stage_refusal(state: FabricState, request: Open, port: Address) -> Refused | None:
-    """Refuse a second stage if no function is unconfigured any more: pciehp may have replaced the card meanwhile."""
-    if request.kernel_lease is None:
-        return None
-    topology = state.topology
-    physical = (function for function in topology.children(port) if function.physical_function is None)
-    values = await run_operation_groups(configuration_read_ops(function, topology) for function in physical)
-    if any(map(is_unconfigured, values)):
-        return None
-    return make_refusal(Reason.PRECONDITION_FAILED, f"no responding function below {port} is unconfigured any more")
 
 
 async def needs_recovery(port: Address, cause: str, topology: Topology) -> bool:

@@ -28,7 +28,7 @@ from holdfast.services.fabric.linux.linux_hardware import make_rrs_response
 from holdfast.services.machine.machine import Machine
 from holdfast.services.machine.monitor.monitor import Accessor
 from holdfast.shared.linux import Uevent
-from holdfast.shared.pcie import Address, timing
+from holdfast.shared.pcie import Address, Fence, timing
 from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.runtime import cancel_and_wait, start_tracked_task
 
@@ -97,14 +97,16 @@ class SimulatedHardware:
         self._context.run(self._machine.monitor.check_reads, self._accessor, spans)
         return tuple(self._context.run(self._machine.read_ranges, spans))  # on the hardware's clock
 
-    async def write(self, *writes: ConfigWrite) -> None:
+    async def write(self, *writes: ConfigWrite, check_fence: Callable[[Fence], None] = lambda _: None) -> None:
         """Perform the writes in order. The writer may be killed before each one."""
         self._on_access()
         if writes:
             self.on_step(f"write {writes[0].address}+{writes[0].offset:#x}")
-        for write in writes:
+        for address, offset, data, fence in writes:
             await asyncio.sleep(0)
             if not self._owner.killed:
+                check_fence(fence)
+                write = address, offset, data
                 self._on_write(*write)
                 self._context.run(self._machine.monitor.check_write, self._accessor, *write)
                 self._context.run(self._machine.write, *write)
@@ -213,8 +215,10 @@ class HardwareWithKernel:
     async def write(self, *writes: ConfigWrite) -> None:
         """Write config space. Writes to functions that the kernel does not know, or is resetting, are dropped."""
         await self._wait_for_access(writes)
-        writable = self.kernel.devices.by_address.keys() - self.kernel.blocked
-        await self._raw.write(*(write for write in writes if write.address in writable))
+        devices = self.kernel.devices
+        possible = (write for write in writes if write.fence or write.address in devices.by_address)
+        unblocked = (write for write in possible if write.address not in self.kernel.blocked)
+        await self._raw.write(*unblocked, check_fence=devices.check_fence)
         self._reader.note_writes(writes)
 
     async def _wait_for_access(self, accesses: Sequence[ConfigSpan | ConfigWrite]) -> None:

@@ -58,7 +58,10 @@ class RecoveryStep(EventData, frozen=True):
 
 
 class RecoveryVote(EventData, frozen=True):
-    """The result of a driver callback. `driver` is None if none is bound; `answered` is false after a timeout."""
+    """The result of a driver callback. `driver` is None if none is bound; `answered` is false after a timeout.
+
+    `is_stale`: no driver was called, because the kernel has removed the device or enumerated it again.
+    """
 
     function: Address
     step: str
@@ -66,6 +69,7 @@ class RecoveryVote(EventData, frozen=True):
     driver: str | None
     duration_s: float = msgspec.field(name="took_s")
     answered: bool
+    is_stale: bool = False
 
 
 class RecoveryProgress(EventData, frozen=True):

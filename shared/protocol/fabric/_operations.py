@@ -18,6 +18,7 @@ class Verb(StrEnum):
     )
     # Enumerate the functions below a bridge. The result is their number, or no answer while one is not ready.
     ENUMERATE = "enumerate"
+    INCARNATION = "incarnation"  # of the kernel's device; 0 if it has none, or if there is no kernel
     # Operations on the host's kernel, at a port. Their values are PortService bits.
     BOUND_SERVICES = "driven"  # list the port services that have a driver
     UNBOUND_SERVICES = "undriven"  # list the port services that could have a driver, but have none
@@ -29,10 +30,13 @@ class Verb(StrEnum):
     RESCAN = "rescan"  # rescan the bus below the port; 0 while the scan is running
 
 
-READ_ONLY_VERBS: Final = frozenset({Verb.READ, Verb.BOUND_SERVICES, Verb.UNBOUND_SERVICES})  # need no lease
+READ_ONLY_VERBS: Final = frozenset(
+    {Verb.READ, Verb.INCARNATION, Verb.BOUND_SERVICES, Verb.UNBOUND_SERVICES}
+)  # need no lease
 WRITE_VERBS: Final = frozenset({Verb.WRITE, Verb.READ_MODIFY_WRITE})
 KERNEL_VERBS: Final = frozenset(
     {
+        Verb.INCARNATION,
         Verb.BOUND_SERVICES,
         Verb.UNBOUND_SERVICES,
         Verb.UNBIND,

@@ -5,7 +5,7 @@ from enum import StrEnum
 import msgspec
 
 from holdfast.shared.health import Health
-from holdfast.shared.pcie import Address
+from holdfast.shared.pcie import Address, Incarnation
 from holdfast.shared.protocol._base import Message, Refused, ServiceRequest
 
 
@@ -63,7 +63,8 @@ class DriverCall(ServiceRequest[DriverResult], frozen=True):
     Calls with the same lease, step and channel are duplicates: they run once, and each gets the reply. `nonce`
     distinguishes calls without a lease, and repetitions.
     A token below the highest one seen for the lease is refused. With `may_disable_link`, an unbind may disable the
-    link above the function until the driver has returned. The caller then restores the card.
+    link above the function until the driver has returned. The caller then restores the card. A call that would
+    stop, reset or restart another kernel device than `incarnation` is refused.
     """
 
     subject = "driver"
@@ -75,6 +76,7 @@ class DriverCall(ServiceRequest[DriverResult], frozen=True):
     token: int = 0
     nonce: str = ""
     may_disable_link: bool = False
+    incarnation: Incarnation | None = None
 
 
 DriverReply = DriverResult | Refused

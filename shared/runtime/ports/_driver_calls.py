@@ -51,17 +51,14 @@ class DriverCallServer:
         handler: DriverCallHandler,
         read_states: Callable[[], DriverStates],
         read_device: Callable[[ReadDevice], Awaitable[DeviceFacts | None]],
-        is_undone: Callable[[DriverCall], bool] = lambda _: False,
         refresh_states: Callable[[ListDrivers], Awaitable[DriverStates]] | None = None,
     ) -> None:
         """Create the server. `read_device` returns None while the kernel blocks the function's config space.
 
-        `is_undone` returns whether a finished call has lost its effect, so that a new holder's must run again.
         `refresh_states` replaces `read_states` for a request, which unlike a scrape can wait.
         """
         self._read_device = read_device
         self._refresh_states = refresh_states
-        self._is_undone = is_undone
         self._read_states = read_states
         self._host = host
         self._handler = handler
@@ -115,11 +112,9 @@ class DriverCallServer:
         lease = self._calls_of_lease(call)
         if call.token < lease.highest_token:
             return Refused(reason=Reason.FENCED, message=f"fenced: lease {call.lease} has a new holder")
-        has_new_holder = call.token > lease.highest_token
         lease.highest_token = call.token
         key = (call.step, call.channel, call.nonce)
-        # The same holder only sends duplicates, which may arrive after its lease has ended.
-        if key not in lease.calls or (has_new_holder and lease.calls[key].done() and self._is_undone(call)):
+        if key not in lease.calls:
             if call.lease is None:
                 lease.calls.clear()  # each has a new nonce, so only the newest can be resent
             if call.step in _CLOSING_STEPS:  # an earlier answer to that step does not cover this call

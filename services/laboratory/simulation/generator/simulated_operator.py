@@ -9,7 +9,16 @@ from typing import Any, Final
 from holdfast.shared.base.errors import Failure
 from holdfast.shared.client import HostClient
 from holdfast.shared.protocol import decode, requests, subjects
-from holdfast.shared.protocol.fabric import ClientHeartbeat, HeartbeatAck, HeartbeatReply, Role, hash_client_key
+from holdfast.shared.protocol.fabric import (
+    ClientHeartbeat,
+    HeartbeatAck,
+    HeartbeatReply,
+    LeaseList,
+    LeasesReply,
+    ListLeases,
+    Role,
+    hash_client_key,
+)
 from holdfast.shared.protocol.records import RecoveryRecord, Step
 from holdfast.shared.runtime import Bus, BusError, cancel_and_wait, random_id
 from holdfast.shared.settings.target import BusTarget
@@ -130,9 +139,15 @@ class SimulatedOperator:
                 record: RecoveryRecord | None = None if entry is None else decode(entry.value, RecoveryRecord)
                 if record is not None and record.lease == heartbeat.lease and record.step not in _STEPS_BEFORE_READY:
                     votes = record.get_votes(requests.DriverStep.UNBIND).values()
-                    return record.details.unbinds_drivers and requests.Vote.DISCONNECT not in votes
+                    is_unbound = record.details.unbinds_drivers and requests.Vote.DISCONNECT not in votes
+                    return is_unbound and await self._has_same_devices(heartbeat.lease)
             await asyncio.sleep(_RETRY_S)
         return False
+
+    async def _has_same_devices(self, lease_id: str) -> bool:
+        reply = await self.request(subjects.fabric(self._host, "leases"), ListLeases(), LeasesReply)
+        leases = reply.leases if isinstance(reply, LeaseList) else ()
+        return any(lease.id == lease_id and not lease.stale_functions for lease in leases)
 
     async def request(self, subject: str, message: Any, reply_type: Any) -> Any:
         """Send a request and return the reply, or None if there is none."""

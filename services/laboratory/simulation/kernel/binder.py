@@ -11,14 +11,15 @@ from typing import Any, Final
 
 import msgspec
 
-from holdfast.services.kernel.driver_actions import DriverAction, choose_driver_action, survives_reset
+from holdfast.services.kernel.driver_actions import FENCED_ACTIONS, DriverAction, choose_driver_action, survives_reset
 from holdfast.shared.handover.disks import may_carry_host_io
 from holdfast.shared.handover.execute import can_pciehp_enumerate
 from holdfast.shared.handover.plan import HandOverAction
 from holdfast.shared.handover.slot import is_unconfigured
 from holdfast.shared.health.device_state import DeviceFacts
-from holdfast.shared.pcie import Address, timing
+from holdfast.shared.pcie import Address, StaleDevice, timing
 from holdfast.shared.pcie import registers as reg
+from holdfast.shared.protocol import Reason, Refused
 from holdfast.shared.protocol.requests import DriverCall, DriverReply, DriverResult, DriverStep, Vote
 
 from .devices import KernelPciDevice, wait_until
@@ -76,6 +77,8 @@ class DriverBinderModel:
         async with self._lock_by_function[call.function]:
             try:
                 return await self._execute_call(call)
+            except StaleDevice as stale:
+                return Refused(reason=Reason.STALE_DEVICE, message=str(stale))
             except _WriteFailedError:
                 return DriverResult(vote=Vote.DISCONNECT, driver=self._driver_name(call.function))
 
@@ -97,10 +100,19 @@ class DriverBinderModel:
     async def _execute_call(self, call: DriverCall) -> DriverResult:
         function = call.function
         driver = self._driver_name(call.function)
+        action = choose_driver_action(call, driver, was_unbound=function in self._unbound)
+        fence = ((function, call.incarnation),) if action in FENCED_ACTIONS and call.incarnation is not None else ()
+        self._devices.check_fence(fence)
+        self._report_action(call, action)
+        try:
+            return await self._perform_action(action, call, driver)
+        finally:
+            self._devices.check_fence(fence)
+
+    async def _perform_action(self, action: DriverAction, call: DriverCall, driver: str | None) -> DriverResult:
+        function = call.function
         core = self._kernel.driver_core
         vote = Vote.NONE
-        action = choose_driver_action(call, driver, was_unbound=function in self._unbound)
-        self._report_action(call, action)
         match action:
             case DriverAction.REBIND:
                 return await self._restore_function(function)

@@ -5,7 +5,7 @@ import contextvars
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from itertools import product
+from itertools import count, product
 from math import inf
 from typing import Final, NamedTuple
 
@@ -15,7 +15,7 @@ from holdfast.services.machine.functions.function import SimulatedFunction
 from holdfast.services.machine.functions.hang import Cure
 from holdfast.services.machine.machine import Machine
 from holdfast.shared.health.device_state import DeviceFacts, ExportedState
-from holdfast.shared.pcie import Address, timing
+from holdfast.shared.pcie import NO_DEVICE, Address, Fence, check_incarnation, timing
 from holdfast.shared.pcie import registers as reg
 
 from .messages import KernelMessages
@@ -110,8 +110,11 @@ class KernelDeviceList:
         self.context = context  # of the kernel's threads, whose clock does not drift
         self.messages = KernelMessages(clock)
         self.bind_count_by_address: Counter[Address] = Counter()
+        self._inodes = count(1)
         self.by_address = {
-            function.address: _probe(KernelPciDevice(function, hot_added=False, resources=list_resources(function)))
+            function.address: _probe(
+                KernelPciDevice(function, hot_added=False, inode=next(self._inodes), resources=list_resources(function))
+            )
             for function in machine.board.iter_functions()
         }
         self.needless_removals: list[NeedlessRemoval] = []
@@ -157,6 +160,12 @@ class KernelDeviceList:
     def is_registered(self, device: KernelPciDevice) -> bool:
         """Return whether the device has not been removed."""
         return self.by_address.get(device.address) is device
+
+    def check_fence(self, fence: Fence) -> None:
+        """Raise StaleDevice unless these are still the kernel's devices, as `PciSysfs.open_device` does."""
+        for address, expected in fence:
+            device = self.by_address.get(address)
+            check_incarnation(address, expected, NO_DEVICE if device is None else device.inode)
 
     def read_vendor_id(self, address: Address) -> int:
         """Read the Vendor ID, which also shows whether a function is absent or not ready."""
@@ -351,7 +360,7 @@ class KernelDeviceList:
                     port.apply_cure(Cure.ENUMERATION, address)
                 if address not in self.by_address:
                     self.bind_count_by_address[address] += 1
-                inode = 1 + self.bind_count_by_address[address]
+                inode = next(self._inodes)
                 new = KernelPciDevice(function, hot_added=True, inode=inode, resources=self.list_resources(function))
                 added.append(self.by_address.setdefault(address, new))
                 self.on_added(added[-1])

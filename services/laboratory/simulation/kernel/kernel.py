@@ -17,7 +17,7 @@ from holdfast.shared.handover.protect_risks import DRIVERS_BY_KERNEL_CALL, Kerne
 from holdfast.shared.handover.reading import Symptom
 from holdfast.shared.handover.verdict import UNJUDGED_RESET_S
 from holdfast.shared.health_rules.cards import Card
-from holdfast.shared.pcie import Address, Function, Identity, Topology
+from holdfast.shared.pcie import Address, Function, Identity, Incarnation, Topology, check_incarnation
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.fabric import (
     HostSupport,
@@ -218,18 +218,22 @@ class SimulatedKernel:
         *,
         wait: bool = True,
         symptom: Symptom | None = None,
+        incarnations: Collection[Incarnation] = (),
     ) -> None:
         """Bind pciehp to a slot, and have it act."""
         if symptom is not None:
             self._slots_with_kept_card.discard(port)
         if port in self.slots:
             process = cast("SimulatedLoop", asyncio.get_running_loop()).current_node
-            before = {*self.devices.devices_below(port)}
+            before = {*incarnations} or self._read_card_inodes(port)
             change = partial(self._hand_over, self.slots[port], action, card, symptom, before, lambda: process.killed)
             if wait:
                 await self._run_change(port, change)
             else:
                 self._start_change(port, change)
+
+    def _read_card_inodes(self, port: Address) -> set[Incarnation]:
+        return {device.inode for device in self.devices.devices_below(port)}
 
     async def _hand_over(
         self,
@@ -237,12 +241,12 @@ class SimulatedKernel:
         action: HandOverAction,
         card: Collection[Function],
         symptom: Symptom | None,
-        before: set[KernelPciDevice],
+        before: set[Incarnation],
         is_killed: Callable[[], bool],
     ) -> None:
         port = slot.port.address
         follows_lease = not card or action is HandOverAction.REPLACE_POWERED
-        if (current := self.devices.devices_below(port)) and before.isdisjoint(current):
+        if (current := self._read_card_inodes(port)) and before.isdisjoint(current):
             action = action.for_next_card()
             card = ()
             symptom = None
@@ -267,12 +271,13 @@ class SimulatedKernel:
             await wait_until(lambda: not self._watchdog.is_busy)
         elif self.devices.is_registered(slot.port):
             await self.hand_overs.run(files, action, identities, symptom, is_killed)
-        if symptom and before & {*self.devices.devices_below(port)} and not files.is_empty():
+        if symptom and before & self._read_card_inodes(port) and not files.is_empty():
             self._slots_with_kept_card.add(port)
 
-    async def remove_function(self, function: Address) -> bool:
+    async def remove_function(self, function: Address, incarnation: Incarnation | None = None) -> bool:
         """Remove a function and all below it. False: a driver's callback is still running."""
         if (device := self.devices.by_address.get(function)) is not None:
+            check_incarnation(function, incarnation, device.inode)
             slots = (above.address for above in self.devices.path_to_root(device)[1:] if above.address in self.slots)
             await self._run_change(next(slots, function), partial(self.devices.remove_device, device, by_holdfast=True))
         return function not in self.devices.by_address

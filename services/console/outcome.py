@@ -13,8 +13,7 @@ from holdfast.shared.pcie import Address
 from holdfast.shared.pcie.registers import SlotStatus
 from holdfast.shared.protocol import Message
 from holdfast.shared.protocol.events import Event, EventType, LeaseUnmasked, RecoveryProgress, RecoveryVote
-from holdfast.shared.protocol.fabric import FunctionOutcome, FunctionResult
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import FunctionOutcome, FunctionResult, Verdict
 from holdfast.shared.protocol.requests import Vote
 from holdfast.shared.runtime import BusError
 from holdfast.shared.terminal.output import print_json, print_status
@@ -116,7 +115,12 @@ async def print_outcome(
     if is_hold and context.is_card_silent:
         print_status(await _advise_on_silent_card(session, outcome, waited_s))
     if Verdict.FAILED in outcome.verdicts.values():
-        print_status(f"for the cause, run `holdfast logs {outcome.lease}`")
+        print_status(_explain_failure(outcome))
+
+
+def _explain_failure(outcome: Outcome) -> str:
+    logs = f"run `holdfast logs {outcome.lease}`"
+    return f"{outcome.why}\nfor the steps, {logs}" if outcome.why else f"for the cause, {logs}"
 
 
 async def _advise_on_silent_card(session: Session, outcome: Outcome, waited_s: float) -> str:

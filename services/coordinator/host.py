@@ -14,7 +14,7 @@ from typing import Final
 from holdfast.shared.pcie import Address, timing
 from holdfast.shared.protocol import Message, Reason, Refused, make_refusal, subjects
 from holdfast.shared.protocol.events import Event, EventType
-from holdfast.shared.protocol.fabric import LeaseList, Role
+from holdfast.shared.protocol.fabric import LeaseList, Priority, Role
 from holdfast.shared.protocol.log_diagnosis import DiagnoseLog
 from holdfast.shared.protocol.records import RecoveryRecord, RecoveryState
 from holdfast.shared.protocol.requests import (
@@ -49,7 +49,7 @@ from .commands import find_breakable_lease
 from .diagnosis import DiagnosisActor
 from .port_actor import STOPPING_REFUSAL, PortTask, RecoveryActor, refusal_from_error
 from .sessions.registry import SessionTable
-from .sessions.start import finish_pending_callbacks, restore_storm_count, resume_under_new_lease, take_over_lease
+from .sessions.start import finish_pending_callbacks, restore_storm_count, resume_or_close_journal, take_over_lease
 
 # Keyed by the last token of the subject, as in `pcie.<host>.recover`. `port_actor` handles the first request type, and
 # `commands` all others.
@@ -177,9 +177,7 @@ class HostCoordinator(Actor[Request]):
             return
         if not self._sessions.owns_host:
             await message.respond(
-                make_refusal(
-                    Reason.NOT_OWNER, "another coordinator instance has taken over this host; retry the request"
-                )
+                make_refusal(Reason.NOT_OWNER, "this coordinator does not own the host now; retry the request")
             )
             return
         port = await self._port_for_request(message.message)
@@ -311,8 +309,9 @@ class HostCoordinator(Actor[Request]):
         leaseless = [record for record in journals if record.lease not in open_lease_ids]
         for record in leaseless:
             self._handle_journal_without_lease(record, lease_list)
-        # The sessions that resume these journals finish the pending callbacks themselves.
-        ports_with_open_journal = {record.port for record in leaseless if record.state is RecoveryState.OPEN}
+        # The recoveries that resume these journals finish the pending callbacks themselves.
+        recoveries = (record for record in leaseless if record.priority is Priority.RECOVERY)
+        ports_with_open_journal = {record.port for record in recoveries if record.state is RecoveryState.OPEN}
         topology = self._sessions.topology
         for port in {topology.lease_address(function) for function in lease_list.pending_callbacks.functions}:
             if ports_with_open_journal.isdisjoint(topology.path_to_root(port)):
@@ -341,7 +340,6 @@ class HostCoordinator(Actor[Request]):
                     self._sessions, record, record.details.duration_s + lease_list.retired_age_s[record.lease]
                 )
         elif self._sessions.find_session(record.lease) is None:
-            retired = next((candidate for candidate in lease_list.retired if candidate.lease.id == record.lease), None)
             self._get_or_start_actor(record.port).enqueue(
-                PortTask(partial(resume_under_new_lease, self._sessions, record, retired))
+                PortTask(partial(resume_or_close_journal, self._sessions, record))
             )

@@ -1,8 +1,8 @@
 """Expire leases whose holders have died, so that every mask is removed (P2). This needs no other process.
 
 If a holder misses its heartbeat timeout, a restarted or standby coordinator takes the lease over. If none has done so
-after the grace period, the fabric takes the lease over itself, rolls forward and closes it. Drivers that were notified
-of an error stay frozen until a coordinator returns; the ledger keeps their pending callbacks.
+after the grace period, the fabric takes the lease over itself, rolls forward and closes it. It also publishes the
+result. The ledger keeps the drivers' pending callbacks until a coordinator returns.
 
 The fabric itself may stall, because its disk hangs or it is frozen. It cannot receive heartbeats then, so the time by
 which this task wakes late does not count. Otherwise it would take leases from live holders.
@@ -19,11 +19,12 @@ import structlog
 
 from holdfast.shared.protocol import Refused
 from holdfast.shared.protocol.fabric import Close, Lease, Open, Scope, TakeOver
-from holdfast.shared.protocol.procedures import RollForward
+from holdfast.shared.protocol.procedures import RollForward, RollForwardResult
 from holdfast.shared.runtime import cancel_and_wait, report_crash
 
 from .executor import EffectExecutor
 from .hold_clients import HoldClientTracker
+from .leases.abandoned import record_dropped_links, record_unhandled_error
 from .leases.closing import close_lease
 from .leases.commands import revoke_client, take_over_lease
 from .leases.opening import open_lease
@@ -84,7 +85,7 @@ class LeaseExpiry:
                 try:
                     async with self._executor.locks.lock_subtree_of(lease.port):
                         await self._executor.run_command(
-                            close_lease(self._executor.state, Close(token=lease.token), lease.role)
+                            close_lease(self._executor.state, Close(token=lease.token), lease.role, is_abandoned=True)
                         )
                         self._executor.sync_and_publish()
                 except LedgerError as error:
@@ -134,9 +135,11 @@ class LeaseExpiry:
             if isinstance(taken_over, Refused):
                 return  # the lease was closed meanwhile
             await self._executor.run_command(revoke_client(taken_over.lease))
+            await self._executor.run_command(record_unhandled_error(self._executor.state, taken_over.lease))
             self._activity.record_heartbeat(lease.id, now)
             self._executor.sync_and_publish()
         token = taken_over.lease.token
+        roll_reply = None
         if not lease.is_passive:
             widened = await self._widen_scope(taken_over.lease)
             roll_reply = await self._procedures.run_to_completion(
@@ -145,7 +148,10 @@ class LeaseExpiry:
             if isinstance(roll_reply, Refused):
                 _log.warning("cannot roll an expired lease forward", lease=lease.id, why=roll_reply.message)
         async with self._executor.locks.lock_subtree_of(lease.port):
-            closed = await self._executor.run_command(close_lease(self._executor.state, Close(token=token), lease.role))
+            if isinstance(roll_reply, RollForwardResult):
+                await self._executor.run_command(record_dropped_links(self._executor.state, widened, roll_reply))
+            closing = close_lease(self._executor.state, Close(token=token), lease.role, is_abandoned=True)
+            closed = await self._executor.run_command(closing)
             self._executor.sync_and_publish()
             self._on_closed()
         if isinstance(closed, Refused):

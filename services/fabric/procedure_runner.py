@@ -35,7 +35,7 @@ from .leases.procedures import (
     record_procedure_result,
     record_procedure_start,
     run_procedure_step,
-    with_earlier_restores,
+    with_restored_functions,
 )
 from .ledger.effects import ListKernelFunctions, QueryIncarnations, QueryKernelActivity, make_event
 from .ledger.state import FABRIC_HOLDER_NAME
@@ -168,7 +168,7 @@ class ProcedureRunner:
         logic = make_procedure_logic(lease, self._executor.state.topology, procedure)
         result = await run_with_effects(logic, execute_effect)
         async with self._executor.locks.lock_subtree_of(lease.port):
-            result = with_earlier_restores(self._executor.state, lease, result)
+            result = with_restored_functions(self._executor.state, lease, result)
             await self._executor.run_command(record_procedure_result(self._executor.state, procedure, result))
             self._executor.sync_and_publish()
         return result

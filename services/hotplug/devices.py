@@ -14,8 +14,8 @@ import msgspec
 from holdfast.shared.decisions.effects import run_with_effects
 from holdfast.shared.pcie import Address, Function, RegisterValue
 from holdfast.shared.protocol.events import FOUND_AT_STARTUP, Event, EventType, RecoveryClosed
-from holdfast.shared.protocol.fabric import FunctionResult, LeaseList, RetiredLease, Scope
-from holdfast.shared.protocol.records import Device, RecoveryState, Verdict
+from holdfast.shared.protocol.fabric import FunctionResult, LeaseList, RetiredLease, Scope, Verdict
+from holdfast.shared.protocol.records import Device, RecoveryState
 from holdfast.shared.protocol.requests import ChannelState
 from holdfast.shared.protocol.routes import User
 from holdfast.shared.recovery import IdentityCheckResult
@@ -247,10 +247,11 @@ class DeviceTrackingActor(PortActor):
             # This was a recovery by the kernel. The holder does not show that if the fabric has closed the lease.
             # The kernel service keeps no journal in NATS. It names no function if it does not know the result.
             return dict(self._recent_kernel_verdicts).get(retired.lease.id) or None
-        journal = await self.host.read_journal(retired.lease)
-        if journal is None:
-            return {}
-        return journal.verdicts if journal.state is RecoveryState.CLOSED else None
+        result = retired.result
+        journal = None if result and result.is_abandoned else await self.host.read_journal(retired.lease)
+        if journal is not None and journal.state is RecoveryState.OPEN:
+            return None  # `device.kept` follows `recovery.closed`
+        return result.verdicts if result else {} if journal is None else journal.verdicts
 
     async def _report_lease(
         self, finding: IdentityCheckResult, retired: RetiredLease, verdicts: Mapping[str, Verdict] | None

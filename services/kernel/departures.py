@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from holdfast.shared.kernel_log.verdicts import MAX_REMOVAL_DELAY_S, MAX_REMOVAL_LEAD_S
 from holdfast.shared.pcie import Address
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Verdict
 
 from .events import KernelEvent, KernelEventType
 from .recovery_parser import KernelRecovery

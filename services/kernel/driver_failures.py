@@ -17,7 +17,7 @@ import structlog
 from holdfast.shared.health_rules.failures import Proof, Sign, collect_proofs, is_over
 from holdfast.shared.linux import HostUnreadableError
 from holdfast.shared.pcie import Address
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Verdict
 from holdfast.shared.protocol.requests import (
     DriverCall,
     DriverReply,

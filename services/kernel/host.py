@@ -13,7 +13,7 @@ from holdfast.shared.health.device_state import Condition, judge_device
 from holdfast.shared.pcie import Address, Function, Owner, PortView, Topology, port_view_registers
 from holdfast.shared.protocol.config_access import read_op
 from holdfast.shared.protocol.events import FOUND_AT_STARTUP, EventData, RecoveryClosed, RecoveryStarted, SlotButton
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Verdict
 from holdfast.shared.protocol.requests import Cause, DriverCall, SlotReport, SlotState
 from holdfast.shared.runtime import Actor, BusError
 from holdfast.shared.runtime.ports import FabricReader, RefusedError

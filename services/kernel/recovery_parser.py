@@ -22,7 +22,7 @@ from holdfast.shared.kernel_log.verdicts import Aftermath, RecoveryFacts, decide
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie.errors import Severity
 from holdfast.shared.protocol.events import ContainmentEntered
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Verdict
 from holdfast.shared.protocol.requests import Cause
 
 from .event_data import make_containment_event

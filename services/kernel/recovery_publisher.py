@@ -32,8 +32,7 @@ from holdfast.shared.health.device_state import (
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Reason, Refused
 from holdfast.shared.protocol.events import ContainmentReleased, EventData, RecoveryClosed, RecoveryStarted
-from holdfast.shared.protocol.fabric import Mode, Opened, Priority
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Mode, Opened, Priority, Verdict
 from holdfast.shared.protocol.requests import UNKNOWN_CAUSE, Cause
 from holdfast.shared.runtime import OnOffSetting, wait_for_first, wall_clock
 from holdfast.shared.runtime.logs import RECOVERY_OBSERVED_LOG_EVENT

@@ -19,7 +19,7 @@ import structlog
 
 from holdfast.shared.files.file_format import FILE_FORMAT
 from holdfast.shared.pcie import Address
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Verdict
 from holdfast.shared.protocol.requests import ChannelState
 from holdfast.shared.runtime import random_id, wall_clock
 

@@ -26,6 +26,7 @@ from .topology.specs import InvalidHardwareError, TopologyFile
 InterruptHandler = Callable[[Address, int], None]
 _ID_BYTES: Final = 8
 _ALL_ONES: Final = b"\xff"
+_PLACEHOLDER_IMAGE: Final = bytes.fromhex("0010b202 00000000 00008008").ljust(reg.CONFIG_SPACE_SIZE, b"\0")
 _BUS_NUMBER_REGISTERS: Final = (reg.SECONDARY_BUS, reg.SUBORDINATE_BUS)
 # Before 0.9.0, the ports of lab.toml had one interrupt vector each. It is still the same machine: under another id, an
 # upgrade would drop its devices and quarantines.
@@ -181,6 +182,8 @@ def _read_config(function: SimulatedFunction | None, offset: int, length: int, *
     _validate_range(offset, length)
     if function is None:
         return _ALL_ONES * length
+    if not is_ready and function.parent is not None and function.parent.spec.has_placeholder:
+        return _PLACEHOLDER_IMAGE[offset : offset + length]
     if not is_ready:
         visible = offset == reg.VENDOR_ID.offset and length >= reg.VENDOR_ID.width and _is_rrs_visible(function)
         return (reg.RRS_VENDOR_ID.to_bytes(reg.VENDOR_ID.width, "little") if visible else b"").ljust(length, _ALL_ONES)

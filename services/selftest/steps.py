@@ -23,8 +23,8 @@ from holdfast.shared.protocol.fabric import (
     PreviewLease,
     Priority,
     ReactionKind,
+    Verdict,
 )
-from holdfast.shared.protocol.records import Verdict
 from holdfast.shared.protocol.requests import Cause, HoldDriverPolicy
 from holdfast.shared.recovery.injection import FIRMWARE_FIRST_OVERRIDE
 

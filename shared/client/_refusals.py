@@ -5,7 +5,7 @@ from typing import Final
 
 from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.protocol import Reason, Refused
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Verdict
 
 _REASONS_BY_EXIT_CODE: Final = {
     ExitCode.USAGE: (Reason.MALFORMED, Reason.UNSUPPORTED_VERSION),

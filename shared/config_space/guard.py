@@ -47,6 +47,8 @@ _TIMER_SLACK_S: Final = 0.001  # an event loop may wake up this much too early
 _ALL_ONES: Final = 0xFFFF_FFFF
 _RRS_VENDOR_ID: Final = 0x0001
 _ABSENT_IDS: Final = frozenset({0, _ALL_ONES, 0x0000_FFFF, 0xFFFF_0000})  # pci_bus_generic_read_dev_vendor_id
+# 1000:02b2, as the first dword. A Broadcom PEX890xx answers with this endpoint for a card that is absent or not ready.
+PLACEHOLDER_IDS: Final = 0x02B2_1000
 _COMMAND: Final = 0x04
 _HAS_CAPABILITIES: Final = 0x10  # in the byte at _STATUS
 _STATUS: Final = 0x06
@@ -78,6 +80,7 @@ class GuardedFunction:
         self.link = Link()  # below it, if it is a bridge
         self.layout: Layout | None = None
         self.ids: int | None = None  # its first dword when it last responded
+        self.has_had_own_ids = False  # it has responded as something other than a placeholder
         self.checked_at = -inf
         self.outages_above = 0  # `outage_count` of the link above at that time
         self.quiet_until = -inf  # after this process has reset it
@@ -85,6 +88,10 @@ class GuardedFunction:
     def is_virtual(self) -> bool:
         """Return whether it may be a virtual function, whose IDs read as all ones."""
         return False
+
+    def is_placeholder(self) -> bool:
+        """Return whether a switch's placeholder is what this address is known to have."""
+        return not self.has_had_own_ids
 
     def must_watch_link(self) -> bool:
         """Return whether an outage of the link below it could have gone unnoticed."""
@@ -268,7 +275,7 @@ class ConfigGuard(Generic[F]):
         """Read the first dword of each function, and of a virtual function also Command (pci_dev_wait)."""
         data = (yield [(function, 0, DWORD_BYTES) for function in functions]) if functions else []
         ids = {function: int.from_bytes(item, "little") for function, item in zip(functions, data, strict=True)}
-        responses = {function: _classify_ids(ids[function]) for function in functions}
+        responses = {function: _classify_ids(function, ids[function]) for function in functions}
         virtual = [function for function in functions if ids[function] == _ALL_ONES and function.is_virtual()]
         data = (yield [(function, _COMMAND, DWORD_BYTES) for function in virtual]) if virtual else []
         for function, item in zip(virtual, data, strict=True):
@@ -284,6 +291,7 @@ class ConfigGuard(Generic[F]):
             function.link.note_reset_from_above(function.layout)
             function.layout = None
         function.ids = ids
+        function.has_had_own_ids |= ids not in {None, PLACEHOLDER_IDS}
         function.checked_at = -inf if ids is None else self._clock()
         function.outages_above = 0 if function.parent is None else function.parent.link.outage_count
 
@@ -301,7 +309,7 @@ class ConfigGuard(Generic[F]):
             ranges = {}
             for function, parts in reads.items():
                 *values, probe = (next(data) for _ in parts)
-                responses[function] = _classify_probe(parts[-1][0], probe)
+                responses[function] = _classify_probe(function, parts[-1][0], probe)
                 if responses[function] is not Response.READY:
                     self._record_response(function, None)
                     continue
@@ -336,8 +344,8 @@ def _find_link_wait_s(function: GuardedFunction, now: float, *, is_bridge: bool)
     return wait_s
 
 
-def _classify_ids(ids: int) -> Response:
-    if ids & 0xFFFF == _RRS_VENDOR_ID:
+def _classify_ids(function: GuardedFunction, ids: int) -> Response:
+    if ids & 0xFFFF == _RRS_VENDOR_ID or (ids == PLACEHOLDER_IDS and not function.is_placeholder()):
         return Response.NOT_READY
     return Response.SILENT if ids in _ABSENT_IDS else Response.READY
 
@@ -346,11 +354,11 @@ def _probe_range(function: GuardedFunction) -> tuple[int, int]:
     return _COMMAND if function.ids == _ALL_ONES else 0, DWORD_BYTES
 
 
-def _classify_probe(offset: int, data: bytes) -> Response:
+def _classify_probe(function: GuardedFunction, offset: int, data: bytes) -> Response:
     value = int.from_bytes(data, "little")
     if offset == _COMMAND:
         return Response.SILENT if value == _ALL_ONES else Response.READY
-    return _classify_ids(value)
+    return _classify_ids(function, value)
 
 
 def _list_parts(function: GuardedFunction, offset: int, length: int) -> list[tuple[int, int]]:

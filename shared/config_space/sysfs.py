@@ -20,7 +20,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Final, TypeVar
 
-from .guard import CHECK_VALID_S, ConfigGuard, GuardedFunction, Response, Steps
+from .guard import CHECK_VALID_S, PLACEHOLDER_IDS, ConfigGuard, GuardedFunction, Response, Steps
 from .layout import CONFIG_SPACE_SIZE, DWORD_BYTES, EXPRESS, HEADER_SIZE
 from .link import LINK_CONTROL, LINK_REGISTERS_SIZE, SETTLE_S, LinkState
 
@@ -32,6 +32,7 @@ _SCAN_LOOKAHEAD: Final = 32  # functions
 _PROMPT_READ_S: Final = 0.002
 _BUS_RESET_S: Final = 0.025  # pci_reset_secondary_bus() sleeps for 2 ms, which may take two ticks
 _MAX_RESET_READS: Final = 20
+_MAX_ATTRIBUTE_BYTES: Final = 16
 
 T = TypeVar("T")
 
@@ -57,6 +58,13 @@ class _SysfsFunction(GuardedFunction):
     def is_virtual(self) -> bool:
         return self.is_copy() or os.path.islink(f"{self.directory}/physfn")
 
+    def is_placeholder(self) -> bool:
+        """Return whether the kernel has enumerated the placeholder. A copy may not say."""
+        return self.is_copy() or _read_attribute(f"{self.directory}/device") == f"{PLACEHOLDER_IDS >> 16:#06x}"
+
+    def is_suspended(self) -> bool:
+        return _read_attribute(f"{self.directory}/power/runtime_status") in {"suspended", "suspending"}
+
     def is_copy(self) -> bool:
         """Return whether the file occupies blocks, which none in sysfs does."""
         if self._is_copy is None:
@@ -75,6 +83,13 @@ class _SysfsFunction(GuardedFunction):
         except OSError:
             return True
         return any(os.path.islink(f"{self.directory}/{name}/driver") for name in services)
+
+
+def _read_attribute(file: str) -> str:
+    try:
+        return read_raw(file, ((0, _MAX_ATTRIBUTE_BYTES),))[0].decode().strip()
+    except (OSError, UnicodeDecodeError):
+        return ""
 
 
 _guard: Final = ConfigGuard[_SysfsFunction](time.monotonic)
@@ -118,7 +133,7 @@ def _read_function(function: _SysfsFunction, ranges: list[tuple[int, int]]) -> I
             raise
         results = [b"\xff" * length for _, length in ranges]
     for (offset, length), data in zip(ranges, results, strict=True):
-        if len(data) < length:
+        if len(data) < length and offset < function.readable_size:  # not beyond the end of a file of 256 bytes
             function.readable_size = min(function.readable_size, offset + len(data) if data else HEADER_SIZE)
         yield data.ljust(length, b"\xff")
 
@@ -180,7 +195,8 @@ def find_parent(directory: Path) -> Path | None:
 def iter_with_links_watched(directories: Sequence[Path]) -> Iterator[Path]:
     """Yield functions that are about to be read, and watch the links of the next ones meanwhile.
 
-    Without this, a scan would wait for each link in turn.
+    Without this, a scan would wait for each link in turn. A suspended port is left out, because a read may wake it and
+    the caller may be about to skip its card.
     """
     due_at = -inf
     watched_count = 0
@@ -188,7 +204,9 @@ def iter_with_links_watched(directories: Sequence[Path]) -> Iterator[Path]:
         if time.monotonic() >= due_at or index >= watched_count:
             watched_count = index + _SCAN_LOOKAHEAD
             with contextlib.suppress(OSError):  # the read of that function raises it again
-                _run(_guard.watch_links([_find(item) for item in directories[index:watched_count]]))
+                ahead = {function.parent: function for function in map(_find, directories[index:watched_count])}
+                awake = (port for port in ahead if isinstance(port, _SysfsFunction) and not port.is_suspended())
+                _run(_guard.watch_links([ahead[port] for port in awake]))
             due_at = time.monotonic() + SETTLE_S
         yield directory
 

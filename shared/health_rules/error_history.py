@@ -11,7 +11,7 @@ from holdfast.shared.pcie import Address, Identity, IdentityField, Topology
 from holdfast.shared.protocol import events
 from holdfast.shared.protocol.earlier_releases import follows_logged_link_down
 from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event, EventType, IgnoreReason
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Verdict
 from holdfast.shared.protocol.requests import Cause
 from holdfast.shared.protocol.routes import User
 

@@ -12,7 +12,7 @@ from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import events
 from holdfast.shared.protocol.earlier_releases import is_power_request
 from holdfast.shared.protocol.events import Event, EventType
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Verdict
 from holdfast.shared.protocol.requests import Conclusion, ResetStep
 
 from .outage import find_final_verdicts

@@ -17,7 +17,7 @@ from holdfast.shared.protocol.events import (
     RecoveryStep,
     RecoveryWaiting,
 )
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Verdict
 
 from .chronology import SentenceBuilder, order_events
 from .outage import ERROR_CAUSES, INHERITED_EVENT_TYPES, find_final_verdicts, find_outage_start

@@ -11,7 +11,8 @@ import msgspec
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import events
 from holdfast.shared.protocol.events import Event, EventType
-from holdfast.shared.protocol.records import Step, Verdict
+from holdfast.shared.protocol.fabric import Verdict
+from holdfast.shared.protocol.records import Step
 from holdfast.shared.protocol.requests import UNKNOWN_CAUSE, Cause
 from holdfast.shared.protocol.write_effects import WriteEffect, get_write_effects
 

@@ -12,7 +12,7 @@ from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import events
 from holdfast.shared.protocol.earlier_releases import find_requester, is_power_request, was_found_at_startup
 from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event, EventType, IgnoreReason
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Verdict
 from holdfast.shared.protocol.requests import Cause, SlotState
 
 from .escalations import EscalationRecord, EscalationTracker, find_conclusion

@@ -10,7 +10,7 @@ from typing import Final
 
 from holdfast.shared.protocol import events
 from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event, EventType, IgnoreReason
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Verdict
 from holdfast.shared.protocol.requests import Cause, ChannelState
 
 ERROR_CAUSES: Final = frozenset({Cause.DPC, Cause.EDR, Cause.AER_FATAL, Cause.AER_NONFATAL})
@@ -68,6 +68,8 @@ def _find_predecessors(oldest_first: Sequence[Event], lease: str) -> set[str | N
             case events.LeasePreempted(successor=successor) | events.RecoveryClosed(preempted_by=str(successor)):
                 if successor in leases:
                     leases.add(event.lease)
+            case events.RecoveryProgress(continues=str(predecessor)) if event.lease in leases:
+                leases.add(predecessor)
     return leases
 
 

@@ -24,7 +24,8 @@ from holdfast.shared.protocol.events import (
     RecoveryStep,
     RecoveryVote,
 )
-from holdfast.shared.protocol.records import Step, Verdict
+from holdfast.shared.protocol.fabric import Verdict
+from holdfast.shared.protocol.records import Step
 from holdfast.shared.protocol.requests import DriverStep
 from holdfast.shared.protocol.routes import User
 from holdfast.shared.protocol.write_effects import WriteEffect, get_write_effects

@@ -8,6 +8,7 @@ from collections.abc import Set as AbstractSet
 from pathlib import Path
 from typing import Final
 
+from holdfast.shared.config_space.guard import PLACEHOLDER_IDS
 from holdfast.shared.config_space.layout import SERIAL_NUMBER
 from holdfast.shared.config_space.sysfs import find_capability, iter_with_links_watched, read_config
 from holdfast.shared.health.device_state import DeviceFacts, judge_device, starts_on_open
@@ -18,7 +19,6 @@ from holdfast.shared.pcie import Address, Identity
 from ._device_facts import read_device_facts
 from ._sysfs import link_target_name, list_directory, parse_address_or_none, read_text, resolve_links
 
-_PLACEHOLDER_IDS: Final = (0x1000, 0x02B2)  # a Broadcom switch shows this endpoint at a port without a link
 _OTHER_BRIDGE_SUBCLASS: Final = 0x0680  # such a function is an endpoint, as a non-transparent bridge is
 _VF_DEVICE_FILE: Final = "sriov_vf_device"
 _IDENTITY_FILES: Final = ("vendor", "device", "class")  # the kernel's copies, which are valid for a dead card too
@@ -99,7 +99,7 @@ def _is_card(directory: Path, identity: Identity, path: tuple[Address, ...]) -> 
     is_endpoint = not identity.is_bridge or identity.class_code >> 8 == _OTHER_BRIDGE_SUBCLASS
     if not (identity.is_essential or (len(path) > 1 and is_endpoint)):
         return False
-    if (identity.vendor, identity.device) == _PLACEHOLDER_IDS or read_text(directory / "removable") == "removable":
+    if identity.device << 16 | identity.vendor == PLACEHOLDER_IDS or read_text(directory / "removable") == "removable":
         return False
     # The kernel deletes the link `physfn` before it removes a virtual function.
     parent = resolve_links(directory).parent

@@ -46,4 +46,5 @@ from ._restore import (
     make_saved_reporting,
     restore_reporting_ops,
 )
+from ._result import decide_result, describe_misfit
 from ._roll_forward import CheckedCard, clear_errors_and_verify, roll_forward

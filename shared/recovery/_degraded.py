@@ -11,7 +11,14 @@ import msgspec
 
 from holdfast.shared.pcie import Address, Function, LinkRate, Topology, is_answered
 from holdfast.shared.pcie import registers as reg
-from holdfast.shared.protocol.config_access import EmitEvent, decode_link_rate, link_status_op, run_operations, set_bit
+from holdfast.shared.protocol.config_access import (
+    EmitEvent,
+    decode_link_rate,
+    link_status_op,
+    read_op,
+    run_operations,
+    set_bit,
+)
 from holdfast.shared.protocol.events import RecoveryProgress
 from holdfast.shared.protocol.fabric import FunctionOutcome, FunctionResult, SavedLink
 from holdfast.shared.protocol.procedures import PortResult
@@ -30,10 +37,13 @@ async def read_current_links(links: Iterable[SavedLink], topology: Topology) -> 
     return {link.port: link for link in current if link is not None}
 
 
-async def find_degraded_links(links: tuple[SavedLink, ...], topology: Topology) -> dict[Address, SavedLink]:
+async def find_degraded_links(
+    links: tuple[SavedLink, ...], topology: Topology, *, is_fresh: bool = False
+) -> dict[Address, SavedLink]:
     """Return the links that are up, but slower or narrower than they were.
 
-    A lower speed does not count where the card chooses it to save power, as an idle GPU does.
+    A lower speed does not count where the card chooses it to save power, as an idle GPU does. `is_fresh`: the link has
+    just trained after a reset, so no driver has had the time to do that.
     """
     known = [(port, before) for before in links if (port := topology.find(before.port)) is not None]
     statuses = await run_operations(link_status_op(port) for port, _ in known)
@@ -42,7 +52,7 @@ async def find_degraded_links(links: tuple[SavedLink, ...], topology: Topology) 
         if not is_answered(status) or (link := decode_link_rate(port, status)) is None:
             continue
         has_gpu = any(function.identity.is_display for function in topology.children(port.address))
-        may_save_power = has_gpu or status & reg.LinkStatus.AUTONOMOUS_BANDWIDTH
+        may_save_power = (has_gpu and not is_fresh) or status & reg.LinkStatus.AUTONOMOUS_BANDWIDTH
         if link.width < before.width or (link.speed < before.speed and not may_save_power):
             degraded[before.port] = link
     return degraded
@@ -70,7 +80,8 @@ async def retrain_if_degraded(
 
     Call this before anything below the port is restored, because retraining may reset those functions.
     """
-    degraded = await find_degraded_links((before,), topology)
+    is_fresh = await _is_gpu_unconfigured(port, topology)
+    degraded = await find_degraded_links((before,), topology, is_fresh=is_fresh)
     if not degraded:
         return PortResult.UP
     await EmitEvent(
@@ -81,13 +92,20 @@ async def retrain_if_degraded(
     await clear_bandwidth_status(port)
     if state is not PortResult.UP:
         return state
-    degraded = await find_degraded_links((before,), topology)
+    degraded = await find_degraded_links((before,), topology, is_fresh=is_fresh)
     if degraded:
         await EmitEvent(
             port.address,
             RecoveryProgress(step=Step.LINK, state="degraded", why=_describe_degradation(before, degraded)),
         )
     return state
+
+
+async def _is_gpu_unconfigured(port: Function, topology: Topology) -> bool:
+    """Return whether a GPU below the port has been reset, and not been restored since. It may not be ready yet."""
+    gpus = (function for function in topology.children(port.address) if function.identity.is_display)
+    commands = await run_operations(read_op(gpu, reg.COMMAND) for gpu in gpus)
+    return any(not is_answered(command) or not command & reg.Command.MEMORY_SPACE for command in commands)
 
 
 def _describe_degradation(before: SavedLink, degraded: dict[Address, SavedLink]) -> str:

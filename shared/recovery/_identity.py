@@ -11,6 +11,7 @@ from typing import Final, TypeGuard
 
 import msgspec
 
+from holdfast.shared.config_space.guard import PLACEHOLDER_IDS
 from holdfast.shared.handover.config_loss import (
     ANY_ADDRESS,
     ValidAddresses,
@@ -106,6 +107,11 @@ def is_ready_response(value: RegisterValue) -> TypeGuard[int]:
     return is_answered(value) and value & _VENDOR_ID_MASK != reg.RRS_VENDOR_ID
 
 
+def is_placeholder_for(function: Function, ids: RegisterValue) -> bool:
+    """Return whether a switch has answered `vendor_id_read_op` in the place of a function that is not ready."""
+    return ids == PLACEHOLDER_IDS != function.identity.device << 16 | function.identity.vendor
+
+
 def identity_read_ops(function: Function) -> tuple[Operation, ...]:
     """Return the reads that identify a function. `decode_identity` takes their values in this order."""
     ids = (reg.VENDOR_ID, reg.DEVICE_ID) if function.physical_function is None else ()
@@ -130,7 +136,7 @@ def decode_identity(function: Function, values: tuple[RegisterValue, ...]) -> Id
         return None
     if function.physical_function is not None:
         responses = [function.identity.vendor, function.identity.device, *responses]
-    elif responses[0] == reg.RRS_VENDOR_ID:
+    elif responses[0] == reg.RRS_VENDOR_ID or is_placeholder_for(function, responses[1] << 16 | responses[0]):
         return None
     vendor, device, class_and_revision, *rest = responses
     subsystem = function.identity.subsystem if function.kind.is_bridge else rest.pop(0)

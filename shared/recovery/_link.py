@@ -11,7 +11,16 @@ from typing import Final
 import msgspec
 
 from holdfast.shared.base.backoff import Backoff
-from holdfast.shared.pcie import Address, Function, IdentityField, PortView, is_answered, is_same_device, timing
+from holdfast.shared.pcie import (
+    NO_ANSWER,
+    Address,
+    Function,
+    IdentityField,
+    PortView,
+    is_answered,
+    is_same_device,
+    timing,
+)
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.config_access import (
     EmitEvent,
@@ -32,7 +41,7 @@ from holdfast.shared.protocol.events import ContainmentReleased, RecoveryProgres
 from holdfast.shared.protocol.procedures import PortResult
 from holdfast.shared.protocol.records import Step
 
-from ._identity import is_ready_response, vendor_id_read_op
+from ._identity import is_placeholder_for, is_ready_response, vendor_id_read_op
 from ._restore import RestoreTarget
 
 _DEVICE_ID_SHIFT: Final = 16
@@ -262,7 +271,10 @@ async def await_functions_ready(
         state = PortResult.UP if port is None else classify_link_state(port, decode_port_view(port, link))
         if state is not PortResult.UP:
             return ReadinessWaitResult(state)
-        value_by_target = dict(zip(waiting, values, strict=True))
+        value_by_target = {
+            target: NO_ANSWER if is_placeholder_for(target.function, value) else value
+            for target, value in zip(waiting, values, strict=True)
+        }
         waiting = tuple(target for target, value in value_by_target.items() if not is_ready_response(value))
         replaced |= {
             target

@@ -201,7 +201,7 @@ def unfinished_journals() -> None:
     async def nothing(*_: Any) -> None:
         pass
 
-    patch(load("services.coordinator.host"), "resume_under_new_lease", nothing)
+    patch(load("services.coordinator.host"), "resume_or_close_journal", nothing)
 
 
 # --- The client of a hold ---

@@ -77,9 +77,9 @@ def _trace_reads(kernel: StandInKernel, trace: int) -> None:
 def _wrap_config_space(kernel: StandInKernel, trace: int) -> None:
     write_config = config_space.write_config
 
-    def write(file: Path, offset: int, data: bytes) -> None:
+    def write(file: Path, offset: int, data: bytes, opened: Path | None = None) -> bool:
         kernel.wait_until_accessible(file)
-        write_config(file, offset, kernel.config_written(file, offset, data))
+        return write_config(file, offset, kernel.config_written(file, offset, data), opened)
 
     if UNTRACED not in os.environ:
         _trace_reads(kernel, trace)

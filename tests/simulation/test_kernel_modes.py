@@ -10,13 +10,11 @@ import msgspec
 import pytest
 
 from holdfast.services.fabric.hardware.interface import WatchdogStatus
-from holdfast.services.fabric.leases import opening, procedures
+from holdfast.services.fabric.leases import procedures
 from holdfast.services.fabric.linux.protect.watch import SlotWatch
-from holdfast.services.fabric.procedure_runner import ProcedureRunner
 from holdfast.services.fabric.protection import SlotProtection
 from holdfast.services.fabric.rescan_retries import RescanRetries
 from holdfast.services.fabric.takeovers import SlotTakeovers
-from holdfast.services.kernel.endpoints import KernelEndpoints
 from holdfast.services.kernel.leases import KernelActivityLeases
 from holdfast.services.laboratory.simulation.generator import plan as plan_types
 from holdfast.services.laboratory.simulation.generator.campaign import run_seeds
@@ -270,46 +268,11 @@ def test_p4_card_that_returns_during_its_removal_needs_one_of_two_guards(monkeyp
     assert ("P4" in broken) is not (cuts_power or follows_up)
 
 
-@pytest.mark.parametrize(("unbinds_again", "skips"), [(True, False), (False, True), (False, False)])
-def test_p3_reset_that_is_resumed_under_a_new_driver_unbinds_it_or_is_skipped(monkeypatch, unbinds_again, skips):
-    if not unbinds_again:
-        monkeypatch.setattr(KernelEndpoints, "_is_undone", lambda *_: False)
-    if not skips:
-        monkeypatch.setattr(ProcedureRunner, "_skip_outdated_reset", lambda *_: None)
-    broken = broken_guarantees(read_saved_run("reset-resumed-under-a-new-driver"))
-    assert ("P3" in broken) is not (unbinds_again or skips)
-
-
 def test_second_stage_resets_a_switch_whose_cards_have_kept_their_drivers():
     events = run_plan(read_saved_run("second-stage-of-a-switch-with-bound-drivers")).events
     steps = [event.data for event in events if event.cause == "second_stage" and event.data.get("step") == "reset"]
     assert steps
     assert not any("skipped" in step for step in steps)
-
-
-@pytest.mark.parametrize("reads_again", [True, False])
-def test_p4_second_stage_that_waits_while_its_switch_is_replaced_is_refused(monkeypatch, reads_again):
-    check = opening.find_needless_second_stage_refusal
-    refusals = []
-
-    async def record_refusal(*arguments):
-        refusals.append(await check(*arguments) if reads_again else None)
-        return refusals[-1]
-
-    monkeypatch.setattr(opening, "find_needless_second_stage_refusal", record_refusal)
-    # The seed and the Python version decide which messages are lost. This seed has the race on every supported version.
-    plan = msgspec.structs.replace(read_saved_run("second-stage-of-a-switch-with-bound-drivers"), seed=0)
-    broken = broken_guarantees(plan)
-    assert ("P4" in broken) is not reads_again
-    assert any(refusals) is reads_again
-
-
-def test_reset_that_is_skipped_under_a_new_driver_fails(monkeypatch):
-    monkeypatch.setattr(KernelEndpoints, "_is_undone", lambda *_: False)
-    events = run_plan(read_saved_run("reset-resumed-under-a-new-driver")).events
-    (lease,) = {event.lease for event in events if "a driver has been bound" in event.data.get("skipped", "")}
-    (closed,) = (event for event in events if event.lease == lease and event.what == "recovery.closed")
-    assert "failed" in closed.data["verdicts"].values()
 
 
 def test_p4_reseated_card_gets_a_new_generation_even_if_its_record_cannot_be_read_again(monkeypatch):

@@ -39,7 +39,7 @@ async def test_successor_shows_the_mask_of_the_reset_that_it_shows(seat, monkeyp
         rig.host.launch_service("coordinator")
         await asyncio.sleep(20)
         log = await run(rig, "logs")
-        assert "continues under lease" in log
+        assert "to continue lease" in log
         assert log.index("hotplug interrupts masked") < log.index("DPC trigger cleared") or seat == "switch"
         assert not await list_violations(rig)
         if seat == "in_band":

@@ -17,7 +17,7 @@ from holdfast.shared.client import (
     find_card,
 )
 from holdfast.shared.health.remedies import current_remedy_target
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Verdict
 from holdfast.shared.protocol.requests import ResetStep
 from holdfast.shared.terminal.output import print_json, print_line, print_status
 

@@ -17,10 +17,18 @@ from typing import Final
 import msgspec
 
 from holdfast.shared.decisions.tables import DecisionRow, DecisionTable, when
-from holdfast.shared.health.device_state import DeviceState, explain_failure
+from holdfast.shared.health.device_state import DeviceState, describe_failures, explain_failure
 from holdfast.shared.pcie import Address, Topology
-from holdfast.shared.protocol.fabric import FunctionOutcome, FunctionResult, Lease, Scope
-from holdfast.shared.protocol.records import RecoveryRecord, Verdict
+from holdfast.shared.protocol.fabric import (
+    DriverVerdict,
+    FunctionOutcome,
+    FunctionResult,
+    HolderReport,
+    Lease,
+    Scope,
+    Verdict,
+)
+from holdfast.shared.protocol.records import RecoveryRecord
 from holdfast.shared.protocol.requests import ChannelState, DriverStep, Vote
 
 _VOTES_LOWEST_TO_HIGHEST: Final = (Vote.NONE, Vote.RECOVERED, Vote.CAN_RECOVER, Vote.NEED_RESET)
@@ -97,25 +105,19 @@ class DriverBindingOutcome(StrEnum):
 
 
 class VerdictConditions(msgspec.Struct, frozen=True):
-    """The inputs of the verdict table for one function."""
+    """The inputs of the verdict table for one function whose hardware has recovered."""
 
-    hardware_result: FunctionResult  # the state of the hardware
     got_perm_failure: bool  # its driver was notified of a permanent failure, so the device came back too late
     binding: DriverBindingOutcome
     driver_gave_up: bool
     works: bool = True  # neither the kernel's reset nor its state at the end shows otherwise
 
 
-_RECOVERED_IN_TIME: Final = when(hardware_result=FunctionResult.RECOVERED, got_perm_failure=False, works=True)
+_RECOVERED_IN_TIME: Final = when(got_perm_failure=False, works=True)
 
 VERDICT_TABLE: Final = DecisionTable(
     VerdictConditions,
-    DecisionRow("V1", when(hardware_result=FunctionResult.REPLACED), Verdict.REPLACED),
-    DecisionRow("V2", when(hardware_result=FunctionResult.REMOVED), Verdict.REMOVED),
-    DecisionRow("V3", when(hardware_result=FunctionResult.FAILED), Verdict.FAILED),
-    DecisionRow("V4", when(hardware_result=FunctionResult.QUARANTINED), Verdict.QUARANTINED),
-    DecisionRow("V5", when(hardware_result=FunctionResult.RECOVERED, got_perm_failure=True),
-        Verdict.FAILED, "its driver was notified of a permanent failure"),
+    DecisionRow("V5", when(got_perm_failure=True), Verdict.FAILED, "its driver was notified of a permanent failure"),
     DecisionRow("V6", _RECOVERED_IN_TIME | when(binding=DriverBindingOutcome.REBOUND),
         Verdict.REBOUND, "its driver was rebound, so earlier votes do not apply"),
     DecisionRow("V7", _RECOVERED_IN_TIME | when(binding=DriverBindingOutcome.UNBOUND),
@@ -123,30 +125,32 @@ VERDICT_TABLE: Final = DecisionTable(
     DecisionRow("V8", _RECOVERED_IN_TIME | when(binding=DriverBindingOutcome.KEPT, driver_gave_up=True),
         Verdict.FAILED, "its driver reported that it cannot recover"),
     DecisionRow("V9", _RECOVERED_IN_TIME | when(binding=DriverBindingOutcome.KEPT, driver_gave_up=False), Verdict.KEPT),
-    DecisionRow("V10", when(hardware_result=FunctionResult.RECOVERED, got_perm_failure=False, works=False),
+    DecisionRow("V10", when(got_perm_failure=False, works=False),
         Verdict.FAILED, "it does not work, whatever its driver has voted"),
 )  # fmt: skip
 
 
-def decide_verdicts(outcomes: Iterable[FunctionOutcome], record: RecoveryRecord) -> dict[str, Verdict]:
-    """Return every function's verdict, from the hardware outcome first and then its driver's votes."""
-    verdicts = {}
-    for outcome in outcomes:
-        verdict = VERDICT_TABLE.evaluate(_verdict_conditions(outcome, record)).result
-        if verdict is Verdict.KEPT and outcome.was_added_again:
-            verdict = Verdict.REBOUND
-        elif verdict is Verdict.REBOUND and outcome.function in record.details.replaced:
+def make_report(record: RecoveryRecord) -> HolderReport:
+    """Return the journal's part of the result: the state of each driver, and whether the reset was made."""
+    details = record.details
+    drivers = {}
+    for function in sorted(set(details.not_working).union(*record.votes_by_step.values())):
+        verdict = VERDICT_TABLE.evaluate(_verdict_conditions(function, record)).result
+        if verdict is Verdict.REBOUND and function in details.replaced:
             verdict = Verdict.REPLACED
-        verdicts[str(outcome.function)] = verdict
-    return verdicts
+        why = describe_failures({function: details.not_working[function]}) if function in details.not_working else ""
+        if verdict is not Verdict.KEPT:
+            drivers[function] = DriverVerdict(verdict, why)
+    return HolderReport(drivers=drivers, was_reset=details.was_reset, why_not_reset=details.why_not_reset)
 
 
 def list_surviving_functions(outcomes: Iterable[FunctionOutcome], record: RecoveryRecord) -> tuple[Address, ...]:
     """Return the functions that are kept or rebound, unless the kernel's state shows that they do not work."""
+    recovered = (outcome.function for outcome in outcomes if outcome.result is FunctionResult.RECOVERED)
     return tuple(
-        outcome.function
-        for outcome in outcomes
-        if VERDICT_TABLE.evaluate(_verdict_conditions(outcome, record)).result in {Verdict.KEPT, Verdict.REBOUND}
+        function
+        for function in recovered
+        if VERDICT_TABLE.evaluate(_verdict_conditions(function, record)).result is not Verdict.FAILED
     )
 
 
@@ -169,11 +173,14 @@ def rebound_functions(record: RecoveryRecord) -> tuple[Address, ...]:
     )
 
 
-def _verdict_conditions(outcome: FunctionOutcome, record: RecoveryRecord) -> VerdictConditions:
-    function = outcome.function
+def _verdict_conditions(function: Address, record: RecoveryRecord) -> VerdictConditions:
+    if function in record.details.stale_functions:  # the kernel has given the new device its driver
+        works = function not in record.details.not_working
+        return VerdictConditions(
+            got_perm_failure=False, binding=DriverBindingOutcome.KEPT, driver_gave_up=False, works=works
+        )
     has_reset_failed = record.get_votes(DriverStep.RESET).get(function) is Vote.DISCONNECT  # even if it was rebound
     return VerdictConditions(
-        hardware_result=outcome.result,
         got_perm_failure=function in record.get_votes(ChannelState.PERM_FAILURE),
         binding=_driver_binding(function, record),
         driver_gave_up=has_driver_given_up(function, record),

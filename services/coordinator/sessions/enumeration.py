@@ -38,7 +38,10 @@ class EnumerationSession(LeaseSession):
             await self.roll_forward()
         if record.step not in {Step.RESUME, Step.CLOSE} and is_wanted:
             await self.begin_step(DriverStep.ENUMERATE)
-            if await self._wait_for_link() and await self._unbind_card() and not self._is_left_to_hotplug:
+            is_ready = await self._wait_for_link() and await self._unbind_card()
+            if record.details.method is None:  # the enumeration is all that was requested
+                self.record_reset("" if is_ready else "its driver could not be unbound")
+            if is_ready and not self._is_left_to_hotplug:
                 await self.call_drivers(DriverStep.ENUMERATE, (self.port,))
         await self.begin_step(Step.RESUME)
         # A function that has not returned is bound too: that fails, and deletes the record of its driver.

@@ -14,7 +14,7 @@ import msgspec
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import subjects
 from holdfast.shared.protocol.events import RecoveryClosed
-from holdfast.shared.protocol.fabric import Lease, PendingCallbacks
+from holdfast.shared.protocol.fabric import Lease, LeaseResult, PendingCallbacks
 from holdfast.shared.protocol.records import RecoveryRecord, RecoveryState, SessionDetails, Step
 from holdfast.shared.protocol.requests import Vote
 from holdfast.shared.runtime import BusUnreachable, NoReply
@@ -90,18 +90,19 @@ class Journal:
                 self._saved = record
                 event = None
 
-    async def close(self, closed_event: RecoveryClosed | None = None) -> None:
-        """Mark the journal as closed and publish `closed_event`, which is None if it was already published."""
-        verdicts = {} if closed_event is None else dict(closed_event.verdicts)
-        self.update_record(step=Step.CLOSED, state=RecoveryState.CLOSED, verdicts=verdicts)
-        await self.save(closed_event)
+    async def close(self, result: LeaseResult | None = None) -> None:
+        """Mark the journal as closed, and store and publish the result. The fabric publishes an abandoned lease's."""
+        self.update_record(step=Step.CLOSED, state=RecoveryState.CLOSED, verdicts=result.verdicts if result else {})
+        if result is not None:
+            self.update_record_details(duration_s=result.duration_s or 0.0, why=result.why)
+        await self.save(None if result is None or result.is_abandoned else RecoveryClosed.from_result(result))
 
 
 def new_journal_record(lease: Lease, /, **fields: Any) -> RecoveryRecord:
     """Return the initial journal record of a lease, with `fields` already set.
 
     If drivers still expect the end of an earlier reset or recovery, its progress is unknown, so the record asks for
-    another reset.
+    another reset. So it does if the lease has preempted a user's reset.
     """
     pending = lease.pending_callbacks or PendingCallbacks()
     record = RecoveryRecord(
@@ -112,6 +113,6 @@ def new_journal_record(lease: Lease, /, **fields: Any) -> RecoveryRecord:
         scope=lease.scope,
         state=RecoveryState.OPEN,
         step=Step.OPENED,
-        details=SessionDetails(escalated=bool(pending.reset_prepare or pending.error_detected)),
+        details=SessionDetails(escalated=bool(pending.reset_prepare or pending.error_detected or lease.reset_targets)),
     )
     return msgspec.structs.replace(record, **fields)

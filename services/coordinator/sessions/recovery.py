@@ -157,10 +157,13 @@ class RecoverySession(LeaseSession):
         await self.call_drivers(DriverStep.UNBIND, self._functions_to_unbind())
         if self._was_reset_by_dpc:
             self.publish_event(RecoveryProgress(step=Step.RESET, skipped="DPC has already reset the link"))
+            self.record_reset()
         elif self._is_integrated_endpoint and not self._is_resettable:
             self.publish_event(RecoveryProgress(step=Step.RESET, skipped=_NO_FLR_EXPLANATION))
         else:
-            await self.request_reset((self.port,), ResetMethod.FLR if self._is_integrated_endpoint else ResetMethod.BUS)
+            method = ResetMethod.FLR if self._is_integrated_endpoint else ResetMethod.BUS
+            if not (await self.request_reset((self.port,), method)).is_outdated:
+                self.record_reset()  # or the link is down for another reason, which the roll forward shows
 
     @property
     def _was_reset_by_dpc(self) -> bool:
@@ -202,6 +205,7 @@ class RecoverySession(LeaseSession):
         )
         self.publish_event(RecoveryProgress(step=Step.RESET, waiting=record.retrying, why=explanation))
         await self.request_reset(record.retrying, ResetMethod.BUS, after_s=retry_delay_s(attempt))
+        self.record_reset()  # the first attempt has reached every function
 
     async def _bring_up_subtree(self) -> None:
         """Roll forward, count the ports that did not come up, and decide whether to retry or quarantine them."""
@@ -291,11 +295,11 @@ class RecoverySession(LeaseSession):
     def _recovered_functions(self) -> tuple[Address, ...]:
         """Return the functions that respond and have kept their identity.
 
-        A function that needed a reset but cannot be reset has failed. So has one whose driver already got perm_failure,
+        A function that needed a reset but did not get one has failed. So has one whose driver already got perm_failure,
         which is final even if the function responds by now.
         """
         assert self._verified is not None  # RELEASE, ERRORS or QUARANTINE ran before, also in a successor
-        if self._needs_reset and not self._is_resettable:
+        if self._needs_reset and (not self._is_resettable or self.journal.record.details.why_not_reset):
             return ()
         got_perm_failure = self.votes_in_step(ChannelState.PERM_FAILURE)
         recovered = (

@@ -1,14 +1,24 @@
 """The session of a reset that a user requests."""
 
-from collections.abc import Collection, Sequence
+import asyncio
+from collections.abc import Collection
+from typing import Final
 
 from holdfast.services.coordinator.decisions.plan import ChosenReset, choose_reset
-from holdfast.shared.pcie import Address, timing
-from holdfast.shared.protocol.events import RecoveryProgress
-from holdfast.shared.protocol.fabric import FunctionOutcome, FunctionResult, Intent, driver_handles_reset
+from holdfast.shared.pcie import Address, StaleDevice, timing
+from holdfast.shared.protocol.events import EventData, RecoveryProgress
+from holdfast.shared.protocol.fabric import (
+    FunctionOutcome,
+    FunctionResult,
+    HolderReport,
+    Intent,
+    LeaseResult,
+    driver_handles_reset,
+)
 from holdfast.shared.protocol.procedures import RollForwardResult
 from holdfast.shared.protocol.records import RecoveryRecord, SessionDetails, Step
 from holdfast.shared.protocol.requests import DriverStep, ResetKind, ResetMethod, ResetStep, Vote, list_reset_methods
+from holdfast.shared.recovery import decide_result
 from holdfast.shared.runtime import BusError
 from holdfast.shared.runtime.ports import FencedError, LeaseHandle, RefusedError
 
@@ -17,15 +27,26 @@ from .hold import HoldSession
 from .layouts import follow_new_layouts
 from .session import HostAccess, LeaseSession
 
+_STILL_BOUND_EXPLANATION: Final = (
+    "its driver could not be unbound; check `holdfast doctor`, and stop processes that use it"
+)
+
 
 def describe_reset_intent(details: SessionDetails) -> Intent:
     """Return a reset as the fabric's gate sees it."""
     return Intent(
         unbinds_drivers=True,
         kernel_reset=details.function if details.method is ResetMethod.KERNEL else None,
+        reset_target=details.function,
         cuts_power=details.reset_step is ResetStep.SLOT_POWER,
         enclosing_hold=details.enclosing_lease,
     )
+
+
+def make_interrupted_result(record: RecoveryRecord, why: str) -> LeaseResult:
+    """Return the result of a reset inside a hold that has not finished."""
+    target = record.details.function
+    return decide_result((), HolderReport(why_not_reset=why), [target] if target else (), None)
 
 
 class ResetSession(LeaseSession):
@@ -44,27 +65,32 @@ class ResetSession(LeaseSession):
         """The id of the hold whose lease this reset uses, or None if it has its own lease."""
         return self.journal.record.details.enclosing_lease
 
-    async def run_inside_hold(self, hold: HoldSession) -> None:
-        """Run the reset under a hold's lease, after any earlier reset in that hold.
+    async def run_inside_hold(self, hold: HoldSession, event: EventData | None) -> None:
+        """Run the reset under a hold's lease, after any earlier reset in that hold. `event` announces it.
 
         A refusal by the fabric ends the reset at once: the hold's user waits for the reset, and the hold waits for its
         user. If the lease has passed to another holder, that holder resumes this reset too.
         """
+        loop = asyncio.get_running_loop()
         try:
             async with hold.inner_reset_lock:
+                started = loop.time()
+                await self.journal.save()  # without a lease of its own, only this shows that it needs a result
+                if event is not None:
+                    self.publish_event(event)
                 try:
                     await self.refresh_topology()
                     await self.run_steps()
                     await self.check_devices()
                 except RefusedError as refused:
                     self.publish_event(RecoveryProgress(step=self.journal.record.step, why=str(refused)))
-                    failed = self._affected_functions(self._reset_from_journal())
-                    self._roll_forward_outcomes = tuple(
-                        FunctionOutcome(function=function, result=FunctionResult.FAILED) for function in failed
-                    )
-                else:
-                    await self.set_pending_callbacks(reset_prepare=())  # or the hold would repeat reset_done
-            await self.record_verdicts(self._roll_forward_outcomes)
+                    await self.record_result(make_interrupted_result(self.journal.record, str(refused)), ())
+                    return
+                await self.set_pending_callbacks(reset_prepare=())  # or the hold would repeat reset_done
+                outcomes = self._roll_forward_outcomes
+                target = self.journal.record.details.function
+                result = decide_result(outcomes, self.make_report(), [target] if target else (), loop.time() - started)
+                await self.record_result(result, outcomes)
         except (FencedError, BusError) as error:
             self.context.log.warning("reset aborted", lease=self.id, error=str(error) or repr(error))
 
@@ -94,6 +120,9 @@ class ResetSession(LeaseSession):
         ]
         await self.begin_step(DriverStep.RESET_DONE)
         if self.enclosing_hold_id is None:
+            await self.set_pending_callbacks(
+                error_detected={*self.handle.pending_callbacks.error_detected, *verified.restored}
+            )
             await self.finish_all_callbacks(recovered)
             await self.call_drivers(DriverStep.PROBE, (item for item in record.details.probe if item in recovered))
         else:
@@ -102,13 +131,6 @@ class ResetSession(LeaseSession):
         await self.notify_perm_failure(
             function for function in self.non_bridge_functions if function in notified and function not in recovered
         )
-
-    async def record_verdicts(self, outcomes: Sequence[FunctionOutcome]) -> None:
-        """Record the verdicts. A target that the fabric has not found was not verified, so it has failed."""
-        target = self.journal.record.details.function
-        if target is not None and all(outcome.function != target for outcome in outcomes):
-            outcomes = (*outcomes, FunctionOutcome(function=target, result=FunctionResult.FAILED))
-        await super().record_verdicts(outcomes)
 
     async def _prepare_and_reset(self, chosen: ChosenReset, affected: tuple[Address, ...]) -> None:
         """Prepare the drivers of the affected functions, and reset unless one of them could not be unbound."""
@@ -124,13 +146,14 @@ class ResetSession(LeaseSession):
             await self._reset_by_kernel(chosen.affected[0].address)
             return
         if bound := self._functions_still_bound(affected):
-            explanation = "its driver could not be unbound; check `holdfast doctor`, and stop processes that use it"
+            explanation = self._explain_failed_call(bound[0], _STILL_BOUND_EXPLANATION)
             self.publish_event(RecoveryProgress(step=Step.RESET, skipped=explanation), bound[0])
+            self.record_reset(explanation)
             return
-        applied = await self.request_reset((chosen.reset_address,), chosen.method)
-        if applied.is_outdated:
-            for function in affected:  # it fails, like a reset whose driver could not be unbound
-                self.journal.record_vote(DriverStep.RESET_PREPARE, function, Vote.DISCONNECT)
+        await self.request_reset((chosen.reset_address,), chosen.method)
+
+    def _explain_failed_call(self, function: Address, default: str) -> str:
+        return str(StaleDevice(function)) if function in self.journal.record.details.stale_functions else default
 
     async def _return_drivers_to_hold(self, kept_unbound: Collection[Address]) -> None:
         """After an enumeration, which probes all drivers, leave each of them as the hold had it."""
@@ -167,7 +190,10 @@ class ResetSession(LeaseSession):
             others.discard(function)
         await self.set_pending_callbacks(reset_prepare={*others, function})
         await self.call_drivers(DriverStep.RESET, (function,))
-        if self.votes_in_step(DriverStep.RESET).get(function) is not Vote.DISCONNECT:
+        if self.votes_in_step(DriverStep.RESET).get(function) is Vote.DISCONNECT:
+            self.record_reset(self._explain_failed_call(function, "the kernel has not completed it"))
+        else:
+            self.record_reset()
             await self.set_pending_callbacks(reset_prepare=others)
         if was_unbound:
             await self.journal.save()  # so that a successor only binds the driver

@@ -6,42 +6,39 @@ journal lists the driver callbacks that were already made, so they are not repea
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
 from typing import Final
 
 import msgspec
 
-from holdfast.services.coordinator.decisions.plan import PLAN_BY_CAUSE
-from holdfast.services.coordinator.decisions.votes import decide_verdicts, list_surviving_functions
-from holdfast.shared.health.device_state import Condition
+from holdfast.services.coordinator.decisions.plan import ERROR_CAUSES, PLAN_BY_CAUSE
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Reason
-from holdfast.shared.protocol.events import EventData, RecoveryBroken, RecoveryClosed, RecoveryProgress
+from holdfast.shared.protocol.events import EventData, RecoveryBroken, RecoveryProgress
 from holdfast.shared.protocol.fabric import (
-    FunctionOutcome,
-    FunctionResult,
+    DriverVerdict,
+    HolderReport,
     Lease,
+    LeaseResult,
     Opened,
     Priority,
     RetiredLease,
     Scope,
+    Verdict,
 )
 from holdfast.shared.protocol.records import BROKEN_BY_HOLDFAST, RecoveryRecord, RecoveryState, Step
 from holdfast.shared.protocol.requests import Accepted, Cause, DriverStep, ResetStep
 from holdfast.shared.runtime.ports import LeaseHandle, RefusedError
 
-from .devices import read_device_state, record_device_states
 from .enumeration import EnumerationSession
 from .hold import HELD_STEP, HoldSession
 from .journal import Journal, new_journal_record
 from .recovery import RecoverySession
 from .registry import SessionTable
-from .reset import ResetSession, describe_reset_intent
+from .reset import ResetSession, make_interrupted_result
 from .second_stage import SecondStageSession
 from .session import HostAccess, LeaseSession
 
 _RESUMABLE_STEPS: Final = frozenset(str(step) for step in Step if step is not Step.CLOSED)  # as spelled in a journal
-_ID_PREFIX_BY_PRIORITY: Final = {Priority.RECOVERY: "r", Priority.USER: "u"}
 _OPENING_AND_CLOSING_CALLBACKS: Final = (
     (DriverStep.ERROR_DETECTED, DriverStep.RESUME),
     (DriverStep.RESET_PREPARE, DriverStep.RESET_DONE),
@@ -103,7 +100,12 @@ async def take_over_lease(sessions: SessionTable, lease: Lease) -> None:
     record = await read_lease_record(sessions, lease)
     records = (record,) if inner_reset is None else (msgspec.structs.replace(record, step=HELD_STEP), inner_reset)
     await sessions.refresh_topology()  # some functions may have been removed since the lease was opened
-    handle = await sessions.fabric.take_over(lease.id)
+    try:
+        handle = await sessions.fabric.take_over(lease.id)
+    except RefusedError as error:
+        if error.refused.reason in {Reason.UNKNOWN_LEASE, Reason.FENCED}:  # it has just ended
+            await resume_or_close_journal(sessions, records[-1])  # before the next operation overwrites the journal
+        raise
     for unfinished in records:
         event = RecoveryProgress(taken_over=True, step=unfinished.step)
         sessions.start_session_task(create_session(sessions, handle, unfinished), event)
@@ -128,37 +130,29 @@ async def read_lease_record(sessions: SessionTable, lease: Lease) -> RecoveryRec
     return record if record is not None and record.lease == lease.id else new_journal_record(lease)
 
 
-async def resume_under_new_lease(sessions: SessionTable, record: RecoveryRecord, retired: RetiredLease | None) -> None:
-    """Resume a session whose lease the fabric has closed, or close its journal if no work remains."""
+async def resume_or_close_journal(sessions: SessionTable, record: RecoveryRecord) -> None:
+    """Handle an open journal whose lease has ended. Only a recovery is resumed, under a new lease.
+
+    The user of a reset or a hold has had its result, and may have passed the card on. Its drivers get their pending
+    callbacks from `finish_pending_callbacks`.
+    """
     if sessions.find_session(record.lease) is not None or await sessions.read_journal(record.port) != record:
         return  # it was closed or resumed since the scan read it
-    successor = retired.preempted_by if retired else None
-    if _needs_new_lease(record, retired):
-        lease_id = sessions.new_lease_id(_ID_PREFIX_BY_PRIORITY[record.priority], record.port)
+    ended = (await sessions.fabric.list_leases(record.port)).retired
+    retired = next((candidate for candidate in ended if candidate.lease.id == record.lease), None)
+    if record.priority is Priority.RECOVERY and _has_unfinished_work(record, retired):
+        lease_id = sessions.new_lease_id("r", record.port)
         command = sessions.make_open_command(lease_id, record.port, record.priority, record.cause, record.scope)
-        if record.cause == Cause.USER_RESET:
-            intent = msgspec.structs.replace(describe_reset_intent(record.details), is_continuation=True)
-            command = msgspec.structs.replace(command, overrides=record.details.overrides, intent=intent)
-        command = msgspec.structs.replace(command, incarnations=record.details.incarnations)
-        reply = await sessions.fabric.open_lease(command)
+        reply = await sessions.fabric.open_lease(
+            msgspec.structs.replace(command, incarnations=record.details.incarnations)
+        )
         if isinstance(reply, Opened):
-            closed_event = RecoveryClosed(verdicts={}, preempted_by=lease_id)
-            sessions.context.events.publish(closed_event, record.port, lease=record.lease, cause=record.cause)
-            resumed_record = msgspec.structs.replace(record, lease=lease_id)
-            if sessions.topology.has_kernel:
-                resumed_record = _without_stale_preparation(resumed_record, retired)
-            await start_session(sessions, reply, resumed_record, RecoveryProgress(taken_over=True, step=record.step))
+            resumed = RecoveryProgress(taken_over=True, step=record.step, continues=record.lease)
+            await start_session(sessions, reply, msgspec.structs.replace(record, lease=lease_id), resumed)
             return
-        if reply.reason not in {
-            Reason.UNKNOWN_PORT,
-            Reason.STALE_DEVICE,
-        }:  # otherwise the card was removed, along with its drivers
+        if reply.reason not in {Reason.UNKNOWN_PORT, Reason.STALE_DEVICE}:  # otherwise its drivers are gone
             return  # another lease covers the port: the next scan retries, or finds a new journal
-    journal = Journal(sessions.context, record)
-    if retired is not None and _has_unfinished_work(record, retired):
-        await _check_devices_after_expiry(sessions, journal, retired)
-    function_verdicts = decide_verdicts(retired.outcomes if retired else (), journal.record)
-    await journal.close(RecoveryClosed(verdicts=function_verdicts, preempted_by=successor))
+    await Journal(sessions.context, record).close(_find_result(record, retired))
 
 
 def _has_unfinished_work(record: RecoveryRecord, retired: RetiredLease | None) -> bool:
@@ -170,63 +164,41 @@ def _has_unfinished_work(record: RecoveryRecord, retired: RetiredLease | None) -
     return record.step != Step.CLOSE
 
 
-def _needs_new_lease(record: RecoveryRecord, retired: RetiredLease | None) -> bool:
-    """Return whether a session is resumed. A hold ends when its lease does, and so does any reset inside the hold."""
-    is_recovery_or_reset = record.priority in _ID_PREFIX_BY_PRIORITY
-    is_inside_hold = record.details.enclosing_lease is not None
-    return is_recovery_or_reset and not is_inside_hold and _has_unfinished_work(record, retired)
-
-
-async def _check_devices_after_expiry(sessions: SessionTable, journal: Journal, retired: RetiredLease) -> None:
-    """Record the functions that do not work. The port's actor cannot wait for those that are starting."""
-    functions = []
-    for address in list_surviving_functions(retired.outcomes, journal.record):
-        function = sessions.topology.find(address)
-        if function is not None and not function.kind.is_bridge:
-            functions.append(address)
-    states = await asyncio.gather(*(read_device_state(sessions.context, address) for address in functions))
-    settled = {
-        address: state
-        for address, state in zip(functions, states, strict=True)
-        if state.condition is not Condition.STARTING
-    }
-    record_device_states(journal, sessions.context, settled)
-
-
-def _without_stale_preparation(record: RecoveryRecord, retired: RetiredLease | None) -> RecoveryRecord:
-    """Return a journal whose reset prepares the drivers again: Linux may have bound them while no lease was open.
-
-    A card that has been replaced or removed meanwhile is not the one that the user wanted to reset. A second stage
-    searches for its functions again, because hotplug may have enumerated them.
-    """
-    if record.cause == Cause.SECOND_STAGE:
-        return msgspec.structs.replace(record, details=msgspec.structs.replace(record.details, failed_functions=()))
-    if record.details.method is None or record.step not in {DriverStep.RESET_PREPARE, Step.RESET}:
-        return record
-    results = {outcome.result for outcome in (retired.outcomes if retired else ())}
-    is_same_card = results.isdisjoint({FunctionResult.REPLACED, FunctionResult.REMOVED})
-    return msgspec.structs.replace(
-        record,
-        votes_by_step={step: votes for step, votes in record.votes_by_step.items() if step != DriverStep.RESET_PREPARE},
-        details=record.details if is_same_card else msgspec.structs.replace(record.details, method=None),
-    )
+def _find_result(record: RecoveryRecord, retired: RetiredLease | None) -> LeaseResult | None:
+    """Return the result of a journal whose lease has ended; None if the fabric has published and not kept it."""
+    if record.details.enclosing_lease is not None:
+        return make_interrupted_result(record, "its hold has ended")
+    if retired is not None and (retired.result or retired.preempted_by):
+        return retired.result
+    return LeaseResult(verdicts={}, why="its result is no longer known") if record.step == Step.CLOSE else None
 
 
 async def finish_pending_callbacks(sessions: SessionTable, port: Address) -> None:
     """Make the callbacks that drivers below a port still expect, when no lease or journal covers them.
 
-    This runs as a `ResetSession` without a method, which only rolls forward and calls `finish_all_callbacks`.
+    After an error, that is a whole recovery. Otherwise it is a `ResetSession` without a method, which only rolls
+    forward and calls `finish_all_callbacks`.
     """
-    function = sessions.topology.find(port)
+    topology = sessions.topology
+    lease_list = await sessions.fabric.list_leases()
+    if all(topology.lease_address(function) != port for function in lease_list.pending_callbacks.functions):
+        return  # an earlier task has made them
+    path = set(map(str, topology.path_to_root(port)))
+    last = next((retired for retired in lease_list.retired if retired.result and retired.lease.port in path), None)
+    function = topology.find(port)
     scope = Scope.LINK_RESET if function is not None and function.kind.is_bridge else Scope.NO_MASK
-    command = sessions.make_open_command(
-        sessions.new_lease_id("u", port), port, Priority.USER, Cause.ORPHAN_REPAIR, scope
-    )
+    if last is not None and last.result and last.result.is_abandoned and last.lease.cause in ERROR_CAUSES:
+        command = sessions.make_open_command(
+            sessions.new_lease_id("r", port), port, Priority.RECOVERY, last.lease.cause, scope
+        )
+    else:
+        command = sessions.make_open_command(
+            sessions.new_lease_id("u", port), port, Priority.USER, Cause.ORPHAN_REPAIR, scope
+        )
     reply = await sessions.fabric.open_lease(command)
     if isinstance(reply, Opened):  # otherwise another lease covers the port, and the next scan checks again
-        await start_session(
-            sessions, reply, new_journal_record(reply.lease), RecoveryProgress(taken_over=True, step=Step.OPENED)
-        )
+        resumed = RecoveryProgress(taken_over=True, step=Step.OPENED, continues=last.lease.id if last else None)
+        await start_session(sessions, reply, new_journal_record(reply.lease), resumed)
 
 
 # --- Sessions that cannot be resumed ---
@@ -260,15 +232,11 @@ class ForcedCloseSession(LeaseSession):
         with contextlib.suppress(Exception):
             await super().check_devices()
 
-    async def record_verdicts(self, outcomes: Sequence[FunctionOutcome]) -> None:
-        """Record the verdicts. A function whose driver is still frozen or prepared for a reset has failed."""
+    def make_report(self) -> HolderReport:
+        """Return the report. A function whose driver is still frozen or prepared for a reset has failed."""
         frozen: set[Address] = set()
         for first_step, last_step in _OPENING_AND_CLOSING_CALLBACKS:
             frozen.update(self.notified_functions(first_step).difference(self.votes_in_step(last_step)))
-        final_outcomes = []
-        for outcome in outcomes:
-            if outcome.result is FunctionResult.RECOVERED and outcome.function in frozen:
-                final_outcomes.append(FunctionOutcome(function=outcome.function, result=FunctionResult.FAILED))
-            else:
-                final_outcomes.append(outcome)
-        await super().record_verdicts(final_outcomes)
+        report = super().make_report()
+        failed = dict.fromkeys(sorted(frozen), DriverVerdict(Verdict.FAILED))
+        return msgspec.structs.replace(report, drivers=report.drivers | failed)

@@ -101,6 +101,7 @@ async def build_lease(state: FabricState, candidate: Candidate) -> Lease:
     )
     if not rules.saves_registers:
         functions = tuple(msgspec.structs.replace(saved, registers=()) for saved in functions)
+    inherited_targets = (target for lease in predecessors for target in lease.reset_targets)
     lease = Lease(
         id=request.id,
         token=0,  # assigned when the lease is persisted
@@ -124,6 +125,7 @@ async def build_lease(state: FabricState, candidate: Candidate) -> Lease:
         used_overrides=candidate.used_overrides,
         overrides=request.overrides,
         requested_by=request.intent.requested_by,
+        reset_targets=tuple(dict.fromkeys(filter(None, (request.intent.reset_target, *inherited_targets)))),
         guarded_bindings=candidate.guarded_bindings,
     )
     if existing is not None:

@@ -3,8 +3,7 @@
 from collections.abc import Mapping
 
 from holdfast.shared.pcie import Address
-from holdfast.shared.protocol.fabric import FunctionResult, RetiredLease
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import FunctionResult, RetiredLease, Verdict
 
 
 def was_kept(function: Address, retired: RetiredLease, verdicts: Mapping[str, Verdict]) -> bool:

@@ -10,6 +10,7 @@ import msgspec
 
 from holdfast.shared.pcie import SLOT_CHANGE_BITS, timing
 from holdfast.shared.pcie import registers as reg
+from holdfast.shared.pcie.registers import SlotStatus
 from holdfast.shared.protocol import Reason, make_refusal
 from holdfast.shared.protocol.events import FOUND_AT_STARTUP, IgnoreReason, SlotDeferred, SlotIgnored
 from holdfast.shared.protocol.fabric import Precondition, Quarantine
@@ -119,6 +120,8 @@ def evaluate_slot(
         stays_off=slot.off_reason is not None,
         card_present=bool(observation.slot_view.presence_detected),
         change_latched=latched,
+        is_late_link_event=observation.is_switched_off
+        and observation.slot_view.latched_changes == SlotStatus.LINK_STATE_CHANGED,
         identity=observation.compare_with_registry(
             reseated=presence.was_reseated(observation.slot_view), changed=latched or slot.is_change_unconfirmed
         ),
@@ -323,6 +326,8 @@ def _handle_link_and_presence(context: SlotDecisionInputs) -> SlotDecision:
                 slot.with_fields(off_reason=None, retry_time=None, retry_count=0),
                 IgnoreReason.SLOT_STILL_EMPTY,
             )
+        case SlotAction.STAY_OFF:
+            return clear_latched_changes(context, slot, IgnoreReason.SLOT_STILL_EMPTY)
         case SlotAction.WAIT_FOR_DEVICE | SlotAction.REMOVE_AFTER_GRACE:
             return _begin_removal_grace(context)
         case SlotAction.REPLACE:

@@ -96,6 +96,7 @@ class SlotAction(StrEnum):
     REPLACE = "replace"  # remove, then enable
     ENABLE = "enable"
     CLEAR_EVENTS = "clear"  # a change without lasting effect: publish it, and clear the change bits
+    STAY_OFF = "stay off"  # the same, and the card in the slot is not switched on
     NOTHING = "nothing"
 
 
@@ -114,6 +115,8 @@ class SlotConditions(msgspec.Struct, frozen=True, kw_only=True):
     card_present: bool  # Presence Detect State
     change_latched: bool  # PDC or DLLSC is latched
     identity: IdentityMatch
+    # The slot is off on request, and only DLLSC is latched. A card with a second supply keeps its link for a while.
+    is_late_link_event: bool = False
 
 
 _IN_SERVICE: Final = when(quarantined=False, port_unregistered=False)
@@ -121,6 +124,7 @@ _RESPONDING: Final = _IN_SERVICE | when(unresponsive=False)
 _UNDISTURBED: Final = _RESPONDING | when(link_held_down=False, fatal_error_pending=False, under_lease=False)
 _OCCUPIED: Final = _UNDISTURBED | when(occupied=True)
 _UNOCCUPIED: Final = _UNDISTURBED | when(occupied=False)
+_CHANGED_WHILE_OFF: Final = _UNOCCUPIED | when(link_up=False, stays_off=True, card_present=True, change_latched=True)
 
 # The guarantees behind the rows: H1 P9; H2 and H3 P3; H4 P6; H5 P3 and P10; H7, H10 and the rows that enable, P4. H8
 # allows for a device that is slow to become ready, and H9 is left to the AER service. H19 and H20 depend on the
@@ -156,8 +160,10 @@ SLOT_ACTION_TABLE: Final = DecisionTable(
         SlotAction.NOTHING, "the slot is powered off"),
     DecisionRow("H16", _UNOCCUPIED | when(link_up=True, stays_off=True, change_latched=True),
         SlotAction.ENABLE, "the link came up"),
-    DecisionRow("H17", _UNOCCUPIED | when(link_up=False, stays_off=True, card_present=True, change_latched=True),
+    DecisionRow("H17", _CHANGED_WHILE_OFF | when(is_late_link_event=False),
         SlotAction.ENABLE, "a card was inserted"),
+    DecisionRow("H21", _CHANGED_WHILE_OFF | when(is_late_link_event=True),
+        SlotAction.STAY_OFF, "the link has gone down after the power-off"),
     DecisionRow("H18", _UNOCCUPIED | when(link_up=False, stays_off=True, card_present=False, change_latched=True),
         SlotAction.CLEAR_EVENTS, "the card was removed"),
     DecisionRow("H19", when(quarantined=True), SlotAction.LEAVE_ALONE, "the port is quarantined"),

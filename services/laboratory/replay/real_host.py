@@ -14,8 +14,7 @@ from holdfast.services.laboratory.stack.device_results import DeviceResult
 from holdfast.shared.handover.protect_risks import DRIVERS_BY_KERNEL_CALL, KernelCall, RiskKind
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.events import ContainmentEntered, Event, RecoveryClosed, RecoveryVote
-from holdfast.shared.protocol.fabric import Mode
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Mode, Verdict
 from holdfast.shared.protocol.requests import Cause
 
 from .steps import SURPRISE_DOWN_NAME

@@ -18,8 +18,7 @@ from holdfast.shared.client import RecoveryEventBuffer, run_recovery_request
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import to_builtins
 from holdfast.shared.protocol.events import Event
-from holdfast.shared.protocol.fabric import RetiredLease
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import RetiredLease, Verdict
 from holdfast.shared.protocol.requests import Reset, ResetMethod
 
 from .hardware_events import LinkReset

@@ -17,7 +17,8 @@ from holdfast.shared.command.connection import open_session
 from holdfast.shared.pcie import Topology
 from holdfast.shared.processes.process import ChildProcess, OutputLineHandler, ProcessError
 from holdfast.shared.protocol.events import Event
-from holdfast.shared.protocol.records import RecoveryState, Verdict
+from holdfast.shared.protocol.fabric import Verdict
+from holdfast.shared.protocol.records import RecoveryState
 from holdfast.shared.protocol.requests import Inject, Injected
 from holdfast.shared.settings.target import BusTarget
 

@@ -22,6 +22,7 @@ class SimulatedSlot:
         self._port = port
         self._clock = clock
         self._fault_until = 0.0  # loop time until which the power fault re-asserts
+        self._was_powered = True
 
     @property
     def is_powered(self) -> bool:
@@ -80,6 +81,10 @@ class SimulatedSlot:
 
     def on_control_write(self) -> None:
         """Set Command Completed shortly after a write to Slot Control, if the slot supports that."""
+        if self._was_powered and not self.is_powered and self.spec.late_link_event_s:
+            late_event = partial(self._port.set_bits, reg.SLOT_STATUS, reg.SlotStatus.LINK_STATE_CHANGED)
+            self._clock.call_later(self.spec.late_link_event_s, late_event)
+        self._was_powered = self.is_powered
         if self.spec.command_completed:
             completed = partial(self._port.set_bits, reg.SLOT_STATUS, reg.SlotStatus.COMMAND_COMPLETED)
             self._clock.call_later(_SLOT_COMMAND_DURATION_S, completed)

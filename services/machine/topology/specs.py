@@ -79,6 +79,7 @@ class SlotSpec(_TopologyTable, frozen=True):
     in_band_return_s: _Seconds = 0.0  # and set this late
     # Delay of presence after link and card: a late PDC.
     presence_delay_s: float = msgspec.field(default=0.0, name="presence_s")
+    late_link_event_s: _Seconds = 0.0  # DLLSC is latched this long after a power-off: the card has another supply
     acpiphp: bool = False  # the firmware has not granted native hotplug: software must leave Slot Control alone
     suppresses_surprise_down: bool = False  # as §3.2.1 requires with `surprise`; by default the port reports it anyway
 
@@ -165,6 +166,7 @@ class FunctionSpec(_TopologyTable, frozen=True):
     surprise_down: bool = True  # the port reports Surprise Down (Link Capabilities)
     surprise_down_masked: bool = False  # the firmware masks it at boot
     intx: bool = False  # the port interrupts by INTx, which all its services share
+    has_placeholder: bool = False  # the port answers as 1000:02b2 while its card is not ready, as a PEX890xx does
     cxl: bool = False  # a CXL port: it ignores Secondary Bus Reset until software sets Unmask SBR
     link_active_reporting: bool = True  # the port reports Data Link Layer Link Active
     rrs_visibility: bool = True  # root ports: supports RRS Software Visibility

@@ -1,13 +1,12 @@
 """The data of the coordinator's recovery events."""
 
-from typing import Any
+from typing import Any, Self
 
 import msgspec
 
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie.errors import ErrorReport
-from holdfast.shared.protocol.fabric import Scope
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import LeaseResult, Scope, Verdict
 from holdfast.shared.protocol.requests import Cause, Conclusion, ResetMethod, ResetStep, Vote
 
 from ._event import EventData
@@ -83,6 +82,7 @@ class RecoveryProgress(EventData, frozen=True):
     state: str | None = None
     retrain: bool | None = None
     taken_over: bool | None = None
+    continues: str | None = None  # with `taken_over`: the lease that the fabric had to end alone
     why: str | None = None
     heartbeat_age_s: float | None = msgspec.field(default=None, name="silent_s")
     exit_code: int | None = None  # of a hold's command, or of a failed --before or --after
@@ -118,7 +118,8 @@ class RecoveryBroken(EventData, frozen=True):
 class RecoveryClosed(EventData, frozen=True):
     """The verdict for each function. `preempted_by`: the lease that continues the recovery.
 
-    `why`: the reason that it did not start. `degraded`: the functions that recovered with a slower or narrower link.
+    `why`: the reason that it did not start, or that a function has failed. `degraded`: the functions that recovered
+    with a slower or narrower link. Each operation has exactly one such event.
     """
 
     verdicts: dict[str, Verdict]
@@ -126,3 +127,8 @@ class RecoveryClosed(EventData, frozen=True):
     duration_s: float | None = msgspec.field(default=None, name="took_s")
     preempted_by: str | None = msgspec.field(default=None, name="absorbed_by")
     why: str | None = None
+
+    @classmethod
+    def from_result(cls, result: LeaseResult) -> Self:
+        """Return the event that publishes a result."""
+        return cls(verdicts=result.verdicts, degraded=result.degraded, duration_s=result.duration_s, why=result.why)

@@ -15,6 +15,7 @@ class Intent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     unbinds_drivers: bool = False  # the holder also honours `Lease.awaited_unbinds`
     keeps_drivers: bool = False  # a hold whose user has chosen that
     kernel_reset: Address | None = None  # the kernel resets this function, and no other
+    reset_target: Address | None = None  # the function that the user wants to have reset
     cuts_power: bool = False
     escalation: str | None = None  # the id of the escalation of which this is a step
     enclosing_hold: str | None = None  # the id of the hold whose tool has requested this reset

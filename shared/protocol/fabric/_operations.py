@@ -30,9 +30,8 @@ class Verb(StrEnum):
     RESCAN = "rescan"  # rescan the bus below the port; 0 while the scan is running
 
 
-READ_ONLY_VERBS: Final = frozenset(
-    {Verb.READ, Verb.INCARNATION, Verb.BOUND_SERVICES, Verb.UNBOUND_SERVICES}
-)  # need no lease
+# These need no lease.
+READ_ONLY_VERBS: Final = frozenset({Verb.READ, Verb.INCARNATION, Verb.BOUND_SERVICES, Verb.UNBOUND_SERVICES})
 WRITE_VERBS: Final = frozenset({Verb.WRITE, Verb.READ_MODIFY_WRITE})
 KERNEL_VERBS: Final = frozenset(
     {

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from holdfast.shared.protocol.events import EventType
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Verdict
 
 RECOVERY_REQUESTED_LOG_EVENT: Final = "recovery.requested"  # logged only: it links a lease to the error that caused it
 RECOVERY_OBSERVED_LOG_EVENT: Final = "recovery.observed"  # the same for a recovery that the kernel runs

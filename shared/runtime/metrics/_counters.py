@@ -24,8 +24,7 @@ from holdfast.shared.protocol.events import (
     LeaseTakenOver,
     RecoveryClosed,
 )
-from holdfast.shared.protocol.fabric import FunctionResult
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import FunctionResult, Verdict
 from holdfast.shared.protocol.requests import Cause
 
 D = TypeVar("D", bound=EventData)

@@ -11,7 +11,7 @@ from holdfast.shared.client import HostClient
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.events import EventType
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Verdict
 from holdfast.shared.settings.target import BusTarget
 from tests.integration.bench import Bench
 from tests.integration.cli import Cli

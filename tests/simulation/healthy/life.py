@@ -43,6 +43,7 @@ class Happening(msgspec.Struct, frozen=True):
     card: Address
     share: float  # from 0 to 1; it selects a duration or a register
     times: int = 1  # with no pause in between
+    step: int = 0  # as in a planned action
 
     def __repr__(self):
         return f"{self.times} x {self.kind} of {self.card} at {self.at:.2f} s ({self.share:.2f})"

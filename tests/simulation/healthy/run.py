@@ -26,7 +26,7 @@ from holdfast.shared.handover.drive_place import DrivePlace
 from holdfast.shared.handover.verdict import CARD_TABLE, LINK_RECOVERY_S
 from holdfast.shared.pcie import registers as r
 from holdfast.shared.protocol.events import DeviceRemoved, RecoveryClosed
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Verdict
 from holdfast.shared.protocol.requests import HoldDriverPolicy, Inject, Injection
 from holdfast.shared.runtime import timeouts
 

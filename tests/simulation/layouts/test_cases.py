@@ -2,6 +2,7 @@
 
 import json
 
+import msgspec
 import pytest
 
 from holdfast.shared.base.errors import ExitCode
@@ -43,7 +44,7 @@ def test_one_line_says_what_has_changed(operation, bar, verdict):
 @pytest.mark.parametrize("bar", [0x10000, 0x40000])
 def test_a_hold_ends_correctly_without_the_fields_that_0_7_0_does_not_save(monkeypatch, bar):
     async def save_nothing(functions, *_):
-        return functions
+        return tuple(msgspec.structs.replace(saved, inode=msgspec.UNSET) for saved in functions)
 
     monkeypatch.setattr("holdfast.services.fabric.leases.saving.save_layouts", save_nothing)
     outcome, _ = play(Case(Mode.PROTECT, [IMAGE], [IMAGE | {"bars": [bar, 0x4000]}], victim="fabric", kill_at=1))

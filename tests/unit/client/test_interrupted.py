@@ -8,7 +8,7 @@ import pytest
 from holdfast.shared.client import HoldClient, RecoveryEventBuffer, Session
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import LeaseRef, Message, Reason, make_refusal
-from holdfast.shared.protocol.fabric import LeaseList, RetiredLease
+from holdfast.shared.protocol.fabric import LeaseList, LeaseResult, RetiredLease
 from holdfast.shared.protocol.requests import Accepted, Hold, ReleaseHold
 from holdfast.shared.runtime import Bus
 from holdfast.shared.settings.target import BusTarget
@@ -38,7 +38,7 @@ class SlowHost:
         if isinstance(message, ReleaseHold):
             self.open.remove(GRANTED)
             return Accepted(lease=GRANTED.id)
-        return LeaseList(leases=(), retired=(RetiredLease(lease=GRANTED),))
+        return LeaseList(leases=(), retired=(RetiredLease(lease=GRANTED, result=LeaseResult(verdicts={})),))
 
     async def get(self, _key: str) -> None:
         return None

@@ -4,7 +4,7 @@ from holdfast.services.console.help import EXIT_CODE_DESCRIPTIONS
 from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.client import _sync_hold, exit_code_of_verdicts, hold, refusal_to_failure
 from holdfast.shared.protocol import LeaseRef, Reason, Refused
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Verdict
 
 LEASE = LeaseRef(id="r-7", port="0000:00:01.0", priority="recovery", cause="dpc", holder="coordinator-1")
 

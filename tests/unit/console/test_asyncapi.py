@@ -88,7 +88,7 @@ def test_changed_field_type_is_detected(monkeypatch: pytest.MonkeyPatch) -> None
         if field.default is not msgspec.NODEFAULT
         else (field.encode_name, int if field.name == "holder" else field.type)
         for field in msgspec.structs.fields(row.message)
-        if field.name not in {"v", "release"}
+        if field.name not in {"v", "release", "incarnations"}
     ]
     other = msgspec.defstruct("Open", fields, bases=(ServiceRequest,), frozen=True, kw_only=True)
     monkeypatch.setattr(other, "__doc__", row.message.__doc__)
@@ -96,7 +96,7 @@ def test_changed_field_type_is_detected(monkeypatch: pytest.MonkeyPatch) -> None
         msgspec.structs.replace(route, message=other) if route.message is row.message else route for route in ROUTES
     ))  # fmt: skip
     before, after = (version["components"]["schemas"]["Open"]["properties"] for version in (DOCUMENT, generated))
-    assert {name for name in before if before[name] != after[name]} == {"holder"}
+    assert {name for name in before if before[name] != after.get(name, before[name])} == {"holder"}
 
 
 def test_added_or_removed_route_is_detected() -> None:

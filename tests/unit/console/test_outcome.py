@@ -17,12 +17,14 @@ from holdfast.shared.protocol.fabric import (
     KernelDelay,
     Lease,
     LeaseList,
+    LeaseResult,
     Priority,
     RetiredLease,
     Role,
     Scope,
+    Verdict,
 )
-from holdfast.shared.protocol.records import RecoveryRecord, RecoveryState, Verdict
+from holdfast.shared.protocol.records import RecoveryRecord, RecoveryState
 from tests.unit.console.event_factory import PORT
 
 CARD = "0000:01:00.0"
@@ -60,11 +62,12 @@ def test_verdicts_come_from_the_journal_and_degraded_links_from_fabric() -> None
     )
 
 
-def test_fabric_supplies_verdicts_if_the_journal_was_overwritten() -> None:
-    later = msgspec.structs.replace(RECORD, lease="r-8")
-    assert outcome_of(later, retired_leases(result=FunctionResult.REPLACED)) == Outcome(
-        "u-7", str(PORT), {str(PORT): Verdict.REPLACED}
-    )
+def test_p13_the_result_that_the_fabric_keeps_counts_and_nothing_is_derived() -> None:
+    (retired,) = retired_leases().retired
+    assert outcome_of(None, LeaseList(leases=(), retired=(retired,))) is None
+    result = LeaseResult(verdicts={CARD: Verdict.FAILED}, why="nothing was reset")
+    leases = LeaseList(leases=(), retired=(msgspec.structs.replace(retired, result=result),))
+    assert outcome_of(None, leases) == Outcome("u-7", str(PORT), result.verdicts, why=result.why)
 
 
 def test_driver_failure_is_reported_although_the_journal_was_overwritten() -> None:

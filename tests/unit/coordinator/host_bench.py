@@ -15,7 +15,7 @@ from holdfast.services.coordinator.sessions.reset import ResetSession
 from holdfast.services.coordinator.sessions.start import take_over_lease as resume_lease
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Message, Refused, encode
-from holdfast.shared.protocol.fabric import LeaseList, PendingCallbacks, Priority
+from holdfast.shared.protocol.fabric import LeaseList, PendingCallbacks, Priority, RetiredLease
 from holdfast.shared.protocol.records import RecoveryRecord, SessionDetails, Step
 from holdfast.shared.protocol.requests import Accepted, BreakLease, Cause, ResetMethod, Vote
 from holdfast.shared.runtime import KvRecordEntry
@@ -34,13 +34,19 @@ class HostBench(SessionBench):
         self.ownership = SimpleNamespace(is_held=True, nonce="t")
         self.lease_is_listed = True
         self.takeover_count = 0
+        self.retired: tuple[RetiredLease, ...] = ()
         self.edr: tuple[Address, ...] = ()
         self.journal_entries: tuple[KvRecordEntry, ...] = ()  # the journals of all ports
         self.sessions = SessionTable(self, self, self.bench.topology)  # type: ignore[arg-type]
 
     async def list_leases(self, port: Address | None = None) -> LeaseList:
         lease_list = await super().list_leases(port)
-        return LeaseList(leases=lease_list.leases if self.lease_is_listed else (), open_edr_ports=self.edr)
+        return LeaseList(
+            leases=lease_list.leases if self.lease_is_listed else (),
+            retired=self.retired,
+            open_edr_ports=self.edr,
+            pending_callbacks=self.lease.pending_callbacks or PendingCallbacks(),
+        )
 
     async def take_over(self, lease_id: str) -> LeaseHandle:
         assert lease_id == self.lease.id

@@ -11,7 +11,7 @@ from holdfast.services.coordinator.sessions.journal import new_journal_record
 from holdfast.services.coordinator.sessions.recovery import RecoverySession
 from holdfast.services.coordinator.sessions.session import HostAccess
 from holdfast.services.fabric.leases.procedures import RunLeaseCommand, make_procedure_logic
-from holdfast.services.fabric.ledger.effects import ListKernelFunctions, QueryKernelActivity
+from holdfast.services.fabric.ledger.effects import ListKernelFunctions, QueryIncarnations, QueryKernelActivity
 from holdfast.shared.decisions.effects import run_with_effects
 from holdfast.shared.pcie import Address, RegisterValue, Topology
 from holdfast.shared.protocol import Message, Reason, Refused
@@ -21,6 +21,7 @@ from holdfast.shared.protocol.fabric import (
     Closed,
     FunctionOutcome,
     FunctionResult,
+    HolderReport,
     LeaseList,
     Opened,
     Operation,
@@ -43,7 +44,7 @@ from holdfast.shared.protocol.requests import (
     ResetMethod,
     Vote,
 )
-from holdfast.shared.recovery import CheckedCard
+from holdfast.shared.recovery import CheckedCard, decide_result
 from holdfast.shared.runtime import NoReply, Settings, WrongRevision
 from holdfast.shared.runtime.ports import FencedError, LeaseHandle
 from holdfast.shared.runtime.service import EventPublisher
@@ -192,13 +193,17 @@ class SessionBench:
     ) -> ResetApplied | RollForwardResult:
         """Run a procedure as the fabric does, on the bench's registers."""
 
+        restored: list[Address] = []
+
         async def execute_effect(effect: Any) -> Any:
             match effect:
-                case QueryKernelActivity():
+                case QueryKernelActivity() | QueryIncarnations():
                     return {}
                 case ListKernelFunctions():
                     return tuple(function.address for function in self.bench.topology)
-                case AnnounceRestore() | RunLeaseCommand():  # no card here changes its layout
+                case AnnounceRestore():
+                    return restored.extend(effect.functions)
+                case RunLeaseCommand():  # no card here changes its layout
                     return CheckedCard(handle.lease, self.bench.topology)
                 case RunOperations():
                     return await self.execute(handle, effect.operations, effect.preconditions)
@@ -209,7 +214,9 @@ class SessionBench:
                     self.events.publish(effect.data, effect.port)
                     return None
 
-        return await run_with_effects(make_procedure_logic(handle.lease, self.bench.topology, command), execute_effect)
+        logic = make_procedure_logic(handle.lease, self.bench.topology, command)
+        result = await run_with_effects(logic, execute_effect)
+        return msgspec.structs.replace(result, restored=tuple(restored)) if restored else result
 
     async def read(self, operations: Sequence[Operation], **_: str | None) -> tuple[RegisterValue, ...]:
         return await self.execute(LeaseHandle(self.lease), operations)
@@ -258,6 +265,7 @@ class SessionBench:
         quarantine: tuple[Address, ...] = (),
         why: str = "",
         rebound: tuple[Address, ...] = (),
+        report: HolderReport | None = None,
     ) -> Closed | Refused:
         self.rebound = rebound
         self.transcript.append(f"close, quarantine {', '.join(map(str, quarantine))}: {why}" if quarantine else "close")
@@ -272,7 +280,9 @@ class SessionBench:
             )
             for saved in handle.lease.functions
         )
-        return Closed(lease=handle.lease.ref, outcomes=outcomes)
+        duration_s = asyncio.get_running_loop().time() - self.started
+        result = decide_result(outcomes, report, handle.lease.reset_targets, duration_s)
+        return Closed(lease=handle.lease.ref, outcomes=outcomes, result=result)
 
     def _is_held_down(self, port: Address) -> bool:
         contained = self.bench.get(port, DPC_STATUS) & TRIGGER

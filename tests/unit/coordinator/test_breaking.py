@@ -7,8 +7,8 @@ import pytest
 
 from holdfast.services.coordinator.commands import break_lease
 from holdfast.shared.protocol import Reason, Refused
-from holdfast.shared.protocol.fabric import Role
-from holdfast.shared.protocol.records import RecoveryState, Verdict
+from holdfast.shared.protocol.fabric import Role, Verdict
+from holdfast.shared.protocol.records import RecoveryState
 from holdfast.shared.protocol.requests import Accepted, BreakLease, Cause, DriverStep
 from tests.unit.fabric.fake_hardware import CARD, NESTED, ROOT
 
@@ -173,5 +173,5 @@ async def test_breaking_hold_finishes_callbacks_and_closes_inner_reset(
     await rig.wait_for_sessions()
     assert rig.called(DriverStep.RESET_DONE) == [CARD, NESTED], "also the one that has not answered: it may yet"
     assert not wrote_bus_reset(rig)
-    assert {"absorbed_by": hold.id, "verdicts": {}} in rig.events_of("recovery.closed")
+    assert rig.events_of("recovery.closed")[0]["verdicts"] == {str(CARD): "failed"}
     assert rig.records[-1].lease == hold.id

@@ -9,11 +9,11 @@ import pytest
 
 from holdfast.services.coordinator.commands import start_reset
 from holdfast.services.coordinator.port_actor import RecoveryActor
-from holdfast.services.coordinator.sessions.start import resume_under_new_lease
+from holdfast.services.coordinator.sessions.start import resume_or_close_journal
 from holdfast.shared.pcie import RegisterValue
 from holdfast.shared.protocol import Reason, Refused, make_refusal
-from holdfast.shared.protocol.fabric import Open, Opened, Operation, Scope
-from holdfast.shared.protocol.records import RecoveryState, Verdict
+from holdfast.shared.protocol.fabric import Open, Opened, Operation, Scope, Verdict
+from holdfast.shared.protocol.records import RecoveryState
 from holdfast.shared.protocol.requests import Accepted, Cause, DriverStep, Recover, Reset, ResetMethod
 from holdfast.shared.runtime import Requester
 from tests.unit.fabric.fake_hardware import CARD, DOWN, NESTED, ROOT
@@ -125,5 +125,5 @@ async def test_journal_of_removed_port_is_closed() -> None:
         return make_refusal(Reason.UNKNOWN_PORT, f"no function at {record.port}")
 
     rig.open_lease = refuse_open  # type: ignore[assignment]
-    await resume_under_new_lease(rig.sessions, record, None)
+    await resume_or_close_journal(rig.sessions, record)
     assert rig.records[-1].state is RecoveryState.CLOSED

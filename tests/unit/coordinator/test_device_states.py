@@ -1,14 +1,11 @@
 """The verdict of an operation follows the kernel's state of the device, not only the votes of its driver (P10)."""
 
-import asyncio
 from itertools import chain, repeat
 
 import msgspec
 import pytest
 
-from holdfast.services.coordinator.sessions.start import resume_under_new_lease
 from holdfast.shared.protocol import Reason, make_refusal
-from holdfast.shared.protocol.fabric import FunctionOutcome, FunctionResult, RetiredLease
 from holdfast.shared.protocol.records import Step
 from holdfast.shared.protocol.requests import Cause, DeviceReport, ResetMethod
 from holdfast.shared.runtime import NoResponders
@@ -97,15 +94,3 @@ async def test_hold_fails_if_nvme_unbinds_itself_but_not_if_the_tool_unloads_a_d
     session = hold_session(rig)
     session.release()
     assert (await run_to_end(rig, session))[str(CARD)] == verdict
-
-
-async def test_hold_that_the_fabric_has_closed_is_judged_by_the_next_coordinator():
-    rig = real_hold_bench()
-    script_card(rig, DEAD)
-    session = hold_session(rig)
-    rig.sessions.start_session_task(session)
-    await asyncio.sleep(0.1)
-    await rig.sessions.cancel_session(session)
-    outcome = FunctionOutcome(function=CARD, result=FunctionResult.RECOVERED)
-    await resume_under_new_lease(rig.sessions, rig.records[-1], RetiredLease(lease=rig.lease.ref, outcomes=(outcome,)))
-    assert rig.records[-1].verdicts == {str(CARD): "failed"}

@@ -7,8 +7,8 @@ import pytest
 
 from holdfast.services.coordinator.sessions.registry import MAX_IDENTICAL_FAILURES
 from holdfast.shared.protocol import Reason, Refused
-from holdfast.shared.protocol.fabric import Priority, Verb
-from holdfast.shared.protocol.records import RecoveryState, Verdict
+from holdfast.shared.protocol.fabric import Priority, Verb, Verdict
+from holdfast.shared.protocol.records import RecoveryState
 from holdfast.shared.protocol.requests import Cause, DriverStep
 from holdfast.shared.runtime.ports import RefusedError
 from tests.unit.fabric.fake_hardware import CARD, DPC_STATUS, NESTED, ROOT

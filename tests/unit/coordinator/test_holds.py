@@ -9,8 +9,8 @@ from holdfast.services.coordinator.sessions.hold import HELD_STEP, HoldSession
 from holdfast.services.coordinator.sessions.journal import new_journal_record
 from holdfast.shared.pcie import IdentityField
 from holdfast.shared.protocol import Reason, Refused
-from holdfast.shared.protocol.fabric import Open, hash_client_key
-from holdfast.shared.protocol.records import RecoveryState, SessionDetails, Verdict
+from holdfast.shared.protocol.fabric import Open, Verdict, hash_client_key
+from holdfast.shared.protocol.records import RecoveryState, SessionDetails
 from holdfast.shared.protocol.requests import Accepted, Cause, DriverStep, Hold, HoldDriverPolicy, ReleaseHold
 from holdfast.shared.runtime.ports import LeaseHandle
 from tests.unit.fabric.fake_hardware import CARD, NESTED, ROOT

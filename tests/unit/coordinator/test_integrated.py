@@ -8,8 +8,8 @@ import pytest
 from holdfast.services.coordinator.sessions.journal import new_journal_record
 from holdfast.shared.pcie import Topology
 from holdfast.shared.pcie.registers import DeviceType
-from holdfast.shared.protocol.fabric import Operation, Scope
-from holdfast.shared.protocol.records import RecoveryState, Verdict
+from holdfast.shared.protocol.fabric import Operation, Scope, Verdict
+from holdfast.shared.protocol.records import RecoveryState
 from holdfast.shared.protocol.requests import Cause, ChannelState, DriverStep, Vote
 from holdfast.shared.runtime import DriverRecoveryPolicy
 from tests.unit.fabric.fake_hardware import CARD, EXPRESS, NESTED, ROOT

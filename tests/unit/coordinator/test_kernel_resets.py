@@ -2,7 +2,7 @@
 
 import pytest
 
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Verdict
 from holdfast.shared.protocol.requests import DeviceReport, DriverStep, ResetMethod, Vote
 from tests.unit.fabric.fake_hardware import CARD
 

@@ -6,8 +6,7 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from holdfast.shared.protocol.fabric import Priority
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Priority, Verdict
 from holdfast.shared.protocol.requests import Cause, DriverStep, Vote
 from tests.unit.fabric.fake_hardware import CARD, CHANGED, DOWN, NESTED, ROOT, SLOT_STATUS
 from tests.unit.recovery.scripted_hardware import BAR0, BAR_VALUE, COMMAND, COMMAND_VALUE

@@ -9,8 +9,8 @@ from holdfast.services.coordinator.sessions.journal import new_journal_record
 from holdfast.shared.pcie import Address, RegisterValue
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.events import Event
-from holdfast.shared.protocol.fabric import Operation
-from holdfast.shared.protocol.records import RecoveryRecord, RecoveryState, Step, Verdict
+from holdfast.shared.protocol.fabric import Operation, Verdict
+from holdfast.shared.protocol.records import RecoveryRecord, RecoveryState, Step
 from holdfast.shared.protocol.requests import Cause, ChannelState, DriverCall, DriverStep, Vote
 from tests.unit.fabric.fake_hardware import (
     CARD,

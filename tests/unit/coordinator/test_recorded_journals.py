@@ -9,7 +9,8 @@ import pytest
 import structlog.testing
 
 from holdfast.shared.protocol import decode
-from holdfast.shared.protocol.records import RecoveryRecord, RecoveryState, SessionDetails, Verdict
+from holdfast.shared.protocol.fabric import Verdict
+from holdfast.shared.protocol.records import RecoveryRecord, RecoveryState, SessionDetails
 from holdfast.shared.protocol.requests import Cause, DriverStep, ResetMethod
 from holdfast.shared.runtime import KvRecordEntry
 from tests.unit.fabric.fake_hardware import CARD, NESTED, ROOT

@@ -12,8 +12,8 @@ from holdfast.services.coordinator.sessions.recovery import RecoverySession
 from holdfast.services.coordinator.sessions.session import HostAccess
 from holdfast.shared.pcie import NO_ANSWER, Address, RegisterValue, Topology
 from holdfast.shared.protocol import Refused
-from holdfast.shared.protocol.fabric import Closed, Operation, PendingCleanup, Precondition, Scope
-from holdfast.shared.protocol.records import RecoveryState, Step, Verdict
+from holdfast.shared.protocol.fabric import Closed, Operation, PendingCleanup, Precondition, Scope, Verdict
+from holdfast.shared.protocol.records import RecoveryState, Step
 from holdfast.shared.protocol.requests import Cause, ChannelState, DriverCall, DriverResult, DriverStep, Vote
 from holdfast.shared.runtime.ports import LeaseHandle
 from tests.unit.fabric.fake_hardware import CARD, DPC_STATUS, NESTED, ROOT
@@ -186,8 +186,8 @@ async def test_p10_heartbeat_refused_during_close_does_not_lose_the_result() -> 
     rig.bench.trigger_dpc(ROOT)
     close = rig.close_lease
 
-    async def close_and_answer_late(handle: LeaseHandle, *_: Any) -> Closed | Refused:
-        closed = await close(handle)
+    async def close_and_answer_late(handle: LeaseHandle, *arguments: Any) -> Closed | Refused:
+        closed = await close(handle, *arguments)
         rig.fenced = True
         await handle.lost.wait()
         await asyncio.sleep(1)

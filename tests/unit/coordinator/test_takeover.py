@@ -9,9 +9,12 @@ import pytest
 
 from holdfast.services.coordinator.host import HostCoordinator
 from holdfast.services.coordinator.sessions.journal import new_journal_record
-from holdfast.services.coordinator.sessions.recovery import RecoverySession
 from holdfast.services.coordinator.sessions.registry import SessionTable
-from holdfast.services.coordinator.sessions.start import finish_pending_callbacks, resume_under_new_lease, start_session
+from holdfast.services.coordinator.sessions.start import (
+    finish_pending_callbacks,
+    resume_or_close_journal,
+    start_session,
+)
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Reason, Refused, encode
 from holdfast.shared.protocol.events import Event, EventType, RecoveryStarted
@@ -24,8 +27,9 @@ from holdfast.shared.protocol.fabric import (
     RetiredLease,
     Scope,
     Verb,
+    Verdict,
 )
-from holdfast.shared.protocol.records import RecoveryRecord, RecoveryState, SessionDetails, Verdict
+from holdfast.shared.protocol.records import RecoveryRecord, RecoveryState, SessionDetails
 from holdfast.shared.protocol.requests import Cause, DriverStep, ResetMethod, Vote
 from holdfast.shared.runtime import KvRecordEntry
 from holdfast.shared.runtime.ports import LeaseHandle, RefusedError
@@ -122,7 +126,9 @@ async def test_preempting_a_hold_stops_its_inner_reset_and_inherits_callbacks(*,
     await rig.sessions.cancel_preempted_sessions([hold.id], LeaseHandle(preempting_lease(rig).lease))
     assert rig.sessions.find_session("u-inside") is None
     assert rig.lease.pending_callbacks == PendingCallbacks(reset_prepare=(CARD, NESTED))
-    assert {data["absorbed_by"] for data in rig.events_of("recovery.closed")} == {"r-2"}
+    (inner,) = rig.events_of("recovery.closed")  # the fabric publishes the result of the hold
+    assert inner["verdicts"] == {str(CARD): "failed"}
+    assert "its hold was preempted by r-2" in inner["why"]
 
 
 async def test_p3_second_of_two_concurrent_grants_stops_the_first_session() -> None:
@@ -142,20 +148,6 @@ async def test_p3_second_of_two_concurrent_grants_stops_the_first_session() -> N
     await rig.sessions.shut_down(0.0)
 
 
-async def test_preempted_session_that_ends_by_itself_still_publishes_its_end() -> None:
-    """Its heartbeat is refused, and it ends while another preempted session is being cancelled."""
-    rig = HostBench()
-    other = msgspec.structs.replace(rig.lease, id="u-0")
-    rig.votes = {(CARD, DriverStep.ERROR_DETECTED): HANGS}
-    rig.sessions.start_session_task(rig.session())
-    rig.sessions.start_session_task(RecoverySession(rig.sessions, LeaseHandle(other), new_journal_record(other)))
-    await asyncio.sleep(0.1)
-    _, ending = rig.sessions._session_and_task_by_lease[other.id]
-    asyncio.get_running_loop().call_soon(ending.cancel)
-    await rig.sessions.cancel_preempted_sessions([rig.lease.id, other.id], LeaseHandle(preempting_lease(rig).lease))
-    assert [data["absorbed_by"] for data in rig.events_of("recovery.closed")] == ["r-2", "r-2"]
-
-
 def grant_any_lease(rig: HostBench) -> None:
     async def opens(command: Open) -> Opened:
         rig.lease = msgspec.structs.replace(rig.lease, id=command.id)
@@ -166,11 +158,12 @@ def grant_any_lease(rig: HostBench) -> None:
 
 async def resume_and_finish(rig: HostBench, record: RecoveryRecord) -> None:
     grant_any_lease(rig)
-    await resume_under_new_lease(rig.sessions, record, None)
+    await resume_or_close_journal(rig.sessions, record)
     await rig.wait_for_sessions()
 
 
-async def test_reset_resumed_under_new_lease_calls_reset_prepare() -> None:
+async def test_p13_reset_whose_lease_has_ended_is_not_made_later() -> None:
+    """Its user has had a result, and may have passed the card on."""
     rig = HostBench(cause=Cause.USER_RESET)
     rig.lease = msgspec.structs.replace(rig.lease, priority=Priority.USER)
     details = SessionDetails(function=CARD, method=ResetMethod.BUS)
@@ -180,13 +173,17 @@ async def test_reset_resumed_under_new_lease_calls_reset_prepare() -> None:
     rig.records = [record]
     rig.journal_entries = (KvRecordEntry("recovery", encode(record), 1),)
     await resume_and_finish(rig, record)
-    assert rig.called(DriverStep.RESET_PREPARE) == rig.called(DriverStep.RESET_DONE) == [CARD, NESTED]
+    assert not rig.calls
+    assert not wrote_bus_reset(rig)
+    assert rig.records[-1].state is RecoveryState.CLOSED
 
 
-async def test_p10_recovery_resumed_under_new_lease_names_its_successor() -> None:
+async def test_p10_recovery_resumed_under_new_lease_names_its_predecessor() -> None:
     rig = HostBench()
-    await resume_and_finish(rig, unfinished_record(rig))
-    assert [data.get("absorbed_by") for data in rig.events_of("recovery.closed")] == [rig.lease.id, None]
+    record = unfinished_record(rig)
+    await resume_and_finish(rig, record)
+    assert rig.events_of("recovery.progress")[0]["continues"] == record.lease
+    assert len(rig.events_of("recovery.closed")) == 1
     assert rig.called(DriverStep.BIND) == [CARD]
 
 
@@ -195,7 +192,7 @@ async def test_p3_callbacks_of_an_expired_hold_are_finished_under_a_new_lease() 
     rig = HostBench(cause=Cause.HOLD)
     record = msgspec.structs.replace(new_journal_record(rig.lease), lease="x-0", step="held")
     rig.records = [record]
-    await resume_under_new_lease(rig.sessions, record, None)
+    await resume_or_close_journal(rig.sessions, record)
     assert rig.records[-1].state is RecoveryState.CLOSED
     assert rig.calls == []
     rig.lease = msgspec.structs.replace(rig.lease, priority=Priority.USER, cause=Cause.ORPHAN_REPAIR)
@@ -358,7 +355,8 @@ async def test_work_of_an_earlier_boot_is_not_resumed(priority: Priority) -> Non
     details = SessionDetails(function=CARD, method=ResetMethod.BUS)
     record = new_journal_record(rig.lease, priority=priority, details=details)
     rig.records.append(record)
-    await resume_under_new_lease(rig.sessions, record, RetiredLease(lease=rig.lease.ref, from_earlier_boot=True))
+    rig.retired = (RetiredLease(lease=rig.lease.ref, from_earlier_boot=True),)
+    await resume_or_close_journal(rig.sessions, record)
     await rig.wait_for_sessions()
     assert not wrote_bus_reset(rig)
     assert (rig.records[-1].lease, rig.records[-1].state) == (record.lease, RecoveryState.CLOSED)

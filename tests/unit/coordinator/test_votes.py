@@ -3,14 +3,15 @@ from itertools import permutations, product
 import pytest
 
 from holdfast.services.coordinator.decisions.votes import (
-    decide_verdicts,
     has_driver_given_up,
+    make_report,
     merge_votes,
 )
 from holdfast.shared.pcie import Address
-from holdfast.shared.protocol.fabric import FunctionOutcome, FunctionResult, Priority, Scope
-from holdfast.shared.protocol.records import RecoveryRecord, RecoveryState, SessionDetails, Verdict
+from holdfast.shared.protocol.fabric import FunctionOutcome, FunctionResult, Priority, Scope, Verdict
+from holdfast.shared.protocol.records import RecoveryRecord, RecoveryState, SessionDetails
 from holdfast.shared.protocol.requests import Vote
+from holdfast.shared.recovery import decide_result
 
 F, SIBLING = Address.parse("03:00.0"), Address.parse("03:00.1")
 
@@ -59,7 +60,8 @@ def record(votes: dict[str, dict[Address, Vote]], *unanswered: Address) -> Recov
 def verdict(
     result: FunctionResult, votes: dict[str, dict[Address, Vote]], *unanswered: Address, of: Address = F
 ) -> Verdict:
-    return decide_verdicts((FunctionOutcome(function=of, result=result),), record(votes, *unanswered))[str(of)]
+    report = make_report(record(votes, *unanswered))
+    return decide_result((FunctionOutcome(function=of, result=result),), report, (), None).verdicts[str(of)]
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,7 @@ from holdfast.shared.client._error_counts import read_error_counts
 from holdfast.shared.health_rules.stability import ErrorKind, select_over_limit
 from holdfast.shared.pcie import Identity, Topology, parse_function
 from holdfast.shared.protocol import events, to_builtins
-from holdfast.shared.protocol.fabric import HostTopology
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import HostTopology, Verdict
 from holdfast.shared.protocol.requests import SlotState
 from holdfast.shared.runtime import wall_clock
 from tests.unit.console.audit.audit_images import DRIVE, PORT, drive, port

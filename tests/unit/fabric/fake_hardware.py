@@ -146,7 +146,7 @@ class FakeHardware:
         return data
 
     async def write(self, *writes: ConfigWrite) -> None:
-        for address, offset, data in writes:
+        for address, offset, data, _ in writes:
             if address in self.unresponsive or address not in self.spaces:
                 continue
             value = int.from_bytes(data, "little")

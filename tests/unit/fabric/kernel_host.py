@@ -104,9 +104,9 @@ class KernelHost(HardwareWithKernel):
             self.unbound.append(port)
             await unbind(port, services)
 
-        async def record_removal(address):
+        async def record_removal(address, incarnation=None):
             self.removed.append(address)
-            return await remove(address)
+            return await remove(address, incarnation)
 
         async def record_hand_over(port, action, card, **options):
             if card or action is not HandOverAction.KEEP:  # otherwise it is a plain bind

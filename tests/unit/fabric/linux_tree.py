@@ -278,9 +278,10 @@ def record_reads(monkeypatch, before_read=lambda _function: None):
     read_raw, reads = sysfs.read_raw, []
 
     def read(file, ranges):
-        function = Path(file).parent.name
-        reads.extend((function, *span) for span in ranges)
-        before_read(function)
+        if Path(file).name == "config":
+            function = Path(file).parent.name
+            reads.extend((function, *span) for span in ranges)
+            before_read(function)
         return read_raw(file, ranges)
 
     monkeypatch.setattr(sysfs, "read_raw", read)

@@ -90,7 +90,7 @@ async def test_lockdown_is_reported_even_if_enabled_after_the_start(
     hardware = make_guard_hardware(tree)
     assert not (await hardware.read_host_info()).locked_down
 
-    def rejecting_write(file: Path, offset: int, data: bytes) -> None:
+    def rejecting_write(file: Path, offset: int, data: bytes, _opened: Path | None) -> None:
         raise PermissionError(f"{file} {offset} {data!r}")
 
     monkeypatch.setattr(linux_hardware, "write_config", rejecting_write)

@@ -229,11 +229,12 @@ async def test_a_second_stage_replaces_the_kernels_lease_and_saves_no_registers(
     assert {saved.address: saved.registers for saved in lease.functions} == {DOWN: (), CARD: (), NESTED: ()}
 
 
-async def test_no_second_stage_for_a_card_that_is_configured(host: ProtectedHost) -> None:
+async def test_p12_no_second_stage_for_another_device_than_the_failed_one(host: ProtectedHost) -> None:
     await host.run(2)
     failed = await host.open_kernel_lease(DOWN)
-    needless = make_open_request(DOWN, cause=Cause.SECOND_STAGE, kernel_lease=failed.id)
-    assert refusal_reason(await host.rig.send(needless)) is Reason.PRECONDITION_FAILED
+    earlier = {CARD: failed.incarnations[CARD] - 1}
+    request = make_open_request(DOWN, cause=Cause.SECOND_STAGE, kernel_lease=failed.id, incarnations=earlier)
+    assert refusal_reason(await host.rig.send(request)) is Reason.STALE_DEVICE
 
 
 async def test_a_late_request_for_a_second_stage_is_refused(host: ProtectedHost) -> None:

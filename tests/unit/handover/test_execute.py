@@ -138,13 +138,13 @@ def test_a_rescan_happens_with_the_port_awake_and_the_payload_size_set(tree, slo
 
 def test_pciehp_enumerates_a_whole_card_again(tree, slot, list_writes, monkeypatch) -> None:
     after_bind(tree, monkeypatch, lambda: tree.add(UP, bytes(4096), above=ROOT))
-    enumerate_again(slot, slot.list_functions())
+    enumerate_again(slot, {function: function for function in slot.list_functions()})
     assert list_writes() == [UNBIND_DRIVER, "remove=1", BIND, "rescan=1"]
 
 
 def test_part_of_a_card_is_enumerated_again_without_pciehp(tree, slot, list_writes) -> None:
     tree.add(Address.parse("01:00.1"), bytes(4096), above=ROOT)
-    enumerate_again(slot, [slot.directory / str(UP)])
+    enumerate_again(slot, {slot.directory / str(UP): slot.directory / str(UP)})
     assert list_writes() == [UNBIND_DRIVER, "remove=1", "rescan=1"]
 
 
@@ -153,7 +153,7 @@ def test_a_card_is_not_removed_if_a_rescan_would_get_its_payload_size_wrong(tree
     tune_payload_size(tree)
     lock_down(tree)
     with pytest.raises(HandOverError, match="payload size"):
-        enumerate_again(slot, slot.list_functions())
+        enumerate_again(slot, {function: function for function in slot.list_functions()})
     assert list_writes() == []
 
 

@@ -4,7 +4,7 @@ from holdfast.shared.history.event_table import RowSeverity
 from holdfast.shared.history.lease_summaries import RecentActivity
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import events
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Verdict
 from tests.unit.console.event_factory import PORT, build_event
 from tests.unit.history.lease_events import CARD, END_EVENTS, START_EVENTS
 

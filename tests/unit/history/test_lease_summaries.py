@@ -5,7 +5,7 @@ import pytest
 from holdfast.shared.history.lease_summaries import MAX_SUMMARIES, LeaseSummary, RecentActivity
 from holdfast.shared.protocol import events
 from holdfast.shared.protocol.events import Event
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Verdict
 from tests.unit.console.event_factory import PORT, build_event
 from tests.unit.history.lease_events import CARD, END_EVENTS, START_EVENTS
 

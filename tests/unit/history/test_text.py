@@ -10,8 +10,7 @@ from holdfast.shared.pcie import Address
 from holdfast.shared.pcie.errors import Severity
 from holdfast.shared.protocol import events
 from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event, EventType, MaskedSlot, RegisterAccess
-from holdfast.shared.protocol.fabric import Role, Verb
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Role, Verb, Verdict
 from holdfast.shared.protocol.requests import ChannelState, SlotState, Vote
 from tests.unit.console.event_factory import PORT, build_event
 

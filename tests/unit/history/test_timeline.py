@@ -9,7 +9,7 @@ from holdfast.shared.history.timeline import Timeline, add_marker_lanes, build_t
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import events
 from holdfast.shared.protocol.events import Event, MaskedSlot
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Verdict
 from holdfast.shared.protocol.requests import Vote
 from tests.unit.console import event_factory
 from tests.unit.console.event_factory import START_TIME

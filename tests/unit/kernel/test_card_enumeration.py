@@ -85,7 +85,7 @@ class SlotTree:
             if self.add_functions():
                 self.enumerations.append("rescan" if file.name == "rescan" else "pciehp")
         elif file.name == "remove":
-            self.remove_function(Address.parse(file.parent.name))
+            self.remove_function(Address.parse(file.parent.resolve().name))
         elif file.name in {"bind", "unbind"}:
             self.set_driver(Address.parse(text), file.parent.name if file.name == "bind" else None)
         else:

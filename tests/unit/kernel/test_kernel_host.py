@@ -10,8 +10,8 @@ from holdfast.shared.pcie import parse_function
 from holdfast.shared.pcie.registers import LINK_CONTROL, LinkControl
 from holdfast.shared.protocol import Refused, subjects
 from holdfast.shared.protocol.events import EventType
-from holdfast.shared.protocol.fabric import Priority, Role, hash_client_key
-from holdfast.shared.protocol.records import Device, Verdict
+from holdfast.shared.protocol.fabric import Priority, Role, Verdict, hash_client_key
+from holdfast.shared.protocol.records import Device
 from holdfast.shared.protocol.requests import (
     Accepted,
     AcceptReply,

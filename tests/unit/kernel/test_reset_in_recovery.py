@@ -14,8 +14,8 @@ def test_a_stopped_controller_is_not_reset(tmp_path):
     state, reset = tree.file(f"sys/bus/pci/devices/{UP}/nvme/nvme0/state", "resetting\n"), tree.directory(UP) / "reset"
     binder = SysfsDriverBinder(Mode.PROTECT, tmp_path, 0.1, PciSysfs(tmp_path))
     with pytest.raises(SysfsError, match="still resetting"):
-        binder._write_sysfs_reset(UP)
+        binder._write_sysfs_reset(UP, tree.directory(UP))
     assert reset.read_text() == ""
     state.write_text("live\n")
-    binder._write_sysfs_reset(UP)
+    binder._write_sysfs_reset(UP, tree.directory(UP))
     assert reset.read_text().strip() == "1"

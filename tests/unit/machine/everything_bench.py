@@ -54,5 +54,5 @@ class DirectClient(SimulatorClient):
         return tuple(self._machine.read(*span) for span in spans)
 
     async def write(self, *writes: ConfigWrite) -> None:
-        for write in writes:
-            self._machine.write(*write)
+        for address, offset, data, _ in writes:
+            self._machine.write(address, offset, data)

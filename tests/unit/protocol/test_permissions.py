@@ -114,7 +114,7 @@ FORBIDDEN: Final[dict[User, tuple[str, ...]]] = {
         ),
         *(
             *RECOVERY_EVENTS,
-            *START_END_EVENTS,
+            *event_subjects("recovery", "started"),
             *SLOT_EVENTS,
             *AER_EVENTS,
             *ERROR_EVENTS,

@@ -26,8 +26,7 @@ from holdfast.shared.protocol.events import (
     RecoveryClosed,
     SlotIgnored,
 )
-from holdfast.shared.protocol.fabric import FunctionResult, Role
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import FunctionResult, Role, Verdict
 from holdfast.shared.protocol.requests import Cause
 from holdfast.shared.runtime import Bus, BusStatistics
 from holdfast.shared.runtime.metrics import GaugeSample, Metrics
@@ -106,7 +105,7 @@ def test_counters_of_a_service_start_at_zero() -> None:
     assert value(metrics, "holdfast_facts_total", host="lab", what="lease.opened") == 0
     kinds = {labels["what"].partition(".")[0] for labels, _ in scrape(metrics)["holdfast_facts_total"]}
     assert kinds == {"lease", "quarantine", "containment", "recovery"}
-    assert "holdfast_recoveries_total" not in scrape(metrics)
+    assert "holdfast_events_ignored_total" not in scrape(metrics)
 
 
 IGNORED = "holdfast_events_ignored_total"

@@ -11,7 +11,8 @@ from typing import Final
 from holdfast.shared.pcie import Address, Topology
 from holdfast.shared.protocol import events
 from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event
-from holdfast.shared.protocol.records import RecoveryRecord, RecoveryState, Step, Verdict
+from holdfast.shared.protocol.fabric import Verdict
+from holdfast.shared.protocol.records import RecoveryRecord, RecoveryState, Step
 from holdfast.shared.protocol.requests import Cause, DriverStep, Vote
 
 _FABRIC_HOLDER_NAME: Final = "fabric"  # the holder of a lease that has expired
@@ -101,7 +102,7 @@ def _check_callbacks_complete(
             if function not in released_at or event.at - timedelta(seconds=since_s) >= released_at[function]:
                 _track_open_callbacks(awaited[function], step, event.lease)
         match data:
-            case events.RecoveryClosed(verdicts=verdicts):
+            case events.RecoveryClosed(verdicts=verdicts) if event.service != "fabric":  # which leaves them pending
                 for address, verdict in verdicts.items():
                     if verdict not in _SURVIVING_VERDICTS:
                         awaited.pop(Address.parse(address), None)
@@ -153,15 +154,8 @@ def _track_open_callbacks(awaited: dict[str, str | None], step: str, lease: str 
 
 def _find_predecessor_leases(history: Iterable[Event]) -> dict[str, str | None]:
     """Map each lease that continues a journal to the previous lease, which the fabric had closed."""
-    closed: set[str | None] = set()
-    predecessors: dict[str, str | None] = {}
-    for event in history:
-        match event.read(EVENT_DATA_CLASSES[event.what]):
-            case events.LeaseClosed():
-                closed.add(event.lease)
-            case events.RecoveryClosed(preempted_by=str(successor)) if event.lease in closed:
-                predecessors[successor] = event.lease
-    return predecessors
+    progress = ((event.lease, event.read(events.RecoveryProgress)) for event in history)
+    return {lease: data.continues for lease, data in progress if lease and data and data.continues}
 
 
 def _check_errors_recovered(history: Iterable[Event], topology: Topology) -> Iterator[str]:

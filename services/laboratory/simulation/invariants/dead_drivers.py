@@ -6,7 +6,7 @@ from datetime import datetime
 
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.events import Event, RecoveryClosed, RecoveryProgress, RecoveryStarted
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Verdict
 from holdfast.shared.protocol.requests import Cause
 
 

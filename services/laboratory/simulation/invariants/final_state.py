@@ -11,8 +11,8 @@ from holdfast.services.machine.machine import Machine
 from holdfast.shared.pcie import Address
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.events import DeviceRebound, Event, RecoveryClosed
-from holdfast.shared.protocol.fabric import LeaseList
-from holdfast.shared.protocol.records import Device, RecoveryRecord, RecoveryState, Verdict
+from holdfast.shared.protocol.fabric import LeaseList, Verdict
+from holdfast.shared.protocol.records import Device, RecoveryRecord, RecoveryState
 from holdfast.shared.protocol.requests import ChannelState
 
 # Configuration that a lease must preserve: each register, with the bits that only software changes.

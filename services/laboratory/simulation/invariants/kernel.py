@@ -15,8 +15,8 @@ from holdfast.shared.handover.verdict import LINK_RECOVERY_S
 from holdfast.shared.pcie import Address, Topology, timing
 from holdfast.shared.pcie import registers as reg
 from holdfast.shared.protocol.events import Event, LeaseOpened, LeasePreempted, RecoveryClosed
-from holdfast.shared.protocol.fabric import Mode, Use
-from holdfast.shared.protocol.records import Device, Verdict
+from holdfast.shared.protocol.fabric import Mode, Use, Verdict
+from holdfast.shared.protocol.records import Device
 from holdfast.shared.protocol.requests import Cause
 
 _RESETTING_CAUSES: Final = frozenset({Cause.HOLD, Cause.USER_RESET, Cause.SECOND_STAGE})

@@ -11,8 +11,7 @@ from holdfast.shared.history.outage import find_final_verdicts
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import events
 from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event, EventType
-from holdfast.shared.protocol.fabric import FunctionResult
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import FunctionResult, Verdict
 
 
 def check_results_published_once(history: Sequence[Event]) -> Iterator[str]:

@@ -13,7 +13,7 @@ from holdfast.shared.history.timeline import build_timeline
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import events
 from holdfast.shared.protocol.events import Event, EventType
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Verdict
 from holdfast.shared.protocol.write_effects import WriteEffect, get_write_effects
 
 _RESETS: Final = frozenset({WriteEffect.BUS_RESET, WriteEffect.POWER_OFF})

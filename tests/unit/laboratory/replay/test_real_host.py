@@ -9,8 +9,7 @@ from holdfast.services.laboratory.replay.real_host import predict_real_host_resu
 from holdfast.services.laboratory.stack.device_results import DeviceResult
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.events import RecoveryClosed
-from holdfast.shared.protocol.fabric import Mode
-from holdfast.shared.protocol.records import Verdict
+from holdfast.shared.protocol.fabric import Mode, Verdict
 from tests.unit.console.event_factory import build_event
 
 FIRST, SECOND = Address.parse("0000:01:00.0"), Address.parse("0000:01:00.1")

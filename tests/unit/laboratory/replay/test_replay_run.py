@@ -21,8 +21,8 @@ from holdfast.shared.pcie import Address, Capabilities, Function, Identity, Topo
 from holdfast.shared.pcie.registers import DeviceType
 from holdfast.shared.protocol import LeaseRef, Message, encode, subjects
 from holdfast.shared.protocol.events import DeviceAdded, Event, EventType, RecoveryClosed, RecoveryStarted
-from holdfast.shared.protocol.fabric import GetTopology, HostTopology, LeaseList, Priority, RetiredLease, Scope
-from holdfast.shared.protocol.records import Device, RecoveryRecord, RecoveryState, Verdict
+from holdfast.shared.protocol.fabric import GetTopology, HostTopology, LeaseList, Priority, RetiredLease, Scope, Verdict
+from holdfast.shared.protocol.records import Device, RecoveryRecord, RecoveryState
 from holdfast.shared.protocol.requests import Inject, Injected
 from holdfast.shared.runtime import Bus
 from holdfast.shared.runtime.bus import KvRecordEntry

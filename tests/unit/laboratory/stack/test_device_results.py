@@ -9,7 +9,8 @@ from holdfast.services.laboratory.stack.device_results import (
 from holdfast.shared.pcie import Address, Identity
 from holdfast.shared.protocol import events
 from holdfast.shared.protocol.events import Event
-from holdfast.shared.protocol.records import Device, Verdict
+from holdfast.shared.protocol.fabric import Verdict
+from holdfast.shared.protocol.records import Device
 from holdfast.shared.protocol.requests import Vote
 from tests.unit.console.event_factory import PORT, build_event
 

@@ -49,6 +49,7 @@ campaign: setup
 	$(BIN)/pytest -n 2 --dist loadfile --no-loadscope-reorder -m campaign
 	FLEETS=processes $(BIN)/pytest -n 2 --dist loadfile --no-loadscope-reorder -m 'not chaos and not deploy' tests/integration
 	ROUNDS=20 BUSY_LOOPS=2 $(BIN)/pytest tests/docs/test_races.py
+	ROUNDS=5 $(BIN)/pytest -m '' tests/large_host/test_overload.py
 	HUB_OUTAGE_S=600 $(BIN)/pytest tests/integration/fleet/test_hub.py -k works_without
 	ROUNDS=50 $(BIN)/pytest -m long_guest tests/guest/test_rounds.py
 	GUEST_KERNEL=5.10 ROUNDS=30 $(BIN)/pytest -m long_guest tests/guest/test_late_service.py
@@ -66,8 +67,8 @@ soak: setup
 chaos: setup
 	$(BIN)/pytest -n 4 --dist worksteal -m '' tests/chaos
 
-# A million simulation runs, in four parts; continues after a stop. Fewer: NIGHTLY="guard own" EXPLORE="--seeds 2500"
-NIGHTLY ?= healthy protect guard own
+# The sweep and a million seeded runs; continues after a stop. Fewer: NIGHTLY="guard own" EXPLORE="--seeds 2500"
+NIGHTLY ?= sweep healthy protect guard own
 nightly: setup
 	$(BIN)/python -m tests.simulation.nightly --parts $(NIGHTLY) $(EXPLORE)
 

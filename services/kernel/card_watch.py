@@ -154,6 +154,7 @@ class CardWatch:
             | {path[-1] for path in lost}
             | self._confirm({*_select_failed(of_states), *unleased, *unconfigured}),
             failed_probes=await self._probes.list_failed(functions),
+            unbound=drivers.stopped,
             switched_off={*leases.switched_off, *vacant.dismissed},
             powered_off=powered_off,
             command_line=self._kernel.command_line(),

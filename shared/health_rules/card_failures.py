@@ -77,7 +77,8 @@ def _choose_sign(function: FunctionReading, earlier: Card, evidence: Evidence) -
     """
     if starts_on_open(function.facts.driver) and function.address in evidence.failed_probes:
         return Sign.OUT_OF_SERVICE
-    return max(dict(earlier.signs).get(function.address.function, Sign.SILENT), function.sign, key=tuple(Sign).index)
+    least = Sign.STOPPED if function.address in evidence.unbound else Sign.SILENT
+    return max(dict(earlier.signs).get(function.address.function, least), least, function.sign, key=tuple(Sign).index)
 
 
 def evaluate_failures(card: Card, functions: Sequence[FunctionReading], evidence: Evidence) -> Iterator[AuditFinding]:

@@ -71,6 +71,7 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
     failed: Collection[Address] = ()  # functions and ports
     lost: Collection[tuple[Address, ...]] = ()  # the paths of those failed functions that the kernel does not list
     failed_probes: Collection[Address] = ()
+    unbound: Collection[Address] = ()  # Holdfast has taken their drivers, and has not given them back
     switched_off: Collection[Address] = ()  # ports that Holdfast keeps off on request, also after a reboot
     powered_off: Collection[Address] = ()  # ports whose slot is off, and about which nothing is reported
     acknowledged: Collection[Address] = ()  # functions and ports whose logged failure an operator has acknowledged

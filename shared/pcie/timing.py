@@ -14,6 +14,7 @@ FLR_COMPLETION_S: Final = 0.1  # §6.6.2: a function completes its FLR within 10
 TRANSACTIONS_PENDING_MAX_S: Final = 0.7  # Linux pci_wait_for_pending: then it resets the function anyway
 VF_ENABLE_TO_FIRST_CONFIG_S: Final = 0.1  # §9.3.3.3.1
 PM_D3HOT_TO_D0_S: Final = 0.01  # PCI PM r1.2 §5.4: 10 ms
+PM_SLOWEST_CHANGE_S: Final = 0.12  # Linux quirk_intel_pcie_pm; its other quirks wait for 20 ms
 
 # --- Links (§6.7.3.3, §6.6.1) ---
 LINK_ACTIVE_MAX_S: Final = 1.0  # Linux pcie_wait_for_link: link active within 1000 ms

@@ -88,7 +88,7 @@ async def apply_reset(function: Function, method: ResetMethod, *, is_card_lost: 
 
 async def _set_power_state(function: Function, state: int) -> bool:
     (written,) = await RunOperations((modify_op(function, reg.PM_CONTROL, mask=reg.PM_POWER_STATE, value=state),))
-    await Pause(timing.PM_D3HOT_TO_D0_S)
+    await Pause(timing.PM_SLOWEST_CHANGE_S)
     return is_answered(written)
 
 

@@ -167,7 +167,7 @@ async def wake_from_d3hot(targets: tuple[RestoreTarget, ...]) -> None:
     )
     if wake_operations:
         await RunOperations(wake_operations)
-        await Pause(timing.PM_D3HOT_TO_D0_S)
+        await Pause(timing.PM_SLOWEST_CHANGE_S)
 
 
 def _was_in_d0(target: RestoreTarget) -> bool:

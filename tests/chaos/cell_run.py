@@ -1,6 +1,7 @@
 """Run one cell from start to end."""
 
 import asyncio
+import contextlib
 import signal
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
@@ -10,6 +11,7 @@ from typing import Final
 import psutil
 
 from holdfast.services.laboratory.simulation.invariants.history import check_history
+from holdfast.services.laboratory.simulation.invariants.results import check_one_result_each
 from holdfast.services.laboratory.stack.subprocess_stack import NATS_PROCESS_NAME
 from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.protocol.requests import Cause, DriverStep
@@ -36,6 +38,7 @@ async def run_cell(bench: ChaosBench, cell: Cell) -> float | None:
     """
     since = bench.mark()
     bench.votes.clear()
+    bench.truth.lines.clear()
     if cell.victim == CLIENT:
         async with workload.cli_hold(bench) as tool:
             fault_time = await _run_operations(bench, cell, since, tool=tool)
@@ -155,10 +158,25 @@ async def check_invariants(bench: ChaosBench, since: int) -> None:
     events = sorted(bench.events(since=since), key=lambda event: event.at)
     violations = check_history(events, bench.functions)
     assert not violations, violations
+    await p13_true_results(bench, since)
     p3_kept(events)
     p3_drivers_resume(bench.votes)
     p7_no_premature_takeover(events)
     assert not bench.crashes, bench.crashes
+
+
+async def p13_true_results(bench: ChaosBench, since: int) -> None:
+    """Assert that each operation gets one result, which is true, and that the drivers are told of every reset."""
+    violations: list[str] = []
+
+    async def is_true() -> bool | None:
+        events = bench.events(since=since)
+        violations[:] = [*check_one_result_each(events), *bench.truth.list_violations(events)]
+        return None if violations else True
+
+    with contextlib.suppress(AssertionError):
+        await bench.eventually(is_true, "the results are true")
+    assert not violations, violations
 
 
 def p3_kept(events: list[Event]) -> None:

@@ -20,6 +20,7 @@ from holdfast.shared.protocol import Message, decode
 from holdfast.shared.protocol.events import EventType
 from holdfast.shared.protocol.records import Device, RecoveryRecord, RecoveryState
 from tests.chaos.entry import ORDERS_VARIABLE, WITHOUT_VARIABLE
+from tests.chaos.ground_truth import GroundTruth
 from tests.integration.bench import Bench
 from tests.integration.conftest import TOPOLOGIES
 from tests.integration.hardware import peek, request_simulator
@@ -113,6 +114,7 @@ class ChaosBench(Bench):
         self.crashes: list[str] = []  # log lines that report a crash
         # Driver callbacks, taken from the logs because a killed coordinator never publishes its last events.
         self.votes: list[Mapping[str, str]] = []
+        self.truth = GroundTruth()
         self.timeout_s = timeout_s
         self.functions: Topology
         self.before: StateSnapshot
@@ -134,6 +136,7 @@ class ChaosBench(Bench):
 
     def _on_log_line(self, name: str, line: str) -> None:
         _print_line(name, line)
+        self.truth.note_line(line)
         if _CRASHED in line or VIOLATION_EVENT in line:
             self.crashes.append(f"{name}: {line}")
         if _VOTE in line:

@@ -16,6 +16,7 @@ from types import FrameType
 from typing import Final
 
 from holdfast.shared.runtime import _failpoints
+from tests.chaos.ground_truth import print_ground_truth
 from tests.chaos.guards import GUARDS
 
 ORDERS_VARIABLE: Final = "CHAOS_ORDERS"
@@ -34,6 +35,8 @@ def main(service: str) -> None:
         order.unlink()
 
     signal.signal(signal.SIGUSR1, arm_failpoints)
+    if service == "machine":
+        print_ground_truth()
     missing = GUARDS.get(os.environ.get(WITHOUT_VARIABLE, ""))
     if missing is not None and missing.service == service:
         missing.remove()

@@ -43,6 +43,7 @@ def test_p3_no_card_is_lost_whatever_its_port_does(port):
 
 
 SEEDS_WITH_TRAITS = {
+    "eight containments in a row": 27010826,
     "driver's reset right after a recovery": 11900058,
     "firmware that restarts twice after a recovery": 14001861,
     "recoveries in a row while the slot returns to pciehp": 14002303,

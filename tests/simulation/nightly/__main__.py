@@ -10,10 +10,14 @@ import sys
 from functools import partial
 from pathlib import Path
 
+from msgspec.structs import replace
+
+from holdfast.services.laboratory.simulation.generator.plan import encode_plan
 from holdfast.services.laboratory.simulation.generator.workers import map_seeds_in_workers
+from tests.simulation.sweep.cases import list_all_cases
 
 from .journal import Journal, Result, checksum_code
-from .parts import PARTS, run_seed
+from .parts import PARTS, list_seeds, run_seed
 from .report import format_groups
 
 _SEEDS_PER_TURN = 500  # the parts take turns, so that a campaign that is stopped has covered all of them
@@ -46,6 +50,8 @@ def save_for_repetition(directory, failure):
     """Save the plan of a failure if it has one, and return the command that repeats it."""
     if failure.part == "healthy":
         return f"python -m tests.simulation.healthy --first-seed {failure.seed} --seeds 1 --events"
+    if failure.part == "sweep" and not failure.plan:
+        failure = replace(failure, plan=encode_plan(list_all_cases()[failure.seed].make_plan()))
     if not failure.plan:
         return f"holdfast explore --mode {failure.part} --first-seed {failure.seed} --seeds 1"
     path = directory / f"{failure.part}-{failure.seed}.json"
@@ -58,18 +64,19 @@ def main():
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     directory = options.keep / f"nightly-{checksum_code()}"
     journal = Journal(directory / "journal.jsonl")
-    seeds = range(options.first_seed, options.first_seed + options.seeds)
+    wanted = range(options.first_seed, options.first_seed + options.seeds)
+    seeds = {part: list_seeds(part, wanted) for part in options.parts}
 
     def list_results():
-        return [result for result in journal.results.values() if result.part in options.parts and result.seed in seeds]
+        return [result for result in journal.results.values() if result.seed in seeds.get(result.part, ())]
 
     if finished := len(list_results()):
         print(f"continuing after {finished} runs; to start again, remove {directory}", file=sys.stderr)  # noqa: T201
     was_stopped = False
     try:
-        for start in range(0, len(seeds), _SEEDS_PER_TURN):
+        for start in range(0, max(map(len, seeds.values())), _SEEDS_PER_TURN):
             for part in options.parts:
-                turn = seeds[start : start + _SEEDS_PER_TURN]
+                turn = seeds[part][start : start + _SEEDS_PER_TURN]
                 run_missing_seeds(journal, part, turn, options.jobs or os.cpu_count())
     except KeyboardInterrupt:
         was_stopped = True

@@ -6,17 +6,24 @@ from holdfast.services.laboratory.simulation.generator.plan import encode_plan
 from holdfast.shared.protocol.fabric import Mode
 from tests.simulation.healthy.life import generate_life_with_traits
 from tests.simulation.healthy.run import live
+from tests.simulation.sweep.cases import list_all_cases
 
 from .journal import Result
 
-PARTS = ("healthy", "protect", "guard", "own")
+PARTS = ("sweep", "healthy", "protect", "guard", "own")
+
+
+def list_seeds(part, wanted):
+    """The seeds of the sweep are the numbers of its cases, which all run."""
+    return range(len(list_all_cases())) if part == "sweep" else wanted
 
 
 def run_seed(part, seed):
     if part == "healthy":
         violations = live(generate_life_with_traits(seed))
         return Result(part, seed, *violations[:1])
-    outcome = run_plan(generate_full_plan(seed, mode=Mode(part)))
+    plan = list_all_cases()[seed].make_plan() if part == "sweep" else generate_full_plan(seed, mode=Mode(part))
+    outcome = run_plan(plan)
     if not outcome.violations:
         return Result(part, seed)
     return Result(part, seed, outcome.violations[0], encode_plan(minimize_failure(outcome).plan))

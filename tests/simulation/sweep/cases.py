@@ -141,6 +141,7 @@ def list_cases(mode, operation):
     )
 
 
+@cache
 def list_all_cases():
     return [case for mode in OPERATIONS for operation in OPERATIONS[mode] for case in list_cases(mode, operation)]
 

@@ -92,7 +92,7 @@ class KernelModeRun(SimulationRun):
         )
         self._host.on_write = self._inspect_write
         sampling = asyncio.create_task(self._watch_slot_deadlines())
-        self._kernel.devices.on_added = self._on_device_added
+        self._kernel.devices.on_added = self._incarnations.note_addition
         async with self._monitoring_health(topology) as of_health:
             await self._run_actions()
             if self._plan.has_hang:
@@ -113,7 +113,7 @@ class KernelModeRun(SimulationRun):
             return [*violations, *unsettled]
         return [
             *violations,
-            *check_no_needless_removal(self._kernel, self._list_history()),
+            *check_no_needless_removal(self._kernel),
             *self._check_dead_drivers(),
             *await self._check_results(),
             *(unsettled or await self._check_health(self._kernel, self._list_inconclusive_functions())),
@@ -225,18 +225,6 @@ class KernelModeRun(SimulationRun):
             await asyncio.sleep(_NOISE_INTERVAL_S)
         await asyncio.sleep(end - self.loop.now)
         buffer.wakeup_delay_s = 0.0
-
-    def _on_device_added(self, device: KernelPciDevice) -> None:
-        self._incarnations.note_addition(device)
-        self._note_addition(device)
-
-    def _note_addition(self, device: KernelPciDevice) -> None:
-        path = (above.address for above in self._kernel.devices.path_to_root(device))
-        device.was_added_under_lease |= not self._host.leased_ports().isdisjoint(path)
-        device.added_at = self.loop.now
-        # A frozen fabric may have read the old card for a lease that it opens as soon as it resumes.
-        if self._host.processes["fabric"].node.paused:
-            self.loop.call_later(_SAMPLE_INTERVAL_S, self._note_addition, device)
 
     def _may_log_have_overflowed(self) -> bool:
         """Return whether the log was flooded in a run in which it may not have been read for a while."""

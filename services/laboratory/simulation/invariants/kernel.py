@@ -1,25 +1,22 @@
 """Check P3, P4, P8 and P10 against the simulated kernel, and that every slot has a hotplug driver."""
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from datetime import timedelta
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final
 
-from holdfast.services.laboratory.simulation.kernel.devices import KernelPciDevice, NeedlessRemoval
+from holdfast.services.laboratory.simulation.kernel.devices import KernelPciDevice
 from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
-from holdfast.services.laboratory.simulation.simulate import SIMULATION_EPOCH
 from holdfast.services.machine.functions.function import SimulatedFunction
 from holdfast.shared.handover.card import read_card
 from holdfast.shared.handover.reading import CardKind
 from holdfast.shared.handover.verdict import LINK_RECOVERY_S
 from holdfast.shared.pcie import Address, Topology, timing
 from holdfast.shared.pcie import registers as reg
-from holdfast.shared.protocol.events import Event, LeaseOpened, LeasePreempted, RecoveryClosed
+from holdfast.shared.protocol.events import Event, RecoveryClosed
 from holdfast.shared.protocol.fabric import Mode, Use, Verdict
 from holdfast.shared.protocol.records import Device
 from holdfast.shared.protocol.requests import Cause
 
-_RESETTING_CAUSES: Final = frozenset({Cause.HOLD, Cause.USER_RESET, Cause.SECOND_STAGE})
 _REMOVAL_DEADLINE_S: Final = 2.0
 _CARD_REMOVAL_S: Final = 15.0  # from a card's first function to its last; each waits for its driver's callback
 _LATE_SERVICES_S: Final = 3.0  # until the watchdog knows of that, and acts on a card without a disk too
@@ -136,11 +133,11 @@ def check_no_use_overlooked(
             yield f"P1: a tool has started although {use.function} was in use"
 
 
-def check_no_needless_removal(kernel: SimulatedKernel, history: Sequence[Event]) -> Iterator[str]:
+def check_no_needless_removal(kernel: SimulatedKernel) -> Iterator[str]:
     """Yield each removal of a device that was not disturbed, and whose recoveries did not fail.
 
     pciehp may remove a device because of a recovery, as in Linux alone. A hold replaces a drive whose driver has given
-    up. A card that was added under a lease may be enumerated again when that lease closes, but not by a later one.
+    up.
     """
     for removal in kernel.devices.needless_removals:
         at, device, by_holdfast, path = removal
@@ -157,24 +154,8 @@ def check_no_needless_removal(kernel: SimulatedKernel, history: Sequence[Event])
             for other_at, other in kernel.devices.justified_removals
             if other.address != device.address
         )
-        follows_its_lease = device.was_added_under_lease and not _was_leased_again(removal, history)
-        if by_holdfast and not (left_with_another or follows_its_lease):
+        if by_holdfast and not left_with_another:
             yield f"P4: {description}, although nothing had changed since it was added"
-
-
-def _was_leased_again(removal: NeedlessRemoval, history: Sequence[Event]) -> bool:
-    """Return whether a hold, reset or second stage began above a device between its addition and its removal.
-
-    A lease that preempts another one only continues it.
-    """
-    added_at, removed_at = (SIMULATION_EPOCH + timedelta(seconds=at) for at in (removal.device.added_at, removal.at))
-    ports = {item.address for item in removal.path}
-    successors = {preempted.successor for event in history if (preempted := event.read(LeasePreempted))}
-    openings = (event for event in history if event.read(LeaseOpened) and event.lease not in successors)
-    return any(
-        event.port in ports and added_at < event.at < removed_at and event.cause in _RESETTING_CAUSES
-        for event in openings
-    )
 
 
 def check_drivers_work(kernel: SimulatedKernel) -> Iterator[str]:

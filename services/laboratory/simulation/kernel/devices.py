@@ -58,8 +58,6 @@ class KernelPciDevice:
     recovery_failed: bool = False
     was_unbound_dead: bool = False  # its driver had given up when it was last unbound
     has_failed_restart: bool = False  # at any time
-    was_added_under_lease: bool = False  # by the second stage, or by pciehp above the lease; it is not the saved device
-    added_at: float = 0.0  # in simulation time
     link_change_ignored_by_pciehp: bool = False  # so Linux alone may keep a stale device too
 
     @property

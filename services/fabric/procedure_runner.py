@@ -158,9 +158,7 @@ class ProcedureRunner:
                         self._executor.record_event(make_event(effect.data, effect.port, lease.id, lease.cause))
                         self._executor.sync_and_publish()
                     return None
-                case QueryKernelActivity():
-                    return await self._executor.get_recovery_activity(effect.ports)
-                case ListKernelFunctions() | QueryIncarnations():  # neither needs the lock
+                case QueryKernelActivity() | ListKernelFunctions() | QueryIncarnations():  # they need no lock
                     return await self._executor.execute_effect(effect)
                 case AnnounceRestore() | RunLeaseCommand():
                     return await self._run_command_step(lease, procedure, effect)

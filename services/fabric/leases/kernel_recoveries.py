@@ -29,7 +29,7 @@ async def wait_for_kernel_recoveries(lease: Lease, topology: Topology, timeout_s
     started_at = now
     last_busy_at = now
     while now - started_at < timeout_s:
-        activity = await QueryKernelActivity(watched)
+        activity = await QueryKernelActivity(watched, in_any_mode=True)
         is_recovering = KernelActivity.RECOVERING in activity.values()
         may_be_recovering = any(activity.get(port) is KernelActivity.POSSIBLY_RECOVERING for port in contained)
         if is_recovering or may_be_recovering:
@@ -40,6 +40,13 @@ async def wait_for_kernel_recoveries(lease: Lease, topology: Topology, timeout_s
             return  # a containment precedes its recovery, but none has begun in this time
         now = await Pause(_POLL_INTERVAL_S)
         contained = await _find_contained(ports)
+
+
+async def is_kernel_recovering(lease: Lease, topology: Topology) -> bool:
+    """Return whether the kernel is recovering a port of the lease's subtree."""
+    subtree = filter(None, (topology.find(saved.address) for saved in lease.functions))
+    ports = tuple(port.address for port in subtree if port.is_port and topology.has_kernel)
+    return bool(ports) and KernelActivity.RECOVERING in (await QueryKernelActivity(ports, in_any_mode=True)).values()
 
 
 async def find_link_recovery_refusal(port: Address, topology: Topology) -> Refused | None:

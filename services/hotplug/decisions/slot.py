@@ -267,7 +267,7 @@ class SlotDecision(msgspec.Struct, frozen=True):
     @property
     def why(self) -> str:
         """The reason as events give it, with the requester."""
-        if self.is_resumed:
+        if self.is_resumed and self.is_requested_power_off:
             return f"{self.reason}, which is carried out again"
         return f"{self.reason}, by {self.requested_by}" if self.requested_by else str(self.reason)
 

@@ -124,6 +124,10 @@ class SimulatedHost:
         """Return the open leases, according to the newest fabric, also if it is dead."""
         return [] if self._ledger is None else [entry.lease for entry in self._ledger.state.leases]
 
+    def list_switched_off(self) -> tuple[Address, ...]:
+        """Return the slots that are off on request, or are about to be."""
+        return () if self._ledger is None else self._ledger.state.switched_off_ports
+
     def _notify_step(self, name: str) -> None:
         self.on_step(name)
 

@@ -50,7 +50,7 @@ def save_for_repetition(directory, failure):
     """Save the plan of a failure if it has one, and return the command that repeats it."""
     if failure.part == "healthy":
         return f"python -m tests.simulation.healthy --first-seed {failure.seed} --seeds 1 --events"
-    if failure.part == "sweep" and not failure.plan:
+    if failure.part == "sweep":
         failure = replace(failure, plan=encode_plan(list_all_cases()[failure.seed].make_plan()))
     if not failure.plan:
         return f"holdfast explore --mode {failure.part} --first-seed {failure.seed} --seeds 1"

@@ -6,7 +6,7 @@ from holdfast.services.laboratory.simulation.generator.plan import encode_plan
 from holdfast.shared.protocol.fabric import Mode
 from tests.simulation.healthy.life import generate_life_with_traits
 from tests.simulation.healthy.run import live
-from tests.simulation.sweep.cases import list_all_cases
+from tests.simulation.sweep.cases import list_all_cases, run_case
 
 from .journal import Result
 
@@ -22,8 +22,9 @@ def run_seed(part, seed):
     if part == "healthy":
         violations = live(generate_life_with_traits(seed))
         return Result(part, seed, *violations[:1])
-    plan = list_all_cases()[seed].make_plan() if part == "sweep" else generate_full_plan(seed, mode=Mode(part))
-    outcome = run_plan(plan)
+    if part == "sweep":
+        return Result(part, seed, *run_case(list_all_cases()[seed])[:1])
+    outcome = run_plan(generate_full_plan(seed, mode=Mode(part)))
     if not outcome.violations:
         return Result(part, seed)
     return Result(part, seed, outcome.violations[0], encode_plan(minimize_failure(outcome).plan))

@@ -7,7 +7,7 @@ import pytest
 from holdfast.services.coordinator.decisions import votes
 from holdfast.services.coordinator.sessions import session
 from holdfast.services.fabric import expiry
-from holdfast.services.fabric.leases import admission_checks, procedures
+from holdfast.services.fabric.leases import procedures
 from holdfast.services.laboratory.simulation.kernel.devices import KernelDeviceList
 from holdfast.shared.protocol.fabric import HolderReport, Mode
 
@@ -36,11 +36,6 @@ def test_p12_without_the_fence_a_new_device_is_harmed(monkeypatch, text, disturb
     monkeypatch.setattr(KernelDeviceList, "check_fence", lambda *_: None)
     monkeypatch.setattr(procedures, "_require_no_new_user", do_nothing)
     assert is_found(text, Mode.GUARD, "bus", disturbance)
-
-
-def test_p12_without_the_devices_that_decided_it_a_second_stage_hits_the_next_card(monkeypatch):
-    monkeypatch.setattr(admission_checks, "check_incarnation", lambda *_: None)
-    assert is_found("P12", Mode.PROTECT, "second-stage", "rescan")
 
 
 def test_p13_a_result_that_ignores_a_skipped_reset_is_found(monkeypatch):

@@ -198,7 +198,7 @@ async def test_p3_callbacks_of_an_expired_hold_are_finished_under_a_new_lease() 
     rig.lease = msgspec.structs.replace(rig.lease, priority=Priority.USER, cause=Cause.ORPHAN_REPAIR)
     set_pending_callbacks(rig, unbind=(CARD,), reset_prepare=(NESTED,))
     grant_any_lease(rig)
-    await finish_pending_callbacks(rig.sessions, ROOT)
+    await finish_pending_callbacks(rig.sessions, rig.bench.topology.lease_address(CARD))
     await rig.wait_for_sessions()
     assert (rig.called(DriverStep.BIND), rig.called(DriverStep.RESET_DONE)) == ([CARD], [NESTED])
 

@@ -82,7 +82,7 @@ def test_each_method_writes_only_its_bit_and_waits_the_specified_time() -> None:
     assert reset_trace(AF_FLR) == [STOP, (AF + 4, 1, 0x01, 0x01), timing.FLR_COMPLETION_S]
     assert reset_trace(ResetMethod.PM) == [
         (PM + 4, 2, 0x3, 0x3),
-        timing.PM_D3HOT_TO_D0_S,
+        timing.PM_SLOWEST_CHANGE_S,
         (PM + 4, 2, 0x3, 0x0),
-        timing.PM_D3HOT_TO_D0_S,
+        timing.PM_SLOWEST_CHANGE_S,
     ]

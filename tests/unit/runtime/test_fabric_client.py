@@ -48,8 +48,8 @@ class ScriptedBus:
         raise outcome(subject)
 
 
-def make_client(bus: ScriptedBus) -> FabricClient:
-    return FabricClient(cast("Bus", bus), "lab", Role.COORDINATOR, "c")
+def make_client(bus: ScriptedBus, role: Role = Role.COORDINATOR) -> FabricClient:
+    return FabricClient(cast("Bus", bus), "lab", role, "c")
 
 
 def make_executed(*values: int | None) -> fabric.Executed:
@@ -104,7 +104,7 @@ async def test_a_fabric_that_is_being_restarted_is_waited_for(reason: Reason) ->
     assert await make_client(bus).execute(LeaseHandle(LEASE), READ) == (3,)
     assert sequence_numbers(bus) == [1, 1, 1]
     with pytest.raises(RefusedError, match="not now"):
-        await make_client(ScriptedBus(transient)).execute(LeaseHandle(LEASE), READ)
+        await make_client(ScriptedBus(transient), Role.HOTPLUG).execute(LeaseHandle(LEASE), READ)
 
 
 @pytest.mark.parametrize(
@@ -125,7 +125,7 @@ async def test_command_with_unknown_outcome_consumes_its_sequence_number() -> No
     bus = ScriptedBus(NoReply)
     handle = LeaseHandle(LEASE)
     with pytest.raises(NoReply):
-        await make_client(bus).execute(handle, READ)
+        await make_client(bus, Role.HOTPLUG).execute(handle, READ)
     bus.script = [make_executed(4)]
     await make_client(bus).execute(handle, READ)
     assert set(sequence_numbers(bus)) == {1, 2}
@@ -193,9 +193,19 @@ async def test_disconnected_holder_gives_up_its_lease_within_the_timeout() -> No
     bus = ScriptedBus(NoReply)
     handle = LeaseHandle(LEASE)
     started = loop.time()
-    async with keep_alive(make_client(bus), handle):
+    async with keep_alive(make_client(bus, Role.HOTPLUG), handle):
         await handle.lost.wait()
     assert loop.time() - started <= LEASE.heartbeat_timeout_s
+
+
+async def test_p7_disconnected_coordinator_keeps_its_lease_but_calls_no_driver() -> None:
+    client = make_client(ScriptedBus(NoReply))
+    handle = LeaseHandle(LEASE)
+    async with keep_alive(client, handle):
+        await asyncio.sleep(10 * LEASE.heartbeat_timeout_s)
+        with pytest.raises(NoReply):
+            await client.confirm_lease(handle)
+    assert not handle.lost.is_set()
 
 
 async def test_close_with_lost_reply_is_confirmed_from_the_retired_leases() -> None:

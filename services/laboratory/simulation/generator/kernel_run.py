@@ -92,7 +92,7 @@ class KernelModeRun(SimulationRun):
         )
         self._host.on_write = self._inspect_write
         sampling = asyncio.create_task(self._watch_slot_deadlines())
-        self._kernel.devices.on_added = self._incarnations.note_addition
+        self._kernel.devices.on_added = self._on_device_added
         async with self._monitoring_health(topology) as of_health:
             await self._run_actions()
             if self._plan.has_hang:
@@ -225,6 +225,12 @@ class KernelModeRun(SimulationRun):
             await asyncio.sleep(_NOISE_INTERVAL_S)
         await asyncio.sleep(end - self.loop.now)
         buffer.wakeup_delay_s = 0.0
+
+    def _on_device_added(self, device: KernelPciDevice) -> None:
+        """Note a new device. A request to power off names the slot, so it applies to one that appears meanwhile."""
+        self._incarnations.note_addition(device)
+        path = {above.address for above in self._kernel.devices.path_to_root(device)}
+        device.was_disturbed |= not path.isdisjoint(self._host.list_switched_off())
 
     def _may_log_have_overflowed(self) -> bool:
         """Return whether the log was flooded in a run in which it may not have been read for a while."""

@@ -206,6 +206,9 @@ class SimulationRun:
 
     async def _check_results(self) -> list[str]:
         """Return the violations of the rules for results, on a host that has settled."""
+        deadline = self.loop.now + _SETTLE_TIMEOUT_S  # a restarted coordinator may have yet to publish a result
+        while any(check_one_result_each(self._list_history())) and self.loop.now < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_INTERVAL_S)
         registry = (await self._read_host_state()).registry
 
         def is_shown_failed(function: Address) -> bool:

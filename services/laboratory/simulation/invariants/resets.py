@@ -27,23 +27,31 @@ class ResetMonitor:
         self._list_leases = list_leases
         self._counts = {item.address: (item, item.config_space.reset_count) for item in machine.board.iter_functions()}
         self._reset_times: defaultdict[Address, list[datetime]] = defaultdict(list)
+        self._reset_before_lease: dict[Address, SimulatedFunction] = {}
         self._reset_under_lease: dict[Address, SimulatedFunction] = {}
 
     def sample(self) -> None:
         """Record the resets since the last call. Call this at every step of the services."""
+        for address in tuple(self._reset_before_lease):  # a containment precedes its recovery
+            if any(lease.is_recovery for lease in self._list_covering_leases(address)):
+                self._reset_under_lease[address] = self._reset_before_lease.pop(address)
         for function in self._machine.board.iter_functions():
             count = function, function.config_space.reset_count
             if self._counts.get(function.address) == count:
                 continue
             self._counts[function.address] = count
             self._reset_times[function.address].append(wall_clock())
-            if any(lease.has_function(function.address) and not lease.is_passive for lease in self._list_leases()):
-                self._reset_under_lease[function.address] = function
+            is_leased = self._list_covering_leases(function.address)
+            (self._reset_under_lease if is_leased else self._reset_before_lease)[function.address] = function
+
+    def _list_covering_leases(self, function: Address) -> list[Lease]:
+        return [lease for lease in self._list_leases() if lease.has_function(function) and not lease.is_passive]
 
     def note_driver_call(self, call: DriverCall) -> None:
         """Record a call to a driver of the simulator."""
         self.sample()
         if call.step in _INITIALIZING_STEPS:
+            self._reset_before_lease.pop(call.function, None)
             self._reset_under_lease.pop(call.function, None)
 
     def check_resets_happened(self, history: Sequence[Event]) -> Iterator[str]:
@@ -65,6 +73,9 @@ class ResetMonitor:
                 is_unaware = drivers.bound_drivers.get(address) is not None and not drivers.has_failed(address)
             else:
                 device = kernel.devices.by_address.get(address)
-                is_unaware = device is not None and device.has_missed_reset and not device.is_dead
+                # The check of the health demands that a dead or stopped driver is shown as failed.
+                is_unaware = (
+                    device is not None and device.has_missed_reset and not (device.is_dead or device.is_stopped)
+                )
             if is_unaware:
                 yield f"P13: {address} was reset under a lease, but its driver was not told"

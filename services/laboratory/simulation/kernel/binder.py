@@ -258,7 +258,11 @@ class DriverBinderModel:
             self._unbound.pop(function, None)
             return DriverResult(vote=Vote.NONE, driver=bound)
         if bound is None and (device := self._devices.by_address.get(function)) is not None:
-            await self._write(self._kernel.driver_core.bind(device, record.driver))
+            try:
+                await self._write(self._kernel.driver_core.bind(device, record.driver))
+            except _WriteFailedError:
+                if self._devices.is_registered(device):  # `write_text` takes a removal for no error
+                    raise
         self._unbound.pop(function, None)
         if self._driver_name(function) != record.driver:
             raise _WriteFailedError

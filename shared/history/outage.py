@@ -33,6 +33,7 @@ INHERITED_EVENT_TYPES: Final = frozenset(
 )
 CONTEXT_EVENT_TYPES: Final = OUTAGE_EVENT_TYPES | INHERITED_EVENT_TYPES  # of other leases, which a lease's view needs
 _KERNEL_SERVICE: Final = "kernel"
+_FABRIC_SERVICE: Final = "fabric"
 # Linux starts a recovery at once; only the lease for it can be late. An older error had a recovery that left no event.
 _MAX_KERNEL_LEASE_DELAY: Final = timedelta(seconds=30)
 
@@ -42,8 +43,9 @@ def find_outage_start(port_events: Iterable[Event], lease: str, lease_start: dat
 
     `port_events` are those of the lease's port, in any order.
     """
-    relevant = sorted((event for event in port_events if event.what in CONTEXT_EVENT_TYPES), key=lambda event: event.at)
-    unfinished = _find_predecessors(relevant, lease)
+    oldest_first = sorted(port_events, key=lambda event: event.at)
+    relevant = (event for event in oldest_first if event.what in CONTEXT_EVENT_TYPES)
+    unfinished = _find_predecessors(oldest_first, lease)
     faults: list[Event] = []
     for event in relevant:
         if event.at >= lease_start:
@@ -77,6 +79,12 @@ def find_successor(lease_events: Iterable[Event]) -> str | None:
     """Return the lease that continues a recovery, or None if this lease has finished it or is still open."""
     closings = (event.read(events.RecoveryClosed) for event in lease_events)
     return next((closed.preempted_by for closed in closings if closed is not None and closed.preempted_by), None)
+
+
+def is_abandoned_recovery(event: Event) -> bool:
+    """Return whether an event is the result of an error recovery that the fabric has ended alone. Another follows."""
+    closed = event.read(events.RecoveryClosed)
+    return bool(closed and closed.verdicts) and event.service == _FABRIC_SERVICE and event.cause in ERROR_CAUSES
 
 
 def find_final_verdicts(lease_events: Iterable[Event]) -> dict[str, Verdict]:

@@ -10,10 +10,10 @@ import msgspec
 from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.client import Session, describe_service_name, parse_literal_address, resolve_lease_id
 from holdfast.shared.pcie import Address, Topology
-from holdfast.shared.protocol.events import Event, EventType, RecoveryClosed
+from holdfast.shared.protocol.events import Event, EventType, RecoveryClosed, RecoveryProgress
 
 from .lease_log import ACTIVITY_BY_START_EVENT, find_error_recovery_start, find_last_recovery, is_lease_finished
-from .outage import CONTEXT_EVENT_TYPES, find_successor
+from .outage import CONTEXT_EVENT_TYPES, find_successor, is_abandoned_recovery
 
 # Events are stored slightly out of order: a service may have been disconnected, and clocks differ. So this much more is
 # read at both ends.
@@ -80,10 +80,22 @@ async def _read_final_record(session: Session, text: str | None) -> LeaseWithEve
     seen = set()
     while record.lease not in seen:
         seen.add(record.lease)
-        if successor := find_successor(event for event in record.events if event.lease == record.lease):
+        own = [event for event in record.events if event.lease == record.lease]
+        if successor := find_successor(own) or await _find_continuation(session, own):
             with contextlib.suppress(Failure):  # its events may not be stored yet
                 record = await _read_lease_record(session, successor)
     return record
+
+
+async def _find_continuation(session: Session, lease_events: Iterable[Event]) -> str | None:
+    """Return the lease that has continued a recovery after the fabric had ended it alone."""
+    for closed in filter(is_abandoned_recovery, lease_events):
+        async for _, event in session.read_events_newest_first((EventType.RECOVERY_PROGRESS,), (closed.port,)):
+            if event.lease == closed.lease or event.at < closed.at:
+                break
+            if (progress := event.read(RecoveryProgress)) is not None and progress.continues == closed.lease:
+                return event.lease
+    return None
 
 
 async def _find_last_lease_of_device(session: Session, device: str) -> str:
@@ -159,7 +171,8 @@ async def _read_since_previous_recovery(session: Session, start: Event, before_s
         sorted({*CONTEXT_EVENT_TYPES, EventType.SLOT_DEFERRED}), (start.port,), before_sequence=before_sequence
     ):
         closed = event.read(RecoveryClosed)
-        if (closed is not None and closed.preempted_by is None) or len(found) == _MAX_OUTAGE_EVENTS:
+        is_completed = closed is not None and closed.preempted_by is None and not is_abandoned_recovery(event)
+        if is_completed or len(found) == _MAX_OUTAGE_EVENTS:
             break
         found.append(event)
     return found[::-1]

@@ -185,11 +185,12 @@ async def finish_pending_callbacks(sessions: SessionTable, port: Address) -> Non
         return  # an earlier task has made them
     path = set(map(str, topology.path_to_root(port)))
     last = next((retired for retired in lease_list.retired if retired.result and retired.lease.port in path), None)
+    abandoned = last.lease if last and last.result and last.result.is_abandoned else None
     function = topology.find(port)
     scope = Scope.LINK_RESET if function is not None and function.kind.is_bridge else Scope.NO_MASK
-    if last is not None and last.result and last.result.is_abandoned and last.lease.cause in ERROR_CAUSES:
+    if abandoned is not None and abandoned.cause in ERROR_CAUSES:
         command = sessions.make_open_command(
-            sessions.new_lease_id("r", port), port, Priority.RECOVERY, last.lease.cause, scope
+            sessions.new_lease_id("r", port), port, Priority.RECOVERY, abandoned.cause, scope
         )
     else:
         command = sessions.make_open_command(
@@ -197,7 +198,7 @@ async def finish_pending_callbacks(sessions: SessionTable, port: Address) -> Non
         )
     reply = await sessions.fabric.open_lease(command)
     if isinstance(reply, Opened):  # otherwise another lease covers the port, and the next scan checks again
-        resumed = RecoveryProgress(taken_over=True, step=Step.OPENED, continues=last.lease.id if last else None)
+        resumed = RecoveryProgress(taken_over=True, step=Step.OPENED, continues=abandoned.id if abandoned else None)
         await start_session(sessions, reply, new_journal_record(reply.lease), resumed)
 
 

@@ -12,7 +12,7 @@ from holdfast.shared.history.search import find_lease_record
 from holdfast.shared.history.timeline import build_timeline
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import events
-from holdfast.shared.protocol.events import Event, EventType
+from holdfast.shared.protocol.events import Event, EventType, RecoveryProgress
 from holdfast.shared.protocol.fabric import Verdict
 from holdfast.shared.protocol.write_effects import WriteEffect, get_write_effects
 
@@ -44,7 +44,8 @@ async def check_lease_views(session: Session, history: Sequence[Event]) -> list[
     violations: list[str] = []
     for lease in dict.fromkeys(event.lease for event in history if event.what is EventType.RECOVERY_STARTED):
         violations += await _check_stored_lease(session, lease, history)
-    for lease in dict.fromkeys(filter(None, (find_successor((event,)) for event in history))):
+    continuing = (event.lease for event in history if getattr(event.read(RecoveryProgress), "continues", None))
+    for lease in dict.fromkeys(filter(None, (*(find_successor((event,)) for event in history), *continuing))):
         violations += await _check_stored_lease(session, lease, history)
     return violations
 

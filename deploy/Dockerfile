@@ -1,6 +1,6 @@
 # One image for all services (python -m holdfast.services.<name>) and the `holdfast` command.
 # It builds with and without BuildKit. Build it from the project's root: see common.yaml.
-ARG PYTHON_IMAGE=python:3.11-slim-bookworm
+ARG PYTHON_IMAGE=python:3.15-slim-trixie
 # A site with its own package index, or none, can use its own builder image. Only the installed packages are copied from
 # it. It must have the same Python at the same path. Default: PYTHON_IMAGE.
 ARG BUILDER_IMAGE=

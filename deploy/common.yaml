@@ -53,7 +53,7 @@ services:
       dockerfile: deploy/Dockerfile
       labels: {holdfast.built-as: *image}  # deploy/compose does not build over an image that a user has named
       args:
-        PYTHON_IMAGE: ${PYTHON_IMAGE:-python:3.11-slim-bookworm}
+        PYTHON_IMAGE: ${PYTHON_IMAGE:-python:3.15-slim-trixie}
         BUILDER_IMAGE: ${BUILDER_IMAGE:-}
 
   first-service:

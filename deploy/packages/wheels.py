@@ -13,7 +13,8 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name, parse_wheel_filename
 
 REPOSITORY: Final = Path(__file__).parents[2]
-PYTHONS: Final = ("3.11", "3.12", "3.13", "3.14")  # also listed in bin/python, deb/control and rpm/holdfast.spec
+# They are also listed in bin/python, deb/control and rpm/holdfast.spec.
+PYTHONS: Final = ("3.11", "3.12", "3.13", "3.14", "3.15")
 _GLIBC_MINORS: Final = range(28, 16, -1)  # RHEL 8 has glibc 2.28
 _WITHOUT_WHEEL: Final = frozenset({"nkeys"})  # pure Python, but published only as source
 _CONSTRAINTS: Final = REPOSITORY / "constraints.txt"

@@ -16,11 +16,11 @@ Group: System/Monitoring
 Packager: %{maintainer}
 # The libraries are private, and only one of the Pythons that they fit is needed.
 AutoReqProv: no
-Requires: (python3.12 or python3.13 or python3.14 or python3.11)
+Requires: (python3.12 or python3.13 or python3.14 or python3.15 or python3.11)
 Requires: glibc >= 2.28
 Requires: libgcc_s.so.1()(64bit)
 Requires: systemd >= 239
-Requires(post): (python3.12 or python3.13 or python3.14 or python3.11)
+Requires(post): (python3.12 or python3.13 or python3.14 or python3.15 or python3.11)
 Requires(post): coreutils, sed, systemd
 Requires(pre): findutils
 Requires(preun): coreutils, findutils, sed, systemd

@@ -12,6 +12,7 @@ import os
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import tomllib
 from pathlib import Path
@@ -23,13 +24,14 @@ from . import engine
 
 ROOT: Final = Path(__file__).parents[2]
 _NAME: Final = "holdfast-standin"
-_SUITE: Final = "bookworm"  # Python 3.11, like the public image
-_PACKAGES: Final = "ca-certificates,python3-minimal,python3-venv,wget"
+_SUITE: Final = "bookworm"
+_PYTHON_VERSION: Final = sysconfig.get_python_version()  # this one builds the wheels
+_PACKAGES: Final = "ca-certificates,wget"
 _EXCLUDED_PATHS: Final = ("./var/cache/apt", "./var/lib/apt/lists", "./usr/share/doc", "./usr/share/locale")
 _BOOTSTRAP_S: Final = 900.0
 _STEP_S: Final = 300.0
 
-_PYTHON: Final = "FROM {base}\nRUN ln -s /usr/bin/python3 /usr/local/bin/python\n"
+_PYTHON: Final = "FROM {base}\nRUN ln -s /opt/python/bin/python3 /usr/local/bin/python\n"
 _NATS: Final = "FROM {base}\nCOPY nats-server /usr/local/bin/\n"
 _PROMETHEUS: Final = """FROM {base}
 COPY prometheus /usr/local/bin/
@@ -71,7 +73,7 @@ def _public_image(variable: str) -> str:
 
 
 def _python_image() -> str:
-    base, image = f"{_NAME}:{_SUITE}", f"{_NAME}:python"
+    base, image = f"{_NAME}:{_SUITE}-{_PYTHON_VERSION}", f"{_NAME}:python"
     if not engine.has_image(base):
         _bootstrap(base)
     return _build_image(image, _PYTHON.format(base=base))
@@ -86,7 +88,7 @@ def _nats_image() -> str:
 def builder_image(root: Path) -> str:
     """Return the image with the packages of a checkout's constraints.txt. It is rebuilt when they change."""
     inputs = (root / "constraints.txt").read_bytes() + (root / "pyproject.toml").read_bytes()
-    image = f"{_NAME}:builder-{hashlib.sha256(inputs).hexdigest()[:12]}"
+    image = f"{_NAME}:builder-{hashlib.sha256(inputs + _PYTHON_VERSION.encode()).hexdigest()[:12]}"
     if engine.has_image(image):
         return image
     project = tomllib.loads((root / "pyproject.toml").read_text())
@@ -103,12 +105,23 @@ def builder_image(root: Path) -> str:
 
 
 def _bootstrap(image: str) -> None:
-    if shutil.which("debootstrap") is None:
-        raise ImagesUnavailableError("the base images cannot be pulled, and there is no debootstrap to make stand-ins")
+    if not (shutil.which("debootstrap") and shutil.which("micromamba")):
+        raise ImagesUnavailableError("the base images cannot be pulled, and stand-ins need debootstrap and micromamba")
     with tempfile.TemporaryDirectory() as scratch:
         root = Path(scratch) / "root"
         command = ["debootstrap", "--variant=minbase", f"--include={_PACKAGES}", _SUITE, str(root)]
         _run(command, "the base images cannot be pulled, and debootstrap fails (is this root?)", _BOOTSTRAP_S)
+        command = [
+            "micromamba",
+            "create",
+            "--yes",
+            "--prefix",
+            f"{root}/opt/python",
+            "--relocate-prefix",
+            "/opt/python",
+        ]
+        command += ["--override-channels", "--channel", "conda-forge", f"python={_PYTHON_VERSION}"]
+        _run(command, "micromamba cannot install Python", _BOOTSTRAP_S)
         archive = Path(scratch) / "root.tar"
         _run(
             ["tar", "-C", str(root), *(f"--exclude={path}" for path in _EXCLUDED_PATHS), "-cf", str(archive), "."],

@@ -3,8 +3,10 @@
 import contextlib
 import os
 import socket
+import sys
 import syslog
 import threading
+import types
 from pathlib import Path
 from typing import Final
 
@@ -19,8 +21,21 @@ def lock_memory() -> str:
         import ctypes  # noqa: PLC0415 - Python can be built without it
     except ImportError as error:
         return str(error)
+    _finish_lazy_imports()
     has_failed = ctypes.CDLL(None, use_errno=True).mlockall(_MCL_CURRENT_AND_FUTURE)
     return os.strerror(ctypes.get_errno()) if has_failed else ""
+
+
+def _finish_lazy_imports() -> None:
+    """Since Python 3.15, a module can put off an import until the name is used, as pathlib does with glob."""
+    lazy_import = getattr(types, "LazyImportType", ())
+    finished: set[str] = set()
+    while names := sys.modules.keys() - finished:
+        finished |= names
+        for module in filter(None, map(sys.modules.get, names)):
+            for name in [name for name, value in vars(module).items() if isinstance(value, lazy_import)]:
+                with contextlib.suppress(ImportError):  # Python was built without it
+                    getattr(module, name)
 
 
 def pin_directory(directory: Path) -> Path:

@@ -6,6 +6,7 @@ is known to be gone stops at once (P8).
 
 from __future__ import annotations
 
+import contextlib
 from typing import Final
 
 import msgspec
@@ -17,6 +18,7 @@ from holdfast.shared.pcie import (
     Function,
     IdentityField,
     PortView,
+    StaleDevice,
     is_answered,
     is_same_device,
     timing,
@@ -364,4 +366,5 @@ async def hold_down_again(port: Function) -> None:
     """
     view = await read_port_view(port)
     if view is not None and not view.contained and not view.link_disabled:
-        await set_bit(port, reg.LINK_CONTROL, reg.LinkControl.LINK_DISABLE)
+        with contextlib.suppress(StaleDevice):  # the fabric holds a new port down once the lease above it has closed
+            await set_bit(port, reg.LINK_CONTROL, reg.LinkControl.LINK_DISABLE)

@@ -27,6 +27,7 @@ from holdfast.shared.protocol.config_access import (
     write_op,
 )
 from holdfast.shared.protocol.fabric import Precondition
+from holdfast.shared.protocol.procedures import ALREADY_RESET
 from holdfast.shared.protocol.requests import ResetMethod
 
 from ._link import PollTimer
@@ -136,7 +137,7 @@ async def _reset_bus(port: Function, *, is_card_lost: bool) -> str | None:
     if view is None:
         return "the port does not respond"
     if view.contained:
-        return "DPC has already reset the link"
+        return ALREADY_RESET
     is_removed = view.is_card_certainly_absent if is_card_lost else view.is_card_apparently_absent
     if is_removed:
         return "the card was removed"

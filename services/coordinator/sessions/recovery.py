@@ -24,7 +24,7 @@ from holdfast.shared.protocol.events import (
     RecoveryWaiting,
 )
 from holdfast.shared.protocol.fabric import FunctionResult, Opened, Scope
-from holdfast.shared.protocol.procedures import PortResult, RollForwardResult
+from holdfast.shared.protocol.procedures import ALREADY_RESET, PortResult, RollForwardResult
 from holdfast.shared.protocol.records import RecoveryRecord, Step
 from holdfast.shared.protocol.requests import Cause, ChannelState, DriverStep, ResetMethod, Vote
 from holdfast.shared.runtime import DriverRecoveryPolicy
@@ -156,14 +156,14 @@ class RecoverySession(LeaseSession):
             return
         await self.call_drivers(DriverStep.UNBIND, self._functions_to_unbind())
         if self._was_reset_by_dpc:
-            self.publish_event(RecoveryProgress(step=Step.RESET, skipped="DPC has already reset the link"))
+            self.publish_event(RecoveryProgress(step=Step.RESET, skipped=ALREADY_RESET))
             self.record_reset()
         elif self._is_integrated_endpoint and not self._is_resettable:
             self.publish_event(RecoveryProgress(step=Step.RESET, skipped=_NO_FLR_EXPLANATION))
         else:
             method = ResetMethod.FLR if self._is_integrated_endpoint else ResetMethod.BUS
             if not (await self.request_reset((self.port,), method)).is_outdated:
-                self.record_reset()  # or the link is down for another reason, which the roll forward shows
+                self.journal.update_record_details(why_not_reset="")  # the roll forward shows whether the card works
 
     @property
     def _was_reset_by_dpc(self) -> bool:
@@ -205,7 +205,8 @@ class RecoverySession(LeaseSession):
         )
         self.publish_event(RecoveryProgress(step=Step.RESET, waiting=record.retrying, why=explanation))
         await self.request_reset(record.retrying, ResetMethod.BUS, after_s=retry_delay_s(attempt))
-        self.record_reset()  # the first attempt has reached every function
+        first = record.details  # only that attempt was meant for every function
+        self.journal.update_record_details(was_reset=first.was_reset, why_not_reset=first.why_not_reset)
 
     async def _bring_up_subtree(self) -> None:
         """Roll forward, count the ports that did not come up, and decide whether to retry or quarantine them."""

@@ -190,7 +190,7 @@ class ResetSession(LeaseSession):
             others.discard(function)
         await self.set_pending_callbacks(reset_prepare={*others, function})
         await self.call_drivers(DriverStep.RESET, (function,))
-        if self.votes_in_step(DriverStep.RESET).get(function) is Vote.DISCONNECT:
+        if self.votes_in_step(DriverStep.RESET).get(function) not in {Vote.RECOVERED, Vote.UNBOUND}:
             self.record_reset(self._explain_failed_call(function, "the kernel has not completed it"))
         else:
             self.record_reset()

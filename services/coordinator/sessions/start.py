@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 
 from holdfast.services.coordinator.decisions.plan import ERROR_CAUSES, PLAN_BY_CAUSE
+from holdfast.services.coordinator.decisions.votes import make_report
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Reason
 from holdfast.shared.protocol.events import EventData, RecoveryBroken, RecoveryProgress
@@ -27,6 +28,7 @@ from holdfast.shared.protocol.fabric import (
 )
 from holdfast.shared.protocol.records import BROKEN_BY_HOLDFAST, RecoveryRecord, RecoveryState, Step
 from holdfast.shared.protocol.requests import Accepted, Cause, DriverStep, ResetStep
+from holdfast.shared.recovery import decide_result
 from holdfast.shared.runtime.ports import LeaseHandle, RefusedError
 
 from .enumeration import EnumerationSession
@@ -168,9 +170,17 @@ def _find_result(record: RecoveryRecord, retired: RetiredLease | None) -> LeaseR
     """Return the result of a journal whose lease has ended; None if the fabric has published and not kept it."""
     if record.details.enclosing_lease is not None:
         return make_interrupted_result(record, "its hold has ended")
-    if retired is not None and (retired.result or retired.preempted_by):
+    target = record.details.function
+    if retired is None:
+        unknown = LeaseResult(
+            verdicts={str(target or record.port): Verdict.FAILED}, why="its result is no longer known"
+        )
+        return unknown if record.step == Step.CLOSE else None
+    if retired.result or retired.preempted_by:
         return retired.result
-    return LeaseResult(verdicts={}, why="its result is no longer known") if record.step == Step.CLOSE else None
+    # Release 0.10.0 has closed it, and has stored neither a result nor whether the reset was made.
+    report = msgspec.structs.replace(make_report(record), was_reset=record.step == Step.CLOSE)
+    return decide_result(retired.outcomes, report, [target] if target else (), None)
 
 
 async def finish_pending_callbacks(sessions: SessionTable, port: Address) -> None:

@@ -3,7 +3,14 @@
 from holdfast.services.fabric.ledger.effects import PersistEntry, QueryDrivers
 from holdfast.services.fabric.ledger.entries import PendingCallbacksSet
 from holdfast.services.fabric.ledger.state import FabricState, OpenLeaseState
-from holdfast.shared.protocol.fabric import DriverVerdict, HolderReport, Lease, PendingCallbacks, Verdict
+from holdfast.shared.protocol.fabric import (
+    STATELESS_DRIVERS,
+    DriverVerdict,
+    HolderReport,
+    Lease,
+    PendingCallbacks,
+    Verdict,
+)
 from holdfast.shared.protocol.procedures import RollForwardResult
 from holdfast.shared.protocol.requests import Cause
 
@@ -38,9 +45,10 @@ async def report_for_absent_holder(state: FabricState, lease_state: OpenLeaseSta
     pending = state.pending_callbacks.filtered(lease_state.lease.has_function)
     drivers = await QueryDrivers(tuple(pending.functions))
     stopped = {*pending.unbind, *pending.reset_prepare}
-    waiting = (function for function in sorted(pending.functions) if function in stopped or drivers.get(function) != "")
+    unaffected = {function for function, driver in drivers.items() if not driver or driver in STATELESS_DRIVERS}
+    waiting = sorted(pending.functions - (unaffected - stopped))
     why = "the lease has ended without a coordinator, so no driver was restarted; the next coordinator does that"
     return HolderReport(
         drivers=dict.fromkeys(waiting, DriverVerdict(Verdict.FAILED, why)),
-        why_not_reset="the lease has ended before a coordinator confirmed it",
+        why_not_reset="no coordinator has confirmed that it was made",
     )

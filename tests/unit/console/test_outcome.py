@@ -65,6 +65,8 @@ def test_verdicts_come_from_the_journal_and_degraded_links_from_fabric() -> None
 def test_p13_the_result_that_the_fabric_keeps_counts_and_nothing_is_derived() -> None:
     (retired,) = retired_leases().retired
     assert outcome_of(None, LeaseList(leases=(), retired=(retired,))) is None
+    without_result = outcome_of(None, LeaseList(leases=(), retired=(retired,), retired_age_s={"u-7": 60.0}))
+    assert without_result.verdicts == {str(PORT): Verdict.FAILED}
     result = LeaseResult(verdicts={CARD: Verdict.FAILED}, why="nothing was reset")
     leases = LeaseList(leases=(), retired=(msgspec.structs.replace(retired, result=result),))
     assert outcome_of(None, leases) == Outcome("u-7", str(PORT), result.verdicts, why=result.why)

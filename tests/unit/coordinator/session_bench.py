@@ -145,7 +145,11 @@ class SessionBench:
 
     @staticmethod
     def _default_vote(step: DriverStep) -> Vote:
-        defaults = {DriverStep.ERROR_DETECTED: Vote.NEED_RESET, DriverStep.SLOT_RESET: Vote.RECOVERED}
+        defaults = {
+            DriverStep.ERROR_DETECTED: Vote.NEED_RESET,
+            DriverStep.SLOT_RESET: Vote.RECOVERED,
+            DriverStep.RESET: Vote.RECOVERED,
+        }
         return defaults.get(step, Vote.NONE)
 
     # --- Fabric client ---

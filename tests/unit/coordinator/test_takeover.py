@@ -19,6 +19,8 @@ from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import Reason, Refused, encode
 from holdfast.shared.protocol.events import Event, EventType, RecoveryStarted
 from holdfast.shared.protocol.fabric import (
+    FunctionOutcome,
+    FunctionResult,
     LeaseList,
     Open,
     Opened,
@@ -360,3 +362,22 @@ async def test_work_of_an_earlier_boot_is_not_resumed(priority: Priority) -> Non
     await rig.wait_for_sessions()
     assert not wrote_bus_reset(rig)
     assert (rig.records[-1].lease, rig.records[-1].state) == (record.lease, RecoveryState.CLOSED)
+
+
+async def test_p13_lease_that_was_closed_without_a_result_gets_one_from_its_outcomes() -> None:
+    """Release 0.10.0 has closed it."""
+    rig = HostBench(cause=Cause.HOLD)
+    rig.records.append(record := new_journal_record(rig.lease, step="held"))
+    outcome = FunctionOutcome(function=CARD, result=FunctionResult.FAILED)
+    rig.retired = (RetiredLease(lease=rig.lease.ref, outcomes=(outcome,)),)
+    await resume_or_close_journal(rig.sessions, record)
+    assert rig.events_of("recovery.closed") == [{"verdicts": {str(CARD): "failed"}}]
+
+
+async def test_p13_reset_that_the_kernel_service_has_not_confirmed_fails() -> None:
+    rig = HostBench(cause=Cause.USER_RESET)
+    rig.lease = msgspec.structs.replace(rig.lease, priority=Priority.USER, reset_targets=(CARD,))
+    session = reset_session(rig, method=ResetMethod.KERNEL)
+    rig.votes = {(CARD, DriverStep.RESET): Vote.NONE}  # as after a refusal
+    await session._reset_by_kernel(CARD)
+    assert not session.make_report().was_reset

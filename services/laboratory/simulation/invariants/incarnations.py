@@ -71,7 +71,8 @@ class IncarnationMonitor:
             return
         self.check_action("a write", device)
         is_address = offset == reg.BAR[0].offset and value in _BAR_ADDRESSES
-        if is_address and value != self._devices.get_assigned_bar(address):
+        # Sizing puts back whatever the BAR had, which after a reset is its default.
+        if is_address and value not in {self._devices.get_assigned_bar(address), *device.function.spec.bar_defaults}:
             self.violations[f"P12: {address} has got another address than the kernel had assigned"] = None
 
     def _list_bridge_actions(

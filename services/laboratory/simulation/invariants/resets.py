@@ -35,6 +35,9 @@ class ResetMonitor:
         for address in tuple(self._reset_before_lease):  # a containment precedes its recovery
             if any(lease.is_recovery for lease in self._list_covering_leases(address)):
                 self._reset_under_lease[address] = self._reset_before_lease.pop(address)
+        for address in (*self._reset_before_lease, *self._reset_under_lease):
+            if self._machine.find_reachable(address) is None:  # a reset lasts for as long as the link is down
+                self._reset_times[address].append(wall_clock())
         for function in self._machine.board.iter_functions():
             count = function, function.config_space.reset_count
             if self._counts.get(function.address) == count:

@@ -234,7 +234,8 @@ class RecoveryActor(Actor[PortMessage]):
         if pending is None or self._sessions.find_recovery(self.port) is not None:
             return
         reply = await self._open_lease(pending)
-        if isinstance(reply, Refused):
+        # FENCED: an earlier request has opened the lease after all, and the fabric has ended it with a result.
+        if isinstance(reply, Refused) and reply.reason is not Reason.FENCED:
             self._abandon_queued_recovery(pending, reply.message)
 
     def _abandon_queued_recovery(self, pending: QueuedRecovery, explanation: str) -> None:

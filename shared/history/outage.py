@@ -43,9 +43,8 @@ def find_outage_start(port_events: Iterable[Event], lease: str, lease_start: dat
 
     `port_events` are those of the lease's port, in any order.
     """
-    oldest_first = sorted(port_events, key=lambda event: event.at)
-    relevant = (event for event in oldest_first if event.what in CONTEXT_EVENT_TYPES)
-    unfinished = _find_predecessors(oldest_first, lease)
+    relevant = sorted((event for event in port_events if event.what in CONTEXT_EVENT_TYPES), key=lambda event: event.at)
+    unfinished = _find_predecessors(relevant, lease)
     faults: list[Event] = []
     for event in relevant:
         if event.at >= lease_start:
@@ -70,8 +69,8 @@ def _find_predecessors(oldest_first: Sequence[Event], lease: str) -> set[str | N
             case events.LeasePreempted(successor=successor) | events.RecoveryClosed(preempted_by=str(successor)):
                 if successor in leases:
                     leases.add(event.lease)
-            case events.RecoveryProgress(continues=str(predecessor)) if event.lease in leases:
-                leases.add(predecessor)
+            case events.RecoveryClosed() if is_abandoned_recovery(event):
+                leases.add(event.lease)
     return leases
 
 

@@ -64,6 +64,8 @@ def _trace_reads(kernel: StandInKernel, trace: int) -> None:
     from holdfast.shared.config_space.sysfs import read_raw  # noqa: PLC0415 - earlier releases run untraced
 
     def read(file: str, ranges: list[tuple[int, int]]) -> list[bytes]:
+        if Path(file).name != "config":
+            return read_raw(file, ranges)
         length = sum(length for _, length in ranges)
         os.write(trace, f"read {Path(file).parent.name} {length}\n".encode())
         kernel.wait_until_accessible(Path(file))

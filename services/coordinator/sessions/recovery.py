@@ -33,6 +33,7 @@ from holdfast.shared.runtime.ports import LeaseHandle, RefusedError
 from .session import HostAccess, LeaseSession
 
 _NO_FLR_EXPLANATION: Final = "the function supports no FLR and has no port above it"
+_STEPS_AFTER_RESET: Final = (DriverStep.SLOT_RESET, DriverStep.UNBIND, DriverStep.BIND, DriverStep.RESUME)
 _WIDEN_LEASE_RETRY_S: Final = 0.25  # between attempts to widen the lease; polled, as a lease event can be lost (P9)
 
 
@@ -233,6 +234,9 @@ class RecoverySession(LeaseSession):
         while self._joined_during_verify:
             self._joined_during_verify = False
             self._verified = await self.roll_forward(errors_only=errors_only and not self._needs_reset)
+            # The link may have dropped again since a predecessor had these drivers set their devices up.
+            set_up = {*self.votes_in_step(DriverStep.SLOT_RESET), *self.votes_in_step(DriverStep.BIND)}
+            self.allow_repeated_calls(set_up.intersection(self._verified.unconfigured), *_STEPS_AFTER_RESET)
         self._joinable = False
 
     async def _quarantine_ports(self) -> None:

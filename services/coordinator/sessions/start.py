@@ -163,7 +163,9 @@ def _has_unfinished_work(record: RecoveryRecord, retired: RetiredLease | None) -
         return False
     if retired is not None and retired.from_earlier_boot:  # the error is gone, and nothing waits for a reset
         return False
-    return record.step != Step.CLOSE
+    # The card may have been reset again since its drivers set it up, and the fabric's roll forward has hidden that.
+    # So their pending callbacks get a whole recovery.
+    return record.step not in {Step.RESUME, Step.CLOSE} and not record.get_votes(DriverStep.SLOT_RESET)
 
 
 def _find_result(record: RecoveryRecord, retired: RetiredLease | None) -> LeaseResult | None:

@@ -56,7 +56,7 @@ async def assert_partition_leaves_no_mask(
             await deployment.stack.wait_for_log("fabric", "lease.closed", line_mark, about=lease)
         finally:
             network.reconnect(node)
-        closed = await bench.wait_event(EventType.LEASE_CLOSED, address, since=since, lease=lease)
+        closed = await bench.wait_event(EventType.RECOVERY_CLOSED, address, since=since, lease=lease)
         await finish_hung_recovery(bench, port)
     history = bench.events(port=address, since=since)
     after = [

@@ -93,7 +93,7 @@ async def test_recovery_that_a_new_coordinator_finishes_is_one_outage(bench: Ben
     last = bench.events(EventType.RECOVERY_CLOSED, PORT)[-1].lease
     summaries = load_web_ui(bench).summarize()
     assert summaries[str(last)].started_at == summaries[first].started_at
-    assert (summaries[first].succeeded, summaries[str(last)].succeeded) == (None, True)
+    assert (summaries[first].succeeded, summaries[str(last)].succeeded) == (False, True)
     timeline = await Cli(bench).json("timeline")
     assert timeline["lease"] == last != first
     assert not [lane for lane in timeline["lanes"] if lane["bars"][-1]["open"]]

@@ -29,16 +29,12 @@ async def bench(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Bench
 
 
 async def test_p7_fabric_does_not_expire_leases_because_its_own_disk_hung(bench: Bench) -> None:
-    """The coordinator must give up its lease meanwhile.
-
-    It takes the lease over again, and drivers get all callbacks.
-    """
+    """The coordinator waits for it, and keeps its lease."""
     since = bench.mark()
     async with assert_kept(bench, PORT, resets=True):
         await bench.inject("dpc", PORT, reason="uncorrectable")
         started = await bench.wait_event(EventType.RECOVERY_STARTED, PORT, since=since)
-        assert verdicts(await bench.wait_closed(PORT, started.lease)) == {DRIVE: "kept"}
-    await bench.wait_event(EventType.LEASE_TAKEN_OVER, PORT, since=since)
-    takeovers = bench.events(EventType.LEASE_TAKEN_OVER, PORT, since)
-    assert takeovers, "it did not hang"
-    assert all(event.data["holder"] != "fabric" for event in takeovers)
+        closed = await bench.wait_closed(PORT, started.lease)
+        assert verdicts(closed) == {DRIVE: "kept"}
+    assert closed.details.duration_s >= HANG_S, "it did not hang"
+    assert not bench.events(EventType.LEASE_TAKEN_OVER, PORT, since)

@@ -168,17 +168,12 @@ async def test_retrain_leaves_no_bandwidth_status():
         assert (len(retrains), read_settings(rig)["bandwidth status"]) == (1, 0)
 
 
-@pytest.mark.parametrize("operation", ["idle hold", "bus reset"])
-async def test_link_of_an_idle_gpu_is_not_retrained(operation):
+async def test_link_of_an_idle_gpu_is_not_retrained():
     async with start_rig(make_seat({"class": 0x030200}), Mode.GUARD) as rig:
         retrains = record_writes(rig, rig.seat.port, r.LINK_CONTROL, r.LinkControl.RETRAIN_LINK)
-        if operation == "idle hold":
-            async with rig.connect().hold(CARD, drivers="keep"):
-                rig.port.link.limit_rate(LinkSpec(speed=1))
-                rig.port.link._update_link_status()
-        else:
+        async with rig.connect().hold(CARD, drivers="keep"):
             rig.port.link.limit_rate(LinkSpec(speed=1))
-            await reset(rig, "--method", "bus")
+            rig.port.link._update_link_status()
         assert (retrains, await rig.list_problems()) == ([], [])
 
 

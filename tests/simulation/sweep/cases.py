@@ -18,7 +18,6 @@ from holdfast.services.laboratory.simulation.generator.plan import (
 )
 from holdfast.services.laboratory.simulation.host import SERVICES_BY_KERNEL_MODE, SIMULATED_SERVICES
 from holdfast.shared.pcie import Address
-from holdfast.shared.protocol.events import EventType
 from holdfast.shared.protocol.fabric import Mode
 from holdfast.shared.protocol.requests import HoldDriverPolicy, Inject, Injection, ResetMethod
 
@@ -153,10 +152,6 @@ def run_case(case):
 
 
 def _is_known_limit(case, violation):
-    if case.operation == "hold-keep" and case.step_name == EventType.LEASE_OPENED:
-        # The card is enumerated again just after the last check, so the tool resets a device under a new driver.
-        is_enumeration = case.disturbance in {*EnumerationCause}
-        return is_enumeration and ("was bound to" in violation or "nothing had changed" in violation)
     # The card is swapped between its last read and the bind of pciehp, which discards the event.
     is_last_write = case.mode is Mode.GUARD and case.step_name == f"write {PORT}+0x108"
     return is_last_write and case.disturbance == "swap" and "the kernel still has the old device" in violation

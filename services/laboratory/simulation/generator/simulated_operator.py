@@ -133,7 +133,7 @@ class SimulatedOperator:
         deadline = asyncio.get_running_loop().time() + _CLIENT_TIMEOUT_S
         while asyncio.get_running_loop().time() < deadline and await self._is_acknowledged(heartbeat):
             if action.drivers is not requests.HoldDriverPolicy.UNBIND:
-                return True
+                return await self._has_same_devices(heartbeat.lease)
             with contextlib.suppress(BusError):
                 entry = await self._bus.get(subjects.recovery_key(self._host, action.target))
                 record: RecoveryRecord | None = None if entry is None else decode(entry.value, RecoveryRecord)

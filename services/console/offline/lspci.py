@@ -38,6 +38,7 @@ _DUMP_NAME_REGEX: Final = re.compile(r"(?:lspci|bug-report|hardware\.txt|\bpci\.
 _SNIFF_BYTES: Final = 512
 _COMMAND_LINE_PREFIX: Final = "Control: I/O"  # once for each function
 _REGISTER_LINE_REGEX: Final = re.compile(r"Control: I/O|(?:Dev|Lnk|Slt|UE|CE|Dpc)(?:Sta|Ctl):")
+_CAPABILITY_OFFSET_REGEX: Final = re.compile(r"Capabilities: \[([0-9a-f]+)")
 _FLAG_REGEX: Final = re.compile(r"\w[+-] ")
 _MIN_LABELS_AT_EDGE: Final = 3  # different lines that end in a word at the same column, before that counts as a cut
 _DUMP_ADVICE: Final = "run `lspci -vvv` or `lspci -xxxx` as root"
@@ -115,7 +116,7 @@ def parse_lspci_text(text: str) -> HostDump:
     if not dump.images:
         raise _NoRegistersError(f"the dump lists functions but no registers; {_DUMP_ADVICE}")
     cut = [entry for entry in entries if entry.is_cut and len(entry.config) < CONFIG_SPACE_SIZE]
-    if collector.current is not None and _ends_abruptly(collector.current, text):
+    if collector.current is not None and _ends_abruptly(collector.current, entries, text):
         cut.append(collector.current)
     names = dict.fromkeys(str(Address.parse(entry.address)) for entry in cut)
     return msgspec.structs.replace(
@@ -214,10 +215,28 @@ def _build_dump(entries: Iterable[_FunctionEntry]) -> HostDump:
     return HostDump(tuple(image for image, _ in images.values()), unread, superseded=superseded)
 
 
-def _ends_abruptly(last: _FunctionEntry, text: str) -> bool:
-    """Return whether the decoded text lacks an ending: lspci prints the driver, then hex rows, then an empty line."""
+def _ends_abruptly(last: _FunctionEntry, entries: Iterable[_FunctionEntry], text: str) -> bool:
+    """Return whether the last function's text is cut. lspci prints the driver, then hex rows, then an empty line.
+
+    A paste loses that empty line, so without it the text counts as whole if it ends where a function can end.
+    """
     has_ending = last.config or last.driver or any(line.startswith("Kernel modules:") for line in last.decoded_lines)
-    return not has_ending and not (last.decoded_lines[-1:] == [""] and text.endswith("\n"))
+    if has_ending or (last.decoded_lines[-1:] == [""] and text.endswith("\n")):
+        return False
+    decoded = "\n".join(last.decoded_lines)
+    if "Bus: primary=" in decoded:  # a port has a driver
+        return True
+    capabilities = _CAPABILITY_OFFSET_REGEX.findall(decoded)
+    if not capabilities:
+        return "Status: Cap-" not in decoded
+    if "] Express" not in decoded:  # that capability may be the next one, unless the function is part of the chipset
+        return not _is_on_root_bus(last, entries)
+    return bool(_REGISTER_LINE_REGEX.match(last.decoded_lines[-1])) or len(capabilities[-1]) < len("100")
+
+
+def _is_on_root_bus(function: _FunctionEntry, entries: Iterable[_FunctionEntry]) -> bool:
+    secondary = f"secondary={Address.parse(function.address).bus:02x},"
+    return not any(secondary in line for entry in entries for line in entry.decoded_lines)
 
 
 def _build_image(address: Address, entry: _FunctionEntry) -> ConfigImage | None:

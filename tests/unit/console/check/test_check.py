@@ -299,3 +299,11 @@ def test_a_person_reads_that_the_result_is_about_this_machine(tree, tmp_path, sy
     of_this_machine = msgspec.structs.replace(scan, source=str(command.SYSFS_PCI_DEVICES))
     assert "this machine" not in command.summarize_scan(system, scan)[0]
     assert ("this machine" in command.summarize_scan(system, of_this_machine)[0]) == is_named
+
+
+@pytest.mark.parametrize("ending", ["", "\n", "\n\n"])
+def test_pasted_dump_needs_no_empty_line_after_a_function_without_a_driver(tmp_path, ending):
+    text = (DUMPS / "desktop-nvme.txt").read_text()
+    last = "ff:00.0 System peripheral: Intel\n\tControl: I/O- Mem- BusMaster-\n\tStatus: Cap- 66MHz-"
+    (tmp_path / "pasted.txt").write_text(f"{text.rstrip()}\n\n{last}{ending}")
+    assert check("--lspci", str(tmp_path / "pasted.txt"))[0] == check("--lspci", str(DUMPS / "desktop-nvme.txt"))[0]

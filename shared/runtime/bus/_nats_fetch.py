@@ -48,6 +48,7 @@ class BatchFetcher:
         self._streams = streams
         self._subject = f"$JS.API.DIRECT.GET.{stream}"
         self._last_sequence_by_pattern = dict.fromkeys(_covering_patterns(filters, max_patterns), inf)
+        self._has_fixed_end = False
         self._inbox = ""
         self._subscription: Subscription | None = None
         self._reply_by_request_id: dict[str, _Reply] = {}
@@ -55,14 +56,20 @@ class BatchFetcher:
 
     async def fetch(self, first: int, limit: int = BATCH_SIZE) -> tuple[list[Msg], bool]:
         """Return the next messages from `first` on, in order, and whether the end of the stream was reached."""
-        patterns = (pattern for pattern, last in self._last_sequence_by_pattern.items() if last >= first)
+        patterns = [pattern for pattern, last in self._last_sequence_by_pattern.items() if last >= first]
+        # The requests run at different moments, and only what was stored before the first is sure to be in its reply.
+        stable_until = await self._read_end() if len(patterns) > 1 and not self._has_fixed_end else inf
         batches = await self._request_all(*({"seq": first, "batch": limit, "next_by_subj": item} for item in patterns))
         # A full batch may be followed by more messages, so results beyond its end could have gaps.
         complete_until = min((stream_sequence(batch[-1]) for batch in batches if len(batch) >= limit), default=inf)
         by_sequence = {stream_sequence(message): message for batch in batches for message in batch}
-        return [
-            by_sequence[sequence] for sequence in sorted(by_sequence) if sequence <= complete_until
-        ], complete_until == inf
+        last = min(complete_until, stable_until)
+        messages = [by_sequence[sequence] for sequence in sorted(by_sequence) if sequence <= last]
+        return messages, complete_until == inf and len(messages) == len(by_sequence)
+
+    async def _read_end(self) -> int:
+        (reply,) = await self._request_all({"last_by_subj": ">"})
+        return stream_sequence(reply[0]) if reply else 0
 
     async def fetch_last(self) -> list[Msg]:
         """Return the last message of each pattern from the index, in order. `fetch` may then omit newer ones."""
@@ -70,6 +77,7 @@ class BatchFetcher:
         replies = await self._request_all(*({"last_by_subj": pattern} for pattern in patterns))
         last = {pattern: reply[0] for pattern, reply in zip(patterns, replies, strict=True) if reply}
         self._last_sequence_by_pattern = {pattern: stream_sequence(message) for pattern, message in last.items()}
+        self._has_fixed_end = True
         return sorted(last.values(), key=stream_sequence)
 
     async def fetch_at(self, sequence: int) -> Msg | None:

@@ -43,6 +43,7 @@ class RootPortActor(PortActor):
         self._state = AerState()
         self._correctable_errors = CorrectableErrorTracker()
         self._last_firmware_status = RootErrorStatus(0)
+        self._last_trace_id: str | None = None  # of the error whose status is cleared next
 
     def on_event(self, event: Event, wake_reason: WakeReason) -> None:
         """Schedule a reconcile, unless hotplug deferred a slot change for a reason other than a fatal error."""
@@ -84,7 +85,7 @@ class RootPortActor(PortActor):
         decision = decide_root_status_clear(self._state, scan, correctable_clears, resolved=resolved)
         self._publish_events(decision.events)
         if decision.status_clear_writes:
-            await self._fabric.clear_error_status(decision.status_clear_writes)
+            await self._fabric.clear_error_status(decision.status_clear_writes, trace_id=self._last_trace_id)
         self._state = decision.state
         if not resolved:
             self.schedule_retry()
@@ -161,4 +162,5 @@ class RootPortActor(PortActor):
 
     def _publish_events(self, reports: Iterable[PortEvent]) -> None:
         for report in reports:
-            self.context.events.publish(report.event, report.port, lease=report.lease, cause=report.cause)
+            event = self.context.events.publish(report.event, report.port, lease=report.lease, cause=report.cause)
+            self._last_trace_id = event.trace_id

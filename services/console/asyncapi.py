@@ -130,9 +130,13 @@ def _sent_message_names(route: Route) -> tuple[str, ...]:
     return (name,) if route.reply is None else (name, f"{name}{_JSON_MESSAGE_NAME_SUFFIX}")
 
 
+def _list_replies(route: Route) -> tuple[type, ...]:
+    return () if route.reply is None else get_args(route.reply) or (route.reply,)
+
+
 def _reply_message_names(route: Route) -> tuple[str, ...]:
     return tuple(
-        f"{released_name(kind)}{suffix}" for suffix in ("", _JSON_MESSAGE_NAME_SUFFIX) for kind in get_args(route.reply)
+        f"{released_name(kind)}{suffix}" for suffix in ("", _JSON_MESSAGE_NAME_SUFFIX) for kind in _list_replies(route)
     )
 
 
@@ -142,7 +146,7 @@ def _build_messages(route: Route) -> Iterator[tuple[str, JsonObject]]:
     elif route.reply is None:
         yield released_name(route.message), _build_message(route.message, MSGPACK_MEDIA_TYPE)
     else:
-        for kind in (route.message, *get_args(route.reply)):
+        for kind in (route.message, *_list_replies(route)):
             headers = {"headers": _component_ref("schemas", "RequestHeaders")} if kind is route.message else {}
             yield released_name(kind), _build_message(kind, MSGPACK_MEDIA_TYPE) | headers
             yield f"{released_name(kind)}{_JSON_MESSAGE_NAME_SUFFIX}", _build_message(kind, JSON_MEDIA_TYPE) | headers
@@ -179,7 +183,7 @@ _PYTHON_NAME_REGEX: Final = re.compile(
 
 def _build_schemas(routes: Sequence[Route]) -> JsonObject:
     """Return the schemas of all messages and their nested types, sorted by name."""
-    types = {kind for route in routes for kind in (route.message, *get_args(route.reply))}
+    types = {kind for route in routes for kind in (route.message, *_list_replies(route))}
     types |= {EVENT_DATA_CLASSES[_event_type_of(route)] for route in routes if route.message is Event}
     _, components = msgspec.json.schema_components(
         types, schema_hook=_custom_type_schema, ref_template=_SCHEMA_REF_PREFIX + "{name}"

@@ -146,7 +146,7 @@ class HostCoordinator(Actor[Request]):
         }
         endpoints[subjects.coordinator(name, DiagnoseLog.subject)] = (DiagnoseLog, self._diagnosis.enqueue)
         return (
-            await bus.serve(f"coordinator-{name}", endpoints),
+            await bus.serve(self._context.service, endpoints),
             await bus.watch_events(subjects.event(name, "*", EventType.LEASE_CLOSED), self._on_lease_closed),
         )
 

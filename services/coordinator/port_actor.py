@@ -15,7 +15,16 @@ from holdfast.shared.protocol.events import RecoveryClosed, RecoveryStarted, Rec
 from holdfast.shared.protocol.fabric import Lease, Opened, Priority, Scope
 from holdfast.shared.protocol.records import RecoveryRecord
 from holdfast.shared.protocol.requests import Accepted, Cause, PlanReset, Recover, Reset
-from holdfast.shared.runtime import Actor, BusError, Request, cancel_and_wait, count_crash, start_tracked_task
+from holdfast.shared.runtime import (
+    Actor,
+    BusError,
+    Request,
+    cancel_and_wait,
+    count_crash,
+    log_merge,
+    start_tracked_task,
+    use_trace,
+)
 from holdfast.shared.runtime.ports import RefusedError
 
 from .commands import COMMAND_HANDLERS, check_reset_plan, plan_reset
@@ -48,6 +57,7 @@ class RecoveryActor(Actor[PortMessage]):
         super().__init__(f"coordinator {port}")
         self.port = port
         self._sessions = sessions
+        self._traces = sessions.context.traces
         self._pending: QueuedRecovery | None = None
         self._retry_timer: asyncio.TimerHandle | None = None
         self._dry_runs: set[asyncio.Task[None]] = set()
@@ -71,7 +81,9 @@ class RecoveryActor(Actor[PortMessage]):
                 await self._plan_reset(message, request)
             else:
                 handler = COMMAND_HANDLERS[type(request)]
-                await message.respond(await handler(self._sessions, self.port, request, message.requester))
+                with use_trace(message.trace_id):
+                    reply = await handler(self._sessions, self.port, request, message.requester)
+                await message.respond(reply)
             self._merge_queued_recovery_into_session()
         except (BusError, RefusedError) as error:
             self._sessions.context.log.warning(
@@ -133,8 +145,11 @@ class RecoveryActor(Actor[PortMessage]):
             None if running is None else running.describe_for_joining(self.port), queued, request.cause
         )
         if running is not None and action in _JOINING_ACTIONS:
-            return await _join_recovery(running, request)
+            return await self._join_recovery(running, request, request.trace_id)
         pending = merge_into_queued_recovery(queued, request, self._sessions.new_lease_id("r", self.port))
+        if queued is None:
+            self._traces.note_lease(pending.lease, request.trace_id)
+        self._log_merge(request.trace_id, pending.lease)
         if action is JoinAction.START:
             return await self._open_lease(pending)
         self._queue_recovery(pending, None if running is None else running.id)
@@ -173,7 +188,7 @@ class RecoveryActor(Actor[PortMessage]):
             action = decide_join(other.describe_for_joining(self.port), None, pending.cause)
             if action in _JOINING_ACTIONS:
                 self._pending = None
-                return await _join_recovery(other, pending)
+                return await self._join_recovery(other, pending, self._traces.of_lease(pending.lease))
         self._queue_recovery(pending, holder)
         return Accepted(lease=pending.lease)
 
@@ -243,11 +258,16 @@ class RecoveryActor(Actor[PortMessage]):
         closed = RecoveryClosed(verdicts={}, why=explanation)
         self._sessions.context.events.publish(closed, self.port, lease=pending.lease, cause=pending.cause)
 
+    async def _join_recovery(
+        self, running: RecoverySession, request: Recover | QueuedRecovery, trace_id: str | None
+    ) -> Accepted:
+        self._log_merge(trace_id, running.id)
+        running.join_error(request.cause, request.functions, request.evidence)
+        await running.journal.save()  # persist before replying: the requester will not ask again
+        return Accepted(lease=running.id, joined=True)
 
-async def _join_recovery(running: RecoverySession, request: Recover | QueuedRecovery) -> Accepted:
-    running.join_error(request.cause, request.functions, request.evidence)
-    await running.journal.save()  # persist before replying: the requester will not ask again
-    return Accepted(lease=running.id, joined=True)
+    def _log_merge(self, trace_id: str | None, into_lease: str) -> None:
+        log_merge(self._sessions.context.host, self.port, trace_id, self._traces.of_lease(into_lease))
 
 
 def refusal_from_error(error: BusError | RefusedError) -> Refused:

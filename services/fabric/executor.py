@@ -53,6 +53,7 @@ from .ledger.state import EventRecorded, FabricState
 from .ledger.storage import LedgerError
 from .locks import FabricLocks
 from .rules.escalations import EscalationClaims
+from .traces import PortTraces
 from .use_checks import DeviceUseChecks
 
 _EVENT_ID_BYTES: Final = 12  # unguessable: a forged duplicate would make the stream drop the event
@@ -69,6 +70,7 @@ class EffectExecutor:
         self._context = context
         self._hardware = hardware
         self.ledger = ledger
+        self.traces = PortTraces(context, lambda: self.state)
         self.before_lease_ends: Callable[[], None] = lambda: None
         self.kernel = hardware.kernel
         self.use_checks = DeviceUseChecks(hardware.kernel)
@@ -234,6 +236,7 @@ class EffectExecutor:
         """Write entries to the ledger. They become durable with the next sync."""
         if any(isinstance(entry, LeaseRetired) for entry in entries):
             self.before_lease_ends()
+        self.traces.follow_entries(entries)
         self.ledger.append(*entries)
         self._needs_sync = self._needs_sync or sync
 
@@ -269,6 +272,7 @@ class EffectExecutor:
                 cause=event.cause,
                 at=event.at,
                 dedup_id=event.id,
+                trace_id=event.trace_id,
             )
         else:
             data = msgspec.to_builtins(event.data)

@@ -34,7 +34,7 @@ from holdfast.shared.protocol.fabric import (
     Verb,
 )
 from holdfast.shared.protocol.requests import Cause
-from holdfast.shared.runtime import cancel_and_wait
+from holdfast.shared.runtime import cancel_and_wait, make_trace_id
 
 from .executor import EffectExecutor
 from .hardware.interface import ResetMechanisms
@@ -238,6 +238,7 @@ class PortOwnershipReconciler:
             cause=Cause.ORPHAN_REPAIR,
             holder=FABRIC_HOLDER_NAME,
             heartbeat_timeout_s=_RETURN_LEASE_TIMEOUT_S,
+            trace_id=make_trace_id(),
         )
         reply: Opened | Closed | Refused = await self._executor.run_command(
             open_lease(state, request, Role.COORDINATOR)

@@ -37,6 +37,7 @@ from .gauges import lease_gauges
 from .hardware.interface import (
     DriverChanged,
     EdrNotified,
+    FaultInjected,
     FunctionsChanged,
     Hardware,
     HardwareAvailable,
@@ -141,6 +142,9 @@ class FabricServer(Actor[FabricMessage]):
         match event:
             case InterruptRaised() | DriverChanged():
                 self._interrupts.on_interrupt(event)
+                return True
+            case FaultInjected():
+                self._executor.traces.on_injection(event)
                 return True
             case HotplugIgnored():
                 self._protection.on_hotplug_ignored()

@@ -105,6 +105,7 @@ async def open_slot_lease(
             heartbeat_timeout_s=settings.allowed_s,
             overrides=overrides,
             intent=intent,
+            trace_id=host.context.traces.begin_or_continue(port),
         )
     )
     if isinstance(opened, Refused):

@@ -60,10 +60,14 @@ class KernelActivityLeases:
         """Return the id of the lease for the kernel's current operation on a slot, or None."""
         return self._slot_operations[port][0] if port in self._slot_operations else None
 
-    def make_open_command(self, port: Address, priority: Priority, cause: str, lease_id: str = "") -> Open:
-        """Return the request for a lease; without `lease_id`, for one with a new id."""
+    def make_open_command(
+        self, port: Address, priority: Priority, cause: str, lease_id: str = "", trace_of: str = ""
+    ) -> Open:
+        """Return the request for a lease; without `lease_id`, with a new id. It has the trace of lease `trace_of`."""
+        lease_id = lease_id or make_lease_id(port, random_id(LEASE_ID_SUFFIX_BYTES))
         return Open(
-            id=lease_id or make_lease_id(port, random_id(LEASE_ID_SUFFIX_BYTES)),
+            id=lease_id,
+            trace_id=self._context.traces.of_lease(trace_of) or self.assign_trace(lease_id, port, priority),
             port=port,
             priority=priority,
             scope=Scope.NO_MASK,
@@ -71,6 +75,14 @@ class KernelActivityLeases:
             holder=KERNEL_HOLDER_NAME,
             heartbeat_timeout_s=self._context.settings.allowed_s,
         )
+
+    def assign_trace(self, lease_id: str, port: Address, priority: Priority) -> str:
+        """Return the trace of a lease. Its events may be published before it is opened."""
+        traces = self._context.traces
+        begin = traces.begin_error if priority is Priority.RECOVERY else traces.begin_or_continue
+        trace_id = traces.of_lease(lease_id) or begin(port)
+        traces.note_lease(lease_id, trace_id)
+        return trace_id
 
     async def try_open(self, command: Open) -> Opened | Refused | None:
         """Request a lease. Return None if the fabric does not respond; the kernel proceeds in any case."""

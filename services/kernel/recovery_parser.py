@@ -71,6 +71,7 @@ class KernelRecovery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     driver_failures: Mapping[Address, str] | None = None
     sent_at_by_event: Mapping[str, datetime] = {}  # NATS has very likely stored these events
     is_published: bool = False
+    trace_id: str | None = None
 
     @property
     def is_running(self) -> bool:

@@ -104,6 +104,8 @@ class RecoveryPublisher:
         if progress is None:
             suffix = self._recoveries.make_id(recovery, "lease", LEASE_ID_SUFFIX_BYTES)
             progress = _Progress(recovery.sequence, make_lease_id(recovery.port, suffix), is_resumed)
+            self._context.traces.note_lease(progress.lease_id, recovery.trace_id)
+            self._leases.assign_trace(progress.lease_id, recovery.port, Priority.RECOVERY)
             self._progress_by_sequence[recovery.sequence] = progress
             self._new.put_nowait(progress)
         if recovery.is_settled and not progress.settled.is_set():
@@ -131,6 +133,7 @@ class RecoveryPublisher:
     async def _report(self, progress: _Progress) -> None:
         recovery = self._recoveries.state.find(progress.sequence)
         assert recovery is not None
+        self._recoveries.record_progress(progress.sequence, trace_id=self._context.traces.of_lease(progress.lease_id))
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._hold_leases(progress, recovery))
             if not recovery.is_published:
@@ -256,7 +259,9 @@ class RecoveryPublisher:
 
         while is_needed():
             cause = (recovery.cause if recovery.is_settled else None) or UNKNOWN_CAUSE
-            command = self._leases.make_open_command(recovery.port, Priority.RECOVERY, cause, lease_id)
+            command = self._leases.make_open_command(
+                recovery.port, Priority.RECOVERY, cause, lease_id, progress.lease_id
+            )
             async with self._open_locks[recovery.port]:  # or a series would queue up while the fabric is down
                 if not is_needed():
                     break

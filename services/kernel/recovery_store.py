@@ -148,7 +148,7 @@ class RecoveryStore:
             self._store_and_report()
 
     def record_progress(self, sequence: int, **fields: object) -> None:
-        """Store a recovery's result for its drivers, which events have been published, or that it needs no repair."""
+        """Store a recovery's trace, its result for its drivers, its published events, or that it needs no repair."""
         if (recovery := self.state.find(sequence)) is not None:
             self.state = self.state.with_recovery(msgspec.structs.replace(recovery, **fields))
             self._store()

@@ -59,7 +59,10 @@ async def run_simulator(program: ServiceProcess) -> int:
     """Run the simulator until the process is asked to stop."""
     settings = program.settings
     topology = load_configured_topology(settings)
-    machine = Machine(topology, make_boot_id(topology))
+    try:
+        machine = Machine(topology, make_boot_id(topology))
+    except InvalidHardwareError as error:
+        raise FatalError(f"topology file {_name_file(settings.topology)}: {error}", EXIT_USAGE) from error
     program.health.hosts = {settings.hosts[0]: ServedHost(needs_ownership=False)}
     socket = MachineServer(machine, settings.machine_socket)
     try:
@@ -73,7 +76,7 @@ async def run_simulator(program: ServiceProcess) -> int:
             EXIT_UNWRITABLE,
         ) from error
     functions = len(machine.enumerate_addresses())
-    _log.info("powered on", host=settings.hosts[0], socket=str(settings.machine_socket), functions=functions)
+    _log.info("powered on", host=settings.hosts[0], socket=str(settings.machine_socket), function_count=functions)
     try:
         await _serve_with_reconnect(program, machine)
     finally:
@@ -109,7 +112,7 @@ async def _serve_connection(program: ServiceProcess, machine: Machine, bus: Nats
     (host,) = program.settings.hosts
     served = program.health.hosts[host]
     served.context = ServiceContext(SERVICE_NAME, host, bus, program.settings, None, program.stopping, program.metrics)
-    endpoints = MachineEndpoints(machine, host)
+    endpoints = MachineEndpoints(machine, host, program.settings.driver_s)
     try:
         subscription = await endpoints.serve(bus)
         served.context.set_ready()

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import structlog
 
@@ -35,6 +35,8 @@ _INTERRUPT_INJECTIONS: Final = frozenset({Injection.INTERRUPT, Injection.INTERRU
 _PORT_INJECTIONS: Final = frozenset(Injection) - {Injection.ERROR, Injection.DRIVER} - _INTERRUPT_INJECTIONS
 _SLOT_INJECTIONS: Final = frozenset({Injection.BUTTON, Injection.POWER_FAULT, Injection.MRL})
 _DPC_INJECTIONS: Final = frozenset({Injection.DPC, Injection.EDR})
+_LINK_INJECTIONS: Final = frozenset({Injection.LINK_FLAP, Injection.LINK_DOWN, Injection.LINK_UP})
+_HOTPLUG_INJECTIONS: Final = _SLOT_INJECTIONS | _LINK_INJECTIONS | {Injection.REMOVE, Injection.INSERT, Injection.SWAP}
 _MAX_FUNCTION_NUMBER: Final = 0xFF  # §6.13: with ARI; without it only 0 to 7 are reachable
 _INJECTIONS_UNLIMITED_AT_COUNT_ZERO: Final = frozenset({Injection.UNSTABLE_LINK})
 
@@ -45,10 +47,18 @@ class InvalidFieldError(InvalidHardwareError):
     """An injection is invalid whatever cards and drivers the machine has."""
 
 
+class InjectionEffect(NamedTuple):
+    """The fields of `Injected` that depend on the hardware."""
+
+    note: str
+    needs_recovery: bool = False
+
+
 class FaultInjector:
     """Applies `Inject` requests to a board. `topology_addresses` are the functions in the topology file."""
 
     def __init__(self, board: SimulatedBoard, topology_addresses: frozenset[Address]) -> None:
+        self.on_fault: Callable[[Address, str, bool], object] = lambda *_: None  # as `FaultInjected` of the fabric
         self._board = board
         self._topology_addresses = topology_addresses
         self._actions: dict[Injection, Callable[[SimulatedFunction, Inject], str | None]] = {
@@ -74,10 +84,10 @@ class FaultInjector:
             Injection.INTERRUPT_LOST: self._inject_interrupt,
         }
 
-    def validate_and_schedule(self, request: Inject) -> str:
+    def validate_and_schedule(self, request: Inject, trace_id: str = "") -> InjectionEffect:
         """Validate the request, then apply it now or after its delay. Raises InvalidHardwareError.
 
-        Return `Injected.note`. If a delayed injection has no visible effect, that is logged when it is due.
+        If a delayed injection has no visible effect, that is logged when it is due.
         """
         try:
             _validate_fields(request)
@@ -96,28 +106,38 @@ class FaultInjector:
         if request.dry_run:
             if target is not None and request.card and request.what in {Injection.INSERT, Injection.SWAP}:
                 _build_next_card(_get_port(target), request.card)
-            return "" if request.after_s > 0 else self._find_obstacle(request, target)
+            return InjectionEffect("" if request.after_s > 0 else self._find_obstacle(request, target))
         if request.after_s > 0:
-            self._board.clock.call_later(request.after_s, lambda: self._apply_delayed(request))
+            self._board.clock.call_later(request.after_s, lambda: self._apply_delayed(request, trace_id))
             cancellation = "" if target is None else describe_cancellation(request, target, self._board.interrupts)
-            return cancellation and f"when it is due, {cancellation}"
+            return InjectionEffect(cancellation and f"when it is due, {cancellation}")
+        return self._apply_and_settle(request, target, trace_id)
+
+    def _apply_and_settle(self, request: Inject, target: SimulatedFunction | None, trace_id: str) -> InjectionEffect:
+        contained_before, messages_before = _list_error_signs(target)
         note = self._apply_injection(request, target)
         # Errors reported to an event collector raise an interrupt there, in another tree.
         self._board.settle_and_raise_interrupts(
             None if target is None or target.event_collector is not None else target.topmost_function
         )
-        return note
+        contained, messages = _list_error_signs(target)
+        contained -= contained_before
+        needs_recovery = bool(contained) or messages > messages_before or request.what is Injection.EDR
+        if trace_id and (needs_recovery or (request.what in _HOTPLUG_INJECTIONS and not note)):
+            self.on_fault(min(contained, default=request.target), trace_id, needs_recovery)
+        return InjectionEffect(note, needs_recovery)
 
-    def _apply_delayed(self, request: Inject) -> None:
+    def _apply_delayed(self, request: Inject, trace_id: str) -> None:
         """Apply a scheduled injection, unless the hardware has changed so that it is no longer valid."""
+        log = _log.bind(what=request.what, target=str(request.target), trace_id=trace_id)
         try:
             target = self._resolve_target(request)
             if target is not None:
                 _validate_target(request, target)
-            if note := self._apply_injection(request, target):
-                _log.info("delayed injection applied", what=request.what, target=str(request.target), note=note)
+            if note := self._apply_and_settle(request, target, trace_id).note:
+                log.info("delayed injection applied", note=note)
         except InvalidHardwareError as error:
-            _log.warning("injection skipped", what=request.what, target=str(request.target), why=str(error))
+            log.warning("injection skipped", why=str(error))
 
     def _find_obstacle(self, request: Inject, target: SimulatedFunction | None) -> str:
         """Return why a valid injection is impossible with the present cards and drivers; empty if it is possible."""
@@ -364,6 +384,13 @@ def _parse_error(request: Inject) -> DetectedError:
     return DetectedError(
         uncorrectable_bits=uncorrectable, correctable_bits=correctable, header=request.header, fatal=fatal
     )
+
+
+def _list_error_signs(target: SimulatedFunction | None) -> tuple[set[Address], int]:
+    """Return the contained ports on a function's path, and how many uncorrectable errors have reached its root."""
+    path = () if target is None else (*target.path_to_root(), *filter(None, [target.event_collector]))
+    contained = {item.address for item in path if item.get_register(reg.DPC_STATUS) & reg.DpcStatus.TRIGGER}
+    return contained, sum(item.uncorrectable_message_count for item in path)
 
 
 def _is_contained(function: SimulatedFunction) -> bool:

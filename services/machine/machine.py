@@ -55,7 +55,7 @@ class Machine:
         self._routes = ConfigRouter(self.board.roots)
         self.firmware = self.board.firmware  # None unless the host is firmware first
         self.acpiphp_ports = topology.acpiphp_ports
-        self._injector = FaultInjector(self.board, frozenset(spec.address for spec in topology.functions))
+        self.injector = FaultInjector(self.board, frozenset(spec.address for spec in topology.functions))
         self._resources = {function.address: list_resources(function) for function in self.board.iter_functions()}
         self.monitor = AccessMonitor(self._find_installed, self.board.clock.now)
         self._offline: set[Address] = set()  # unbound for an enumeration
@@ -151,7 +151,7 @@ class Machine:
 
     def inject(self, request: Inject) -> str:
         """Apply the injection now or after its delay. Return `Injected.note`. Raises InvalidHardwareError."""
-        return self._injector.validate_and_schedule(request)
+        return self.injector.validate_and_schedule(request).note
 
     async def call_driver(self, call: DriverCall) -> DriverResult:
         """Run one callback of the function's driver. Takes as long as the driver does."""

@@ -10,6 +10,7 @@
     anything else                           -> [id, null, "error message"]
     ["irq", address, vector]                pushed to every client
     ["edr", address]                        firmware first: likewise, and to each new client until answered
+    ["injected", address, trace id, is an error]   likewise, before any read can show its effect
 
 Requests may be pipelined and are answered in order. Invalid msgpack closes the connection.
 """
@@ -47,6 +48,9 @@ class MachineServer:
         self._listener_removers = [
             machine.add_interrupt_listener(lambda port, vector: self._broadcast_to_clients(["irq", str(port), vector]))
         ]
+        machine.injector.on_fault = lambda function, *fault: self._broadcast_to_clients(
+            ["injected", str(function), *fault]
+        )
         if machine.firmware is not None:
             self._listener_removers.append(
                 machine.firmware.add_edr_listener(lambda port: self._broadcast_to_clients(["edr", str(port)]))

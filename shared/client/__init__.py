@@ -16,6 +16,7 @@ from ._hold_terms import HoldOptions, HoldTerms, check_lease_loss_terms, flatten
 from ._holds import HoldClient, ports_to_hold
 from ._hosts import HostRow, describe_unknown_host, list_host_names, list_hosts, summarize_host
 from ._hub_link import HubLinkState, read_hub_link
+from ._injections import wait_for_recovery, wait_until_due
 from ._names import (
     describe_service_name,
     format_serial,

@@ -23,7 +23,7 @@ def name_instances(service: str, replies: Iterable[tuple[str, PingedInstance]]) 
         return bool(reply[1].health and reply[1].health.is_standby), health_rank(health), reply[1].unique_name
 
     instances: dict[str, PingedInstance] = {}
-    for name, instance in sorted(replies, key=rank):  # a process replies once for each group of its endpoints
+    for name, instance in sorted(replies, key=rank):
         if instance.unique_name not in {instances.setdefault(name, instance).unique_name, ""}:
             instances[instance.unique_name] = instance._replace(has_duplicate_name=True)
     return {name: instances[name] for name in sorted(instances)}

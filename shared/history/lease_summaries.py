@@ -100,6 +100,7 @@ class LeaseSummary(msgspec.Struct, frozen=True):
     masked: bool = False  # according to the events so far
     link_down: bool = False
     event_count: int = 0
+    trace_id: str | None = None
 
 
 class RecentActivity:
@@ -236,6 +237,7 @@ def summarize_lease(lease: str, lease_events: list[Event], related_events: list[
         outcome = f"Command failed with exit code {exit_code}; {outcome[0].lower()}{outcome[1:]}"
         succeeded = False
     return LeaseSummary(
+        trace_id=lease_events[0].trace_id,
         lease=lease,
         port=lease_events[0].port,
         cause=_find_cause(lease_events),

@@ -27,7 +27,7 @@ from .lease_summaries import (
     is_unused_kernel_lease,
     summarize_lease,
 )
-from .outage import CONTEXT_EVENT_TYPES, find_final_verdicts
+from .outage import CONTEXT_EVENT_TYPES, ERROR_CAUSES, find_final_verdicts, is_abandoned_recovery
 from .text import describe_cause, describe_event
 
 _QUIET_GAP: Final = timedelta(seconds=60)  # after it, an event belongs to no earlier one, unless that is still open
@@ -93,6 +93,8 @@ class RowBuilder:
     def _flush_finished(self, now: datetime) -> list[HistoryRow]:
         """Return the rows of the batch, and keep the events of the open leases. A full batch waits for none."""
         open_leases = {key for key, own in _group_by_lease(self._batch).items() if _is_open(key[1], own)}
+        abandoned = {(event.host, event.lease) for event in self._batch if is_abandoned_recovery(event)}
+        open_leases |= {(host, lease) for host, lease in abandoned - _list_continued_leases(self._batch) if lease}
         last_at = self._batch[-1].at
         is_waiting = any(
             (event.host, event.lease) in open_leases and last_at - event.at < _MAX_WAIT for event in self._batch
@@ -133,6 +135,8 @@ class RowBuilder:
         }
         others = (event for event in batch if id(event.data) not in handled or _is_always_shown(event))
         rows = [row for row in rows if (row.host, row.lease) not in self._escalations.leases]
+        continued = _list_continued_leases(batch)
+        rows = [row for row in rows if (row.host, row.lease) not in continued]
         rows += map(_build_escalation_row, self._escalations.pop_complete(now))
         return sorted((*rows, *_build_event_rows(others, context)), key=lambda row: row.at)
 
@@ -143,6 +147,12 @@ def _attach_events(row: HistoryRow, stored: Iterable[Event], related: Iterable[E
         return row
     by_data = {id(event.data): event for event in stored}
     return msgspec.structs.replace(row, failure_events=tuple(by_data.get(id(item.data), item) for item in related))
+
+
+def _list_continued_leases(batch: Iterable[Event]) -> set[tuple[str, str | None]]:
+    """Return the recoveries that the next coordinator has taken up. The row of its own lease begins at their fault."""
+    steps = (event for event in batch if event.what is EventType.RECOVERY_PROGRESS and event.cause in ERROR_CAUSES)
+    return {(event.host, event.data["continues"]) for event in steps if event.data.get("continues")}
 
 
 def _group_by_lease(batch: Iterable[Event]) -> dict[tuple[str, str], list[Event]]:

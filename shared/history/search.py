@@ -11,6 +11,7 @@ from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.client import Session, describe_service_name, parse_literal_address, resolve_lease_id
 from holdfast.shared.pcie import Address, Topology
 from holdfast.shared.protocol.events import Event, EventType, RecoveryClosed, RecoveryProgress
+from holdfast.shared.protocol.trace_context import TRACE_ID_PATTERN
 
 from .lease_log import ACTIVITY_BY_START_EVENT, find_error_recovery_start, find_last_recovery, is_lease_finished
 from .outage import CONTEXT_EVENT_TYPES, find_successor, is_abandoned_recovery
@@ -54,7 +55,7 @@ class LeaseWithEvents(msgspec.Struct, frozen=True):
 
 
 async def find_lease_record(session: Session, text: str | None) -> LeaseWithEvents:
-    """Find a lease by its id, a part of the id, or the device that it recovered last; by default the last recovery.
+    """Find a lease by a part of its id, its trace id, or the device that it recovered last; by default the last one.
 
     Raises Failure if there is no match, or more than one.
     """
@@ -62,6 +63,8 @@ async def find_lease_record(session: Session, text: str | None) -> LeaseWithEven
         return await _read_final_record(session, await _find_last_lease_of_device(session, text))
     if text is None:
         return await _read_final_record(session, None)
+    if TRACE_ID_PATTERN.fullmatch(text.lower()):
+        return await _read_final_record(session, await _find_lease_of_trace(session, text.lower()))
     try:
         return await _read_lease_record(session, text)
     except Failure as no_lease:
@@ -96,6 +99,16 @@ async def _find_continuation(session: Session, lease_events: Iterable[Event]) ->
             if (progress := event.read(RecoveryProgress)) is not None and progress.continues == closed.lease:
                 return event.lease
     return None
+
+
+async def _find_lease_of_trace(session: Session, trace_id: str) -> str:
+    """Return the last recovery, reset or hold of a trace, or else its last slot operation. Raises Failure."""
+    for event_type in (EventType.RECOVERY_STARTED, EventType.LEASE_OPENED):
+        async for _, event in session.read_events_newest_first((event_type,)):
+            if event.trace_id == trace_id and event.lease is not None:
+                return event.lease
+    hint = "if it was merged into another, the log line `trace.merged` names that"
+    raise Failure(ExitCode.ABSENT, f"no lease on host {session.host!r} has the trace id {trace_id}; {hint}")
 
 
 async def _find_last_lease_of_device(session: Session, device: str) -> str:

@@ -13,7 +13,7 @@ import msgspec
 from holdfast.shared.protocol import permissions, subjects
 from holdfast.shared.protocol.hub_link import STATE_SUBJECT, STATISTICS_API
 from holdfast.shared.protocol.permissions import Permissions
-from holdfast.shared.protocol.routes import SERVICE_USERS, User
+from holdfast.shared.protocol.routes import CALLBACK_ROUTE, SERVICE_USERS, User
 
 from .link import HubLink
 
@@ -93,7 +93,8 @@ def get_permissions(name: str, hosts: Iterable[str], public_keys: Mapping[str, s
         user, user_hosts, own_inbox=subjects.inbox_prefix(public_keys[name]), inboxes=inboxes
     )
     if user not in SERVICE_USERS:
-        requests = tuple(sorted((*granted.publish, STATE_SUBJECT)))
+        answers = (permissions.CROSS_ACCOUNT_REPLIES,) if name == User.OPERATOR else ()  # as an external driver
+        requests = tuple(sorted((*granted.publish, STATE_SUBJECT, *answers)))
         granted = msgspec.structs.replace(granted, publish=requests, deny_subscribe=requests)
     if _HOST_LIST_SEPARATOR not in name:
         return granted
@@ -150,6 +151,9 @@ def render_users_config(
         services_account: {"jetstream": "enabled", "users": users.pop(services_account), "exports": exports}
     }
     accounts |= {name: {"users": members, "imports": imports, "mappings": mappings} for name, members in users.items()}
+    callbacks = permissions.fill_subject(CALLBACK_ROUTE, "*", "*")
+    accounts[subjects.OPERATORS_ACCOUNT]["exports"] = [{"service": callbacks, "accounts": [services_account]}]
+    accounts[services_account]["imports"] = [{"service": {"account": subjects.OPERATORS_ACCOUNT, "subject": callbacks}}]
     summaries = {"service": {"account": services_account, "subject": subjects.summary("*")}}
     accounts[permissions.MONITOR_ACCOUNT]["imports"] = [*imports, summaries]
     options: dict[str, Any] = {"server_tags": tags} if tags else {}

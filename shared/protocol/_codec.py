@@ -166,7 +166,11 @@ def decode(data: bytes, message_type: type[M] | Any, *, strict: bool = False) ->
     format_name = "JSON" if format_index else "msgpack"
     try:
         _check_version(_VERSION_DECODERS[format_index].decode(data), message_type)
-        if _is_message_type(message_type) and (format_index or strict or message_type.always_strict):
+        if (
+            _is_message_type(message_type)
+            and not message_type.has_free_fields
+            and (format_index or strict or message_type.always_strict)
+        ):
             codec: Any = msgspec.json if format_index else msgspec.msgpack
             raw_fields = codec.decode(data, type=dict[str, Any])
             allows_extra = not (format_index or message_type.always_strict)

@@ -33,7 +33,7 @@ SERVICES_ACCOUNT: Final = "SERVICES"
 VIEWERS_ACCOUNT: Final = "VIEWERS"  # of the shared viewer key
 MONITOR_ACCOUNT: Final = "MONITOR"
 ANY_HOST: Final = ("*",)
-_CROSS_ACCOUNT_REPLIES: Final = "_R_.>"  # the server's reply subjects for requests from another account
+CROSS_ACCOUNT_REPLIES: Final = "_R_.>"  # the server's reply subjects for requests from another account
 _DISCOVERY_SUBJECTS: Final = "$SRV.>"  # PING, INFO and STATS of the NATS services API (ADR-32)
 _PING_SUBJECT: Final = "$SRV.PING.*"  # pings one service, which is all that the CLI needs
 _JETSTREAM_API_PREFIX: Final = "$JS.API"
@@ -93,7 +93,7 @@ def build_permissions(
         }
         requests = tuple(sorted(publish))
         return Permissions(requests, (">",), deny_subscribe=requests)
-    publish |= {*_STREAM_INSPECTION_SUBJECTS, *_reply_subjects(user, inboxes), _CROSS_ACCOUNT_REPLIES}
+    publish |= {*_STREAM_INSPECTION_SUBJECTS, *_reply_subjects(user, inboxes), CROSS_ACCOUNT_REPLIES}
     subscribe = {*_subscribe_subjects(user, hosts), f"{own_inbox}.>", *_discovery_subjects(user, hosts)}
     if user is not User.MACHINE:  # the simulator publishes no events and keeps no records
         publish |= {*_CREATE_STREAM_SUBJECTS, *_kv_record_subjects(user, hosts)}
@@ -113,7 +113,7 @@ def build_account_exports() -> AccountExports:
     """Return the exports of the services' account. Each user's permissions restrict them further."""
     all_requests = {fill_subject(route, "*", "*") for route in ROUTES if route.senders & HUMAN_USERS}
     viewer_requests = {fill_subject(route, "*", "*") for route in ROUTES if User.VIEWER in route.senders}
-    event_subjects = {fill_subject(route, "*", "*") for route in ROUTES if route.receivers & HUMAN_USERS}
+    event_subjects = {fill_subject(route, "*", "*") for route in ROUTES if User.VIEWER in route.receivers}
     return AccountExports(
         operator_requests=tuple(sorted(all_requests - viewer_requests)),
         viewer_requests=tuple(sorted({*viewer_requests, *_STREAM_INSPECTION_SUBJECTS})),

@@ -27,6 +27,7 @@ INBOX_PREFIX: Final = "_INBOX"  # the default of the client library
 OPERATORS_ACCOUNT: Final = "PEOPLE"  # the NATS account of the shared operator key
 _URGENT_SEGMENT: Final = "urgent"
 _MATCH_CACHE_SIZE: Final = 16384  # pairs of a pattern and a subject
+_MAX_HOST_NAME_CHARS: Final = 200  # it is also part of the names of key files
 _HOST_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
 _QUALIFIED_NAME_PATTERN: Final = re.compile(r"[\w-]+(\.[\w-]+)*\.[A-Za-z][\w-]*\.?")  # not an IP address
 
@@ -53,6 +54,8 @@ def matches(pattern: str, subject: str) -> bool:
 
 def validate_host_name(text: str) -> str:
     """Return `text` if it is a valid host name, which is a single subject token. Raises ValueError."""
+    if len(text) > _MAX_HOST_NAME_CHARS:
+        raise ValueError(f"the name {text[:20]!r}… has {len(text):,} characters; the limit is {_MAX_HOST_NAME_CHARS}")
     if not _HOST_NAME_PATTERN.fullmatch(text):
         raise ValueError(f"{text!r} is not a host name; use letters, digits, dash and underscore")
     return text
@@ -129,7 +132,7 @@ def drivers(host: str) -> str:
     return f"pcie.{host}.drivers"
 
 
-def driver(host: str, function: Address | str, request: str = "driver") -> str:
+def driver(host: str, function: Address | str, request: str = "call_driver") -> str:
     """Return the subject of a request to a function's driver: by default, that of its callbacks."""
     return f"pcie.{host}.{_address_token(function)}.{request}"
 

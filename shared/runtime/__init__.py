@@ -43,6 +43,7 @@ from ._tasks import (
     start_tracked_task,
     wait_for_first,
 )
+from ._traces import TraceBook, current_trace_id, get_trace_book, log_merge, make_trace_id, use_trace
 from .bus import (
     UNAUTHENTICATED_SERVER_WARNING,
     Bus,

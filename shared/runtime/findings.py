@@ -36,6 +36,10 @@ class FindingPublisher:
         if any(relevant) and self._timer is None:
             self._timer = loop.call_later(self._evaluation_delay_s, self._evaluate)
 
+    def note_trace(self, event: Event) -> None:
+        """Note the trace of an event, so that the finding about it gets that too."""
+        self._context.traces.note_sign(event.port, event.trace_id)
+
     def close(self) -> None:
         """Cancel the pending evaluation."""
         if self._timer is not None:
@@ -66,6 +70,7 @@ class _EventFeed:
         """Pass an event on, unless it is from the kernel log, which is diagnosed separately."""
         if event.service == "kernel":
             return
+        self._publisher.note_trace(event)
         containment = event.read(ContainmentEntered)
         status = event.read(RecoveryErrors)
         error = event.read(ErrorFatal) or event.read(ErrorNonfatal)

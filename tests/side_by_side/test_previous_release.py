@@ -64,11 +64,11 @@ async def test_an_open_hold_survives_an_upgrade_and_a_rollback(previous_python, 
         assert [row["masked"] for row in (await Cli(bench).json("status", PORT))["ports"]] == [False]
 
 
-async def wait_for_advice(bench, *names):
+async def wait_for_advice(bench, *names, advice=RESTART_ADVICE):
     async def is_logged():
-        return any(RESTART_ADVICE in line for name in names for line in bench.stack.processes[name].last_lines) or None
+        return any(advice in line for name in names for line in bench.stack.processes[name].last_lines) or None
 
-    await bench.eventually(is_logged, f"one of {names} says to restart")
+    await bench.eventually(is_logged, f"one of {names} logs {advice!r}")
 
 
 async def replace(bench, service):
@@ -102,7 +102,8 @@ async def test_the_drivers_of_the_other_release_get_no_call(previous_python, tmp
     old = SERVICES if is_rest_old else ("machine",)
     async with start_mixed_stack(slot(1), tmp_path, previous_python, old, environment=LONG_TIMEOUTS) as bench:
         await bench.inject("dpc", PORT, reason="uncorrectable")
-        await wait_for_advice(bench, "coordinator", "hotplug", "machine")
+        # The two releases call drivers on different subjects.
+        await wait_for_advice(bench, "coordinator", "hotplug", advice="no service is listening")
 
 
 async def test_a_second_fabric_of_this_release_exits_and_says_why(previous_python, tmp_path):

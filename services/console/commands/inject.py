@@ -2,16 +2,17 @@
 
 import textwrap
 import tomllib
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable, Sequence
 from pathlib import Path
 from string import Formatter
 from typing import Annotated, Any, Final
 
 from msgspec import UNSET, structs
 
+from holdfast.services.console.outcome import print_outcome
 from holdfast.services.console.usage_errors import describe_swapped_values
-from holdfast.shared.base.errors import UsageError
-from holdfast.shared.client import HostClient, build_injection
+from holdfast.shared.base.errors import ExitCode, UsageError
+from holdfast.shared.client import HostClient, build_injection, wait_for_recovery, wait_until_due
 from holdfast.shared.command.connection import add_connection_options, run_and_exit
 from holdfast.shared.files.limits import LimitError, parse_toml
 from holdfast.shared.protocol.requests import INJECTION_HELP, Inject, Injected, Injection
@@ -56,6 +57,7 @@ Fields of --driver; without the option, the driver is unbound:
   name=TEXT
   error_detected=VOTE, mmio_enabled=VOTE, slot_reset=VOTE
                    VOTE: for example need_reset, recovered or disconnect
+  external=true    a NATS client answers the callbacks
   delay_s=SECONDS  each callback takes this long
   never=true       the callbacks never return
   callbacks=false  the driver has no error callbacks
@@ -110,6 +112,9 @@ def inject(
     override: Annotated[
         list[str] | None, Option(metavar="firmware-first", help="Real host: accept that the firmware may restart it.")
     ] = None,
+    wait: Annotated[
+        bool, Option("--wait", help="Print the result of the recovery that follows, and exit as `reset` does.")
+    ] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Inject an event. The help text is _HELP_TEMPLATE."""
@@ -128,13 +133,17 @@ def inject(
     if injection_file is not None:
         _warn_of_ignored_fields(injection_file)
 
-    async def run(session: HostClient) -> None:
+    async def run(session: HostClient) -> ExitCode:
         if injection_file is None:
-            injection = await session.resolve_injection(str(what), str(where), **fields)
-            _print_reply(session, injection, await session.send_injection(injection), as_json=as_json)
-            return
-        async for injection, reply in send_injection_file(session, injection_file):
-            _print_reply(session, injection, reply, as_json=as_json)
+            sent = _send_one(session, await session.resolve_injection(str(what), str(where), **fields), wait=wait)
+        else:
+            sent = send_injection_file(session, injection_file, sends_when_due=wait)
+        replies = []
+        async for injection, reply in sent:
+            replies.append(reply)
+            if not (wait and as_json):
+                _print_reply(session, injection, reply, as_json=as_json)
+        return await _print_results(session, replies, as_json=as_json) if wait else ExitCode.OK
 
     run_and_exit(target, run)
 
@@ -142,6 +151,24 @@ def inject(
 inject.__doc__ = _HELP_TEMPLATE.format(
     events=_format_event_list(), races=textwrap.indent("\n".join(list_races()), "  ")
 )
+
+
+async def _send_one(session: HostClient, injection: Inject, *, wait: bool) -> AsyncIterator[tuple[Inject, Injected]]:
+    due = await wait_until_due(injection) if wait else injection
+    yield due, await session.send_injection(due)
+
+
+async def _print_results(session: HostClient, replies: Sequence[Injected], *, as_json: bool) -> ExitCode:
+    """Print the result of each recovery that the injections have caused, and return the exit code of the worst."""
+    causes = [reply for reply in replies if reply.needs_recovery] or replies[-1:]
+    outcomes = [await wait_for_recovery(session, reply) for reply in causes]
+    by_lease = {outcome.lease: outcome for outcome in outcomes if outcome.verdicts}
+    for outcome in by_lease.values() or outcomes[-1:]:
+        if outcome.verdicts or as_json:
+            await print_outcome(session, outcome, as_json=as_json)
+        else:
+            print_status(outcome.why or "")
+    return max(outcome.exit_code for outcome in outcomes)
 
 
 def _print_reply(session: HostClient, injection: Inject, reply: Injected, *, as_json: bool) -> None:

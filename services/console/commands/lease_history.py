@@ -24,9 +24,9 @@ _FOLLOW_LINGER_S: Final = RELATED_EVENT_WINDOW_S  # keep following after the lea
 LeaseOrDevice = Annotated[
     str | None,
     Argument(
-        metavar="[LEASE|DEVICE]",
-        help="A lease id or a unique part of it; or a device, port or slot, for its last recovery. Default: "
-        "the last recovery.",
+        metavar="[LEASE|TRACE|DEVICE]",
+        help="A lease id or a unique part of it; a trace id; or a device, port or slot, for its last recovery. "
+        "Default: the last recovery.",
     ),
 ]
 

@@ -105,6 +105,7 @@ class DriverCaller:
             duration_s=took_s,
             answered=answered,
             is_stale=is_stale,
+            why=answer.why,
         )
 
     async def _send_call(self, call: DriverCall, absent_vote: Vote | None) -> DriverResult | None:

@@ -111,6 +111,7 @@ def new_journal_record(lease: Lease, /, **fields: Any) -> RecoveryRecord:
         cause=lease.cause,
         priority=lease.priority,
         scope=lease.scope,
+        trace_id=lease.trace_id,
         state=RecoveryState.OPEN,
         step=Step.OPENED,
         details=SessionDetails(escalated=bool(pending.reset_prepare or pending.error_detected or lease.reset_targets)),

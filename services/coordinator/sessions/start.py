@@ -146,7 +146,7 @@ async def resume_or_close_journal(sessions: SessionTable, record: RecoveryRecord
         lease_id = sessions.new_lease_id("r", record.port)
         command = sessions.make_open_command(lease_id, record.port, record.priority, record.cause, record.scope)
         reply = await sessions.fabric.open_lease(
-            msgspec.structs.replace(command, incarnations=record.details.incarnations)
+            msgspec.structs.replace(command, incarnations=record.details.incarnations, trace_id=record.trace_id)
         )
         if isinstance(reply, Opened):
             resumed = RecoveryProgress(taken_over=True, step=record.step, continues=record.lease)
@@ -208,7 +208,8 @@ async def finish_pending_callbacks(sessions: SessionTable, port: Address) -> Non
         command = sessions.make_open_command(
             sessions.new_lease_id("u", port), port, Priority.USER, Cause.ORPHAN_REPAIR, scope
         )
-    reply = await sessions.fabric.open_lease(command)
+    trace_id = last.trace_id if last and abandoned else None
+    reply = await sessions.fabric.open_lease(msgspec.structs.replace(command, trace_id=trace_id))
     if isinstance(reply, Opened):  # otherwise another lease covers the port, and the next scan checks again
         resumed = RecoveryProgress(taken_over=True, step=Step.OPENED, continues=abandoned.id if abandoned else None)
         await start_session(sessions, reply, new_journal_record(reply.lease), resumed)

@@ -37,6 +37,14 @@ class EdrNotified(msgspec.Struct, frozen=True):
     port: Address
 
 
+class FaultInjected(msgspec.Struct, frozen=True):
+    """The simulator has injected something at or above a function. `is_error`: it needs a recovery."""
+
+    function: Address
+    trace_id: str
+    is_error: bool
+
+
 class HardwareAvailable(msgspec.Struct, frozen=True):
     """The hardware is available, for the first time or again. Anything may have changed."""
 
@@ -73,6 +81,7 @@ class HardwareLost(msgspec.Struct, frozen=True):
 HardwareEvent: TypeAlias = (
     InterruptRaised
     | EdrNotified
+    | FaultInjected
     | HardwareAvailable
     | FunctionsChanged
     | DriverChanged

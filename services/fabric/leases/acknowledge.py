@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 
 from holdfast.services.fabric.hardware.register_bits import written_bits
-from holdfast.services.fabric.ledger.effects import record_event
+from holdfast.services.fabric.ledger.effects import RecordEvent, make_event
 from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.services.fabric.rules.firmware import is_firmware_register
 from holdfast.services.fabric.rules.register_rules import find_format_error
@@ -51,7 +51,8 @@ async def clear_acknowledged_errors(state: FabricState, request: AcknowledgeErro
         covering = next(iter(state.leases_covering(operation.function)), None)
         cleared = LeaseAcknowledged(**access_event_fields(operation, value))
         port = topology.lease_address(operation.function)
-        await record_event(cleared, port, None if covering is None else covering.id)
+        lease_id, trace_id = (covering.id, None) if covering else (None, request.trace_id)
+        await RecordEvent(make_event(cleared, port, lease_id, trace_id=trace_id))
     return Executed(values=values)
 
 

@@ -4,10 +4,17 @@ The injection takes no lease: the kernel and the services are to meet it as they
 checks of a bus reset, because the recovery is one.
 """
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Final
 
-from holdfast.services.fabric.ledger.effects import InjectAerError, QueryAerInjector, SyncLedger, record_event
+from holdfast.services.fabric.ledger.effects import (
+    GetWallTime,
+    InjectAerError,
+    QueryAerInjector,
+    RecordEvent,
+    SyncLedger,
+    make_event,
+)
 from holdfast.services.fabric.ledger.state import FabricState
 from holdfast.services.fabric.rules.gate import INJECTION_CAUSE
 from holdfast.shared.pcie import Address, AddressError, Function, Topology, is_answered, parse_slot_number
@@ -63,7 +70,13 @@ def find_injection_target(request: InjectRequest, topology: Topology) -> Functio
         return None
 
 
-async def inject(state: FabricState, request: InjectRequest, allowed: Collection[Address], by: str) -> InjectReply:
+async def inject(
+    state: FabricState,
+    request: InjectRequest,
+    allowed: Collection[Address],
+    by: str,
+    claim_trace: Callable[[Address], str],
+) -> InjectReply:
     """Check, record and perform an injection. `allowed`: the ports in HOLDFAST_INJECT. `by` names the operator."""
     if problem := _find_request_problem(request):
         return make_refusal(Reason.MALFORMED, problem)
@@ -85,13 +98,17 @@ async def inject(state: FabricState, request: InjectRequest, allowed: Collection
     what = (
         "DPC Software Trigger" if request.what is Injection.DPC else f"{', '.join(request.names)} at {target.address}"
     )
-    await record_event(LeaseExecuted(sequence=0, operations=(), injected=what, by=by), port.address)
+    trace_id = claim_trace(port.address)
+    at = await GetWallTime()
+    executed = LeaseExecuted(sequence=0, operations=(), injected=what, by=by)
+    await RecordEvent(make_event(executed, port.address, trace_id=trace_id))
     await SyncLedger()  # the firmware may restart the host
     if request.what is Injection.DPC:
         await set_bit(port, reg.DPC_CONTROL, reg.DpcControl.SOFTWARE_TRIGGER)
     elif why := await InjectAerError(error):
         return make_refusal(Reason.UNSUPPORTED, why)
-    return Injected(what=request.what, target=target.address)
+    is_error = request.what is Injection.DPC or bool(error.uncorrectable)
+    return Injected(what=request.what, target=target.address, trace_id=trace_id, at=at, needs_recovery=is_error)
 
 
 def _find_request_problem(request: InjectRequest) -> str:

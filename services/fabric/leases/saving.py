@@ -127,6 +127,7 @@ async def build_lease(state: FabricState, candidate: Candidate) -> Lease:
         requested_by=request.intent.requested_by,
         reset_targets=tuple(dict.fromkeys(filter(None, (request.intent.reset_target, *inherited_targets)))),
         guarded_bindings=candidate.guarded_bindings,
+        trace_id=request.trace_id,
     )
     if existing is not None:
         kept = {name: getattr(existing, name) for name in _FIELDS_KEPT_WHEN_WIDENED}

@@ -170,9 +170,13 @@ class AnswerEdr(msgspec.Struct, Effect[bool], frozen=True):
     status: int
 
 
-def make_event(data: EventData, port: Address, lease: str | None = None, cause: str | None = None) -> EventRecorded:
+def make_event(
+    data: EventData, port: Address, lease: str | None = None, cause: str | None = None, trace_id: str | None = None
+) -> EventRecorded:
     """Return an event in the form that the ledger stores."""
-    return EventRecorded(event_type=data.event_type, port=port, lease=lease, cause=cause, data=to_builtins(data))
+    return EventRecorded(
+        event_type=data.event_type, port=port, lease=lease, cause=cause, data=to_builtins(data), trace_id=trace_id
+    )
 
 
 def record_event(data: EventData, port: Address, lease: str | None = None, cause: str | None = None) -> RecordEvent:

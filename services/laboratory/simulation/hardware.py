@@ -13,6 +13,7 @@ from holdfast.services.fabric.hardware.interface import (
     ConfigWrite,
     DriverChanged,
     EdrNotified,
+    FaultInjected,
     FunctionsChanged,
     HardwareAvailable,
     HardwareEventListener,
@@ -69,6 +70,7 @@ class SimulatedHardware:
     async def run(self, listener: HardwareEventListener) -> None:
         """Report that the hardware is available, then its interrupts and EDR notifications, until cancelled."""
         self._machine.add_interrupt_listener(lambda function, vector: listener(InterruptRaised(function, vector)))
+        self._machine.injector.on_fault = lambda *fault: listener(FaultInjected(*fault))
         listener(HardwareAvailable())
         firmware = self._machine.firmware
         if firmware is not None:

@@ -54,7 +54,12 @@ def write_config_and_build_command(directory: Path, port: int | None, keys: Path
     if keys is not None:
         text += _TLS_TEMPLATE.format(keys=keys.absolute()) + (keys / _USERS_FILE).read_text()
     if not config.exists() or config.read_text(errors="replace") != text:  # a restart must work on a full disk
-        config.write_text(text)
+        try:
+            config.write_text(text)
+        except OSError as error:
+            raise UsageError(
+                f"cannot write to the state directory {directory}: {error.strerror}; choose another with --state"
+            ) from error
     return binary, "--config", str(config), "--port", str(ANY_PORT if port is None else port)
 
 

@@ -167,6 +167,8 @@ async def _run_stack(
         async with stack:
             with advertise_root_keys(stack.url, keys):
                 notes = await _start_optional_services(stack, any_port=port is None)
+                if print_log_line is print_json_line:
+                    print_json({"service": "up", "event": "ready", "url": stack.url, "host": host, "logs": str(logs)})
                 print_status(f"ready after {loop.time() - start_time:.1f} s{notes and f': {notes}'}")
                 where = "this host" if topology is None else f"the simulator ({topology})"
                 print_status(

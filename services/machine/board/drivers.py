@@ -1,7 +1,7 @@
 """Simulated drivers. The topology file sets each callback's vote and delay, or makes it hang."""
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 
 import msgspec
 
@@ -12,6 +12,7 @@ from holdfast.shared.health import Health
 from holdfast.shared.health.device_state import DeviceFacts, ExportedState, judge_device
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol.requests import (
+    VOTES_BY_CALLBACK,
     ChannelState,
     DeviceFault,
     DriverCall,
@@ -41,6 +42,7 @@ class SimulatedDrivers:
         self._unassigned_functions: set[Address] = set()  # their last enumeration found no room for a BAR
         self._unbound_for_reset: set[Address] = set()  # until RESET_DONE
         self.on_call: Callable[[DriverCall], None] = lambda _: None  # for a checker
+        self.call_external: Callable[[DriverCall, DriverSpec], Awaitable[DriverResult]] | None = None
         self._replaced_events: dict[Address, asyncio.Event] = {}  # set if the driver is replaced during a callback
 
     def replace_driver(self, function: Address, driver: DriverSpec | None) -> None:
@@ -87,6 +89,9 @@ class SimulatedDrivers:
         is_query = step is DriverStep.BIND and call.lease is None and self.bound_drivers.get(function) is not None
         if step is DriverStep.BIND or (step is DriverStep.RESET_DONE and function in self._unbound_for_reset):
             self._probe_driver(function, is_query=is_query, is_added=call.lease is None and not is_query)
+        bound = self.bound_drivers.get(function)
+        if bound is not None and bound.external and step in VOTES_BY_CALLBACK:
+            return await self._call_external(call, bound)
         self._record_stop(function, step, call.channel)  # before the wait, because the driver may hang
         hang = asyncio.get_running_loop().call_later(_HUNG_AFTER_S, self._failed_functions.add, function)
         try:
@@ -109,6 +114,20 @@ class SimulatedDrivers:
             driver=driver.name,
             has_callbacks=driver.has_error_callbacks and not driver.in_kernel,
         )
+
+    async def _call_external(self, call: DriverCall, driver: DriverSpec) -> DriverResult:
+        assert self.call_external is not None, "calls arrive only while the endpoints are served"
+        function = call.function
+        result = await self.call_external(call, driver)
+        if result.vote is Vote.DISCONNECT or call.channel is ChannelState.PERM_FAILURE:
+            self.stopped_functions.add(function)
+            self._failed_functions.add(function)
+        elif call.step in _STARTING_STEPS:
+            self.stopped_functions.discard(function)
+            self._failed_functions.discard(function)
+        elif call.step in _STOPPING_STEPS and result.vote is not Vote.NO_HANDLER:
+            self.stopped_functions.add(function)
+        return result
 
     def _probe_driver(self, function: Address, *, is_query: bool, is_added: bool) -> None:
         self._unbound_for_reset.discard(function)
@@ -135,6 +154,7 @@ class SimulatedDrivers:
             failed=tuple(sorted({*self._failed_functions, *dead})),
             stopped=tuple(sorted(self.stopped_functions)),
             faults=tuple(faults),
+            external=tuple(sorted(function for function, spec in self.bound_drivers.items() if spec and spec.external)),
         )
 
     def read_device(self, function: Address) -> DeviceFacts:

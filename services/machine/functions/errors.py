@@ -194,6 +194,7 @@ def _receive_error_message(root: SimulatedFunction, severity: Severity, source: 
         status |= bits.CORRECTABLE_RECEIVED
     else:
         fatal = severity is Severity.FATAL
+        root.uncorrectable_message_count += 1
         if status & bits.UNCORRECTABLE_RECEIVED:
             status |= bits.MULTIPLE_UNCORRECTABLE
         else:

@@ -73,6 +73,7 @@ class SimulatedFunction(RegisterFile):
         self.vf_index = 0  # ... and their index, from 0
         self.pending_until = 0.0  # loop time until which it has transactions pending after Bus Master Enable is cleared
         self.is_runtime_suspended = False  # bridges: the kernel model has put it into D3hot
+        self.uncorrectable_message_count = 0  # root ports and collectors: their registers count only up to two
         self.usual_severities: int | None = None  # the AER register, before an injection first changed it
 
     @property

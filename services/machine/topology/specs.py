@@ -8,6 +8,7 @@ import msgspec
 from holdfast.shared.pcie import Address, errors, parse_hex_dump
 from holdfast.shared.pcie.registers import DeviceType
 from holdfast.shared.protocol.requests import DriverStep, Vote
+from holdfast.shared.text.printable import require_one_line
 
 FunctionKind = Literal[
     "root_port", "upstream_port", "downstream_port", "endpoint", "pci_bridge", "conventional", "integrated_endpoint",
@@ -15,6 +16,7 @@ FunctionKind = Literal[
 ]  # fmt: skip
 
 _Seconds = Annotated[float, msgspec.Meta(ge=0, le=3600)]
+_Word = Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)]
 
 PortQuirk = Literal["reports_both"]  # the port also forwards an error that it contains (violates §6.2.11)
 
@@ -65,7 +67,7 @@ class _TopologyTable(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 class SlotSpec(_TopologyTable, frozen=True):
     """The features of a port's slot. Without `command_completed`, the port needs no pause between commands."""
 
-    number: int = 0
+    number: Annotated[int, msgspec.Meta(ge=0, le=0x1FFF)] = 0
     hotplug: bool = True
     surprise: bool = True
     power_controller: bool = False
@@ -114,6 +116,7 @@ class DriverSpec(_TopologyTable, frozen=True):
     """The behaviour of a function's driver. `delay_s` and `hangs` apply to all callbacks, or to those named."""
 
     name: str
+    external: bool | Literal["json"] = False  # a NATS client answers its callbacks, which are in msgpack unless "json"
     error_detected: Vote = Vote.NEED_RESET
     mmio_enabled: Vote = Vote.RECOVERED
     slot_reset: Vote = Vote.RECOVERED
@@ -125,6 +128,9 @@ class DriverSpec(_TopologyTable, frozen=True):
     dead: bool = False
     moves_bar: bool = False  # with a kernel: each probe gives the first BAR another address, as a GPU's driver may
 
+    def __post_init__(self) -> None:
+        require_one_line("name", self.name)
+
 
 class SriovSpec(_TopologyTable, frozen=True):
     """The virtual functions of a physical function: it supports `total`, and firmware has enabled `enabled`.
@@ -133,7 +139,7 @@ class SriovSpec(_TopologyTable, frozen=True):
     """
 
     total: int
-    vf_device_id: int = msgspec.field(name="device")  # VF Device ID: the virtual function itself reads FFFFh
+    vf_device_id: _Word = msgspec.field(name="device")  # VF Device ID: the virtual function itself reads FFFFh
     enabled: int = 0
     offset: int = 1
     stride: int = 1
@@ -150,13 +156,13 @@ class FunctionSpec(_TopologyTable, frozen=True):
 
     address: Address
     kind: FunctionKind
-    vendor: int
-    device: int
+    vendor: _Word
+    device: _Word
     parent: Address | None = msgspec.field(default=None, name="under")
     bus: tuple[int, int] | None = None
-    class_code: int | None = msgspec.field(name="class", default=None)
-    revision: int = 0
-    subsystem: int = 0
+    class_code: Annotated[int, msgspec.Meta(ge=0, le=0xFF_FFFF)] | None = msgspec.field(name="class", default=None)
+    revision: Annotated[int, msgspec.Meta(ge=0, le=0xFF)] = 0
+    subsystem: Annotated[int, msgspec.Meta(ge=0, le=0xFFFF_FFFF)] = 0
     serial: str | int | None = None
     present: bool = True  # false: the slot is empty until the card is injected with INSERT
     aer: bool = True

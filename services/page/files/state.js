@@ -68,7 +68,7 @@ function selectHost(named) {
   return !named && hosts.length === 1 ? hosts[0] : "";
 }
 
-// The URL is `#host/port` or `#host/lease`, so that it can be shared.
+// The URL is `#host/port`, `#host/lease` or `#host/trace`, so that it can be shared.
 export function getSelection() {
   const [named, target = ""] = location.hash.slice(1).split("/", 2);
   const isPort = target.includes(":");

@@ -42,8 +42,13 @@ addEventListener("reconnect", () => {
 
 // Return the lease in the URL, or else the newest one of the selected port or of the host.
 export function findShownLease({ host, port, lease }) {
-  if (lease) return getLease(host, lease) ?? { lease, event_count: 0 };
+  if (lease) return getLease(host, lease) ?? findLeaseOfTrace(host, lease) ?? { lease, event_count: 0 };
   return listLeases(host).find((summary) => !port || summary.port === port);
+}
+
+function findLeaseOfTrace(host, traceId) {
+  const leases = listLeases(host).filter((summary) => summary.trace_id === traceId);
+  return leases.find((summary) => summary.cause !== "slot") ?? leases[0];
 }
 
 export function renderTimeline({ host }, lease) {
@@ -60,7 +65,8 @@ export function renderTimeline({ host }, lease) {
   const notes = [
     described && formatDate(described.started_at ?? described.at),
     lease.port && describeOutcome(host, lease),
-    `lease ${lease.lease}`,
+    `lease ${history?.lease ?? lease.lease}`,
+    lease.trace_id && `trace ${lease.trace_id}`,
     lease.requested_by && `requested by ${lease.requested_by.replace(/^hold /, "")}`,
     current?.error && `cannot load the details: ${current.error}`,
   ];

@@ -60,6 +60,7 @@ class RecoveryVote(EventData, frozen=True):
     """The result of a driver callback. `driver` is None if none is bound; `answered` is false after a timeout.
 
     `is_stale`: no driver was called, because the kernel has removed the device or enumerated it again.
+    `why`: how an external driver has failed.
     """
 
     function: Address
@@ -69,6 +70,7 @@ class RecoveryVote(EventData, frozen=True):
     duration_s: float = msgspec.field(name="took_s")
     answered: bool
     is_stale: bool = False
+    why: str = ""
 
 
 class RecoveryProgress(EventData, frozen=True):

@@ -29,13 +29,16 @@ from ._coordinator import (
     list_reset_methods,
 )
 from ._drivers import (
+    VOTES_BY_CALLBACK,
     BlockedDriver,
+    CallbackAnswer,
     CardReply,
     CardReport,
     ChannelState,
     DeviceFault,
     DeviceReport,
     DriverCall,
+    DriverCallback,
     DriverReply,
     DriverResult,
     DriverStates,

@@ -110,6 +110,7 @@ class Recover(ServiceRequest[Accepted], frozen=True):
     cause: Cause
     functions: tuple[Address, ...] = ()
     evidence: dict[str, Any] = msgspec.field(default_factory=dict)
+    trace_id: str | None = None
 
 
 class SecondStage(ServiceRequest[Accepted], frozen=True):
@@ -147,6 +148,9 @@ class Reset(Message, frozen=True):
     probe: tuple[Address, ...] = ()
     escalation: Annotated[str, msgspec.Meta(max_length=64)] = ""
     is_continuation: bool = False
+
+    def __post_init__(self) -> None:
+        self.confine_to_line("escalation")
 
 
 class PlanReset(Message, frozen=True):
@@ -192,6 +196,9 @@ class ClaimCard(Message, frozen=True):
     requested_by: str = "operator"
     conclusion: Conclusion | None = None
 
+    def __post_init__(self) -> None:
+        self.confine_to_line("requested_by", "escalation")
+
 
 class ReadCard(Message, frozen=True):
     """Request the state of the functions below the port `card`, or of a function that has no port.
@@ -227,6 +234,9 @@ class Hold(Message, frozen=True):
     overrides: tuple[str, ...] = msgspec.field(default=(), name="despite")
     command: Annotated[str, msgspec.Meta(max_length=MAX_COMMAND_CHARS)] = ""
 
+    def __post_init__(self) -> None:
+        self.confine_to_line("holder", "command")
+
     @property
     def intent(self) -> Intent:
         """The hold, as the fabric's gate sees it."""
@@ -249,6 +259,9 @@ class BreakLease(Message, frozen=True):
     lease: str
     requested_by: str = msgspec.field(default="operator", name="by")
 
+    def __post_init__(self) -> None:
+        self.confine_to_line("requested_by")
+
 
 class ReleaseQuarantine(Message, frozen=True):
     """Release `port` from quarantine: recover its devices, verify and unmask.
@@ -259,12 +272,18 @@ class ReleaseQuarantine(Message, frozen=True):
     port: Address
     requested_by: str = msgspec.field(default="operator", name="by")
 
+    def __post_init__(self) -> None:
+        self.confine_to_line("requested_by")
+
 
 class Repair(Message, frozen=True):
     """Clear a mask, reset or Link Disable at `port` that has no lease."""
 
     port: Address
     requested_by: str = msgspec.field(default="operator", name="by")
+
+    def __post_init__(self) -> None:
+        self.confine_to_line("requested_by")
 
 
 class ResetPlan(Message, frozen=True, tag="planned"):

@@ -1,6 +1,7 @@
 """Calls of driver callbacks, and the state of drivers and devices."""
 
 from enum import StrEnum
+from typing import ClassVar, Final
 
 import msgspec
 
@@ -55,6 +56,7 @@ class DriverResult(Message, frozen=True, tag="answer"):
     vote: Vote
     driver: str | None = None
     has_callbacks: bool = False  # the driver has error_detected
+    why: str = ""  # an external driver has failed
 
 
 class DriverCall(ServiceRequest[DriverResult], frozen=True):
@@ -67,7 +69,7 @@ class DriverCall(ServiceRequest[DriverResult], frozen=True):
     stop, reset or restart another kernel device than `incarnation` is refused.
     """
 
-    subject = "driver"
+    subject = "call_driver"
 
     function: Address
     step: DriverStep
@@ -80,6 +82,36 @@ class DriverCall(ServiceRequest[DriverResult], frozen=True):
 
 
 DriverReply = DriverResult | Refused
+
+# The callbacks of an external driver, and the votes that Linux allows for each.
+VOTES_BY_CALLBACK: Final[dict[DriverStep, tuple[Vote, ...]]] = {
+    DriverStep.ERROR_DETECTED: (Vote.CAN_RECOVER, Vote.NEED_RESET, Vote.DISCONNECT, Vote.RECOVERED, Vote.NONE),
+    DriverStep.MMIO_ENABLED: (Vote.RECOVERED, Vote.NEED_RESET, Vote.DISCONNECT, Vote.NONE),
+    DriverStep.SLOT_RESET: (Vote.RECOVERED, Vote.DISCONNECT, Vote.NONE),
+    DriverStep.RESUME: (),
+    DriverStep.RESET_PREPARE: (),
+    DriverStep.RESET_DONE: (),
+}
+
+
+class DriverCallback(Message, frozen=True):
+    """Run one callback of an external driver. `channel` is the argument of error_detected."""
+
+    subject: ClassVar[str] = "driver"
+
+    function: Address
+    step: DriverStep
+    channel: ChannelState
+    lease: str | None
+
+
+class CallbackAnswer(Message, frozen=True):
+    """An external driver's vote, or `no_handler`. A callback without a result needs none. `error` is a failure."""
+
+    has_free_fields: ClassVar[bool] = True
+
+    vote: str | None = None
+    error: str | None = None
 
 
 class DeviceReport(Message, frozen=True, tag="device"):
@@ -156,6 +188,7 @@ class DriverStates(Message, frozen=True, tag="drivers"):
     source_error: str = ""  # why it has not been read to its end; the state of every driver is then unknown
     source_remedy: str = ""  # the likely cause of that error, and what to do
     blocked: tuple[BlockedDriver, ...] = ()
+    external: tuple[Address, ...] = ()  # on the simulator: the functions whose driver is a NATS client
     uptime_s: float | None = None
     faults: tuple[DeviceFault, ...] = ()  # by the state of the devices, and the list of cards
     earlier_faults: tuple[DeviceFault, ...] = ()  # that are not over, whether or not anything else still shows them

@@ -1,5 +1,6 @@
 """The injection of faults and hotplug events."""
 
+from datetime import datetime
 from enum import StrEnum
 from typing import Any, ClassVar, Final
 
@@ -68,6 +69,7 @@ _FIELD_ALIASES: Final = {
 }  # the options of `holdfast inject`
 _INJECTION_NAME_ALIASES: Final = {"aer": "error"}
 _MAX_ERROR_COUNT: Final = 100_000_000
+_MAX_LINK_FIELD: Final = 63  # the largest width that Link Status can show
 _MAX_COUNT: Final = 2**63 - 1  # the other events only count down, and a huge count stands for "always"
 
 
@@ -107,6 +109,9 @@ class Inject(Message, frozen=True):
         max_count = _MAX_ERROR_COUNT if self.what is Injection.ERROR else _MAX_COUNT
         if self.count > max_count:
             raise ValueError(f"`count` is over the limit of {max_count:,}")
+        for name, number in (("speed", self.speed), ("width", self.width)):
+            if number is not None and not 0 <= number <= _MAX_LINK_FIELD:
+                raise ValueError(f"`{name}` is not from 1 to {_MAX_LINK_FIELD}")
         for name, seconds in (("after_s", self.after_s), ("for_s", self.for_s or 0.0)):
             if seconds > MAX_DURATION_S:
                 raise ValueError(f"`{name}` is over the limit of {MAX_DURATION_S:,} seconds (100 years)")
@@ -143,6 +148,9 @@ class Injected(Message, frozen=True, tag="injected"):
     target: Address
     note: str | msgspec.UnsetType = msgspec.UNSET
     dry_run: bool | msgspec.UnsetType = msgspec.UNSET
+    trace_id: str | None = None
+    at: datetime | None = None
+    needs_recovery: bool = False  # it has contained a port, or reported an uncorrectable error
 
 
 InjectReply = Injected | Refused

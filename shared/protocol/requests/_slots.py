@@ -28,6 +28,9 @@ class SlotRequest(Message, frozen=True):
     overrides: tuple[str, ...] = msgspec.field(default=(), name="despite")
     requested_by: str = msgspec.field(default="operator", name="by")
 
+    def __post_init__(self) -> None:
+        self.confine_to_line("requested_by")
+
 
 class SlotReport(Message, frozen=True, tag="slot"):
     """The state of a slot, as reported by the hotplug service."""

@@ -95,6 +95,10 @@ class Request(Protocol):
         """The decoded and validated request."""
 
     @property
+    def trace_id(self) -> str:
+        """The id in the request's `traceparent` header, or else a new one."""
+
+    @property
     def is_expired(self) -> bool:
         """Whether the requester's stated timeout has passed, counted from the request's arrival."""
 
@@ -208,7 +212,9 @@ class Bus(Protocol):
     async def publish(self, subject: str, message: Message) -> None:
         """Publish a message, with at-most-once delivery. Raises BusUnreachable."""
 
-    async def request(self, subject: str, message: Message, reply: Any, *, timeout_s: float) -> Any:
+    async def request(
+        self, subject: str, message: Message, reply: Any, *, timeout_s: float, as_json: bool = False
+    ) -> Any:
         """Send a request and return its reply, decoded as `reply` (a Message type or a union with Refused).
 
         Raises BusUnreachable (not sent), NoResponders (not executed), NoReply (outcome unknown) or ProtocolError (a
@@ -232,6 +238,9 @@ class Bus(Protocol):
 
         `name` is the name that `nats micro ls` shows. Several calls may serve different hosts or ports.
         """
+
+    async def answer(self, subject: str, kind: RequestType, handler: Callable[[Request], object]) -> Subscription:
+        """Answer the requests on one subject, as a client that is no service."""
 
     def publish_event(self, event: Event, dedup_id: str = "") -> None:
         """Queue an event in the outbox, which stores it in PCIE_FACTS in order once NATS is reachable.
@@ -260,6 +269,9 @@ class Bus(Protocol):
         With `stored_after`, it may end at an event, of any subject, that was both published and
         stored before that time.
         """
+
+    async def read_last_event_sequence(self) -> int:
+        """Return the sequence number of the last stored event."""
 
     async def watch_events(self, subject: str, handler: Callable[[Event], object]) -> Subscription:
         """Deliver events as they are published, without history or any delivery guarantee (core NATS)."""

@@ -23,7 +23,7 @@ import re
 import secrets
 import ssl
 from collections.abc import Coroutine, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import nats.errors
 from nats.aio.client import Client
@@ -40,9 +40,6 @@ from holdfast.shared.runtime._tasks import sleep_until_tick
 
 from . import _nats_security as security
 from ._bus import UNAUTHENTICATED_SERVER_WARNING, BusAuthError
-
-if TYPE_CHECKING:
-    from nats.micro.service import Service
 
 # That of the default heartbeats. A frozen server is noticed 2 to 3.7 s after it has stopped.
 PING_INTERVAL_S: Final = timing.LEASE_HEARTBEAT_TIMEOUT_S / timing.HEARTBEATS_PER_TIMEOUT
@@ -389,19 +386,6 @@ class SubscriptionGroup:
         """Stop delivery."""
         while self._subscriptions:
             await close_subscription(self._client, self._subscriptions.pop())
-
-
-class ServiceSubscriptions(SubscriptionGroup):
-    """The subscriptions of a NATS micro service.
-
-    The service's own `stop` would cancel the requests that are being handled. Our handlers only enqueue, so it is
-    enough to unsubscribe.
-    """
-
-    def __init__(self, client: PatchedNatsClient, service: "Service") -> None:
-        endpoints = [endpoint._subscription for endpoint in service._endpoints]  # noqa: SLF001 - no public way
-        verbs = list(service._subscriptions.values())  # noqa: SLF001 - no public way
-        super().__init__(client, [subscription for subscription in endpoints + verbs if subscription is not None])
 
 
 async def _await_with_reliable_cancel(work: Coroutine[Any, Any, None]) -> None:

@@ -34,6 +34,7 @@ from ._nats_streams import StreamManager
 from ._outbox import EncodedEvent
 
 _STORE_TIMEOUT_S: Final = 2.0
+_EVENT_HEADERS: Final = {"Nats-Expected-Stream": subjects.EVENT_STREAM_NAME, "Content-Type": "application/msgpack"}
 # A backward read requests only the patterns that have events, so it can afford more of them than a follower.
 _MAX_BACKWARD_PATTERNS: Final = 128
 # A follower waits a moment after it is woken, so that it fetches a burst of events together. It then polls with
@@ -63,7 +64,7 @@ class EventWriter:
             with translate_errors(client, events[0].subject):
                 for event in events[:1] if self._streams.clustered else events:
                     if self._streams.stores_subject(event.subject):
-                        headers = {"Nats-Msg-Id": event.dedup_id, "Nats-Expected-Stream": subjects.EVENT_STREAM_NAME}
+                        headers = {"Nats-Msg-Id": event.dedup_id, **_EVENT_HEADERS}
                         pending[await client.start_request(event.subject, event.data, headers)] = event
                     else:  # not stored, but subscribers get it; retrying would block all later events
                         await client.publish(event.subject, event.data)
@@ -114,7 +115,7 @@ class EventReader:
         wake_subscriptions = await self._subscribe_wakeups(filters, woken) if follow else ()
         fetcher = BatchFetcher(self._streams, filters)
         try:
-            stream = await self._stream_info()
+            stream = await self.read_stream_info()
             first = first or stream.state.last_seq + 1
             backoff = Backoff(_MIN_POLL_INTERVAL_S, _MAX_POLL_INTERVAL_S)
             expects_events = False
@@ -151,7 +152,7 @@ class EventReader:
     async def _find_resume_position(self, stream: StreamInfo, first: int) -> tuple[StreamInfo, int]:
         """Return the stream and the sequence number to continue at, which is 1 if the stream was recreated."""
         with suppress(BusError):
-            current = await self._stream_info()
+            current = await self.read_stream_info()
             if current.created != stream.created:
                 return current, 1
         return stream, first
@@ -172,7 +173,7 @@ class EventReader:
 
         fetcher = BatchFetcher(self._streams, filters, max_patterns=_MAX_BACKWARD_PATTERNS)
         try:
-            state = (await self._stream_info()).state
+            state = (await self.read_stream_info()).state
             sequences = range(max(state.first_seq, 1), state.last_seq + 1 if before is None else before)
             async for message in BackwardSearch(fetcher, is_too_old).read(sequences):
                 if is_too_old(message):
@@ -196,7 +197,8 @@ class EventReader:
                 raise
             return subscriptions
 
-    async def _stream_info(self) -> StreamInfo:
+    async def read_stream_info(self) -> StreamInfo:
+        """Return the state of the stream."""
         await self._streams.ensure_exist()
         with translate_errors(self._streams.client, subjects.EVENT_STREAM_NAME):
             return await self._streams.jetstream.stream_info(subjects.EVENT_STREAM_NAME)

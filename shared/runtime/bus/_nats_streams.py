@@ -230,7 +230,7 @@ class StreamManager:
             expected = getattr(_STREAM_CONFIGS[stream], setting) or None
             if value != expected and self._is_first_warning(stream, setting):
                 fix = f"nats stream edit {stream} {option.format(wanted=expected)}"
-                library_log.error("stream is not protected", stream=stream, setting=setting, value=str(value), fix=fix)
+                library_log.error("stream is not protected", stream=stream, setting=setting, found=str(value), fix=fix)
 
     def _is_first_warning(self, stream: str, setting: str) -> bool:
         already_warned = (stream, setting) in self._warned_settings

@@ -8,3 +8,4 @@ from ._devices import register_topology
 from ._events import RECOVERY_OBSERVED_LOG_EVENT, RECOVERY_REQUESTED_LOG_EVENT, event_log_level
 from ._log_file import log_file_path, release_log_file
 from ._logs import LEADING_LOG_KEYS, configure_logging, set_log_level
+from ._trace_ids import register_traces

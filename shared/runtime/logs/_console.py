@@ -8,12 +8,20 @@ from typing import Any, Final
 import structlog
 
 from holdfast.shared.protocol.events import EventType
-from holdfast.shared.text.printable import escape_unprintable
+from holdfast.shared.text.printable import escape_line, escape_unprintable
 
 from ._events import RECOVERY_REQUESTED_LOG_EVENT, with_hex_registers
 
 _UNQUOTED_VALUE_REGEX: Final = re.compile(r'[^\s"]+')
-_TRAILING_KEYS: Final = ("cause", "lease", "lease_port", "endpoints", "host")  # these repeat on many lines
+_TRAILING_KEYS: Final = (
+    "cause",
+    "lease",
+    "lease_port",
+    "endpoints",
+    "host",
+    "trace_id",
+    "instance",
+)  # these repeat on many lines
 _INTERNAL_KEYS: Final = frozenset({"row", "reach", "rank"})  # these refer to tables in the source code
 _HIDDEN_KEYS_BY_EVENT: Final[dict[Any, tuple[str, ...]]] = {
     EventType.FINDING_MADE: ("why", "advice", "remedies", "details", "evidence"),  # see `holdfast history --explain`
@@ -36,7 +44,7 @@ class ConsoleRenderer:
         timestamp = fields.pop("at")
         level = fields.pop("level")
         traceback = fields.pop("exception", None)
-        head = f"{level.upper():<7} {fields.pop('service'):<11} {_escape_control_codes(str(fields['event'])):<20}"
+        head = f"{level.upper():<7} {fields.pop('service'):<11} {escape_line(str(fields['event'])):<20}"
         if self._color and level in _COLOR_BY_LEVEL:
             head = f"\x1b[{_COLOR_BY_LEVEL[level]}m{head}\x1b[0m"
         line = f"{timestamp[:_TIMESTAMP_LENGTH]}Z {head} {format_console_fields(fields)}".rstrip()
@@ -63,7 +71,7 @@ def format_console_fields(entry: Mapping[str, Any]) -> str:
 
 def _format_pairs(fields: dict[str, Any]) -> list[str]:
     return [
-        f"{_escape_control_codes(str(key))}={_format_value(value)}"
+        f"{escape_line(str(key))}={_format_value(value)}"
         for key, value in fields.items()
         if value not in (None, [], (), {})
     ]
@@ -76,8 +84,3 @@ def _format_value(value: Any) -> str:
         return ",".join(map(_format_value, value))
     text = str(value).lower() if isinstance(value, bool) else str(value)
     return escape_unprintable(text if _UNQUOTED_VALUE_REGEX.fullmatch(text) else json.dumps(text, ensure_ascii=False))
-
-
-def _escape_control_codes(text: str) -> str:
-    """Escape control codes and line breaks: text from a peer must not drive the terminal or forge a line."""
-    return escape_unprintable(text).replace("\n", "\\n")

@@ -13,6 +13,12 @@ REGISTER_WRITE_EVENTS: Final = frozenset(
     {EventType.LEASE_EXECUTED, EventType.LEASE_ACKNOWLEDGED, EventType.SLOT_RECONCILED}
 )
 
+# A log store gives each field one type. So JSON logs rename these, whose names have another type in other events.
+LOG_NAMES_BY_EVENT: Final[Mapping[str, Mapping[str, str]]] = {
+    EventType.FINDING_MADE: {"evidence": "evidence_lines"},
+    EventType.RECOVERY_ERRORS: {"cleared": "cleared_errors"},
+}
+
 _ERROR_LEVEL_EVENTS: Final = frozenset(
     {EventType.ERROR_FATAL, EventType.CONTAINMENT_ENTERED, EventType.QUARANTINE_ENTERED, EventType.SLOT_POWER_FAULT}
 )

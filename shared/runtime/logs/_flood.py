@@ -8,6 +8,7 @@ import msgspec
 import structlog
 
 from holdfast.shared.protocol.events import EventType
+from holdfast.shared.runtime._traces import TRACE_MERGED_LOG_EVENT
 
 from ._events import RECOVERY_OBSERVED_LOG_EVENT, RECOVERY_REQUESTED_LOG_EVENT
 
@@ -18,7 +19,7 @@ _MAX_TRACKED_LINES: Final = 1000  # a peer can invent any number of addresses
 _LINE_IDENTITY_KEYS: Final = ("event", "host", "port", "function")
 # These events record recoveries.
 _EVENTS_EXEMPT_FROM_RATE_LIMIT: Final = frozenset(
-    {*EventType, RECOVERY_REQUESTED_LOG_EVENT, RECOVERY_OBSERVED_LOG_EVENT}
+    {*EventType, RECOVERY_REQUESTED_LOG_EVENT, RECOVERY_OBSERVED_LOG_EVENT, TRACE_MERGED_LOG_EVENT}
 )
 
 

@@ -1,5 +1,6 @@
 """An optional log file in addition to stdout: JSON lines, rotated by size."""
 
+import atexit
 import fcntl
 import logging
 import logging.handlers
@@ -14,6 +15,8 @@ import structlog
 
 from holdfast.shared.runtime._exit_codes import EXIT_UNWRITABLE, FatalError
 from holdfast.shared.runtime._settings import Settings
+
+from ._writer import BackgroundWriter
 
 MAX_FILE_BYTES: Final = 10 << 20
 ROTATED_FILES_KEPT: Final = 5  # in addition to the current one
@@ -35,8 +38,13 @@ def log_file_path(service: str, settings: Settings) -> Path | None:
 class LogFileWriter:
     """A structlog processor that writes each entry to a file, formatted by `render`, and passes it on."""
 
-    def __init__(self, path: Path, render: Callable[[Any, str, dict[str, Any]], bytes]) -> None:
-        """Open and lock the file. Raises FatalError if it cannot be written."""
+    def __init__(
+        self,
+        path: Path,
+        render: Callable[[Any, str, dict[str, Any]], bytes],
+        render_loss: Callable[[int], bytes] | None = None,
+    ) -> None:
+        """Open and lock the file. Raises FatalError if it cannot be written. `render_loss`: write in the background."""
         self._render = render
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -51,11 +59,15 @@ class LogFileWriter:
                 f"cannot write the log file {path} ({error.strerror}); set HOLDFAST_LOG_DIR to a writable directory",
                 EXIT_UNWRITABLE,
             ) from error
+        self._put = self._write if render_loss is None else BackgroundWriter(self._write, render_loss).put
 
     def __call__(self, logger: Any, method: str, event: dict[str, Any]) -> dict[str, Any]:
-        line = self._render(logger, method, dict(event))
-        self._handler.emit(logging.makeLogRecord({"msg": line.decode()}))
+        self._put(self._render(logger, method, dict(event)))
         return event
+
+    def _write(self, line: bytes) -> bool:
+        self._handler.emit(logging.makeLogRecord({"msg": line.decode()}))
+        return not self._handler.is_failing
 
     def release(self) -> None:
         """Close and unlock the file. The next entry opens it again."""
@@ -76,8 +88,9 @@ class _LockedRotatingHandler(logging.handlers.RotatingFileHandler):
     """
 
     def __init__(self, path: Path) -> None:
-        self._failing = self._failed_before = False
+        self.is_failing = self._failed_before = False
         super().__init__(path, maxBytes=MAX_FILE_BYTES, backupCount=ROTATED_FILES_KEPT, encoding="utf-8")
+        atexit.unregister(logging.shutdown)  # its flush would wait for a disk that hangs; each line is flushed anyway
 
     def _open(self) -> TextIOWrapper:
         stream = super()._open()
@@ -91,12 +104,12 @@ class _LockedRotatingHandler(logging.handlers.RotatingFileHandler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Write a line."""
-        self._failed_before = self._failing
-        self._failing = False
+        self._failed_before = self.is_failing
+        self.is_failing = False
         super().emit(record)
 
     def handleError(self, record: logging.LogRecord) -> None:  # noqa: ARG002, N802 - the library's name
         """Warn on stdout, once per run of failures."""
-        self._failing = True
+        self.is_failing = True
         if not self._failed_before:
             _log.warning("log file not written", path=self.baseFilename, error=str(sys.exc_info()[1]))

@@ -5,6 +5,7 @@ import logging
 import socket
 import sys
 from collections.abc import MutableMapping
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,9 +20,11 @@ from holdfast.shared.runtime._settings import LogFormat
 
 from ._console import ConsoleRenderer
 from ._devices import add_related_addresses
-from ._events import REGISTER_WRITE_EVENTS, with_hex_registers
+from ._events import LOG_NAMES_BY_EVENT, REGISTER_WRITE_EVENTS, with_hex_registers
 from ._flood import LogRateLimiter, truncate_long_values
 from ._log_file import LogFileWriter
+from ._trace_ids import add_trace_id
+from ._writer import LINES_DROPPED_LOG_EVENT, BackgroundWriter, write_line
 
 # These keys come first and have the same names everywhere, so that one query finds a lease in all services' logs.
 LEADING_LOG_KEYS: Final = ("at", "level", "service", "event", "host", "port", "lease", "token", "cause", "step")
@@ -82,29 +85,47 @@ def configure_logging(
     log_format: LogFormat = LogFormat.JSON,
     *,
     to_stdout: bool = True,
+    instance: str = "",
+    in_background: bool = False,
 ) -> None:
     """Set up logging for this process. Every line names `service`, and is also written to `file` if given.
 
-    Raises FatalError if the file cannot be written.
+    With `in_background`, no call waits for its line to be written. Raises FatalError if the file cannot be written.
     """
     _level_filter.set_level(level)
+    header: list[Any] = [
+        structlog.processors.add_log_level,
+        structlog.processors.TimeStamper(fmt="iso", utc=True, key="at"),
+        _ProcessNameAdder(service, instance or service),
+    ]
+
+    def render_loss(renderer: Any, count: int) -> bytes:
+        entry: Any = {"event": LINES_DROPPED_LOG_EVENT, "dropped": count}
+        for processor in (*header, renderer):
+            entry = processor(None, "warning", entry)
+        return bytes(entry)
+
+    as_json = _JsonRenderer()
     common: list[Any] = [
         _level_filter,
         LogRateLimiter(),
         truncate_long_values,
         structlog.contextvars.merge_contextvars,
-        structlog.processors.add_log_level,
-        structlog.processors.TimeStamper(fmt="iso", utc=True, key="at"),
-        _ServiceNameAdder(service),
+        *header,
         add_related_addresses,
-        *(() if file is None else (LogFileWriter(file, _JsonRenderer()),)),
+        add_trace_id,
     ]
+    if file is not None:
+        common.append(LogFileWriter(file, as_json, partial(render_loss, as_json) if in_background else None))
     console = [_drop_register_writes, ConsoleRenderer(color=sys.stdout.isatty())]
-    renderers = console if log_format is LogFormat.CONSOLE else [_JsonRenderer()]
+    renderers = console if log_format is LogFormat.CONSOLE else [as_json]
+    stdout = None
+    if in_background:
+        stdout = BackgroundWriter(partial(write_line, sys.stdout.fileno()), partial(render_loss, renderers[-1]))
     structlog.configure(
         processors=[*common, *(renderers if to_stdout else [_drop_all])],
         wrapper_class=structlog.make_filtering_bound_logger(logging.NOTSET),
-        logger_factory=structlog.BytesLoggerFactory(),
+        logger_factory=structlog.BytesLoggerFactory() if stdout is None else lambda *_: stdout,
         cache_logger_on_first_use=True,
     )
     root = logging.getLogger()
@@ -113,14 +134,16 @@ def configure_logging(
     logging.getLogger("nats").setLevel(logging.ERROR)
 
 
-class _ServiceNameAdder:
-    """Adds the service's name to lines of loggers that are not bound to it."""
+class _ProcessNameAdder:
+    """Adds the instance's name to every line, and the service's to those of loggers that are not bound to it."""
 
-    def __init__(self, service: str) -> None:
+    def __init__(self, service: str, instance: str) -> None:
         self._service = service
+        self._instance = instance
 
     def __call__(self, _logger: Any, _method: str, event: dict[str, Any]) -> dict[str, Any]:
         event.setdefault("service", self._service)
+        event["instance"] = self._instance
         return event
 
 
@@ -149,5 +172,8 @@ class _JsonRenderer:
 
     def __call__(self, logger: Any, method: str, event: MutableMapping[str, Any]) -> bytes:
         rendered = with_hex_registers(self._tracebacks(logger, method, event), replace=False)
+        for name, log_name in LOG_NAMES_BY_EVENT.get(rendered["event"], {}).items():
+            if name in rendered:
+                rendered[log_name] = rendered.pop(name)
         first = {key: rendered.pop(key) for key in LEADING_LOG_KEYS if key in rendered}
         return _JSON_ENCODER.encode(first | rendered)

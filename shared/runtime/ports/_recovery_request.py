@@ -3,6 +3,8 @@
 from collections.abc import Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from holdfast.shared.protocol import Reason, Refused, subjects
 from holdfast.shared.protocol.requests import Accepted, Recover
 from holdfast.shared.runtime import timeouts
@@ -23,6 +25,7 @@ async def request_recovery(
 
     The error is published before it has a lease. So its `text` is logged again here, with the lease id.
     """
+    request = replace(request, trace_id=context.traces.begin_error(request.port))
     subject = subjects.coordinator(context.host, request.subject)
     try:
         reply = await send_request(context.bus, subject, request, timeout_s=timeouts.COORDINATOR_REPLY_TIMEOUT_S)
@@ -34,6 +37,7 @@ async def request_recovery(
                 RECOVERY_REQUESTED_LOG_EVENT,
                 port=str(request.port),
                 lease=reply.lease,
+                trace_id=request.trace_id,
                 cause=request.cause,
                 text=list(text),
                 functions=list(map(str, request.functions)),

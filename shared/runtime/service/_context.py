@@ -13,7 +13,9 @@ from holdfast.shared.protocol import Message, decode, encode
 from holdfast.shared.protocol.events import Event
 from holdfast.shared.runtime._nondeterminism import random_id
 from holdfast.shared.runtime._settings import Settings
+from holdfast.shared.runtime._traces import get_trace_book
 from holdfast.shared.runtime.bus import Bus, KvRecordEntry, WrongRevision
+from holdfast.shared.runtime.logs import register_traces
 from holdfast.shared.runtime.metrics import Metrics
 
 from ._event_publisher import EventPublisher
@@ -51,6 +53,8 @@ class ServiceContext:
         self.ownership = ownership  # None if the service needs no ownership
         self.log = structlog.get_logger().bind(service=service, host=host)
         self.metrics = Metrics(service) if metrics is None else metrics
+        self.traces = get_trace_book(bus, host)
+        register_traces(host, self.traces)
         self.events = EventPublisher(bus, service, host, self.metrics)
         self._unconfirmed_events: dict[str, tuple[_AttachedEvent, ...]] = {}  # by key; perhaps not in the stream yet
         self._replay_needed = True  # a predecessor's events have not been replayed yet
@@ -70,7 +74,7 @@ class ServiceContext:
         self.was_ready = True
         if self.not_ready_reason is not None:
             self.not_ready_reason = None
-            self.log.info("ready", instance=self.settings.instance)
+            self.log.info("ready")
 
     def set_not_ready(self, why: str) -> None:
         """Report that the service is not ready, for the reason that /readyz will show. Logs the transition."""

@@ -10,6 +10,7 @@ from holdfast.shared.protocol import to_builtins
 from holdfast.shared.protocol.events import Event, EventData, EventType
 from holdfast.shared.runtime._failpoints import hit_event_failpoints
 from holdfast.shared.runtime._nondeterminism import wall_clock
+from holdfast.shared.runtime._traces import get_trace_book
 from holdfast.shared.runtime.bus import Bus
 from holdfast.shared.runtime.logs import event_log_level
 from holdfast.shared.runtime.metrics import Metrics
@@ -23,6 +24,7 @@ class EventPublisher:
         self._service = service
         self._host = host
         self._seq = 0
+        self._traces = get_trace_book(bus, host)
         self._count_event = None if metrics is None else metrics.make_event_counter(host)
         self._log = structlog.get_logger().bind(service=service, host=host)
 
@@ -54,9 +56,10 @@ class EventPublisher:
         cause: str | None = None,
         at: datetime | None = None,
         dedup_id: str = "",
+        trace_id: str | None = None,
     ) -> Event:
         """Publish an event whose data is already plain values, as the fabric's ledger stores it. See `publish`."""
-        event = self._next_event(event_type, data, port, lease, cause, at)
+        event = self._next_event(event_type, data, port, lease, cause, at, trace_id)
         self.publish_prepared(event, dedup_id)
         return event
 
@@ -72,7 +75,7 @@ class EventPublisher:
         hit_event_failpoints(event.what, event.data)
         if self._count_event is not None:
             self._count_event(event)
-        keys = {"port": str(event.port), "lease": event.lease, "cause": event.cause}
+        keys = {"port": str(event.port), "lease": event.lease, "cause": event.cause, "trace_id": event.trace_id}
         log_keys = {key: value for key, value in keys.items() if value is not None}
         self._log.log(event_log_level(event.what, event.data), event.what.value, **log_keys, **event.data)
 
@@ -84,6 +87,7 @@ class EventPublisher:
         lease: str | None,
         cause: str | None,
         at: datetime | None = None,
+        trace_id: str | None = None,
     ) -> Event:
         self._seq += 1
         return Event(
@@ -96,4 +100,5 @@ class EventPublisher:
             lease=lease,
             cause=cause,
             data=data,
+            trace_id=trace_id or self._traces.for_event(event_type, port, lease),
         )

@@ -154,6 +154,11 @@ class ServedHost:
         return ServedHostStatus(role=HostOwnershipRole.UNKNOWN, waiting=waiting if self.store_error else None)
 
 
+def make_unique_name(instance: str) -> str:
+    """Return this process's name. Replicas of a container share `instance` and their pid, but not their host name."""
+    return re.sub(r"[^\w-]", "-", f"{instance}-{socket.gethostname()}-{os.getpid()}", flags=re.ASCII)
+
+
 class ProcessHealth:
     """The health of one process. Its `ServiceProcess` keeps the attributes up to date."""
 
@@ -163,8 +168,7 @@ class ProcessHealth:
         self.stopping = False
         self._service = service
         self._instance = instance
-        # Replicas of a container share their instance name and their process id, but not their host name.
-        self.unique_name = re.sub(r"[^\w-]", "-", f"{instance}-{socket.gethostname()}-{os.getpid()}", flags=re.ASCII)
+        self.unique_name = make_unique_name(instance)
 
     def readiness(self) -> ReadinessReport:
         """Compute the current readiness."""

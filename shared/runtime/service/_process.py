@@ -35,7 +35,7 @@ from holdfast.shared.runtime.bus import Bus, BusAuthError, BusError, NotPermitte
 from holdfast.shared.runtime.logs import configure_logging, log_file_path
 from holdfast.shared.runtime.metrics import Metrics
 
-from ._health import ProcessHealth
+from ._health import ProcessHealth, make_unique_name
 from ._log_level import serve_log_level
 from ._process_gauges import process_gauges
 from ._systemd import is_run_by_systemd, notify_systemd, notify_systemd_periodically
@@ -180,7 +180,14 @@ def launch_process(
             sys.stdout.buffer.write(msgspec.json.format(msgspec.json.encode(settings.shown())) + b"\n")
             sys.exit(EXIT_OK)
         arm_failpoints(settings.failpoints, list_failpoints(service))
-        configure_logging(service, settings.log_level, log_file_path(service, settings), _log_format(settings))
+        configure_logging(
+            service,
+            settings.log_level,
+            log_file_path(service, settings),
+            _log_format(settings),
+            instance=make_unique_name(service) if settings.instance == service else settings.instance,
+            in_background=True,
+        )
     except (SettingsError, FailpointSpecError) as error:
         _exit_before_logging(service, FatalError(f"invalid settings\n{error}", EXIT_USAGE))
     except FatalError as fatal:
@@ -224,7 +231,7 @@ async def _run_main(
     try:
         if check is not None:
             check(settings)
-        _log.info("starting", version=__version__, instance=settings.instance, hosts=settings.hosts)
+        _log.info("starting", version=__version__, hosts=settings.hosts)
         async with HealthServer(address, health.readiness, program.render_metrics, address_setting):
             notifier = asyncio.create_task(notify_systemd_periodically(health), name="systemd")
             try:

@@ -113,6 +113,7 @@ async def test_json_injection_is_answered_in_json(bench: Bench) -> None:
         assert answer is not None
         reply = json.loads(answer)
         assert reply.pop("note")  # the port has no event to report
+        assert all((reply.pop("at"), reply.pop("trace_id"), reply.pop("needs_recovery") is False))
         assert reply == {"type": "injected", "v": 1, "what": "interrupt", "target": str(PORT)}
         since = bench.mark()
         async with assert_kept(bench, str(PORT), resets=True):

@@ -29,7 +29,7 @@ ABSENT: Final = "0000:77:00.0"
 
 FROM_SERVICE: Final = {"v": SERVICE_PROTOCOL_VERSION, "release": __version__}
 INTERNAL_REQUESTS: Final = (
-    "recover", f"{DRIVE.token}.driver",
+    "recover", f"{DRIVE.token}.call_driver",
     "fabric.coordinator.open", "fabric.coordinator.roll", "fabric.coordinator.beat", "fabric.coordinator.take_over",
     "fabric.coordinator.close", "fabric.hotplug.open", "fabric.aer.acknowledge",
 )  # fmt: skip

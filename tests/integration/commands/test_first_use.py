@@ -151,5 +151,5 @@ async def test_card_pulled_during_hold_warns_without_check(host):
 async def test_dir_and_help_show_the_api():
     assert set(holdfast.__all__) <= set(dir(holdfast))
     text = pydoc.plain(pydoc.render_doc(holdfast))
-    assert all(name in text for name in ("class HostClient", "hold(", "connect", "async events(", "class ResetMethod"))
+    assert all(name in text for name in ("class HostClient", "hold(", "connect", " events(", "class ResetMethod"))
     assert set(get_args(holdfast.ResetMethodName)) == set(holdfast.ResetMethod)

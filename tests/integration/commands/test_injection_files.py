@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from holdfast.services.machine.machine import Machine
+from holdfast.services.machine.inject import FaultInjector
 from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.client import HostClient, build_injection
 from holdfast.shared.runtime import MemoryBus
@@ -22,15 +22,15 @@ HARMLESS = 'what = "interrupt"\ntarget = "slot:1"\nservice = "aer"'
 @pytest.fixture
 def injected(monkeypatch):
     """The events that the simulator has applied or scheduled."""
-    events, inject = [], Machine.inject
+    events, inject = [], FaultInjector.validate_and_schedule
 
-    def record(machine, request):
-        note = inject(machine, request)
+    def record(injector, request, trace_id):
+        effect = inject(injector, request, trace_id)
         if not request.dry_run:
             events.append(str(request.what))
-        return note
+        return effect
 
-    monkeypatch.setattr(Machine, "inject", record)
+    monkeypatch.setattr(FaultInjector, "validate_and_schedule", record)
     return events
 
 

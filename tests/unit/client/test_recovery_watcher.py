@@ -14,7 +14,7 @@ pytestmark = pytest.mark.virtual_time
 @pytest.mark.parametrize(("ended", "wakes"), [("ours", True), ("another", False)])
 async def test_waiter_is_woken_once_and_only_by_its_own_lease(ended: str, wakes: bool) -> None:
     watcher, loop = RecoveryEventBuffer(cast("Any", None)), asyncio.get_running_loop()
-    publisher = EventPublisher(cast("Any", None), "coordinator", "lab")
+    publisher = EventPublisher(cast("Any", asyncio.current_task()), "coordinator", "lab")
     watcher._on_event(publisher.prepare_event(RecoveryClosed(verdicts={}), Address.parse("00:01.0"), lease=ended))
     start = loop.time()
     await watcher.wait_for_close("ours")

@@ -16,7 +16,7 @@ from holdfast.shared.protocol import CHUNK_CURSOR_HEADER, REQUEST_TIMEOUT_HEADER
 from holdfast.shared.protocol.events import Event, EventType
 from holdfast.shared.protocol.released_names import RELEASED_NAMES, released_name
 from holdfast.shared.protocol.requests import Accepted
-from holdfast.shared.protocol.routes import HUMAN_USERS, ROUTES, Route, User
+from holdfast.shared.protocol.routes import CALLBACK_ROUTE, HUMAN_USERS, ROUTES, Route, User
 
 ROOT: Final = Path(__file__).parents[3]
 COMMITTED: Final = ROOT / "deploy" / "asyncapi.json"
@@ -174,7 +174,7 @@ def test_request_lists_all_replies_and_notification_lists_none() -> None:
     for name, operation in OPERATIONS.items():
         reply = rows[name.partition(".")[2]].reply
         assert ("reply" in operation) is (reply is not None), name
-        if reply is not None:
+        if reply is not None and rows[name.partition(".")[2]] is not CALLBACK_ROUTE:  # a user's driver cannot refuse
             reply_titles = {resolve(resolve(reference))["title"] for reference in operation["reply"]["messages"]}
             assert reply_titles == {released_name(kind) for kind in get_args(reply)}, name
             assert "Refused" in reply_titles
@@ -220,7 +220,7 @@ def test_messages_have_the_current_protocol_version() -> None:
     assert {version["const"] for version in versions} == {1, 2}
     schemas = DOCUMENT["components"]["schemas"]
     for route in (route for route in ROUTES if route.reply is not None):
-        expected = 1 if route.senders & HUMAN_USERS else 2
+        expected = 1 if (route.senders | route.receivers) & HUMAN_USERS else 2
         assert schemas[released_name(route.message)]["properties"]["v"]["const"] == expected, route.name
 
 

@@ -45,7 +45,7 @@ from holdfast.shared.protocol.requests import (
     Vote,
 )
 from holdfast.shared.recovery import CheckedCard, decide_result
-from holdfast.shared.runtime import NoReply, Settings, WrongRevision
+from holdfast.shared.runtime import NoReply, Settings, WrongRevision, get_trace_book
 from holdfast.shared.runtime.ports import FencedError, LeaseHandle
 from holdfast.shared.runtime.service import EventPublisher
 from tests.unit.fabric.fake_hardware import DPC_STATUS, LINK_CONTROL
@@ -67,6 +67,7 @@ class SessionBench:
         self.log = structlog.get_logger()
         self.events = EventPublisher(self, "coordinator", "lab")  # type: ignore[arg-type]
         self.bus = self
+        self.traces = get_trace_book(self, "lab")
         self.transcript: list[str] = []
         self.published: list[tuple[str, dict[str, Any]]] = []
         self.records: list[RecoveryRecord] = []

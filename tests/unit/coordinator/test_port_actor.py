@@ -13,7 +13,7 @@ pytestmark = pytest.mark.virtual_time
 
 async def test_repeated_retry_requests_share_one_timer() -> None:
     port = Address.parse("00:01.0")
-    sessions = SimpleNamespace(context=None, fabric=None, find_recovery=lambda _: None)
+    sessions = SimpleNamespace(context=SimpleNamespace(traces=None), fabric=None, find_recovery=lambda _: None)
     actor = RecoveryActor(port, sessions)  # type: ignore[arg-type]
     actor._pending = QueuedRecovery("r-1", Cause.DPC)
     for _ in range(5):
@@ -23,7 +23,7 @@ async def test_repeated_retry_requests_share_one_timer() -> None:
 
 
 async def test_p9_request_flood_does_not_postpone_queued_recovery() -> None:
-    sessions = SimpleNamespace(context=None, fabric=None, find_recovery=lambda _: None)
+    sessions = SimpleNamespace(context=SimpleNamespace(traces=None), fabric=None, find_recovery=lambda _: None)
     actor = RecoveryActor(Address.parse("00:01.0"), sessions)  # type: ignore[arg-type]
     actor._pending = QueuedRecovery("r-1", Cause.DPC)
     for _ in range(5):

@@ -219,6 +219,7 @@ class FakeRequest:
         self.subject = "test"
         self.message = message
         self.is_expired = False
+        self.trace_id = "1" * 32
         self.requester: Requester | None = None
         self.reply: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
 

@@ -128,6 +128,7 @@ class FakeRequest:
         self.subject = subject
         self.message = message
         self.is_expired = False
+        self.trace_id = "1" * 32
         self.requester: Requester | None = None
         self.reply: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
 
@@ -249,7 +250,7 @@ async def test_a_call_on_another_functions_subject_is_refused(bus: FakeBus) -> N
 
 async def test_injections_are_answered(bus: FakeBus) -> None:
     done = await inject(bus, Inject(what=Injection.REMOVE, target=PORT))
-    assert done == Injected(what=Injection.REMOVE, target=PORT)
+    assert done == Injected(what=Injection.REMOVE, target=PORT, trace_id="1" * 32, at=done.at, needs_recovery=True)
     refused = await inject(bus, Inject(what=Injection.REMOVE, target=Address.parse("77:00.0")))
     assert isinstance(refused, Refused)
     assert "no function 0000:77:00.0" in refused.message

@@ -168,5 +168,18 @@ def test_a_service_of_another_release_is_refused_by_name(request_, sender, as_js
 
 
 def test_every_request_that_no_person_may_send_names_its_release():
-    internal = (route for route in ROUTES if route.reply is not None and not route.senders & HUMAN_USERS)
+    internal = (
+        route for route in ROUTES if route.reply is not None and not (route.senders | route.receivers) & HUMAN_USERS
+    )
     assert [route.name for route in internal if not issubclass(route.message, ServiceRequest)] == []
+
+
+@pytest.mark.parametrize("field", ["holder", "command"])
+def test_text_of_a_hold_stays_on_its_line_and_has_a_limit(field):
+    def decode_hold(text):
+        fields = {"port": "00:01.0", "holder": "a", "client": "a" * 64, field: text}
+        return decode(json.dumps(fields).encode(), requests.Hold)
+
+    assert getattr(decode_hold("a\nforged"), field) == "a\\nforged"
+    with pytest.raises(ProtocolError, match="200"):
+        decode_hold("a" * 201)

@@ -6,7 +6,7 @@ from typing import Final
 
 from holdfast.shared.protocol import permissions, subjects
 from holdfast.shared.protocol.permissions import Permissions
-from holdfast.shared.protocol.routes import HUMAN_USERS, ROUTES, SERVICE_USERS, Route, User
+from holdfast.shared.protocol.routes import CALLBACK_ROUTE, HUMAN_USERS, ROUTES, SERVICE_USERS, Route, User
 
 PORT = "0000-3b-00-0"
 STREAMS = ("PCIE_FACTS", "KV_PCIE")
@@ -28,7 +28,7 @@ KERNEL_COMMANDS: Final = (
 )
 ACKNOWLEDGE: Final = "pcie.lab.fabric.aer.acknowledge"
 RECOVER: Final = "pcie.lab.recover"
-DRIVER: Final = (f"pcie.lab.{PORT}.driver", f"pcie.lab.{PORT}.read_device")
+DRIVER: Final = (f"pcie.lab.{PORT}.call_driver", f"pcie.lab.{PORT}.read_device")
 INJECT: Final = "pcie.lab.inject"
 SUMMARY: Final = "pcie.lab.summary"
 RELEASE_QUARANTINE: Final = "pcie.lab.lift"
@@ -250,6 +250,7 @@ MAY_REPLY_TO: Final[dict[User, set[User]]] = {
     User.VIEWER: set(),
     User.MONITOR: set(),
 }
+FORBIDDEN.update({user: (*FORBIDDEN[user], f"pcie.lab.{PORT}.driver") for user in {*FORBIDDEN} - {User.MACHINE}})
 FORBIDDEN[User.MONITOR] = tuple(subject for subject in FORBIDDEN[User.VIEWER] if subject != SUMMARY)
 
 
@@ -324,8 +325,10 @@ def test_only_senders_may_publish_and_only_receivers_may_subscribe() -> None:
         for route in ROUTES:
             subject = example_subject(route, service=user if user in route.receivers else "aer")
             # Human users may subscribe to anything in their account. Only exports and their own requests reach it.
-            reaches = user in SERVICE_USERS or is_allowed(
-                (*permissions.build_account_exports().event_subjects, *granted.publish), subject
+            reaches = (
+                user in SERVICE_USERS
+                or (route is CALLBACK_ROUTE and user is User.OPERATOR)
+                or is_allowed((*permissions.build_account_exports().event_subjects, *granted.publish), subject)
             )
             received = (
                 reaches and is_allowed(granted.subscribe, subject) and not is_allowed(granted.deny_subscribe, subject)
@@ -409,4 +412,4 @@ def test_account_exports_match_the_routes_of_human_users() -> None:
         assert is_allowed((*crossing.operator_requests, *crossing.viewer_requests), subject) == bool(
             route.senders & HUMAN_USERS
         ), route.name
-        assert is_allowed(crossing.event_subjects, subject) == bool(route.receivers & HUMAN_USERS), route.name
+        assert is_allowed(crossing.event_subjects, subject) == (User.VIEWER in route.receivers), route.name

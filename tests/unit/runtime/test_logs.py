@@ -29,7 +29,7 @@ def test_a_log_line_is_json_with_the_fixed_keys_first(capfd: pytest.CaptureFixtu
     configure_logging("fabric")
     structlog.get_logger().info("lease.opened", extra=1, token=7, port="0000:3b:00.0", lease="l1", host="lab")
     (line,) = read_log_lines(capfd)
-    assert list(line) == ["at", "level", "service", "event", "host", "port", "lease", "token", "extra"]
+    assert list(line) == ["at", "level", "service", "event", "host", "port", "lease", "token", "extra", "instance"]
     assert line["service"] == "fabric"
 
 
@@ -140,9 +140,9 @@ def test_console_format_is_one_line_with_registers_in_hex(capfd: pytest.CaptureF
     log.error("containment.entered", status=9, text=["DPC: status:0x0009"])
     log.info("lease.unmasked", row="H2", verdict="restore", because="unchanged")
     assert [line.split(maxsplit=1)[1] for line in capfd.readouterr().out.splitlines()] == [
-        "ERROR   dpc         containment.entered  0000:00:02.0 status=0x0009 lease=l1 host=h",
-        'ERROR   dpc         containment.entered  0000:00:02.0 text="DPC: status:0x0009" lease=l1 host=h',
-        "INFO    dpc         lease.unmasked       0000:00:02.0 because=unchanged lease=l1 host=h",
+        "ERROR   dpc         containment.entered  0000:00:02.0 status=0x0009 lease=l1 host=h instance=dpc",
+        'ERROR   dpc         containment.entered  0000:00:02.0 text="DPC: status:0x0009" lease=l1 host=h instance=dpc',
+        "INFO    dpc         lease.unmasked       0000:00:02.0 because=unchanged lease=l1 host=h instance=dpc",
     ]
 
 

@@ -27,7 +27,7 @@ async def sent_batches(count: int, *stored_counts: int | None) -> list[str]:
         for event in events[:taken]:
             stored(event)
 
-    outbox, publisher = EventOutbox(store), EventPublisher(cast("Bus", None), "hotplug", "lab")
+    outbox, publisher = EventOutbox(store), EventPublisher(cast("Bus", store), "hotplug", "lab")
     for number in range(count):
         outbox.put(publisher.prepare_event(LinkUp(why=""), Address.parse("00:01.0")), str(number))
     running = asyncio.create_task(outbox.run())

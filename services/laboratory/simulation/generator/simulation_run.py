@@ -39,6 +39,7 @@ from holdfast.services.laboratory.simulation.invariants.results import (
     check_generations_published_once,
     check_one_result_each,
 )
+from holdfast.services.laboratory.simulation.invariants.traces import check_trace_ids
 from holdfast.services.laboratory.simulation.invariants.views import check_history_rows, check_lease_views
 from holdfast.services.laboratory.simulation.kernel.kernel import SimulatedKernel
 from holdfast.services.laboratory.simulation.loop import SimulatedLoop
@@ -216,6 +217,7 @@ class SimulationRun:
 
         return [
             *check_one_result_each(self._list_history()),
+            *check_trace_ids(self._list_history()),
             *self._resets.check_drivers_told(self._host.kernel, is_shown_failed),
         ]
 

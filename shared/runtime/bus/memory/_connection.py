@@ -11,7 +11,7 @@ import contextlib
 import contextvars
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from datetime import datetime
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -23,6 +23,7 @@ from holdfast.shared.protocol.subjects import expand_event_pattern, matches
 from holdfast.shared.runtime import timeouts
 from holdfast.shared.runtime._library_log import library_log
 from holdfast.shared.runtime._tasks import cancel_and_wait, wait_for_first
+from holdfast.shared.runtime._traces import current_trace_id, make_trace_id
 from holdfast.shared.runtime.bus._bus import (
     BusStatistics,
     BusUnreachable,
@@ -88,9 +89,12 @@ class MemoryBus:
         self._require_connection(subject)
         self._server.send(DeliveredMessage(subject, encode(message)))
 
-    async def request(self, subject: str, message: Message, reply: Any, *, timeout_s: float) -> Any:
+    async def request(
+        self, subject: str, message: Message, reply: Any, *, timeout_s: float, as_json: bool = False
+    ) -> Any:
         """Send a request and return its reply."""
-        answer = await self._await_reply(subject, partial(self._send_request, subject, message, timeout_s), timeout_s)
+        send = partial(self._send_request, subject, encode(message, as_json=as_json), timeout_s)
+        answer = await self._await_reply(subject, send, timeout_s)
         if answer is None:
             raise NoResponders(f"{subject}: no service is listening")
         return decode(answer, reply)
@@ -101,7 +105,7 @@ class MemoryBus:
         """Send a request to all listening services, and collect replies until none arrives in time."""
         self._require_connection(subject)
         arrived: asyncio.Queue[bytes | None] = asyncio.Queue()
-        self._send_request(subject, message, timeout_s, arrived.put_nowait)
+        self._send_request(subject, encode(message), timeout_s, arrived.put_nowait)
         replies: list[Any] = []
         with contextlib.suppress(TimeoutError):
             while True:
@@ -132,6 +136,10 @@ class MemoryBus:
                 (subject,), partial(self._dispatch_request, kind, handler), group=name
             ).unsubscribers
         return served
+
+    async def answer(self, subject: str, kind: RequestType, handler: Callable[[Request], object]) -> Subscription:
+        """Answer the requests on one subject."""
+        return self._listen((subject,), partial(self._dispatch_request, kind, handler), group=None)
 
     def publish_event(self, event: Event, dedup_id: str = "") -> None:
         """Queue an event in the outbox."""
@@ -169,6 +177,10 @@ class MemoryBus:
         for sequence in range(len(stored) if before_sequence is None else before_sequence - 1, 0, -1):
             if (event := self._decode_if_matching(stored[sequence - 1], subjects)) is not None:
                 yield sequence, event
+
+    async def read_last_event_sequence(self) -> int:
+        """Return the sequence number of the last stored event."""
+        return len(self._server.events)
 
     def _decode_if_matching(self, stored: EncodedEvent, subjects: tuple[str, ...]) -> Event | None:
         if subjects and not any(matches(pattern, stored.subject) for pattern in subjects):
@@ -237,12 +249,12 @@ class MemoryBus:
     # --- Requests ---
 
     def _send_request(
-        self, subject: str, message: Message, timeout_s: float, on_reply: Callable[[bytes | None], None]
+        self, subject: str, payload: bytes, timeout_s: float, on_reply: Callable[[bytes | None], None]
     ) -> None:
         def answer(data: bytes | None) -> None:
             self._server.run_on_storage(subject, lambda: data, self, on_reply)
 
-        self._server.send(DeliveredMessage(subject, encode(message), answer, timeout_s))
+        self._server.send(DeliveredMessage(subject, payload, answer, timeout_s, current_trace_id.get()))
 
     async def _await_reply(self, subject: str, send: Callable[[Callable[[Any], None]], None], timeout_s: float) -> Any:
         """Call `send` with a reply callback, and return the first reply. Raises NoReply."""
@@ -350,8 +362,14 @@ class _MemoryRequest:
     def __init__(self, delivered: DeliveredMessage) -> None:
         self.subject = delivered.subject
         self._on_reply = delivered.on_reply
+        self._given_trace_id = delivered.trace_id
         self._as_json = is_json(delivered.data)
         self._deadline = asyncio.get_running_loop().time() + delivered.timeout_s
+
+    @cached_property
+    def trace_id(self) -> str:
+        """The sender's trace id, or else a new one."""
+        return self._given_trace_id or make_trace_id()
 
     @property
     def is_expired(self) -> bool:

@@ -36,6 +36,7 @@ class DeliveredMessage(msgspec.Struct, frozen=True):
     data: bytes
     on_reply: ReplyCallback | None = None
     timeout_s: float = 0.0
+    trace_id: str | None = None
 
 
 class SubjectListener(msgspec.Struct, frozen=True, eq=False):

@@ -184,7 +184,8 @@ class RecoveryActor(Actor[PortMessage]):
 
     async def _join_or_queue(self, holder: str | None, pending: QueuedRecovery) -> Accepted:
         other = self._sessions.find_session(holder)
-        if isinstance(other, RecoverySession):
+        # A recovery below this port has only some of the error's devices.
+        if isinstance(other, RecoverySession) and other.port in self._sessions.topology.path_to_root(self.port):
             action = decide_join(other.describe_for_joining(self.port), None, pending.cause)
             if action in _JOINING_ACTIONS:
                 self._pending = None

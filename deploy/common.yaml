@@ -64,10 +64,15 @@ services:
   # such tag, and is pinned to a release with long-term support.
   nats-server:
     image: ${NATS_IMAGE:-nats:2.15-alpine}
+    entrypoint: [sh, /etc/nats/json-log]
     command: [nats-server, --config, /etc/nats/nats.conf]
+    volumes:
+      - {type: bind, source: ./nats/json-log, target: /etc/nats/json-log, read_only: true}
     # With these labels a new release recreates the server, which then reads the renewed permissions.
     labels: &release {holdfast.image: *image, holdfast.release: 0.10.0}
-    environment: {GOMAXPROCS: 16}  # with one thread per core, heartbeats queue behind a flood
+    environment:
+      GOMAXPROCS: 16  # with one thread per core, heartbeats queue behind a flood
+      HOLDFAST_LOG_FORMAT: ${HOLDFAST_LOG_FORMAT:-json}
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]

@@ -54,7 +54,7 @@ services:
     extends: {file: common.yaml, service: nats-server}
     user: *owner-of-the-volumes
     command: [nats-server, --config, /hub/config/server/nats.conf, --store_dir, /hub/store, --http_port, "8222"]
-    entrypoint: [sh, -c, 'cd /hub/config/server && exec "$$@"', sh] # nats.conf has relative paths
+    entrypoint: [sh, -c, 'cd /hub/config/server && exec sh /etc/nats/json-log "$$@"', sh] # nats.conf has relative paths
     volumes: ["hub:/hub"]
     depends_on:
       hub-init: {condition: service_completed_successfully}

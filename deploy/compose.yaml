@@ -14,7 +14,7 @@ services:
   keys:
     extends: {file: common.yaml, service: holdfast}
     entrypoint: [sh, /etc/holdfast/manage-keys]
-    command: [init, /keys, --if-missing, --hosts, lab]
+    command: [init, /keys, --if-missing, --hosts, lab, --json]
     user: "0:0"
     cap_add: [CHOWN, SETUID, SETGID]
     network_mode: none

@@ -9,16 +9,15 @@ from typing import Final
 from msgspec.structs import replace
 
 from holdfast.shared.base.errors import ExitCode, Failure
-from holdfast.shared.history.outage import is_abandoned_recovery
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import events
+from holdfast.shared.protocol.error_recoveries import ERROR_CAUSES, is_abandoned_recovery
 from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event, IgnoreReason
-from holdfast.shared.protocol.requests import Cause, Inject, Injected
+from holdfast.shared.protocol.requests import Inject, Injected
 
 from ._outcome import Outcome
 from ._session import Session
 
-_ERROR_CAUSES: Final = frozenset({Cause.DPC, Cause.EDR, Cause.AER_FATAL, Cause.AER_NONFATAL})
 _KERNEL_SERVICE: Final = "kernel"  # it may not know the cause of a recovery
 
 
@@ -72,7 +71,7 @@ class _RecoveryFollower:
 
     def add_event(self, event: Event) -> Outcome | None:
         """Return the result, if this event has it."""
-        is_of_error = event.cause in _ERROR_CAUSES or event.service == _KERNEL_SERVICE
+        is_of_error = event.cause in ERROR_CAUSES or event.service == _KERNEL_SERVICE
         is_own = event.trace_id == self._injected.trace_id
         data = event.read(EVENT_DATA_CLASSES[event.what])
         if event.lease and self._takes_error_on(data, is_of_error=is_of_error):

@@ -7,6 +7,7 @@ from typing import Any, Final, NamedTuple, Self
 import msgspec
 
 from holdfast.shared.protocol import to_builtins
+from holdfast.shared.protocol.error_recoveries import ERROR_CAUSES
 from holdfast.shared.protocol.events import (
     EVENT_DATA_CLASSES,
     Event,
@@ -20,7 +21,7 @@ from holdfast.shared.protocol.events import (
 from holdfast.shared.protocol.fabric import Verdict
 
 from .chronology import SentenceBuilder, order_events
-from .outage import ERROR_CAUSES, INHERITED_EVENT_TYPES, find_final_verdicts, find_outage_start
+from .outage import INHERITED_EVENT_TYPES, find_final_verdicts, find_outage_start
 from .text import EVENT_FORMATS, CauseOrConsequence, get_event_reason
 
 RELATED_EVENT_WINDOW_S: Final = 1.0  # before and after the lease, for events of the same ports

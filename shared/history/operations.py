@@ -11,6 +11,7 @@ import msgspec
 from holdfast.shared.pcie import Address
 from holdfast.shared.protocol import events
 from holdfast.shared.protocol.earlier_releases import find_requester, is_power_request, was_found_at_startup
+from holdfast.shared.protocol.error_recoveries import ERROR_CAUSES, is_abandoned_recovery
 from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event, EventType, IgnoreReason
 from holdfast.shared.protocol.fabric import Verdict
 from holdfast.shared.protocol.requests import Cause, SlotState
@@ -27,7 +28,7 @@ from .lease_summaries import (
     is_unused_kernel_lease,
     summarize_lease,
 )
-from .outage import CONTEXT_EVENT_TYPES, ERROR_CAUSES, find_final_verdicts, is_abandoned_recovery
+from .outage import CONTEXT_EVENT_TYPES, find_final_verdicts
 from .text import describe_cause, describe_event
 
 _QUIET_GAP: Final = timedelta(seconds=60)  # after it, an event belongs to no earlier one, unless that is still open

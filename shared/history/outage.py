@@ -9,11 +9,11 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from holdfast.shared.protocol import events
+from holdfast.shared.protocol.error_recoveries import ERROR_CAUSES, is_abandoned_recovery
 from holdfast.shared.protocol.events import EVENT_DATA_CLASSES, Event, EventType, IgnoreReason
 from holdfast.shared.protocol.fabric import Verdict
-from holdfast.shared.protocol.requests import Cause, ChannelState
+from holdfast.shared.protocol.requests import ChannelState
 
-ERROR_CAUSES: Final = frozenset({Cause.DPC, Cause.EDR, Cause.AER_FATAL, Cause.AER_NONFATAL})
 _AER_FAULTS: Final = frozenset({EventType.ERROR_FATAL, EventType.ERROR_NONFATAL})
 _FAULTS: Final = _AER_FAULTS | {EventType.CONTAINMENT_ENTERED, EventType.LINK_DOWN}
 _OUTAGE_ENDS: Final = frozenset(
@@ -33,7 +33,6 @@ INHERITED_EVENT_TYPES: Final = frozenset(
 )
 CONTEXT_EVENT_TYPES: Final = OUTAGE_EVENT_TYPES | INHERITED_EVENT_TYPES  # of other leases, which a lease's view needs
 _KERNEL_SERVICE: Final = "kernel"
-_FABRIC_SERVICE: Final = "fabric"
 # Linux starts a recovery at once; only the lease for it can be late. An older error had a recovery that left no event.
 _MAX_KERNEL_LEASE_DELAY: Final = timedelta(seconds=30)
 
@@ -78,12 +77,6 @@ def find_successor(lease_events: Iterable[Event]) -> str | None:
     """Return the lease that continues a recovery, or None if this lease has finished it or is still open."""
     closings = (event.read(events.RecoveryClosed) for event in lease_events)
     return next((closed.preempted_by for closed in closings if closed is not None and closed.preempted_by), None)
-
-
-def is_abandoned_recovery(event: Event) -> bool:
-    """Return whether an event is the result of an error recovery that the fabric has ended alone. Another follows."""
-    closed = event.read(events.RecoveryClosed)
-    return bool(closed and closed.verdicts) and event.service == _FABRIC_SERVICE and event.cause in ERROR_CAUSES
 
 
 def find_final_verdicts(lease_events: Iterable[Event]) -> dict[str, Verdict]:

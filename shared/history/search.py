@@ -10,11 +10,12 @@ import msgspec
 from holdfast.shared.base.errors import ExitCode, Failure
 from holdfast.shared.client import Session, describe_service_name, parse_literal_address, resolve_lease_id
 from holdfast.shared.pcie import Address, Topology
+from holdfast.shared.protocol.error_recoveries import is_abandoned_recovery
 from holdfast.shared.protocol.events import Event, EventType, RecoveryClosed, RecoveryProgress
 from holdfast.shared.protocol.trace_context import TRACE_ID_PATTERN
 
 from .lease_log import ACTIVITY_BY_START_EVENT, find_error_recovery_start, find_last_recovery, is_lease_finished
-from .outage import CONTEXT_EVENT_TYPES, find_successor, is_abandoned_recovery
+from .outage import CONTEXT_EVENT_TYPES, find_successor
 
 # Events are stored slightly out of order: a service may have been disconnected, and clocks differ. So this much more is
 # read at both ends.

@@ -24,7 +24,7 @@ from ._events import LOG_NAMES_BY_EVENT, REGISTER_WRITE_EVENTS, with_hex_registe
 from ._flood import LogRateLimiter, truncate_long_values
 from ._log_file import LogFileWriter
 from ._trace_ids import add_trace_id
-from ._writer import LINES_DROPPED_LOG_EVENT, BackgroundWriter, write_line
+from ._writer import LINES_DROPPED_LOG_EVENT, BackgroundWriter, make_room_check, write_line
 
 # These keys come first and have the same names everywhere, so that one query finds a lease in all services' logs.
 LEADING_LOG_KEYS: Final = ("at", "level", "service", "event", "host", "port", "lease", "token", "cause", "step")
@@ -121,7 +121,9 @@ def configure_logging(
     renderers = console if log_format is LogFormat.CONSOLE else [as_json]
     stdout = None
     if in_background:
-        stdout = BackgroundWriter(partial(write_line, sys.stdout.fileno()), partial(render_loss, renderers[-1]))
+        descriptor = sys.stdout.fileno()
+        write = partial(write_line, descriptor)
+        stdout = BackgroundWriter(write, partial(render_loss, renderers[-1]), make_room_check(descriptor))
     structlog.configure(
         processors=[*common, *(renderers if to_stdout else [_drop_all])],
         wrapper_class=structlog.make_filtering_bound_logger(logging.NOTSET),

@@ -1,8 +1,9 @@
-"""Write log lines from a thread, so that no service waits for a slow reader or a slow disk."""
+"""Leave to a thread each log line that cannot be written at once, so that no service waits for its log."""
 
 import atexit
 import os
 import select
+import stat
 import threading
 from collections.abc import Callable
 from queue import Empty, SimpleQueue
@@ -16,10 +17,17 @@ _FLUSH_TIMEOUT_S: Final = 2.0
 class BackgroundWriter:
     """Queues lines for `write`, which may block. If the queue is full it drops them, and says so afterwards.
 
-    `write` returns whether it has succeeded. `render_loss` returns the line for a number of lost lines.
+    `write` returns whether it has succeeded. `render_loss` returns the line for a number of lost lines. A line for
+    which `has_room` is true skips the thread: waking that costs more than the write.
     """
 
-    def __init__(self, write: Callable[[bytes], bool], render_loss: Callable[[int], bytes]) -> None:
+    def __init__(
+        self,
+        write: Callable[[bytes], bool],
+        render_loss: Callable[[int], bytes],
+        has_room: Callable[[bytes], bool] = lambda _: False,
+    ) -> None:
+        self._has_room = has_room
         self._write = write
         self._render_loss = render_loss
         self._queue: SimpleQueue[bytes | threading.Event] = SimpleQueue()
@@ -30,9 +38,11 @@ class BackgroundWriter:
         atexit.register(self.flush)
 
     def put(self, line: bytes) -> None:
-        """Queue a line, or drop it. Never blocks."""
+        """Write a line, queue it, or drop it. Never blocks."""
         with self._put_lock:
-            if self._queued_bytes - self._taken_bytes > MAX_QUEUED_BYTES:
+            if self._queued_bytes == self._taken_bytes and not self._count_unreported() and self._has_room(line):
+                self._refused_count += not self._write(line)
+            elif self._queued_bytes - self._taken_bytes > MAX_QUEUED_BYTES:
                 self._refused_count += 1
             else:
                 self._queued_bytes += len(line)
@@ -60,10 +70,22 @@ class BackgroundWriter:
                 self._failed_count += not self._write(item)
                 self._taken_bytes += len(item)
 
+    def _count_unreported(self) -> int:
+        return self._refused_count + self._failed_count - self._reported_count
+
     def _report_loss(self) -> None:
-        lost = self._refused_count + self._failed_count - self._reported_count
+        lost = self._count_unreported()
         if lost and self._write(self._render_loss(lost)):
             self._reported_count += lost
+
+
+def make_room_check(descriptor: int) -> Callable[[bytes], bool]:
+    """Return a function that says whether a line can be written at once. Only a pipe or a socket can promise that."""
+    poll = select.poll()
+    mode = os.fstat(descriptor).st_mode
+    if stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode):
+        poll.register(descriptor, select.POLLOUT)
+    return lambda line: len(line) < select.PIPE_BUF and bool(poll.poll(0))
 
 
 def write_line(descriptor: int, line: bytes) -> bool:

@@ -1,8 +1,10 @@
 """A log store can take the logs: each field has one type, and no service waits for it."""
 
 import ast
+import os
 import threading
 from collections import defaultdict
+from functools import partial
 
 import pytest
 from msgspec import inspect
@@ -101,3 +103,16 @@ def test_a_stalled_reader_costs_lines_which_are_counted_afterwards(monkeypatch):
 )
 def test_only_a_valid_traceparent_supplies_an_id(value, is_valid):
     assert parse_traceparent({"Traceparent": value}) == (ID if is_valid else None)
+
+
+def test_lines_keep_their_order_when_a_pipe_fills_up():
+    reading_end, writing_end = os.pipe()
+    writer = _writer.BackgroundWriter(
+        partial(_writer.write_line, writing_end), lambda _: b"dropped", _writer.make_room_check(writing_end)
+    )
+    lines = [b"line %5d " % number + b"x" * (number % 50 * 100) for number in range(500)]
+    with open(reading_end, "rb") as reader, open(writing_end, "wb"):  # noqa: PTH123
+        for batch in (lines[:250], lines[250:]):  # each is larger than the pipe
+            for line in batch:
+                writer.put(line)
+            assert [reader.readline().rstrip(b"\n") for _ in batch] == batch

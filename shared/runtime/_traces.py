@@ -73,11 +73,13 @@ class TraceBook:
     def note_reply(self, reply: LeaseList) -> None:
         """Record all traces in a reply of the fabric."""
         self._by_port.update(reply.traces)
-        for retired in reversed(reply.retired):
-            self.note_lease(retired.lease.id, retired.trace_id)
-            if reply.traces:
-                age_s = reply.retired_age_s.get(retired.lease.id, inf)
-                self.note_sign(Address.parse(retired.lease.port), retired.trace_id, age_s)
+        oldest_first = [retired for retired in reversed(reply.retired) if retired.trace_id]
+        for retired in oldest_first:
+            if self._by_lease.get(retired.lease.id) != retired.trace_id:
+                self.note_lease(retired.lease.id, retired.trace_id)
+        if reply.traces:
+            for port, last in {retired.lease.port: retired for retired in oldest_first}.items():
+                self.note_sign(Address.parse(port), last.trace_id, reply.retired_age_s.get(last.lease.id, inf))
         for lease in reply.leases:
             self.note_lease(lease.id, lease.trace_id)
 

@@ -26,4 +26,6 @@ def add_trace_id(_logger: Any, _method: str, line: dict[str, Any]) -> dict[str, 
     if not trace_id and book is not None and "port" in line:
         with contextlib.suppress(AddressError):
             trace_id = book.find_current(Address.parse(str(line["port"])))
-    return line | {"trace_id": trace_id} if trace_id else line
+    if trace_id:
+        line["trace_id"] = trace_id
+    return line

@@ -108,9 +108,9 @@ async def test_logs_of_real_processes():
         await wait_until_registered(host)
         events = await client.subscribe("pcie.lab.*.recovery.closed")
         await host.inject("driver", "3b:00.0", driver={"delay_s": {"error_detected": 2}})
-        await send("inject", {"what": "error", "target": "3b:00.0", "name": "MalfTLP"}, TRACE_ID)
+        await send("inject", {"what": "error", "target": "3b:00.0", "name": "CmpltTO"}, TRACE_ID)
         await wait_for_line(event="recovery.started", trace_id=TRACE_ID)
-        second = await send("inject", {"what": "link_flap", "target": "3b:00.0"}, "malformed")
+        second = await send("inject", {"what": "error", "target": "3b:00.0", "name": "MalfTLP"}, "malformed")
         await wait_for_line(event="trace.merged", trace_id=second["trace_id"], into_trace_id=TRACE_ID)
         await wait_for_line(event="device.kept", trace_id=TRACE_ID)
         assert (await events.next_msg(60)).headers["Content-Type"] == "application/msgpack"

@@ -251,7 +251,9 @@ class DeviceTrackingActor(PortActor):
         journal = None if result and result.is_abandoned else await self.host.read_journal(retired.lease)
         if journal is not None and journal.state is RecoveryState.OPEN:
             return None  # `device.kept` follows `recovery.closed`
-        return result.verdicts if result else {} if journal is None else journal.verdicts
+        if result:
+            return result.verdicts
+        return {} if journal is None else journal.verdicts
 
     async def _report_lease(
         self, finding: IdentityCheckResult, retired: RetiredLease, verdicts: Mapping[str, Verdict] | None

@@ -103,5 +103,7 @@ class _RecoveryFollower:
 
 
 def _make_no_recovery(injected: Injected, reason: str) -> Outcome:
-    why = f"{injected.what} at {injected.target} has caused no recovery{reason and f': {reason}'}"
+    why = f"{injected.what} at {injected.target} has caused no recovery"
+    if reason:
+        why += f": {reason}"
     return Outcome("", str(injected.target), {}, why=why)

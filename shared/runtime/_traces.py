@@ -49,7 +49,7 @@ _NO_SIGN: Final = _Sign(-inf, None)
 
 
 class TraceBook:
-    """What one process knows about the traces of one host."""
+    """One process's cache of the trace ids of a host's leases and ports."""
 
     def __init__(self) -> None:
         self.get_topology: Callable[[], Topology] = Topology

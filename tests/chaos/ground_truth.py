@@ -1,4 +1,4 @@
-"""What has really happened to each function. The simulator's process prints it, and the test reads those lines."""
+"""The ground truth for each function. The simulator's process prints it, and the test reads those lines."""
 
 import json
 from datetime import UTC, datetime

@@ -26,7 +26,7 @@ class DriverVerdict(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class HolderReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What only the holder of a lease knows. A function that `drivers` does not list has kept its driver."""
+    """The holder's part of a lease's result. A function that `drivers` does not list has kept its driver."""
 
     drivers: dict[Address, DriverVerdict] = {}
     was_reset: bool = False  # the reset that a user has requested was made

@@ -1,4 +1,4 @@
-"""What a command or an event reports is what has happened to the card."""
+"""The results of commands and events match the simulated card's state."""
 
 import asyncio
 import signal

@@ -97,7 +97,7 @@ class LiveDiagnosis:
         return LogDiagnosed(line_count=len(step), episode=episode, findings=findings)
 
     def _is_relevant(self, line: str) -> bool:
-        return any(map(_may_be_evidence, self._line_parser.parse_unless_known_irrelevant(line).events))
+        return any(map(_may_be_evidence, self._line_parser.parse(line).events))
 
     def _split_per_device(self, merged: LogFinding) -> list[LogFinding]:
         """Split a finding whose devices each have evidence of their own.

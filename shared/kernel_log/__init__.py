@@ -2,7 +2,8 @@
 
 The parser reports the contents of a log and never diagnoses them. Start with `logged`, which defines the events;
 `_patterns` is the table of known lines. Before that, a line passes through `_source` (files and archives), `_unwrap`
-(journal records) and `_log_line` (timestamps and the driver prefix).
+(journal records) and `_log_line` (timestamps and the driver prefix). `_plain_line` and `_prefilter` are the shortcuts
+that make a long log fast.
 """
 
 from typing import TYPE_CHECKING
@@ -11,16 +12,18 @@ from holdfast.shared.base.lazy import make_lazy_getattr
 
 from . import logged
 from ._firmware import FirmwareRecords, classify_firmware_error
-from ._line_parser import LineClassifier, LineParser, parse_line
 from ._log_line import PCI_CORE_PREFIXES, LogLine, parse_logged_address, split_timestamp
+from ._patterns import parse_line
 from .logged import KernelDecision, KernelOutcome, LogEvent, find_event, select_events
 
 if TYPE_CHECKING:
     from ._boots import Boot
+    from ._line_parser import LineClassifier, LineParser
+    from ._log import KernelLog
+    from ._prefilter import Clue, Prefilter
     from ._reader import (
         EXPECTED_INPUT_HINT,
         HEADLESS_LINE_REASON,
-        KernelLog,
         LogError,
         has_pager_cuts,
         parse_log,
@@ -34,10 +37,12 @@ else:  # the kernel service runs as root and parses only single lines, so it mus
         __name__,
         {
             "._boots": ("Boot",),
+            "._line_parser": ("LineClassifier", "LineParser"),
+            "._log": ("KernelLog",),
+            "._prefilter": ("Clue", "Prefilter"),
             "._reader": (
                 "EXPECTED_INPUT_HINT",
                 "HEADLESS_LINE_REASON",
-                "KernelLog",
                 "LogError",
                 "has_pager_cuts",
                 "parse_log",

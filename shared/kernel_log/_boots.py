@@ -46,12 +46,6 @@ class Boot(msgspec.Struct):
         needed = min(self.last_line / _MAX_LINES_PER_KERNEL_LINE, _ENOUGH_KERNEL_LINES)
         return self.has_boot_banner or self.kernel_format_lines >= max(needed, 1)
 
-    def extend_to(self, line: int, timestamp: float | None) -> None:
-        """Record a line as the last one so far."""
-        self.last_line = line
-        if timestamp is not None:
-            self.last_timestamp = timestamp
-
 
 class BootTracker:
     """Detects a new boot by the kernel's banner, journalctl's separator, a restarted uptime, or another dmesg file."""
@@ -80,6 +74,18 @@ class BootTracker:
             boot.kernel_format_lines += 1
         if uptime is not None:
             boot.uptime = uptime
+        return boot
+
+    def continue_boot(self, host: str | None, uptime: float | None) -> Boot | None:
+        """Do the work of `assign` for a plain line. Return None if the line may begin a boot, or show its format."""
+        boot = self._current_boot_by_host.get(host or self._host)
+        if boot is None or boot.kernel_format_lines < _ENOUGH_KERNEL_LINES:
+            return None
+        if uptime is not None:
+            if boot.uptime - uptime > _MIN_RESTART_STEP_S or self._previous_file_name != self._file_name:
+                return None
+            boot.uptime = uptime
+        self._host = boot.host
         return boot
 
     def _starts_new_file(self, text: str, uptime: float | None) -> bool:

@@ -1,4 +1,4 @@
-"""Select the kernel's messages from a support bundle in one file, such as nvidia-bug-report.log. No I/O.
+"""Select the kernel's messages from a support bundle in one file, such as nvidia-bug-report.log.
 
 The other sections have timestamps and PCI addresses too, which would be mistaken for further boots and messages.
 """
@@ -6,11 +6,13 @@ The other sections have timestamps and PCI addresses too, which would be mistake
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack
 from typing import Final, TypeAlias
 
 from holdfast.shared.text.pasted import is_section_rule
 
 from ._log_line import TruncatedLineError, split_timestamp
+from ._spool import LineSpool
 
 HEADER_LINES: Final = 20  # within which a bundle identifies itself
 _HEADER_REGEX: Final = re.compile(r"Start of NVIDIA bug report|nvidia-bug-report\.sh Version|^#==\[ .* \]=+#")
@@ -24,6 +26,7 @@ _BOOT_SEPARATOR: Final = "-- Reboot --"
 _MAX_COMPARED_CHARS: Final = 1024
 
 _Line: TypeAlias = tuple[int, str]  # with its number
+_Section: TypeAlias = LineSpool[_Line]
 
 
 def is_bundle(first_lines: Sequence[str]) -> bool:
@@ -37,46 +40,58 @@ def select_kernel_lines(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
     NVIDIA's script lists the syslog files, the journal of the current boot, those of earlier
     boots, and the ring buffer.
     """
-    files: list[_Line] = []
-    ring_buffer: list[_Line] = []
-    journals: dict[int, list[_Line]] = {}  # by the number of later boots
-    section: list[_Line] | None = None
-    expects_title = False
-    number = 0
-    for number, line in enumerate(lines, start=1):
-        if is_section_rule(line):
-            expects_title = True
-            section = None
-        elif expects_title and line.strip():
-            expects_title = False
-            if "dmesg" in line:
-                section = ring_buffer
-            elif _KERNEL_TITLE_REGEX.search(line):
-                section = files
-            else:
+    with ExitStack() as spools:
+
+        def open_spool() -> _Section:
+            return spools.enter_context(LineSpool())
+
+        files = open_spool()
+        ring_buffer = open_spool()
+        journals: dict[int, _Section] = {}  # by the number of later boots
+        section: _Section | None = None
+        expects_title = False
+        number = 0
+        for number, line in enumerate(lines, start=1):
+            if is_section_rule(line):
+                expects_title = True
                 section = None
-        elif section is not None and (journal := _JOURNAL_TITLE_REGEX.match(line)) is not None:
-            section = journals.setdefault(int(journal["age"]), [(number, _BOOT_SEPARATOR)])
-        elif line.strip() and (section is not None or _KERNEL_LINE_REGEX.search(line)):
-            (files if section is None else section).append((number, line))
-    if 0 in journals:
-        journals[0] = _drop_repeated(journals[0], ring_buffer)
-    later = [*(line for age in sorted(journals, reverse=True) for line in journals[age]), *ring_buffer]
-    yield from _drop_repeated(files, later)
+            elif expects_title and line.strip():
+                expects_title = False
+                section = _select_section(line, ring_buffer, files)
+            elif section is not None and (journal := _JOURNAL_TITLE_REGEX.match(line)) is not None:
+                if (age := int(journal["age"])) not in journals:
+                    journals[age] = open_spool()
+                    journals[age].append((number, _BOOT_SEPARATOR))
+                section = journals[age]
+            elif line.strip() and (section is not None or _KERNEL_LINE_REGEX.search(line)):
+                (files if section is None else section).append((number, line))
+        # The ring buffer is of limited size, and the script selects only its own driver's lines from the journals.
+        later = [line for age in sorted(journals, reverse=True) if age for line in journals[age]]
+        if 0 in journals:
+            later += _drop_repeated(journals[0], ring_buffer)
+        later += ring_buffer
+        yield from _drop_repeated(files, later)
     yield from later
     yield number, ""  # for the count of lines
 
 
-def _drop_repeated(earlier: list[_Line], later: list[_Line]) -> list[_Line]:
+def _select_section(title: str, ring_buffer: _Section, files: _Section) -> _Section | None:
+    if "dmesg" in title:
+        return ring_buffer
+    return files if _KERNEL_TITLE_REGEX.search(title) else None
+
+
+def _drop_repeated(earlier: _Section, later: Iterable[_Line]) -> Iterator[_Line]:
     """Return a section without the messages that a later one repeats. Their times may have another format."""
     remaining = Counter(_message_of(line) for _, line in later if line != _BOOT_SEPARATOR)
-    kept = []
+    repeated = set()
     for number, line in reversed(earlier):
-        if remaining[message := _message_of(line)] > 0:
+        if remaining and (message := _message_of(line)) in remaining:
+            repeated.add(number)
             remaining[message] -= 1
-        else:
-            kept.append((number, line))
-    return kept[::-1]
+            if not remaining[message]:
+                del remaining[message]
+    return (line for line in earlier if line[0] not in repeated)
 
 
 def _message_of(line: str) -> str:

@@ -58,10 +58,8 @@ class Calendar:
         self._date: LoggedDate | None = None
         self._month_start_s = 0.0
 
-    def place(self, timestamp: float | None, date: LoggedDate | None) -> float | None:
-        """Return the time of the next line. With a `date`, `timestamp` counts from the start of its month."""
-        if timestamp is None or date is None:
-            return timestamp
+    def place(self, timestamp: float, date: LoggedDate) -> float:
+        """Return the time of the next line, whose `timestamp` counts from the start of its month."""
         if self._date is not None and date != self._date:
             self._month_start_s += (self._date.day + _count_days(self._date, date) - date.day) * DAY_S
         self._date = date

@@ -1,54 +1,66 @@
-"""Parse a log line without its timestamp, with a cache because an error flood repeats the same lines."""
+"""Parse a log line without its timestamp.
+
+Most lines of a long log are irrelevant, and a prefilter rejects those by what a relevant line must contain. An error
+flood repeats the same relevant lines, which are cached.
+"""
 
 import re
-from collections.abc import Callable
-from typing import Final, TypeAlias
+from collections import Counter
+from collections.abc import Callable, Iterable
+from functools import cache
+from typing import Final
 
 import msgspec
 
 from holdfast.shared.pcie import Address
 
-from ._log_line import LogLine, TruncatedLineError, split_prefix
-from ._patterns import match_event, match_shortened_event
+from ._interfaces import InterfaceDeclaration, parse_declaration
+from ._log_line import ADDRESS_CLUES, LogLine, TruncatedLineError, split_prefix
+from ._patterns import list_message_clues, match_event, match_shortened_event
+from ._plain_line import UNUSUAL_BODY_CLUES
+from ._prefilter import Clue, Prefilter
 from .logged import ClassifiedLine, FirmwareField, LogEvent
 
-_MAX_CACHE_ENTRIES: Final = 8192  # for parsed lines, and for the forms of irrelevant ones
-_DIGITS_TO_ZERO_TABLE: Final = str.maketrans("123456789", "000000000")
+MAX_FOREIGN_ERRORS: Final = 300  # of each source; an excerpt has no more lines than that
+_MAX_CACHE_ENTRIES: Final = 8192
 # A line that matches is reported if it cannot be parsed.
 _PCIE_PREFIX_REGEX: Final = re.compile(r"\b(?:pcieport|pciehp|aer) \S*:|\bAER: ")
+_RELEVANT: Final = "relevant"
+_ERROR: Final = "error"
+_UNUSUAL: Final = "unusual"
 
-# Recognizes further lines by their words. It gets the event, if any, that the pattern table produced.
-LineClassifier: TypeAlias = Callable[[LogLine, LogEvent | None], ClassifiedLine | None]
+
+class LineClassifier(msgspec.Struct, frozen=True):
+    """Recognizes further lines by their words.
+
+    `classify` also gets the event, if any, that the pattern table produced. It sees every line with a PCI address.
+    Of the others, it sees only those that match a clue.
+
+    Any subsystem logs errors. A line that matches only `error_clue` matters in a short excerpt, or if its source is a
+    PCI driver. `name_driver` returns that source, in the same spelling for all modules of a driver.
+    """
+
+    classify: Callable[[LogLine, LogEvent | None], ClassifiedLine | None]
+    list_clues: Callable[[], Iterable[Clue]]
+    error_clue: Clue
+    name_driver: Callable[[str], str]
 
 
 class ParsedLine(msgspec.Struct, frozen=True):
-    """The result of parsing one line.
-
-    `has_prefix`: it starts with a driver prefix. `error`: why it cannot be parsed. `is_complete`: it is not truncated.
-    """
+    """The result of parsing one line."""
 
     events: tuple[LogEvent, ...] = ()
-    has_prefix: bool = False
+    has_prefix: bool | None = False  # it starts with a driver prefix; None if the prefilter has rejected the line
     mention: tuple[Address, str] | None = None  # the function that it names, and the driver
-    error: str = ""
-    is_complete: bool = False
-
-    @property
-    def is_about_pci(self) -> bool:
-        """Whether the line names a function, or gives an event that is more than context."""
-        return self.mention is not None or any(getattr(event, "is_pcie_evidence", True) for event in self.events)
+    error: str = ""  # why it cannot be parsed
+    is_complete: bool = False  # it is not truncated
+    is_about_pci: bool = False  # it names a function, or gives an event that is more than context
+    interface: InterfaceDeclaration | None = None
+    is_plain: bool = False  # see `_plain_line`
 
 
-_IRRELEVANT_LINE: Final = ParsedLine(has_prefix=True)
-
-
-def parse_line(text: str) -> LogEvent | None:
-    """Parse one line without a timestamp. Return None if it is unknown or truncated."""
-    try:
-        line = split_prefix(text)
-        return None if line is None else match_event(line)
-    except TruncatedLineError:
-        return None
+_REJECTED_LINE: Final = ParsedLine(has_prefix=None)
+REJECTED_PLAIN_LINE: Final = ParsedLine(has_prefix=None, is_plain=True)
 
 
 class LineParser:
@@ -56,57 +68,87 @@ class LineParser:
 
     def __init__(self, classifier: LineClassifier | None) -> None:
         self._classifier = classifier
+        self._find_groups = _build_prefilter(classifier).find_groups
         self._parsed_line_by_body: dict[str, ParsedLine] = {}
-        # Lines, with their digits zeroed, that produce no event. The value says whether they name a function.
-        self._names_function_by_irrelevant_form: dict[str, bool] = {}
-        self._irrelevant_prefixes: set[str] = set()  # the prefixes seen on those lines
+        self._pci_drivers: set[str] = set()
+        self._error_count_by_source: Counter[str] = Counter()
 
-    def parse(self, body: str) -> ParsedLine:
-        """Parse a line, using the cache."""
+    def parse(self, body: str, *, may_skip_foreign_error: bool = False) -> ParsedLine:
+        """Parse a line. With the option, skip the further errors of a source that has shown no PCI address so far."""
         parsed = self._parsed_line_by_body.get(body)
-        if parsed is None:
-            parsed = self._parse_uncached(body)
-            if len(self._parsed_line_by_body) >= _MAX_CACHE_ENTRIES:
-                self._parsed_line_by_body.clear()
-            self._parsed_line_by_body[body] = parsed
-        return parsed
-
-    def parse_unless_known_irrelevant(self, body: str) -> ParsedLine:
-        """Parse a line, but skip it if it differs only in its digits from a known irrelevant one."""
-        if body in self._parsed_line_by_body:
-            return self._parsed_line_by_body[body]
-        form = body.translate(_DIGITS_TO_ZERO_TABLE)
-        prefix = body.partition(": ")[0]
-        if form in self._names_function_by_irrelevant_form and (
-            not self._names_function_by_irrelevant_form[form] or prefix in self._irrelevant_prefixes
+        if parsed is not None:
+            return parsed
+        groups = self._find_groups(body)
+        if _RELEVANT not in groups and (
+            _ERROR not in groups or (may_skip_foreign_error and self._is_surplus_error(body))
         ):
-            return _IRRELEVANT_LINE
-        parsed = self.parse(body)
-        if not parsed.events and not parsed.error and len(self._names_function_by_irrelevant_form) < _MAX_CACHE_ENTRIES:
-            self._names_function_by_irrelevant_form[form] = parsed.mention is not None
-            self._irrelevant_prefixes.add(prefix)
+            return _REJECTED_LINE if _UNUSUAL in groups else REJECTED_PLAIN_LINE
+        parsed = parse_unfiltered(body, self._classifier, is_plain=_UNUSUAL not in groups)
+        if parsed.mention is not None and self._classifier is not None:
+            self._pci_drivers.add(self._classifier.name_driver(f"{parsed.mention[1]}:"))
+        if len(self._parsed_line_by_body) >= _MAX_CACHE_ENTRIES:
+            self._parsed_line_by_body.clear()
+        self._parsed_line_by_body[body] = parsed
         return parsed
 
-    def _parse_uncached(self, body: str) -> ParsedLine:
-        line = event = remark = None
-        try:
-            line = split_prefix(body)
-            event = None if line is None else match_event(line)
-            if self._classifier is not None:
-                remark = self._classifier(line or LogLine("", None, None, body), event)
-        except TruncatedLineError as error:
-            if line is None or line.function is None or (event := match_shortened_event(line)) is None:
-                return ParsedLine(has_prefix=line is not None, error=str(error))
-            return ParsedLine((event,), has_prefix=True, mention=(line.function, line.driver), error=str(error))
-        if line is None and not (remark and remark.kinds) and _PCIE_PREFIX_REGEX.search(body):
-            return ParsedLine(error="it speaks of PCIe in a form that is not known")
-        return ParsedLine(
-            events=tuple(candidate for candidate in (event, remark) if candidate is not None),
-            has_prefix=line is not None,
-            mention=None if line is None or line.function is None else (line.function, line.driver),
-            is_complete=(event is not None and not _is_truncated_field(event))
-            or (remark is not None and remark.has_specific_match),
-        )
+    def _is_surplus_error(self, body: str) -> bool:
+        """Count an error, and return whether enough of them have been read from a source that is no PCI driver."""
+        assert self._classifier is not None
+        source = self._classifier.name_driver(body)
+        counts = self._error_count_by_source
+        if len(counts) >= _MAX_CACHE_ENTRIES:
+            counts.clear()
+        counts[source] += 1
+        return counts[source] > MAX_FOREIGN_ERRORS and source not in self._pci_drivers
+
+
+@cache
+def _build_prefilter(classifier: LineClassifier | None) -> Prefilter:
+    relevant: list[Clue] = [*ADDRESS_CLUES, _PCIE_PREFIX_REGEX.pattern, *list_message_clues()]
+    errors = []
+    if classifier is not None:
+        relevant += classifier.list_clues()
+        errors.append(classifier.error_clue)
+    return Prefilter({_RELEVANT: relevant, _ERROR: errors, _UNUSUAL: UNUSUAL_BODY_CLUES})
+
+
+def has_prefix(parsed: ParsedLine, body: str) -> bool:
+    """Return whether a line starts with a driver prefix, even if the prefilter has rejected it."""
+    return split_prefix(body) is not None if parsed.has_prefix is None else parsed.has_prefix
+
+
+def parse_unfiltered(body: str, classifier: LineClassifier | None, *, is_plain: bool = False) -> ParsedLine:
+    """Parse a line without the prefilter and the cache."""
+    parsed = _match_patterns(body, classifier)
+    has_evidence = any(getattr(event, "is_pcie_evidence", True) for event in parsed.events)
+    return msgspec.structs.replace(
+        parsed,
+        is_about_pci=parsed.mention is not None or has_evidence,
+        interface=parse_declaration(body),
+        is_plain=is_plain,
+    )
+
+
+def _match_patterns(body: str, classifier: LineClassifier | None) -> ParsedLine:
+    line = event = remark = None
+    try:
+        line = split_prefix(body)
+        event = None if line is None else match_event(line)
+        if classifier is not None:
+            remark = classifier.classify(line or LogLine("", None, None, body), event)
+    except TruncatedLineError as error:
+        if line is None or line.function is None or (event := match_shortened_event(line)) is None:
+            return ParsedLine(has_prefix=line is not None, error=str(error))
+        return ParsedLine((event,), has_prefix=True, mention=(line.function, line.driver), error=str(error))
+    if line is None and not (remark and remark.kinds) and _PCIE_PREFIX_REGEX.search(body):
+        return ParsedLine(error="it speaks of PCIe in a form that is not known")
+    return ParsedLine(
+        events=tuple(candidate for candidate in (event, remark) if candidate is not None),
+        has_prefix=line is not None,
+        mention=None if line is None or line.function is None else (line.function, line.driver),
+        is_complete=(event is not None and not _is_truncated_field(event))
+        or (remark is not None and remark.has_specific_match),
+    )
 
 
 def _is_truncated_field(event: LogEvent) -> bool:

@@ -6,15 +6,13 @@ or `NVRM: `.
 """
 
 import re
-from collections.abc import Iterable
-from itertools import chain, islice, pairwise
 from typing import Final
 
 import msgspec
 
 from holdfast.shared.pcie import Address
 
-from ._calendar import DAY_S, Calendar, LoggedDate, parse_date
+from ._calendar import DAY_S, LoggedDate, parse_date
 
 ADDRESS_REGEX: Final = r"[0-9a-f]{4,8}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]"
 PCI_CORE_PREFIXES: Final = ("pci", "pcieport", "pciehp", "aer", "dpc")  # not the name of an endpoint's driver
@@ -50,18 +48,16 @@ _BRACKETED_FUNCTION_LINE_REGEX: Final = re.compile(  # qla2xxx
 _EEH_DRIVER_REGEX: Final = re.compile(r"EEH: (?:Invoking )?(?P<driver>[\w-]+)(?:->| driver reports)")
 _DEVFN_REGEX: Final = re.compile(r":[0-9a-f]{2}\.[0-7]")  # a fast prefilter, as most lines have no address
 _TRUNCATED_ADDRESS_REGEX: Final = re.compile(r"^\w+ [0-9a-f]{4}:[0-9a-f:.]*$")
+ADDRESS_CLUES: Final = (_DEVFN_REGEX.pattern, _TRUNCATED_ADDRESS_REGEX.pattern)  # for the prefilter
 _BUS_LINE_REGEX: Final = re.compile(r"^(?P<driver>pci_bus) (?P<instance>[0-9a-f]{4,8}:[0-9a-f]{2}): (?P<message>.*)$")
 _INSTANCE_LINE_REGEX: Final = re.compile(
     r"^(?:(?P<driver>[a-z]\w*) )?(?P<instance>[a-z]\w*?\d+|(?<= )\d+-[\d.]+): (?P<message>.*)$"
 )
 _PLATFORM_LINE_REGEX: Final = re.compile(r"^(?P<driver>[a-z][\w-]*) (?P<instance>[0-9a-f]+\.[\w-]+): (?P<message>.*)$")
-_MODULE_LINE_REGEX: Final = re.compile(
-    r"^(?:\S+ ){0,4}?(?P<driver>NVRM|INFO|BERT|EEH|DMAR|AMD-Vi|ACPI|(?:\{\d+\})?\[Hardware Error\]): ?(?P<message>.*)$"
-)
+MODULE_PREFIX_PATTERN: Final = r"(?P<driver>NVRM|INFO|BERT|EEH|DMAR|AMD-Vi|ACPI|(?:\{\d+\})?\[Hardware Error\]):"
+_MODULE_LINE_REGEX: Final = re.compile(rf"^(?:\S+ ){{0,4}}?{MODULE_PREFIX_PATTERN} ?(?P<message>.*)$")
 _ADDRESS_PREFIX_REGEX: Final = re.compile(rf"\w {ADDRESS_REGEX}\S*: $")  # as in `ahci 0000:06:00.0: AMD-Vi: `
 HARDWARE_ERROR_PREFIX: Final = "[Hardware Error]"
-_ORDER_SAMPLE_LINES: Final = 200  # used to detect a log in reverse order
-_MAX_JITTER_S: Final = 0.1  # between the clocks of two CPUs
 _MAX_HEADER_CHARS: Final = 200  # before a message: timestamps, host, container
 _MAX_MONTH_CHARS: Final = 12  # before the day: a month's name, or a year and a month
 _HOUR_S: Final = 3600.0
@@ -91,7 +87,7 @@ class LogLine(msgspec.Struct, frozen=True):
     message: str
 
 
-class TimestampedLine(msgspec.Struct, frozen=True):
+class TimestampedLine(msgspec.Struct, frozen=True, gc=False):
     """A line's timestamp in seconds, and the rest. `is_relative`: the time counts from the previous line."""
 
     timestamp: float | None
@@ -99,6 +95,7 @@ class TimestampedLine(msgspec.Struct, frozen=True):
     is_relative: bool = False
     uptime: float | None = None  # the timestamp, if it counts from the boot
     date: LoggedDate | None = None  # if it counts from the start of a month; see `Calendar`
+    host: str | None = None  # only of a plain line
 
 
 def split_timestamp(text: str) -> TimestampedLine:
@@ -114,42 +111,26 @@ def split_timestamp(text: str) -> TimestampedLine:
         return TimestampedLine(seconds, _strip_syslog_tag(body), is_relative, None if is_relative else seconds)
     timestamp = date = None
     if (wall := _MINUTE_STAMP_REGEX.match(text) or _WALL_CLOCK_REGEX.search(text, 0, _MAX_HEADER_CHARS)) is not None:
-        timestamp = _wall_clock_seconds(wall)
+        timestamp = wall_clock_seconds(wall)
         if (day_at := wall.start("day")) >= 0:
             date = parse_date(text[max(day_at - _MAX_MONTH_CHARS, 0) : day_at], wall["day"], wall["year"])
         text = text[wall.end() :]
-    body = _LEADING_NOISE_REGEX.sub("", _strip_syslog_tag(text), count=1)
+    body = strip_leading_noise(_strip_syslog_tag(text))
     if _TRUNCATED_TIMESTAMP_REGEX.match(body) and body.strip():
         raise TruncatedLineError("it ends within its timestamp")
     return TimestampedLine(timestamp, body, date=date)
-
-
-def order_oldest_first(lines: Iterable[str]) -> tuple[Iterable[str], bool]:
-    """Return a log's lines oldest first, and whether they were reversed (as by `journalctl -r`)."""
-    rest = iter(lines)
-    head = list(islice(rest, _ORDER_SAMPLE_LINES))
-    calendar = Calendar()
-    stamps = [timestamp for line in head if (timestamp := _absolute_timestamp(line, calendar)) is not None]
-    steps = [later - earlier for earlier, later in pairwise(stamps) if later != earlier]
-    backward = [step for step in steps if step < 0]
-    is_jitter = len(backward) == 1 and backward[0] > -_MAX_JITTER_S
-    is_newest_first = len(backward) > len(steps) / 2 and not is_jitter
-    return (reversed([*head, *rest]) if is_newest_first else chain(head, rest)), is_newest_first
-
-
-def _absolute_timestamp(text: str, calendar: Calendar) -> float | None:
-    try:
-        stamp = split_timestamp(text)
-    except TruncatedLineError:
-        return None
-    return None if stamp.is_relative else calendar.place(stamp.timestamp, stamp.date)
 
 
 def _strip_syslog_tag(text: str) -> str:
     return _SYSLOG_TAG_REGEX.sub("", text, count=1) if "kernel" in text else text
 
 
-def _wall_clock_seconds(wall: re.Match[str]) -> float:
+def strip_leading_noise(text: str) -> str:
+    """Remove quotation marks, line numbers, file names and log levels from the start of a line."""
+    return _LEADING_NOISE_REGEX.sub("", text, count=1)
+
+
+def wall_clock_seconds(wall: re.Match[str]) -> float:
     """Return the seconds since the start of the month."""
     day, hours, minutes, seconds = wall.group("day", "hours", "minutes", "seconds")
     seconds_in_month = int(day or 0) * DAY_S + int(hours) * _HOUR_S + int(minutes) * _MINUTE_S

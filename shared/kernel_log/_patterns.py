@@ -6,7 +6,8 @@ of the expression become the fields of the event.
 """
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from functools import cache
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
@@ -20,10 +21,12 @@ from . import logged
 from ._log_line import (
     ADDRESS_REGEX,
     HARDWARE_ERROR_PREFIX,
+    MODULE_PREFIX_PATTERN,
     PCI_CORE_PREFIXES,
     LogLine,
     TruncatedLineError,
     parse_logged_address,
+    split_prefix,
 )
 from .logged import KernelDecision, KernelOutcome, LogEvent
 
@@ -103,6 +106,11 @@ _PARSER_BY_FIELD_NAME: Final[dict[str, Callable[[str], Any]]] = {
 }
 
 
+@cache  # msgspec evaluates the annotations in each call
+def _list_fields(event: type[LogEvent]) -> tuple[msgspec.structs.FieldInfo, ...]:
+    return msgspec.structs.fields(event)
+
+
 def _build_event(entry: MessagePattern, line: LogLine, groups: dict[str, str | None]) -> LogEvent | None:
     """Build the event from the line's prefix and the matched groups; None if a required field is missing."""
     if "last" in groups:
@@ -115,7 +123,7 @@ def _build_event(entry: MessagePattern, line: LogLine, groups: dict[str, str | N
         **entry.fixed_fields,
     }
     values |= {name: _PARSER_BY_FIELD_NAME.get(name, str)(text) for name, text in groups.items() if text is not None}
-    fields = msgspec.structs.fields(entry.event)
+    fields = _list_fields(entry.event)
     if any(field.required and values.get(field.name) is None for field in fields):
         return None
     return entry.event(**{field.name: values[field.name] for field in fields if field.name in values})
@@ -350,24 +358,24 @@ _SHORTENED_PATTERNS: Final = (
     MessagePattern("", rf"{_ERROR_MESSAGE_REGEX}[Ee]rror", logged.ErrorMessage, {"source": 0}),
 )
 
-_WORD_REGEX: Final = re.compile(r"\w+")
-_COMPLETE_WORD_REGEX: Final = re.compile(r"\w+(?=\W)")  # a marker may end in the middle of a word
+_PATTERNS_WITHOUT_FUNCTION: Final = tuple(
+    entry for entry in _MESSAGE_PATTERNS if not issubclass(entry.event, logged.FunctionEvent)
+)
 
 
-def _index_patterns() -> tuple[Mapping[str, tuple[int, ...]], tuple[int, ...]]:
-    """Index the patterns by the first complete word of their marker, and list those that have none."""
-    by_word: dict[str, tuple[int, ...]] = {}
-    others = []
-    for number, entry in enumerate(_MESSAGE_PATTERNS):
-        word = _COMPLETE_WORD_REGEX.search(entry.marker)
-        if word is None:
-            others.append(number)
-        else:
-            by_word[word[0]] = (*by_word.get(word[0], ()), number)
-    return by_word, tuple(others)
+def list_message_clues() -> Iterator[str]:
+    """Yield the patterns of which one matches each line that gives an event, but has no address in its prefix."""
+    yield MODULE_PREFIX_PATTERN
+    yield from (re.escape(entry.marker) for entry in _PATTERNS_WITHOUT_FUNCTION)
 
 
-_PATTERNS_BY_WORD, _UNINDEXED_PATTERNS = _index_patterns()
+def parse_line(text: str) -> LogEvent | None:
+    """Parse one line without a timestamp. Return None if it is unknown or truncated."""
+    try:
+        line = split_prefix(text)
+        return None if line is None else match_event(line)
+    except TruncatedLineError:
+        return None
 
 
 def match_shortened_event(line: LogLine) -> LogEvent | None:
@@ -382,16 +390,8 @@ def match_event(line: LogLine) -> LogEvent | None:
     """Return the event for a line, or None if the message is unknown. Raises TruncatedLineError."""
     if line.driver in {HARDWARE_ERROR_PREFIX, "BERT"}:
         return logged.FirmwareField(text=line.message.strip())
-    numbers = [
-        number
-        for word in _WORD_REGEX.findall(line.message)
-        if word in _PATTERNS_BY_WORD
-        for number in _PATTERNS_BY_WORD[word]
-    ]
-    for number in sorted({*numbers, *_UNINDEXED_PATTERNS}):
-        entry = _MESSAGE_PATTERNS[number]
-        applicable = line.function is not None or not issubclass(entry.event, logged.FunctionEvent)
-        if entry.marker in line.message and applicable:
+    for entry in _PATTERNS_WITHOUT_FUNCTION if line.function is None else _MESSAGE_PATTERNS:
+        if entry.marker in line.message:
             match = re.fullmatch(entry.pattern, line.message.rstrip())
             if match is not None:
                 return _build_event(entry, line, match.groupdict())

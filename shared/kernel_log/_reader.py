@@ -5,20 +5,18 @@ is reported and skipped, and one that an e-mail program has wrapped is joined. A
 `_patterns` is ignored, unless the caller's classifier recognizes it.
 """
 
-from __future__ import annotations
-
 import io
 import re
-from collections import Counter, deque
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from itertools import chain, islice
-from typing import IO, Final
+from typing import IO, Final, TypeAlias
 
 import msgspec
 
 from holdfast.shared.files.limits import LimitError
 from holdfast.shared.pcie import Address
-from holdfast.shared.text.pasted import clean_line
+from holdfast.shared.text.pasted import clean_line, clean_lines
 
 from . import logged
 from ._boots import Boot, BootTracker
@@ -26,19 +24,18 @@ from ._bundle import HEADER_LINES, is_bundle, select_kernel_lines
 from ._calendar import Calendar
 from ._interfaces import InterfaceTracker
 from ._levels import LevelTracker
-from ._line_parser import LineClassifier, LineParser, ParsedLine
-from ._log_line import TruncatedLineError, order_oldest_first, split_prefix, split_timestamp
-from ._report import (
-    ReportPart,
-    assemble_aer_report,
-    assemble_firmware_reports,
-    continues_advisory_report,
-    is_record_start,
-)
+from ._line_parser import REJECTED_PLAIN_LINE, LineClassifier, LineParser, ParsedLine, has_prefix
+from ._log import KernelLog
+from ._log_line import TimestampedLine, TruncatedLineError, split_prefix, split_timestamp
+from ._order import order_oldest_first
+from ._plain_line import split_plain_line
+from ._report import ReportPart
 from ._screen_edge import ScreenEdge
-from ._source import DECOMPRESSION_ERRORS, open_log_sources
+from ._source import DECOMPRESSION_ERRORS, open_log_sources, read_blocks
+from ._store import MAX_BROKEN_LINES, EventStore
 from ._unwrap import LineUnwrapper, split_joined_lines
-from .logged import LogEvent
+
+ProgressHandler: TypeAlias = Callable[[int, int], object]  # gets the lines of a log in total, and those that are done
 
 EXPECTED_INPUT_HINT: Final = (
     "expected the output of `dmesg` or `journalctl -k` with lines such as "
@@ -47,9 +44,7 @@ EXPECTED_INPUT_HINT: Final = (
     "(Receiver ID)'"
 )
 MAX_LINE_CHARS: Final = 4096  # the kernel prints a quarter of that at most
-_MAX_EQUAL_EVENTS: Final = 256  # further ones are counted, and only the latest of them are kept
-_MAX_LATEST_EVENTS: Final = 1024  # three times the default limit of the fastest link for correctable errors
-_MAX_BROKEN_LINES: Final = 200
+_LINES_PER_PROGRESS_REPORT: Final = 4096
 HEADLESS_LINE_REASON: Final = "its beginning is missing"  # also true of the text around a pasted log
 _CUT_BY_PAGER_REASON: Final = "a pager has cut it; save the log with `journalctl -k --no-pager`"
 _MAX_EXCERPT_LINES: Final = 20
@@ -96,14 +91,19 @@ def strip_prefix(raw: str) -> str:
     return (body if line is None else line.message).strip()
 
 
-def read_logs(stream: IO[bytes], name: str, classifier: LineClassifier | None = None) -> Iterator[KernelLog]:
+def read_logs(
+    stream: IO[bytes],
+    name: str,
+    classifier: LineClassifier | None = None,
+    on_progress: ProgressHandler = lambda *_: None,
+) -> Iterator[KernelLog]:
     """Parse the log in a file, or each log in an archive. Raises LogError if it has none, or is damaged."""
     found = False
     problem = "an archive without a log in it"
     try:
         for source in open_log_sources(stream, name):
             reader = _LogReader(classifier)
-            log = reader.read(source.lines, source.name)
+            log = reader.read(source.blocks, source.name, partial(on_progress, source.line_count))
             if problem := reader.check_is_log(log):
                 continue
             found = True
@@ -122,12 +122,12 @@ def read_logs(stream: IO[bytes], name: str, classifier: LineClassifier | None = 
 
 def parse_log(text: str, name: str, classifier: LineClassifier | None = None) -> KernelLog:
     """Parse a kernel log from a string."""
-    return _LogReader(classifier).read(io.StringIO(text, newline=None), name)
+    return _LogReader(classifier).read(read_blocks(io.StringIO(text, newline=None)), name, lambda _: None)
 
 
-def _number_lines(raw_lines: Iterable[str]) -> tuple[Iterable[tuple[int, str]], bool]:
+def _number_lines(blocks: Iterable[str]) -> tuple[Iterator[tuple[int, str]], bool]:
     """Return the clean lines with their numbers, oldest first, and whether the file is in reverse order."""
-    lines = split_joined_lines(map(clean_line, raw_lines))
+    lines = chain.from_iterable(split_joined_lines(clean_lines(block)) for block in blocks)
     head = list(islice(lines, HEADER_LINES))
     if is_bundle(head):
         return select_kernel_lines(chain(head, lines)), False
@@ -135,69 +135,69 @@ def _number_lines(raw_lines: Iterable[str]) -> tuple[Iterable[tuple[int, str]], 
     return enumerate(ordered, start=1), is_newest_first
 
 
-class _IncompleteLine(msgspec.Struct):
-    """A line that may continue on the next one, because an e-mail program may have wrapped it."""
+class _PlacedLine(msgspec.Struct, gc=False):
+    """A parsed line and its position."""
 
-    line: int
+    number: int
     timestamp: float | None
     boot: int
     raw: str
     body: str
+    parsed: ParsedLine
+
+    @property
+    def may_continue(self) -> bool:
+        """Whether the next line may be the rest of this one, because an e-mail program may have wrapped it."""
+        return not self.parsed.is_complete and (bool(self.parsed.error) or has_prefix(self.parsed, self.body))
 
 
 class _LogReader:
-    """Parses the lines of one log in order, and joins the lines of each report, which others may interrupt."""
+    """Parses the lines of one log in order."""
 
     def __init__(self, classifier: LineClassifier | None) -> None:
         self._parser = LineParser(classifier)
+        self._store = EventStore()
         self._unwrapper = LineUnwrapper()
         self._boots = BootTracker()
         self._calendar = Calendar()
         self._interfaces = InterfaceTracker()
         self._levels = LevelTracker()
-        self._events: list[LogEvent] = []
-        self._source_lines: dict[int, str] = {}
-        self._flood_by_key: dict[Hashable, EventFlood] = {}
-        self._event_count_by_key: Counter[Hashable] = Counter()
-        self._report_parts_by_function: dict[Address, list[ReportPart]] = {}  # the lines of reports that may continue
-        self._firmware_record: list[ReportPart] = []  # the lines read so far
         self._mentions: dict[tuple[Address, str], None] = {}
-        self._broken_lines: list[logged.BrokenLine] = []
         self._screen_edge = ScreenEdge()
         self._headless_lines: list[logged.BrokenLine] = []  # broken only if most other lines have timestamps
-        self._incomplete_line: _IncompleteLine | None = None
+        self._previous_line: _PlacedLine | None = None
         self._timed_lines = self._untimed_lines = 0
         self._last_timestamp: float | None = None
         self._has_binary_content = False
         self._has_kernel_line = False
         self._quiet_log_lines = 0
 
-    def read(self, lines: Iterable[str], name: str) -> KernelLog:
-        """Parse all lines and return the log."""
-        line_count = 0
-        numbered, is_newest_first = _number_lines(lines)
-        for number, raw in numbered:
-            line_count = max(line_count, number)
-            if raw and not raw.isspace():
-                self._has_binary_content = self._has_binary_content or "\0" in raw
-                self._process_line(number, raw)
-        for function in tuple(self._report_parts_by_function):
-            self._finish_report(function)
-        self._finish_firmware_record()
+    def read(self, blocks: Iterable[str], name: str, on_progress: Callable[[int], object]) -> KernelLog:
+        """Parse blocks of whole lines, and return the log. `on_progress` gets the number of lines that are done."""
+        line_count = done = 0
+        numbered, is_newest_first = _number_lines(blocks)
+        while batch := list(islice(numbered, _LINES_PER_PROGRESS_REPORT)):
+            for number, raw in batch:
+                if not self._try_plain_line(number, raw) and raw and not raw.isspace():
+                    self._process_line(number, raw)
+            line_count = max(line_count, batch[-1][0])
+            on_progress(done := done + len(batch))
+        store = self._store
+        store.finish()
         whole = self._screen_edge.list_whole_lines()
-        self._broken_lines = [
-            broken for broken in self._broken_lines if broken.why != _CUT_BY_PAGER_REASON or broken.line not in whole
+        broken_lines = [
+            broken for broken in store.broken_lines if broken.why != _CUT_BY_PAGER_REASON or broken.line not in whole
         ]
         if self._timed_lines > self._untimed_lines:
-            self._broken_lines.extend(self._headless_lines)
+            broken_lines.extend(self._headless_lines)
         return KernelLog(
             name=name,
-            events=tuple(sorted(self._events, key=lambda event: event.line)),
+            events=tuple(sorted(store.events, key=lambda event: event.line)),
             mentions=tuple(self._mentions),
-            broken_lines=tuple(sorted(self._broken_lines, key=lambda broken: broken.line)),
+            broken_lines=tuple(sorted(broken_lines, key=lambda broken: broken.line)),
             line_count=line_count,
-            source_lines=self._source_lines,
-            floods=tuple(self._flood_by_key.values()),
+            source_lines=store.source_lines,
+            floods=tuple(store.floods),
             is_newest_first=is_newest_first,
             boots=tuple(self._boots.boots),
         )
@@ -216,58 +216,78 @@ class _LogReader:
         is_quiet = 2 * self._quiet_log_lines >= self._timed_lines + self._untimed_lines
         return "" if has_format or is_known_excerpt or is_quiet else "not a kernel log"
 
+    def _try_plain_line(self, number: int, raw: str) -> bool:
+        """Do the work of `_process_line` for a plain line that continues a boot. Return False for any other line."""
+        if not self._has_kernel_line or len(raw) > MAX_LINE_CHARS or (stamp := split_plain_line(raw)) is None:
+            return False
+        parsed = self._parser.parse(stamp.body, may_skip_foreign_error=True)
+        if not parsed.is_plain or (boot := self._boots.continue_boot(stamp.host, stamp.uptime)) is None:
+            return False
+        self._screen_edge.add_plain_line(raw)
+        timestamp = self._advance_clock(stamp, boot, number)
+        self._previous_line = line = _PlacedLine(number, timestamp, boot.index, raw, stamp.body, parsed)
+        if parsed is not REJECTED_PLAIN_LINE:
+            self._record_line(line, boot)
+        return True
+
     def _process_line(self, number: int, raw: str) -> None:
+        self._has_binary_content = self._has_binary_content or "\0" in raw
         text = self._unwrap(number, raw)
         if text is None:
             return
-        raw = raw[:MAX_LINE_CHARS]
         try:
             stamp = split_timestamp(text)
         except TruncatedLineError as error:
-            self._report_broken_line(number, str(error))
+            self._store.report_broken_line(number, str(error))
             return
-        timestamp = self._resolve_timestamp(
-            self._calendar.place(stamp.timestamp, stamp.date), is_relative=stamp.is_relative
-        )
         boot = self._boots.assign(text, stamp.uptime)
-        timed = stamp.timestamp is not None
+        timestamp = self._advance_clock(stamp, boot, number)
+        timed = timestamp is not None
         if not timed and _QUIET_LOG_LINE_REGEX.match(text):
             self._quiet_log_lines += 1
-        boot.extend_to(number, timestamp)
         body = stamp.body.rstrip()
-        previous = self._incomplete_line
-        self._incomplete_line = None
-        is_cut = self._screen_edge.add_line(number, text, is_timed=timed)
-        parsed = self._parse_body(body, is_timed=timed, is_cut=is_cut)
-        headless = not timed and not parsed.has_prefix and not text.startswith("-- ")  # not a note of journalctl
-        if headless and previous is not None and self._try_join_wrapped_line(previous, body):
+        parsed = self._parser.parse(body, may_skip_foreign_error=True)
+        if self._screen_edge.add_line(number, text, is_timed=timed):
+            parsed = self._parse_cut_line(body, parsed)
+        headless = not timed and not has_prefix(parsed, body) and not text.startswith("-- ")  # not a note of journalctl
+        previous = self._previous_line
+        if headless and previous is not None and previous.may_continue and self._try_join_wrapped_line(previous, body):
+            self._previous_line = None
             return
-        boot.has_pci_lines |= parsed.is_about_pci
-        if parsed.mention is not None:
-            self._mentions[parsed.mention] = boot.mentions[parsed.mention] = None
-        self._interfaces.add_line(boot.index, body)
-        for event in (self._interfaces.add_function(item, boot.index, body) for item in parsed.events):
-            self._dispatch_event(msgspec.structs.replace(event, line=number, at=timestamp, boot=boot.index), raw)
-        if parsed.error:
-            self._report_broken_line(number, parsed.error)
-        elif headless and not parsed.events and body and len(self._headless_lines) < _MAX_BROKEN_LINES:
+        self._previous_line = line = _PlacedLine(number, timestamp, boot.index, raw[:MAX_LINE_CHARS], body, parsed)
+        self._record_line(line, boot)
+        is_unread = headless and body and not parsed.error and not parsed.events
+        if is_unread and len(self._headless_lines) < MAX_BROKEN_LINES:
             self._headless_lines.append(logged.BrokenLine(number, HEADLESS_LINE_REASON))
-        if not parsed.is_complete and (parsed.has_prefix or parsed.error):
-            self._incomplete_line = _IncompleteLine(number, timestamp, boot.index, raw, body)
+
+    def _record_line(self, line: _PlacedLine, boot: Boot) -> None:
+        parsed = line.parsed
+        boot.has_pci_lines |= parsed.is_about_pci
+        if parsed.mention is not None and parsed.mention not in boot.mentions:
+            self._mentions[parsed.mention] = boot.mentions[parsed.mention] = None
+        if parsed.interface is not None:
+            self._interfaces.declare(boot.index, parsed.interface)
+        self._store_events(line)
+        if parsed.error:
+            self._store.report_broken_line(line.number, parsed.error)
+
+    def _store_events(self, line: _PlacedLine) -> None:
+        for parsed_event in line.parsed.events:
+            event = parsed_event
+            if isinstance(event, logged.ClassifiedLine):
+                event = self._interfaces.add_function(event, line.boot, line.body)
+                event = msgspec.structs.replace(event, level=self._levels.level_of(line.raw))
+            self._store.add(ReportPart(event, line.number, line.timestamp, line.boot, line.raw))
 
     def _unwrap(self, number: int, raw: str) -> str | None:
         """Return the kernel log line in a line of the file, or None if it holds only a record's metadata."""
         if len(raw) > MAX_LINE_CHARS:
-            self._report_broken_line(number, f"it is longer than {MAX_LINE_CHARS} characters, and was cut")
+            self._store.report_broken_line(number, f"it is longer than {MAX_LINE_CHARS} characters, and was cut")
         self._levels.add_line(raw[:MAX_LINE_CHARS])
         text = self._unwrapper.unwrap(raw[:MAX_LINE_CHARS])
         if text is not None and not self._has_kernel_line:
             self._has_kernel_line = _KERNEL_LINE_REGEX.search(text) is not None
         return text
-
-    def _parse_body(self, body: str, *, is_timed: bool, is_cut: bool) -> ParsedLine:
-        parsed = self._parser.parse_unless_known_irrelevant(body) if is_timed else self._parser.parse(body)
-        return self._parse_cut_line(body, parsed) if is_cut else parsed
 
     def _parse_cut_line(self, body: str, whole: ParsedLine) -> ParsedLine:
         """Parse the complete words of a line that a pager has cut, and report the line.
@@ -286,149 +306,28 @@ class _LogReader:
                 whole = shortened
         return msgspec.structs.replace(whole, error=_CUT_BY_PAGER_REASON)
 
-    def _try_join_wrapped_line(self, previous: _IncompleteLine, body: str) -> bool:
+    def _try_join_wrapped_line(self, previous: _PlacedLine, body: str) -> bool:
         """Parse a line without a prefix as the continuation of the previous one. Return whether that worked."""
         for joined in (f"{previous.body} {body}", f"{previous.body}{body}", f"{previous.body.removesuffix('=')}{body}"):
             parsed = self._parser.parse(joined)
             if parsed.is_complete:
-                for collected in (self._events, self._firmware_record, self._broken_lines):
-                    if collected and collected[-1].line == previous.line:
-                        collected.pop()  # the result of parsing the first half alone
+                self._store.retract(previous.number)
                 raw = f"{previous.raw.rstrip()} {body}"
-                for event in parsed.events:
-                    placed = msgspec.structs.replace(
-                        event, line=previous.line, at=previous.timestamp, boot=previous.boot
-                    )
-                    self._dispatch_event(placed, raw)
+                self._store_events(msgspec.structs.replace(previous, raw=raw, body=joined, parsed=parsed))
                 return True
         return False
 
-    def _resolve_timestamp(self, timestamp: float | None, *, is_relative: bool) -> float | None:
+    def _advance_clock(self, stamp: TimestampedLine, boot: Boot, number: int) -> float | None:
+        """Record a line as the last one of its boot so far. Return its time, or None if it has none."""
+        boot.last_line = number
+        timestamp = stamp.timestamp
         if timestamp is None:
             self._untimed_lines += 1
             return None
-        self._timed_lines += 1
-        if is_relative:
+        if stamp.date is not None:
+            timestamp = self._calendar.place(timestamp, stamp.date)
+        if stamp.is_relative:
             timestamp += self._last_timestamp or 0.0
-        self._last_timestamp = timestamp
+        self._timed_lines += 1
+        self._last_timestamp = boot.last_timestamp = timestamp
         return timestamp
-
-    def _report_broken_line(self, number: int, why: str) -> None:
-        if len(self._broken_lines) < _MAX_BROKEN_LINES:
-            self._broken_lines.append(logged.BrokenLine(number, why))
-
-    def _dispatch_event(self, event: LogEvent, raw: str) -> None:
-        match event:
-            case logged.ErrorHeading(function=function):
-                if not continues_advisory_report(self._report_parts_by_function.get(function, ()), event):
-                    self._finish_report(function)
-                self._report_parts_by_function.setdefault(function, []).append(ReportPart(event, raw))
-            case (
-                logged.ErrorStatus(function=function)
-                | logged.ErrorName(function=function)
-                | logged.ErrorHeader(function=function)
-            ):
-                parts = self._report_parts_by_function.setdefault(function, [])
-                parts.append(ReportPart(event, raw))
-                # The report of an error that the firmware forwarded has no heading.
-                if not isinstance(parts[0].event, logged.ErrorHeading) and not self._firmware_record:
-                    self._report_broken_line(event.line, "it belongs to a report whose first line is missing")
-            case logged.FirmwareField():
-                if is_record_start(event) and self._firmware_record:
-                    self._finish_firmware_record()
-                self._firmware_record.append(ReportPart(event, raw))
-            case logged.ClassifiedLine():
-                self._store_event(msgspec.structs.replace(event, level=self._levels.level_of(raw)), {event.line: raw})
-            case _:
-                self._store_event(event, {event.line: raw})
-
-    def _finish_firmware_record(self) -> None:
-        """Assemble the collected lines of a firmware error record into reports."""
-        parts = self._firmware_record
-        self._firmware_record = []
-        raws = {part.event.line: part.raw for part in parts}
-        try:
-            for report in assemble_firmware_reports([part.event for part in parts]):
-                self._store_event(report, {line: raws[line] for line in report.lines})
-        except TruncatedLineError as error:
-            self._report_broken_line(parts[0].event.line, str(error))
-
-    def _finish_report(self, function: Address) -> None:
-        parts = self._report_parts_by_function.pop(function, None)
-        if not parts:
-            return
-        first = parts[0].event
-        report = assemble_aer_report([part.event for part in parts])
-        if report is not None:
-            self._store_event(report, {part.event.line: part.raw for part in parts})
-        if isinstance(report, logged.PartialReport) and isinstance(first, logged.ErrorHeading):
-            self._report_broken_line(first.line, "its line with the error status is missing")
-
-    def _store_event(self, event: LogEvent, source_lines: dict[int, str]) -> None:
-        """Store an event, or only count it if there are too many equal ones."""
-        key = logged.deduplication_key(event)
-        self._event_count_by_key[key] += 1
-        if self._event_count_by_key[key] <= _MAX_EQUAL_EVENTS:
-            self._events.append(event)
-            self._source_lines.update(source_lines)
-            return
-        if (flood := self._flood_by_key.get(key)) is None:
-            flood = self._flood_by_key[key] = EventFlood(0, deque(maxlen=_MAX_LATEST_EVENTS))
-        flood.dropped_count += 1
-        flood.latest.append((event, source_lines))
-
-
-# --- The result ---
-
-
-class EventFlood(msgspec.Struct):
-    """An event that repeated so often that only its first occurrences are in `KernelLog.events`."""
-
-    dropped_count: int
-    latest: deque[tuple[LogEvent, dict[int, str]]]  # the last of the dropped ones, each with its text
-
-    @property
-    def last_event(self) -> LogEvent:
-        """The last occurrence."""
-        return self.latest[-1][0]
-
-    @property
-    def last_lines(self) -> dict[int, str]:
-        """The text of `last_event`."""
-        return self.latest[-1][1]
-
-
-class KernelLog(msgspec.Struct, frozen=True):
-    """A parsed kernel log."""
-
-    name: str
-    events: tuple[LogEvent, ...]
-    mentions: tuple[tuple[Address, str], ...] = ()  # each named function and its driver (`pci`: none)
-    broken_lines: tuple[logged.BrokenLine, ...] = ()
-    line_count: int = 0
-    source_lines: dict[int, str] = {}  # the original text of the lines that produced an event
-    floods: tuple[EventFlood, ...] = ()
-    is_newest_first: bool = False  # the file is in reverse order; line numbers here count from the oldest
-    boots: tuple[Boot, ...] = ()
-
-    def file_line_number(self, line: int) -> int:
-        """Convert a line number to its position in the file, which differs if the file is reversed."""
-        return self.line_count + 1 - line if self.is_newest_first else line
-
-    def source_line(self, line: int) -> str:
-        """Return the original text of a line that produced an event, or an empty string for other lines."""
-        return self.source_lines.get(line, "")
-
-    def with_ends_of_floods(self) -> KernelLog:
-        """Return the log with the latest occurrences of each flood among its events, to count recent ones."""
-        latest = [occurrence for flood in self.floods for occurrence in flood.latest]
-        events = sorted((*self.events, *(event for event, _ in latest)), key=lambda event: event.line)
-        source_lines = self.source_lines | {line: text for _, lines in latest for line, text in lines.items()}
-        return msgspec.structs.replace(self, events=tuple(events), source_lines=source_lines, floods=())
-
-    @property
-    def mentions_pcie(self) -> bool:
-        """Whether any line is about PCIe."""
-        return bool(self.mentions) or any(
-            not isinstance(event, logged.ClassifiedLine) or event.is_pcie_evidence for event in self.events
-        )

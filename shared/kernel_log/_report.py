@@ -6,8 +6,9 @@ aer_uncor_mask: 0x0`.
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from functools import lru_cache
 from itertools import pairwise
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
@@ -18,6 +19,7 @@ from . import logged
 from ._log_line import parse_logged_address
 from .logged import LogEvent
 
+_CACHED_REPORTS: Final = 1024
 _ADVISORY_ERROR_NAME: Final = "NonFatalErr"
 _CORRECTABLE_ERROR_NAMES: Final = frozenset({  # the current names, and those until Linux 5.0
     *correctable_error_names(0xFFFF), "Receiver Error", "Bad TLP", "Bad DLLP", "RELAY_NUM Rollover",
@@ -26,23 +28,38 @@ _CORRECTABLE_ERROR_NAMES: Final = frozenset({  # the current names, and those un
 })  # fmt: skip
 
 
-class ReportPart(NamedTuple):
-    """One line of a multi-line report: its event and its original text."""
+class ReportPart(msgspec.Struct, frozen=True, gc=False):
+    """One line of a multi-line report. `event` is as the parser has returned it, so it has no position."""
 
     event: LogEvent
+    line: int
+    at: float | None
+    boot: int
     raw: str
 
-    @property
-    def line(self) -> int:
-        """The line number."""
-        return self.event.line
+    def place(self) -> LogEvent:
+        """Return the event with its position."""
+        return msgspec.structs.replace(self.event, line=self.line, at=self.at, boot=self.boot)
 
 
-def assemble_aer_report(lines: list[LogEvent]) -> logged.LoggedReport | logged.PartialReport | None:
-    """Assemble an AER report, or return None if the function did not respond.
+def assemble_aer_report(parts: Sequence[ReportPart]) -> logged.LoggedReport | logged.PartialReport | None:
+    """Assemble an AER report, or return None if the function did not respond."""
+    report = _assemble_unplaced_report(*[part.event for part in parts])
+    if report is None:
+        return None
+    first = parts[0]
+    lines = tuple([parts[index].line for index in report.lines])
+    return msgspec.structs.replace(report, line=first.line, at=first.at, boot=first.boot, lines=lines)
 
-    The logged register values, not the logged names, determine the errors.
-    """
+
+@lru_cache(_CACHED_REPORTS)  # a flood repeats the same reports
+def _assemble_unplaced_report(*events: LogEvent) -> logged.LoggedReport | logged.PartialReport | None:
+    """Return a report whose line numbers are indexes into `events`."""
+    return _assemble_lines([msgspec.structs.replace(event, line=index) for index, event in enumerate(events)])
+
+
+def _assemble_lines(lines: list[LogEvent]) -> logged.LoggedReport | logged.PartialReport | None:
+    """Assemble a report. The logged register values, not the logged names, determine the errors."""
     second = next((n for n, event in enumerate(lines) if n and isinstance(event, logged.ErrorHeading)), None)
     if second is not None:
         return _assemble_advisory_report(lines[:second], lines[second:])
@@ -78,17 +95,18 @@ def _find_last_tlp_header(lines: list[LogEvent]) -> tuple[int, ...]:
     return next((event.header for event in headers), ())[:4]
 
 
-def continues_advisory_report(parts: Sequence[ReportPart], heading: logged.ErrorHeading) -> bool:
+def continues_advisory_report(parts: Sequence[ReportPart], heading: logged.ErrorHeading, line: int) -> bool:
     """Return whether a heading begins the second half of an Advisory Non-Fatal Error, as Linux 7.3 logs it.
 
     That half reads like an uncorrectable error, but follows the correctable report at once, without a new message.
     """
+    if heading.severity is not Severity.NONFATAL:
+        return False
     headings = [part.event for part in parts if isinstance(part.event, logged.ErrorHeading)]
     return (
-        heading.severity is Severity.NONFATAL
-        and [earlier.severity for earlier in headings] == [Severity.CORRECTABLE]
+        [earlier.severity for earlier in headings] == [Severity.CORRECTABLE]
         and not headings[0].layer  # earlier releases name the layer here
-        and heading.line - parts[-1].line == 1
+        and line - parts[-1].line == 1
         and any(_shows_advisory_error(part.event) for part in parts)
     )
 
@@ -102,8 +120,8 @@ def _shows_advisory_error(event: LogEvent) -> bool:
 def _assemble_advisory_report(
     correctable: list[LogEvent], uncorrectable: list[LogEvent]
 ) -> logged.LoggedReport | logged.PartialReport | None:
-    report = assemble_aer_report(correctable)
-    details = assemble_aer_report(uncorrectable)
+    report = _assemble_lines(correctable)
+    details = _assemble_lines(uncorrectable)
     if not isinstance(report, logged.LoggedReport) or details is None:
         return report
     return msgspec.structs.replace(

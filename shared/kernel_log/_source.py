@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from itertools import pairwise
 from typing import IO, Any, Final, NamedTuple
 
 import zstandard
@@ -21,8 +22,9 @@ from holdfast.shared.text.pasted import LEGACY_BYTES, detect_encoding
 from holdfast.shared.text.printable import escape_undecodable
 
 _BUFFER_BYTES: Final = 1 << 16
+_BLOCK_CHARS: Final = 1 << 14
 _MAX_LINE_CHARS: Final = 1 << 20  # a whole log may have been pasted as one line
-_MAX_SPOOL_MEMORY_BYTES: Final = 64 << 20  # a longer pipe is copied to a temporary file
+_MAX_SPOOL_MEMORY_BYTES: Final = 4 << 20  # a longer pipe is copied to a temporary file
 _MAX_NAME_CHARS: Final = 255
 _SNIFF_BYTES: Final = 512  # read to detect the format
 _TAR_MAGIC_SLICE: Final = slice(257, 262)
@@ -33,26 +35,40 @@ DECOMPRESSION_ERRORS: Final = (EOFError, OSError, lzma.LZMAError, tarfile.TarErr
 
 
 class LogSource(NamedTuple):
-    """The name and the lines of one log."""
+    """One log. Each of its blocks has whole lines."""
 
     name: str
-    lines: Iterable[str]
+    blocks: Iterable[str]
+    line_count: int
 
 
 def open_log_sources(stream: IO[bytes], name: str) -> Iterator[LogSource]:
     """Yield the log in a file, or each log in an archive. Raises DECOMPRESSION_ERRORS or LimitError.
 
-    The input is unpacked twice. The first pass only measures it, which is a hundred times faster than parsing, so that
-    an input over a limit is refused at once.
+    The input is unpacked twice. The first pass only measures it, which is much faster than parsing, so that an input
+    over a limit is refused at once.
     """
     with _make_seekable(stream) as seekable:
         start = seekable.tell()
-        _check_unpacking_limits(seekable)
+        line_counts = _count_lines(seekable)
         seekable.seek(start)
-        for log_name, content in _Unpacker().unpack(seekable, name):
+        for (log_name, content), line_count in zip(_Unpacker().unpack(seekable, name), line_counts, strict=False):
             encoding = detect_encoding(content.peek(_SNIFF_BYTES)[:_SNIFF_BYTES])
             text = io.TextIOWrapper(content, encoding=encoding, errors=LEGACY_BYTES)
-            yield LogSource(escape_undecodable(log_name), _read_lines(text))
+            yield LogSource(escape_undecodable(log_name), read_blocks(text), line_count)
+
+
+def read_blocks(text: IO[str]) -> Iterator[str]:
+    """Yield a text in blocks of whole lines, truncating very long lines."""
+    while block := text.read(_BLOCK_CHARS):
+        if block.endswith("\n"):
+            yield block
+            continue
+        started_chars = len(block) - block.rfind("\n") - 1
+        rest = text.readline(_MAX_LINE_CHARS - started_chars)
+        yield block + rest
+        while rest and not rest.endswith("\n"):
+            rest = text.readline(_MAX_LINE_CHARS)
 
 
 def unpack_files(stream: IO[bytes], member_regex: re.Pattern[str]) -> Iterator[tuple[str, IO[bytes]]]:
@@ -82,9 +98,10 @@ def _make_seekable(stream: IO[bytes]) -> Iterator[IO[bytes]]:
         yield copy
 
 
-def _check_unpacking_limits(stream: IO[bytes]) -> None:
-    """Unpack all logs and discard them. Raises LimitError if together they exceed a limit."""
+def _count_lines(stream: IO[bytes]) -> list[int]:
+    """Unpack all logs, and return the number of lines of each. Raises LimitError if together they exceed a limit."""
     size = lines = 0
+    totals = [0]
     for count, (_, content) in enumerate(_Unpacker().unpack(stream, ""), start=1):
         limits.check_count(count, limits.MAX_ARCHIVE_LOGS, "logs in an archive")
         while chunk := content.read(_BUFFER_BYTES):
@@ -92,6 +109,8 @@ def _check_unpacking_limits(stream: IO[bytes]) -> None:
             lines += max(chunk.count(b"\n"), chunk.count(b"\r") if b"\r" in chunk else 0)
             limits.check_size(size, limits.MAX_LOG_BYTES)
             limits.check_count(lines, limits.MAX_LOG_LINES, "lines")
+        totals.append(lines)
+    return [end - start for start, end in pairwise(totals)]
 
 
 class _Unpacker:
@@ -136,15 +155,6 @@ class _Unpacker:
 
 def _meter_stream(stream: IO[bytes], on_read: Callable[[int], None]) -> io.BufferedReader:
     return io.BufferedReader(_MeteredStream(stream, on_read), _BUFFER_BYTES)
-
-
-def _read_lines(text: io.TextIOWrapper) -> Iterator[str]:
-    """Yield the lines, truncating very long ones."""
-    is_continuation = False
-    while line := text.readline(_MAX_LINE_CHARS):
-        if not is_continuation:
-            yield line
-        is_continuation = not line.endswith("\n")
 
 
 class _MeteredStream(io.RawIOBase):

@@ -6,8 +6,8 @@ Text *before* a message needs no handling here, because `_log_line` searches for
 import csv
 import quopri
 import re
-from collections.abc import Iterable, Iterator
-from itertools import pairwise
+from collections.abc import Iterable
+from itertools import chain, pairwise
 from typing import Final
 
 import msgspec
@@ -30,16 +30,21 @@ _TICKS_PER_S_BY_KEY: Final = {
 }
 
 
-def split_joined_lines(lines: Iterable[str]) -> Iterator[str]:
-    """Yield the lines, splitting any line into which several messages were pasted."""
-    for raw in lines:
-        starts = (
-            [match.start() for match in _MESSAGE_START_REGEX.finditer(raw)] if len(raw) > _MAX_MESSAGE_CHARS else []
-        )
-        if len(starts) < _MIN_JOINED_MESSAGES:
-            yield raw
-        else:
-            yield from (raw[start:end] for start, end in pairwise([0, *starts[1:], len(raw)]))
+def split_joined_lines(lines: list[str]) -> Iterable[str]:
+    """Return the lines, splitting any line into which several messages were pasted."""
+    if max(map(len, lines), default=0) <= _MAX_MESSAGE_CHARS:
+        return lines
+    return chain.from_iterable(map(_split_joined_line, lines))
+
+
+def _split_joined_line(raw: str) -> list[str]:
+    # Counting is much faster than the pattern.
+    if len(raw) <= _MAX_MESSAGE_CHARS or raw.count("[") + raw.count("kernel: ") < _MIN_JOINED_MESSAGES:
+        return [raw]
+    starts = [match.start() for match in _MESSAGE_START_REGEX.finditer(raw)]
+    if len(starts) < _MIN_JOINED_MESSAGES:
+        return [raw]
+    return [raw[start:end] for start, end in pairwise([0, *starts[1:], len(raw)])]
 
 
 class LineUnwrapper:

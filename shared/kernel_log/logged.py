@@ -5,9 +5,11 @@ reports), of the *drivers* (callbacks), and the *kernel's* resulting decisions. 
 replay.
 """
 
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from enum import StrEnum
+from functools import cache
 from itertools import pairwise
+from operator import attrgetter
 from typing import Any, Final, TypeAlias, TypeVar
 
 import msgspec
@@ -391,7 +393,12 @@ class BusRange(FunctionEvent, frozen=True):
 
 def deduplication_key(event: LogEvent) -> Hashable:
     """Return the key that repeated events of a flood have in common."""
-    return (type(event), event.boot, *(getattr(event, name, None) for name in _FLOOD_FIELDS))
+    return _make_flood_field_getter(type(event))(event)
+
+
+@cache
+def _make_flood_field_getter(kind: type[LogEvent]) -> Callable[[LogEvent], Hashable]:
+    return attrgetter("__class__", "boot", *(name for name in _FLOOD_FIELDS if name in kind.__struct_fields__))
 
 
 class BrokenLine(msgspec.Struct, frozen=True):

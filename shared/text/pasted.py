@@ -16,7 +16,7 @@ _DECORATION_REGEX: Final = re.compile(
     r"|\^M$"
 )
 _COLOUR_END_REGEX: Final = re.compile(r"\[[\d;]*[mK]")
-_PAGER_PROMPTS: Final = ("--More--", "(END)", "lines ")
+_TAG_START_REGEX: Final = re.compile(r"<[a-z/]")
 _SPACES: Final = "\xa0\u1680\u2000\u2001\u2002\u2003\u2004\u2005\u2006\u2007\u2008\u2009\u200a\u202f\u205f\u3000"
 _ASCII_BY_CODE_POINT: Final = str.maketrans(
     dict.fromkeys(_SPACES, " ")
@@ -38,8 +38,7 @@ _SECTION_RULE_REGEX: Final = re.compile(r"_{20,}|#==\[ .* \]=+#")
 def clean_line(raw: str) -> str:
     """Return a line as its program printed it: without colours, markup or typographic characters, and its line end."""
     text = raw.rstrip("\r\n")
-    has_marks = "\x1b" in text or "\x08" in text or "<" in text or "^" in text  # much faster than the pattern
-    if has_marks or text.startswith(_PAGER_PROMPTS) or _COLOUR_END_REGEX.search(text):
+    if _may_be_decorated(text):
         text = _DECORATION_REGEX.sub("", text)
     if "&" in text and not text.startswith("{"):  # a quotation mark would break a JSON record
         text = _ENTITY_REGEX.sub(lambda entity: html.unescape(entity[0]), text)
@@ -47,6 +46,20 @@ def clean_line(raw: str) -> str:
         text = text.replace(_MISDECODED_NO_BREAK_SPACE, " ").translate(_ASCII_BY_CODE_POINT)
         text = _MULTIPLICATION_SIGN_REGEX.sub("x", text)
     return text
+
+
+def clean_lines(text: str) -> list[str]:
+    """Split a text at its line feeds, and clean each line. Most texts need no cleaning, which is checked only once."""
+    lines = text.removesuffix("\n").split("\n")
+    is_clean = text.isascii() and "&" not in text and "\r" not in text and not _may_be_decorated(text)
+    return lines if is_clean else list(map(clean_line, lines))
+
+
+def _may_be_decorated(text: str) -> bool:
+    """Return False if `_DECORATION_REGEX` cannot match. This is much faster than that pattern."""
+    if "\x1b" in text or "\x08" in text or "^" in text or "--More--" in text or "(END)" in text or "lines " in text:
+        return True
+    return ("<" in text and _TAG_START_REGEX.search(text) is not None) or _COLOUR_END_REGEX.search(text) is not None
 
 
 def is_cut_by_pager(line: str) -> bool:

@@ -5,11 +5,8 @@ import os
 import stat
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, Annotated, Final
-
-from rich.progress import wrap_file
+from typing import IO, Annotated
 
 from holdfast.services.console.offline.source import read_host_logs
 from holdfast.shared.base.errors import UsageError
@@ -18,11 +15,9 @@ from holdfast.shared.diagnosis_report.html_report import render_html
 from holdfast.shared.diagnosis_report.text_report import print_diagnosis
 from holdfast.shared.kernel_log import LogError, read_logs
 from holdfast.shared.terminal.options import JsonOption
-from holdfast.shared.terminal.output import STDIN_PATH, print_json, print_line, write_output_file
+from holdfast.shared.terminal.output import STDIN_PATH, open_input_file, print_json, print_line, write_output_file
 from holdfast.shared.terminal.parameters import Argument, Option
-from holdfast.shared.terminal.rich_output import get_console
-
-_PROGRESS_BAR_MIN_BYTES: Final = 8 << 20
+from holdfast.shared.terminal.progress_bar import show_progress
 
 
 def explain(
@@ -40,7 +35,9 @@ def explain(
     diagnoses: list[Diagnosis] = []
     try:
         for name, stream in _open_logs(logs or ([STDIN_PATH] if is_stdin_piped() else [])):
-            for diagnosis in map(diagnose, read_logs(stream, name, classify_line)):
+            with show_progress("reading") as on_progress:
+                of_file = [diagnose(log) for log in read_logs(stream, name, classify_line, on_progress)]
+            for diagnosis in of_file:
                 if as_json:
                     print_json(diagnosis)
                 else:
@@ -62,28 +59,7 @@ def is_stdin_piped() -> bool:
 def _open_logs(files: list[Path]) -> Iterator[tuple[str, IO[bytes]]]:
     """Yield the name and stream of each file, or of this host's own logs if `files` is empty."""
     for path in files:
-        with _open_log(path) as stream:
-            yield "standard input" if path == STDIN_PATH else str(path), stream
+        with open_input_file(path) as (name, stream):
+            yield name, stream
     if not files:
         yield from ((name, io.BytesIO(content)) for name, content in read_host_logs())
-
-
-@contextmanager
-def _open_log(path: Path) -> Iterator[IO[bytes]]:
-    """Open a log, with a progress bar on a terminal if it is large. Raises Failure, naming the file."""
-    if path == STDIN_PATH:
-        yield sys.stdin.buffer
-        return
-    try:
-        stream = path.open("rb")
-        size = path.stat().st_size
-    except OSError as error:
-        raise UsageError(f"{path} cannot be read: {error.strerror}") from error
-    with stream:
-        if size < _PROGRESS_BAR_MIN_BYTES or not sys.stderr.isatty():
-            yield stream
-        else:
-            with wrap_file(
-                stream, size, description="reading", console=get_console(stderr=True), transient=True
-            ) as stream_with_progress:
-                yield stream_with_progress

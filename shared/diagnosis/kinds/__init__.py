@@ -4,8 +4,9 @@ Start with `_kinds`. The other modules have a detector function for each kind th
 """
 
 from ._claims import DeviceCondition, conditions_shown_by, is_contradicted
+from ._classifier import classify_line
 from ._context import ContextLineKind
-from ._kinds import FINDING_KINDS, NO_VFS_KIND, FindingKind, classify_line, find_evidence
+from ._kinds import FINDING_KINDS, NO_VFS_KIND, FindingKind, find_evidence
 from ._recovery import DRIVER_FAILURE_WORDS_REGEX
 from ._silence import Silence, is_about_peripheral, rate_silence
 from ._values import (

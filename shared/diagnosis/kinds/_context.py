@@ -39,6 +39,8 @@ class ContextLineKind(StrEnum):
     HOST_LINK_UP = "host_link_up"
 
 
+# The network core logs these for every interface, with its address if it is on PCI. Without one they are ignored.
+INTERFACE_PATTERNS: Final = (r"renamed from", r"entered \w+ mode", r"promiscuous mode", r"left \w+ mode")
 # As in `findings.toml`, each pattern starts with a whole word of the line.
 REGEXES_BY_CONTEXT: Final[Mapping[ContextLineKind, tuple[str, ...]]] = {
     ContextLineKind.RELEASE: (r"Linux version \d", r"tainted \d+\.\d", r"Tainted: .*\d+\.\d"),
@@ -52,7 +54,7 @@ REGEXES_BY_CONTEXT: Final[Mapping[ContextLineKind, tuple[str, ...]]] = {
     ),
     ContextLineKind.CARRIER: (r"Link is [Uu]p", r"Link up$", r"link up,"),
     ContextLineKind.ROUTINE: (
-        r"renamed from", r"Link (?:is )?[Dd]own(?:$| *\()", r"entered \w+ mode", r"promiscuous mode", r"left \w+ mode",
+        *INTERFACE_PATTERNS, r"Link (?:is )?[Dd]own(?:$| *\()",
         r"can't (?:derive routing|claim|disable ASPM)", r"Direct firmware load for", r"firmware: failed to load",
         r"Shutdown timeout set", r"D3 entry latency", r"PME# disabled", r"deferred probe pending",
         r"module verification failed", r"loading out-of-tree module", r"Removing device \S+ from group",

@@ -5,17 +5,21 @@ The function has to work in order to report those. The wordings are the rows of 
 """
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from enum import IntEnum, StrEnum
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from holdfast.shared.kernel_log import Prefilter
+
 from ._wording import names_vf_request, reports_error, reports_no_response
 
 _TABLE_FILE: Final = Path(__file__).parents[1] / "silence.toml"
 _CLAUSE_END_REGEX: Final = re.compile(r"[,;.!] | - ")
+_CACHED_TEXTS: Final = 4  # several lists are tried on a message and on its first clause
 _MAX_NAME_CHARS: Final = 16  # between the name of a value and the value
 _FAILURE_REGEX: Final = re.compile(r"fail|error|recover", re.IGNORECASE)
 _EIO_REGEX: Final = re.compile(r"-5\b")
@@ -58,19 +62,27 @@ class SilenceRules:
     """Rates messages, without their prefix, by the rows of a table."""
 
     def __init__(self, table: Mapping[WordList, Sequence[SilenceRow]]) -> None:
+        self._patterns = {name: "|".join(row.pattern for row in rows) for name, rows in table.items()}
+
+    @cached_property
+    def _find_lists(self) -> Callable[[str], frozenset[str]]:
+        """The lists that may match a text. `re` would take a hundred times longer to try them all."""
+        clues = {str(name): [rf"(?i)(?:^|[^a-z])(?:{pattern})(?:$|[^a-z])"] for name, pattern in self._patterns.items()}
+        return lru_cache(_CACHED_TEXTS)(Prefilter(clues).find_groups)
+
+    def _search(self, name: WordList, text: str) -> re.Match[str] | None:
+        if name not in self._find_lists(text):
+            return None
         # Whole words match, which may also be the parts of an identifier.
-        self._regexes = {
-            name: re.compile(rf"(?<![a-z])(?:{'|'.join(row.pattern for row in rows)})(?![a-z])", re.IGNORECASE)
-            for name, rows in table.items()
-        }
+        return re.search(rf"(?<![a-z])(?:{self._patterns[name]})(?![a-z])", text, re.IGNORECASE)
 
     def matches(self, name: WordList, text: str) -> bool:
         """Return whether a row of one list matches."""
-        return self._regexes[name].search(text) is not None
+        return self._search(name, text) is not None
 
     def rate(self, message: str) -> Silence:
         """Return the evidence in a message that the function does not respond."""
-        ones = self._regexes[WordList.ALL_ONES].search(message)
+        ones = self._search(WordList.ALL_ONES, message)
         if ones and not self.matches(WordList.WILDCARD, message[: ones.start()][-_MAX_NAME_CHARS:]):
             return Silence.STATED
         if self._states_silence(message):
@@ -86,11 +98,11 @@ class SilenceRules:
         return any(self.matches(name, message) for name in (WordList.ATTACHED, WordList.PERIPHERAL, WordList.SETTING))
 
     def _states_silence(self, message: str) -> bool:
-        if own := self._regexes[WordList.FUNCTION].search(message):
+        if own := self._search(WordList.FUNCTION, message):
             return not self.matches(WordList.ATTACHED, _cut_after_clause(own))
         if self._asks_for_reboot(message):
             return not self.matches(WordList.ATTACHED, message)
-        stated = self._regexes[WordList.STATED].search(message)
+        stated = self._search(WordList.STATED, message)
         if stated is None or self.matches(WordList.SETTING, message):
             return False
         return not self.is_about_something_else(_cut_after_clause(stated))

@@ -18,12 +18,15 @@ _ERRNO_REGEX: Final = re.compile(r"(?<![\w.-])-(\d{1,3})\b(?![.:-]\d| ?dB)")
 _NO_RESPONSE_ERRNOS: Final = frozenset({"5", "62", "110"})  # EIO, ETIME, ETIMEDOUT
 # EPERM, ENOENT, EEXIST, EINVAL, ENOSPC, EOPNOTSUPP, ECANCELED
 _REFUSAL_ERRNOS: Final = frozenset({"1", "2", "17", "22", "28", "95", "125"})
-_ERROR_WORDING_REGEX: Final = re.compile(
-    r"(?<![a-z])(?:err(?:ors?)?|fail[a-z]*|fault|fatal|critical|crash(?:ed)?|panic|assert(?:ion)?|abort[a-z]*"
+_ERROR_WORDS_PATTERN: Final = (
+    r"(?:err(?:ors?)?|fail[a-z]*|fault|fatal|critical|crash(?:ed)?|panic|assert(?:ion)?|abort[a-z]*"
     r"|timed? ?out|unable|can(?:'?t| ?not)|could(?:n't| not)|did(?:n't| not)|not? (?:respon[a-z]+|ready)|giving up"
     r"|unre(?:sponsive|coverable)|uncorrect[a-z]+|inaccessible|lost|dead|died|stuck|hung|hang(?:s|ed)?|halted|tripped"
-    r"|corrupt[a-z]*|blocked for)(?![a-z])|\b(?:rc|ret|status)[ =:]+-\d|\(-\d+\)|^WARNING: CPU",
-    re.IGNORECASE,
+    r"|corrupt[a-z]*|blocked for)"
+)
+_ERROR_CODE_PATTERN: Final = r"\b(?:rc|ret|status)[ =:]+-\d|\(-\d+\)"
+_ERROR_WORDING_REGEX: Final = re.compile(
+    rf"(?<![a-z]){_ERROR_WORDS_PATTERN}(?![a-z])|{_ERROR_CODE_PATTERN}|^WARNING: CPU", re.IGNORECASE
 )
 _CANCELLATION_REGEX: Final = re.compile(r"(?<![\w.-])-125\b|cancell?ed|context (?:is|was) lost", re.IGNORECASE)
 _VFS_REGEX: Final = re.compile(r"(?i:sr-?iov)|\bVFs\b")
@@ -32,6 +35,14 @@ _REQUEST_REGEX: Final = re.compile(r"enabl|resource", re.IGNORECASE)
 # platform device has punctuation, and so has the tag of a process.
 _SOURCE_REGEX: Final = re.compile(r"\[drm:\S+ \[(\w+)\]\]|\[([a-z][a-z0-9]+)[_\]:]|([a-z][\w-]*|WARNING)(?: \w+)?:")
 _NON_PCI_INSTANCE_REGEX: Final = re.compile(r"\d+-|usb\d|\w+\.(?!pci)")  # USB, I2C and platform devices
+
+# For the prefilter, which sees a message with its prefix: `reports_error` may be true, and `name_source` may find one.
+ERROR_CLUE: Final = (
+    rf"(?i)(?:^|[^a-z]){_ERROR_WORDS_PATTERN}(?:$|[^a-z])|{_ERROR_CODE_PATTERN}|WARNING: CPU|f{{8}}\b"
+    rf"|(?:^|[^\w.-])-(?:{'|'.join(sorted(_NO_RESPONSE_ERRNOS))})\b"
+)
+SOURCE_CLUE: Final = rf"^(?:{_SOURCE_REGEX.pattern})"
+INSTANCE_CLUE: Final = r"^(?:[a-z]\w*\d|pci_bus \S+|[a-z][\w-]* [0-9a-f]+\.pci\S*): "
 
 
 def reports_error(message: str, level: int | None = None) -> bool:
@@ -72,7 +83,10 @@ def name_source(line: LogLine) -> str:
     """Return the driver or subsystem that logged a line; empty if it is not named, or its device is not on PCI."""
     if line.instance is not None and _NON_PCI_INSTANCE_REGEX.match(line.instance):
         return ""
-    if line.driver:
-        return line.driver
-    match = _SOURCE_REGEX.match(line.message)
+    return line.driver or find_source(line.message)
+
+
+def find_source(message: str) -> str:
+    """Return the name with which a message without a prefix begins; empty if it has none."""
+    match = _SOURCE_REGEX.match(message)
     return "" if match is None else next(filter(None, match.groups()))

@@ -1,0 +1,141 @@
+"""Collect the events of one log in bounded memory: join the lines of each report, and only count those of a flood."""
+
+from collections import deque
+from collections.abc import Hashable
+from typing import Final
+
+import msgspec
+
+from holdfast.shared.pcie import Address
+
+from . import logged
+from ._log import EventFlood
+from ._log_line import TruncatedLineError
+from ._report import (
+    ReportPart,
+    assemble_aer_report,
+    assemble_firmware_reports,
+    continues_advisory_report,
+    is_record_start,
+)
+from .logged import LogEvent
+
+MAX_BROKEN_LINES: Final = 200
+_MAX_EQUAL_EVENTS: Final = 256  # further ones are counted, and only the latest of them are kept
+_MAX_LATEST_EVENTS: Final = 1024  # three times the default limit of the fastest link for correctable errors
+_MAX_REPORT_LINES: Final = 1024  # a longer one consists of many whose first lines are missing
+_MAX_SERIES: Final = 8192  # then unrecognised lines without an address count as one series for each known driver
+_REPORT_DETAILS: Final = (logged.ErrorStatus, logged.ErrorName, logged.ErrorHeader)
+
+
+class _Series(msgspec.Struct):
+    """The events that have the same `deduplication_key`."""
+
+    count: int = 0
+    flood: EventFlood | None = None
+
+
+class EventStore:
+    """Takes the events of a log in the order of its lines. Other lines may interrupt a report."""
+
+    def __init__(self) -> None:
+        self.events: list[LogEvent] = []
+        self.source_lines: dict[int, str] = {}
+        self.floods: list[EventFlood] = []
+        self.broken_lines: list[logged.BrokenLine] = []
+        self._series_by_key: dict[Hashable, _Series] = {}
+        self._drivers: set[str] = set()  # of the classified lines that have a series of their own
+        self._report_parts_by_function: dict[Address, list[ReportPart]] = {}  # the lines of reports that may continue
+        self._firmware_record: list[ReportPart] = []  # the lines read so far
+
+    def add(self, part: ReportPart) -> None:
+        """Add the event of a line."""
+        event = part.event
+        if isinstance(event, _REPORT_DETAILS):
+            self._add_report_detail(event.function, part)
+        elif isinstance(event, logged.ErrorHeading):
+            parts = self._report_parts_by_function.get(event.function)
+            if parts is not None and continues_advisory_report(parts, event, part.line):
+                parts.append(part)
+            else:
+                self._finish_report(event.function)
+                self._report_parts_by_function[event.function] = [part]
+        elif isinstance(event, logged.FirmwareField):
+            if is_record_start(event) or len(self._firmware_record) >= _MAX_REPORT_LINES:
+                self._finish_firmware_record()
+            self._firmware_record.append(part)
+        else:
+            self._store(part.place(), {part.line: part.raw})
+
+    def report_broken_line(self, line: int, why: str) -> None:
+        """Record a line that is truncated or garbled."""
+        if len(self.broken_lines) < MAX_BROKEN_LINES:
+            self.broken_lines.append(logged.BrokenLine(line, why))
+
+    def retract(self, line: int) -> None:
+        """Forget the result of the latest line, because the next one continues it."""
+        for collected in (self.events, self._firmware_record, self.broken_lines):
+            if collected and collected[-1].line == line:
+                collected.pop()
+
+    def finish(self) -> None:
+        """Assemble the reports that are still open at the end of the log."""
+        for function in tuple(self._report_parts_by_function):
+            self._finish_report(function)
+        self._finish_firmware_record()
+
+    def _add_report_detail(self, function: Address, part: ReportPart) -> None:
+        parts = self._report_parts_by_function.get(function)
+        if parts is None:
+            parts = self._report_parts_by_function[function] = []
+        elif len(parts) >= _MAX_REPORT_LINES:
+            first_by_event = {earlier.event: earlier for earlier in reversed(parts)}
+            parts[:] = sorted(first_by_event.values(), key=lambda earlier: earlier.line)[: _MAX_REPORT_LINES // 2]
+        parts.append(part)
+        # The report of an error that the firmware forwarded has no heading.
+        if not isinstance(parts[0].event, logged.ErrorHeading) and not self._firmware_record:
+            self.report_broken_line(part.line, "it belongs to a report whose first line is missing")
+
+    def _finish_firmware_record(self) -> None:
+        parts = self._firmware_record
+        self._firmware_record = []
+        raws = {part.line: part.raw for part in parts}
+        try:
+            for report in assemble_firmware_reports([part.place() for part in parts]):
+                self._store(report, {line: raws[line] for line in report.lines})
+        except TruncatedLineError as error:
+            self.report_broken_line(parts[0].line, str(error))
+
+    def _finish_report(self, function: Address) -> None:
+        parts = self._report_parts_by_function.pop(function, None)
+        if not parts:
+            return
+        report = assemble_aer_report(parts)
+        if report is not None:
+            self._store(report, {part.line: part.raw for part in parts})
+        if isinstance(report, logged.PartialReport) and isinstance(parts[0].event, logged.ErrorHeading):
+            self.report_broken_line(parts[0].line, "its line with the error status is missing")
+
+    def _store(self, event: LogEvent, source_lines: dict[int, str]) -> None:
+        """Store an event, or only count it if there are too many equal ones."""
+        series = self._series_by_key.get(logged.deduplication_key(event)) or self._begin_series(event)
+        series.count += 1
+        if series.count <= _MAX_EQUAL_EVENTS:
+            self.events.append(event)
+            self.source_lines.update(source_lines)
+            return
+        if series.flood is None:
+            series.flood = EventFlood(0, deque(maxlen=_MAX_LATEST_EVENTS))
+            self.floods.append(series.flood)
+        series.flood.dropped_count += 1
+        series.flood.latest.append((event, source_lines))
+
+    def _begin_series(self, event: LogEvent) -> _Series:
+        """Return the series for the first event with its key. Each container may bring new names."""
+        if isinstance(event, logged.ClassifiedLine):
+            if len(self._series_by_key) < _MAX_SERIES or event.function is not None or event.has_specific_match:
+                self._drivers.add(event.driver)
+            else:
+                driver = event.driver if event.driver in self._drivers else ""
+                event = msgspec.structs.replace(event, instance=None, driver=driver)
+        return self._series_by_key.setdefault(logged.deduplication_key(event), _Series())

@@ -1,5 +1,6 @@
 """A progress bar that appears only on a terminal, and only once the work has taken a while."""
 
+import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -23,8 +24,11 @@ def show_progress(description: str) -> Iterator[Callable[[int, int], object]]:
     progress = Progress(*columns, console=get_console(stderr=True), transient=True)
     task = progress.add_task(description, total=None)
     timer = threading.Timer(_DELAY_S, progress.start)
+    # The threads inherit this mask. If one of them took Ctrl-C, the main thread would go on waiting for its input.
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     timer.start()
     try:
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
         yield lambda total, completed: progress.update(task, total=total, completed=completed)
     finally:
         timer.cancel()

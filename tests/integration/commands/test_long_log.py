@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import sys
+from functools import partial
 from itertools import islice
 
 from holdfast.services.laboratory.bench.logs import generate_noise
@@ -16,7 +17,10 @@ NOISE = "".join(f"[   10.000000] {message}\n" for message in islice(generate_noi
 def test_a_terminal_shows_the_progress_and_ctrl_c_stops_it():
     master, terminal = os.openpty()
     environment = os.environ | {"TERM": "xterm"}
-    with subprocess.Popen(EXPLAIN, stdin=subprocess.PIPE, stdout=terminal, stderr=terminal, env=environment) as process:
+    enable_sigint = partial(signal.signal, signal.SIGINT, signal.SIG_DFL)  # the test runner may ignore it
+    with subprocess.Popen(
+        EXPLAIN, stdin=subprocess.PIPE, stdout=terminal, stderr=terminal, env=environment, preexec_fn=enable_sigint
+    ) as process:
         os.close(terminal)
         process.stdin.write(NOISE)  # the pipe stays open, so the command cannot finish
         shown = b""
